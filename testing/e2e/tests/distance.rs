@@ -42,7 +42,7 @@ async fn a_leader_stays_although_connections_open_slowly() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "runs before a release"]
-async fn a_backup_takes_few_round_trips() {
+async fn a_retried_ring_write_and_a_backup_take_few_round_trips() {
     let mut cluster = Plan::new(0).expect(3).lay();
     cluster.registry.start().await;
     let mut taps = Vec::new();
@@ -53,6 +53,12 @@ async fn a_backup_takes_few_round_trips() {
     cluster.start_all().await;
     let put = async || cluster.client().ring().put("k", "v").await.ok();
     eventually("the ring takes a write", SOON, put).await;
+    for node in &cluster.nodes {
+        // Connect first, which takes more round trips.
+        cluster.http.get(node.url("/d/k?r=all&timeout=10s")).ok().await;
+    }
+    let retry = cluster.http.put(cluster.nodes[0].url("/d/k?sent_before=1ms&timeout=2s"), "v");
+    retry.header("Idempotency-Key", "retry").ok().await;
     let began = Instant::now();
     let file = cluster.directory("backup").display().to_string();
     assert_eq!(

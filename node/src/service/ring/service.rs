@@ -96,7 +96,8 @@ impl Ring {
             repairer.clone(),
             replication.health.clone(),
         ));
-        let coordinator = Coordinator::new(shared.clone(), planner.clone(), repairer.hints(), metrics.clone());
+        let coordinator =
+            Coordinator::new(shared.clone(), planner.clone(), repairer.hints(), metrics.clone(), flags.heartbeat.0);
         let tasks = [
             tokio::spawn(layouts.publish_committed_layouts(storage, used)),
             tokio::spawn(mover.clone().run()),

@@ -29,6 +29,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// The minimum timeout for an attempt on one owner. Normally an attempt gets a quarter of the request's timeout, and
 /// then the next owner is tried.
 const MIN_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(500);
+/// The round trips of a retried write: to the owner, and from there to read, to vote and to store.
+const ROUND_TRIPS_PER_ATTEMPT: u32 = 4;
 /// The memory budget for records that in-flight requests have read from disk. Each request holds its own copy of a
 /// record that is too large for the cache.
 const RECORD_BUDGET: usize = 64 << 20;
@@ -85,6 +87,8 @@ pub(crate) struct Coordinator {
     /// The main runtime. The tasks that wait for late replies run there, so that those replies do not wake an HTTP
     /// thread.
     runtime: Handle,
+    /// [`MIN_ATTEMPT_TIMEOUT`], or more if the heartbeat interval was raised for a slow network.
+    min_attempt_timeout: Duration,
 }
 
 impl Coordinator {
@@ -93,6 +97,7 @@ impl Coordinator {
         planner: Arc<Planner>,
         hints: Arc<Hints>,
         metrics: Arc<RingMetrics>,
+        heartbeat: Duration,
     ) -> Self {
         Self {
             shared,
@@ -101,6 +106,7 @@ impl Coordinator {
             metrics,
             record_budget: Semaphore::new(memory::scale_to_memory_limit(RECORD_BUDGET)),
             runtime: Handle::current(),
+            min_attempt_timeout: MIN_ATTEMPT_TIMEOUT.max(heartbeat * ROUND_TRIPS_PER_ATTEMPT),
         }
     }
 
@@ -146,7 +152,7 @@ impl Coordinator {
                     break;
                 }
                 // Give this owner only part of the time, so that the next owner can take over if it hangs.
-                request.timeout = (deadline - now).min(MIN_ATTEMPT_TIMEOUT.max(timeout / 4));
+                request.timeout = (deadline - now).min(self.min_attempt_timeout.max(timeout / 4));
                 // Tell the owners how long ago a retried write was first sent. They remember writes only for a limited
                 // time, so they need the age to know whether they can still detect a duplicate.
                 if let Some(change) = &mut request.change {
