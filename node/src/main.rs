@@ -1,5 +1,5 @@
-//! `muster-node`: runs a node until it is asked to stop, or runs an offline command (`recover` or `restore`) on a data
-//! directory.
+//! `muster-node`: runs a node until it is asked to stop, or runs an offline command (`recover`, `restore` or `check`)
+//! on a data directory.
 //!
 //! The exit status is 0 after a graceful shutdown, 2 for a usage error, and 1 for any other error. Errors are reported
 //! in one line that says what to do.
@@ -8,12 +8,14 @@ use std::env;
 use std::fmt::Display;
 use std::io::{self, Write};
 use std::os::unix::process::CommandExt;
+use std::path::Path;
 use std::process::{Command, ExitCode};
 
 use clap::CommandFactory;
 use log::{error, warn};
 use muster_common::logging;
 use muster_node::flags::{Flags, NodeCommand};
+use muster_node::startup::check::{CheckError, check_data_dir};
 
 /// Use mimalloc, because the C library's allocator retains the memory freed after short bursts and causes lock
 /// contention between worker threads.
@@ -54,8 +56,23 @@ fn main() -> ExitCode {
         Some(NodeCommand::Restore(how)) => {
             to_exit_code(muster_node::startup::restore::run_restore_command(how, &flags).map(print_to_stdout))
         }
+        Some(NodeCommand::Check) => to_exit_code(run_check(&flags.data_dir)),
         None => to_exit_code(muster_node::startup::run_node(flags)),
     }
+}
+
+fn run_check(dir: &Path) -> Result<(), CheckError> {
+    // The storage logs each problem with advice for a running node, which would only repeat the list below.
+    let level = log::max_level();
+    log::set_max_level(log::LevelFilter::Off);
+    let result = check_data_dir(dir);
+    log::set_max_level(level);
+    match &result {
+        Ok(()) => print_to_stdout(format!("all data in {} is intact\n", dir.display())),
+        Err(CheckError::Problems(problems)) => print_to_stdout(problems.join("\n") + "\n"),
+        Err(CheckError::NoData(_) | CheckError::Open(_)) => {}
+    }
+    result
 }
 
 fn print_to_stdout(text: String) {

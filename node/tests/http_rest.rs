@@ -114,7 +114,10 @@ fn the_configuration_is_read_and_set() {
             min_voters: Some(3),
             replace_after: "5m".to_owned(),
             history_keep: "1h".into(),
-            history_size: "8GiB".into()
+            history_size: "8GiB".into(),
+            check_interval: Some("24h".into()),
+            scrub_rate: Some("8MiB".into()),
+            auto_rebuild: Some(true),
         }
     );
     let set = node.put("/cluster/config/voters", r#"{"value":"7"}"#);
@@ -127,7 +130,10 @@ fn the_configuration_is_read_and_set() {
             min_voters: Some(3),
             replace_after: "90s".to_owned(),
             history_keep: "1h".into(),
-            history_size: "8GiB".into()
+            history_size: "8GiB".into(),
+            check_interval: Some("24h".into()),
+            scrub_rate: Some("8MiB".into()),
+            auto_rebuild: Some(true),
         }
     );
     for (name, body, status) in [

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::health::MemberHealth;
+use crate::integrity::Integrity;
 
 /// Response to `GET /cluster/members`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -195,6 +196,8 @@ pub struct Status {
     /// The number of keys in `/kv`; `null` while the node is still counting the keys after a start, and from nodes
     /// before release 3.8.
     pub keys: Option<u64>,
+    /// The node's checks and repairs of its data; `null` from nodes before release 4.0.
+    pub integrity: Option<Integrity>,
     /// The members that vote.
     pub voters: Vec<Replica>,
     /// The members that only replicate.
@@ -360,6 +363,13 @@ pub struct Config {
     /// The size limit of the history, such as `1GiB`. Above it, the oldest revisions are dropped even before
     /// `history_keep` has passed.
     pub history_size: String,
+    /// How often each node scrubs and compares its data, such as `24h`. Releases before 4.0 leave out this field and the
+    /// next two.
+    pub check_interval: Option<String>,
+    /// How much a scrub reads per second, such as `8MiB`.
+    pub scrub_rate: Option<String>,
+    /// Whether a node with corruption that it cannot repair quarantines its data and rejoins as a new node.
+    pub auto_rebuild: Option<bool>,
 }
 
 /// Body of `PUT /cluster/config/{name}`.

@@ -102,7 +102,7 @@ pub struct Fault {
 pub enum FaultKind {
     /// The node's disk is full, so the node refuses new values.
     DiskFull,
-    /// A read has found one of the node's files corrupt, truncated or missing.
+    /// One of the node's files is corrupt, truncated or missing, or its data differs from the other replicas.
     Corruption,
     /// The node is more than 5 s or 256 MiB behind the leader.
     Lag,

@@ -16,6 +16,7 @@ pub mod cluster;
 pub mod error;
 pub mod header;
 pub mod health;
+pub mod integrity;
 pub mod key;
 pub mod kv;
 pub mod lease;

@@ -33,6 +33,7 @@ pub(super) enum Action<'a> {
     ChangeUsers(&'a [UserChange]),
     Compact(u64),
     FinalizeUpgrade,
+    StartCheck,
     ForgetRingData(Uuid),
     /// Pauses automatic compaction while `muster revert` restores the keys under this prefix to an earlier revision.
     PauseRetention(&'a Key),
@@ -56,6 +57,7 @@ impl Action<'_> {
                 None => ("change_users", None),
             },
             Self::Compact(revision) => ("compact", Some(revision.to_string())),
+            Self::StartCheck => ("start_check", None),
             Self::FinalizeUpgrade => ("finalize_upgrade", None),
             Self::ForgetRingData(id) => ("forget_ring_data", Some(id.to_string())),
             Self::PauseRetention(prefix) => ("pause_retention", Some(prefix.to_string())),
@@ -75,6 +77,7 @@ impl Display for Action<'_> {
                 f.write_str(&changes.iter().map(UserChange::to_string).collect::<Vec<_>>().join(", and to "))
             }
             Self::Compact(revision) => write!(f, "compact the history before revision {revision}"),
+            Self::StartCheck => write!(f, "start a check of all data"),
             Self::FinalizeUpgrade => write!(f, "finalize the upgrade"),
             Self::ForgetRingData(id) => write!(f, "forget the ring data of {id}"),
             Self::PauseRetention(prefix) => write!(f, "keep the history for a revert of {prefix:?}"),

@@ -320,6 +320,8 @@ pub enum NodeCommand {
     /// Restore the same file on one node or on all of them, and start the nodes with their usual flags. They bootstrap
     /// one new cluster with the data of the file. Read docs/operations/backup.md.
     Restore(Restore),
+    /// Reads all data of a stopped node and reports any corruption. Changes nothing
+    Check,
 }
 
 /// The arguments of `restore`.

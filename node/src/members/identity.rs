@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::model::backup::RestoreId;
-use crate::storage::{KEEP_DATA_DIR, json_file};
+use crate::storage::{KEEP_DATA_DIR, OpenError, json_file};
 
 const FILE: &str = "identity.json";
 /// The format version that this release writes. Files with a higher version are rejected.
@@ -121,19 +121,30 @@ impl Identity {
     /// Reads the identity in `dir`, or creates a new one. If the directory holds cluster data (`part_of_cluster`), a
     /// missing identity is an error.
     pub fn open(dir: &Path, part_of_cluster: bool) -> Result<Self, IdentityError> {
-        let path = dir.join(FILE);
-        let text = match std::fs::read(&path) {
-            Ok(text) => text,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                if part_of_cluster {
-                    return Err(IdentityError::Missing { path });
-                }
+        match Self::read(dir) {
+            Err(IdentityError::Missing { path }) if !part_of_cluster => {
                 let content =
                     IdentityFile { version: VERSION, id: world::uuid(), is_new: true, ..IdentityFile::default() };
                 let this = Self { path, content };
                 this.save()?;
-                return Ok(this);
+                Ok(this)
             }
+            Err(error) => Err(error),
+            Ok((this, has_checksum)) => {
+                if !has_checksum && let Err(why) = this.save() {
+                    log::info!(error:% = why; "{why}; the file will get its checksum on the next write");
+                }
+                Ok(this)
+            }
+        }
+    }
+
+    /// Reads the identity in `dir` without changing anything. Also returns whether the file has a checksum.
+    pub(crate) fn read(dir: &Path) -> Result<(Self, bool), IdentityError> {
+        let path = dir.join(FILE);
+        let text = match std::fs::read(&path) {
+            Ok(text) => text,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Err(IdentityError::Missing { path }),
             Err(cause) => return Err(IdentityError::Io { path, cause }),
         };
         #[derive(Deserialize)]
@@ -158,24 +169,28 @@ impl Identity {
             }
             is_valid
         });
-        let this = Self { path, content };
-        if !has_checksum && let Err(why) = this.save() {
-            log::info!(error:% = why; "{why}; the file will get its checksum on the next write");
-        }
-        Ok(this)
+        Ok((Self { path, content }, has_checksum))
+    }
+
+    /// Rewrites the file if it is corrupt or missing, and returns its path in that case.
+    pub(crate) fn repair_file(&self) -> Result<Option<PathBuf>, OpenError> {
+        json_file::rewrite_if_corrupt(&self.path, &self.content)
     }
 
     /// Creates an identity in `dir` that replaces the quarantined identity in `former`. Does nothing if `dir` already
-    /// has an identity. The new identity has a new id, but the same ports and peers.
+    /// has an identity. The new identity has a new id, but the same ports and peers if those can be read.
     pub fn create_replacement_identity(former: &Path, dir: &Path) -> Result<(), IdentityError> {
-        let exists = |dir: &Path| {
-            let path = dir.join(FILE);
-            path.try_exists().map_err(|cause| IdentityError::Io { path, cause })
-        };
-        if exists(dir)? || !exists(former)? {
+        let path = dir.join(FILE);
+        if path.try_exists().map_err(|cause| IdentityError::Io { path, cause })? {
             return Ok(());
         }
-        let Self { content, .. } = Self::open(former, true)?;
+        let content = match Self::read(former) {
+            Ok((former, _)) => former.content,
+            Err(IdentityError::Corrupt { .. } | IdentityError::Missing { .. }) => {
+                IdentityFile { version: VERSION, ..IdentityFile::default() }
+            }
+            Err(error) => return Err(error),
+        };
         let content = IdentityFile {
             id: world::uuid(),
             bootstrap_claim: None,

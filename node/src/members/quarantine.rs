@@ -1,5 +1,5 @@
-//! Moves the data of a rolled-back node into a quarantine directory, so that the node can start with a new identity
-//! without deleting any data.
+//! Moves the data of a rolled-back or corrupt node into a quarantine directory, so that the node can start with a new
+//! identity without deleting any data.
 //!
 //! The data directory may be a mount point, which cannot be renamed, so its entries are moved one by one. A marker file
 //! with the name of the quarantine directory is written first, so that the next start can finish the move after a
@@ -12,11 +12,17 @@ use std::path::{Component, Path};
 use uuid::Uuid;
 
 use crate::members::identity::Identity;
+use crate::storage::log::create_dir_durably;
+use crate::storage::ring::RingMember;
 
 /// The marker file, which exists until all data has been moved.
 const MARKER: &str = "setting-aside";
 /// The prefix of the quarantine directory's name.
 const PREFIX: &str = "set-aside-";
+/// The suffixes of that name for corrupt data, without and with the ring. As part of the marker, they tell the next
+/// start what to do after a crash.
+const CORRUPT: &str = "-corrupt";
+const CORRUPT_WITH_RING: &str = "-corrupt-with-ring";
 /// The files and directories to quarantine (see docs/internals/storage.md). The lock file stays because other processes
 /// may be waiting for it, and `ring` stays so that the new node can hand its records to their owners. Temporary files
 /// left by a crash also stay, because the node overwrites them.
@@ -28,9 +34,18 @@ const NODE_ENTRIES: [&str; 8] = ["canary", "format", "identity.json", "log", "re
 /// # Errors
 /// Fails if an entry cannot be moved. The next start moves the remaining entries.
 pub fn quarantine_data_dir(dir: &Path) -> io::Result<()> {
+    start_quarantine(dir, "")
+}
+
+/// Like [`quarantine_data_dir`], but any of the files may be corrupt or missing, including the identity.
+pub(crate) fn quarantine_corrupt_data(dir: &Path, includes_ring: bool) -> io::Result<()> {
+    start_quarantine(dir, if includes_ring { CORRUPT_WITH_RING } else { CORRUPT })
+}
+
+fn start_quarantine(dir: &Path, suffix: &str) -> io::Result<()> {
     let temporary = dir.join(MARKER).with_extension("new");
     let mut marker = File::create(&temporary)?;
-    write!(marker, "{PREFIX}{}", Uuid::new_v4())?;
+    write!(marker, "{PREFIX}{}{suffix}", Uuid::new_v4())?;
     marker.sync_all()?;
     fs::rename(&temporary, dir.join(MARKER))?;
     fsync_dir(dir)?;
@@ -56,9 +71,10 @@ pub fn finish_quarantine(dir: &Path) -> io::Result<()> {
             format!("{MARKER} does not name a quarantine directory"),
         ));
     }
-    let into = dir.join(name);
+    let into = dir.join(&name);
+    let includes_ring = name.ends_with(CORRUPT_WITH_RING);
     fs::create_dir_all(&into)?;
-    for name in NODE_ENTRIES {
+    for name in NODE_ENTRIES.into_iter().chain(includes_ring.then_some("ring")) {
         let here = dir.join(name);
         let there = into.join(name);
         // After a crash, the identity in `dir` may already be the new identity, which must stay in place.
@@ -68,7 +84,15 @@ pub fn finish_quarantine(dir: &Path) -> io::Result<()> {
     }
     fsync_dir(&into)?;
     fsync_dir(dir)?;
-    Identity::create_replacement_identity(&into, dir).map_err(io::Error::other)?;
+    // The ring's member number tells the cluster that the old member's records will never return, so that it need not
+    // keep tombstones for them.
+    if includes_ring && let Ok(Some(member)) = RingMember::read(&into.join("ring")) {
+        create_dir_durably(&dir.join("ring"))?;
+        member.write(&dir.join("ring"))?;
+    }
+    if name.contains(CORRUPT) || into.join("identity.json").try_exists()? {
+        Identity::create_replacement_identity(&into, dir).map_err(io::Error::other)?;
+    }
     fs::remove_file(dir.join(MARKER))?;
     fsync_dir(dir)?;
     log::warn!(
@@ -77,6 +101,22 @@ pub fn finish_quarantine(dir: &Path) -> io::Result<()> {
         into.display()
     );
     Ok(())
+}
+
+/// Returns the size of all quarantined files in the data directory `dir`. Files that cannot be read are not counted.
+pub(crate) fn quarantined_bytes(dir: &Path) -> u64 {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+    entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(PREFIX)).map(total_bytes).sum()
+}
+
+fn total_bytes(entry: fs::DirEntry) -> u64 {
+    match entry.metadata() {
+        Ok(metadata) if metadata.is_dir() => {
+            fs::read_dir(entry.path()).into_iter().flatten().flatten().map(total_bytes).sum()
+        }
+        Ok(metadata) => metadata.len(),
+        Err(_) => 0,
+    }
 }
 
 fn fsync_dir(dir: &Path) -> io::Result<()> {

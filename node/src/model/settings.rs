@@ -18,6 +18,17 @@ pub const REPLACE_AFTER: &str = "replace_after";
 pub const HISTORY_KEEP: &str = "history_keep";
 /// The size limit of the history. Beyond it, the oldest revisions are dropped early.
 pub const HISTORY_SIZE: &str = "history_size";
+/// How often each node scrubs its data and compares it with the other replicas.
+pub const CHECK_INTERVAL: &str = "check_interval";
+/// How many bytes per second a scrub reads.
+pub const SCRUB_RATE: &str = "scrub_rate";
+/// Whether a node with corruption that it cannot repair rejoins as a new node: `on` or `off`.
+pub const AUTO_REBUILD: &str = "auto_rebuild";
+/// When a node last asked for a comparison, in seconds since 1970. Each replica computes a digest of its state as of
+/// the log entry that writes this setting.
+pub const COMPARISON_REQUESTED: &str = "comparison_requested";
+/// The prefix of the setting that records the last rebuild that the leader permitted. The node's name follows.
+pub const REBUILD: &str = "rebuild/";
 /// The setting that pauses automatic compaction. Its value is the log time at which the pause ends. Until then,
 /// `history_keep` is ignored and `history_size` is quadrupled.
 pub const RETENTION_PAUSED: &str = "retention_paused";
@@ -51,6 +62,37 @@ pub const DEFAULT_HISTORY_SIZE: u64 = 8 << 30;
 /// The minimum of `history_size`. A lower limit would be pointless, because the history always has at least one file of
 /// up to 4 MiB.
 pub const MIN_HISTORY: u64 = 1 << 20;
+
+/// The default of `check_interval`. Corruption is harmless unless it hits all copies within one interval.
+const DEFAULT_CHECK_INTERVAL: Duration = Duration::from_secs(24 * 3_600);
+/// The default of `scrub_rate`, at which 16 GB take about half an hour.
+const DEFAULT_SCRUB_RATE: u64 = 8 << 20;
+
+/// Returns how often each node scrubs and compares its data.
+pub fn check_interval(configuration: &BTreeMap<String, String>) -> Duration {
+    configuration
+        .get(CHECK_INTERVAL)
+        .and_then(|text| text.parse().ok())
+        .map_or(DEFAULT_CHECK_INTERVAL, |Span(interval)| interval)
+}
+
+/// Returns how many bytes per second a scrub reads, which is never 0.
+pub fn scrub_rate(configuration: &BTreeMap<String, String>) -> u64 {
+    configuration
+        .get(SCRUB_RATE)
+        .and_then(|text| text.parse().ok())
+        .map_or(DEFAULT_SCRUB_RATE, |Size(bytes)| bytes.max(1))
+}
+
+/// Returns whether nodes may rebuild themselves.
+pub fn is_auto_rebuild_on(configuration: &BTreeMap<String, String>) -> bool {
+    configuration.get(AUTO_REBUILD).is_none_or(|text| text == "on")
+}
+
+/// Returns when a node last asked for a comparison, as the time since 1970.
+pub fn comparison_request_time(configuration: &BTreeMap<String, String>) -> Option<Duration> {
+    configuration.get(COMPARISON_REQUESTED)?.parse().ok().map(Duration::from_secs)
+}
 
 /// Returns how long the history keeps a revision.
 pub fn history_retention_period(configuration: &BTreeMap<String, String>) -> Duration {
@@ -117,7 +159,9 @@ pub fn restored_from(configuration: &BTreeMap<String, String>) -> Option<Restore
 /// Returns whether the setting `name` is carried over when a backup is restored. Settings about individual nodes are
 /// not, because they are meaningless in the new cluster.
 pub fn is_kept_by_restore(name: &str) -> bool {
-    [VOTERS, MIN_VOTERS, REPLACE_AFTER, HISTORY_KEEP, HISTORY_SIZE].contains(&name) || name.starts_with(REPLACED)
+    [VOTERS, MIN_VOTERS, REPLACE_AFTER, HISTORY_KEEP, HISTORY_SIZE, CHECK_INTERVAL, SCRUB_RATE, AUTO_REBUILD]
+        .contains(&name)
+        || name.starts_with(REPLACED)
 }
 
 /// Returns whether retention is paused at this log time; see [`RETENTION_PAUSED`].

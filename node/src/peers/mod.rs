@@ -18,21 +18,25 @@ pub(crate) mod rpc;
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::BytesMut;
 pub(crate) use error::ConnectError;
 use error::{DeclineReason, TransportError};
 use greeting::{Hello, Welcome};
-use muster_cluster::runtime::Cluster;
+use muster_cluster::keyring::Keyring;
 /// The read half of a connection.
 pub(crate) use muster_cluster::runtime::PeerReader;
 /// A connection to or from a peer, on which the cluster library has completed its own handshake.
 pub use muster_cluster::runtime::PeerStream;
 /// The write half of a connection.
 pub(crate) use muster_cluster::runtime::PeerWriter;
+use muster_cluster::runtime::{Cluster, Options, TimestampStore};
+use muster_cluster::swim::{Config, HlcTimestamp};
 use parking_lot::Mutex;
+use tokio::io::AsyncWriteExt;
 use tokio::sync::watch;
 use uuid::Uuid;
 
@@ -81,6 +85,39 @@ impl Peers {
     /// `cluster_id`.
     pub fn new(gossip: Cluster, cluster_id: watch::Receiver<Option<Uuid>>, why_refused: PeerFilter) -> Self {
         Self { gossip, cluster_id, peer_filter: why_refused, statuses: Arc::default() }
+    }
+
+    /// Creates a handle for a node that stays out of gossip, and so can dial other nodes only by their addresses.
+    pub(crate) async fn without_members(
+        cluster_name: &str,
+        me: Uuid,
+        keys: Keyring,
+        cluster_id: watch::Receiver<Option<Uuid>>,
+    ) -> io::Result<Self> {
+        let (udp, tcp) = port::bind((Ipv4Addr::LOCALHOST, 0).into()).await?;
+        let mut options = Options::new(Config::lan(cluster_name), me, tcp.local_addr()?, NoDisk);
+        options.keys = keys;
+        let (gossip, _) = Cluster::start(options, udp, tcp).await.map_err(io::Error::other)?;
+        Ok(Self::new(gossip, cluster_id, |_| None))
+    }
+
+    /// Sends one request to the node at `address` as a member of `cluster_id`, even if gossip does not know that node.
+    /// Returns `None` on any failure. There is no timeout.
+    pub(crate) async fn call_address<Q: rpc::Request>(
+        &self,
+        address: SocketAddr,
+        cluster_id: Uuid,
+        kind: u8,
+        request: Q,
+    ) -> Option<Q::Response> {
+        let mut stream = self.gossip.open_stream(address, kind).await.ok()?;
+        let hello = Hello { cluster_id: Some(cluster_id) };
+        let Ok(Some(Welcome::Granted)) = greeting::perform_handshake(&mut stream, &hello).await else { return None };
+        let mut buffer = BytesMut::new();
+        frame::encode_frame(&mut buffer, 0, &request).ok()?;
+        stream.write_all(&buffer).await.ok()?;
+        let (_, response) = frame::FrameReader::new(stream).next_frame().await.ok()??;
+        Some(response)
     }
 
     /// Asks the node at `address` for its node id and its cluster id, even if gossip does not know that node. Returns
@@ -155,23 +192,21 @@ impl Peers {
     }
 }
 
+/// Stores no incarnation, for a node that never joins gossip.
+struct NoDisk;
+
+impl TimestampStore for NoDisk {
+    fn load(&mut self) -> io::Result<HlcTimestamp> {
+        Ok(HlcTimestamp::ZERO)
+    }
+
+    fn store(&mut self, _: HlcTimestamp) -> io::Result<()> {
+        Ok(())
+    }
+}
+
 /// Returns the `Peers` of a node that knows no other node, for tests.
 #[cfg(test)]
 pub(crate) async fn peers_without_members(me: Uuid, cluster_id: watch::Receiver<Option<Uuid>>) -> Peers {
-    use muster_cluster::runtime::{Options, TimestampStore};
-    use muster_cluster::swim::{Config, HlcTimestamp};
-
-    struct NoDisk;
-    impl TimestampStore for NoDisk {
-        fn load(&mut self) -> io::Result<HlcTimestamp> {
-            Ok(HlcTimestamp::ZERO)
-        }
-
-        fn store(&mut self, _: HlcTimestamp) -> io::Result<()> {
-            Ok(())
-        }
-    }
-    let (udp, tcp) = port::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
-    let options = Options::new(Config::lan("test"), me, tcp.local_addr().unwrap(), NoDisk);
-    Peers::new(Cluster::start(options, udp, tcp).await.unwrap().0, cluster_id, |_| None)
+    Peers::without_members("test", me, Keyring::default(), cluster_id).await.unwrap()
 }

@@ -21,6 +21,7 @@ use crate::members::peer_keys::PeerKeys;
 use crate::model::{Author, ClusterVersion, Rejection, WriteError, settings};
 use crate::raft::health::{ClusterHealth, NodeReport};
 use crate::raft::{AdminRefusal, ClusterView, RaftRole, Replication};
+use crate::service::healer::Healer;
 use crate::service::inspector::Inspector;
 use crate::service::kv::Keyspace;
 use crate::service::lifecycle::Lifecycle;
@@ -36,6 +37,7 @@ pub(crate) struct Admin {
     pub(crate) flags: Arc<Flags>,
     pub(crate) keyspace: Arc<Keyspace>,
     pub(crate) ring: Arc<Ring>,
+    pub(crate) healer: Arc<Healer>,
     pub(crate) inspector: Arc<Inspector>,
     pub(crate) lifecycle: Arc<Lifecycle>,
     pub(crate) replication: Arc<Replication>,
@@ -232,6 +234,7 @@ impl Admin {
             disk: self.disk_status(),
             network: self.peer_links(&member_list),
             security: None,
+            integrity: Some(self.healer.status()),
             time_ms: Some(self.view.clock.now().as_millis() as u64),
             keys: self.storage.state().key_count(),
         }
@@ -302,6 +305,9 @@ impl Admin {
             replace_after: Span(settings::node_replacement_delay(&stored)).to_string(),
             history_keep: Span(settings::history_retention_period(&stored)).to_string(),
             history_size: Size(settings::history_size_limit(&stored)).to_string(),
+            check_interval: Some(Span(settings::check_interval(&stored)).to_string()),
+            scrub_rate: Some(Size(settings::scrub_rate(&stored)).to_string()),
+            auto_rebuild: Some(settings::is_auto_rebuild_on(&stored)),
         }
     }
 
@@ -325,18 +331,27 @@ impl Admin {
             settings::REPLACE_AFTER => {
                 settings::parse_replace_after(value).map_err(|error| invalid(error.to_string()))?.to_string()
             }
-            settings::HISTORY_KEEP => match value.parse::<Span>().map_err(|error| invalid(error.to_string()))? {
+            settings::HISTORY_KEEP | settings::CHECK_INTERVAL => match value
+                .parse::<Span>()
+                .map_err(|error| invalid(error.to_string()))?
+            {
                 Span(keep) if keep < Duration::from_secs(1) => return Err(invalid("must be at least 1s".to_owned())),
                 keep => keep.to_string(),
             },
-            settings::HISTORY_SIZE => match value.parse::<Size>().map_err(|error| invalid(error.to_string()))? {
-                Size(..settings::MIN_HISTORY) => return Err(invalid("must be at least 1MiB".to_owned())),
-                size => size.to_string(),
+            settings::HISTORY_SIZE | settings::SCRUB_RATE => {
+                match value.parse::<Size>().map_err(|error| invalid(error.to_string()))? {
+                    Size(bytes) if bytes < 1 << 20 => return Err(invalid("must be at least 1MiB".to_owned())),
+                    size => size.to_string(),
+                }
+            }
+            settings::AUTO_REBUILD => match value {
+                "on" | "off" => value.to_owned(),
+                _ => return Err(invalid(format!("invalid value `{value}`; expected `on` or `off`"))),
             },
             _ => {
                 let reason = format!(
                     "unknown setting `{name}`; valid settings are voters, min_voters, replace_after, \
-                     history_keep and history_size"
+                     history_keep, history_size, check_interval, scrub_rate and auto_rebuild"
                 );
                 return Err(AdminError::NotFound(reason));
             }

@@ -14,6 +14,7 @@ impl Admin {
     pub(crate) async fn collect_metrics(&self, into: &mut MetricsPage) {
         self.collect_replication_metrics(into);
         self.collect_health_metrics(into);
+        self.healer.collect_metrics(into);
         self.collect_keyspace_metrics(into);
         self.collect_disk_metrics(into);
         self.collect_gossip_metrics(into).await;
@@ -72,7 +73,7 @@ impl Admin {
         into.add_gauge("muster_lag_bytes", "Bytes of the log that this node has not applied.", own.lag.bytes);
         into.add_gauge(
             "muster_corrupt_files",
-            "Files that reads have found corrupt.",
+            "Files that are known to be corrupt.",
             self.storage.corrupt_files().len(),
         );
         if let Some(offset_ms) = own.clock_offset_ms {

@@ -2,6 +2,7 @@
 
 pub(crate) mod admin;
 pub(crate) mod backup;
+pub(crate) mod healer;
 pub(crate) mod inspector;
 pub(crate) mod inventory;
 pub mod kv;

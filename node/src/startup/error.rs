@@ -14,8 +14,9 @@ use crate::members::address::ResolveError;
 use crate::members::gossip::GossipError;
 use crate::members::identity::IdentityError;
 use crate::raft;
+use crate::service::healer::rebuild::RebuildCause;
 use crate::storage::state::StateError;
-use crate::storage::{KEEP_DATA_DIR, OpenError};
+use crate::storage::{KEEP_DATA_DIR, OpenError, Remedy, Storage};
 
 /// The advice that the operator gets after a fatal error in Raft or in the ring's storage.
 const CHECK_DISK_ADVICE: &str =
@@ -48,6 +49,12 @@ pub enum StartError {
     /// The data directory cannot be used.
     #[error(transparent)]
     Data(#[from] OpenError),
+    /// The ring's files cannot be used.
+    #[error(transparent)]
+    RingData(OpenError),
+    /// Raft has failed on a node with a file that is proven corrupt.
+    #[error("{0}")]
+    Corrupt(Box<Self>, RebuildCause),
     /// The identity cannot be used.
     #[error(transparent)]
     Identity(#[from] IdentityError),
@@ -146,6 +153,45 @@ pub enum StartError {
     /// The ring's storage stopped after a fatal error.
     #[error("stopped: {0}; {CHECK_DISK_ADVICE}")]
     RingFailed(#[source] StateError),
+}
+
+impl StartError {
+    /// Adds the corruption that `storage` has found to an error of Raft, which passes on its causes only as text.
+    /// Blocks.
+    pub(super) fn with_known_corruption(self, storage: &Storage) -> Self {
+        if storage.recheck_corrupt_files().is_err() {
+            return self;
+        }
+        let files = storage.corrupt_files();
+        let proven = files.iter().filter(|file| !file.in_ring).filter(|file| match file.remedy {
+            Remedy::Rebuild => true,
+            Remedy::FetchValue => storage.state().is_stopped_by_corruption(),
+            Remedy::DropHistory(_) | Remedy::None => false,
+        });
+        match RebuildCause::from_files(proven) {
+            Some(cause) => Self::Corrupt(Box::new(self), cause),
+            None => self,
+        }
+    }
+
+    /// Returns the cause for a rebuild if this error proves that a file is corrupt, truncated or missing. No other
+    /// error may lead to a rebuild.
+    pub(super) fn rebuild_cause(&self) -> Option<RebuildCause> {
+        let (message, includes_ring) = match self {
+            Self::Corrupt(_, cause) => return Some(cause.clone()),
+            Self::Data(OpenError::Corrupt(_))
+            | Self::Identity(IdentityError::Corrupt { .. } | IdentityError::Missing { .. }) => {
+                (self.to_string(), false)
+            }
+            Self::Incarnation { cause, .. } if cause.kind() == io::ErrorKind::InvalidData => (self.to_string(), false),
+            Self::RingData(OpenError::Corrupt(message)) => (message.clone(), true),
+            Self::RingFailed(error) if error.is_corruption() => (error.to_string(), true),
+            _ => return None,
+        };
+        // In all these messages, the advice for the operator follows the first semicolon.
+        let reason = message.split("; ").next().unwrap_or_default().to_owned();
+        Some(RebuildCause { reason, includes_ring })
+    }
 }
 
 impl From<GossipError> for StartError {

@@ -8,9 +8,11 @@
 //! cluster        --> read from disk, bootstrapped, or joined
 //! ```
 
+pub mod check;
 mod error;
 pub mod joining;
 pub mod parts;
+mod rebuild;
 pub mod recovery;
 pub mod restore;
 
@@ -72,10 +74,26 @@ pub fn run_node(mut flags: Flags) -> Result<(), StartError> {
     if RestoredData::is_restore_unfinished(&flags.data_dir) {
         return Err(StartError::RestoreUnfinished(flags.data_dir));
     }
+    // Load the credentials outside the restart loop, because the secret may come from a pipe, which can be read only
+    // once.
+    let tls = flags.tls.load_tls(&[flags.client_host_names(), flags.allowed_hosts.clone()].concat())?;
+    let peer_keys = open_peer_keys(&flags, tls.as_ref())?;
+    loop {
+        let result =
+            prepare_data_dir(&mut flags).and_then(|()| run_with_restarts(&flags, tls.as_ref(), peer_keys.as_ref()));
+        let Err(error) = result else { return Ok(()) };
+        if rebuild::quarantine_if_corrupt(error, &flags, tls.as_ref(), peer_keys.as_ref())?.is_break() {
+            return Ok(());
+        }
+    }
+}
+
+/// Finishes what an earlier run has left to do in the data directory.
+fn prepare_data_dir(flags: &mut Flags) -> Result<(), StartError> {
     // Check the data format first, so that the steps below never modify a data directory of an unsupported release.
     storage::check_format(&flags.data_dir)?;
     if quarantine::is_quarantine_unfinished(&flags.data_dir) {
-        run_quarantine_with_dir_locked(&flags, quarantine::finish_quarantine)?;
+        run_quarantine_with_dir_locked(flags, quarantine::finish_quarantine)?;
     }
     if recovery::is_recovery_unfinished(&flags.data_dir) {
         recovery::finish_interrupted_recovery(&flags.data_dir)?;
@@ -85,34 +103,36 @@ pub fn run_node(mut flags: Flags) -> Result<(), StartError> {
         logging::set_node_id(identity.id());
         if flags.leave_on_stop && identity.has_left_cluster() {
             info!("this node has left its cluster; rejoining as a new node");
-            run_quarantine_with_dir_locked(&flags, quarantine::quarantine_data_dir)?;
+            run_quarantine_with_dir_locked(flags, quarantine::quarantine_data_dir)?;
         }
         if identity.is_isolated() {
             info!("this node serves an isolated copy of a backup, and ignores --registry-address and --join");
-            flags = Flags { registry_address: Vec::new(), join: Vec::new(), ..flags };
+            flags.registry_address.clear();
+            flags.join.clear();
         }
     }
-    // Load the credentials outside the restart loop, because the secret may come from a pipe, which can be read only
-    // once.
-    let tls = flags.tls.load_tls(&[flags.client_host_names(), flags.allowed_hosts.clone()].concat())?;
-    let peer_keys = open_peer_keys(&flags, tls.as_ref())?;
+    Ok(())
+}
+
+fn run_with_restarts(flags: &Flags, tls: Option<&Tls>, peer_keys: Option<&PeerKeys>) -> Result<(), StartError> {
     loop {
         muster_listener::check_file_limit(1)?;
         let threads = worker_thread_count();
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(threads).enable_all().build()?;
-        let end = runtime.block_on(run_node_once(&flags, tls.clone(), peer_keys.clone()));
-        runtime.shutdown_timeout(if matches!(end, Err(_) | Ok(StopReason::Stopped)) {
-            STOP_TIMEOUT
-        } else {
-            RESTART_TIMEOUT
-        });
+        let end = runtime.block_on(run_node_once(flags, tls.cloned(), peer_keys.cloned()));
+        let exits = match &end {
+            Ok(reason) => *reason == StopReason::Stopped,
+            Err(error) => error.rebuild_cause().is_none(),
+        };
+        runtime.shutdown_timeout(if exits { STOP_TIMEOUT } else { RESTART_TIMEOUT });
         match end? {
             StopReason::Stopped => return Ok(()),
             // Restart in-process. The restarted node only tells clients that it has left the cluster.
             StopReason::Left => {}
             // Restart in-process. The restart moves the restored data into place and opens it.
             StopReason::Restored => {}
-            StopReason::RolledBack => run_quarantine_with_dir_locked(&flags, quarantine::quarantine_data_dir)?,
+            StopReason::RolledBack => run_quarantine_with_dir_locked(flags, quarantine::quarantine_data_dir)?,
+            StopReason::Rebuild(cause) => run_quarantine_with_dir_locked(flags, |dir| cause.quarantine(dir))?,
             StopReason::Reopen => {
                 info!(event = "disk_recovered"; "the disk has space again, reopening the data directory")
             }
@@ -179,7 +199,7 @@ fn refuse_etcd_data_dir(dir: &Path) -> Result<(), StartError> {
 }
 
 /// Locks the data directory and runs `how`, which starts or finishes a quarantine.
-fn run_quarantine_with_dir_locked(flags: &Flags, how: fn(&Path) -> io::Result<()>) -> Result<(), StartError> {
+fn run_quarantine_with_dir_locked(flags: &Flags, how: impl FnOnce(&Path) -> io::Result<()>) -> Result<(), StartError> {
     let dir = &flags.data_dir;
     let _lock = storage::lock_dir(dir)?;
     how(dir).map_err(|cause| StartError::Quarantine { dir: dir.clone(), cause })
@@ -409,6 +429,12 @@ fn start_discovery(
         return Ok(None);
     }
     let registration = data.build_registration(flags, http_at, peer_at);
+    let credentials = registry_credentials(flags, secret);
+    let discovery = Discovery::start(data.identity.id(), &flags.registry_address, &credentials, registration);
+    discovery.map(Some).map_err(StartError::Registry)
+}
+
+fn registry_credentials(flags: &Flags, secret: Option<SecretFile>) -> Credentials {
     let mut credentials = Credentials::default();
     credentials.ca = flags.registry_ca.clone().map(Source::File);
     credentials.issuer = secret.map(SecretFile::into_issuer);
@@ -417,8 +443,7 @@ fn start_discovery(
     if let (None, Some(cert), Some(key)) = (&flags.tls.secret, &flags.tls.tls_cert, &flags.tls.tls_key) {
         credentials.identity = Some((Source::file(cert), Source::file(key)));
     }
-    let discovery = Discovery::start(data.identity.id(), &flags.registry_address, &credentials, registration);
-    discovery.map(Some).map_err(StartError::Registry)
+    credentials
 }
 
 /// Serves a notice that this node has left its cluster, until a stop signal arrives. If the process exited instead, a

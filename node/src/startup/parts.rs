@@ -24,6 +24,8 @@ use crate::model::settings;
 use crate::peers::Peers;
 use crate::raft::{self, Compaction, Eligibility, Replication};
 use crate::service::admin::Admin;
+use crate::service::healer::Healer;
+pub use crate::service::healer::rebuild::RebuildCause;
 use crate::service::inspector::Inspector;
 use crate::service::kv::Keyspace;
 use crate::service::lifecycle::Lifecycle;
@@ -37,7 +39,7 @@ use crate::startup::joining::ClusterJoiner;
 use crate::storage::{Storage, StorageOptions};
 
 /// Why the node stopped running.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StopReason {
     /// The node received a stop signal.
     Stopped,
@@ -46,6 +48,8 @@ pub enum StopReason {
     /// The data directory is an old copy, for example from a VM snapshot. The node must quarantine it and rejoin as a
     /// new node.
     RolledBack,
+    /// The data is corrupt, and the leader has permitted the node to quarantine it and rejoin as a new node.
+    Rebuild(RebuildCause),
     /// The storage engine ran out of disk space, and space is available again. The data directory must be reopened.
     Reopen,
     /// This node will bootstrap the cluster from a backup, and must restart to move the restored data into place.
@@ -75,7 +79,7 @@ impl DataDir {
         storage.purge_log_if_disk_full();
         let mut identity = Identity::open(&flags.data_dir, storage.cluster_id().is_some())?;
         if identity.has_ring_data() && !identity.has_left_cluster() {
-            storage.check_ring_files_exist()?;
+            storage.check_ring_files_exist().map_err(StartError::RingData)?;
         }
         if storage.cluster_id().is_none()
             && !identity.must_rejoin_cluster()
@@ -170,7 +174,8 @@ impl NodeParts {
         let peers = Peers::new(gossip.cluster.clone(), storage.subscribe_cluster_id(), why_refused);
         let members = gossip.members.clone();
         let replication =
-            Replication::start(options, storage.clone(), peers, storage.subscribe_cluster_id(), members).await?;
+            Replication::start(options, storage.clone(), peers, storage.subscribe_cluster_id(), members).await;
+        let replication = replication.map_err(|error| StartError::from(error).with_known_corruption(&storage))?;
         let keyspace = Arc::new(Keyspace::new(&replication, &storage));
         let ring = Ring::start(&replication, keyspace.clone(), storage.clone(), &context, gossip.members.clone());
         let metadata = gossip.own_metadata.clone();
@@ -179,7 +184,11 @@ impl NodeParts {
         let lifecycle = Arc::new(lifecycle);
         let (waits_for, waiting) = watch::channel(None);
         let inspector = Arc::new(Inspector::new(&replication));
+        let healer =
+            Healer::new(context.clone(), replication.clone(), keyspace.clone(), ring.ring.clone(), storage.clone());
+        let healer = Arc::new(healer);
         let admin = Admin {
+            healer: healer.clone(),
             inspector: inspector.clone(),
             flags: context.flags.clone(),
             keyspace: keyspace.clone(),
@@ -204,7 +213,7 @@ impl NodeParts {
             ring: ring.ring.clone(),
             join_wait_reason: waits_for,
         };
-        joining.spawn_peer_acceptor(inspector, incoming);
+        joining.spawn_peer_acceptor(inspector, healer, incoming);
         let id = joining.gossip.cluster.id();
         let gossip = joining.gossip.cluster.clone();
         Ok(Self { id, keyspace, ring, replication, lifecycle, admin: Arc::new(admin), gossip, joining })
@@ -292,7 +301,7 @@ impl NodeParts {
         tokio::select! {
             joined = self.joining.run() => joined.map(|()| StopReason::Restored),
             never = taking_over => never,
-            never = self.joining.storage.run_corruption_rechecks() => match never {},
+            cause = self.admin.healer.run() => Ok(StopReason::Rebuild(cause)),
             Ok(()) = until(|now| now.removed) => self.record_cluster_departure().await,
             Ok(()) = until(|now| now.may_quarantine_data) => Ok(StopReason::RolledBack),
             dir = self.joining.storage.wait_until_dir_removed() => Err(StartError::DataDirGone(dir.to_owned())),
@@ -302,14 +311,14 @@ impl NodeParts {
             },
             error = self.replication.wait_for_failure() => match self.joining.storage.state().ran_out_of_space() {
                 true => Ok(StopReason::Reopen),
-                false => Err(StartError::RaftFailed(error)),
+                false => Err(StartError::RaftFailed(error).with_known_corruption(&self.joining.storage)),
             },
         }
     }
 }
 
 /// Reads this node's last gossip incarnation, or 0 if there is none.
-fn read_last_incarnation(dir: &Path) -> Result<u64, StartError> {
+pub(super) fn read_last_incarnation(dir: &Path) -> Result<u64, StartError> {
     let path = dir.join(INCARNATION_FILE);
     let stamp = TimestampFile::new(path.clone()).load().map_err(|cause| StartError::Incarnation { path, cause })?;
     Ok(stamp.to_bits())

@@ -1,4 +1,4 @@
-//! Remembers the files that reads have found corrupt, truncated or missing.
+//! Remembers the files that reads or the scrub have found corrupt, truncated or missing.
 //!
 //! ```text
 //! read fails ──> report ──> mark, in memory and in `corrupt.json` ──> Storage::corrupt_files
@@ -17,16 +17,17 @@
 
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use super::json_file;
-use super::state::StateError;
+use super::state::{RepairQueue, StateError};
+use super::{OpenError, json_file};
 
 /// The advice to the operator in errors about corrupt data that a running node has found.
 pub(super) const ASK_DOCTOR: &str =
-    "keep this node's data directory, and run `muster doctor`, which says when this node can be replaced";
+    "keep this node's data directory, and run `muster doctor` to see whether the node can repair itself";
 
 /// The advice to the operator in errors that prevent a node from opening its data directory.
 pub const KEEP_DATA_DIR: &str = "keep the data directory (move it, never delete it), because it may have the only copy \
@@ -48,6 +49,21 @@ pub struct CorruptFile {
     pub in_ring: bool,
     /// What is wrong with the file. The text includes no advice for the operator.
     pub reason: String,
+    /// How the node can get rid of the corruption.
+    pub remedy: Remedy,
+}
+
+/// How a node can get rid of a piece of corrupt data.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Remedy {
+    /// Fetch the value from a peer.
+    FetchValue,
+    /// Drop the history up to the end of the segment at this address.
+    DropHistory(u64),
+    /// Quarantine the data, and join as a new node.
+    Rebuild,
+    /// Change nothing, because it is not proven which data is wrong.
+    None,
 }
 
 /// Identifies the data that was found corrupt, so that a later recheck can read the same data again.
@@ -75,6 +91,23 @@ pub(super) enum CorruptData {
         reuse_count: u64,
         offset: u64,
     },
+    /// A log's control file, or a file that says which tables are in use.
+    Metadata,
+    /// The state differs from the state that a majority of the voters agree on.
+    Diverged,
+    /// The state differs from another replica's, and there is no majority for either.
+    Disputed,
+}
+
+impl CorruptData {
+    fn remedy(self) -> Remedy {
+        match self {
+            Self::Value { .. } => Remedy::FetchValue,
+            Self::HistorySegment { address } => Remedy::DropHistory(address),
+            Self::Table { .. } | Self::LogRecord { .. } | Self::Metadata | Self::Diverged => Remedy::Rebuild,
+            Self::AnyTable | Self::Disputed => Remedy::None,
+        }
+    }
 }
 
 /// A corruption mark: a record that one piece of data in a file was found corrupt.
@@ -102,6 +135,13 @@ pub(super) enum RecheckResult {
     KeepIn(PathBuf),
 }
 
+impl RecheckResult {
+    /// Returns [`Self::Clear`] if the data was read successfully, and [`Self::Keep`] otherwise.
+    pub(super) fn from_read<T>(read: Result<T, StateError>) -> Self {
+        read.map_or(Self::Keep, |_| Self::Clear)
+    }
+}
+
 /// The list of known corruption in the files of one storage engine or one log.
 #[derive(Debug)]
 pub(super) struct CorruptionMarks {
@@ -111,12 +151,14 @@ pub(super) struct CorruptionMarks {
     /// The corruption marks as last written to disk, or `None` if saving is disabled. The lock is held while the file
     /// is written.
     saved: Mutex<Option<Vec<CorruptionMark>>>,
+    /// Where reads ask for the repair of a corrupt value. It is unset for a log, and outside a data directory.
+    pub(super) repair_queue: OnceLock<RepairQueue>,
 }
 
 impl CorruptionMarks {
     /// Creates an empty list of corruption marks that is never saved to disk.
     pub(super) fn in_memory(dir: &Path) -> Self {
-        Self { dir: dir.to_owned(), marks: Mutex::default(), saved: Mutex::new(None) }
+        Self { dir: dir.to_owned(), marks: Mutex::default(), saved: Mutex::new(None), repair_queue: OnceLock::new() }
     }
 
     /// Loads the corruption marks of the engine in `dir`.
@@ -137,8 +179,8 @@ impl CorruptionMarks {
             Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
             Err(error) => return Err(error),
         };
-        let this = Self { dir: dir.to_owned(), marks: Mutex::new(marks.clone()), saved: Mutex::new(Some(marks)) };
-        for (path, reason) in this.corrupt_files() {
+        let this = Self { marks: Mutex::new(marks.clone()), saved: Mutex::new(Some(marks)), ..Self::in_memory(dir) };
+        for (path, reason, _) in this.corrupt_files() {
             log::error!(
                 event = "corruption", path:% = path.display(), error:% = reason;
                 "{} was found corrupt before this start: {reason}",
@@ -172,12 +214,16 @@ impl CorruptionMarks {
         self.marks.lock().iter().map(|mark| mark.subject).collect()
     }
 
-    /// Returns the path of each corrupt file, with one reason per file. Does no disk I/O.
-    pub(super) fn corrupt_files(&self) -> Vec<(PathBuf, String)> {
-        let mut files: Vec<_> =
-            self.marks.lock().iter().map(|mark| (self.dir.join(&mark.file), mark.reason.clone())).collect();
-        files.sort_by(|(left, _), (right, _)| left.cmp(right));
-        files.dedup_by(|(later, _), (earlier, _)| later == earlier);
+    /// Returns the path of each corrupt file, with one reason and remedy per file. Does no disk I/O.
+    pub(super) fn corrupt_files(&self) -> Vec<(PathBuf, String, Remedy)> {
+        let mut files: Vec<_> = self
+            .marks
+            .lock()
+            .iter()
+            .map(|mark| (self.dir.join(&mark.file), mark.reason.clone(), mark.subject.remedy()))
+            .collect();
+        files.sort_by(|(left, ..), (right, ..)| left.cmp(right));
+        files.dedup_by(|(later, ..), (earlier, ..)| later == earlier);
         files
     }
 
@@ -197,8 +243,8 @@ impl CorruptionMarks {
             }
         }
         let after = self.corrupt_files();
-        for (path, _) in before {
-            if !after.iter().any(|(marked, _)| *marked == path) {
+        for (path, ..) in before {
+            if !after.iter().any(|(marked, ..)| *marked == path) {
                 log::info!(
                     event = "corruption_cleared", path:% = path.display();
                     "{} is no longer marked as corrupt",
@@ -207,6 +253,19 @@ impl CorruptionMarks {
             }
         }
         self.save();
+    }
+
+    /// Removes the corruption marks that `is_resolved` selects. Blocks.
+    pub(super) fn clear_if(&self, is_resolved: impl Fn(CorruptData) -> bool) {
+        self.recheck_all(|subject| if is_resolved(subject) { RecheckResult::Clear } else { RecheckResult::Keep });
+    }
+
+    /// Converts the error of a read, and marks `subject` if the error shows that the file is missing or truncated.
+    pub(super) fn classify_read_error(&self, subject: CorruptData, path: &Path, error: io::Error) -> StateError {
+        match missing_or_truncated_reason(&error) {
+            Some(reason) => self.record_corruption(subject, path, reason),
+            None => OpenError::io("read", path, error).into(),
+        }
     }
 
     /// Stops saving corruption marks to disk. Readers may outlive the engine, and must not create files in a directory

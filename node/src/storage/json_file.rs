@@ -5,12 +5,13 @@
 
 use std::fs::File;
 use std::io::{self, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use serde::Serialize;
 use serde::de::Error as _;
 use serde_json::{Error, Map, Value};
 
+use super::OpenError;
 use super::log::sync_dir;
 
 /// The checksum field: the CRC-32 (IEEE) of all other fields as compact JSON, in eight hexadecimal digits.
@@ -54,6 +55,17 @@ pub(crate) fn write_atomically(path: &Path, content: &impl Serialize) -> io::Res
     muster_cluster::world::disk::reached()?;
     std::fs::rename(&temporary, path)?;
     path.parent().map_or(Ok(()), sync_dir)
+}
+
+/// Writes `content` to the file at `path` if that file is corrupt or missing, and returns the path in that case.
+pub(crate) fn rewrite_if_corrupt(path: &Path, content: &impl Serialize) -> Result<Option<PathBuf>, OpenError> {
+    match super::scrub::read_uncached(path) {
+        Ok(text) if parse_and_verify(&text).is_ok() => return Ok(None),
+        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(OpenError::io("read", path, error)),
+        Ok(_) | Err(_) => {}
+    }
+    write_atomically(path, content).map_err(|error| OpenError::io("write", path, error))?;
+    Ok(Some(path.to_owned()))
 }
 
 #[cfg(test)]

@@ -12,18 +12,18 @@
 //!
 //! `docs/internals/storage.md` describes the formats, and how each kind of corruption is handled.
 
-use std::convert::Infallible;
 use std::fmt;
 use std::fs::{File, TryLockError};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use muster_api::users::KeyspaceKind;
 use muster_cluster::world::spawn_blocking;
 use muster_listener::IoCause;
 use parking_lot::Mutex;
 use tokio::runtime::{Handle, RuntimeFlavor};
-use tokio::sync::{Mutex as AsyncMutex, SetOnce, watch};
+use tokio::sync::{Mutex as AsyncMutex, SetOnce, mpsc, watch};
 use uuid::Uuid;
 
 mod canary;
@@ -31,11 +31,13 @@ mod corruption;
 mod disk;
 pub(crate) mod disk_reads;
 mod format;
+mod integrity;
 pub(crate) mod json_file;
 pub mod log;
 mod maintenance;
 mod position;
 pub mod ring;
+pub(crate) mod scrub;
 pub mod snapshot;
 pub mod state;
 
@@ -44,8 +46,9 @@ pub(crate) mod fuzz;
 #[cfg(test)]
 mod tests;
 
-pub use corruption::{CorruptFile, KEEP_DATA_DIR};
+pub use corruption::{CorruptFile, KEEP_DATA_DIR, Remedy};
 pub use disk::{DiskSpace, DiskState};
+pub(crate) use integrity::verify_offline;
 pub use position::Position;
 
 use self::canary::Canary;
@@ -53,14 +56,14 @@ use self::format::{FORMAT_FILE, Format, FormatFile, OLDEST_FORMAT, format_for_ve
 use self::log::{Log, LogOptions};
 use self::maintenance::Maintenance;
 use self::ring::{RingMember, RingSpace, RingStore, RingStoreFailure};
-use self::state::{State, StateError};
+use self::state::{RepairRequest, State, StateError};
 use crate::model::ClusterVersion;
 
 /// The disk space reserved for the state engine's tables and for deletes.
 const DISK_RESERVE_BYTES: u64 = 64 << 20;
 
-/// How often the files that are marked as corrupt are read again.
-const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// The most reads that can wait for a repair, which is more than there are threads for reads.
+const REPAIR_QUEUE_CAPACITY: usize = 64;
 
 /// The name of the subdirectory that holds the ring keyspace.
 const RING: &str = "ring";
@@ -80,6 +83,9 @@ pub struct Storage {
     ring: Arc<AsyncMutex<()>>,
     canary: Canary,
     ring_space: Arc<RingSpace>,
+    /// Both ends of the queue in which reads ask for the repair of a value.
+    repair_sender: mpsc::Sender<RepairRequest>,
+    repair_requests: AsyncMutex<mpsc::Receiver<RepairRequest>>,
     /// The data directory is locked while this file is open.
     _lock: File,
 }
@@ -105,6 +111,13 @@ impl Default for StorageOptions {
             reserve_bytes: DISK_RESERVE_BYTES,
         }
     }
+}
+
+/// Whether opening a file may clean up after a crash.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Access {
+    ReadWrite,
+    ReadOnly,
 }
 
 /// Why a data directory cannot be used. Each message is a single line that tells the operator what to do.
@@ -186,7 +199,7 @@ impl OpenError {
         ))
     }
 
-    fn corrupt(path: &Path, offset: u64, what: &str) -> Self {
+    pub(crate) fn corrupt(path: &Path, offset: u64, what: &str) -> Self {
         Self::Corrupt(format!(
             "{}: corrupt at byte {offset}: {what}; check the disk, and {KEEP_DATA_DIR}",
             path.display()
@@ -221,16 +234,19 @@ impl Storage {
         let format = Arc::new(Format { dir: dir.to_owned(), file: Mutex::new(file) });
         let mut state = State::open(&dir.join("state"), options.cache_bytes)?;
         state.format = Some(format.clone());
-        check_state_covers_purged_entries(dir, &log, &state)?;
+        check_state_covers_purged_entries(dir, log.bounds().purged, state.applied())?;
         let state = Arc::new(state);
         let log = Arc::new(log);
         let ring_space = Arc::new(RingSpace::default());
 
         // Start the background threads.
-        let canary = Canary::start(dir, FORMAT_FILE, log.disk_monitor().clone());
+        let canary = Canary::start(dir, "lock", log.disk_monitor().clone());
         let canary = canary.map_err(|error| OpenError::io("start the disk check in", dir, error))?;
         let maintenance = Maintenance::start(state.clone(), ring_space.clone(), log.disk_monitor().clone());
-        Ok(Self {
+        let (repair_sender, repair_requests) = mpsc::channel(REPAIR_QUEUE_CAPACITY);
+        let this = Self {
+            repair_sender,
+            repair_requests: repair_requests.into(),
             dir: dir.to_owned(),
             options: options.clone(),
             ring: Arc::default(),
@@ -242,7 +258,9 @@ impl Storage {
             cluster_id: watch::Sender::new(cluster_id),
             format,
             _lock: lock,
-        })
+        };
+        this.connect_repair_queue(KeyspaceKind::Kv)?;
+        Ok(this)
     }
 
     /// Returns the log.
@@ -307,40 +325,8 @@ impl Storage {
         let opened = spawn_blocking(open).await.map_err(|error| StateError::TaskFailed(error.to_string()))?;
         let store = opened.map_err(StateError::Open)?;
         self.ring_space.track_store(&store);
+        self.connect_repair_queue(KeyspaceKind::Ring)?;
         Ok(store)
-    }
-
-    /// Lists the files that reads have found corrupt, truncated or missing, including findings from before a restart.
-    /// Does no disk I/O.
-    pub fn corrupt_files(&self) -> Vec<CorruptFile> {
-        let marked =
-            [self.log.corruption_marks().corrupt_files(), self.state.corrupt_files(), self.ring_space.corrupt_files()];
-        let mut files = Vec::new();
-        for (path, reason) in marked.into_iter().flatten() {
-            let path = path.strip_prefix(&self.dir).unwrap_or(&path);
-            files.push(CorruptFile { path: path.display().to_string(), in_ring: path.starts_with(RING), reason });
-        }
-        files
-    }
-
-    /// Keeps [`Self::corrupt_files`] current: periodically removes from that list the files that are intact again, or
-    /// were deleted or replaced.
-    pub(crate) async fn run_corruption_rechecks(self: &Arc<Self>) -> Infallible {
-        loop {
-            if !self.corrupt_files().is_empty() {
-                let storage = self.clone();
-                if let Err(error) = spawn_blocking(move || storage.recheck_corrupt_files()).await {
-                    ::log::error!(error:%; "failed to recheck the corrupt files: {error}");
-                }
-            }
-            tokio::time::sleep(RECHECK_INTERVAL).await;
-        }
-    }
-
-    fn recheck_corrupt_files(&self) {
-        self.log.recheck_corrupt_files();
-        self.state.recheck_corrupt_files();
-        self.ring_space.recheck_corrupt_files();
     }
 
     /// Sets whether the simulated disk counts as full. A full disk is simulated by claiming all space for a table
@@ -544,9 +530,13 @@ fn path_exists(path: &Path) -> Result<bool, OpenError> {
 }
 
 /// Checks that the state has applied every entry that was purged from the log.
-fn check_state_covers_purged_entries(dir: &Path, log: &Log, state: &State) -> Result<(), OpenError> {
-    let applied = state.applied().map(|applied| applied.index);
-    let purged = log.bounds().purged.map(|purged| purged.index);
+fn check_state_covers_purged_entries(
+    dir: &Path,
+    purged: Option<Position>,
+    applied: Option<Position>,
+) -> Result<(), OpenError> {
+    let applied = applied.map(|applied| applied.index);
+    let purged = purged.map(|purged| purged.index);
     if applied >= purged {
         return Ok(());
     }

@@ -125,7 +125,7 @@ fn flip(path: &Path, offset: usize) {
 }
 
 fn corrupt_paths(storage: &Storage) -> Vec<(String, bool)> {
-    storage.recheck_corrupt_files();
+    storage.recheck_corrupt_files().unwrap();
     storage.corrupt_files().into_iter().map(|file| (file.path, file.in_ring)).collect()
 }
 

@@ -38,6 +38,7 @@ fn status(n: u128, leader: Option<u128>) -> Status {
         committed_index: 1,
         applied_index: 1,
         oldest_revision: None,
+        integrity: None,
         revision: 1,
         voters: vec![replica(1), replica(2), replica(3)],
         learners: Vec::new(),

@@ -317,7 +317,12 @@ impl From<ReadError> for ApiError {
             ReadError::NoLeader(_) => Self::new(ErrorCode::NoLeader, message),
             ReadError::TooStale(_) => Self::new(ErrorCode::TooStale, message),
             ReadError::NotReady(_) => Self::new(ErrorCode::NotReady, message),
-            ReadError::Storage(_) => Self::internal(message),
+            ReadError::Storage(_) => Self {
+                message:
+                    "this node failed to read its data, which may be corrupt; run `muster check`, or try another node"
+                        .into(),
+                ..Self::internal(message)
+            },
         }
     }
 }

@@ -114,6 +114,10 @@ fn measure_stored_reads(storage: &Storage, reads: &StoredReads<'_>) -> Result<Co
     let mut cost = Cost::default();
     for key in reads.keys_whose_values_are_read() {
         cost.values += reader.value_len(key)?;
+        // A replica that cannot read the value would have to stop, so find that out before the write is in the log.
+        if cost.values <= MAX_STORED_BYTES {
+            reader.get(key, None)?;
+        }
     }
     for keys in &reads.ranges {
         cost.ranges += reader.stored_size_of_keys(keys, MAX_STORED_BYTES.saturating_sub(cost.ranges))?;

@@ -57,6 +57,14 @@ impl Keyspace {
         origin: Origin,
         deadline: Instant,
     ) -> Result<TxnOutcome, WriteError> {
+        // A replica that cannot evaluate a condition has to stop, so find a corrupt value before the write is logged.
+        if txn.may_compare_large_values() {
+            let txn = txn.clone();
+            let trial = read_with_deadline(deadline, self.disk.scan(move |reader| reader.choose_txn_branches(&txn)));
+            if let Err(error @ ReadError::Storage(_)) = Box::pin(trial).await {
+                return Err(error.into());
+            }
+        }
         match self.submit_write(Operation::Txn(txn), origin, deadline).await? {
             Outcome::Txn { revision, path, existed } => Ok(TxnOutcome { revision, path, existed }),
             _ => Err(WriteError::IdempotencyMismatch),

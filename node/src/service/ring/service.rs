@@ -33,7 +33,8 @@ use crate::peers::{PeerStream, rpc};
 use crate::raft::Replication;
 use crate::service::kv::Keyspace;
 use crate::storage::Storage;
-use crate::storage::ring::RingStoreFailure;
+use crate::storage::ring::{RingStore, RingStoreFailure};
+use crate::storage::state::StateError;
 use crate::trace::{self, Phase};
 
 /// The timeout for fetching another node's repair status, which it serves from memory.
@@ -229,6 +230,18 @@ impl Ring {
             Some(self.handle_call(call).await)
         } else {
             self.shared.calls.call(id, call, within).await.ok()
+        }
+    }
+
+    /// Returns this node's records, opening them if necessary, or `None` if the node has none.
+    pub(crate) async fn local_store(&self) -> Result<Option<Arc<RingStore>>, StateError> {
+        let replica = &self.shared.replica;
+        if !replica.may_have_records() {
+            return Ok(None);
+        }
+        match replica.get_or_open_store().await {
+            Err(StateError::NotInRing) => Ok(None),
+            opened => opened.map(Some),
         }
     }
 

@@ -13,6 +13,8 @@ use crate::peers::PeerStream;
 use crate::peers::greeting::{self, Welcome};
 use crate::peers::limits::ConnectionLimits;
 use crate::raft::{CALL_STREAM, Replication};
+use crate::service::healer::Healer;
+use crate::service::healer::wire::HEALER_STREAM;
 use crate::service::inspector::{INSPECT_STREAM, Inspector};
 use crate::service::ring::{RING_STREAM, Ring};
 use crate::storage::Storage;
@@ -24,6 +26,7 @@ pub(super) struct PeerServices {
     pub(super) replication: Arc<Replication>,
     pub(super) ring: Arc<Ring>,
     pub(super) inspector: Arc<Inspector>,
+    pub(super) healer: Arc<Healer>,
     pub(super) members: watch::Receiver<Arc<MemberList>>,
     /// Whether this node started with data from `muster restore` and without a cluster.
     pub(super) is_restored: bool,
@@ -45,7 +48,7 @@ pub(super) async fn accept_peer_connections(services: PeerServices, mut incoming
 }
 
 async fn serve_peer_connection(services: PeerServices, from: Uuid, kind: u8, mut stream: PeerStream) -> io::Result<()> {
-    let PeerServices { storage, replication, ring, inspector, mut members, is_restored } = services;
+    let PeerServices { storage, replication, ring, inspector, healer, mut members, is_restored } = services;
     let Some(hello) = greeting::read_hello(&mut stream).await? else { return Ok(()) };
     let why_refused = |member_list: &MemberList| {
         replication.view.outdated_release_message(from, &member_list.members.get(&from)?.metadata)
@@ -82,6 +85,7 @@ async fn serve_peer_connection(services: PeerServices, from: Uuid, kind: u8, mut
         match welcome {
             Welcome::Granted if kind == RING_STREAM => ring.serve_connection(from, stream).await,
             Welcome::Granted if kind == INSPECT_STREAM => inspector.serve_connection(stream).await,
+            Welcome::Granted if kind == HEALER_STREAM => healer.serve_connection(from, stream).await,
             Welcome::Granted => replication.serve_peer_connection(from, kind, stream).await,
             _ => Ok(()),
         }

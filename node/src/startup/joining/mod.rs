@@ -26,6 +26,7 @@ use crate::members::context::NodeContext;
 use crate::members::gossip::Gossip;
 use crate::model::settings;
 use crate::raft::Replication;
+use crate::service::healer::Healer;
 use crate::service::inspector::Inspector;
 use crate::service::kv::Keyspace;
 use crate::service::ring::Ring;
@@ -47,12 +48,18 @@ pub struct ClusterJoiner {
 
 impl ClusterJoiner {
     /// Spawns the task that serves incoming peer connections.
-    pub(crate) fn spawn_peer_acceptor(&self, inspector: Arc<Inspector>, incoming: mpsc::Receiver<IncomingStream>) {
+    pub(crate) fn spawn_peer_acceptor(
+        &self,
+        inspector: Arc<Inspector>,
+        healer: Arc<Healer>,
+        incoming: mpsc::Receiver<IncomingStream>,
+    ) {
         let services = incoming::PeerServices {
             storage: self.storage.clone(),
             replication: self.replication.clone(),
             ring: self.ring.clone(),
             inspector,
+            healer,
             members: self.gossip.members.clone(),
             is_restored: self.context.restored.is_some(),
         };

@@ -34,6 +34,7 @@ use super::super::{OpenError, Position};
 use super::file::{LogFile, NoSpaceHandler, is_out_of_space_error, sync_dir};
 use super::record::{read_u32_le, read_u64_le};
 use super::segment::header_checksum;
+use crate::storage::Access;
 
 const MAGIC: &[u8; 8] = b"MUSTRCTL";
 const VERSION: u16 = 1;
@@ -106,8 +107,8 @@ impl ControlFile {
     }
 
     /// Opens the `control` file, and reads the vote and the log positions.
-    pub(super) fn open(path: &Path) -> Result<(Self, ControlContents), OpenError> {
-        let file = LogFile::open(path).map_err(|error| OpenError::io("open", path, error))?;
+    pub(super) fn open(path: &Path, access: Access) -> Result<(Self, ControlContents), OpenError> {
+        let file = LogFile::open(path, access).map_err(|error| OpenError::io("open", path, error))?;
         let bytes = file.read_at(0, 4 * SLOT as usize).map_err(|error| OpenError::io("read", path, error))?;
         let vote = newest_valid_slot(path, &bytes, [0, 1], "the vote")?;
         let watermarks = newest_valid_slot(path, &bytes, [2, 3], "the watermarks")?;
@@ -258,6 +259,16 @@ pub(super) fn parse_slot(bytes: &[u8], slot: u64) -> Slot {
     }
 }
 
+/// Returns whether the content of a control file has an intact copy of the vote and of the watermarks. One copy of each
+/// is enough, and the writer may be overwriting the other one.
+pub(super) fn has_vote_and_watermarks(bytes: &[u8]) -> bool {
+    [[0, 1], [2, 3]].into_iter().all(|copies: [u64; 2]| {
+        copies.into_iter().any(|slot| {
+            matches!(parse_slot(bytes.get((slot * SLOT) as usize..).unwrap_or_default(), slot), Slot::Valid(..))
+        })
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use std::sync::atomic::Ordering;
@@ -278,12 +289,15 @@ mod tests {
     #[test]
     fn the_last_vote_and_marks_are_read_again() {
         let (_dir, path, mut control) = fresh();
-        assert_eq!(ControlFile::open(&path).unwrap().1, ControlContents { vote: None, watermarks: watermarks(0) });
+        assert_eq!(
+            ControlFile::open(&path, Access::ReadWrite).unwrap().1,
+            ControlContents { vote: None, watermarks: watermarks(0) }
+        );
         for round in 1..5 {
             control.write_vote(&[round], &Err).unwrap();
             control.write_watermarks(watermarks(u64::from(round)), &Err).unwrap();
             let contents = ControlContents { vote: Some(vec![round]), watermarks: watermarks(u64::from(round)) };
-            assert_eq!(ControlFile::open(&path).unwrap().1, contents);
+            assert_eq!(ControlFile::open(&path, Access::ReadWrite).unwrap().1, contents);
         }
     }
 
@@ -299,7 +313,7 @@ mod tests {
                 let mut bytes = whole.clone();
                 bytes[slot * SLOT as usize + bit / 8] ^= 1 << (bit % 8);
                 std::fs::write(&path, bytes).unwrap();
-                assert_eq!(ControlFile::open(&path).unwrap().1, expected, "slot {slot}, bit {bit}");
+                assert_eq!(ControlFile::open(&path, Access::ReadWrite).unwrap().1, expected, "slot {slot}, bit {bit}");
             }
         }
         for slot in [0, 2] {
@@ -307,7 +321,7 @@ mod tests {
             bytes[slot * SLOT as usize] ^= 1;
             bytes[(slot + 1) * SLOT as usize] ^= 1;
             std::fs::write(&path, bytes).unwrap();
-            let refusal = ControlFile::open(&path).unwrap_err().to_string();
+            let refusal = ControlFile::open(&path, Access::ReadWrite).unwrap_err().to_string();
             assert!(refusal.contains("control") && refusal.contains("both copies"), "{refusal}");
         }
     }
@@ -332,7 +346,7 @@ mod tests {
             bytes[slot * SLOT as usize + 20] ^= 1;
             std::fs::write(&path, bytes).unwrap();
             assert_eq!(slots(&path)[slot], None);
-            let (mut control, found) = ControlFile::open(&path).unwrap();
+            let (mut control, found) = ControlFile::open(&path, Access::ReadWrite).unwrap();
             control.rewrite_vote_and_watermarks().unwrap();
             let [vote, other_vote, watermarks, other_watermarks] = slots(&path);
             assert!(vote.is_some() && vote == other_vote, "slot {slot}");
@@ -341,7 +355,10 @@ mod tests {
             control.write_vote(b"next", &Err).unwrap();
             control.write_watermarks(self::watermarks(8), &Err).unwrap();
             let next = ControlContents { vote: Some(b"next".to_vec()), watermarks: self::watermarks(8) };
-            assert_eq!((found.vote, ControlFile::open(&path).unwrap().1), (Some(b"vote".to_vec()), next));
+            assert_eq!(
+                (found.vote, ControlFile::open(&path, Access::ReadWrite).unwrap().1),
+                (Some(b"vote".to_vec()), next)
+            );
         }
     }
 
@@ -351,17 +368,17 @@ mod tests {
         control.write_vote(b"old", &Err).unwrap();
         control.write_slot(0, 3, b"new", &Err).unwrap();
         drop(control);
-        ControlFile::open(&path).unwrap().0.rewrite_vote_and_watermarks().unwrap();
+        ControlFile::open(&path, Access::ReadWrite).unwrap().0.rewrite_vote_and_watermarks().unwrap();
         assert_eq!(slots(&path)[..2], [Some((3, b"new".to_vec())), Some((3, b"new".to_vec()))]);
     }
 
     #[test]
     fn a_full_disk_prevents_no_start_but_a_failing_one_does() {
         let (_dir, path, _) = fresh();
-        let (mut full, _) = ControlFile::open(&path).unwrap();
+        let (mut full, _) = ControlFile::open(&path, Access::ReadWrite).unwrap();
         full.file.faults.overwrites.store(1, Ordering::SeqCst);
         full.rewrite_vote_and_watermarks().unwrap();
-        let (mut failing, _) = ControlFile::open(&path).unwrap();
+        let (mut failing, _) = ControlFile::open(&path, Access::ReadWrite).unwrap();
         failing.file.faults.sync.store(true, Ordering::SeqCst);
         assert!(matches!(failing.rewrite_vote_and_watermarks(), Err(OpenError::Io(line)) if line.contains("control")));
     }

@@ -55,7 +55,7 @@ pub(super) fn can_create_segments(_: &SpareSegments) -> bool {
 }
 
 /// Returns the bytes available to this process on the file system of `dir`, or `None` if the OS does not report them.
-pub(in crate::storage) fn free_bytes(dir: &Path) -> Option<u64> {
+pub(crate) fn free_bytes(dir: &Path) -> Option<u64> {
     let stat = rustix::fs::statvfs(dir).ok()?;
     Some(stat.f_bavail.saturating_mul(stat.f_frsize))
 }

@@ -16,6 +16,7 @@ use std::sync::atomic::Ordering;
 use muster_listener::IoCause;
 
 use super::driver::UnsyncedWrites;
+use crate::storage::Access;
 
 /// The buffer for zeroing segments. It is only 16 KiB, because Linux caches a larger write as one large page (folio),
 /// and every later fsync would scan that whole page.
@@ -63,8 +64,8 @@ pub(super) struct LogFile {
 }
 
 impl LogFile {
-    pub(super) fn open(path: &Path) -> io::Result<Self> {
-        Self::open_with_options(path, OpenOptions::new().read(true).write(true))
+    pub(super) fn open(path: &Path, access: Access) -> io::Result<Self> {
+        Self::open_with_options(path, OpenOptions::new().read(true).write(access == Access::ReadWrite))
     }
 
     pub(super) fn create(path: &Path) -> io::Result<Self> {

@@ -23,7 +23,7 @@
 //! `docs/internals/storage.md` has the formats.
 
 use std::collections::VecDeque;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
@@ -33,9 +33,9 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::corruption::{CorruptData, CorruptionMarks, RecheckResult};
+use super::corruption::{CorruptData, CorruptionMarks};
 use super::disk::{DiskMonitor, DiskSpace, DiskState, DiskUser};
-use super::{OpenError, Position, path_exists};
+use super::{Access, OpenError, Position, path_exists};
 
 mod control;
 // The driver provides the log's threads and file hooks. The simulation substitutes its own driver.
@@ -53,6 +53,7 @@ pub(super) use record::{read_u32_le, read_u64_le};
 mod recovery;
 mod segment;
 mod spares;
+mod verify;
 mod writer;
 
 #[cfg(any(test, feature = "fuzzing"))]
@@ -62,7 +63,7 @@ mod tests;
 
 use control::{ControlFile, LogWatermarks};
 use driver::WriterSignal;
-pub(super) use driver::free_bytes;
+pub(crate) use driver::free_bytes;
 pub(crate) use file::{create_dir_durably, sync_dir};
 use index::Index;
 use latency::FsyncLatency;
@@ -124,6 +125,7 @@ pub enum LogError {
 #[derive(Debug)]
 pub struct Log {
     shared: Arc<LogShared>,
+    dir: PathBuf,
     corruption: CorruptionMarks,
     threads: Vec<JoinHandle<()>>,
 }
@@ -174,17 +176,17 @@ impl Log {
         create_dir_durably(dir).map_err(|error| OpenError::io("create", dir, error))?;
         let path = dir.join("control");
         let (mut control, contents) = if path_exists(&path)? {
-            ControlFile::open(&path)?
+            ControlFile::open(&path, Access::ReadWrite)?
         } else {
             let watermarks = LogWatermarks { first_reuse_count: 1, ..LogWatermarks::default() };
-            let found = recovery::recover_log(dir, &watermarks, segment_bytes)?;
+            let found = recovery::recover_log(dir, &watermarks, segment_bytes, Access::ReadWrite)?;
             if found.index.newest_segment().is_some() {
                 return Err(OpenError::corrupt(&path, 0, "the file is missing, but log segments exist"));
             }
             (ControlFile::create(&path, watermarks)?, control::ControlContents { vote: None, watermarks })
         };
         let watermarks = contents.watermarks;
-        let recovered = recovery::recover_log(dir, &watermarks, segment_bytes)?;
+        let recovered = recovery::recover_log(dir, &watermarks, segment_bytes, Access::ReadWrite)?;
         // This is the first write to existing files. All checks have passed by now, so a corrupt log is never modified.
         control.rewrite_vote_and_watermarks()?;
         for path in &recovered.wrong_size_spares {
@@ -213,7 +215,7 @@ impl Log {
         let writer = Writer::new(shared.clone(), control, watermarks, recovered.checksum);
         let threads =
             driver::start_writer(&shared, writer).map_err(|error| OpenError::io("start a thread for", dir, error))?;
-        Ok(Self { shared, corruption: CorruptionMarks::in_memory(dir), threads })
+        Ok(Self { shared, dir: dir.to_owned(), corruption: CorruptionMarks::in_memory(dir), threads })
     }
 
     /// Appends entries. They can be read when this returns, and are on disk when `done` is called.
@@ -330,25 +332,6 @@ impl Log {
 
     pub(super) fn corruption_marks(&self) -> &CorruptionMarks {
         &self.corruption
-    }
-
-    /// Rereads the records that were found corrupt. A record stops counting as corrupt if it is now intact, or if its
-    /// segment was recycled. Purging the record is not enough, because the next start would still reject its segment.
-    /// Blocks.
-    pub(super) fn recheck_corrupt_files(&self) {
-        self.corruption.recheck_all(|subject| {
-            let CorruptData::LogRecord { reuse_count, offset } = subject else { return RecheckResult::Clear };
-            let state = self.shared.state.lock();
-            let Some(segment) = state.index.segments().find(|segment| segment.tag.reuse_count == reuse_count) else {
-                return RecheckResult::Clear;
-            };
-            let (file, tag, length) = (segment.file.clone(), segment.tag, segment.end.saturating_sub(offset));
-            drop(state);
-            match file.read_at(offset, length as usize) {
-                Ok(bytes) if record::parse_record(&bytes, tag).is_some() => RecheckResult::Clear,
-                Ok(_) | Err(_) => RecheckResult::Keep,
-            }
-        });
     }
 
     /// Returns how many bytes can be appended without having to wait for disk space. Callers should stay below this

@@ -17,7 +17,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::super::{OpenError, Position};
+use super::super::{Access, OpenError, Position};
 use super::control::LogWatermarks;
 use super::file::{LogFile, is_out_of_space_error};
 use super::index::Index;
@@ -45,7 +45,12 @@ struct SegmentInUse {
 }
 
 /// Reads the segments in `dir`. `size` is the size of new segments.
-pub(super) fn recover_log(dir: &Path, watermarks: &LogWatermarks, size: u64) -> Result<RecoveredLog, OpenError> {
+pub(super) fn recover_log(
+    dir: &Path,
+    watermarks: &LogWatermarks,
+    size: u64,
+    access: Access,
+) -> Result<RecoveredLog, OpenError> {
     let mut spares = Vec::new();
     let mut wrong_size_spares = Vec::new();
     let mut live = Vec::new();
@@ -54,7 +59,7 @@ pub(super) fn recover_log(dir: &Path, watermarks: &LogWatermarks, size: u64) -> 
     for (number, path) in list_segment_files(dir)? {
         highest_file = highest_file.max(number);
         let opened =
-            LogFile::open(&path).and_then(|file| Ok((file.length()?, file.read_at(0, segment::HEADER)?, file)));
+            LogFile::open(&path, access).and_then(|file| Ok((file.length()?, file.read_at(0, segment::HEADER)?, file)));
         let (length, head, file) = opened.map_err(|error| OpenError::io("read", &path, error))?;
         match Header::parse(&head) {
             SegmentStart::Header(header, checksum) if header.tag.reuse_count >= watermarks.first_reuse_count => {
@@ -74,7 +79,7 @@ pub(super) fn recover_log(dir: &Path, watermarks: &LogWatermarks, size: u64) -> 
     let mut checksum = 0;
     for (at, candidate) in live.iter().enumerate() {
         let next = live.get(at + 1).map(|next| (next.header.previous_end, next.header.previous_checksum));
-        checksum = replay_segment(candidate, next, watermarks, &mut index)?;
+        checksum = replay_segment(candidate, next, watermarks, &mut index, access)?;
     }
 
     // The log must reach the last entry that is known to be committed.
@@ -132,6 +137,7 @@ fn replay_segment(
     next: Option<(u64, u32)>,
     watermarks: &LogWatermarks,
     index: &mut Index,
+    access: Access,
 ) -> Result<u32, OpenError> {
     let SegmentInUse { file, header, checksum } = candidate;
     let path = &file.path;
@@ -173,6 +179,7 @@ fn replay_segment(
                 synced.clamp(FIRST_RECORD_OFFSET as usize, at)..at,
                 last,
                 watermarks,
+                access,
             )?;
             Ok(chain)
         }
@@ -187,6 +194,7 @@ fn check_and_repair_tail(
     unproven: Range<usize>,
     last: Option<u64>,
     watermarks: &LogWatermarks,
+    access: Access,
 ) -> Result<(), OpenError> {
     let SegmentInUse { file, header, .. } = candidate;
     let at = unproven.end;
@@ -204,6 +212,9 @@ fn check_and_repair_tail(
     let strays = find_records_beyond_end(bytes, at, header.tag, last);
     if strays == StrayRecords::Later {
         return Err(OpenError::corrupt(path, at as u64, "a record is corrupt, and valid newer records follow it"));
+    }
+    if access == Access::ReadOnly {
+        return Ok(());
     }
 
     // Nothing shows that the data after the last valid record was fsynced, so treat any trace of a record there as a

@@ -117,7 +117,7 @@ pub(super) fn can_create_segments(spares: &SpareSegments) -> bool {
 }
 
 /// Returns a constant, because the free space of the real disk would make runs nondeterministic.
-pub(in crate::storage) fn free_bytes(_: &Path) -> Option<u64> {
+pub(crate) fn free_bytes(_: &Path) -> Option<u64> {
     Some(disk::FREE_BYTES)
 }
 

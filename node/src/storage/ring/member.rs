@@ -10,7 +10,7 @@ use uuid::Uuid;
 use crate::storage::json_file;
 use crate::storage::state::StateError;
 
-const MEMBER: &str = "member.json";
+pub(super) const MEMBER: &str = "member.json";
 
 /// This node's identity in the ring, which is stored next to its ring data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -28,7 +28,7 @@ pub struct RingMember {
 
 impl RingMember {
     /// Replaces `member.json` in `dir`. The new file is durable when this returns.
-    pub(super) fn write(&self, dir: &Path) -> io::Result<()> {
+    pub(crate) fn write(&self, dir: &Path) -> io::Result<()> {
         json_file::write_atomically(&dir.join(MEMBER), self)
     }
 
@@ -45,6 +45,6 @@ impl RingMember {
             Err(error) => return Err(StateError::Io(format!("{}: {error}", path.display()))),
         };
         let member = json_file::parse_and_verify(&text).and_then(|(object, _)| serde_json::from_value(object));
-        member.map(Some).map_err(|error| StateError::Io(format!("{}: {error}", path.display())))
+        member.map(Some).map_err(|error| StateError::InvalidData { path, reason: error.to_string() })
     }
 }

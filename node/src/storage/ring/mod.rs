@@ -12,6 +12,7 @@
 mod journal;
 mod member;
 mod ranges;
+mod repair;
 mod rows;
 mod scanner;
 mod space;
@@ -49,7 +50,7 @@ use self::scanner::Scanner;
 pub(super) use self::space::RingSpace;
 use super::disk::{DiskMonitor, DiskUser};
 use super::log::Log;
-use super::state::{Cache, Engine, Generation, MaintenanceBacklog, StateError};
+use super::state::{Cache, CorruptValue, Engine, Generation, MaintenanceBacklog, StateError};
 use super::{OpenError, StorageOptions, run_blocking_in_place};
 use crate::memory;
 use crate::model::ClusterVersion;
@@ -73,6 +74,8 @@ pub struct RingStore {
     writing: JoinHandle<()>,
     scanner: Scanner,
     reads: Arc<DiskReads<StoreShared>>,
+    /// The corrupt records that no other owner can restore.
+    lost: Mutex<HashMap<RingKey, CorruptValue>>,
 }
 
 struct StoreShared {
@@ -186,7 +189,7 @@ impl RingStore {
         }
         let log = Log::open_with_monitor(&dir.join("log"), options.segment_bytes, disk, DiskUser::Ring)?;
         let generation = Generation::open_current(&dir.join("state"), options.cache_bytes)?;
-        let engine = generation.engine().map_err(|error| OpenError::Io(error.to_string()))?;
+        let engine = generation.engine()?;
         engine.value_log().enable_if_supported_by(ClusterVersion::OLDEST);
         let is_new = log.bounds().last.is_none();
         let shared = StoreShared {
@@ -212,13 +215,22 @@ impl RingStore {
             failure,
             _in_use: in_use,
         };
-        shared.replay_log().map_err(|error| OpenError::Corrupt(error.to_string()))?;
+        shared.replay_log()?;
         let scanner = Scanner::start().map_err(|error| OpenError::io("start a thread for", dir, error))?;
         let shared = Arc::new(shared);
         let (wake, woken) = mpsc::channel(1);
         let writing = tokio::spawn(journal::run_batch_writer(shared.clone(), woken));
         let reads = DiskReads::new(shared.clone());
-        Ok(Self { reads, shared, number: member.number, member: Mutex::new(member), wake, writing, scanner })
+        Ok(Self {
+            reads,
+            shared,
+            number: member.number,
+            member: Mutex::new(member),
+            wake,
+            writing,
+            scanner,
+            lost: Mutex::default(),
+        })
     }
 
     /// Waits until all pending merges have been written to the engine, and then closes the files.

@@ -98,7 +98,7 @@ impl RingStore {
                 if bytes > limit {
                     return Ok((records, true));
                 }
-                let value = snapshot.values.resolve_stub(Bytes::from_owner(value))?;
+                let value = snapshot.values.resolve_stub(&key[1..], Bytes::from_owner(value))?;
                 bytes += key.len() + value.len();
                 records.push((RingKey(Bytes::copy_from_slice(&key)), shared.decode_row(&value)?));
             }

@@ -1,6 +1,5 @@
 //! Manages the ring's disk space: measures it, refuses writes when the disk is full, and reclaims space.
 
-use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 
 use muster_ring_core::Record;
@@ -8,7 +7,8 @@ use parking_lot::Mutex;
 
 use super::{MergeQueue, RingStore, StoreShared};
 use crate::storage::disk::DiskUser;
-use crate::storage::state::{Engine, StateError};
+use crate::storage::log::Log;
+use crate::storage::state::{Engine, Generation, StateError};
 use crate::storage::{DiskSpace, DiskState};
 
 /// On a full disk, the log is purged once it exceeds this size.
@@ -62,19 +62,9 @@ impl RingSpace {
         store.generation.engine()?.collect_value_garbage(disk)
     }
 
-    /// Lists the ring's corrupt files. Only files of the engine can be found corrupt, because the ring's log is read
-    /// only at startup.
-    pub(in crate::storage) fn corrupt_files(&self) -> Vec<(PathBuf, String)> {
-        let Some(store) = self.current_store() else { return Vec::new() };
-        store.generation.engine().map(|engine| engine.corruption_marks().corrupt_files()).unwrap_or_default()
-    }
-
-    pub(in crate::storage) fn recheck_corrupt_files(&self) {
-        if let Some(store) = self.current_store()
-            && let Ok(engine) = store.generation.engine()
-        {
-            engine.recheck_corrupt_files();
-        }
+    /// Calls `visit` with the ring's log and generation. Returns `None` if the store is not open.
+    pub(in crate::storage) fn with_files<T>(&self, visit: impl FnOnce(&Log, &Generation) -> T) -> Option<T> {
+        self.current_store().map(|store| visit(&store.log, &store.generation))
     }
 
     /// Cancels the engine's merges, so that the store can be closed promptly.

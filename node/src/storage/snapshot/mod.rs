@@ -23,7 +23,7 @@ use super::state::{
     APPLIED, AppliedState, EventLog, EventLogPosition, EventLogView, Generation, LiveValues, RowIter, SearchStep,
     SequentialReader, Snapshot, StateError, ValueReceiver, full_row_len, parse_records, read_applied_state,
 };
-use super::{DISK_RESERVE_BYTES, Position};
+use super::{Access, DISK_RESERVE_BYTES, Position};
 use crate::model::ClusterVersion;
 
 mod frame;
@@ -358,13 +358,16 @@ impl SnapshotWriter {
         let applied = read_applied_state(&generation)?;
         self.events.sync().map_err(|error| invalid_snapshot_error(&error.to_string()))?;
         self.events
-            .open(applied.history.unwrap_or_default())
+            .open(applied.history.unwrap_or_default(), Access::ReadWrite)
             .map_err(|error| invalid_snapshot_error(&error.to_string()))?;
         let engine = generation.engine()?;
         self.values
             .finish(engine.snapshot().value_log_end()?)
             .map_err(|error| invalid_snapshot_error(&error.to_string()))?;
-        engine.open_value_log().map_err(|error| invalid_snapshot_error(&error.to_string()))?;
+        engine.open_value_log(Access::ReadWrite).map_err(|error| invalid_snapshot_error(&error.to_string()))?;
+        if !engine.corruption_marks().corrupt_data().is_empty() {
+            return Err(invalid_snapshot_error("a part of the history or of the values is missing"));
+        }
         Ok(StagedSnapshot { generation, applied: applied.position })
     }
 

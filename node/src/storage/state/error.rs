@@ -116,6 +116,20 @@ pub enum StateError {
 }
 
 impl StateError {
+    /// Whether the error proves that stored data is corrupt, truncated or missing. Errors such as wrong permissions or
+    /// a full disk say nothing about the data.
+    pub fn is_corruption(&self) -> bool {
+        match self {
+            Self::CorruptFile { .. }
+            | Self::CorruptRow { .. }
+            | Self::CorruptHistory
+            | Self::InvalidData { .. }
+            | Self::Open(OpenError::Corrupt(_)) => true,
+            Self::Value { cause, .. } => cause.is_corruption(),
+            _ => false,
+        }
+    }
+
     /// Wraps an error that has no variant of its own in [`Self::Io`].
     pub(crate) fn io(error: impl Display) -> Self {
         Self::Io(error.to_string())
@@ -125,5 +139,11 @@ impl StateError {
 impl From<StateError> for ReadError {
     fn from(error: StateError) -> Self {
         Self::Storage(error.to_string())
+    }
+}
+
+impl From<StateError> for OpenError {
+    fn from(error: StateError) -> Self {
+        if error.is_corruption() { Self::Corrupt(error.to_string()) } else { Self::Io(error.to_string()) }
     }
 }

@@ -102,9 +102,9 @@ pub(crate) fn fuzz_engine_files(engine: &Path, bytes: &[u8]) {
     let path = engine.join(format!("v{}", u64::from_le_bytes(*version)));
     write(&path, list);
     let unsummed = check_table_list(engine).inspect_err(named);
-    // The check must pass exactly if `current` has no checksum of a known type, or has the correct checksum.
+    // The check must pass exactly if `current` has the correct checksum.
     assert!(
-        unsummed.is_ok() == (current.len() < 25 || current[24] != 0 || current[8..24] == xxh3_128(list).to_le_bytes())
+        unsummed.is_ok() == (current.len() == 25 && current[24] == 0 && current[8..24] == xxh3_128(list).to_le_bytes())
     );
     if current.len() == 25 {
         write(&engine.join("current"), &[&version[..], &xxh3_128(list).to_le_bytes(), &[0]].concat());

@@ -22,7 +22,7 @@ use parking_lot::{Mutex, MutexGuard, RwLock};
 use tokio::sync::watch;
 
 use super::snapshot::{SnapshotSize, SnapshotView, SnapshotWriter, StagedSnapshot};
-use super::{DiskSpace, DiskState, Format, OpenError, Position};
+use super::{Access, DiskSpace, DiskState, Format, OpenError, Position};
 use crate::model::auth::users::Users;
 use crate::model::backup::Item;
 use crate::model::lessor::Lessor;
@@ -30,6 +30,7 @@ use crate::model::{ClusterVersion, Outcome, ReadError, Versioned, Write};
 
 mod apply;
 mod cache;
+mod digest;
 mod engine;
 mod error;
 mod generation;
@@ -48,9 +49,10 @@ mod tests;
 
 use apply::{Applier, ApplierState, Sessions};
 pub(super) use cache::Cache;
-pub(super) use engine::{Engine, RowIter, Snapshot};
+pub(crate) use digest::{Agreement, Checkpoint, StateDigest};
+pub(super) use engine::{Engine, RowIter, Snapshot, TableCheck};
 pub use error::StateError;
-pub(super) use generation::{Generation, MaintenanceBacklog};
+pub(super) use generation::{Generation, MaintenanceBacklog, open_engine_read_only};
 pub(super) use history::event_log::{EventLog, EventLogPosition, EventLogView};
 pub(super) use history::record::parse_records;
 pub use history::{EventBatch, HistoryGuard, HistoryPosition};
@@ -60,7 +62,10 @@ pub use reader::{KeyRow, Reader, RevisionView, ScanBudget, Version};
 pub use rows::History;
 use rows::MEMBERSHIP;
 pub(super) use rows::{APPLIED, AppliedState};
-pub(super) use values::{LiveValues, SearchStep, SequentialReader, Stub, ValueReceiver, full_row_len};
+pub(crate) use values::{CorruptValue, RepairRequest};
+pub(super) use values::{
+    LiveValues, Pointer, RepairQueue, SearchStep, SequentialReader, Stub, ValueReceiver, full_row_len,
+};
 
 /// The state machine's data on disk. Share it in an [`Arc`].
 #[derive(Debug)]
@@ -91,6 +96,11 @@ pub struct State {
     /// Bytes written to the event log, plus bytes written by the engines of earlier generations.
     other_bytes_written: AtomicU64,
     applied_bytes: AtomicU64,
+    /// The state at the last request to compare the replicas, until the healer takes it.
+    checkpoint: Mutex<Option<Checkpoint>>,
+    /// The log index of that request, or 0 if none was applied since the start.
+    checkpoint_index: watch::Sender<u64>,
+    stopped_by_corruption: AtomicBool,
 }
 
 /// How far this node has applied the log.
@@ -150,14 +160,13 @@ impl State {
         let generation = Generation::open_current(dir, cache_bytes)?;
         #[cfg(simulated)]
         muster_cluster::world::disk::synced(dir).map_err(|error| OpenError::io("sync", dir, error))?;
-        let corrupt = |error: StateError| OpenError::Corrupt(error.to_string());
-        let applied = read_applied_state(&generation).map_err(corrupt)?;
-        let engine = generation.engine().map_err(corrupt)?;
+        let applied = read_applied_state(&generation)?;
+        let engine = generation.engine()?;
         engine.set_initial_position(applied.position);
-        engine.event_log().open(applied.history.unwrap_or_default())?;
-        let lessor = read::load_lessor(&generation).map_err(corrupt)?;
-        let sessions = Sessions::load(&generation).map_err(corrupt)?;
-        let ClusterRows { configuration, layout, users } = ClusterRows::read_latest(&generation).map_err(corrupt)?;
+        engine.event_log().open(applied.history.unwrap_or_default(), Access::ReadWrite)?;
+        let lessor = read::load_lessor(&generation)?;
+        let sessions = Sessions::load(&generation)?;
+        let ClusterRows { configuration, layout, users } = ClusterRows::read_latest(&generation)?;
         engine.value_log().enable_if_supported_by(ClusterVersion::from_configuration(&configuration));
         let progress = to_apply_progress(&applied, generation.is_dropped);
         Ok(Self {
@@ -180,6 +189,9 @@ impl State {
             history_guards: Arc::default(),
             other_bytes_written: AtomicU64::new(0),
             applied_bytes: AtomicU64::new(0),
+            checkpoint: Mutex::default(),
+            stopped_by_corruption: AtomicBool::new(false),
+            checkpoint_index: watch::Sender::new(0),
         })
     }
 
@@ -287,7 +299,11 @@ impl State {
         applier.poisoned = true;
         let before = applier.applied.history_end_address();
         let mut batch = Applier::new(self, &generation, &mut applier);
-        let outcomes = entries.iter().map(|entry| batch.apply(entry)).collect::<Result<Vec<_>, _>>()?;
+        let outcomes = entries.iter().map(|entry| batch.apply(entry)).collect::<Result<Vec<_>, _>>();
+        if outcomes.as_ref().is_err_and(StateError::is_corruption) {
+            self.stopped_by_corruption.store(true, Ordering::Relaxed);
+        }
+        let outcomes = outcomes?;
         let configured = batch.commit()?;
         applier.poisoned = false;
         if configured {
@@ -407,6 +423,9 @@ impl State {
         // Make the new generation current on disk. On an error the old engine stays in use, so let that engine convert
         // the error and record whether the disk is full.
         let current = self.current_generation();
+        if let Some(queue) = current.engine()?.corruption_marks().repair_queue.get() {
+            generation.engine()?.corruption_marks().repair_queue.get_or_init(|| queue.clone());
+        }
         generation.make_current(&self.dir).map_err(|error| match current.engine() {
             Ok(engine) => engine.convert_error(error),
             Err(closed) => closed,
@@ -499,14 +518,25 @@ impl State {
         self.current_generation().engine().is_ok_and(Engine::ran_out_of_space)
     }
 
-    pub(super) fn corrupt_files(&self) -> Vec<(PathBuf, String)> {
-        self.current_generation().engine().map(|engine| engine.corruption_marks().corrupt_files()).unwrap_or_default()
+    /// Returns whether an entry could not be applied because it needs corrupt data.
+    pub(crate) fn is_stopped_by_corruption(&self) -> bool {
+        self.stopped_by_corruption.load(Ordering::Relaxed)
     }
 
-    pub(super) fn recheck_corrupt_files(&self) {
-        if let Ok(engine) = self.current_generation().engine() {
-            engine.recheck_corrupt_files();
+    /// Returns the value that `revision` wrote to `key`, or `None` if this node has no intact copy of it. The cache may
+    /// have one even if the disk does not. Blocks.
+    pub(crate) fn read_intact_copy(&self, key: &[u8], revision: u64) -> Result<Option<Bytes>, ReadError> {
+        match self.get_if_cached(key)? {
+            Some((found, _)) if found.modify_revision == revision => Ok(Some(found.value)),
+            Some(_) | None => self.reader()?.get_if_intact(key, revision),
         }
+    }
+
+    /// Rewrites the file `current` if it is corrupt or missing, and returns its path in that case. Blocks.
+    pub(super) fn repair_current_file(&self) -> Result<Option<PathBuf>, OpenError> {
+        // Installing a snapshot writes the same file under this lock.
+        let _applier = self.lock_applier()?;
+        self.current_generation().repair_current_file()
     }
 
     /// Returns the size of the tables and the value log in bytes, excluding values that only the history needs.
@@ -533,7 +563,7 @@ impl State {
         self.current_generation().engine().map_or(0, Engine::space_needed_for_merge)
     }
 
-    fn current_generation(&self) -> Arc<Generation> {
+    pub(super) fn current_generation(&self) -> Arc<Generation> {
         // The lock is held only for the clone, and is write-locked only to replace the generation.
         self.current.read().clone()
     }

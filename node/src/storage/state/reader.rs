@@ -114,7 +114,7 @@ impl KeyRow<'_> {
     /// Reads the key's metadata and value. Blocks.
     pub fn read(&self) -> Result<Versioned, ReadError> {
         self.reader.budget.consume_bytes(len_in_value_log(self.stored))?;
-        let row = self.reader.snapshot.values.resolve_stub(Bytes::copy_from_slice(self.stored));
+        let row = self.reader.snapshot.values.resolve_stub(self.key, Bytes::copy_from_slice(self.stored));
         let row = row.map_err(|error| StateError::Value { key: self.key.to_vec(), cause: Box::new(error) })?;
         Ok(rows::parse_key_row(&row).ok_or_else(|| self.reader.generation.corrupt_row_error(self.key))?)
     }
@@ -177,6 +177,20 @@ impl Reader {
     pub fn get(&self, key: &[u8], revision: Option<u64>) -> Result<Option<Versioned>, ReadError> {
         let latest = self.snapshot.get(&rows::row_name(KEY, key))?;
         self.visit_key_at_revision(key, latest.as_deref(), self.resolve_revision(revision)?, |row| row.read())
+    }
+
+    /// Reads the value that `revision` wrote to `key`, even if that revision has been compacted. Returns `None` if this
+    /// node no longer has the value, or if its copy is corrupt.
+    pub(super) fn get_if_intact(&self, key: &[u8], revision: u64) -> Result<Option<Bytes>, ReadError> {
+        let latest = self.snapshot.get(&rows::row_name(KEY, key))?;
+        let found = self.visit_key_at_revision(key, latest.as_deref(), revision, |row| {
+            Ok(self.snapshot.values.resolve_stub_if_intact(Bytes::copy_from_slice(row.stored))?)
+        });
+        match found {
+            Ok(row) => Ok(row.flatten().and_then(|row| rows::parse_key_row(&row)).map(|found| found.value)),
+            Err(ReadError::Rejected(_)) => Ok(None),
+            Err(error) => Err(error),
+        }
     }
 
     /// Returns the length of a key's latest value, or 0 if the key does not exist. Does not read the value log.

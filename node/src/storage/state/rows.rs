@@ -40,7 +40,7 @@ pub(super) const CONFIGURATION: u8 = b'c';
 pub(super) const IDEMPOTENCY: u8 = b'i';
 pub(super) const KEY: u8 = b'k';
 pub(super) const LEASE: u8 = b'l';
-const LEASED: u8 = b'o';
+pub(super) const LEASED: u8 = b'o';
 pub(super) const SESSION: u8 = b's';
 pub(super) const EXPIRY: u8 = b't';
 pub(super) const TIME: u8 = b'w';
@@ -108,8 +108,8 @@ impl AppliedState {
     }
 }
 
-/// The range of revisions that the history covers. Only `complete_from` may differ between replicas, so the outcome of
-/// a write must never depend on that field.
+/// The range of revisions that the history covers. `complete_from` and `end` may differ between replicas, so the
+/// outcome of a write must never depend on those fields.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct History {
     /// The revision of the last compaction. No replica serves reads at an earlier revision.

@@ -230,6 +230,9 @@ pub(crate) enum Setting {
     ReplaceAfter,
     HistoryKeep,
     HistorySize,
+    CheckInterval,
+    ScrubRate,
+    AutoRebuild,
 }
 
 #[derive(ToSchema)]

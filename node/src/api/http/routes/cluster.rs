@@ -232,6 +232,45 @@ pub(super) async fn finalize_upgrade(
     Ok(response::ok_json(&app.admin.members()))
 }
 
+/// Start a check of all data.
+///
+/// Every node scrubs its disk, compares its data with the voters', and repairs what it can. Poll `GET /cluster/check`
+/// until no node has an `activity`.
+#[cfg_attr(test, utoipa::path(
+    post, path = "/cluster/check", tag = "cluster", operation_id = "startCheck",
+    params(params::Timeout),
+    request_body(content = Option<Nothing>, description = JSON_BODY),
+    responses(
+        (status = 200, body = muster_api::integrity::CheckReport, description = "The check has started."),
+        BadRequest, RequestTimeout, TooLarge, UnsupportedEncoding, Overloaded, Internal, Unavailable, Timeout,
+    ),
+))]
+pub(super) async fn start_check(
+    app: &AppState,
+    request: &HttpRequest,
+    payload: Payload,
+) -> Result<HttpResponse, ApiError> {
+    let (timeout, Nothing {}) = parse_timeout_and_body(app, request, payload, &[]).await?;
+    let _permit = app.load_limits.begin_long_wait(request.peer_addr())?;
+    let caller = caller(request);
+    let report = caller.audit(Action::StartCheck, app.admin.healer.start_check(&caller.author, timeout)).await?;
+    Ok(response::ok_json(&report))
+}
+
+/// Show the checks, repairs and remaining problems of all nodes.
+#[cfg_attr(test, utoipa::path(
+    method(get, head), path = "/cluster/check", tag = "cluster", operation_id = "checkReport",
+    responses(
+        (status = 200, body = muster_api::integrity::CheckReport, description = "One report for each node."),
+        BadRequest, Overloaded, Unavailable,
+    ),
+))]
+pub(super) async fn get_check_report(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
+    Query::require_empty(request)?;
+    let _permit = app.load_limits.begin_long_wait(request.peer_addr())?;
+    Ok(response::ok_json(&app.admin.healer.collect_reports(None).await))
+}
+
 /// Download a backup of both keyspaces.
 ///
 /// If the backup fails after the response headers were sent, the connection is closed and the file has no checksum.

@@ -188,6 +188,10 @@ routes! {
     Config "/cluster/config" { GET | HEAD by User as Local => cluster::get_config(app, request), }
     ConfigValue "/cluster/config/{name}" { PUT by Root as Write => cluster::set_config(app, request, payload, part), }
     Revision "/cluster/revision" { POST by Root as Write => cluster::raise_revision(app, request, payload), }
+    Check "/cluster/check" {
+        GET | HEAD by Root as Write => cluster::get_check_report(app, request),
+        POST by Root as Write => cluster::start_check(app, request, payload),
+    }
     Finalize "/cluster/upgrade/finalize" { POST by Root as Write => cluster::finalize_upgrade(app, request, payload), }
     Ring "/cluster/ring" { GET | HEAD by User as Local => layout::get_ring_layout(app, request), }
     Forget "/cluster/ring/{id}/forget" with slashes {

@@ -180,6 +180,14 @@ impl Step {
 }
 
 impl Txn {
+    /// Returns whether a condition may have to read a stored value of 1 KiB or more.
+    pub fn may_compare_large_values(&self) -> bool {
+        let is_large = |compare: &Compare| matches!(&compare.field, Field::Value(given) if given.len() >= 1_024);
+        let mut steps = self.then.iter().chain(&self.otherwise);
+        self.compares.iter().any(|compare| compare.compares_value_order() || is_large(compare))
+            || steps.any(|step| matches!(step, Step::Txn(nested) if nested.may_compare_large_values()))
+    }
+
     /// Returns the oldest revision that a read in any branch asks for.
     pub fn oldest_read_revision(&self) -> Option<u64> {
         let oldest = |step: &Step| match step {

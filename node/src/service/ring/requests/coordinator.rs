@@ -253,7 +253,7 @@ impl Coordinator {
             .map_err(|_| step_timeout_error("opening the ring's storage"))?;
         let store = store.map_err(|error| RingError::Storage(error.to_string()))?;
         let key = self.shared.layouts.to_ring_key(&key);
-        let loaded = timeout_at(deadline, store.load_into_cache(&key))
+        let loaded = timeout_at(deadline, store.load_for_request(&key, change.is_some()))
             .await
             .map_err(|_| step_timeout_error("reading the key from disk"))?;
         let bytes = loaded

@@ -209,7 +209,7 @@ impl Replica {
         self.layouts.wait_for_version(epoch).await?;
         let store = self.get_or_open_store().await?;
         let key = self.layouts.to_ring_key(key);
-        store.load_into_cache(&key).await?;
+        store.load_for_request(&key, attempt.is_some()).await?;
         Ok(match self.read_local_record(&store, epoch, &key, attempt, votes) {
             RingResponse::Copy(copy, DedupStatus::New)
                 if digest.is_some_and(|digest| digest == key.record_digest(&copy)) =>
@@ -257,7 +257,7 @@ impl Replica {
         self.layouts.wait_for_version(epoch).await?;
         let store = self.get_or_open_store().await?;
         let key = self.layouts.to_ring_key(key);
-        store.load_into_cache(&key).await?;
+        store.load_for_request(&key, offered.is_some()).await?;
         let offer = {
             let layout = self.layouts.borrow();
             if !layout.is_slot_in_epoch(key.hash(), epoch) {

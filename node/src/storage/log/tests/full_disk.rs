@@ -113,7 +113,7 @@ fn a_purge_marks_no_entry_that_is_not_on_disk() {
     log.save_committed(Some(Position { term: 1, index: 2 }));
     assert_eq!(first.recv_timeout(DEADLINE), Ok(Ok(())));
     assert_eq!(purged.recv_timeout(DEADLINE), Ok(Ok(())));
-    let watermarks = ControlFile::open(&dir.path().join("control")).unwrap().1.watermarks;
+    let watermarks = ControlFile::open(&dir.path().join("control"), Access::ReadWrite).unwrap().1.watermarks;
     assert_eq!((watermarks.purged, watermarks.committed), (Some(Position { term: 1, index: 0 }), None));
     faults.space.store(false, Ordering::SeqCst);
     assert_eq!(appended.recv_timeout(DEADLINE), Ok(Ok(())));

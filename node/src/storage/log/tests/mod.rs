@@ -74,7 +74,7 @@ fn a_restart_finds_what_was_acknowledged() {
         log.save_committed(Some(Position { term: 3, index: 120 }));
         append(&log, records[150..].to_vec()).unwrap();
         wait(|done| log.sync_committed(done)).unwrap();
-        let watermarks = ControlFile::open(&dir.path().join("control")).unwrap().1.watermarks;
+        let watermarks = ControlFile::open(&dir.path().join("control"), Access::ReadWrite).unwrap().1.watermarks;
         assert_eq!(watermarks.committed, Some(Position { term: 3, index: 120 }));
         assert_eq!(all(&log), records);
         assert!(log.fsync_percentiles().0 > Duration::ZERO);

@@ -151,7 +151,7 @@ impl Applier<'_> {
                 // may store the same row differently, but must all reach the same total.
                 *compared += name.len() + full_row_len(&row);
                 if *compared > MAX_STORED_BYTES
-                    || !self.evaluate_compare_on_row(compare, &name, self.parse_row_header(&name, row)?)?
+                    || !self.evaluate_compare_on_row(compare, &name[1..], self.parse_row_header(&name, row)?)?
                 {
                     return Ok(false);
                 }
@@ -242,7 +242,7 @@ impl Applier<'_> {
     }
 
     fn read_value(&self, key: &[u8], stored: Bytes) -> Result<Versioned, StateError> {
-        let row = self.generation.engine()?.value_log().view().resolve_stub(stored)?;
+        let row = self.generation.engine()?.value_log().view().resolve_stub(key, stored)?;
         rows::parse_key_row(&row).ok_or_else(|| self.generation.corrupt_row_error(key))
     }
 

@@ -26,6 +26,7 @@ use serde::de::DeserializeOwned;
 pub(super) use self::sessions::Sessions;
 use super::generation::Generation;
 use super::history::event_log::EventLogPosition;
+use super::history::record::Record;
 use super::history::times::{self, RevisionTimes};
 use super::rows::{
     self, APPLIED, AppliedState, CLUSTER_VERSION, CONFIGURATION, History, KEY, LAYOUT, MEMBERSHIP, PartialEntry, USERS,
@@ -34,7 +35,7 @@ use super::{State, StateChange, StateEntry, StateError};
 use crate::model::auth::users::Users;
 use crate::model::backup::Item;
 use crate::model::lessor::Timer;
-use crate::model::{ClusterOperation, ClusterVersion, Command, LeaseId, Outcome, Rejection, Write, settings};
+use crate::model::{ClusterOperation, ClusterVersion, Command, Cursor, LeaseId, Outcome, Rejection, Write, settings};
 use crate::storage::Position;
 
 /// A batch larger than this is committed before the next entry, to bound memory use.
@@ -77,6 +78,8 @@ pub(super) struct Applier<'a> {
     /// How much of the current entry has been applied.
     part: PartialEntry,
     cluster_rows_changed: bool,
+    /// Whether the replicas are to compare their state as of the end of the current entry.
+    is_comparison_requested: bool,
 }
 
 /// Changes that have not been committed yet.
@@ -115,6 +118,7 @@ impl<'a> Applier<'a> {
             position: Position::default(),
             part: PartialEntry::default(),
             cluster_rows_changed: false,
+            is_comparison_requested: false,
         }
     }
 
@@ -137,6 +141,10 @@ impl<'a> Applier<'a> {
         };
         self.applier_state.applied.position = Some(entry.position);
         self.applier_state.applied.part = None;
+        if std::mem::take(&mut self.is_comparison_requested) {
+            self.commit()?;
+            self.state.save_checkpoint(self.applier_state.applied.clone())?;
+        }
         Ok(outcomes)
     }
 
@@ -223,6 +231,20 @@ impl<'a> Applier<'a> {
         }
     }
 
+    /// Starts this node's history anew after the current revision. The event log cannot delete its last segment, so
+    /// this appends a placeholder record for a new segment. Readers skip it, because it precedes the new start.
+    pub(super) fn restart_history(&mut self) {
+        let revision = self.applier_state.applied.revision;
+        self.advance_history_start(revision + 1);
+        let Some(history) = &mut self.applier_state.applied.history else { return };
+        let at = Cursor::start_of_revision(revision);
+        let mut bytes = Vec::new();
+        Record { at, is_delete: true, key: &[], row: &[], previous: &[] }.encode(history.end, &mut bytes);
+        let start = EventLogPosition { address: history.end, after_revision: revision };
+        history.end += bytes.len() as u64;
+        self.batch.events = Some((start, bytes));
+    }
+
     /// Commits in the middle of an entry if the batch is large. Call this only at points where [`Self::part`] holds
     /// everything needed to resume after a crash.
     fn commit_partial_entry_if_batch_is_large(&mut self) -> Result<(), StateError> {
@@ -296,6 +318,7 @@ impl<'a> Applier<'a> {
     }
 
     fn set_configuration_value(&mut self, name: &str, value: String) {
+        self.is_comparison_requested |= name == settings::COMPARISON_REQUESTED;
         self.set_row(rows::row_name(CONFIGURATION, name), Some(value.into()));
         self.cluster_rows_changed = true;
     }

@@ -11,9 +11,10 @@ use bytes::Bytes;
 use crate::model::Outcome;
 use crate::model::retry::idempotency::RETRY_WINDOW_MS;
 use crate::model::retry::session::{RetryStatus, SessionOutcomes, SessionOwner, SessionWrite, WriteId};
-use crate::storage::state::StateError;
+use crate::storage::state::digest::hash_fields;
 use crate::storage::state::generation::Generation;
 use crate::storage::state::rows::{self, SESSION};
+use crate::storage::state::{Snapshot, StateError};
 
 /// The number of consecutive writes that share a row.
 const WRITES_PER_ROW: u64 = 32;
@@ -58,8 +59,13 @@ struct StoredSession {
 impl Sessions {
     /// Loads all sessions from a generation.
     pub(in crate::storage::state) fn load(generation: &Generation) -> Result<Self, StateError> {
+        Self::read(generation, &generation.engine()?.snapshot())
+    }
+
+    /// Reads all sessions from a snapshot of a generation.
+    pub(in crate::storage::state) fn read(generation: &Generation, snapshot: &Snapshot) -> Result<Self, StateError> {
         let mut sessions = Self::default();
-        for row in generation.engine()?.snapshot().scan_prefix(&[SESSION]) {
+        for row in snapshot.scan_prefix(&[SESSION]) {
             let (row, value) = row?;
             let unreadable = || generation.corrupt_row_error(&row);
             let (id, at) = rows::parse_session_row_name(&row).ok_or_else(unreadable)?;
@@ -79,6 +85,21 @@ impl Sessions {
         }
         sessions.by_age = sessions.by_id.iter().map(|(id, entry)| (entry.session.log_time_ms(), *id)).collect();
         Ok(sessions)
+    }
+
+    /// Returns a digest of the sessions that are alive at the log time `now_ms`. The rows themselves differ between
+    /// replicas, because they depend on which writes shared a batch.
+    pub(in crate::storage::state) fn digest(&self, now_ms: u64) -> Result<u128, StateError> {
+        let mut digest = 0;
+        for (id, StoredSession { session, owner, .. }) in &self.by_id {
+            if !session.is_expired(now_ms) {
+                let writes =
+                    session.outcomes(0..=u64::MAX).map(|(number, write)| (number, write.digest, &write.outcome));
+                digest ^=
+                    hash_fields(&(id, owner, session.settled_below(), session.log_time_ms(), Vec::from_iter(writes)))?;
+            }
+        }
+        Ok(digest)
     }
 
     /// Returns the number of sessions.

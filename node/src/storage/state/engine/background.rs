@@ -313,7 +313,10 @@ impl EngineShared {
             return self.convert_error(error);
         }
         let tables = self.dir.join("tables");
-        let reason = format!("failed to read a table ({error:?})");
+        let reason = match error {
+            lsm_tree::Error::ChecksumMismatch { .. } => "a block of a table does not match its checksum".to_owned(),
+            _ => format!("failed to read a table ({error:?})"),
+        };
         // The error does not say which table is corrupt. Recording it as `AnyTable` triggers a check of all tables, so
         // skip that if a corrupt table has already been identified.
         if self.corruption_marks.corrupt_data().iter().any(|subject| matches!(subject, CorruptData::Table { .. })) {

@@ -37,12 +37,13 @@ pub(super) use self::background::MAX_MERGE_BYTES;
 use self::background::{BatchPosition, EngineShared, EngineStatus};
 use self::pace::{MergeFilterFactory, WriteThrottle};
 pub(in crate::storage) use self::snapshot::{RowIter, Snapshot};
+pub(in crate::storage) use self::verify::TableCheck;
 use self::view::{Memtable, Tables, View};
 use super::StateError;
 use super::history::event_log::{EventLog, EventLogPosition};
 use super::values::{self, ValueLog};
 use crate::storage::corruption::CorruptionMarks;
-use crate::storage::{OpenError, Position};
+use crate::storage::{Access, OpenError, Position};
 
 /// The block cache gets `--cache-size` divided by this number, and the row cache gets the rest. The block cache serves
 /// scans, and reads that miss the row cache.
@@ -63,14 +64,26 @@ pub(in crate::storage) struct Engine {
 impl Engine {
     /// Opens the engine in a directory, or creates it.
     pub(super) fn open(dir: &Path, cache_bytes: u64) -> lsm_tree::Result<Self> {
+        let mut engine = Self::open_without_threads(dir, dir, CorruptionMarks::open(dir)?, cache_bytes)?;
+        engine.start_background_threads()?;
+        Ok(engine)
+    }
+
+    /// Opens an engine whose LSM tree is in `tree_dir`, and whose history and value log are in `dir`.
+    pub(super) fn open_without_threads(
+        dir: &Path,
+        tree_dir: &Path,
+        marks: CorruptionMarks,
+        cache_bytes: u64,
+    ) -> lsm_tree::Result<Self> {
         let numbers = SequenceNumberCounter::default();
         let pace = WriteThrottle::new(dir.join("tables"));
-        let marks = Arc::new(CorruptionMarks::open(dir)?);
+        let marks = Arc::new(marks);
         let events = Arc::new(EventLog::new(dir.join("history"), marks.clone()));
         // Partition the index and filter of merged and ingested tables into 4 KiB blocks. An unpartitioned filter can
         // be larger than the cache, and every lookup would then read it from disk again.
         let split = || PinningPolicy::new([false, true]);
-        let config = Config::new(dir, numbers.clone(), SequenceNumberCounter::default())
+        let config = Config::new(tree_dir, numbers.clone(), SequenceNumberCounter::default())
             .use_cache(Arc::new(Cache::with_capacity_bytes(cache_bytes / BLOCK_CACHE_DIVISOR)))
             .index_block_partitioning_policy(split())
             .filter_block_partitioning_policy(split())
@@ -110,9 +123,7 @@ impl Engine {
             cache_bytes,
             ran_out_of_space: AtomicBool::new(false),
         });
-        let mut engine = Self { shared, threads: Vec::new() };
-        engine.start_background_threads()?;
-        Ok(engine)
+        Ok(Self { shared, threads: Vec::new() })
     }
 
     /// Starts the background threads, except in simulations.
@@ -148,11 +159,11 @@ impl Engine {
         drop(status);
         let stored =
             in_memory.map_or_else(|| (tables.get)(row), Ok).map_err(|error| self.shared.convert_read_error(&error))?;
-        stored.map(|stored| values.resolve_stub(stored)).transpose()
+        stored.map(|stored| values.resolve_stub(&row[1..], stored)).transpose()
     }
 
     /// Reads one row as the tree stores it, so a row that is in the value log is returned as a stub.
-    pub(super) fn get_row_or_stub(&self, row: &[u8]) -> Result<Option<Bytes>, StateError> {
+    pub(in crate::storage) fn get_row_or_stub(&self, row: &[u8]) -> Result<Option<Bytes>, StateError> {
         let tables = {
             let status = self.shared.status.lock();
             if let Some(found) = status.view.get_from_memory(row) {
@@ -264,9 +275,9 @@ impl Engine {
     }
 
     /// Opens the files of the value log that the tables point into.
-    pub(in crate::storage) fn open_value_log(&self) -> Result<(), OpenError> {
-        let end = self.snapshot().value_log_end().map_err(|error| OpenError::Corrupt(error.to_string()))?;
-        self.value_log().open(end)
+    pub(in crate::storage) fn open_value_log(&self, access: Access) -> Result<(), OpenError> {
+        let end = self.snapshot().value_log_end()?;
+        self.value_log().open(end, access)
     }
 
     /// Returns whether long-running work should stop; see [`Self::stop_table_merges`].

@@ -1,20 +1,26 @@
-//! Verifies the files of an engine that are marked as corrupt.
+//! Verifies an engine's tables, and rereads the files that are marked as corrupt.
 
 use std::fs::File;
-use std::io::{self, Read};
+use std::io::Read;
+use std::path::PathBuf;
+use std::sync::Arc;
 
 use lsm_tree::{AbstractTree, Table};
 use xxhash_rust::xxh3::Xxh3Default;
 
 use super::Engine;
-use crate::storage::corruption::{CorruptData, CorruptionMarks, RecheckResult, missing_or_truncated_reason};
+use crate::storage::OpenError;
+use crate::storage::corruption::{CorruptData, CorruptionMarks, RecheckResult};
+use crate::storage::scrub::evict_from_page_cache;
+use crate::storage::state::StateError;
+use crate::storage::state::generation::precheck;
 use crate::storage::state::values::Pointer;
 
 const BUFFER: usize = 256 << 10;
 
 impl Engine {
     /// Returns the corruption marks of the tables, the value log and the history.
-    pub(in crate::storage) fn corruption_marks(&self) -> &CorruptionMarks {
+    pub(in crate::storage) fn corruption_marks(&self) -> &Arc<CorruptionMarks> {
         &self.shared.corruption_marks
     }
 
@@ -22,51 +28,96 @@ impl Engine {
     /// longer in use. Blocks.
     pub(in crate::storage) fn recheck_corrupt_files(&self) {
         self.corruption_marks().recheck_all(|subject| match subject {
-            CorruptData::AnyTable => self.verify_tables(None),
-            CorruptData::Table { id } => self.verify_tables(Some(id)),
+            CorruptData::AnyTable => self.find_corrupt_tables(),
+            CorruptData::Table { id } => RecheckResult::from_read(self.verify_table(id)),
             CorruptData::Value { address, length, checksum } => {
                 self.value_log().view().recheck_value(Pointer { address, length, checksum })
             }
-            CorruptData::HistorySegment { address } => self.event_log().view().recheck_segment(address),
+            CorruptData::HistorySegment { address } => {
+                RecheckResult::from_read(self.event_log().view().verify_segment(address))
+            }
+            CorruptData::Metadata => RecheckResult::from_read(self.verify_metadata()),
+            // Only the next comparison can tell.
+            CorruptData::Diverged | CorruptData::Disputed => RecheckResult::Keep,
             CorruptData::LogRecord { .. } => RecheckResult::Clear,
         });
     }
 
-    /// Verifies the checksum of the table with the id `only`, or of all tables if `only` is `None`. Each corrupt table
-    /// is recorded individually, which replaces the unspecific [`CorruptData::AnyTable`] mark.
-    fn verify_tables(&self, only: Option<u64>) -> RecheckResult {
-        // Hold the LSM tree's current version, so that its table files are not deleted during the check.
+    /// Returns the ids of the tables in use.
+    pub(in crate::storage) fn table_ids(&self) -> Vec<u64> {
+        self.shared.status.lock().view.tables.sizes.keys().copied().collect()
+    }
+
+    /// Starts verifying a table. Returns `None` if the table is no longer in use. Blocks.
+    pub(in crate::storage) fn start_table_check(&self, id: u64) -> Result<Option<TableCheck>, StateError> {
         let version = self.tree().current_version();
+        let Some(table) = version.iter_tables().find(|table| table.id() == id).cloned() else { return Ok(None) };
+        let marks = self.corruption_marks().clone();
+        let path = self.shared.dir.join("tables").join(id.to_string());
+        evict_from_page_cache(&path, table.metadata.file_size);
+        let file =
+            File::open(&path).map_err(|error| marks.classify_read_error(CorruptData::Table { id }, &path, error))?;
+        Ok(Some(TableCheck { table, path, file, hasher: Box::default(), marks }))
+    }
+
+    /// Verifies the files through which the next start finds the tables. Blocks.
+    pub(in crate::storage) fn verify_metadata(&self) -> Result<(), StateError> {
+        // The lock keeps flushes and merges from replacing the list of tables during the check.
+        let versions = self.tree().get_version_history_lock();
+        let checked = precheck::check_table_list(&self.shared.dir);
+        drop(versions);
+        match checked {
+            Err(OpenError::Corrupt(_)) => {
+                let path = self.shared.dir.join("current");
+                let reason = "the file or its list of tables is missing or does not match its checksum";
+                Err(self.corruption_marks().record_corruption(CorruptData::Metadata, &path, reason))
+            }
+            checked => Ok(checked?),
+        }
+    }
+
+    /// Verifies all tables. Each corrupt table gets its own mark, which replaces [`CorruptData::AnyTable`].
+    fn find_corrupt_tables(&self) -> RecheckResult {
         let mut verdict = RecheckResult::Clear;
-        for table in version.iter_tables().filter(|table| only.is_none_or(|id| id == table.id())) {
-            if self.is_closing() {
-                return RecheckResult::Keep;
-            }
-            let reason = match table_matches_checksum(table) {
-                Ok(true) => continue,
-                Ok(false) => Some("the table does not match its checksum"),
-                Err(error) => missing_or_truncated_reason(&error),
-            };
-            if let Some(reason) = reason {
-                self.corruption_marks().record_corruption(CorruptData::Table { id: table.id() }, &table.path, reason);
-            }
-            if only.is_some() || reason.is_none() {
+        for id in self.table_ids() {
+            if self.verify_table(id).is_err_and(|error| !error.is_corruption()) {
                 verdict = RecheckResult::Keep;
             }
         }
         verdict
     }
+
+    fn verify_table(&self, id: u64) -> Result<(), StateError> {
+        let Some(mut check) = self.start_table_check(id)? else { return Ok(()) };
+        while check.read_next_chunk()? > 0 {
+            if self.is_closing() {
+                return Err(StateError::Closed);
+            }
+        }
+        Ok(())
+    }
 }
 
-/// Returns whether a table's file matches its checksum. Bypasses the block cache, which may still have an intact copy.
-fn table_matches_checksum(table: &Table) -> io::Result<bool> {
-    let mut file = File::open(&*table.path)?;
-    let mut hasher = Xxh3Default::new();
-    let mut buffer = vec![0; BUFFER];
-    loop {
-        match file.read(&mut buffer)? {
-            0 => return Ok(hasher.digest128() == table.checksum().into_u128()),
-            length => hasher.update(&buffer[..length]),
+/// Compares a table's file with its checksum, one chunk at a time. It bypasses the block cache, which may still have an
+/// intact copy.
+pub(in crate::storage) struct TableCheck {
+    table: Table,
+    path: PathBuf,
+    file: File,
+    hasher: Box<Xxh3Default>,
+    marks: Arc<CorruptionMarks>,
+}
+
+impl TableCheck {
+    /// Returns the number of bytes read, or 0 once the whole table has been verified. Blocks.
+    pub(in crate::storage) fn read_next_chunk(&mut self) -> Result<u64, StateError> {
+        let mut buffer = vec![0; BUFFER];
+        let length = self.file.read(&mut buffer).map_err(|error| OpenError::io("read", &self.path, error))?;
+        self.hasher.update(&buffer[..length]);
+        if length == 0 && self.hasher.digest128() != self.table.checksum().into_u128() {
+            let subject = CorruptData::Table { id: self.table.id() };
+            return Err(self.marks.record_corruption(subject, &self.path, "the table does not match its checksum"));
         }
+        Ok(length as u64)
     }
 }

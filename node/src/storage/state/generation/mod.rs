@@ -26,10 +26,11 @@ use super::StateError;
 use super::engine::Engine;
 use super::key_count::KeyCount;
 use super::reclaim::WAITING_FOR_SNAPSHOT;
-use super::rows::{APPLIED, DROPPED};
+use super::rows::{APPLIED, AppliedState, DROPPED, parse_applied_state};
 use crate::model::ReadError;
+use crate::storage::corruption::CorruptionMarks;
 use crate::storage::log::{create_dir_durably, sync_dir};
-use crate::storage::{OpenError, lock_dir, path_exists};
+use crate::storage::{Access, OpenError, lock_dir, path_exists};
 
 /// One copy of the state: a storage engine and its numbered directory.
 pub(in crate::storage) struct Generation {
@@ -51,16 +52,7 @@ impl Generation {
     pub(in crate::storage) fn open_current(state_dir: &Path, cache_bytes: u64) -> Result<Self, OpenError> {
         create_dir_durably(state_dir).map_err(|error| OpenError::io("create", state_dir, error))?;
         let path = state_dir.join("current");
-        let number = match std::fs::read_to_string(&path) {
-            Ok(text) => Some(
-                text.trim()
-                    .parse::<u64>()
-                    .map_err(|_| OpenError::corrupt(&path, 0, "the file does not contain a generation number"))?,
-            ),
-            Err(error) if error.kind() == ErrorKind::NotFound => None,
-            Err(error) => return Err(OpenError::io("read", &path, error)),
-        };
-        let Some(number) = number else {
+        let Some(number) = read_current_file(state_dir)? else {
             // The file `current` is missing. That is harmless if the node's first start crashed before writing it,
             // because all generations are then empty. If any generation has data, the file was lost, which is
             // corruption.
@@ -104,15 +96,9 @@ impl Generation {
     fn open(dir: PathBuf, number: u64, cache_bytes: u64) -> Result<Self, OpenError> {
         create_dir_durably(&dir).map_err(|error| OpenError::io("create", &dir, error))?;
         let lock = lock_dir(&dir)?;
-        precheck::check_engine_files(&dir)?;
-        // `lsm-tree` panics on some corrupt files.
-        let engine = catch_panic_silently(|| Engine::open(&dir, cache_bytes)).map_err(|error| match error {
-            lsm_tree::Error::InvalidVersion(version) => OpenError::newer_format(&dir, version.into()),
-            lsm_tree::Error::Io(error) => OpenError::io("open", &dir, error),
-            other => OpenError::corrupt(&dir, 0, &format!("failed to open the state engine ({other:?})")),
-        })?;
-        engine.open_value_log()?;
-        let is_dropped = engine.get(DROPPED).map_err(|error| OpenError::Corrupt(error.to_string()))?.is_some();
+        let engine = open_engine(&dir, || Engine::open(&dir, cache_bytes))?;
+        engine.open_value_log(Access::ReadWrite)?;
+        let is_dropped = engine.get(DROPPED)?.is_some();
         Ok(Self {
             number,
             dir,
@@ -131,6 +117,20 @@ impl Generation {
         // Leave `delete_on_drop` false even if this write fails, because the file `current` may have been replaced
         // anyway. The next start removes whichever generation is not current.
         write_current_file(state_dir, self.number)
+    }
+
+    /// Rewrites the file that names this generation as the current one, if that file is corrupt or missing. Returns its
+    /// path in that case.
+    pub(in crate::storage) fn repair_current_file(&self) -> Result<Option<PathBuf>, OpenError> {
+        let state_dir = self.dir.parent().unwrap_or(&self.dir);
+        let path = state_dir.join("current");
+        match read_current_file(state_dir) {
+            Ok(number) if number == Some(self.number) => return Ok(None),
+            Ok(_) | Err(OpenError::Corrupt(_)) => {}
+            Err(error) => return Err(error),
+        }
+        write_current_file(state_dir, self.number).map_err(|error| OpenError::io("write", &path, error))?;
+        Ok(Some(path))
     }
 
     /// Marks the directory for deletion when the generation is dropped.
@@ -161,6 +161,54 @@ impl Generation {
     }
 }
 
+/// Opens the current engine of a stopped node without changing any of its files. `lsm-tree` cleans up its directory
+/// when it opens it, so it gets the empty directory `scratch`, with links to its files.
+pub(in crate::storage) fn open_engine_read_only(
+    state_dir: &Path,
+    scratch: &Path,
+) -> Result<(Engine, AppliedState), OpenError> {
+    let dir = read_current_file(state_dir)?.map(|number| state_dir.join(number.to_string()));
+    let Some(dir) = dir.filter(|dir| dir.is_dir()) else {
+        return Err(OpenError::corrupt(
+            &state_dir.join("current"),
+            0,
+            "the file or the directory that it names is missing",
+        ));
+    };
+    for (from, to) in [(dir.clone(), scratch.to_owned()), (dir.join("tables"), scratch.join("tables"))] {
+        std::fs::create_dir_all(&to).map_err(|error| OpenError::io("create", &to, error))?;
+        for file in precheck::list_dir_paths(&from)?.into_iter().filter(|path| path.is_file()) {
+            let link = to.join(file.file_name().unwrap_or_default());
+            let linked = std::path::absolute(&file).and_then(|file| std::os::unix::fs::symlink(file, &link));
+            linked.map_err(|error| OpenError::io("create", &link, error))?;
+        }
+    }
+    // Without this file, `lsm-tree` would create a new tree, and write it through the links.
+    if !path_exists(&dir.join("current"))? {
+        return Err(OpenError::corrupt(&dir.join("current"), 0, "the file is missing"));
+    }
+    let engine =
+        open_engine(&dir, || Engine::open_without_threads(&dir, scratch, CorruptionMarks::in_memory(&dir), 0))?;
+    engine.open_value_log(Access::ReadOnly)?;
+    let applied = engine.get(APPLIED)?.and_then(|row| parse_applied_state(&row)).unwrap_or_default();
+    engine.event_log().open(applied.history.unwrap_or_default(), Access::ReadOnly)?;
+    Ok((engine, applied))
+}
+
+/// Checks the files in `dir` and calls `open`. Tells corruption from other errors.
+fn open_engine(dir: &Path, open: impl FnOnce() -> lsm_tree::Result<Engine>) -> Result<Engine, OpenError> {
+    precheck::check_engine_files(dir)?;
+    // `lsm-tree` panics on some corrupt files.
+    catch_panic_silently(open).map_err(|error| match error {
+        lsm_tree::Error::InvalidVersion(version) => OpenError::newer_format(dir, version.into()),
+        // A truncated table makes `lsm-tree` read past the end of the file, or seek before its start.
+        lsm_tree::Error::Io(error) if !matches!(error.kind(), ErrorKind::UnexpectedEof | ErrorKind::InvalidInput) => {
+            OpenError::io("open", dir, error)
+        }
+        other => OpenError::corrupt(dir, 0, &format!("failed to open the state engine ({other:?})")),
+    })
+}
+
 thread_local! {
     /// Whether a panic on this thread will be turned into an error and should not be printed.
     static EXPECTED: Cell<bool> = const { Cell::new(false) };
@@ -181,6 +229,19 @@ fn catch_panic_silently<T>(open: impl FnOnce() -> lsm_tree::Result<T>) -> lsm_tr
     let opened = catch_unwind(AssertUnwindSafe(open));
     EXPECTED.set(false);
     opened.unwrap_or(Err(lsm_tree::Error::Unrecoverable))
+}
+
+/// Reads the number of the current generation. Returns `None` if the file is missing.
+fn read_current_file(state_dir: &Path) -> Result<Option<u64>, OpenError> {
+    let path = state_dir.join("current");
+    match std::fs::read(&path) {
+        Ok(bytes) => match String::from_utf8_lossy(&bytes).trim().parse() {
+            Ok(number) => Ok(Some(number)),
+            Err(_) => Err(OpenError::corrupt(&path, 0, "the file does not contain a generation number")),
+        },
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(OpenError::io("read", &path, error)),
+    }
 }
 
 /// Atomically replaces the file that names the current generation.

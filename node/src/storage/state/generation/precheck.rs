@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 use xxhash_rust::xxh3::xxh3_128;
 
 use crate::storage::OpenError;
+use crate::storage::scrub::read_uncached;
 
 /// The size of a table file's trailer: the magic and versions, then the checksum, offset and length of the table of
 /// contents.
@@ -31,7 +32,7 @@ pub(in crate::storage::state) fn check_engine_files(engine: &Path) -> Result<(),
     Ok(())
 }
 
-fn list_dir_paths(dir: &Path) -> Result<Vec<PathBuf>, OpenError> {
+pub(super) fn list_dir_paths(dir: &Path) -> Result<Vec<PathBuf>, OpenError> {
     let listed = std::fs::read_dir(dir).and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect());
     match listed {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
@@ -40,23 +41,31 @@ fn list_dir_paths(dir: &Path) -> Result<Vec<PathBuf>, OpenError> {
 }
 
 pub(in crate::storage::state) fn check_table_list(engine: &Path) -> Result<(), OpenError> {
-    let read = |path: &Path| match std::fs::read(path) {
+    let read = |path: &Path| match read_uncached(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         read => read.map(Some).map_err(|error| OpenError::io("read", path, error)),
     };
     // `current` holds the version, the version's checksum, and a 0 for the checksum type.
-    let Some(current) = read(&engine.join("current"))? else { return Ok(()) };
-    if current.len() != 25 {
-        return Ok(());
-    }
-    let Some((version, rest)) = current.split_first_chunk() else { return Ok(()) };
-    let path = engine.join(format!("v{}", u64::from_le_bytes(*version)));
-    match (read(&path)?, rest) {
-        (Some(list), [sum @ .., 0]) if xxh3_128(&list).to_le_bytes() != *sum => {
-            Err(OpenError::corrupt(&path, 0, "the list of tables does not match its checksum in `current`"))
+    let pointer = engine.join("current");
+    let Some(current) = read(&pointer)? else {
+        // Without this file, the engine would start over as an empty one.
+        if list_dir_paths(&engine.join("tables"))?.is_empty() {
+            return Ok(());
         }
-        _ => Ok(()),
+        return Err(OpenError::corrupt(&pointer, 0, "the file is missing, but tables exist"));
+    };
+    let Some((version, [checksum @ .., 0])) = current.split_first_chunk() else {
+        return Err(OpenError::corrupt(&pointer, 0, "the file does not name a list of tables"));
+    };
+    let path = engine.join(format!("v{}", u64::from_le_bytes(*version)));
+    if read(&path)?.is_none_or(|list| xxh3_128(&list).to_le_bytes() != *checksum) {
+        return Err(OpenError::corrupt(
+            &path,
+            0,
+            "the list of tables is missing or does not match its checksum in `current`",
+        ));
     }
+    Ok(())
 }
 
 /// Checks that a table of contents is long enough for its entries. Incomplete tables may remain from a crash, and are

@@ -30,12 +30,13 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::record;
-use crate::storage::OpenError;
-use crate::storage::corruption::{self, CorruptData, CorruptionMarks, RecheckResult, missing_or_truncated_reason};
+use crate::storage::corruption::{self, CorruptData, CorruptionMarks};
 use crate::storage::log::{create_dir_durably, sync_dir};
+use crate::storage::scrub::evict_from_page_cache;
 use crate::storage::state::StateError;
 use crate::storage::state::rows::History;
 use crate::storage::state::values::len_in_value_log;
+use crate::storage::{Access, OpenError, path_exists};
 
 /// The target size of a segment. A watch that starts in the past reads half a segment on average before its first
 /// event, and a compaction may leave up to one segment of old events.
@@ -98,6 +99,8 @@ struct Segment {
     marks: Arc<CorruptionMarks>,
     /// Whether to delete the file once its last reader is gone.
     delete_on_drop: AtomicBool,
+    /// Whether the next records must go to a new segment, even if this one is not full.
+    is_sealed: AtomicBool,
 }
 
 /// Where the records at an address are stored.
@@ -122,9 +125,9 @@ impl EventLog {
         }
     }
 
-    /// Loads the segments from disk, removes the data outside the range that `history` describes, and checks that
-    /// nothing inside that range is missing.
-    pub(in crate::storage) fn open(&self, history: History) -> Result<(), OpenError> {
+    /// Loads the segments from disk, removes the data outside the range that `history` describes, and marks any
+    /// missing data inside that range as corrupt.
+    pub(in crate::storage) fn open(&self, history: History, access: Access) -> Result<(), OpenError> {
         let io = |error| OpenError::io("open", &self.dir, error);
         // Separate out the segments that must be deleted: those with events that the state lost in a crash, and those
         // that were already compacted.
@@ -133,23 +136,23 @@ impl EventLog {
         let mut contents = EventLogView { segments, written: history.end, end: history.end, ..EventLogView::default() };
         let compacted = contents.take_segments_before(history.oldest_watchable_revision());
         if contents.find_revision(history.oldest_watchable_revision()).is_none() {
-            return Err(OpenError::corrupt(&self.dir, 0, "the oldest segment of the history is missing"));
+            // The oldest segment is missing, and its start is unknown. A segment of one byte stands in for it.
+            let start = EventLogPosition { address: contents.start_address().saturating_sub(1), after_revision: 0 };
+            contents.segments.push_front(Segment::new(self, start, 0));
         }
         // Each remaining segment must reach the start of the next segment. Truncate any segment that is longer.
         for (at, segment) in contents.segments.iter().enumerate() {
-            let length = fs::metadata(&segment.path).map_err(io)?.len();
+            let length = if path_exists(&segment.path)? { fs::metadata(&segment.path).map_err(io)?.len() } else { 0 };
             let expected = contents.segment_end_address(at) - segment.start.address;
             if length < expected {
-                return Err(OpenError::corrupt(
-                    &segment.path,
-                    length,
-                    "the file is truncated, or the next segment is missing",
-                ));
-            } else if length > expected {
+                let subject = CorruptData::HistorySegment { address: segment.start.address };
+                self.marks.record_corruption(subject, &segment.path, "the file is truncated, or a segment is missing");
+                segment.is_sealed.store(true, Ordering::SeqCst);
+            } else if length > expected && access == Access::ReadWrite {
                 File::options().write(true).open(&segment.path).and_then(|file| file.set_len(expected)).map_err(io)?;
             }
         }
-        if !uncommitted.is_empty() {
+        if !uncommitted.is_empty() && access == Access::ReadWrite {
             // Fsync the directory after removing the segments. If they reappeared after a power failure, they could
             // overlap the segments that are written next.
             let removed = uncommitted.iter().try_for_each(|segment| fs::remove_file(&segment.path));
@@ -159,10 +162,14 @@ impl EventLog {
         // last segment has to be read to compute the total.
         if let Some(last) = contents.segments.back().cloned() {
             contents.pinned = last.pinned_before;
-            contents.track_referenced_values(&fs::read(&last.path).map_err(io)?);
+            if !last.is_sealed.load(Ordering::SeqCst) {
+                contents.track_referenced_values(&fs::read(&last.path).map_err(io)?);
+            }
             contents.pinned_by_written = contents.pinned;
         }
-        delete_segments_when_unreferenced(compacted);
+        if access == Access::ReadWrite {
+            delete_segments_when_unreferenced(compacted);
+        }
         *self.contents.lock() = contents;
         *self.synced.lock() = history.end;
         self.deleted_before.store(history.oldest_watchable_revision(), Ordering::SeqCst);
@@ -203,7 +210,9 @@ impl EventLog {
         let Some((start, _)) = chunks.first() else { return Ok(()) };
         let bytes = chunks.iter().map(|(_, records)| &records[..]).collect::<Vec<_>>().concat();
         // Append to the last segment, or start a new segment if it is full.
-        let last = last.filter(|last| last.history_bytes_up_to(start.address, pinned.start) < SEGMENT);
+        let last = last.filter(|last| {
+            !last.is_sealed.load(Ordering::SeqCst) && last.history_bytes_up_to(start.address, pinned.start) < SEGMENT
+        });
         let segment = last.unwrap_or_else(|| Segment::new(self, *start, pinned.start));
         self.run_io_unless_poisoned(|| {
             if unsynced.last().is_none_or(|(address, _)| *address != segment.start.address) {
@@ -227,6 +236,18 @@ impl EventLog {
         let keep_from = contents.written.saturating_sub(WRITE_THRESHOLD);
         while contents.recent.pop_front_if(|(start, _)| start.address < keep_from).is_some() {}
         Ok(())
+    }
+
+    /// Makes sure that no more records are added to the segment that contains `address`. Returns the start of the next
+    /// segment, if there is one yet. Blocks.
+    pub(super) fn seal_segment(&self, address: u64) -> io::Result<Option<EventLogPosition>> {
+        self.write_pending_chunks()?;
+        let contents = self.contents.lock();
+        let next = contents.segments.iter().find(|segment| segment.start.address > address);
+        if let (None, Some(last)) = (next, contents.segments.back()) {
+            last.is_sealed.store(true, Ordering::SeqCst);
+        }
+        Ok(next.map(|next| next.start))
     }
 
     /// Writes and fsyncs all records. Blocks.
@@ -289,7 +310,7 @@ impl EventLog {
     }
 
     /// Returns a point-in-time view of the records.
-    pub(in crate::storage::state) fn view(&self) -> EventLogView {
+    pub(in crate::storage) fn view(&self) -> EventLogView {
         self.contents.lock().clone()
     }
 
@@ -351,7 +372,7 @@ impl EventLogView {
     }
 
     /// Returns the address of the first record.
-    pub(in crate::storage::state) fn start_address(&self) -> u64 {
+    pub(in crate::storage) fn start_address(&self) -> u64 {
         self.segments.front().map_or(self.written, |first| first.start.address)
     }
 
@@ -386,20 +407,21 @@ impl EventLogView {
         self.locate_address(address).read(address, bytes)
     }
 
-    /// Rereads all records of the segment at `address`, which was found corrupt earlier, and returns whether the
-    /// segment is still corrupt. Blocks.
-    pub(in crate::storage::state) fn recheck_segment(&self, mut address: u64) -> RecheckResult {
-        let Some(at) = self.segments.iter().position(|segment| segment.start.address == address) else {
-            return RecheckResult::Clear;
-        };
+    /// Returns the addresses at which the segments start.
+    pub(in crate::storage) fn segment_addresses(&self) -> Vec<u64> {
+        self.segments.iter().map(|segment| segment.start.address).collect()
+    }
+
+    /// Verifies the segment at `start` unless it has been deleted, and returns the number of bytes read. Blocks.
+    pub(in crate::storage) fn verify_segment(&self, start: u64) -> Result<u64, StateError> {
+        let Some(at) = self.segments.iter().position(|segment| segment.start.address == start) else { return Ok(0) };
         let end = self.segment_end_address(at);
+        evict_from_page_cache(&self.segments[at].path, end - start);
+        let mut address = start;
         while address < end {
-            match self.segments[at].read(address, end, SEGMENT as usize) {
-                Ok(records) => address += records.len() as u64,
-                Err(_) => return RecheckResult::Keep,
-            }
+            address += self.segments[at].read(address, end, SEGMENT as usize)?.len() as u64;
         }
-        RecheckResult::Clear
+        Ok(end - start)
     }
 
     fn locate_address(&self, address: u64) -> Location {
@@ -465,6 +487,7 @@ impl Segment {
             path: log.dir.join(name),
             marks: log.marks.clone(),
             delete_on_drop: AtomicBool::new(false),
+            is_sealed: AtomicBool::new(false),
         })
     }
 
@@ -480,7 +503,8 @@ impl Segment {
         let whole = &bytes[..whole_records_len(&bytes, wanted)];
         let verified = record::parse_records(whole, address).flatten().map(|record| record.size()).sum();
         if verified == 0 {
-            return Err(self.report_corruption(&format!("the event at byte {offset} does not match its checksum")));
+            let reason = format!("the event at byte {offset} does not match its checksum");
+            return Err(self.marks.record_corruption(self.as_corrupt_data(), &self.path, &reason));
         }
         bytes.truncate(verified);
         Ok(bytes.into())
@@ -490,15 +514,12 @@ impl Segment {
         let mut bytes = vec![0; length];
         match File::open(&self.path).and_then(|file| file.read_exact_at(&mut bytes, offset)) {
             Ok(()) => Ok(bytes),
-            Err(error) => match missing_or_truncated_reason(&error) {
-                Some(reason) => Err(self.report_corruption(reason)),
-                None => Err(OpenError::io("read", &self.path, error).into()),
-            },
+            Err(error) => Err(self.marks.classify_read_error(self.as_corrupt_data(), &self.path, error)),
         }
     }
 
-    fn report_corruption(&self, reason: &str) -> StateError {
-        self.marks.record_corruption(CorruptData::HistorySegment { address: self.start.address }, &self.path, reason)
+    fn as_corrupt_data(&self) -> CorruptData {
+        CorruptData::HistorySegment { address: self.start.address }
     }
 
     /// Returns the size of the history from this segment up to `address`, including the large values that it keeps

@@ -207,6 +207,30 @@ impl State {
         self.truncate_history(applier, by_size, Some(earlier))
     }
 
+    /// Ends the history segment that contains `address`, so that [`Self::drop_history_through`] can keep the events
+    /// that arrive from now on. Blocks.
+    pub fn seal_history_segment(&self, address: u64) -> Result<(), StateError> {
+        self.current_generation().engine()?.event_log().seal_segment(address).map(drop).map_err(StateError::io)
+    }
+
+    /// Deletes this node's history up to the end of the segment that contains `address`. Returns the oldest revision
+    /// that a watch can still start from. Blocks.
+    pub fn drop_history_through(&self, address: u64) -> Result<u64, StateError> {
+        let mut applier = self.lock_applier()?;
+        let generation = self.current_generation();
+        let next_segment = generation.engine()?.event_log().seal_segment(address).map_err(StateError::io)?;
+        let first_kept = next_segment.map_or(applier.applied.revision, |next| next.after_revision) + 1;
+        if next_segment.is_none() {
+            applier.poisoned = true;
+            let mut batch = Applier::new(self, &generation, &mut applier);
+            batch.restart_history();
+            batch.commit()?;
+            applier.poisoned = false;
+        }
+        self.truncate_history(applier, Some(first_kept), None)?;
+        Ok(first_kept)
+    }
+
     /// Deletes the events before `new_start`, even if a [`HistoryGuard`] protects them. Also deletes the events that
     /// were already compacted in `earlier`, unless a [`HistoryGuard`] protects them. Releases the lock `applier` before
     /// it waits for the disk.

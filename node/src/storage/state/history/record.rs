@@ -86,8 +86,9 @@ impl<'a> Record<'a> {
         bytes: &Bytes,
         values: &ValueLogView,
     ) -> Result<Event, StateError> {
-        let parse =
-            |row| rows::parse_key_row(&values.resolve_stub(bytes.slice_ref(row))?).ok_or(StateError::CorruptHistory);
+        let parse = |row| {
+            rows::parse_key_row(&values.resolve_stub(self.key, bytes.slice_ref(row))?).ok_or(StateError::CorruptHistory)
+        };
         Ok(Event {
             at: self.at,
             key: bytes.slice_ref(self.key),

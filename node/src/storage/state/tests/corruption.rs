@@ -7,34 +7,39 @@ use super::*;
 use crate::model::Cursor;
 use crate::storage::corruption::CorruptData;
 
-fn marked(state: &State) -> Vec<PathBuf> {
-    state.corrupt_files().into_iter().map(|(path, _)| path).collect()
+fn files_and_reasons(state: &State) -> Vec<(PathBuf, String)> {
+    let files = state.current_generation().engine().unwrap().corruption_marks().corrupt_files();
+    files.into_iter().map(|(path, reason, _)| (path, reason)).collect()
 }
 
-fn marked_after_recheck(state: &State) -> Vec<PathBuf> {
-    state.recheck_corrupt_files();
+pub(super) fn marked(state: &State) -> Vec<PathBuf> {
+    files_and_reasons(state).into_iter().map(|(path, _)| path).collect()
+}
+
+pub(super) fn marked_after_recheck(state: &State) -> Vec<PathBuf> {
+    state.current_generation().engine().unwrap().recheck_corrupt_files();
     marked(state)
 }
 
 /// A closed state with tables, values and history. Opening it gives empty caches.
-fn stored() -> TempDir {
+pub(super) fn stored() -> TempDir {
     let (dir, state) = filled();
     fill(&state, (0..1).chain(100..400));
     drop(state);
     dir
 }
 
-fn first_file(dir: &TempDir, kind: &str) -> PathBuf {
+pub(super) fn first_file(dir: &TempDir, kind: &str) -> PathBuf {
     files(&dir.path().join("1").join(kind)).into_iter().min().unwrap().into()
 }
 
-fn flip(path: &Path, offset: usize) {
+pub(super) fn flip(path: &Path, offset: usize) {
     let mut bytes = fs::read(path).unwrap();
     bytes[offset] ^= 1;
     fs::write(path, bytes).unwrap();
 }
 
-fn send_snapshot(from: &State, to: &State) -> Result<(), StateError> {
+pub(super) fn send_snapshot(from: &State, to: &State) -> Result<(), StateError> {
     send_view(&from.snapshot_view()?, to)
 }
 
@@ -99,7 +104,7 @@ fn truncated_and_missing_files_are_marked_but_other_io_errors_are_not() {
 
         fs::remove_dir(&file).unwrap();
         assert!(watch().is_err());
-        assert_eq!(state.corrupt_files(), [(file.clone(), "the file is missing".to_owned())]);
+        assert_eq!(files_and_reasons(&state), [(file.clone(), "the file is missing".to_owned())]);
         fs::create_dir(&file).unwrap();
         assert_eq!(marked_after_recheck(&state), slice::from_ref(&file), "an I/O error clears no mark");
         fs::remove_dir(&file).unwrap();
@@ -108,7 +113,7 @@ fn truncated_and_missing_files_are_marked_but_other_io_errors_are_not() {
 
         fs::write(&file, &bytes[..10]).unwrap();
         assert!(watch().is_err());
-        assert_eq!(state.corrupt_files(), [(file, "the file is truncated".to_owned())]);
+        assert_eq!(files_and_reasons(&state), [(file, "the file is truncated".to_owned())]);
     }
 }
 
@@ -177,7 +182,7 @@ fn a_compaction_clears_the_marks_of_data_that_only_the_history_needs() {
         assert!(read_everything(&state).is_err());
         fill(&state, 100..400);
         compact(&state);
-        state.collect_value_garbage(roomy_disk()).unwrap();
+        assert!(state.current_generation().engine().unwrap().find_corrupt_values().unwrap().is_empty());
         assert!(marked_after_recheck(&state).is_empty(), "{kind}");
         read_everything(&state).unwrap();
     }

@@ -131,7 +131,12 @@ fn a_damaged_history_is_reported() {
         fs::remove_file(&segments(&missing)[at]).unwrap();
         fs::File::options().write(true).open(&segments(&cut)[at]).unwrap().set_len(10).unwrap();
         for copy in [missing, cut] {
-            assert!(matches!(State::open(copy.path(), CACHE), Err(OpenError::Corrupt(_))), "segment {at}");
+            let state = open(&copy);
+            assert_eq!(corruption::marked_after_recheck(&state).len(), 1, "segment {at}");
+            assert_eq!(keys(&state, &everything()).len(), 300);
+            state.drop_history_through(u64::MAX).unwrap();
+            drop(state);
+            assert!(corruption::marked_after_recheck(&open(&copy)).is_empty(), "segment {at}");
         }
     }
     let mut bytes = fs::read(&segments(&dir)[0]).unwrap();

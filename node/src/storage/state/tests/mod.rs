@@ -14,6 +14,7 @@ mod authors;
 mod bit_flips;
 mod corruption;
 mod engine;
+mod healing;
 mod history;
 mod model;
 mod random;

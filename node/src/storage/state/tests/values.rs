@@ -121,21 +121,38 @@ fn a_crash_amid_a_collection_loses_nothing() {
 }
 
 #[test]
-fn a_start_refuses_a_missing_or_short_file() {
+fn the_values_of_a_missing_or_short_file_can_be_repaired_after_a_start() {
     let (dir, state) = filled();
     fill(&state, (0..KEYS / 2).filter(|key| key % 4 > 0));
     compact(&state);
     state.collect_value_garbage(roomy_disk()).unwrap();
-    drop(state);
-    for file in files(&directory(&dir)) {
+    state.persist().unwrap();
+    let expected = page(&state, &everything());
+    for file in files(&directory(&dir)).into_iter().map(PathBuf::from) {
+        let name = file.file_name().unwrap();
         let bytes = fs::read(&file).unwrap();
-        fs::write(&file, &bytes[..bytes.len() - 1]).unwrap();
-        assert!(matches!(State::open(dir.path(), CACHE), Err(OpenError::Corrupt(_))), "{file} is short");
-        fs::remove_file(&file).unwrap();
-        assert!(matches!(State::open(dir.path(), CACHE), Err(OpenError::Corrupt(_))), "{file} is missing");
-        fs::write(&file, bytes).unwrap();
+        let (missing, short) = (crashed_copy(&dir), crashed_copy(&dir));
+        fs::remove_file(directory(&missing).join(name)).unwrap();
+        fs::write(directory(&short).join(name), &bytes[..bytes.len() - 1]).unwrap();
+        let mut repairable = vec![&missing, &short];
+        // Without its index, a packed file cannot be read at all.
+        if name.to_str().unwrap().contains('-') {
+            assert!(matches!(State::open(short.path(), CACHE), Err(OpenError::Corrupt(_))), "{name:?}");
+            repairable.pop();
+        }
+        for copy in repairable {
+            let damaged = open(copy);
+            for value in healing::corrupt_values(&damaged) {
+                healing::repair_from(&damaged, &state, &value);
+            }
+            drop(damaged);
+            assert_eq!(page(&open(copy), &everything()), expected, "{name:?}");
+        }
+        // The operator finds the file again.
+        fs::write(directory(&missing).join(name), bytes).unwrap();
+        assert_eq!(page(&open(&missing), &everything()), expected, "{name:?}");
+        assert!(directory(&missing).join(name).exists());
     }
-    assert_eq!(keys(&open(&dir), &everything()).len() as u64, KEYS);
 }
 
 #[test]

@@ -16,7 +16,6 @@ use std::time::{Duration, Instant};
 
 use super::file::{PackedFileWriter, ValueFile};
 use super::{FILE, LiveValues, Pointer, SearchStep, ValueLog};
-use crate::storage::corruption::CorruptData;
 use crate::storage::state::{Engine, StateError};
 use crate::storage::{DiskState, OpenError};
 
@@ -41,7 +40,6 @@ struct CollectionInputs {
     history_start: u64,
     lingering_bytes: u64,
     pressure: SpacePressure,
-    corrupt_values: usize,
 }
 
 /// How urgently the disk needs space.
@@ -80,9 +78,6 @@ impl SpacePressure {
 struct FileGroup {
     files: Vec<Arc<ValueFile>>,
     live: Vec<Pointer>,
-    /// Whether the files contain a corrupt value that is no longer referenced. Rewriting the files drops that value, so
-    /// that the node stops reporting them as corrupt.
-    has_corrupt_garbage: bool,
 }
 
 fn total_value_bytes(pointers: &[Pointer]) -> u64 {
@@ -127,7 +122,6 @@ impl Engine {
             history_start: self.event_log().view().start_address(),
             lingering_bytes: log.undeleted_replaced_bytes(),
             pressure,
-            corrupt_values: self.corrupt_value_addresses().len(),
         };
         let mut last = log.last_collection.lock();
         let is_due = last.is_none_or(|last| {
@@ -160,38 +154,21 @@ impl Engine {
         let mut marks = LiveValueCursor { engine: self, search, next: SearchStep::Continues, took: Duration::ZERO };
         // Group adjacent files that need packing. A group ends at a file that needs no packing, or when the group's
         // live values would exceed the target file size.
-        let corrupt = self.corrupt_value_addresses();
         let mut group = FileGroup::default();
         for file in files {
             let Some(live) = marks.take_live_values_before(file.end())? else { return Ok(marks.took) };
-            let has_corrupt_garbage = corrupt.iter().any(|address| {
-                (file.start..file.end()).contains(address) && !live.iter().any(|pointer| pointer.address == *address)
-            });
-            let is_wanted = has_corrupt_garbage
-                || pressure.has_enough_garbage(file.bytes(), total_value_bytes(&live))
-                || file.bytes() < FILE / 4;
+            let is_wanted =
+                pressure.has_enough_garbage(file.bytes(), total_value_bytes(&live)) || file.bytes() < FILE / 4;
             if !is_wanted || total_value_bytes(&group.live) + total_value_bytes(&live) > FILE {
                 log.rewrite_files_if_worthwhile(std::mem::take(&mut group), pressure, room)?;
             }
             if is_wanted {
                 group.files.push(file);
                 group.live.extend(live);
-                group.has_corrupt_garbage |= has_corrupt_garbage;
             }
         }
         log.rewrite_files_if_worthwhile(group, pressure, room)?;
         Ok(marks.took)
-    }
-
-    /// Returns the addresses of the values that are marked as corrupt.
-    fn corrupt_value_addresses(&self) -> Vec<u64> {
-        let mut addresses = Vec::new();
-        for subject in self.corruption_marks().corrupt_data() {
-            if let CorruptData::Value { address, .. } = subject {
-                addresses.push(address);
-            }
-        }
-        addresses
     }
 }
 
@@ -221,7 +198,7 @@ impl ValueLog {
     ) -> Result<(), StateError> {
         let live_bytes = total_value_bytes(&group.live);
         let is_worthwhile = match &group.files[..] {
-            [only] => group.has_corrupt_garbage || pressure.has_enough_garbage(only.bytes(), live_bytes),
+            [only] => pressure.has_enough_garbage(only.bytes(), live_bytes),
             _ => true,
         };
         if is_worthwhile && live_bytes <= room.saturating_sub(self.undeleted_replaced_bytes()) {
@@ -232,15 +209,20 @@ impl ValueLog {
 
     /// Replaces a group of files with one file of their live values. A crash leaves the old files, the new file, or
     /// both.
-    fn rewrite_without_garbage(&self, FileGroup { files, live, .. }: FileGroup) -> Result<(), StateError> {
+    fn rewrite_without_garbage(&self, FileGroup { files, live }: FileGroup) -> Result<(), StateError> {
         let Some((first, last)) = files.first().zip(files.last()) else { return Ok(()) };
         let failed = |error| StateError::from(OpenError::io("write to", &self.dir, error));
         let mut reader = self.view().into_sequential_reader();
         let mut packer = PackedFileWriter::create(&self.dir, first.start).map_err(failed)?;
+        let mut corrupt = Vec::new();
         for pointer in live {
             // Copy a corrupt value as it is, because failing here would keep the garbage around it from ever being
-            // freed. The new file is then reported as corrupt instead of the old one.
-            packer.add_value(pointer.address, &reader.read_even_if_corrupt(pointer)?).map_err(failed)?;
+            // freed.
+            let value = reader.read_unchecked(pointer)?;
+            if crc32fast::hash(&value) != pointer.checksum {
+                corrupt.push(pointer);
+            }
+            packer.add_value(pointer.address, &value).map_err(failed)?;
         }
         let packed = packer.finish(last.end()).map_err(failed)?;
         self.sync_directory().inspect_err(|_| packed.delete_on_drop()).map_err(failed)?;
@@ -254,6 +236,11 @@ impl ValueLog {
             file.delete_on_drop();
         }
         current.files.insert(packed.start, Arc::new(packed));
+        drop(current);
+        // Reading a corrupt value marks it. Do that only now, so that the repair goes to the new file.
+        for pointer in corrupt {
+            let _: Result<_, _> = self.view().read(pointer);
+        }
         Ok(())
     }
 }

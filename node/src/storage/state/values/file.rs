@@ -16,8 +16,8 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use super::Pointer;
-use crate::storage::OpenError;
 use crate::storage::log::{read_u32_le, read_u64_le};
+use crate::storage::{OpenError, path_exists};
 
 /// The temporary name of a packed file (a value file without garbage) while it is being written.
 pub(super) const UNFINISHED: &str = "unfinished";
@@ -58,11 +58,9 @@ impl ValueFile {
         Self { path, start, end: end.into(), extents, delete_on_drop: false.into() }
     }
 
-    /// Creates an empty plain file.
-    pub(super) fn create(dir: &Path, start: u64) -> io::Result<(Self, File)> {
-        let path = dir.join(format!("{start:020}"));
-        let handle = File::create(&path)?;
-        Ok((Self::new(path, start, start, None), handle))
+    /// Describes an empty plain file without creating it.
+    pub(super) fn plain(dir: &Path, start: u64) -> Self {
+        Self::new(dir.join(format!("{start:020}")), start, start, None)
     }
 
     /// Opens a value file. Returns `None` if the path is not named like one.
@@ -115,6 +113,30 @@ impl ValueFile {
         Some(u64::from(extent.offset) + (pointer.address - extent.address))
     }
 
+    /// Returns whether the next start would accept the file: it exists, is long enough, and has an intact index.
+    pub(super) fn has_intact_layout(&self) -> Result<bool, OpenError> {
+        // Take the end first, because the file may grow.
+        let end = self.end();
+        if !path_exists(&self.path)? {
+            return Ok(false);
+        }
+        match Self::open(self.path.clone()) {
+            Ok(on_disk) => Ok(on_disk.is_some_and(|on_disk| on_disk.end() >= end)),
+            Err(OpenError::Corrupt(_)) => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Restores the file's length and index from memory. Missing values become zeros, which do not match their
+    /// checksums. No value may be appended to the file any more, and the caller must fsync the directory.
+    pub(super) fn restore_layout(&self) -> io::Result<()> {
+        let file = File::options().write(true).create(true).truncate(false).open(&self.path)?;
+        let index = self.extents.as_deref().map(encode_extent_index).unwrap_or_default();
+        file.set_len(self.bytes() + index.len() as u64)?;
+        file.write_all_at(&index, self.bytes())?;
+        file.sync_all()
+    }
+
     /// Marks the file for deletion once its last reader is gone.
     pub(super) fn delete_on_drop(&self) {
         self.delete_on_drop.store(true, SeqCst);
@@ -133,6 +155,16 @@ impl Drop for ValueFile {
             );
         }
     }
+}
+
+fn encode_extent_index(extents: &[Extent]) -> Vec<u8> {
+    let mut index = Vec::new();
+    for extent in extents {
+        index.extend(extent.address.to_le_bytes());
+        index.extend(extent.length.to_le_bytes());
+    }
+    index.extend(crc32fast::hash(&index).to_le_bytes());
+    index
 }
 
 fn parse_extent_index(index: &[u8]) -> Option<Box<[Extent]>> {
@@ -184,13 +216,7 @@ impl PackedFileWriter {
 
     /// Completes the file, which covers the addresses up to `end`. The caller must fsync the directory.
     pub(super) fn finish(mut self, end: u64) -> io::Result<ValueFile> {
-        let mut index = Vec::new();
-        for extent in &self.extents {
-            index.extend(extent.address.to_le_bytes());
-            index.extend(extent.length.to_le_bytes());
-        }
-        index.extend(crc32fast::hash(&index).to_le_bytes());
-        self.writer.write_all(&index)?;
+        self.writer.write_all(&encode_extent_index(&self.extents))?;
         self.writer.flush()?;
         self.writer.get_ref().sync_all()?;
         let path = self.dir.join(format!("{:020}-{end}-{}", self.start, self.bytes()));

@@ -68,6 +68,29 @@ impl LiveValues {
         })
     }
 
+    /// Restricts a new search to the values at these addresses.
+    pub(in crate::storage) fn within(self, addresses: std::ops::Range<u64>) -> Self {
+        Self { remaining: addresses, ..self }
+    }
+
+    /// Ends the search, and returns the rest of the values that its last pass has found.
+    pub(in crate::storage) fn into_found(self) -> std::vec::IntoIter<Pointer> {
+        self.found
+    }
+
+    /// Like [`Self::advance_search`], but joins the tiny steps over the events in memory into one step of the usual size.
+    pub(in crate::storage) fn advance_by_full_step(&mut self) -> Result<SearchStep, StateError> {
+        let Some(pass) = self.pass.as_mut().filter(|pass| pass.rows.is_none()) else { return self.advance_search() };
+        let end = self.events.end_address().min(pass.next_event + STEP_BYTES as u64);
+        if pass.next_event >= end {
+            return self.advance_search();
+        }
+        while pass.next_event < end {
+            pass.read_events(&self.events)?;
+        }
+        Ok(SearchStep::Continues)
+    }
+
     /// Advances the search by one step. Blocks briefly.
     pub(in crate::storage) fn advance_search(&mut self) -> Result<SearchStep, StateError> {
         if let Some(pointer) = self.found.next() {

@@ -22,6 +22,7 @@ mod collector;
 mod file;
 mod live;
 mod reader;
+mod repair;
 mod stub;
 
 use std::cmp::Reverse;
@@ -41,18 +42,20 @@ use self::collector::LastCollection;
 use self::file::{PackedFileWriter, UNFINISHED, ValueFile};
 pub(in crate::storage) use self::live::{LiveValues, SearchStep};
 pub(in crate::storage) use self::reader::{SequentialReader, ValueLogView};
+pub(in crate::storage) use self::repair::RepairQueue;
+pub(crate) use self::repair::{CorruptValue, RepairRequest};
 pub(in crate::storage) use self::stub::{Pointer, Stub, full_row_len, len_in_value_log};
 use crate::model::ClusterVersion;
-use crate::storage::OpenError;
 use crate::storage::corruption::CorruptionMarks;
 use crate::storage::log::{create_dir_durably, sync_dir};
+use crate::storage::{Access, OpenError, path_exists};
 
 /// The name of the row that stores the value log's end address.
 pub(super) const END: &[u8] = b"mvalues";
 
 /// The minimum size of a row that goes into the value log. Smaller rows stay in the tree, where they share a block with
 /// their neighbors. Tests use lower limits.
-const MIN_ROW_BYTES: usize = if cfg!(simulated) {
+pub(super) const MIN_ROW_BYTES: usize = if cfg!(simulated) {
     48
 } else if cfg!(test) {
     256
@@ -121,39 +124,61 @@ impl ValueLog {
         }
     }
 
-    /// Opens the files for the addresses before `end`, checks that none is missing, and removes any data left over from
-    /// a crash.
-    pub(super) fn open(&self, end: u64) -> Result<(), OpenError> {
+    /// Opens the files for the addresses before `end`, marks missing data as corrupt, and removes any data left over
+    /// from a crash.
+    pub(super) fn open(&self, end: u64, access: Access) -> Result<(), OpenError> {
+        if end > 0 && !path_exists(&self.dir)? {
+            return Err(OpenError::corrupt(&self.dir, 0, "the directory is missing"));
+        }
         let mut found = self.list_value_files()?;
         // Select files that cover the addresses without a gap. A crash during garbage collection can leave both a
         // packed file and the files that it replaces. The packed file sorts first, so it is selected, and the others
         // are deleted.
         found.sort_by_key(|file| (file.start, Reverse(file.end()), file.bytes()));
-        let mut files = Vec::new();
+        let mut files: Vec<ValueFile> = Vec::new();
         let mut remains = Vec::new();
-        let mut covered = 0;
         for file in found {
-            if file.start == covered && covered < end {
-                covered = file.end();
-                files.push(file);
-            } else {
+            let is_replaced = files
+                .last()
+                .is_some_and(|last| file.start == last.start || (last.is_packed() && file.start < last.end()));
+            if is_replaced || file.start >= end {
                 remains.push(file);
+            } else {
+                self.cover_addresses_before(file.start, &mut files);
+                files.push(file);
             }
         }
-        let last = files.last();
-        // The files must reach `end`. After a crash, a plain file may extend beyond `end`, but a packed file never
-        // does.
-        if covered < end || covered > end && last.is_some_and(ValueFile::is_packed) {
-            let (path, offset) = last.map_or((&*self.dir, 0), |last| (&last.path, last.bytes()));
-            return Err(OpenError::corrupt(path, offset, "the file is truncated, or the next value file is missing"));
+        // After a crash, a plain file may extend beyond `end`, but a packed file never does.
+        if let Some(last) = files.last().filter(|last| last.is_packed() && last.end() > end) {
+            return Err(OpenError::corrupt(&last.path, 0, "the file is newer than the tables"));
         }
-        self.truncate_and_remove_leftovers(last, end, &remains)
-            .map_err(|error| OpenError::io("truncate", &self.dir, error))?;
+        let last = files.last().filter(|last| last.end() >= end);
+        if access == Access::ReadWrite {
+            self.truncate_and_remove_leftovers(last, end, &remains)
+                .map_err(|error| OpenError::io("truncate", &self.dir, error))?;
+        }
+        self.cover_addresses_before(end, &mut files);
         self.bytes.store(files.iter().map(ValueFile::bytes).sum(), SeqCst);
         self.current.lock().files = files.into_iter().map(|file| (file.start, Arc::new(file))).collect();
         self.tail.lock().end = end;
         self.is_enabled.store(end > 0, SeqCst);
         Ok(())
+    }
+
+    /// Makes `files` end exactly at `end`. A gap is assigned to a plain file and marked as corrupt, so that its values
+    /// can be repaired like any others. Changes no value file.
+    fn cover_addresses_before(&self, end: u64, files: &mut Vec<ValueFile>) {
+        let covered = files.last().map_or(0, ValueFile::end);
+        if covered < end && files.last().is_none_or(ValueFile::is_packed) {
+            files.push(ValueFile::plain(&self.dir, covered));
+        }
+        let Some(last) = files.last() else { return };
+        last.set_end(end);
+        if covered < end {
+            let last_byte = Pointer { address: end - 1, length: 1, checksum: 0 };
+            let reason = "the file is truncated, or a value file is missing";
+            self.view().marks.record_corruption(last_byte.into(), &last.path, reason);
+        }
     }
 
     fn list_value_files(&self) -> Result<Vec<ValueFile>, OpenError> {
@@ -180,7 +205,6 @@ impl ValueLog {
             let handle = File::options().write(true).open(&last.path)?;
             handle.set_len(end - last.start)?;
             handle.sync_all()?;
-            last.set_end(end);
         }
         if remains.is_empty() { Ok(()) } else { self.sync_directory() }
     }
@@ -234,8 +258,8 @@ impl ValueLog {
             fs::metadata(self.dir.parent().unwrap_or(&self.dir))?;
             create_dir_durably(&self.dir)?;
         }
-        let (file, handle) = ValueFile::create(&self.dir, tail.end)?;
-        let file = Arc::new(file);
+        let file = Arc::new(ValueFile::plain(&self.dir, tail.end));
+        let handle = File::create(&file.path)?;
         self.current.lock().files.insert(file.start, file.clone());
         tail.has_new_files = true;
         Ok(tail.open.insert((file, Arc::new(handle))).clone())
@@ -280,6 +304,11 @@ impl ValueLog {
     /// Returns a point-in-time view of the files.
     pub(in crate::storage) fn view(&self) -> ValueLogView {
         self.current.lock().clone()
+    }
+
+    /// Returns the address after the last value.
+    pub(in crate::storage) fn end_address(&self) -> u64 {
+        self.tail.lock().end
     }
 
     /// Returns the size of all values, including garbage.

@@ -1,7 +1,7 @@
 //! Reads from a point-in-time view of the value log.
 
 use std::fs::File;
-use std::io::{self, BufReader, Read};
+use std::io::{BufReader, Read};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
@@ -10,9 +10,9 @@ use bytes::Bytes;
 use imbl::OrdMap;
 
 use super::file::{BUFFER, ValueFile};
-use super::{Pointer, Stub};
-use crate::storage::OpenError;
-use crate::storage::corruption::{self, CorruptData, CorruptionMarks, RecheckResult, missing_or_truncated_reason};
+use super::{CorruptValue, Pointer, Stub};
+use crate::storage::corruption::{self, CorruptData, CorruptionMarks, RecheckResult};
+use crate::storage::scrub::evict_from_page_cache;
 use crate::storage::state::StateError;
 
 /// The files of the value log at one moment. They are not deleted while a clone exists.
@@ -25,10 +25,34 @@ pub(in crate::storage) struct ValueLogView {
 }
 
 impl ValueLogView {
-    /// Returns the complete row, reading it from the value log if `stored` is a stub. Blocks in that case.
-    pub(in crate::storage) fn resolve_stub(&self, stored: Bytes) -> Result<Bytes, StateError> {
-        let Some(Stub { pointer, .. }) = Stub::parse(&stored) else { return Ok(stored) };
-        self.read(pointer).map(Bytes::from)
+    /// Returns the complete row of `key`, reading it from the value log if `stored` is a stub. Blocks in that case, and
+    /// waits for a repair if the value is corrupt.
+    pub(in crate::storage) fn resolve_stub(&self, key: &[u8], stored: Bytes) -> Result<Bytes, StateError> {
+        let Some(stub) = Stub::parse(&stored) else { return Ok(stored) };
+        match (self.read(stub.pointer), self.marks.repair_queue.get()) {
+            (Err(error), Some(queue)) if error.is_corruption() => {
+                queue.wait_for_repair(CorruptValue::new(self, key, stub)).ok_or(error)
+            }
+            (read, _) => read.map(Bytes::from),
+        }
+    }
+
+    /// Like [`Self::resolve_stub`], but returns `None` for a corrupt value instead of waiting for a repair. Two nodes
+    /// that ask each other for the same value would otherwise wait for each other.
+    pub(in crate::storage) fn resolve_stub_if_intact(&self, stored: Bytes) -> Result<Option<Bytes>, StateError> {
+        let Some(stub) = Stub::parse(&stored) else { return Ok(Some(stored)) };
+        match self.read(stub.pointer) {
+            Ok(row) => Ok(Some(row.into())),
+            Err(error) if error.is_corruption() => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Drops the file that contains `address` from the page cache, and returns the end of that file's addresses.
+    pub(in crate::storage) fn evict_file_from_page_cache(&self, address: u64) -> u64 {
+        let Some((_, file)) = self.files.get_prev(&address) else { return address };
+        evict_from_page_cache(&file.path, file.bytes());
+        file.end()
     }
 
     /// Rereads a value that is marked as corrupt. Blocks.
@@ -40,11 +64,11 @@ impl ValueLogView {
         }
     }
 
-    fn read(&self, pointer: Pointer) -> Result<Vec<u8>, StateError> {
+    pub(super) fn read(&self, pointer: Pointer) -> Result<Vec<u8>, StateError> {
         let (file, offset) = self.locate_value(pointer)?;
         let mut value = vec![0; pointer.length as usize];
         let read = File::open(&file.path).and_then(|handle| handle.read_exact_at(&mut value, offset));
-        read.map_err(|error| self.classify_read_error(file, pointer, error))?;
+        read.map_err(|error| self.marks.classify_read_error(pointer.into(), &file.path, error))?;
         self.verify_checksum(pointer, &value)?;
         Ok(value)
     }
@@ -54,7 +78,7 @@ impl ValueLogView {
         SequentialReader { values: self, open: None }
     }
 
-    fn locate_value(&self, pointer: Pointer) -> Result<(&ValueFile, u64), StateError> {
+    pub(super) fn locate_value(&self, pointer: Pointer) -> Result<(&ValueFile, u64), StateError> {
         let found =
             self.files.get_prev(&pointer.address).and_then(|(_, file)| Some((&**file, file.offset_of_value(pointer)?)));
         found.ok_or_else(|| {
@@ -70,19 +94,14 @@ impl ValueLogView {
             return Ok(());
         }
         let (file, offset) = self.locate_value(pointer)?;
-        Err(self.report_corruption(file, pointer, &format!("the value at byte {offset} does not match its checksum")))
+        let reason = format!("the value at byte {offset} does not match its checksum");
+        Err(self.marks.record_corruption(pointer.into(), &file.path, &reason))
     }
+}
 
-    fn classify_read_error(&self, file: &ValueFile, pointer: Pointer, error: io::Error) -> StateError {
-        match missing_or_truncated_reason(&error) {
-            Some(reason) => self.report_corruption(file, pointer, reason),
-            None => OpenError::io("read", &file.path, error).into(),
-        }
-    }
-
-    fn report_corruption(&self, file: &ValueFile, pointer: Pointer, reason: &str) -> StateError {
-        let Pointer { address, length, checksum } = pointer;
-        self.marks.record_corruption(CorruptData::Value { address, length, checksum }, &file.path, reason)
+impl From<Pointer> for CorruptData {
+    fn from(Pointer { address, length, checksum }: Pointer) -> Self {
+        Self::Value { address, length, checksum }
     }
 }
 
@@ -106,16 +125,10 @@ impl SequentialReader {
         Ok(value)
     }
 
-    /// Reads a value even if it does not match its checksum, in which case its file is marked as corrupt.
-    pub(super) fn read_even_if_corrupt(&mut self, pointer: Pointer) -> Result<Vec<u8>, StateError> {
-        let value = self.read_unchecked(pointer)?;
-        let _: Result<_, _> = self.values.verify_checksum(pointer, &value);
-        Ok(value)
-    }
-
-    fn read_unchecked(&mut self, pointer: Pointer) -> Result<Vec<u8>, StateError> {
+    /// Reads a value without verifying its checksum.
+    pub(super) fn read_unchecked(&mut self, pointer: Pointer) -> Result<Vec<u8>, StateError> {
         let (file, offset) = self.values.locate_value(pointer)?;
-        let failed = |error| self.values.classify_read_error(file, pointer, error);
+        let failed = |error| self.values.marks.classify_read_error(pointer.into(), &file.path, error);
         let mut open = match self.open.take() {
             Some(open) if open.start == file.start => open,
             _ => {

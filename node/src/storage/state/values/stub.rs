@@ -41,6 +41,16 @@ impl<'a> Stub<'a> {
         Some(Self { pointer, summary })
     }
 
+    /// Returns the CRC-32 of the part of the row that follows the summary, without reading the row. This works because
+    /// a CRC is linear. The summary must be a prefix of the row, as it is in `/kv`.
+    pub(in crate::storage) fn checksum_after_summary(self) -> u32 {
+        let rest_len = u64::from(self.pointer.length).saturating_sub(self.summary.len() as u64);
+        let mut summary_share = crc32fast::Hasher::new();
+        summary_share.update(self.summary);
+        summary_share.combine(&crc32fast::Hasher::new_with_initial_len(0, rest_len));
+        self.pointer.checksum ^ summary_share.finalize()
+    }
+
     pub(super) fn encode(self) -> Bytes {
         let Pointer { address, length, checksum } = self.pointer;
         [STUB_MAGIC, &address.to_le_bytes()[..], &length.to_le_bytes(), &checksum.to_le_bytes(), self.summary]

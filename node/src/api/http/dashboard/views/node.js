@@ -79,6 +79,7 @@ function renderNode(health, id) {
     identity,
     replicationSection(status),
     diskSection(status.disk),
+    status.integrity && integritySection(status),
     status.leader === status.id && replicasSection(health, status),
     connectionsSection(health, status),
   ];
@@ -100,6 +101,26 @@ function diskSection(disk) {
     stat(formatSize(disk[`${part}_bytes`]), part),
   );
   return section("Disk", div("stats", sizes, stat(formatLatency(disk.sync_ms_p50), "median fsync")));
+}
+
+function integritySection({ integrity, time_ms: now }) {
+  const stats = [
+    stat(formatAge(integrity.scrub_age_ms), "last complete scrub"),
+    stat(formatAge(integrity.comparison_age_ms), "last matched the majority"),
+    integrity.scrub_percent !== null && stat(`${integrity.scrub_percent} %`, "of the running scrub"),
+    integrity.quarantined_bytes > 0 && stat(formatSize(integrity.quarantined_bytes), "in quarantine"),
+  ];
+  const repairs = integrity.repairs.map((repair) => [
+    repair.action,
+    formatNumber(repair.values),
+    formatAge(Math.max(0, now - repair.time_ms)),
+  ]);
+  const list = repairs.length > 0 && table(["Repair", "Values", "When"], repairs.reverse());
+  return section("Checks and repairs", div("stats", stats), list);
+}
+
+function formatAge(ms) {
+  return ms === null ? "not yet" : `${formatDuration(ms)} ago`;
 }
 
 function replicasSection(health, status) {

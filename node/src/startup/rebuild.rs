@@ -1,0 +1,155 @@
+//! [Rebuilds](crate::service::healer::rebuild) a node whose data is too corrupt for it to run.
+//!
+//! Such a node cannot join gossip, so it dials the addresses that it knows under a temporary id, and asks each node for
+//! the permission until the leader grants it. It changes nothing before that.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::net::SocketAddr;
+use std::ops::ControlFlow;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use muster_client::http::Registry;
+use muster_listener::Tls;
+use tokio::net::lookup_host;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::{sleep, timeout};
+use uuid::Uuid;
+
+use super::{StartError, registry_credentials, wait_for_stop_signal};
+use crate::flags::Flags;
+use crate::members::identity::Identity;
+use crate::members::peer_keys::PeerKeys;
+use crate::peers::{Peers, ReportedCluster};
+use crate::service::healer::rebuild::{DECISION_TIMEOUT, RebuildRefusal, RebuildRequest};
+use crate::service::healer::wire::{HEALER_STREAM, HealerCall, HealerResponse};
+use crate::storage;
+
+/// The pause after a refusal.
+const RETRY_DELAY: Duration = Duration::from_secs(2);
+
+/// If `error` proves corruption, waits for the leader's permission and quarantines the data. Returns `Continue` if the
+/// node can then start again, and `Break` if a stop signal has ended the wait.
+///
+/// # Errors
+/// Returns `error` if it proves no corruption, if the node knows no other node, or if rebuilds are turned off.
+pub(super) fn quarantine_if_corrupt(
+    error: StartError,
+    flags: &Flags,
+    tls: Option<&Tls>,
+    peer_keys: Option<&PeerKeys>,
+) -> Result<ControlFlow<()>, StartError> {
+    let Some(cause) = error.rebuild_cause() else { return Err(error) };
+    let dir = &flags.data_dir;
+    let identity = Identity::read(dir).ok().map(|(identity, _)| identity);
+    let cluster_id = storage::read_cluster_id(dir).ok().flatten();
+    let may_have_peers = match &identity {
+        Some(identity) => !identity.peer_addresses().is_empty() && !identity.has_left_cluster(),
+        None => cluster_id.is_some() && !(flags.join.is_empty() && flags.registry_address.is_empty()),
+    };
+    if !may_have_peers {
+        return Err(error);
+    }
+    let _lock = storage::lock_dir(dir).map_err(StartError::Data)?;
+    let is_secured = peer_keys.is_some_and(|keys| !keys.current().has_no_keys());
+    muster_listener::prevent_security_downgrade(dir, is_secured, flags.allow_insecure, "--secret or --keys-file")?;
+    log::error!(event = "corruption", error = cause.reason; "this node cannot run, and asks to be rebuilt: {}", cause.reason);
+
+    let credentials = registry_credentials(flags, tls.and_then(Tls::secret).cloned());
+    let registries = flags.registry_address.iter().map(|url| Registry::with_credentials(url, &credentials));
+    let registries = registries.collect::<Result<_, _>>().map_err(StartError::Registry)?;
+    let applicant =
+        Applicant { flags, peer_keys, identity, cluster_id, registries, includes_ring: cause.includes_ring };
+    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+        let mut stop = [signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?];
+        let is_permitted = tokio::select! {
+            is_permitted = applicant.wait_for_permission() => is_permitted?,
+            _ = wait_for_stop_signal(&mut stop) => return Ok(ControlFlow::Break(())),
+        };
+        if !is_permitted {
+            return Err(error);
+        }
+        cause.quarantine(dir).map_err(|cause| StartError::Quarantine { dir: dir.clone(), cause })?;
+        Ok(ControlFlow::Continue(()))
+    })
+}
+
+/// What a corrupt node still knows about itself and its cluster.
+struct Applicant<'a> {
+    flags: &'a Flags,
+    peer_keys: Option<&'a PeerKeys>,
+    identity: Option<Identity>,
+    cluster_id: Option<Uuid>,
+    registries: Vec<Registry>,
+    includes_ring: bool,
+}
+
+impl Applicant<'_> {
+    /// Asks until the leader permits the rebuild. Returns false if waiting is pointless.
+    async fn wait_for_permission(&self) -> io::Result<bool> {
+        let keys = self.peer_keys.map(PeerKeys::current).unwrap_or_default();
+        let peers = Peers::without_members(
+            &self.flags.cluster,
+            Uuid::new_v4(),
+            keys,
+            tokio::sync::watch::channel(self.cluster_id).1,
+        )
+        .await?;
+        let mut logged = None;
+        loop {
+            let names = self.find_addresses().await;
+            if names.is_empty() {
+                return Ok(false);
+            }
+            let resolved = join_all(names.into_iter().map(lookup_host)).await;
+            let addresses = BTreeSet::from_iter(resolved.into_iter().flatten().flatten());
+            let asked = addresses.into_iter().map(|address| timeout(DECISION_TIMEOUT, self.ask(&peers, address)));
+            let mut decisions = join_all(asked).await.into_iter().flatten().flatten();
+            let refusal = match decisions.find(|decision| *decision != Err(RebuildRefusal::NoLeader)) {
+                Some(Ok(())) => return Ok(true),
+                Some(Err(refusal)) => refusal,
+                None => RebuildRefusal::NoLeader,
+            };
+            let kind = std::mem::discriminant(&refusal);
+            if logged.replace(kind) != Some(kind) {
+                log::warn!(event = "rebuild_refused", reason:% = refusal; "this node cannot rebuild itself yet: {refusal}");
+            }
+            if matches!(refusal, RebuildRefusal::TurnedOff | RebuildRefusal::NotAMember) {
+                return Ok(false);
+            }
+            sleep(RETRY_DELAY).await;
+        }
+    }
+
+    /// Returns the peer addresses from the last run, from `--join` and from the registries.
+    async fn find_addresses(&self) -> Vec<String> {
+        let mut names = self.flags.join.clone();
+        names.extend(self.identity.iter().flat_map(Identity::peer_addresses).cloned());
+        for registry in &self.registries {
+            let nodes = registry.nodes(&self.flags.cluster).await.unwrap_or_default();
+            names.extend(nodes.into_iter().filter(|node| node.name != self.flags.name).map(|node| node.peer));
+        }
+        names
+    }
+
+    /// Returns the decision of the node at `address`, or `None` if no member of this node's cluster responds there.
+    async fn ask(&self, peers: &Peers, address: SocketAddr) -> Option<Result<(), RebuildRefusal>> {
+        // Identify the node first, because a node without a cluster would join any cluster that a caller names.
+        let (_, ReportedCluster::Member(cluster_id)) = peers.query_node_identity(address).await? else { return None };
+        if self.cluster_id.is_some_and(|own| own != cluster_id) {
+            return None;
+        }
+        let request = RebuildRequest {
+            id: self.identity.as_ref().map(Identity::id),
+            name: self.flags.name.clone(),
+            knows_cluster: self.cluster_id.is_some(),
+            includes_ring: self.includes_ring,
+            free_bytes: storage::log::free_bytes(&self.flags.data_dir).unwrap_or(0),
+        };
+        match peers.call_address(address, cluster_id, HEALER_STREAM, HealerCall::Rebuild(request)).await? {
+            HealerResponse::Rebuild(decision) => Some(decision),
+            _ => None,
+        }
+    }
+}

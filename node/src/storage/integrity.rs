@@ -1,0 +1,192 @@
+//! The checks and repairs that apply to the files of both keyspaces.
+
+use std::fs::{File, TryLockError};
+use std::path::{Path, PathBuf};
+
+use muster_api::users::KeyspaceKind;
+
+use super::format::FORMAT_FILE;
+use super::log::Log;
+use super::ring::{RingKey, RingMember};
+use super::scrub::{Scrub, ScrubCursor};
+use super::state::{CorruptValue, Engine, Generation, RepairQueue, RepairRequest, StateError, open_engine_read_only};
+use super::{CorruptFile, OpenError, RING, Storage, check_state_covers_purged_entries, json_file, read_format};
+
+const KEYSPACES: [KeyspaceKind; 2] = [KeyspaceKind::Kv, KeyspaceKind::Ring];
+
+impl Storage {
+    /// Lists the files that were found corrupt, truncated or missing, including findings from before a restart. Does no
+    /// disk I/O.
+    pub fn corrupt_files(&self) -> Vec<CorruptFile> {
+        let mut files = Vec::new();
+        for keyspace in KEYSPACES {
+            let marked = self.with_keyspace(keyspace, |log, engine| {
+                Ok([log.corruption_marks().corrupt_files(), engine.corruption_marks().corrupt_files()])
+            });
+            for (path, reason, remedy) in marked.unwrap_or_default().into_iter().flatten() {
+                let in_ring = keyspace == KeyspaceKind::Ring;
+                files.push(CorruptFile { path: self.relative_path(&path), in_ring, reason, remedy });
+            }
+        }
+        files
+    }
+
+    /// Returns a path relative to the data directory.
+    pub(crate) fn relative_path(&self, path: &Path) -> String {
+        path.strip_prefix(&self.dir).unwrap_or(path).display().to_string()
+    }
+
+    /// Removes the files that are intact again, or were deleted or replaced, from [`Self::corrupt_files`]. Blocks.
+    pub(crate) fn recheck_corrupt_files(&self) -> Result<(), StateError> {
+        for keyspace in KEYSPACES {
+            self.with_keyspace(keyspace, |log, engine| {
+                log.recheck_corrupt_files();
+                engine.recheck_corrupt_files();
+                Ok(())
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Runs one [step](Scrub::step) of the scrub of a keyspace. Blocks.
+    pub(crate) fn scrub_step(&self, keyspace: KeyspaceKind, scrub: &mut Scrub) -> Result<Option<u64>, StateError> {
+        self.with_keyspace(keyspace, |log, engine| scrub.step(Some(log), engine))
+    }
+
+    /// Waits until a read asks for the repair of a value. Cancel-safe.
+    pub(crate) async fn next_repair_request(&self) -> Option<RepairRequest> {
+        self.repair_requests.lock().await.recv().await
+    }
+
+    /// See [`Engine::find_corrupt_values`].
+    pub(crate) fn find_corrupt_values(&self, keyspace: KeyspaceKind) -> Result<Vec<CorruptValue>, StateError> {
+        self.with_keyspace(keyspace, |_, engine| engine.find_corrupt_values())
+    }
+
+    /// See [`Engine::rewrite_value`].
+    pub(crate) fn rewrite_value(
+        &self,
+        keyspace: KeyspaceKind,
+        value: &CorruptValue,
+        row: &[u8],
+    ) -> Result<bool, StateError> {
+        self.with_keyspace(keyspace, |_, engine| engine.rewrite_value(value, row))
+    }
+
+    /// Rewrites the corrupt or missing metadata that this node also has in memory, and returns the paths of those
+    /// files. Blocks.
+    pub(crate) fn repair_metadata(&self) -> Result<Vec<PathBuf>, StateError> {
+        let mut repaired = Vec::new();
+        repaired.extend(json_file::rewrite_if_corrupt(&self.dir.join(FORMAT_FILE), &*self.format.file.lock())?);
+        repaired.extend(self.state.repair_current_file()?);
+        repaired.extend(self.ring_space.with_files(|_, ring| ring.repair_current_file()).transpose()?.flatten());
+        Ok(repaired)
+    }
+
+    /// Restores the length and the index of the value files that have lost them, and returns their paths. Blocks.
+    pub(crate) fn restore_value_file_layouts(&self) -> Result<Vec<PathBuf>, StateError> {
+        let mut repaired = Vec::new();
+        for keyspace in KEYSPACES {
+            repaired.extend(self.with_keyspace(keyspace, |_, engine| Ok(engine.value_log().restore_layouts()?))?);
+        }
+        Ok(repaired)
+    }
+
+    pub(super) fn connect_repair_queue(&self, keyspace: KeyspaceKind) -> Result<(), StateError> {
+        self.with_keyspace(keyspace, |_, engine| {
+            let requests = self.repair_sender.clone();
+            engine.corruption_marks().repair_queue.get_or_init(|| RepairQueue { keyspace, requests });
+            Ok(())
+        })
+    }
+
+    /// Calls `visit` with a keyspace's log and engine. Returns the default value if the ring's store is not open.
+    fn with_keyspace<T: Default>(
+        &self,
+        keyspace: KeyspaceKind,
+        visit: impl FnOnce(&Log, &Engine) -> Result<T, StateError>,
+    ) -> Result<T, StateError> {
+        let visit = |log: &Log, generation: &Generation| visit(log, generation.engine()?);
+        match keyspace {
+            KeyspaceKind::Kv => visit(&self.log, &self.state.current_generation()),
+            KeyspaceKind::Ring => self.ring_space.with_files(visit).unwrap_or_else(|| Ok(T::default())),
+        }
+    }
+}
+
+/// Verifies the data directory of a stopped node without changing it, and returns a description of each problem.
+/// `has_ring` says whether the node must have ring data. Blocks.
+///
+/// # Errors
+/// When the directory cannot be checked at all, for example because a node is using it.
+pub(crate) fn verify_offline(dir: &Path, has_ring: bool) -> Result<Vec<String>, OpenError> {
+    // A copy of a data directory may lack the lock file.
+    let lock = File::open(dir.join("lock"));
+    if let Ok(Err(TryLockError::WouldBlock)) = lock.as_ref().map(File::try_lock_shared) {
+        return Err(OpenError::locked(dir));
+    }
+    let mut problems = Vec::new();
+    match read_format(dir) {
+        Ok(Some(_)) => {}
+        Ok(None) => problems.push(format!("{}: the file is missing", dir.join(FORMAT_FILE).display())),
+        Err(OpenError::Corrupt(problem)) => problems.push(problem),
+        Err(error) => return Err(error),
+    }
+    verify_keyspace_offline(dir, KeyspaceKind::Kv, &mut problems)?;
+    let ring = dir.join(RING);
+    if has_ring || ring.join("log").exists() {
+        match RingMember::read(&ring) {
+            Ok(Some(_)) => {}
+            Ok(None) => problems.push(format!("{}: member.json is missing", ring.display())),
+            Err(error) => problems.push(error.to_string()),
+        }
+        verify_keyspace_offline(&ring, KeyspaceKind::Ring, &mut problems)?;
+    }
+    Ok(problems)
+}
+
+fn verify_keyspace_offline(dir: &Path, keyspace: KeyspaceKind, problems: &mut Vec<String>) -> Result<(), OpenError> {
+    let purged = Log::verify_offline(&dir.join("log")).unwrap_or_else(|error| {
+        problems.push(error.to_string());
+        None
+    });
+    // In Muster's image, the temporary directory is on the data volume, which may be mounted read-only.
+    let scratch = tempfile::tempdir().or_else(|_| tempfile::tempdir_in("/dev/shm"));
+    let scratch = scratch.map_err(|error| OpenError::io("create a directory in", &std::env::temp_dir(), error))?;
+    let (engine, applied) = match open_engine_read_only(&dir.join("state"), scratch.path()) {
+        Ok(opened) => opened,
+        Err(error) => {
+            problems.push(error.to_string());
+            return Ok(());
+        }
+    };
+    if let Err(error) = check_state_covers_purged_entries(dir, purged, applied.position) {
+        problems.push(error.to_string());
+    }
+
+    let mut scrub = Scrub::resume(ScrubCursor::default());
+    while let Some(step) = scrub.step(None, &engine).transpose() {
+        if let Err(error) = step {
+            problems.push(format!("some data could not be checked: {error}"));
+        }
+    }
+    for (path, reason, _) in engine.corruption_marks().corrupt_files() {
+        problems.push(format!("{} is corrupt: {reason}", path.display()));
+    }
+    // If the keys cannot be listed, the scrub has already reported the reason.
+    for value in engine.find_corrupt_values().unwrap_or_default() {
+        let which = if value.replaced_at.is_some() { "an old value" } else { "the value" };
+        problems.push(format!("{which} of {} is corrupt", value.describe_key(keyspace)));
+    }
+    Ok(())
+}
+
+impl CorruptValue {
+    /// Returns the key as it appears in a URL, such as `/kv/greeting`.
+    pub(crate) fn describe_key(&self, keyspace: KeyspaceKind) -> String {
+        match keyspace {
+            KeyspaceKind::Kv => format!("/kv/{}", self.key.escape_ascii()),
+            KeyspaceKind::Ring => format!("/d/{}", RingKey::from(self).key().escape_ascii()),
+        }
+    }
+}
