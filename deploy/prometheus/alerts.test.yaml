@@ -130,3 +130,18 @@ tests:
           - {labels: '{alertname="MusterNodeLagging", instance="a"}', value: 1}
           - {labels: '{alertname="MusterDataCorrupt", instance="b"}', value: 1}
           - {labels: '{alertname="MusterClockOffset", instance="c"}', value: 1}
+
+  - name: checks that have stopped, and a disk that keeps needing repairs
+    interval: 1m
+    input_series:
+      - {series: 'muster_checks_overdue{job="muster", instance="a"}', values: 1x70}
+      - {series: 'muster_checks_overdue{job="muster", instance="b"}', values: 1x30 0x40}
+      - {series: 'muster_recent_repairs{job="muster", instance="c"}', values: 2x30 3x40}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 20m, exp_samples: [*no-leader]}
+      - expr: *firing
+        eval_time: 65m
+        exp_samples:
+          - *no-leader
+          - {labels: '{alertname="MusterChecksOverdue", instance="a"}', value: 1}
+          - {labels: '{alertname="MusterDiskKeepsFailing", instance="c"}', value: 1}

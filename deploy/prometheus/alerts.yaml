@@ -39,10 +39,26 @@ groups:
 
       - alert: MusterDataCorrupt
         expr: muster_fault{kind="corruption"} == 1
+        for: 2m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} has found a corrupt file."
-          description: Keep its data directory, and run `muster doctor`, which says when the node can be replaced.
+          summary: "{{ $labels.instance }} has corrupt data that it has not repaired."
+          description: Keep its data directory, and run `muster check`. See docs/operations/corruption.md.
+
+      - alert: MusterChecksOverdue
+        expr: muster_checks_overdue == 1
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has not scrubbed or compared its data for two check intervals."
+          description: Run `muster check`, which says what prevents the checks.
+
+      - alert: MusterDiskKeepsFailing
+        expr: muster_recent_repairs >= 3
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has needed {{ $value }} repairs in seven days."
+          description: Its disk or its memory may be failing. `muster doctor` lists the repairs.
 
       - alert: MusterClockOffset
         expr: muster_fault{kind="clock"} == 1

@@ -17,7 +17,7 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("History", &["history", "revert", "compact"]),
     ("Coordination", &["lease", "lock", "locks", "register"]),
     ("Monitoring", &["status", "doctor", "dashboard", "members", "du", "top", "registry", "wait", "ready"]),
-    ("Cluster", &["leader", "config", "leave", "remove", "finalize-upgrade"]),
+    ("Cluster", &["leader", "config", "check", "leave", "remove", "finalize-upgrade"]),
     ("Backups", &["backup", "verify", "restore", "export", "import"]),
     ("Security", &["secret", "user", "role", "login"]),
     ("Tools", &["up", "bench", "completions", "help"]),

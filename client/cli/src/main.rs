@@ -21,7 +21,7 @@ use std::process::ExitCode;
 use clap::builder::{OsStringValueParser, TypedValueParser};
 use clap::{CommandFactory, Parser, Subcommand};
 use commands::backups::{backup, export, import};
-use commands::cluster::{config, finalize, leader, leave};
+use commands::cluster::{check, config, finalize, leader, leave};
 use commands::coordination::{lease, lock, locks, register};
 use commands::data::{compact, del, get, history, list, put, revert, ring, txn, watch};
 use commands::monitoring::{dashboard, doctor, du, members, ready, registry, status, top, wait};
@@ -94,6 +94,7 @@ enum Command {
     Remove(leave::Remove),
     Ring(ring::Ring),
     Config(config::Config),
+    Check(check::Check),
     FinalizeUpgrade(finalize::FinalizeUpgrade),
     Backup(backup::Backup),
     Verify(backup::Verify),
@@ -168,6 +169,7 @@ async fn run_command(cli: Cli) -> Result<(), Failure> {
         Command::Remove(remove) => remove.run(&client()?, output).await,
         Command::Ring(ring) => ring.run(&client()?, output).await,
         Command::Config(config) => config.run(&client()?, output).await,
+        Command::Check(check) => check.run(&connect, output).await,
         Command::FinalizeUpgrade(finalize) => finalize.run(&client()?).await,
         Command::Backup(backup) => backup.run(&client()?, output).await,
         Command::Verify(verify) => verify.run(output),

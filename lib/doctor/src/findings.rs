@@ -1,6 +1,7 @@
 //! Turns the responses of nodes and registries into findings, most severe first.
 
 mod faults;
+mod integrity;
 mod network;
 mod security;
 
@@ -52,6 +53,7 @@ pub fn diagnose(evidence: &Evidence) -> Vec<Finding> {
     report.check_readiness(evidence);
     report.check_ring_degradation(evidence);
     report.check_failure_tolerance(evidence);
+    report.check_scrubs_and_repairs(evidence);
     report.check_security(evidence);
     report.check_versions(evidence);
     report.check_learner_progress(evidence);

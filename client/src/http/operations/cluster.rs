@@ -8,6 +8,7 @@ use uuid::Uuid;
 use crate::api::ErrorCode;
 use crate::api::cluster::{Config, ConfigValue, Leader, Members, Revision, State, Status, TransferRequest};
 use crate::api::health::{Check, ClusterHealth, Health};
+use crate::api::integrity::CheckReport;
 use crate::http::client::Client;
 use crate::http::error::Error;
 use crate::http::routing::routes::Destination;
@@ -135,6 +136,26 @@ impl Client {
     /// - [`ErrorCode::Forbidden`] without the role `root`, and the [common errors](Error#common-errors).
     pub async fn raise_revision(&self, revision: u64) -> Result<(), Error> {
         self.post_admin_request("/cluster/revision".to_owned(), &Revision::new(revision)).await
+    }
+
+    /// Starts a check in which every node scrubs its disk, compares its data with the voters', and repairs what it can.
+    /// Poll [`Self::check_report`] until no node has an activity.
+    ///
+    /// # Errors
+    /// [`ErrorCode::Forbidden`] without the role `root`, and the [common errors](Error#common-errors).
+    pub async fn start_check(&self) -> Result<CheckReport, Error> {
+        let request = Request::new_json_write(Method::POST, "/cluster/check".to_owned(), &serde_json::Map::new())?;
+        let request = Request { ignores_attempt_timeout: true, may_wait_on_node: true, ..request };
+        self.send_with_retries(&request, Destination::Leader, None).await?.into_json()
+    }
+
+    /// Returns the checks, repairs and remaining problems of all nodes. An unresponsive node delays it by 3 s.
+    ///
+    /// # Errors
+    /// [`ErrorCode::Forbidden`] without the role `root`, and the [common errors](Error#common-errors).
+    pub async fn check_report(&self) -> Result<CheckReport, Error> {
+        let request = Request { ignores_attempt_timeout: true, ..Request::get("/cluster/check".to_owned()) };
+        self.send_with_retries(&request, Destination::Leader, None).await?.into_json()
     }
 
     /// Finalizes an upgrade of nodes that run with `--hold-version`. Afterwards, the previous release can no longer

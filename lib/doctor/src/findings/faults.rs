@@ -43,7 +43,7 @@ impl Report<'_> {
                     // lag.
                     FaultKind::DiskFull | FaultKind::Lag if self.explained.contains(&id) => continue,
                     FaultKind::DiskFull => (Level::Critical, DISK_FULL_ADVICE.to_owned()),
-                    FaultKind::Corruption => (Level::Warning, self.advice_for_corrupt_node(id)),
+                    FaultKind::Corruption => self.assess_corruption(evidence, id),
                     FaultKind::Lag => {
                         let advice = "The node catches up once the cause is fixed. Don't stop other nodes until then.";
                         (Level::Warning, advice.to_owned())
@@ -84,9 +84,9 @@ impl Report<'_> {
         }
     }
 
-    /// Returns the advice for a node with corrupt files. It suggests replacing the node only if the quorum does not
-    /// depend on that node's data.
-    fn advice_for_corrupt_node(&self, id: Uuid) -> String {
+    /// Returns the advice for a corrupt node that cannot heal itself. It suggests replacing the node only if the quorum
+    /// does not depend on that node's data.
+    pub(super) fn advice_for_replacing_node(&self, id: Uuid) -> String {
         let wait = format!("`muster wait safe-to-stop={}`", format_short_id(id));
         let may_stop = self.best.and_then(|best| best.health_of(id)).is_some_and(|health| health.may_stop);
         if may_stop && self.no_leader.is_none() {

@@ -48,10 +48,28 @@ enum Setting {
     /// passed [default: 8GiB]
     #[value(alias = "history_size")]
     HistorySize,
+    /// How often each node scrubs its disk and compares its data with the other replicas, at least 1s [default: 24h]
+    #[value(alias = "check_interval")]
+    CheckInterval,
+    /// How much a scrub reads per second, at least 1MiB. `muster check` reads eight times as fast [default: 8MiB]
+    #[value(alias = "scrub_rate")]
+    ScrubRate,
+    /// Whether a node that cannot repair its data quarantines it and rejoins as a new node: on or off [default: on]
+    #[value(alias = "auto_rebuild")]
+    AutoRebuild,
 }
 
 /// The names of the settings, in the order of the variants of [`Setting`].
-const NAMES: [&str; 5] = ["voters", "min-voters", "replace-after", "history-keep", "history-size"];
+const NAMES: [&str; 8] = [
+    "voters",
+    "min-voters",
+    "replace-after",
+    "history-keep",
+    "history-size",
+    "check-interval",
+    "scrub-rate",
+    "auto-rebuild",
+];
 
 impl Config {
     pub(crate) async fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
@@ -67,8 +85,16 @@ impl Config {
             return Ok(output::print_json(&config)?);
         }
         let min_voters = config.min_voters.map_or("-".to_owned(), |count| count.to_string());
-        let values =
-            [config.voters.to_string(), min_voters, config.replace_after, config.history_keep, config.history_size];
+        let values = [
+            config.voters.to_string(),
+            min_voters,
+            config.replace_after,
+            config.history_keep,
+            config.history_size,
+            config.check_interval.unwrap_or("-".to_owned()),
+            config.scrub_rate.unwrap_or("-".to_owned()),
+            config.auto_rebuild.map_or("-", |is_on| if is_on { "on" } else { "off" }).to_owned(),
+        ];
         let mut rows = NAMES.into_iter().zip(&values).map(|(name, value)| [name.to_owned(), value.clone()]);
         match (one, format) {
             (Some(name), _) => output::print_line(&values[name as usize])?,

@@ -1,0 +1,95 @@
+//! Findings about the checks and repairs by which nodes keep their data intact.
+
+use std::time::Duration;
+
+use uuid::Uuid;
+
+use super::{Evidence, Level, Report, node_statuses};
+use crate::words::{format_age, format_count};
+
+/// A disk is suspect once it has needed this many repairs in a week. The alert `MusterDiskKeepsFailing` agrees.
+const SUSPECT_REPAIRS: usize = 3;
+
+impl Report<'_> {
+    /// Returns the level and the advice for a node with corrupt data, depending on what the node can do by itself.
+    pub(super) fn assess_corruption(&self, evidence: &Evidence, id: Uuid) -> (Level, String) {
+        let status = node_statuses(evidence).find(|status| status.id == id);
+        let Some(integrity) = status.and_then(|status| status.integrity.as_ref()) else {
+            return (Level::Warning, self.advice_for_replacing_node(id));
+        };
+        if integrity.unreadable_keys > 0 {
+            let keys = format_count(integrity.unreadable_keys, "key", "keys");
+            let advice = format!(
+                "Keep the node running. It has found no intact copy of {keys}, which `muster check` names. Start any \
+                 node that is down. If that does not help, write or delete each of these keys. See \
+                 docs/operations/corruption.md."
+            );
+            return (Level::Critical, advice);
+        }
+        let advice = match &integrity.rebuild_blocker {
+            Some(blocker) => {
+                format!("{} The node cannot rebuild itself: {blocker}.", self.advice_for_replacing_node(id))
+            }
+            None => "Keep the node running, because it repairs itself if it can. If this finding stays, run \
+                `muster check`, and see docs/operations/corruption.md."
+                .to_owned(),
+        };
+        (Level::Warning, advice)
+    }
+
+    /// Reports checks that fail or have stopped, recent repairs, and quarantined data.
+    pub(super) fn check_scrubs_and_repairs(&mut self, evidence: &Evidence) {
+        for status in node_statuses(evidence) {
+            let Some(integrity) = &status.integrity else { continue };
+            let node = self.name_and_id(status.id);
+            if let Some(error) = &integrity.scrub_error {
+                let what = format!("the last scrub of {node} could not read all data: {error}");
+                self.warn_unless_explained(status.id, what, "Check the disk, and then run `muster check`.");
+            } else if integrity.overdue {
+                let [scrub, comparison] = [integrity.scrub_age_ms, integrity.comparison_age_ms].map(format_last_time);
+                let what =
+                    format!("the checks of {node} are overdue (last scrub: {scrub}, last comparison: {comparison})");
+                self.warn_unless_explained(status.id, what, "Run `muster check`, which says what prevents them.");
+            }
+
+            if integrity.recent_repairs >= SUSPECT_REPAIRS {
+                let what = format!("{node} has needed {} repairs in the last seven days", integrity.recent_repairs);
+                let advice = "Its disk or its memory may be failing. See docs/operations/corruption.md.";
+                self.add_finding(Level::Warning, what, advice);
+            }
+            for repair in integrity.repairs.iter().rev().take(integrity.recent_repairs) {
+                let when = format_last_time(status.time_ms.map(|now| now.saturating_sub(repair.time_ms)));
+                self.add_finding(Level::Note, format!("{when}, {node} {repair}"), "");
+            }
+            if integrity.quarantined_bytes > 0 {
+                let what =
+                    format!("{node} keeps {} MiB of quarantined data", integrity.quarantined_bytes.div_ceil(1 << 20));
+                let advice = "Once `muster check` passes and you miss no data, you can delete `set-aside-*` in its data \
+                    directory.";
+                self.add_finding(Level::Note, what, advice);
+            }
+        }
+        self.note_last_checks(evidence);
+    }
+
+    /// Says how long ago the data was verified, once every node has completed both checks.
+    fn note_last_checks(&mut self, evidence: &Evidence) {
+        let mut oldest = [None, None];
+        for status in node_statuses(evidence) {
+            let ages = status.integrity.as_ref().map(|integrity| [integrity.scrub_age_ms, integrity.comparison_age_ms]);
+            let Some([scrub @ Some(_), comparison @ Some(_)]) = ages else { return };
+            oldest = [oldest[0].max(scrub), oldest[1].max(comparison)];
+        }
+        if let [Some(scrub), Some(comparison)] = oldest {
+            let [scrub, comparison] = [scrub, comparison].map(|ms| format_age(Duration::from_millis(ms)));
+            let what = format!(
+                "the responding nodes were scrubbed within the last {scrub}, and compared within the last {comparison}"
+            );
+            self.add_finding(Level::Note, what, "");
+        }
+    }
+}
+
+fn format_last_time(age_ms: Option<u64>) -> String {
+    age_ms.map_or("never".to_owned(), |ms| format!("{} ago", format_age(Duration::from_millis(ms))))
+}
