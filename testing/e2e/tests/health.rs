@@ -1,7 +1,6 @@
 //! The health signals of real nodes with lag and corruption, and the advice that comes with them.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a panic is the verdict of a test")]
 
-use std::os::unix::fs::FileExt;
 use std::time::{Duration, Instant};
 
 use muster_api::health::{Finding, Level};
@@ -45,15 +44,12 @@ async fn write_large_value(cluster: &mut Cluster) {
     cluster.same_everywhere("large").await;
 }
 
-/// Corrupts the large value on a node, and has the node read it.
-async fn corrupt(cluster: &Cluster, node: usize) {
-    let node = &cluster.nodes[node];
-    let file = node.dir().join(format!("state/1/values/{:020}", 0));
-    eventually("a read finds the corruption", SOON, async || {
-        std::fs::File::options().write(true).open(&file).ok()?.write_all_at(b"rot", 1_000).unwrap();
-        cluster.http.get(node.url("/kv/large")).send().await.ok().filter(|answer| !answer.is_ok())
-    })
-    .await;
+/// Corrupts the log of some nodes, which only a rebuild can repair, and lets a check find that.
+async fn corrupt(cluster: &Cluster, nodes: &[usize]) {
+    for node in nodes {
+        std::fs::remove_file(cluster.nodes[*node].dir().join("log/control")).unwrap();
+    }
+    ask(cluster, 0, &["check"]).await.exits(1);
 }
 
 /// Runs the `muster wait` command that a piece of advice names.
@@ -70,17 +66,16 @@ async fn a_corrupt_leader_hands_over_and_is_replaced_as_advised() {
     write_large_value(&mut cluster).await;
     let corrupt_node = cluster.leader().await;
     let [healthy, killed] = [1, 2].map(|offset| (corrupt_node + offset) % 3);
-    corrupt(&cluster, corrupt_node).await;
+    ask(&cluster, 0, &["config", "auto-rebuild", "off"]).await.exits(0);
+    corrupt(&cluster, &[corrupt_node]).await;
 
-    // Every signal shows it, also after a restart.
+    // Every signal shows it.
     eventually("another node leads", SOON, async || {
         let status = cluster.status(corrupt_node).await;
         status.leader.filter(|leader| *leader != status.id)
     })
     .await;
-    cluster.nodes[corrupt_node].stop().await;
-    cluster.nodes[corrupt_node].start().await;
-    only_problem(&cluster, healthy, "has corrupt data in state/1/values/").await;
+    only_problem(&cluster, healthy, "has corrupt data in log/control").await;
     cluster.http.get(cluster.nodes[corrupt_node].url("/readyz/data_corruption")).expect(503).await;
     let metric = cluster.nodes[corrupt_node].metric(&cluster.http, "muster_fault{kind=\"corruption\"}").await;
     assert_eq!(metric, Some(1));
@@ -122,9 +117,7 @@ async fn a_corrupt_leader_hands_over_and_is_replaced_as_advised() {
 async fn three_corrupt_nodes_stay_ready_and_none_may_stop() {
     let mut cluster = Cluster::start(3).await;
     write_large_value(&mut cluster).await;
-    for node in 0..3 {
-        corrupt(&cluster, node).await;
-    }
+    corrupt(&cluster, &[0, 1, 2]).await;
     for node in 0..3 {
         wait_for_readiness(&cluster, node, 200).await;
         let id = cluster.nodes[node].id(&cluster.http).await;
@@ -132,23 +125,6 @@ async fn three_corrupt_nodes_stay_ready_and_none_may_stop() {
     }
     let problems = problems(&cluster, 0).await;
     assert!(problems.len() == 3 && problems.iter().all(|finding| finding.advice.starts_with("Keep the node running")));
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
-async fn a_read_of_a_corrupt_ring_value_marks_its_owner() {
-    let cluster = Cluster::start(3).await;
-    ask(&cluster, 0, &["ring", "put", "small", "v"]).await.exits(0);
-    ask(&cluster, 0, &["wait", "safe-to-stop", "--timeout", "30s"]).await.exits(0);
-    cluster.http.put(cluster.nodes[0].url("/d/large?w=all"), vec![7; 1 << 20]).ok().await;
-    let node = &cluster.nodes[2];
-    let file = node.dir().join(format!("ring/state/1/values/{:020}", 0));
-    eventually("a read finds the corruption", SOON, async || {
-        std::fs::File::options().write(true).open(&file).ok()?.write_all_at(b"rot", 1_000).unwrap();
-        cluster.http.get(node.url("/d/large?r=all")).send().await.ok().filter(|answer| !answer.is_ok())
-    })
-    .await;
-    only_problem(&cluster, 0, "has corrupt data in ring/state/1/values/").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

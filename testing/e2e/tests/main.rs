@@ -23,6 +23,7 @@ mod full_disks;
 mod gossip;
 mod growth;
 mod half_open;
+mod healing;
 mod health;
 mod hostile;
 mod keys;

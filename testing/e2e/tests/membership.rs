@@ -345,7 +345,10 @@ async fn the_configuration_is_replicated() {
             min_voters: Some(3),
             replace_after: "1m".to_owned(),
             history_keep: "1h".into(),
-            history_size: "8GiB".into()
+            history_size: "8GiB".into(),
+            check_interval: Some("24h".into()),
+            scrub_rate: Some("8MiB".into()),
+            auto_rebuild: Some(true),
         }
     );
     let put = |node: usize, name: &str, value: &str| {

@@ -368,3 +368,28 @@ async fn a_piped_configuration_survives_a_memory_limit() {
     assert!(node.has_logged("the memory is limited to 512 MiB"));
     site.cluster.http.put(format!("http://{address}/kv/k"), "").expect(401).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
+async fn a_node_stays_secured_through_a_rebuild() {
+    let mut site = Secured::start(3).await;
+    site.as_root(&["put", "k", "v"]).await.exits(0);
+    let assert_needs_secret = async |process: &mut Process| {
+        let args = process.args_mut();
+        let secret = args.split_off(args.len() - 2);
+        process.spawn();
+        assert_eq!(process.wait(SOON).await.code(), Some(1));
+        assert!(process.has_logged("belongs to a secured cluster"));
+        process.args_mut().extend(secret);
+    };
+    let node = &mut site.cluster.nodes[2];
+    node.kill();
+    std::fs::remove_file(node.dir().join("log/control")).unwrap();
+    assert_needs_secret(&mut node.process).await;
+
+    node.start().await;
+    eventually("the rebuild", SOON, async || node.process.has_logged("has finished joining").then_some(())).await;
+    site.as_root(&["check"]).await.exits(0);
+    site.cluster.nodes[2].kill();
+    assert_needs_secret(&mut site.cluster.nodes[2].process).await;
+}

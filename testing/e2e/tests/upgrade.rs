@@ -347,6 +347,9 @@ async fn a_held_upgrade_is_rolled_back_with_all_writes_or_finalized() {
     assert!(run(&cluster, &["doctor"]).await.out.contains("the upgrade is held"));
     let new_feature = ["config", "min-voters", "3"];
     assert!(run(&cluster, &new_feature).await.err.contains("finalize-upgrade"));
+    run(&cluster, &["check"]).await.exits(0);
+    // Keep checking during the rolling restarts, which must raise no false alarm.
+    run(&cluster, &["config", "check-interval", "1s"]).await.exits(0);
     // The previous release must also read the files of a node that was created during the hold.
     cluster.nodes[2].kill();
     cluster.nodes[2].wipe();
@@ -365,6 +368,9 @@ async fn a_held_upgrade_is_rolled_back_with_all_writes_or_finalized() {
     run(&cluster, &["finalize-upgrade"]).await.exits(0);
     has_new_version(&cluster).await;
     run(&cluster, &new_feature).await.exits(0);
+    run(&cluster, &["config", "check-interval", "24h"]).await.exits(0);
+    run(&cluster, &["check"]).await.exits(0);
+    assert!(!cluster.nodes.iter().any(|node| node.process.whole_log().contains("is corrupt")));
     assert!(!run(&cluster, &["doctor"]).await.out.contains("held"));
     let there = cluster.same_everywhere("").await;
     histories.iter().for_each(|history| history.check(&there));

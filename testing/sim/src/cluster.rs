@@ -397,6 +397,8 @@ impl Cluster {
                     self.stop(node, false);
                     self.start(node);
                 }
+                // The simulation corrupts only values, which are repaired in place.
+                Some(Ok(StopReason::Rebuild(cause))) => return Err(format!("n{node} raised a false alarm: {cause:?}")),
                 // The simulated disks are never full.
                 Some(Ok(StopReason::Reopen)) => return Err(format!("n{node} reports that its disk was full")),
                 Some(Ok(StopReason::Stopped | StopReason::Left)) if is_stopping => self.stop(node, false),

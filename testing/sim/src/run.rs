@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use muster_node::model::{Author, settings};
 use muster_ring_core::Step;
 use muster_sim_runtime::Millis;
 use muster_test_support::checkers::minority::NOTICED_WITHIN;
@@ -19,7 +20,7 @@ use crate::cluster::Cluster;
 use crate::faults::{ALL, ActiveFault, Fault, isolate, repair};
 use crate::ring::{RingClient, are_equal, copies, unserved};
 use crate::ring_faults::{RingFaults, Situation};
-use crate::scene::spawn;
+use crate::scene::{spawn, spawn_on};
 use crate::watchdog;
 
 /// After a fault, every node must accept writes within this time. The torture test has the same limit.
@@ -161,6 +162,9 @@ impl Run {
         // The checkers count revisions from here on.
         let begin = Call::List { prefix: "nothing/".to_owned(), freshness: Freshness::Linearizable };
         self.perform(0, begin)?;
+        if plan.control.is_none() {
+            self.check_often()?;
+        }
         for number in 0..count {
             let control = match plan.control {
                 Some(Control::Client(control)) => Some(control),
@@ -198,6 +202,9 @@ impl Run {
         self.list_all_data()?;
         self.wait_until_at_rest()?;
         self.wait_until_equal()?;
+        if plan.control.is_none() {
+            self.wait_until_verified()?;
+        }
         spawn(&self.cluster, self.ring_client(count).read_all()).try_wait(&mut self.cluster)?;
         self.ring.check(&mut self.cluster)
     }
@@ -457,6 +464,38 @@ impl Run {
     fn ring_client(&self, number: usize) -> RingClient {
         let reads_one_copy = self.control == Some(Control::Client(ClientControl::StaleReads));
         RingClient { reads_one_copy, ..RingClient::new(&self.cluster, number) }
+    }
+
+    /// Makes the nodes scrub and compare their data throughout the run, so that the checks meet every fault.
+    fn check_often(&mut self) -> Result<(), String> {
+        let keyspace = self.cluster.look_at_parts(0, |parts| parts.keyspace.clone()).ok_or("n0 is not running")?;
+        let set = async move {
+            let timeout = std::time::Duration::from_secs(10);
+            keyspace.set_cluster_setting(settings::CHECK_INTERVAL, "10s", &Author::Node, timeout).await
+        };
+        spawn_on(&self.cluster, 0, set).try_wait(&mut self.cluster)?.map_err(|error| error.to_string())
+    }
+
+    /// Waits until every node has recently passed a scrub and a comparison, without ever having needed a repair.
+    fn wait_until_verified(&mut self) -> Result<(), String> {
+        self.wait_until("verified replicas", |cluster| {
+            for node in 0..cluster.count() {
+                let Some(status) = cluster.look_at_parts(node, |parts| parts.status()) else { continue };
+                let is_corrupt = status
+                    .health
+                    .iter()
+                    .flat_map(|member| &member.faults)
+                    .any(|fault| fault.kind.name() == "corruption");
+                let integrity = status.integrity.unwrap_or_default();
+                let is_recent = [integrity.scrub_age_ms, integrity.comparison_age_ms]
+                    .iter()
+                    .all(|age| age.is_some_and(|ms| ms < 15_000));
+                if is_corrupt || !is_recent || !integrity.repairs.is_empty() {
+                    return Err(format!("n{node} reports {integrity:?} and {:?}", status.health));
+                }
+            }
+            Ok(())
+        })
     }
 
     /// Waits until all owners of each key of the ring have the same record, and no other node has one.

@@ -1,5 +1,5 @@
-//! A file of a stopped node is truncated, as after a file system repair. The node must refuse the file by name, repair
-//! it, or work without it. Evidence: the length before and after, and the node's reaction.
+//! A file of a stopped node is truncated, as after a file system repair. The node must heal itself. Evidence: the
+//! length before and after, and the node's repairs.
 
 use std::time::Duration;
 

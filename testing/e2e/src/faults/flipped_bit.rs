@@ -1,6 +1,5 @@
-//! A bit flips on the disk of a stopped node, in its log, its state or any other file. The node must refuse the file by
-//! name, repair it, or work without it. It must never serve the damaged data. Evidence: the byte before and after, and
-//! the node's reaction.
+//! A bit flips on the disk of a stopped node, in its log, its state or any other file. The node must heal itself, and
+//! must never serve the corrupt data. Evidence: the byte before and after, and the node's repairs.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -9,6 +8,7 @@ use rand::RngExt;
 use rand::rngs::StdRng;
 
 use super::{Injected, Injecting};
+use crate::cli::muster;
 use crate::cluster::SOON;
 use crate::torture::World;
 use crate::until;
@@ -29,15 +29,16 @@ pub(super) fn flip(bytes: &mut [u8], chance: &mut StdRng) -> Option<String> {
 
 type Change = fn(&mut Vec<u8>, &mut StdRng) -> Option<String>;
 
-/// Damages a file of a stopped node and observes the reaction. Afterwards, the node gets an empty disk, as the error
-/// message of a damaged node demands.
+/// Corrupts a file of a stopped node, and waits until the node has healed.
 pub(super) fn damage(world: &mut World, hold: Duration, change: Change) -> Injecting<'_> {
     Box::pin(async move {
         let victim = world.victim().await?;
         world.cluster.nodes[victim].kill();
         let (file, what) = damage_one(world, victim, change)?;
         tokio::time::sleep(hold / 4).await;
-        let found = start_corrupt(world, victim, &file).await?;
+        world.introduce(victim);
+        world.cluster.nodes[victim].spawn();
+        let found = wait_until_healed(world, victim).await?;
         let on = world.names(&[victim]);
         Ok(Injected { on, evidence: format!("{}: {what}; {found}", file.display()) })
     })
@@ -56,47 +57,28 @@ pub(super) fn damage_one(world: &mut World, node: usize, change: Change) -> Resu
     Err("there is no data to damage".to_owned())
 }
 
-/// Starts the damaged node and describes its reaction. The checkers check the data that it serves.
-pub(super) async fn start_corrupt(world: &mut World, node: usize, file: &std::path::Path) -> Result<String, String> {
-    world.cluster.nodes[node].spawn();
-    let ready = until(SOON, async || {
-        let process = &mut world.cluster.nodes[node].process;
-        process.ready_now().map(|_| true).or_else(|| process.exited().map(|_| false))
-    });
-    let ready = ready.await.ok_or("the node neither became ready nor ended")?;
-    if ready {
-        world.cluster.nodes[node].ready().await;
-        world.found_at(node);
-        // Read all data from the node, which may make it stop. Then read every key that was ever written, and record
-        // the answers for the checkers.
-        let read = match world.copy(node).await {
-            Ok(_) => world.show(node).await,
-            Err(why) => Err(why),
-        };
-        tokio::time::sleep(Duration::from_millis(500)).await;
-        if read.is_ok() && world.cluster.nodes[node].is_running() {
-            // Replace the data now. Otherwise the node might find the damage during a later fault, which would get the
-            // blame.
-            world.cluster.nodes[node].kill();
-            world.wipe(node);
-            world.start(node).await;
-            return Ok("the node serves its data; replaced".to_owned());
+/// Runs checks until the corrupt node passes one, and describes what it did. The checkers check the data that it serves.
+pub(super) async fn wait_until_healed(world: &mut World, node: usize) -> Result<String, String> {
+    let other = world.cluster.endpoint(world.others(&[node])[0]);
+    let mut report = String::new();
+    let has_healed = until(3 * SOON, async || {
+        let check = muster(&["--endpoint", &other, "check"]).await;
+        report = check.out + &check.err;
+        let node = &world.cluster.nodes[node];
+        if node.process.has_logged("already rebuilt in the last 24 hours") || report.contains("already rebuilt") {
+            return Some(false);
         }
-    }
-    // The log may name only a part of the path: the state engine names its folder.
-    let process = &mut world.cluster.nodes[node].process;
-    // The last log line may arrive after the process has ended.
-    let named = until(Duration::from_secs(1), async || {
-        file.iter().skip(1).map(|part| part.to_string_lossy()).find(|part| process.has_logged(&format!("/{part}")))
+        (check.status == Some(0) && report.contains(&format!("{} is intact", node.name()))).then_some(true)
     });
-    let named = named.await;
-    let status = process.exited().and_then(|status| status.code());
-    if process.is_running() {
-        process.kill();
+    if !has_healed.await.ok_or_else(|| format!("the node has not healed: {report}"))? {
+        world.cluster.nodes[node].kill();
+        world.wipe(node);
+        world.start(node).await;
+        return Ok("the node may not rebuild itself twice in a day; replaced".to_owned());
     }
-    let named = named
-        .ok_or_else(|| format!("{} is damaged, but the log does not name it; status {status:?}", file.display()))?;
-    world.wipe(node);
-    world.start(node).await;
-    Ok(format!("refused (the log names {named}, status {status:?}); replaced"))
+    world.cluster.nodes[node].ready().await;
+    world.found_at(node);
+    world.show(node).await?;
+    let repairs = world.cluster.status(node).await.integrity.unwrap_or_default().repairs;
+    Ok(repairs.last().map_or("the node needed no repair".to_owned(), |last| format!("the node last {last}")))
 }

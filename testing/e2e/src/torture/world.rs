@@ -143,7 +143,7 @@ impl World {
 
     /// Gives a node the current addresses of the others, unless there is a registry. The first node gets none, so it
     /// bootstraps the cluster.
-    fn introduce(&mut self, node: usize) {
+    pub(crate) fn introduce(&mut self, node: usize) {
         if self.has_registry {
             return;
         }

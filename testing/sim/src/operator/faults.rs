@@ -69,14 +69,19 @@ impl Operator {
         // Inject one or two faults of different kinds, each on its own node.
         let clock = self.pick(&[Fault::ClockAhead, Fault::ClockBehind]);
         let mut kinds = vec![Fault::SlowLink, Fault::FullDisk, Fault::CorruptFile, clock];
+        let mut times: &[Millis] = &[0, 1_500, 4_000, 12_000, 20_000];
+        // The old signals fail only after a long lag, which few seeds would reach by chance.
+        if self.signals == Signals::AnswersOnly {
+            (kinds, times) = (vec![Fault::SlowLink], &[20_000]);
+        }
         let mut faults = Vec::new();
-        for node in self.shuffled(&self.running()).into_iter().take(self.cluster.sim.draw(1..3)) {
+        for node in self.shuffled(&self.running()).into_iter().take(kinds.len().min(self.cluster.sim.draw(1..3))) {
             let fault = kinds.swap_remove(self.cluster.sim.draw(0..kinds.len()));
             self.note(format!("n{node} gets a fault: {fault:?}"));
             self.set_fault(node, fault, true)?;
             faults.push((node, fault));
         }
-        let time = self.pick(&[0, 1_500, 4_000, 12_000, 20_000]);
+        let time = self.pick(times);
         self.run_for(time)?;
         if time > DETECTION_LIMIT && self.signals == Signals::Current {
             self.check_detection(&faults)?;
@@ -85,7 +90,7 @@ impl Operator {
         // Destroy the first node that may stop, if there is one.
         let mut destroyed = None;
         for node in self.shuffled(&self.running()) {
-            if self.may_stop(node, &faults)? {
+            if self.may_stop(node)? {
                 self.destroy(node)?;
                 self.wait_for_new_writes(RESUME_LIMIT)?;
                 destroyed = Some(node);
@@ -93,22 +98,13 @@ impl Operator {
             }
         }
 
-        // End the faults. A corrupt node is replaced as `muster doctor` advises.
-        for (node, fault) in faults.clone() {
+        // End the faults. A corrupt node must heal itself.
+        for (node, fault) in faults {
             self.set_fault(node, fault, false)?;
         }
         self.note("the faults end".to_owned());
         if let Some(node) = destroyed {
             self.start_and_wait(node)?;
-        }
-        for (node, fault) in faults {
-            if fault == Fault::CorruptFile && destroyed != Some(node) {
-                self.wait_for("the permission to replace it", |this| {
-                    require(this.ask(Some(node))?, "it must not stop")
-                })?;
-                self.destroy(node)?;
-                self.start_and_wait(node)?;
-            }
         }
         Ok(())
     }
@@ -158,9 +154,9 @@ impl Operator {
         Ok(())
     }
 
-    fn may_stop(&mut self, node: usize, faults: &[(usize, Fault)]) -> Result<bool, String> {
+    fn may_stop(&mut self, node: usize) -> Result<bool, String> {
         if self.signals == Signals::AnswersOnly {
-            return Ok(faults.iter().all(|(_, fault)| *fault != Fault::FullDisk));
+            return Ok(true);
         }
         let names_node = self.pick(&[true, false]);
         self.ask(names_node.then_some(node))
@@ -180,7 +176,11 @@ impl Operator {
         for (node, fault) in faults {
             let status = self.cluster.look_at_parts(*node, |parts| parts.status()).ok_or("the node has stopped")?;
             let is_known = status.health_of(status.id).is_some_and(|health| !health.faults.is_empty());
-            require(is_known || *fault == Fault::SlowLink, format!("n{node} does not report its fault: {fault:?}"))?;
+            let has_healed = *fault == Fault::CorruptFile && status.integrity.is_some_and(|it| !it.repairs.is_empty());
+            require(
+                is_known || has_healed || *fault == Fault::SlowLink,
+                format!("n{node} does not report its fault: {fault:?}"),
+            )?;
         }
         Ok(())
     }
