@@ -9,6 +9,8 @@ use crate::words::{format_age, format_count};
 
 /// A disk is suspect once it has needed this many repairs in a week. The alert `MusterDiskKeepsFailing` agrees.
 const SUSPECT_REPAIRS: usize = 3;
+/// Repairs are listed for a week.
+const MAX_REPAIR_AGE_MS: u64 = 7 * 24 * 3_600_000;
 
 impl Report<'_> {
     /// Returns the level and the advice for a node with corrupt data, depending on what the node can do by itself.
@@ -57,9 +59,11 @@ impl Report<'_> {
                 let advice = "Its disk or its memory may be failing. See docs/operations/corruption.md.";
                 self.add_finding(Level::Warning, what, advice);
             }
-            for repair in integrity.repairs.iter().rev().take(integrity.recent_repairs) {
-                let when = format_last_time(status.time_ms.map(|now| now.saturating_sub(repair.time_ms)));
-                self.add_finding(Level::Note, format!("{when}, {node} {repair}"), "");
+            for repair in integrity.repairs.iter().rev() {
+                let age_ms = status.time_ms.map(|now| now.saturating_sub(repair.time_ms));
+                if age_ms.is_some_and(|age_ms| age_ms < MAX_REPAIR_AGE_MS) {
+                    self.add_finding(Level::Note, format!("{}, {node} {repair}", format_last_time(age_ms)), "");
+                }
             }
             if integrity.quarantined_bytes > 0 {
                 let what =
