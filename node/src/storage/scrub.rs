@@ -151,7 +151,7 @@ impl Scrub {
     }
 
     fn continue_search(&mut self, mut search: Box<LiveValues>) -> Result<u64, StateError> {
-        match search.advance_by_full_step().inspect_err(|_| self.cursor.stage = Stage::Done)? {
+        match search.advance_search().inspect_err(|_| self.cursor.stage = Stage::Done)? {
             SearchStep::Continues => self.unfinished = Some(Unfinished::Search(search)),
             // End the search before reading the values, because it keeps old tables and history on the disk.
             SearchStep::Found(first) => {

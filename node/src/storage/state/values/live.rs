@@ -78,19 +78,6 @@ impl LiveValues {
         self.found
     }
 
-    /// Like [`Self::advance_search`], but joins the tiny steps over the events in memory into one step of the usual size.
-    pub(in crate::storage) fn advance_by_full_step(&mut self) -> Result<SearchStep, StateError> {
-        let Some(pass) = self.pass.as_mut().filter(|pass| pass.rows.is_none()) else { return self.advance_search() };
-        let end = self.events.end_address().min(pass.next_event + STEP_BYTES as u64);
-        if pass.next_event >= end {
-            return self.advance_search();
-        }
-        while pass.next_event < end {
-            pass.read_events(&self.events)?;
-        }
-        Ok(SearchStep::Continues)
-    }
-
     /// Advances the search by one step. Blocks briefly.
     pub(in crate::storage) fn advance_search(&mut self) -> Result<SearchStep, StateError> {
         if let Some(pointer) = self.found.next() {
@@ -130,13 +117,17 @@ impl SearchPass {
     }
 
     fn read_events(&mut self, events: &EventLogView) -> Result<(), StateError> {
-        let bytes = events.read(self.next_event, STEP_BYTES)?.ok_or(StateError::CorruptHistory)?;
-        for record in parse_records(&bytes, self.next_event) {
-            // Only the event's previous row matters. Its new row is found elsewhere: in the tree, or as the previous
-            // row of a later event.
-            self.lowest.add_if_stub_in_range(record.ok_or(StateError::CorruptHistory)?.previous);
+        // The events in memory come in tiny pieces, so one step may need many reads.
+        let end = events.end_address().min(self.next_event + STEP_BYTES as u64);
+        while self.next_event < end {
+            let bytes = events.read(self.next_event, STEP_BYTES)?.ok_or(StateError::CorruptHistory)?;
+            for record in parse_records(&bytes, self.next_event) {
+                // Only the event's previous row matters. Its new row is found elsewhere: in the tree, or as the
+                // previous row of a later event.
+                self.lowest.add_if_stub_in_range(record.ok_or(StateError::CorruptHistory)?.previous);
+            }
+            self.next_event += bytes.len() as u64;
         }
-        self.next_event += bytes.len() as u64;
         Ok(())
     }
 }
