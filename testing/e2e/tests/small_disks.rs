@@ -295,6 +295,12 @@ async fn follower_behind(free: u64) -> (Disk, Cluster, usize, usize) {
     overwrite(&cluster, leader, 60, 1).await;
     overwrite(&cluster, leader, 60, 2).await;
     cluster.same_everywhere("large/59").await;
+    // A follower that fell behind has installed a snapshot. Its old state would free space after the disk is filled.
+    eventually("the follower has only one state", 6 * SOON, async || {
+        let entries = std::fs::read_dir(disk.path().join("state")).unwrap().flatten();
+        (entries.filter(|entry| entry.path().is_dir()).count() == 1).then_some(())
+    })
+    .await;
     cluster.nodes[follower].process.pause();
     disk.fill(free);
     overwrite(&cluster, leader, 60, 3).await;
