@@ -26,6 +26,8 @@ pub struct Integrity {
     pub unreadable_keys: usize,
     /// Why the node does not rebuild itself although it needs to; `null` if nothing prevents it, or there is no need.
     pub rebuild_blocker: Option<String>,
+    /// Whether the rebuild is left to an operator, because of a setting or the state of the disk.
+    pub needs_replacement: bool,
     /// The size of the quarantined data in the node's data directory.
     pub quarantined_bytes: u64,
 }

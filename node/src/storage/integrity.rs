@@ -63,6 +63,11 @@ impl Storage {
         self.with_keyspace(keyspace, |_, engine| engine.find_corrupt_values())
     }
 
+    /// See [`Engine::describe_unreadable_ranges`]. The ring is sorted by hash, so it has no ranges to name.
+    pub(crate) fn describe_unreadable_ranges(&self) -> Result<Vec<String>, StateError> {
+        self.with_keyspace(KeyspaceKind::Kv, |_, engine| Ok(engine.describe_unreadable_ranges()))
+    }
+
     /// See [`Engine::rewrite_value`].
     pub(crate) fn rewrite_value(
         &self,
@@ -172,6 +177,9 @@ fn verify_keyspace_offline(dir: &Path, keyspace: KeyspaceKind, problems: &mut Ve
     }
     for (path, reason, _) in engine.corruption_marks().corrupt_files() {
         problems.push(format!("{} is corrupt: {reason}", path.display()));
+    }
+    if keyspace == KeyspaceKind::Kv {
+        problems.extend(engine.describe_unreadable_ranges().iter().map(|range| format!("{range} cannot be read")));
     }
     // If the keys cannot be listed, the scrub has already reported the reason.
     for value in engine.find_corrupt_values().unwrap_or_default() {

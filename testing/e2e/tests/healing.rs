@@ -219,6 +219,31 @@ async fn keys_without_an_intact_copy_are_named_until_they_are_written_or_deleted
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
+async fn a_single_node_names_the_keys_in_a_corrupt_table_and_serves_the_rest() {
+    let mut cluster = Cluster::start(1).await;
+    for number in 100..900 {
+        let value = String::from_iter((0..20).map(|_| uuid::Uuid::new_v4().to_string()));
+        cluster.http.put(cluster.nodes[0].url(&format!("/kv/{number}")), value).ok().await;
+    }
+    cluster.nodes[0].stop().await;
+    let tables = files(&cluster.nodes[0].dir().join("state/1/tables"));
+    Fault::FlippedBit.strike(tables.iter().max_by_key(|table| table.metadata().unwrap().len()).unwrap());
+    cluster.nodes[0].start().await;
+
+    let report = run(&cluster, "check").await.exits(1).out;
+    let (_, range) = report.split_once("n1 cannot read the keys from /kv/").expect(&report);
+    let (first, last) = range.lines().next().unwrap().split_once(" to /kv/").unwrap();
+    let unreadable = first.parse::<u32>().unwrap() + 1..last.parse().unwrap();
+    assert!((1..100).contains(&unreadable.len()), "{report}");
+    for number in 100..900 {
+        let status = if unreadable.contains(&number) { 500 } else { 200 };
+        cluster.http.get(cluster.nodes[0].url(&format!("/kv/{number}"))).expect(status).await;
+    }
+    run(&cluster, "put other value").await.exits(0);
+}
+
 /// Strikes each kind of file of one node. Each kind gets one fault, or all three with `MUSTER_E2E_EVERY`.
 async fn heals_after_a_fault_in(kinds: &[&str], is_stopped: bool) {
     let faults = [Fault::FlippedBit, Fault::Truncated, Fault::Deleted];
@@ -353,6 +378,7 @@ async fn a_rebuild_waits_for_each_of_its_conditions() {
     cluster.nodes[2].stop().await;
     run(&cluster, "config auto-rebuild on").await.exits(0);
     is_refused(&cluster, "the cluster needs this node's data").await;
+    assert!(run(&cluster, "doctor").await.out.contains("do not replace it"));
     disk.fill(110 << 20);
     cluster.nodes[2].start().await;
     is_refused(&cluster, "a new copy of the data needs").await;

@@ -29,9 +29,13 @@ impl Report<'_> {
             return (Level::Critical, advice);
         }
         let advice = match &integrity.rebuild_blocker {
-            Some(blocker) => {
+            Some(blocker) if integrity.needs_replacement => {
                 format!("{} The node cannot rebuild itself: {blocker}.", self.advice_for_replacing_node(id))
             }
+            Some(blocker) => format!(
+                "Keep the node running, and do not replace it. It cannot rebuild itself yet: {blocker}. See \
+                 docs/operations/corruption.md."
+            ),
             None => "Keep the node running, because it repairs itself if it can. If this finding stays, run \
                 `muster check`, and see docs/operations/corruption.md."
                 .to_owned(),

@@ -91,6 +91,13 @@ pub(crate) enum RebuildRefusal {
     Unconfirmed,
 }
 
+impl RebuildRefusal {
+    /// Whether an operator should replace the node. The other refusals protect data, so nobody should bypass them.
+    pub(super) fn needs_operator(&self) -> bool {
+        matches!(self, Self::TurnedOff | Self::TooSoon | Self::NoSpace { .. })
+    }
+}
+
 /// The record of a permitted rebuild in the replicated configuration.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(super) struct RebuildPermit {

@@ -11,7 +11,7 @@ use muster_ring_core::Record;
 use tokio::time::{Instant, sleep, timeout};
 use uuid::Uuid;
 
-use super::rebuild::RebuildCause;
+use super::rebuild::{RebuildCause, RebuildRefusal};
 use super::wire::{HealerCall, HealerResponse, ValueId};
 use super::{CALL_TIMEOUT, Healer, POLL_INTERVAL};
 use crate::storage::ring::RingKey;
@@ -39,8 +39,10 @@ pub(super) struct RepairStatus {
     pub(super) is_running: bool,
     /// The keys whose current value is corrupt, and could not be repaired.
     pub(super) unreadable_keys: Vec<String>,
+    /// The ranges of keys in corrupt tables.
+    pub(super) unreadable_ranges: Vec<String>,
     pub(super) error: Option<String>,
-    pub(super) rebuild_blocker: Option<String>,
+    pub(super) rebuild_blocker: Option<RebuildRefusal>,
 }
 
 /// The result of an attempt to repair one value.
@@ -72,13 +74,13 @@ impl Healer {
             {
                 match self.ask_for_rebuild(&cause).await {
                     Ok(()) => return cause,
-                    Err(refusal) => rebuild_blocker = Some(refusal.to_string()),
+                    Err(refusal) => rebuild_blocker = Some(refusal),
                 }
             }
             {
                 let status = &mut self.progress.lock().repair;
                 if let (None, Some(reason)) = (&status.rebuild_blocker, &rebuild_blocker) {
-                    log::warn!(event = "rebuild_refused", reason; "this node cannot rebuild itself yet: {reason}");
+                    log::warn!(event = "rebuild_refused", reason:%; "this node cannot rebuild itself yet: {reason}");
                 }
                 (status.rebuild_blocker, status.is_running) = (rebuild_blocker, false);
             }
@@ -113,6 +115,7 @@ impl Healer {
     pub(super) async fn repair_marked_data(&self) {
         let _alone = self.repairing.lock().await;
         let mut unreadable_keys = Vec::new();
+        let mut unreadable_ranges = Vec::new();
         let mut error = None;
         if !self.storage.corrupt_files().is_empty() {
             for keyspace in [KeyspaceKind::Kv, KeyspaceKind::Ring] {
@@ -122,6 +125,7 @@ impl Healer {
                 }
             }
             error = error.or(self.with_storage(Storage::recheck_corrupt_files).await.err());
+            unreadable_ranges = self.with_storage(Storage::describe_unreadable_ranges).await.unwrap_or_default();
             self.journal.save().await;
         }
         let status = &mut self.progress.lock().repair;
@@ -132,6 +136,7 @@ impl Healer {
             log::error!(event = "keys_unreadable", count; "found no intact copy of {first} ({count} such keys in all); run `muster check`");
         }
         status.unreadable_keys = unreadable_keys;
+        status.unreadable_ranges = unreadable_ranges;
         status.error = error.map(|error| error.to_string());
     }
 

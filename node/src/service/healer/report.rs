@@ -8,6 +8,7 @@ use muster_api::integrity::{CheckReport, DataRepair, Integrity, NodeCheck};
 use muster_common::metrics::MetricsPage;
 use uuid::Uuid;
 
+use super::rebuild::RebuildRefusal;
 use super::wire::{HealerCall, HealerResponse};
 use super::{CALL_TIMEOUT, Healer, STARTUP_DELAY};
 use crate::members::member_list::Phase;
@@ -138,6 +139,7 @@ impl Healer {
         if keys.len() > MAX_LISTED_KEYS {
             problems.push(format!("has found no intact copy of {} more keys", keys.len() - MAX_LISTED_KEYS));
         }
+        problems.extend(progress.repair.unreadable_ranges.iter().map(|range| format!("cannot read {range}")));
         problems.extend(progress.repair.error.iter().map(|error| format!("failed to repair its data: {error}")));
         problems
             .extend(progress.repair.rebuild_blocker.iter().map(|reason| format!("cannot rebuild itself: {reason}")));
@@ -167,7 +169,8 @@ impl Healer {
             recent_repairs: self.count_recent_incidents(&journal.repairs),
             repairs: journal.repairs,
             unreadable_keys: progress.repair.unreadable_keys.len(),
-            rebuild_blocker: progress.repair.rebuild_blocker.clone(),
+            rebuild_blocker: progress.repair.rebuild_blocker.as_ref().map(RebuildRefusal::to_string),
+            needs_replacement: progress.repair.rebuild_blocker.as_ref().is_some_and(RebuildRefusal::needs_operator),
             quarantined_bytes: progress.quarantined_bytes,
         }
     }

@@ -5,7 +5,7 @@ use std::io::Read;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use lsm_tree::{AbstractTree, Table};
+use lsm_tree::{AbstractTree, InternalValue, Slice, Table};
 use xxhash_rust::xxh3::Xxh3Default;
 
 use super::Engine;
@@ -14,6 +14,7 @@ use crate::storage::corruption::{CorruptData, CorruptionMarks, RecheckResult};
 use crate::storage::scrub::evict_from_page_cache;
 use crate::storage::state::StateError;
 use crate::storage::state::generation::precheck;
+use crate::storage::state::rows::KEY;
 use crate::storage::state::values::Pointer;
 
 const BUFFER: usize = 256 << 10;
@@ -76,6 +77,15 @@ impl Engine {
         }
     }
 
+    /// Describes the keys of `/kv` in the unreadable blocks of each corrupt table. The blocks hold the keys' names too,
+    /// so only their readable neighbors can be named. Blocks.
+    pub(in crate::storage) fn describe_unreadable_ranges(&self) -> Vec<String> {
+        let marked = self.corruption_marks().corrupt_data();
+        let version = self.tree().current_version();
+        let tables = version.iter_tables().filter(|table| marked.contains(&CorruptData::Table { id: table.id() }));
+        tables.filter_map(describe_unreadable_range).collect()
+    }
+
     /// Verifies all tables. Each corrupt table gets its own mark, which replaces [`CorruptData::AnyTable`].
     fn find_corrupt_tables(&self) -> RecheckResult {
         let mut verdict = RecheckResult::Clear;
@@ -96,6 +106,32 @@ impl Engine {
         }
         Ok(())
     }
+}
+
+/// Returns `None` if all keys in the table can be read, for example because the corrupt block is still cached.
+fn describe_unreadable_range(table: &Table) -> Option<String> {
+    let first = last_row_before_error(table.iter(), table.metadata.key_range.min())?;
+    let last = last_row_before_error(table.iter().rev(), table.metadata.key_range.max())?;
+    if first.first() > Some(&KEY) || last.first() < Some(&KEY) {
+        return None;
+    }
+    let [first, last] = [&first, &last].map(|row| row.strip_prefix(&[KEY]).map(<[u8]>::escape_ascii));
+    Some(match (first, last) {
+        (Some(first), Some(last)) => format!("the keys from /kv/{first} to /kv/{last}"),
+        (Some(first), None) => format!("the keys after /kv/{first}"),
+        (None, Some(last)) => format!("the keys before /kv/{last}"),
+        (None, None) => "keys anywhere in /kv".to_owned(),
+    })
+}
+
+/// Returns `start` if the first row already fails, and `None` if no row fails.
+fn last_row_before_error(rows: impl Iterator<Item = lsm_tree::Result<InternalValue>>, start: &Slice) -> Option<Slice> {
+    let mut last = start.clone();
+    for row in rows {
+        let Ok(row) = row else { return Some(last) };
+        last = row.key.user_key;
+    }
+    None
 }
 
 /// Compares a table's file with its checksum, one chunk at a time. It bypasses the block cache, which may still have an
