@@ -80,7 +80,7 @@ const TABLE: &[Row] = &[
     (ROOT, &[r#"POST /compact {"revision":99999}"#, "GET /backup", "POST /users", "PUT /cluster/config/voters",
              r#"POST /cluster/leader/transfer {"to":1}"#, "POST /cluster/members/x/leave",
              "POST /cluster/members/x/remove", "POST /cluster/ring/x/forget", "POST /cluster/revision",
-             "POST /cluster/upgrade/finalize"],
+             "POST /cluster/upgrade/finalize", "GET /cluster/check", "POST /cluster/check"],
         &[(Method::Compact, r#"{"revision":99999}"#), (Method::Snapshot, "{}"), (Method::MemberAdd, "{}"),
           (Method::MemberRemove, "{}"), (Method::MemberUpdate, "{}"), (Method::MemberPromote, "{}"),
           (Method::Alarm, r#"{"action":2}"#), (Method::Defragment, "{}"), (Method::Hash, "{}"), (Method::HashKv, "{}"),
