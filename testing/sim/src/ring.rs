@@ -184,7 +184,16 @@ const BEARABLE: [Fault; 11] = [
 /// count. A fault is bearable only in a steady ring: its creation needs a leader, and a move needs majorities of two
 /// groups.
 pub fn unserved(record: &record::Record, layouts: &Layouts) -> Vec<String> {
-    served::unserved(record, |fault, done| {
+    // The clocks stay wrong after their fault. If no majority of them agrees, a restarted node refuses writes for 3 s,
+    // so the ring takes that long to recover from a restart of all nodes.
+    let mut injections = record.injections.clone();
+    for injection in injections.iter_mut().skip_while(|it| !it.fault.contains("Clocks")) {
+        if injection.fault.contains("KillAll") || injection.fault.contains("PowerOffAll") {
+            injection.recovered = injection.recovered.map(|at| at.max(injection.ended + 3_000_000));
+        }
+    }
+    let record = record::Record { ring: record.ring.clone(), injections, ..Default::default() };
+    served::unserved(&record, |fault, done| {
         BEARABLE.iter().any(|bearable| format!("{bearable:?}") == fault.fault)
             && done.asked.is_none_or(|node| fault.on != format!("n{node}"))
             && layouts.was_steady(done.began / 1_000..done.ended / 1_000)
