@@ -8,4 +8,4 @@ resources:
   - network-policy.yaml
 images:
   - name: muster/node
-    newTag: 3.8.0
+    newTag: 4.0.0

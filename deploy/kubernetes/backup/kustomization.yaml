@@ -5,4 +5,4 @@ resources:
   - cronjob.yaml
 images:
   - name: muster/node
-    newTag: 3.8.0
+    newTag: 4.0.0

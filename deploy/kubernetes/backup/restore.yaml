@@ -40,7 +40,7 @@ spec:
           type: RuntimeDefault
       containers:
         - name: restore
-          image: muster/node:3.8.0
+          image: muster/node:4.0.0
           command: [/muster, restore, /backups/muster-REVISION-TIME-CLUSTER.backup, --data-dir, /data/node]
           resources:
             requests: {cpu: 250m, memory: 1Gi}
