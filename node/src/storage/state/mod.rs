@@ -291,31 +291,6 @@ impl State {
         read::read_row(&self.current_generation(), MEMBERSHIP)
     }
 
-    /// Applies entries in order, and returns the outcomes of each entry's writes. Blocks briefly, or longer if the
-    /// engine is behind with its flushes.
-    pub fn apply(&self, entries: &[StateEntry]) -> Result<Vec<Vec<Outcome>>, StateError> {
-        let mut applier = self.lock_applier()?;
-        let generation = self.current_generation();
-        applier.poisoned = true;
-        let before = applier.applied.history_end_address();
-        let mut batch = Applier::new(self, &generation, &mut applier);
-        let outcomes = entries.iter().map(|entry| batch.apply(entry)).collect::<Result<Vec<_>, _>>();
-        if outcomes.as_ref().is_err_and(StateError::is_corruption) {
-            self.stopped_by_corruption.store(true, Ordering::Relaxed);
-        }
-        let outcomes = outcomes?;
-        let configured = batch.commit()?;
-        applier.poisoned = false;
-        if configured {
-            self.publish_cluster_rows(ClusterRows::read_latest(&generation)?);
-        }
-        let bytes: usize = entries.iter().map(|entry| entry.change.size()).sum();
-        self.applied_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
-        self.other_bytes_written.fetch_add(applier.applied.history_end_address() - before, Ordering::Relaxed);
-        self.progress.send_replace(to_apply_progress(&applier.applied, generation.is_dropped));
-        Ok(outcomes)
-    }
-
     /// Fills an empty state with the items of a backup, as if the entry at `position` had written them. Afterwards the
     /// store is at `revision`, and all leases start at `log_time_ms`. Blocks.
     pub fn load_backup(

@@ -31,7 +31,7 @@ use super::history::times::{self, RevisionTimes};
 use super::rows::{
     self, APPLIED, AppliedState, CLUSTER_VERSION, CONFIGURATION, History, KEY, LAYOUT, MEMBERSHIP, PartialEntry, USERS,
 };
-use super::{State, StateChange, StateEntry, StateError};
+use super::{ClusterRows, State, StateChange, StateEntry, StateError, to_apply_progress};
 use crate::model::auth::users::Users;
 use crate::model::backup::Item;
 use crate::model::lessor::Timer;
@@ -108,6 +108,60 @@ impl Batch {
     }
 }
 
+impl State {
+    /// Applies entries in order, and returns the outcomes of each entry's writes. Blocks briefly, or longer if the
+    /// engine is behind with its flushes.
+    pub fn apply(&self, entries: &[StateEntry]) -> Result<Vec<Vec<Outcome>>, StateError> {
+        let bytes = entries.iter().map(|entry| entry.change.size()).sum();
+        self.apply_and_commit(bytes, |batch| entries.iter().map(|entry| batch.apply(entry)).collect())
+    }
+
+    /// Applies only the write at `offset` of an entry, for a replay that stops at any revision. The offset matters,
+    /// because the ids of new leases depend on it.
+    pub(crate) fn apply_single_write(
+        &self,
+        position: Position,
+        log_time_ms: u64,
+        offset: u64,
+        write: &Write,
+    ) -> Result<Outcome, StateError> {
+        self.apply_and_commit(write.command.size(), |batch| {
+            batch.position = position;
+            batch.part = PartialEntry { index: position.index, writes: offset, ..PartialEntry::default() };
+            batch.advance_log_time(log_time_ms);
+            let outcome = batch.apply_deduplicated(write)?;
+            batch.finish_entry()?;
+            Ok(outcome)
+        })
+    }
+
+    fn apply_and_commit<T>(
+        &self,
+        bytes: usize,
+        apply: impl FnOnce(&mut Applier<'_>) -> Result<T, StateError>,
+    ) -> Result<T, StateError> {
+        let mut applier = self.lock_applier()?;
+        let generation = self.current_generation();
+        applier.poisoned = true;
+        let before = applier.applied.history_end_address();
+        let mut batch = Applier::new(self, &generation, &mut applier);
+        let outcomes = apply(&mut batch);
+        if outcomes.as_ref().is_err_and(StateError::is_corruption) {
+            self.stopped_by_corruption.store(true, Ordering::Relaxed);
+        }
+        let outcomes = outcomes?;
+        let configured = batch.commit()?;
+        applier.poisoned = false;
+        if configured {
+            self.publish_cluster_rows(ClusterRows::read_latest(&generation)?);
+        }
+        self.applied_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+        self.other_bytes_written.fetch_add(applier.applied.history_end_address() - before, Ordering::Relaxed);
+        self.progress.send_replace(to_apply_progress(&applier.applied, generation.is_dropped));
+        Ok(outcomes)
+    }
+}
+
 impl<'a> Applier<'a> {
     pub(super) fn new(state: &'a State, generation: &'a Generation, progress: &'a mut ApplierState) -> Self {
         Self {
@@ -139,13 +193,23 @@ impl<'a> Applier<'a> {
             StateChange::Writes { .. } if self.generation.is_dropped => Vec::new(),
             StateChange::Writes { log_time_ms, writes } => self.apply_writes(*log_time_ms, writes)?,
         };
-        self.applier_state.applied.position = Some(entry.position);
+        self.finish_entry()?;
+        Ok(outcomes)
+    }
+
+    fn finish_entry(&mut self) -> Result<(), StateError> {
+        self.applier_state.applied.position = Some(self.position);
         self.applier_state.applied.part = None;
         if std::mem::take(&mut self.is_comparison_requested) {
             self.commit()?;
             self.state.save_checkpoint(self.applier_state.applied.clone())?;
         }
-        Ok(outcomes)
+        Ok(())
+    }
+
+    /// Log time never goes backwards, even if the leader's clock is behind.
+    fn advance_log_time(&mut self, log_time_ms: u64) {
+        self.applier_state.applied.log_time_ms = self.applier_state.applied.log_time_ms.max(log_time_ms);
     }
 
     /// Adds an item from a backup, without recording an event.
@@ -258,8 +322,7 @@ impl<'a> Applier<'a> {
     /// Applies the writes of an entry, and returns their outcomes. If the entry is resumed after a crash, the outcomes
     /// of the writes that completed earlier are omitted, since no request is waiting for them any more.
     fn apply_writes(&mut self, log_time_ms: u64, writes: &[Write]) -> Result<Vec<Outcome>, StateError> {
-        // Log time never goes backwards, even if the leader's clock is behind.
-        self.applier_state.applied.log_time_ms = self.applier_state.applied.log_time_ms.max(log_time_ms);
+        self.advance_log_time(log_time_ms);
         let index = self.position.index;
         let done = self.applier_state.applied.part.take().filter(|part| part.index == index);
         self.part = done.unwrap_or(PartialEntry { index, ..PartialEntry::default() });
