@@ -14,8 +14,8 @@ pub(crate) const HELP: &str = "A node's name, its id, or a prefix of its id";
 pub(crate) trait NamedNode {
     fn id(&self) -> Uuid;
     fn name(&self) -> &str;
-    /// Returns whether to prefer this node when several nodes have the same name.
-    fn is_preferred_match(&self) -> bool;
+    /// Ranks the nodes that have the same name. The name refers to those with the highest rank.
+    fn rank(&self) -> impl Ord;
 }
 
 impl NamedNode for Member {
@@ -27,8 +27,9 @@ impl NamedNode for Member {
         &self.name
     }
 
-    fn is_preferred_match(&self) -> bool {
-        self.state != MemberState::Left
+    fn rank(&self) -> impl Ord {
+        // Gossip also says `Left` of a member that was only stopped, but such a member keeps its role.
+        (self.state != MemberState::Left, self.role.is_some())
     }
 }
 
@@ -65,12 +66,10 @@ fn matching_members<'a, T: NamedNode>(text: &str, members: &'a [T]) -> Vec<&'a T
         }
     }
 
-    // Several members may have the same name if it was reused. In that case, `is_preferred_match` selects among them.
+    // Several members may have the same name if it was reused.
     let mut by_name: Vec<&T> = members.iter().filter(|member| member.name() == text).collect();
-    if by_name.iter().any(|member| member.is_preferred_match()) {
-        by_name.retain(|member| member.is_preferred_match());
-    }
-    if !by_name.is_empty() {
+    if let Some(best) = by_name.iter().copied().map(T::rank).max() {
+        by_name.retain(|member| member.rank() == best);
         return by_name;
     }
 
@@ -135,6 +134,8 @@ mod tests {
     fn a_member_that_left_does_not_keep_its_name() {
         let members = [member(1, "n1", MemberState::Left), member(2, "n1", MemberState::Alive)];
         assert_eq!(find_by_name_or_id("n1", &members).unwrap().id, Uuid::from_u128(2));
+        let stopped = [members[0].clone(), Member { role: Some(Role::Voter), ..member(2, "n1", MemberState::Left) }];
+        assert_eq!(find_by_name_or_id("n1", &stopped).unwrap().id, Uuid::from_u128(2));
         let twins = [member(1, "n1", MemberState::Alive), member(2, "n1", MemberState::Alive)];
         assert!(find_by_name_or_id("n1", &twins).is_err());
     }

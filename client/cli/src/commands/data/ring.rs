@@ -355,7 +355,7 @@ impl NamedNode for RingNode {
     }
 
     /// Prefers the dead node for `ring forget`, since its replacement may have the same name.
-    fn is_preferred_match(&self) -> bool {
+    fn rank(&self) -> impl Ord {
         !self.alive
     }
 }
