@@ -3,6 +3,7 @@
 //! - [`startup`]: creates the parts, joins a cluster, restores and recovers. Start reading here.
 //! - `api`: the client port: HTTP, etcd's API, authentication and admission.
 //! - [`service`]: what clients can ask for: keys, watches, locks, the ring, backups and administration.
+//! - [`archive`]: the format of the continuous backup, and its replay.
 //! - [`raft`]: openraft over the storage, and the rules around it: elections, voters, rollback protection.
 //! - [`members`]: identity, registries and gossip.
 //! - [`peers`]: connections between nodes, for every protocol between them.
@@ -19,6 +20,7 @@
 )]
 
 mod api;
+pub mod archive;
 mod clock;
 pub mod flags;
 #[cfg(any(test, feature = "fuzzing"))]

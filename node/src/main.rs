@@ -1,5 +1,4 @@
-//! `muster-node`: runs a node until it is asked to stop, or runs an offline command (`recover`, `restore` or `check`)
-//! on a data directory.
+//! `muster-node`: runs a node until it is asked to stop, or runs an offline command on a data directory or an archive.
 //!
 //! The exit status is 0 after a graceful shutdown, 2 for a usage error, and 1 for any other error. Errors are reported
 //! in one line that says what to do.
@@ -53,8 +52,17 @@ fn main() -> ExitCode {
         Some(NodeCommand::Recover(how)) => {
             to_exit_code(muster_node::startup::recovery::run_recover_command(&flags.data_dir, how).map(print_to_stdout))
         }
+        Some(NodeCommand::Rejoin) => {
+            to_exit_code(muster_node::startup::run_rejoin_command(&flags).map(print_to_stdout))
+        }
         Some(NodeCommand::Restore(how)) => {
             to_exit_code(muster_node::startup::restore::run_restore_command(how, &flags).map(print_to_stdout))
+        }
+        Some(NodeCommand::Verify { url, point }) => {
+            to_exit_code(muster_node::startup::restore::rehearse_restore(url, point, &flags).map(print_to_stdout))
+        }
+        Some(NodeCommand::Archive { json, command }) => {
+            to_exit_code(muster_node::startup::archive::run_archive_command(command, *json, &flags))
         }
         Some(NodeCommand::Check) => to_exit_code(run_check(&flags.data_dir)),
         None => to_exit_code(muster_node::startup::run_node(flags)),

@@ -43,7 +43,7 @@ pub(crate) struct ConnectOptions {
 
     /// The cluster's secret. The command then runs as root, and uses https for all addresses
     #[arg(long, global = true, value_name = "FILE", env = "MUSTER_SECRET")]
-    secret: Option<PathBuf>,
+    pub(crate) secret: Option<PathBuf>,
 
     /// A directory written by `muster user profile`. It replaces --secret, --ca, --cert and --key
     #[arg(long, global = true, value_name = "DIR", env = "MUSTER_PROFILE_DIR")]

@@ -18,7 +18,7 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("Coordination", &["lease", "lock", "locks", "register"]),
     ("Monitoring", &["status", "doctor", "dashboard", "members", "du", "top", "registry", "wait", "ready"]),
     ("Cluster", &["leader", "config", "check", "leave", "remove", "finalize-upgrade"]),
-    ("Backups", &["backup", "verify", "restore", "export", "import"]),
+    ("Backups", &["backup", "archive", "verify", "restore", "export", "import"]),
     ("Security", &["secret", "user", "role", "login"]),
     ("Tools", &["up", "bench", "completions", "help"]),
 ];

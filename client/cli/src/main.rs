@@ -10,6 +10,7 @@ mod connect;
 mod failure;
 mod help;
 mod node;
+mod offline;
 mod output;
 mod socket;
 mod survey;
@@ -20,7 +21,7 @@ use std::process::ExitCode;
 
 use clap::builder::{OsStringValueParser, TypedValueParser};
 use clap::{CommandFactory, Parser, Subcommand};
-use commands::backups::{backup, export, import};
+use commands::backups::{archive, backup, export, import};
 use commands::cluster::{check, config, finalize, leader, leave};
 use commands::coordination::{lease, lock, locks, register};
 use commands::data::{compact, del, get, history, list, put, revert, ring, txn, watch};
@@ -99,6 +100,7 @@ enum Command {
     Backup(backup::Backup),
     Verify(backup::Verify),
     Restore(backup::Restore),
+    Archive(archive::Archive),
     Export(export::Export),
     Import(import::Import),
     Secret(secret::Secret),
@@ -172,8 +174,9 @@ async fn run_command(cli: Cli) -> Result<(), Failure> {
         Command::Check(check) => check.run(&connect, output).await,
         Command::FinalizeUpgrade(finalize) => finalize.run(&client()?).await,
         Command::Backup(backup) => backup.run(&client()?, output).await,
-        Command::Verify(verify) => verify.run(output),
-        Command::Restore(restore) => restore.run(),
+        Command::Verify(verify) => verify.run(&connect, output),
+        Command::Restore(restore) => restore.run(&connect),
+        Command::Archive(archive) => archive.run(&connect, output),
         Command::Export(export) => export.run(&client()?).await,
         Command::Import(import) => import.run(&connect, output).await,
         Command::Secret(secret) => secret.run(connect).await,

@@ -54,6 +54,7 @@ async fn help_is_as_reviewed() {
         "top",
         "compact",
         "backup",
+        "archive",
         "verify",
         "restore",
         "revert",

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use crate::archive::ArchiveStatus;
 use crate::health::MemberHealth;
 use crate::integrity::Integrity;
 
@@ -198,6 +199,9 @@ pub struct Status {
     pub keys: Option<u64>,
     /// The node's checks and repairs of its data; `null` from nodes before release 4.0.
     pub integrity: Option<Integrity>,
+    /// The continuous backup; absent if the node runs without `--archive`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub archive: Option<ArchiveStatus>,
     /// The members that vote.
     pub voters: Vec<Replica>,
     /// The members that only replicate.

@@ -11,6 +11,7 @@
 //! relies on it may break with any release.
 #![warn(clippy::missing_errors_doc)]
 
+pub mod archive;
 pub mod backup;
 pub mod cluster;
 pub mod error;

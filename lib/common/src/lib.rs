@@ -1,5 +1,7 @@
 //! Code shared by Muster's binaries: flag parsing, logging, metrics, TLS files and backup checksums.
 
+#[cfg(feature = "program")]
+pub mod archive;
 pub mod checksum;
 #[cfg(feature = "program")]
 pub mod flags;

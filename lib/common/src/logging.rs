@@ -21,12 +21,14 @@ use log::{LevelFilter, Record};
 use serde_json::Value;
 
 /// The default log levels of libraries that are too verbose for operators. `RUST_LOG` can override these levels.
-const NOISY_LIBRARIES: [(&str, LevelFilter); 5] = [
+const NOISY_LIBRARIES: [(&str, LevelFilter); 6] = [
     // actix_http logs a warning for every malformed request.
     ("actix_http", LevelFilter::Off),
     ("actix_server", LevelFilter::Warn),
     // The storage layer logs lsm-tree's errors itself.
     ("lsm_tree", LevelFilter::Off),
+    // It logs each retry, and the archiver reports the final error.
+    ("object_store", LevelFilter::Off),
     // openraft warns several times a second while a node is dead.
     ("openraft", LevelFilter::Off),
     ("tracing", LevelFilter::Off),

@@ -28,15 +28,23 @@ pub struct ProgressStream<T>(T, Progress);
 impl Progress {
     /// Creates a progress indicator that counts keys. `activity` is a word such as "exporting".
     pub fn for_keys(activity: &'static str, total: Option<u64>) -> Self {
+        Self::for_items(activity, "keys", total)
+    }
+
+    /// Creates a progress indicator that counts `items`, such as "log entries".
+    pub fn for_items(activity: &'static str, items: &'static str, total: Option<u64>) -> Self {
         let is_terminal = io::stderr().is_terminal();
-        Self { activity, unit: ("keys", 1), done: 0, total, last_shown: Instant::now(), is_terminal }
+        Self { activity, unit: (items, 1), done: 0, total, last_shown: Instant::now(), is_terminal }
+    }
+
+    /// Creates a progress indicator that counts bytes.
+    pub fn for_bytes(activity: &'static str, total: Option<u64>) -> Self {
+        Self { unit: ("MiB", 1 << 20), ..Self::for_keys(activity, total) }
     }
 
     /// Wraps a reader or a writer in a progress indicator that counts the bytes passing through it.
     pub fn wrap_stream<T>(activity: &'static str, total: Option<u64>, stream: T) -> ProgressStream<T> {
-        let mut progress = Self::for_keys(activity, total);
-        progress.unit = ("MiB", 1 << 20);
-        ProgressStream(stream, progress)
+        ProgressStream(stream, Self::for_bytes(activity, total))
     }
 
     /// Adds to the count, and prints it if an update is due.

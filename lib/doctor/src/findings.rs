@@ -1,5 +1,6 @@
 //! Turns the responses of nodes and registries into findings, most severe first.
 
+mod archive;
 mod faults;
 mod integrity;
 mod network;
@@ -54,6 +55,7 @@ pub fn diagnose(evidence: &Evidence) -> Vec<Finding> {
     report.check_ring_degradation(evidence);
     report.check_failure_tolerance(evidence);
     report.check_scrubs_and_repairs(evidence);
+    report.check_archive(evidence);
     report.check_security(evidence);
     report.check_versions(evidence);
     report.check_learner_progress(evidence);

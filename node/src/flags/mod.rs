@@ -3,6 +3,8 @@
 //! `value` validates each value on its own, and this file checks that the values are consistent with each other. The
 //! flags are declared in the same order as in `docs/reference/node.md`.
 
+mod archive;
+mod commands;
 mod value;
 
 use std::ffi::OsString;
@@ -11,13 +13,14 @@ use std::num::NonZeroU32;
 use std::path::PathBuf;
 use std::time::Duration;
 
+pub use archive::{ArchiveFlags, ArchiveLocation};
 use clap::error::ErrorKind;
-use clap::{Args, CommandFactory, Parser, Subcommand};
+use clap::{CommandFactory, Parser};
+pub use commands::{NodeCommand, Recover, Restore};
 use muster_api::quantity::{Size, Span};
 use muster_common::flags::parse_positive_count;
 use muster_common::logging::LogFormat;
 use muster_listener::TlsFlags;
-use uuid::Uuid;
 pub use value::{ListenAddress, MAX_NAME, MAX_VALUE};
 
 use crate::memory;
@@ -119,6 +122,14 @@ pub struct Flags {
     #[arg(help_heading = "Network")]
     pub allowed_origins: Vec<String>,
 
+    /// How long to keep serving after SIGTERM, while clients move to other nodes.
+    ///
+    /// Meanwhile, /readyz fails, and each HTTP/1.1 response closes its connection. Use this behind a load balancer, for
+    /// clients that do not retry. 0s by default, so that the node stops within a second.
+    #[arg(long, env = "MUSTER_SHUTDOWN_DELAY", value_name = "DURATION", default_value = "0s")]
+    #[arg(help_heading = "Network")]
+    pub shutdown_delay: Span,
+
     /// TLS for clients.
     #[command(flatten, next_help_heading = "Security")]
     pub tls: TlsFlags,
@@ -213,6 +224,10 @@ pub struct Flags {
     #[arg(help_heading = "Cluster")]
     pub hold_version: bool,
 
+    /// The continuous backup.
+    #[command(flatten, next_help_heading = "Archive")]
+    pub archive: ArchiveFlags,
+
     /// Largest value that either API accepts, up to 16MiB.
     ///
     /// By default, Muster's API accepts values of 1MiB, and etcd's API accepts requests of 1.5MiB, like etcd. A value
@@ -305,55 +320,6 @@ pub struct Flags {
     pub command: Option<NodeCommand>,
 }
 
-/// Commands for the data directory of a stopped node.
-#[derive(Subcommand, Debug, Clone)]
-pub enum NodeCommand {
-    /// Rebuilds a cluster from one surviving disk after a majority of the voters lost their disks. Writes may be lost
-    ///
-    /// Stop the node first. Without --confirm, this command changes nothing: it shows what is on the disk and what
-    /// would be lost, so that you can compare the surviving disks. With --confirm, the node becomes the only voter of a
-    /// new cluster that holds this disk's data. The other old disks cannot join that cluster. Read
-    /// docs/operations/recovery.md.
-    Recover(Recover),
-    /// Fills an empty data directory from a backup or an etcd snapshot
-    ///
-    /// Restore the same file on one node or on all of them, and start the nodes with their usual flags. They bootstrap
-    /// one new cluster with the data of the file. Read docs/operations/backup.md.
-    Restore(Restore),
-    /// Reads all data of a stopped node and reports any corruption. Changes nothing
-    Check,
-}
-
-/// The arguments of `restore`.
-#[derive(Args, Debug, Clone, Default)]
-pub struct Restore {
-    /// A file from `muster backup` or `etcdctl snapshot save`, or - to read a backup from standard input
-    pub file: PathBuf,
-
-    /// Skip the ring's data if it is too large for one node. `muster import --ring FILE` adds it later
-    #[arg(long)]
-    pub without_ring: bool,
-
-    /// Make a copy for inspection, which can run next to the real cluster. Its node ignores --registry-address and
-    /// --join
-    #[arg(long)]
-    pub isolated: bool,
-}
-
-/// The arguments of `recover`.
-#[derive(Args, Debug, Clone)]
-pub struct Recover {
-    /// Perform the recovery. CLUSTER_ID is the current cluster id, which this command prints when it is run without
-    /// this flag.
-    #[arg(long, value_name = "CLUSTER_ID")]
-    pub confirm: Option<Uuid>,
-
-    /// Recover even if something responds at the last known address of another member. Use this only if that address
-    /// now belongs to a different program.
-    #[arg(long)]
-    pub even_if_reached: bool,
-}
-
 /// Parses the flags of this process. Exits with status 2 if they are invalid.
 pub fn parse() -> Flags {
     try_parse(std::env::args_os()).unwrap_or_else(|error| error.exit())
@@ -412,6 +378,12 @@ impl Flags {
         } = self;
         if self.keys_file.is_some() && self.tls.secret.is_some() {
             return Some("--secret already provides the peer keys; leave out --keys-file".to_owned());
+        }
+        if self.archive.restore_if_empty && self.archive.location.is_none() {
+            return Some("--restore-if-empty needs --archive".to_owned());
+        }
+        if self.command.is_none() && self.archive.location.as_ref().is_some_and(|it| it.is_inside(&self.data_dir)) {
+            return Some("--archive is inside --data-dir, so both would be lost together".to_owned());
         }
         if heartbeat.0.is_zero() {
             return Some("--heartbeat 0s would send heartbeats without a pause; the default is 50ms".to_owned());
@@ -520,6 +492,11 @@ mod tests {
             (&["-ra", "http://"], "http://"),
             (&["--advertise", "0.0.0.0"], "other hosts can reach"),
             (&["--advertise", "host:80"], "without a port"),
+            (&["--archive", "https://host/bucket"], "s3://BUCKET/PATH"),
+            (&["--archive", "s3://host:9000/bucket"], "AWS_ENDPOINT_URL"),
+            (&["--archive-retention", "0d"], "at least 1s"),
+            (&["--archive", "muster-data/archive"], "lost together"),
+            (&["--restore-if-empty"], "needs --archive"),
             (&["--voters", "0"], "a positive integer"),
             (&["--replace-after", "0s"], "at least 1s"),
             (&["--replace-after", "999ms"], "at least 1s"),

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use muster_cluster::keyring::Keyring;
 use muster_cluster::world::spawn_blocking;
 use parking_lot::Mutex;
 
@@ -25,6 +26,11 @@ pub struct NodeContext {
 }
 
 impl NodeContext {
+    /// Returns the current keys from `--secret` or `--keys-file`.
+    pub(crate) fn secrets(&self) -> Keyring {
+        self.peer_keys.as_ref().map(PeerKeys::current).unwrap_or_default()
+    }
+
     /// Reads or changes the identity on a blocking thread.
     pub(crate) async fn with_identity<T: Send + 'static>(
         &self,

@@ -26,7 +26,8 @@ const CORRUPT_WITH_RING: &str = "-corrupt-with-ring";
 /// The files and directories to quarantine (see docs/internals/storage.md). The lock file stays because other processes
 /// may be waiting for it, and `ring` stays so that the new node can hand its records to their owners. Temporary files
 /// left by a crash also stay, because the node overwrites them.
-const NODE_ENTRIES: [&str; 8] = ["canary", "format", "identity.json", "log", "recovering", "stamp", "state", "witness"];
+pub(crate) const NODE_ENTRIES: [&str; 8] =
+    ["canary", "format", "identity.json", "log", "recovering", "stamp", "state", "witness"];
 
 /// Quarantines the node's data in `dir`, and creates the identity of a new node that joins the same cluster. The caller
 /// must hold the lock on `dir`.

@@ -1,6 +1,7 @@
 //! The items that a backup consists of.
 
 use bytes::Bytes;
+use muster_api::backup::Summary;
 use serde::{Deserialize, Serialize};
 
 use super::auth::users::Users;
@@ -27,6 +28,18 @@ pub enum Item {
     /// A key and its value. A value of `None` deletes the key, which happens only when replaying the history in an etcd
     /// snapshot.
     Key(Bytes, Option<Versioned>),
+}
+
+impl Item {
+    /// Adds this item to the counts of `summary`.
+    pub(crate) fn count_in(&self, summary: &mut Summary) {
+        match self {
+            Self::Key(..) => summary.keys += 1,
+            Self::Lease { .. } => summary.leases += 1,
+            Self::Users(users) => summary.users = users.users.len() as u64,
+            Self::Setting(..) | Self::End => {}
+        }
+    }
 }
 
 /// Identifies a restore by its source file and start time.

@@ -1,6 +1,7 @@
 //! The data model of the Raft-replicated keyspace: commands, transactions, leases, users and retry sessions, and their
 //! rules. Nothing here uses the disk or the network.
 
+pub mod archive;
 pub mod auth;
 pub mod backup;
 pub mod command;

@@ -29,6 +29,10 @@ pub const AUTO_REBUILD: &str = "auto_rebuild";
 pub const COMPARISON_REQUESTED: &str = "comparison_requested";
 /// The prefix of the setting that records the last rebuild that the leader permitted. The node's name follows.
 pub const REBUILD: &str = "rebuild/";
+/// Where the leader uploads the log, and how far it has got, as JSON.
+pub const ARCHIVE_CURSOR: &str = "archive_cursor";
+/// The time of the oldest write that is not archived, in seconds since 1970. It is empty unless there is an outage.
+pub const ARCHIVE_BEHIND_SINCE: &str = "archive_behind_since";
 /// The setting that pauses automatic compaction. Its value is the log time at which the pause ends. Until then,
 /// `history_keep` is ignored and `history_size` is quadrupled.
 pub const RETENTION_PAUSED: &str = "retention_paused";

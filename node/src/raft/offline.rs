@@ -15,10 +15,12 @@ use std::sync::mpsc;
 
 use uuid::Uuid;
 
-use super::types::{Batch, Membership, Node, NodeId, Payload, StoredMembership, Vote};
+use super::store::state_machine::to_state_entry;
+use super::types::{Batch, Entry, Membership, Node, NodeId, Payload, StoredMembership, Vote, to_raft_log_id};
 use crate::model::auth::users::Users;
 use crate::model::{ClusterOperation, Command, Operation, Write, settings};
 use crate::storage::log::{Callback, LogError, Record};
+use crate::storage::state::StateEntry;
 use crate::storage::{Position, Storage};
 
 /// How many revisions a recovery skips: as many as a cluster assigns in eight hours at full speed. Lost writes may have
@@ -118,6 +120,14 @@ pub fn read_disk_contents(storage: &Storage) -> io::Result<DiskContents> {
         revision: progress.revision,
         unapplied_writes: waiting,
         replaced_clusters: replaced,
+    })
+}
+
+/// Decodes a log entry, so that a state can apply it without Raft.
+pub(crate) fn decode_entry(position: Position, payload: &[u8]) -> io::Result<StateEntry> {
+    to_state_entry(Entry {
+        log_id: to_raft_log_id(position),
+        payload: postcard::from_bytes(payload).map_err(decode_error)?,
     })
 }
 

@@ -21,6 +21,7 @@ use crate::members::peer_keys::PeerKeys;
 use crate::model::{Author, ClusterVersion, Rejection, WriteError, settings};
 use crate::raft::health::{ClusterHealth, NodeReport};
 use crate::raft::{AdminRefusal, ClusterView, RaftRole, Replication};
+use crate::service::archiver::Archiver;
 use crate::service::healer::Healer;
 use crate::service::inspector::Inspector;
 use crate::service::kv::Keyspace;
@@ -38,6 +39,7 @@ pub(crate) struct Admin {
     pub(crate) keyspace: Arc<Keyspace>,
     pub(crate) ring: Arc<Ring>,
     pub(crate) healer: Arc<Healer>,
+    pub(crate) archiver: Option<Archiver>,
     pub(crate) inspector: Arc<Inspector>,
     pub(crate) lifecycle: Arc<Lifecycle>,
     pub(crate) replication: Arc<Replication>,
@@ -235,6 +237,7 @@ impl Admin {
             network: self.peer_links(&member_list),
             security: None,
             integrity: Some(self.healer.status()),
+            archive: self.archiver.as_ref().map(Archiver::status),
             time_ms: Some(self.view.clock.now().as_millis() as u64),
             keys: self.storage.state().key_count(),
         }

@@ -168,12 +168,7 @@ impl BackupWriter {
     }
 
     fn append_kv_item(&mut self, item: &Item) -> Result<(), ReadError> {
-        match item {
-            Item::Key(..) => self.summary.keys += 1,
-            Item::Lease { .. } => self.summary.leases += 1,
-            Item::Users(users) => self.summary.users = users.users.len() as u64,
-            Item::Setting(..) | Item::End => {}
-        }
+        item.count_in(&mut self.summary);
         append_frame(item, &mut self.pending)?;
         for piece in self.drain_chunks(CHUNK_BYTES) {
             self.chunks.blocking_send(Ok(piece)).map_err(|_| ReadError::Interrupted)?;
@@ -223,7 +218,7 @@ impl BackupWriter {
 /// Converts a record for the backup, or returns `None` if the key is deleted. A tombstone that is concurrent with a
 /// value is kept, because reads may report the key as deleted when that tombstone is the newer version. Expired values
 /// are kept too, so that a wrong clock cannot drop data from a backup.
-fn to_backup_record(key: Bytes, record: Record) -> Option<RingRecord> {
+pub(crate) fn to_backup_record(key: Bytes, record: Record) -> Option<RingRecord> {
     let sibling = |Version { value, metadata, .. }| RingSibling {
         value,
         content_type: metadata.content_type,

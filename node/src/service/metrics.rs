@@ -15,6 +15,9 @@ impl Admin {
         self.collect_replication_metrics(into);
         self.collect_health_metrics(into);
         self.healer.collect_metrics(into);
+        if let Some(archiver) = &self.archiver {
+            archiver.collect_metrics(into);
+        }
         self.collect_keyspace_metrics(into);
         self.collect_disk_metrics(into);
         self.collect_gossip_metrics(into).await;

@@ -1,6 +1,7 @@
 //! The node's client-facing services, independent of the wire protocol.
 
 pub(crate) mod admin;
+pub(crate) mod archiver;
 pub(crate) mod backup;
 pub(crate) mod healer;
 pub(crate) mod inspector;

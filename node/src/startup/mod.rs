@@ -8,6 +8,7 @@
 //! cluster        --> read from disk, bootstrapped, or joined
 //! ```
 
+pub mod archive;
 pub mod check;
 mod error;
 pub mod joining;
@@ -106,9 +107,12 @@ fn prepare_data_dir(flags: &mut Flags) -> Result<(), StartError> {
             run_quarantine_with_dir_locked(flags, quarantine::quarantine_data_dir)?;
         }
         if identity.is_isolated() {
-            info!("this node serves an isolated copy of a backup, and ignores --registry-address and --join");
+            info!(
+                "this node serves an isolated copy of a backup, and ignores --registry-address, --join and --archive"
+            );
             flags.registry_address.clear();
             flags.join.clear();
+            flags.archive.location = None;
         }
     }
     Ok(())
@@ -198,6 +202,18 @@ fn refuse_etcd_data_dir(dir: &Path) -> Result<(), StartError> {
     Ok(())
 }
 
+/// `muster-node rejoin`: quarantines all data except the ring's. Returns the text for the operator.
+///
+/// # Errors
+/// Fails if the node is running, or if its files cannot be moved.
+pub fn run_rejoin_command(flags: &Flags) -> Result<String, StartError> {
+    if storage::read_cluster_id(&flags.data_dir)?.is_none() {
+        return Ok(format!("{} belongs to no cluster; nothing was changed\n", flags.data_dir.display()));
+    }
+    run_quarantine_with_dir_locked(flags, quarantine::quarantine_data_dir)?;
+    Ok("Start the node with --join or a registry. It joins as a new member.\n".to_owned())
+}
+
 /// Locks the data directory and runs `how`, which starts or finishes a quarantine.
 fn run_quarantine_with_dir_locked(flags: &Flags, how: impl FnOnce(&Path) -> io::Result<()>) -> Result<(), StartError> {
     let dir = &flags.data_dir;
@@ -208,7 +224,7 @@ fn run_quarantine_with_dir_locked(flags: &Flags, how: impl FnOnce(&Path) -> io::
 /// Runs the node once, from opening its data directory to shutting down, and returns why it stopped.
 async fn run_node_once(flags: &Flags, tls: Option<Tls>, peer_keys: Option<PeerKeys>) -> Result<StopReason, StartError> {
     // Install the signal handlers first, because a supervisor may send a signal as soon as the node logs `ready`.
-    let mut stop = [signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?];
+    let mut stop = install_stop_signals()?;
 
     // Open the data directory, and refuse to expose previously secured data without credentials.
     let bind_metrics =
@@ -303,6 +319,12 @@ async fn run_node_once(flags: &Flags, tls: Option<Tls>, peer_keys: Option<PeerKe
     let asked = async {
         let name = wait_for_stop_signal(&mut stop).await;
         was_asked = true;
+        let delay = flags.shutdown_delay;
+        if !delay.0.is_zero() {
+            info!(event = "shutdown"; "received {name}, draining connections for {delay} (send it again to skip that)");
+            http.begin_draining();
+            let _: Result<_, _> = tokio::time::timeout(delay.0, wait_for_stop_signal(&mut stop)).await;
+        }
         if !flags.leave_on_stop {
             info!(event = "shutdown"; "received {name}, shutting down (send it again to exit immediately)");
             return Ok(StopReason::Stopped);
@@ -347,6 +369,10 @@ async fn run_node_once(flags: &Flags, tls: Option<Tls>, peer_keys: Option<PeerKe
             let _: Result<_, _> = parts.gossip.leave(LEAVE_TIMEOUT).await;
         }
         replication.shutdown().await;
+        // After any other end, this node's data may be wrong or outdated.
+        if matches!(end, Ok(StopReason::Stopped | StopReason::Left)) {
+            parts.flush_archive().await;
+        }
     };
     tokio::select! {
         () = stopping => info!("stopped"),
@@ -465,6 +491,10 @@ async fn serve_left_cluster_notice(
     info!(event = "shutdown"; "received {name}, shutting down");
     http.stop(true).await;
     Ok(())
+}
+
+fn install_stop_signals() -> io::Result<[Signal; 2]> {
+    Ok([signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?])
 }
 
 async fn wait_for_stop_signal([terminate, interrupt]: &mut [Signal; 2]) -> &'static str {

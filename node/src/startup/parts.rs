@@ -5,6 +5,7 @@ use std::num::NonZeroU32;
 use std::path::Path;
 use std::sync::Arc;
 
+use futures_util::future::OptionFuture;
 use muster_api::registry::Registration;
 use muster_cluster::runtime::{Cluster, TimestampFile, TimestampStore};
 use muster_cluster::world::net::{TcpListener, UdpSocket};
@@ -24,6 +25,7 @@ use crate::model::settings;
 use crate::peers::Peers;
 use crate::raft::{self, Compaction, Eligibility, Replication};
 use crate::service::admin::Admin;
+use crate::service::archiver::Archiver;
 use crate::service::healer::Healer;
 pub use crate::service::healer::rebuild::RebuildCause;
 use crate::service::inspector::Inspector;
@@ -187,8 +189,11 @@ impl NodeParts {
         let healer =
             Healer::new(context.clone(), replication.clone(), keyspace.clone(), ring.ring.clone(), storage.clone());
         let healer = Arc::new(healer);
+        let archiver =
+            Archiver::new(context.clone(), replication.clone(), keyspace.clone(), ring.ring.clone(), storage.clone());
         let admin = Admin {
             healer: healer.clone(),
+            archiver,
             inspector: inspector.clone(),
             flags: context.flags.clone(),
             keyspace: keyspace.clone(),
@@ -212,6 +217,7 @@ impl NodeParts {
             keyspace: keyspace.clone(),
             ring: ring.ring.clone(),
             join_wait_reason: waits_for,
+            archive_verdict: Mutex::default(),
         };
         joining.spawn_peer_acceptor(inspector, healer, incoming);
         let id = joining.gossip.cluster.id();
@@ -236,6 +242,12 @@ impl NodeParts {
     #[cfg(simulated)]
     pub fn status(&self) -> muster_api::cluster::Status {
         self.admin.status()
+    }
+
+    /// Returns the applied index, and the digest of the state at that index.
+    #[cfg(simulated)]
+    pub fn state_digest(&self) -> Option<(u64, String)> {
+        self.joining.storage.state().current_digest().ok()
     }
 
     /// Sets whether this node treats its disk as full.
@@ -280,6 +292,13 @@ impl NodeParts {
         self.record_cluster_departure().await
     }
 
+    /// Uploads the last writes to the archive, if there is one. Call this once the node accepts no more writes.
+    pub async fn flush_archive(&self) {
+        if let Some(archiver) = &self.admin.archiver {
+            archiver.flush().await;
+        }
+    }
+
     async fn record_cluster_departure(&self) -> Result<StopReason, StartError> {
         self.joining.context.with_identity(|identity| identity.mark_as_left_cluster()).await?;
         Ok(StopReason::Left)
@@ -294,13 +313,14 @@ impl NodeParts {
         // other users of the watch channel.
         let until =
             async |is: fn(&Eligibility) -> bool| self.replication.guard.eligibility().wait_for(is).await.map(drop);
-        let taking_over = async {
-            self.lifecycle.finish_joining().await;
+        let background = async {
+            let archiving = OptionFuture::from(self.admin.archiver.as_ref().map(Archiver::run));
+            tokio::join!(self.lifecycle.finish_joining(), archiving);
             std::future::pending().await
         };
         tokio::select! {
             joined = self.joining.run() => joined.map(|()| StopReason::Restored),
-            never = taking_over => never,
+            never = background => never,
             cause = self.admin.healer.run() => Ok(StopReason::Rebuild(cause)),
             Ok(()) = until(|now| now.removed) => self.record_cluster_departure().await,
             Ok(()) = until(|now| now.may_quarantine_data) => Ok(StopReason::RolledBack),

@@ -60,7 +60,7 @@ use self::state::{RepairRequest, State, StateError};
 use crate::model::ClusterVersion;
 
 /// The disk space reserved for the state engine's tables and for deletes.
-const DISK_RESERVE_BYTES: u64 = 64 << 20;
+pub(crate) const DISK_RESERVE_BYTES: u64 = 64 << 20;
 
 /// The most reads that can wait for a repair, which is more than there are threads for reads.
 const REPAIR_QUEUE_CAPACITY: usize = 64;

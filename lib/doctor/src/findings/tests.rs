@@ -39,6 +39,7 @@ fn status(n: u128, leader: Option<u128>) -> Status {
         applied_index: 1,
         oldest_revision: None,
         integrity: None,
+        archive: None,
         revision: 1,
         voters: vec![replica(1), replica(2), replica(3)],
         learners: Vec::new(),

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use actix_web::HttpRequest;
 use actix_web::dev::ServerHandle;
+use actix_web::http::ConnectionType;
 use actix_web::http::header::HeaderMap;
 use actix_web::web::{self, Payload, ServiceConfig};
 use muster_listener::{Limits, SiteConfig};
@@ -91,7 +92,13 @@ impl BoundSocket {
             let app = Arc::clone(&shared);
             routes.default_service(web::to(move |request: HttpRequest, payload: Payload| {
                 let app = Arc::clone(&app);
-                async move { super::handle_http_request(&app, &request, payload).await }
+                async move {
+                    let mut response = super::handle_http_request(&app, &request, payload).await;
+                    if app.stopping.load(Ordering::Relaxed) {
+                        response.head_mut().set_connection_type(ConnectionType::Close);
+                    }
+                    response
+                }
             }));
         };
         // A single-core machine has only one worker, so double the per-worker connection limit to still allow 10,000
@@ -138,14 +145,19 @@ impl BoundSocket {
 }
 
 impl RunningServer {
+    /// Keeps serving, but tells load balancers and clients to use other nodes.
+    pub(crate) fn begin_draining(&self) {
+        self.app.stopping.store(true, Ordering::Relaxed);
+    }
+
     /// Closes the socket and idle connections, and gives in-flight requests two seconds to finish. When this returns,
     /// no server thread keeps the data directory open.
     ///
     /// Call [`Keyspace::begin_shutdown`](crate::service::kv::Keyspace::begin_shutdown) first, so that waiting requests
     /// end in time.
     pub(crate) async fn stop(self) {
+        self.begin_draining();
         let Self { app, handle, task, mut released } = self;
-        app.stopping.store(true, Ordering::Relaxed);
         drop(app);
         handle.stop(true).await;
         let _ = task.await;

@@ -232,7 +232,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 }
 
 /// Converts a Raft log entry to the storage layer's entry type.
-fn to_state_entry(entry: Entry) -> io::Result<state::StateEntry> {
+pub(in crate::raft) fn to_state_entry(entry: Entry) -> io::Result<state::StateEntry> {
     let change = match entry.payload {
         Payload::Blank => StateChange::Nothing,
         Payload::Normal(command) => StateChange::Writes { log_time_ms: command.log_time_ms, writes: command.writes },

@@ -2,7 +2,8 @@
 //! covers.
 //!
 //! The tail of the log is kept for followers that are slightly behind. On a small or nearly full disk, the tail is
-//! shorter. For a node that is down or far behind, the log grows until sending a snapshot would be cheaper.
+//! shorter. For a node that is down or far behind, the log grows until sending a snapshot would be cheaper. The archive
+//! counts as such a node.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -15,6 +16,7 @@ use tokio::time::Instant;
 
 use super::absences::Absences;
 use super::snapshot_stream::SnapshotTransfers;
+use crate::model::archive::ArchiveCursor;
 use crate::raft::health::HealthMonitor;
 use crate::raft::store::Raft;
 use crate::raft::view::ClusterView;
@@ -121,6 +123,11 @@ pub(crate) async fn run_log_compaction(
         // a snapshot on that node. Do this even if no purge is due, because `purge_limit_for_snapshots` also removes
         // the followers that have caught up from `snapshots`.
         let mut claims = vec![purge_limit_for_snapshots(raft, &snapshots, purged..upto)];
+        // Keep the last archived entry too, because a new leader compares it with the archive.
+        let archived = ArchiveCursor::from_configuration(&view.configuration.borrow()).map_or(0, |cursor| cursor.index);
+        if archived > purged {
+            claims.push(archived - 1);
+        }
         let mut snapshot_bytes = snapshots.lock().values().map(|sent| sent.bytes).max().unwrap_or(0);
         if compaction.waits_for_nodes {
             claims.extend(purge_limits_for_lagging_nodes(&view, &mut absences, purged));

@@ -13,6 +13,7 @@ use tokio::time::timeout;
 use uuid::Uuid;
 
 use super::ClusterJoiner;
+use super::archive::ArchiveVerdict;
 use super::election::{BootstrapElection, ElectionStep};
 use crate::members::discovery::{BootstrapClaimStore, Decision, Discovery};
 use crate::members::member_list::{BootstrapVote, MemberList};
@@ -207,9 +208,7 @@ impl ClusterJoiner {
             } else {
                 match electorate.next_step() {
                     ElectionStep::Bootstrap if self.may_claim_bootstrap().await => return Ok(()),
-                    ElectionStep::Support(bootstrap_node)
-                        if self.may_proceed_else_report_obstacle(self.find_reason_not_to_bootstrap().await) =>
-                    {
+                    ElectionStep::Support(bootstrap_node) if self.may_vote_for(bootstrap_node, &electorate).await => {
                         // Save the vote to disk first. The next iteration of the loop then publishes it through gossip.
                         self.context.with_identity(move |identity| identity.set_bootstrap_vote(bootstrap_node)).await?;
                         supports = Some(bootstrap_node);
@@ -226,6 +225,14 @@ impl ClusterJoiner {
             }
             let _: Result<_, _> = timeout(POLL_INTERVAL, members.changed()).await;
         }
+    }
+
+    async fn may_vote_for(&self, node: Uuid, electorate: &BootstrapElection) -> bool {
+        // An archive with data only forbids an empty cluster.
+        let is_restored = electorate.restored.contains(&node);
+        let obstacle =
+            if is_restored { self.find_peer_obstacle().await } else { self.find_reason_not_to_bootstrap().await };
+        self.may_proceed_else_report_obstacle(obstacle)
     }
 
     /// Collects the votes that gossip currently knows, together with this node's vote.
@@ -292,8 +299,11 @@ impl ClusterJoiner {
         false
     }
 
-    /// Reports in the log and in `/readyz` why this node is waiting.
-    fn report_wait_reason(&self, what: String) {
+    /// Reports in the log and in `/readyz` why this node is waiting. A reason from the archive takes precedence.
+    pub(super) fn report_wait_reason(&self, mut what: String) {
+        if let ArchiveVerdict::Forbids(reason) = &*self.archive_verdict.lock() {
+            what.clone_from(reason);
+        }
         if self.join_wait_reason.borrow().as_ref() != Some(&what) {
             info!(reason = what; "{what}");
             self.join_wait_reason.send_replace(Some(what));

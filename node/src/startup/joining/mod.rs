@@ -5,11 +5,13 @@
 //! 1. The data directory already belongs to a cluster.
 //! 2. The node bootstraps a cluster, because a registry chose it, the other nodes elected it (`election`), or it is
 //!    alone. A restored node takes precedence over empty nodes, and `obstacles` lists what prevents a bootstrap.
+//!    An empty node may first restore its `archive`.
 //! 3. The leader of an existing cluster admits the node by connecting to it (`incoming`).
 //!
 //! Until it hears from other members, a node cannot know whether its disk was rolled back. This module therefore also
 //! tells the [rollback guard](crate::raft) which other members may exist.
 
+mod archive;
 mod bootstrap;
 mod election;
 mod events;
@@ -20,6 +22,7 @@ mod obstacles;
 use std::sync::Arc;
 
 use muster_cluster::runtime::IncomingStream;
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 
 use crate::members::context::NodeContext;
@@ -44,6 +47,7 @@ pub struct ClusterJoiner {
     pub(crate) ring: Arc<Ring>,
     /// A human-readable reason why there is no usable cluster yet.
     pub(crate) join_wait_reason: watch::Sender<Option<String>>,
+    pub(crate) archive_verdict: Mutex<archive::ArchiveVerdict>,
 }
 
 impl ClusterJoiner {
@@ -86,8 +90,16 @@ impl ClusterJoiner {
                 self.gossip.announce_address_changes(&self.context),
             )
         };
+        let joining = async {
+            tokio::select! {
+                // Without an archive, the first branch allows a bootstrap before the second one asks.
+                biased;
+                () = self.watch_archive() => Ok(()),
+                result = self.bootstrap_or_join() => result,
+            }
+        };
         tokio::select! {
-            result = self.bootstrap_or_join() => result,
+            result = joining => result,
             // Gossip only stops on its own because of a bug. The other nodes now consider this node failed, so this
             // node must not keep running.
             () = cluster.stopped() => Err(StartError::GossipEnded),

@@ -4,6 +4,7 @@
 //! |---|---|---|
 //! | any | a member of a cluster | that cluster admits it |
 //! | empty | a restored node | that node has bootstrapped the cluster |
+//! | empty | an archive with data, or no access to the archive | the archive is restored, or turns out to be empty |
 //! | restored | its predecessor, or the cluster of an earlier restore | it is restarted, because that cluster may be down only for a moment |
 //! | restored | a cluster or a node with other data | that cluster or node is gone |
 //!
@@ -19,6 +20,7 @@ use tokio::time::{sleep, timeout};
 use uuid::Uuid;
 
 use super::ClusterJoiner;
+use super::archive::ArchiveVerdict;
 use crate::members::member_list::MemberList;
 use crate::members::restored::RestoredData;
 use crate::peers::ReportedCluster;
@@ -60,6 +62,15 @@ impl ClusterJoiner {
     /// Explains why this node must not bootstrap a cluster now, or vote for another node to do so. Returns `None` if
     /// nothing prevents a bootstrap.
     pub(super) async fn find_reason_not_to_bootstrap(&self) -> Option<String> {
+        self.find_peer_obstacle().await.or_else(|| match &*self.archive_verdict.lock() {
+            ArchiveVerdict::Allows => None,
+            ArchiveVerdict::Pending => Some("checking whether the archive has data".to_owned()),
+            ArchiveVerdict::Forbids(reason) => Some(reason.clone()),
+        })
+    }
+
+    /// Returns the reason not to bootstrap that other nodes give, if any.
+    pub(super) async fn find_peer_obstacle(&self) -> Option<String> {
         let contacts = self.probe_seeds().await;
         let member_list = self.gossip.members.borrow().clone();
         if let Some(conflict) = self

@@ -1,4 +1,4 @@
-//! `muster-node restore`: fills a data directory from a backup.
+//! `muster-node restore`: fills a data directory from a backup, an archive or an etcd snapshot.
 //!
 //! ```text
 //! verify the checksum ──> create DIR/restoring ──> load the data ──> make this node the only voter ──> fill the marker
@@ -8,6 +8,7 @@
 //! node refuses to start and another restore starts from scratch. This makes it safe to verify a stream while loading
 //! it.
 
+mod archive;
 mod bolt;
 mod etcd;
 #[cfg(any(test, feature = "fuzzing"))]
@@ -21,13 +22,20 @@ use std::path::{Path, PathBuf};
 
 use muster_api::backup::{FORMAT, Summary, read_format};
 use muster_api::key::MAX_STORED_KEY;
+use muster_cluster::keyring::Keyring;
 use muster_cluster::world;
+use muster_common::archive::{PointFlags, is_archive};
 use muster_common::checksum::{Verified, Verifier};
 use muster_common::progress::Progress;
+use muster_secret::SecretFile;
 
+use self::archive::{ArchivePlan, ArchiveSource, OnCorruption};
 use self::bolt::Bolt;
-use crate::flags::{Flags, Restore};
+use crate::archive::ArchiveError;
+use crate::flags::{ArchiveLocation, Flags, Restore};
 use crate::members::identity::Identity;
+use crate::members::peer_keys::PeerKeys;
+use crate::members::quarantine;
 use crate::members::restored::{self, MARKER, RestoredData};
 use crate::model::auth::users;
 use crate::model::backup::{Item, RestoreId};
@@ -61,6 +69,14 @@ pub enum RestoreError {
         /// What is wrong with the file.
         source: io::Error,
     },
+    /// The archive cannot be read, or does not have the requested data.
+    #[error("cannot use the archive {url}: {source}")]
+    Archive {
+        /// The archive's URL or directory.
+        url: String,
+        /// What is wrong with the archive.
+        source: ArchiveError,
+    },
     /// The data directory already holds data, and is unchanged.
     #[error("cannot use {0}: it is not empty; nothing was changed. Move it away, or name another --data-dir")]
     NotEmpty(PathBuf),
@@ -82,9 +98,16 @@ pub enum RestoreError {
     },
 }
 
+impl RestoreError {
+    pub(super) fn archive(url: &impl ToString, source: ArchiveError) -> Self {
+        Self::Archive { url: url.to_string(), source }
+    }
+}
+
 enum Source {
     Backup { file: Box<BufReader<Verifier<Box<dyn Read>>>>, has_ring: bool },
     Etcd(Bolt<File>, Verified),
+    Archive(Box<ArchiveSource>),
 }
 
 /// A summary of a backup file, available once the file has been read and verified.
@@ -96,36 +119,119 @@ struct BackupSummary {
     is_secured: bool,
 }
 
+/// Data that has been loaded into the staging directory. Writing its marker file completes the restore.
+pub(super) struct StagedRestore {
+    pub(super) data: RestoredData,
+    /// A human-readable description.
+    pub(super) description: String,
+    /// The revision at which the store continues.
+    revision: u64,
+}
+
 /// Whether `dir` is an etcd data directory. Doesn't look inside `member`, which may only be readable by etcd's user.
 pub(crate) fn is_etcd_data_dir(dir: &Path) -> bool {
     dir.join("member").is_dir()
 }
 
-/// Restores a file into the data directory of `flags`. Returns the text for the operator.
+/// Restores a file or an archive into the data directory of `flags`. Returns the text for the operator.
 ///
 /// # Errors
 /// Fails if the file is corrupt, the data directory is not empty, or the disk fails.
 pub fn run_restore_command(how: &Restore, flags: &Flags) -> Result<String, RestoreError> {
     let dir = &flags.data_dir;
     let file = if how.file == Path::new("-") { Path::new("standard input") } else { &how.file };
-    let (head, source) =
-        open_restore_source(&how.file).map_err(|source| RestoreError::File { file: file.into(), source })?;
-    let lock = match lock_and_clear_data_dir(dir) {
-        Ok(Some(lock)) => lock,
-        Ok(None) => return Err(RestoreError::NotEmpty(dir.clone())),
-        Err(source) => return Err(RestoreError::DataDir { dir: dir.clone(), source }),
+    // Check the source as far as possible before touching the data directory.
+    let ((head, source), _lock) = if is_archive(&how.file) && !is_etcd_data_dir(&how.file) {
+        let url = how.file.to_string_lossy();
+        let (location, secrets) = open_archive(&url, flags)?;
+        let plan =
+            ArchivePlan::new(&location, &secrets, &how.point).map_err(|error| RestoreError::archive(&url, error))?;
+        let lock = claim_data_dir(dir)?;
+        let replayed = plan.replay(flags, OnCorruption::FallBack);
+        if replayed.is_err() {
+            // Nothing has been loaded, so leave the directory empty.
+            let _: Result<_, _> = discard_unfinished(dir).and_then(|()| RestoredData::discard(dir));
+        }
+        (replayed.map_err(|error| RestoreError::archive(&url, error))?, lock)
+    } else {
+        let opened = open_restore_source(how).map_err(|source| RestoreError::File { file: file.into(), source })?;
+        (opened, claim_data_dir(dir)?)
     };
-    let revision = first_revision_after_restore(&head, world::wall_clock().as_secs());
-    let content = load_into_staging_dir(&head, source, revision, how, flags)
+    let StagedRestore { data, description, revision } = load_into_staging_dir(&head, source, how, flags)
         .map_err(|source| RestoreError::Load { file: file.into(), source })?;
-    drop(lock);
+    data.write_marker_file(dir).map_err(|source| RestoreError::DataDir { dir: dir.clone(), source })?;
     let next = match how.isolated {
         true => format!("Start a node with --data-dir {} and free ports. It contacts no other node.", dir.display()),
         false => "Start all nodes with their usual flags, after the old cluster has stopped. On each node, either \
-                  restore this file first or use an empty data directory."
+                  run the same restore first or use an empty data directory."
             .to_owned(),
     };
-    Ok(format!("Restored {}: {content}.\nThe store continues at revision {revision}.\n{next}\n", file.display()))
+    Ok(format!("Restored {}: {description}.\nThe store continues at revision {revision}.\n{next}\n", file.display()))
+}
+
+/// Restores an archive into a temporary directory. Returns the text for the operator.
+///
+/// # Errors
+/// Fails if any object that the restore needs is missing or corrupt.
+pub fn rehearse_restore(url: &str, point: &PointFlags, flags: &Flags) -> Result<String, RestoreError> {
+    let (location, secrets) = open_archive(url, flags)?;
+    let dir = create_temp_dir().map_err(|source| RestoreError::DataDir { dir: std::env::temp_dir(), source })?;
+    let staged = stage_archive(&location, &secrets, point, &Flags { data_dir: dir.path().into(), ..flags.clone() })?;
+    Ok(format!("The archive can be restored: {}.\n", staged.description))
+}
+
+/// Creates a temporary directory for decrypted data. From now on, SIGINT and SIGTERM delete it and end the process.
+pub(super) fn create_temp_dir() -> io::Result<tempfile::TempDir> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
+    let mut signals = {
+        let _context = runtime.enter();
+        super::install_stop_signals()?
+    };
+    let dir = tempfile::TempDir::with_prefix("muster-archive-")?;
+    let path = dir.path().to_owned();
+    world::detach(move || {
+        runtime.block_on(super::wait_for_stop_signal(&mut signals));
+        // The other threads may still be creating files.
+        while fs::remove_dir_all(&path).is_err_and(|error| error.kind() == io::ErrorKind::DirectoryNotEmpty) {}
+        std::process::exit(1);
+    });
+    Ok(dir)
+}
+
+/// Loads an archive into the staging directory. Unlike `muster restore`, this tolerates no corruption. Blocks.
+pub(super) fn stage_archive(
+    location: &ArchiveLocation,
+    secrets: &Keyring,
+    point: &PointFlags,
+    flags: &Flags,
+) -> Result<StagedRestore, RestoreError> {
+    let (head, source) = ArchivePlan::new(location, secrets, point)
+        .and_then(|plan| plan.replay(flags, OnCorruption::Fail))
+        .map_err(|error| RestoreError::archive(location, error))?;
+    load_into_staging_dir(&head, source, &Restore::default(), flags)
+        .map_err(|source| RestoreError::Load { file: location.to_string().into(), source })
+}
+
+/// Deletes what [`stage_archive`] has written to `dir`.
+pub(super) fn discard_unfinished(dir: &Path) -> io::Result<()> {
+    restored::remove_path_if_exists(&archive::scratch_dir(dir))?;
+    restored::remove_path_if_exists(&RestoredData::staging_dir(dir))
+}
+
+/// Parses the URL of an archive, and reads the secrets that may open it.
+pub(super) fn open_archive(url: &str, flags: &Flags) -> Result<(ArchiveLocation, Keyring), RestoreError> {
+    let location = url.parse().map_err(|why| RestoreError::archive(&"URL", ArchiveError::local(why)))?;
+    let secrets = match (&flags.tls.secret, &flags.keys_file) {
+        (Some(path), _) => SecretFile::open(path).map(PeerKeys::Secret),
+        (None, Some(path)) => PeerKeys::open_keys_file(path),
+        (None, None) => return Ok((location, Keyring::default())),
+    };
+    Ok((location, secrets.map_err(|error| RestoreError::archive(&url, ArchiveError::local(error)))?.current()))
+}
+
+fn claim_data_dir(dir: &Path) -> Result<File, RestoreError> {
+    let lock = lock_and_clear_data_dir(dir).map_err(|source| RestoreError::DataDir { dir: dir.into(), source })?;
+    lock.ok_or_else(|| RestoreError::NotEmpty(dir.into()))
 }
 
 /// Returns the first revision of the restored store, which must be higher than any revision that clients have seen,
@@ -140,7 +246,11 @@ fn first_revision_after_restore(head: &BackupHeader, now: u64) -> u64 {
     (head.revision + skipped).max(now.saturating_sub(EPOCH) * REVISIONS_PER_SECOND)
 }
 
-fn open_restore_source(path: &Path) -> io::Result<(BackupHeader, Source)> {
+fn open_restore_source(how: &Restore) -> io::Result<(BackupHeader, Source)> {
+    let path = how.file.as_path();
+    if how.point.to.is_some() || how.point.timeline.is_some() {
+        return Err(io::Error::other("--to and --timeline need an archive, which is a URL or an existing directory"));
+    }
     if is_etcd_data_dir(path) {
         return Err(io::Error::other(format!("it is an etcd data directory. {ETCD_ADVICE}")));
     }
@@ -181,8 +291,8 @@ fn open_backup_stream(stream: impl Read + 'static, size: Option<u64>) -> io::Res
 }
 
 /// Locks the data directory, and clears it except for an empty `restoring` marker file. Returns `None` and changes
-/// nothing if the directory holds data. The exception is data from an earlier restore, which is deleted if its node has
-/// not yet bootstrapped or joined a cluster.
+/// nothing if the directory holds data. The files of a node that has never had a cluster do not count, even if they
+/// include an earlier restore.
 fn lock_and_clear_data_dir(dir: &Path) -> io::Result<Option<File>> {
     storage::log::create_dir_durably(dir)?;
     let mut contents = Vec::new();
@@ -193,7 +303,8 @@ fn lock_and_clear_data_dir(dir: &Path) -> io::Result<Option<File>> {
             contents.push(path);
         }
     }
-    let is_waiting = dir.join(MARKER).exists() && matches!(storage::read_cluster_id(dir), Ok(None));
+    let is_waiting = (dir.join(MARKER).exists() || has_never_joined(dir, &contents))
+        && matches!(storage::read_cluster_id(dir), Ok(None));
     if !contents.is_empty() && !is_waiting && !RestoredData::is_restore_unfinished(dir) {
         return Ok(None);
     }
@@ -204,20 +315,33 @@ fn lock_and_clear_data_dir(dir: &Path) -> io::Result<Option<File>> {
     Ok(Some(lock))
 }
 
-/// Loads the backup into the staging directory, and returns a human-readable description of it.
+/// Whether `contents` are only the files that a node creates while it waits for its first cluster.
+fn has_never_joined(dir: &Path, contents: &[PathBuf]) -> bool {
+    let names = quarantine::NODE_ENTRIES.iter().chain(&["integrity.json", "secured", "replay", "restored"]);
+    dir.join("format").exists() && contents.iter().all(|path| names.clone().any(|name| path.ends_with(name)))
+}
+
+/// Loads the backup into the staging directory.
 fn load_into_staging_dir(
     head: &BackupHeader,
     mut source: Source,
-    revision: u64,
     how: &Restore,
     flags: &Flags,
-) -> Result<String, Box<dyn Error + Send + Sync>> {
+) -> Result<StagedRestore, Box<dyn Error + Send + Sync>> {
     let dir = &flags.data_dir;
     let now = world::wall_clock();
     let options = StorageOptions { cache_bytes: flags.cache_size.0, ..StorageOptions::default() };
     let storage = Storage::open(&RestoredData::staging_dir(dir), &options)?;
     let mut identity = Identity::open(dir, false)?;
     let node = identity.id();
+
+    // Clients may have seen an archive's later revisions, and its other clusters.
+    let mut revision = first_revision_after_restore(head, now.as_secs());
+    let mut predecessors = Vec::from_iter(head.cluster);
+    if let Source::Archive(archive) = &source {
+        revision = revision.max(first_revision_after_restore(&archive.plan.highest, now.as_secs()));
+        predecessors.extend(archive.plan.clusters.iter().filter(|id| Some(**id) != head.cluster));
+    }
 
     // Load both keyspaces, and verify the checksum.
     storage.state().load_backup(LOADED_POSITION, head.revision, now.as_millis() as u64, |add| {
@@ -229,9 +353,9 @@ fn load_into_staging_dir(
     })?;
     let mut has_ring = false;
     if !how.without_ring
-        && let Source::Backup { file, has_ring: true } = &mut source
+        && let Some(mut file) = source.ring_records()
     {
-        let mut records = std::iter::from_fn(|| backup::decode_next_frame(file).transpose()).peekable();
+        let mut records = std::iter::from_fn(|| backup::decode_next_frame(&mut file).transpose()).peekable();
         has_ring = records.peek().is_some();
         if has_ring {
             // Timestamp the records with the time of the backup, capped at the current time. If the backup was made
@@ -240,19 +364,16 @@ fn load_into_staging_dir(
         }
     }
     let BackupSummary { description, checksum, is_secured } = source.verify_and_summarize(head, how.without_ring)?;
+    restored::remove_path_if_exists(&archive::scratch_dir(dir))?;
     let id = RestoreId { checksum, has_ring, time: now.as_secs() };
 
     // Make this node the only voter of the new cluster, and record which cluster the new one replaces.
     let loaded = storage.state().applied().unwrap_or(LOADED_POSITION);
     let at = Position { term: loaded.term + 1, index: loaded.index + 1 };
     let mut notes = vec![(settings::RESTORED_FROM.to_owned(), serde_json::to_string(&id)?)];
-    if !how.isolated
-        && let Some(predecessor) = head.cluster
-    {
-        notes.push((
-            settings::replaced_cluster_setting_name(predecessor),
-            format!("{} {} {}", now.as_secs(), head.revision, at.index),
-        ));
+    if !how.isolated {
+        let note = format!("{} {} {}", now.as_secs(), head.revision, at.index);
+        notes.extend(predecessors.iter().map(|id| (settings::replaced_cluster_setting_name(*id), note.clone())));
     }
     let skipped = revision - head.revision;
     offline::force_single_voter(
@@ -260,9 +381,6 @@ fn load_into_staging_dir(
         &RecoveryEntries { node, name: flags.name.clone(), at, skipped, settings: notes },
     )?;
 
-    // Write the marker file that completes the restore. With `--isolated` there is no later bootstrap, so the cluster
-    // id is chosen now.
-    let mut predecessors = Vec::from_iter(head.cluster);
     predecessors.extend(settings::replaced_clusters(&storage.state().subscribe_configuration().borrow()));
     if how.isolated {
         identity.set_isolated()?;
@@ -270,8 +388,9 @@ fn load_into_staging_dir(
     if is_secured {
         muster_listener::mark_data_dir_secured(dir)?;
     }
-    RestoredData { id, predecessors, cluster_id: how.isolated.then(world::uuid) }.write_marker_file(dir)?;
-    Ok(description)
+    // With `--isolated` there is no later bootstrap, so the cluster id is chosen now.
+    let data = RestoredData { id, predecessors, cluster_id: how.isolated.then(world::uuid) };
+    Ok(StagedRestore { data, description, revision })
 }
 
 /// Returns `item`, or an error if it violates a limit that every write to a running cluster must satisfy.
@@ -296,6 +415,7 @@ impl Source {
     /// Visits the items of `/kv`.
     fn for_each_item(&mut self, visit: &mut impl FnMut(Item) -> io::Result<()>) -> io::Result<()> {
         match self {
+            Self::Archive(archive) => archive.for_each_item(visit),
             Self::Etcd(file, _) => etcd::for_each_item(file, visit),
             Self::Backup { file, .. } => loop {
                 match backup::decode_next_frame(file)? {
@@ -306,9 +426,19 @@ impl Source {
         }
     }
 
+    /// Returns the frames of the ring. Call this after [`Self::for_each_item`].
+    fn ring_records(&mut self) -> Option<Box<dyn Read + '_>> {
+        match self {
+            Self::Backup { file, has_ring: true } => Some(Box::new(file)),
+            Self::Archive(archive) => Some(Box::new(BufReader::new(&archive.replay.ring))),
+            Self::Backup { has_ring: false, .. } | Self::Etcd(..) => None,
+        }
+    }
+
     /// Verifies the checksum of the file that was loaded, and returns a summary of its content.
     fn verify_and_summarize(self, head: &BackupHeader, without_ring: bool) -> io::Result<BackupSummary> {
         let (description, is_secured, verified) = match self {
+            Self::Archive(archive) => return Ok(archive.summarize(without_ring)),
             Self::Etcd(_, verified) => (format!("revision {} of etcd", head.revision), false, verified),
             Self::Backup { file, has_ring: false } => {
                 let description = format!("revision {}; releases before 3.8 LEFT OUT the ring", head.revision);

@@ -146,6 +146,11 @@ impl SnapshotView {
         self.applied.position
     }
 
+    /// Returns the last revision that the snapshot includes.
+    pub fn revision(&self) -> u64 {
+        self.applied.revision
+    }
+
     /// Returns the snapshot's cluster version.
     pub fn version(&self) -> ClusterVersion {
         self.version

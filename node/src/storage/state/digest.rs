@@ -191,14 +191,24 @@ impl std::fmt::Debug for Checkpoint {
 impl State {
     /// Keeps the current state for a comparison, without copying any data. The caller must hold the applier's lock.
     pub(super) fn save_checkpoint(&self, applied: AppliedState) -> Result<(), StateError> {
-        let generation = self.current_generation();
-        let snapshot = generation.engine()?.snapshot();
-        let checkpoint =
-            Checkpoint { generation, snapshot, applied, rows: None, digest: StateDigest::default(), boundary_bits: 0 };
+        let checkpoint = self.create_checkpoint(applied)?;
         let index = checkpoint.index();
         *self.checkpoint.lock() = Some(checkpoint);
         self.checkpoint_index.send_replace(index);
         Ok(())
+    }
+
+    /// Returns the applied index, and the digest of the state as text.
+    #[cfg(simulated)]
+    pub(crate) fn current_digest(&self) -> Result<(u64, String), StateError> {
+        let checkpoint = self.create_checkpoint(self.lock_applier()?.applied.clone())?;
+        Ok((checkpoint.index(), format!("{:x?}", checkpoint.finish()?)))
+    }
+
+    fn create_checkpoint(&self, applied: AppliedState) -> Result<Checkpoint, StateError> {
+        let generation = self.current_generation();
+        let snapshot = generation.engine()?.snapshot();
+        Ok(Checkpoint { generation, snapshot, applied, rows: None, digest: StateDigest::default(), boundary_bits: 0 })
     }
 
     /// Subscribes to the log index of the last request to compare the replicas, which is 0 until one is applied.

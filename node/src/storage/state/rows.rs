@@ -72,7 +72,7 @@ const NO_ADDRESS: u64 = u64::MAX;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::storage) struct AppliedState {
     pub(in crate::storage) position: Option<Position>,
-    pub(super) revision: u64,
+    pub(in crate::storage) revision: u64,
     /// The highest log time of any applied entry.
     pub(super) log_time_ms: u64,
     /// How much of the next entry has been applied, if that entry is too large for one batch and is partially applied.

@@ -64,7 +64,7 @@ impl Drill<'_> {
         let size = operator.pick(&[3, 3, 5]);
         operator.cluster.seeds = size;
         operator.cluster.set_bootstrapped();
-        let restore = Restore { file: operator.cluster.directory().join("backup"), without_ring: false, isolated };
+        let restore = Restore { file: operator.cluster.directory().join("backup"), isolated, ..Restore::default() };
         let mut drill = Drill {
             operator,
             nodes: (0..size).collect(),

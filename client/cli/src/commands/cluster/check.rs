@@ -1,9 +1,7 @@
 //! `muster check`
 
 use std::collections::BTreeSet;
-use std::os::unix::process::CommandExt;
-use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
@@ -13,9 +11,9 @@ use muster_client::api::ErrorCode;
 use muster_client::api::integrity::{CheckReport, DataRepair, NodeCheck};
 use muster_doctor::words::format_count;
 
-use crate::commands::tools::up::find_program;
 use crate::connect::ConnectOptions;
 use crate::failure::{Failure, Status};
+use crate::offline;
 use crate::output::{self, Format};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -43,7 +41,7 @@ impl Check {
             if format == Format::Json {
                 return Err(Failure::new(Status::Usage, "--data-dir has no JSON output; use the exit status"));
             }
-            return check_offline(dir);
+            return offline::exec(offline::node_command(connect)?.arg("--data-dir").arg(dir).arg("check"));
         }
         let client = connect.build_client()?;
         let before = client.check_report().await.map_err(|error| match error.code() {
@@ -138,11 +136,4 @@ fn print_report(report: &CheckReport, before: &CheckReport) -> std::io::Result<(
 
 fn repairs_of(node: &NodeCheck) -> impl Iterator<Item = &DataRepair> {
     node.integrity.iter().flat_map(|integrity| &integrity.repairs)
-}
-
-fn check_offline(dir: &Path) -> Result<(), Failure> {
-    let program = find_program("muster-node")?;
-    // `MUSTER_CONFIG` names a file with flags for `muster`, which do not apply to `muster-node`.
-    let error = Command::new(&program).env_remove("MUSTER_CONFIG").arg("--data-dir").arg(dir).arg("check").exec();
-    Err(Failure::new(Status::SpawnFailed, format!("failed to start {}: {error}", program.display())))
 }

@@ -158,7 +158,7 @@ async fn check_registries_have_secret(connect: &ConnectOptions, secrets: &Arc<Se
 }
 
 /// Waits until every node has the current secret file, because a node that falls two rotation steps behind would be
-/// locked out.
+/// locked out. The same goes for the archive.
 async fn wait_until_nodes_have_secret(client: &Client, secrets: &Secrets, timeout: Duration) -> Result<(), Failure> {
     let deadline = Instant::now() + timeout;
     loop {
@@ -172,14 +172,19 @@ async fn wait_until_nodes_have_secret(client: &Client, secrets: &Secrets, timeou
             status.and_then(|status| status.security.as_ref()).is_some_and(|it| it.secrets == secrets.secret_names())
         };
         let behind: Vec<&str> = members.iter().filter(|node| !has_file(node.id)).map(|node| &*node.name).collect();
-        if behind.is_empty() {
-            return Ok(());
-        }
-        if Instant::now() >= deadline {
-            let what = format!(
+        let leaders = statuses.iter().filter(|status| status.leader == Some(status.id));
+        let mut archives = leaders.filter_map(|leader| leader.archive.as_ref());
+        let what = if !behind.is_empty() {
+            format!(
                 "these nodes are unreachable, have no leader, or lack the current secret file: {}",
                 behind.join(", ")
-            );
+            )
+        } else if let Some(archive) = archives.find(|archive| archive.secrets != secrets.secret_names()) {
+            format!("the archive {} does not accept the current secrets yet; run `muster doctor`", archive.location)
+        } else {
+            return Ok(());
+        };
+        if Instant::now() >= deadline {
             return Err(Failure::new(
                 Status::ConditionNotMet,
                 format!("{what}\nNothing was changed. Use --force to skip this check."),

@@ -61,6 +61,7 @@ const FILES: &[(&str, &str)] = &[
     // The manual pages that the dashboard's health findings link to. `manual/` contains symlinks to them, so that
     // `cargo package` includes the pages.
     ("docs/internals/storage.md", include_str!("manual/storage")),
+    ("docs/operations/backup.md", include_str!("manual/backup")),
     ("docs/operations/corruption.md", include_str!("manual/corruption")),
     ("docs/operations/recovery.md", include_str!("manual/recovery")),
     ("docs/operations/secret.md", include_str!("manual/secret")),

@@ -5,9 +5,7 @@ mod retention;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, IsTerminal, Read, Seek, Write};
 use std::num::NonZeroUsize;
-use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 use clap::Args;
 use muster_client::Client;
@@ -15,13 +13,16 @@ use muster_client::api::ErrorCode;
 use muster_client::api::backup::{FORMAT, Summary, read_format};
 use muster_client::api::time::Time;
 use muster_client::http::{BackupError, BackupOptions};
+use muster_common::archive::{PointFlags, is_archive};
 use muster_common::checksum::Verifier;
 use muster_common::flags;
 use muster_common::progress::Progress;
 use serde_json::json;
 
 use crate::child::TerminationSignals;
+use crate::connect::ConnectOptions;
 use crate::failure::{Failure, Status};
+use crate::offline;
 use crate::output::{self, Format};
 
 /// How many times a backup to a file is attempted, since the node that serves it may die.
@@ -56,35 +57,46 @@ pub(crate) struct Backup {
     stale: bool,
 }
 
-/// Check a backup, and show what it holds
+/// Check a backup or an archive, and show what it holds
 ///
-/// This works offline. Exits with 1 if the backup is incomplete or corrupt.
+/// This needs no cluster, and exits with 1 if the data is incomplete or corrupt. For an archive, it rehearses a restore
+/// in TMPDIR, which needs room for two copies of the data.
 #[derive(Debug, Args)]
-#[command(after_help = "Example:
-  muster verify today.backup")]
+#[command(after_help = "Examples:
+  muster verify today.backup
+  muster verify s3://backups/muster")]
 pub(crate) struct Verify {
-    /// The file from `muster backup`, or - for standard input
+    /// An archive, a file from `muster backup`, or - for standard input
+    #[arg(value_name = "SOURCE")]
     file: PathBuf,
+
+    #[command(flatten)]
+    point: PointFlags,
 }
 
-/// Restore a data directory from a backup or an etcd snapshot
+/// Restore a data directory from a backup, an archive or an etcd snapshot
 ///
-/// Restore the same file on one node or on all of them, and start the nodes with their usual flags. They bootstrap one
+/// Restore the same data on one node or on all of them, and start the nodes with their usual flags. They bootstrap one
 /// new cluster. The new cluster starts at a much higher revision, so that watches and caches notice the restore. This
 /// command runs `muster-node restore`.
 #[derive(Debug, Args)]
-#[command(after_help = "Example:
-  muster restore today.backup --data-dir /var/lib/muster")]
+#[command(after_help = "Examples:
+  muster restore today.backup --data-dir /var/lib/muster
+  muster restore s3://backups/muster --to 2026-12-29T09:30:00Z --data-dir /var/lib/muster")]
 pub(crate) struct Restore {
-    /// The file from `muster backup` or `etcdctl snapshot save`. With -, a backup comes from standard input
+    /// An archive, a file from `muster backup` or `etcdctl snapshot save`, or - for a backup on standard input
+    #[arg(value_name = "SOURCE")]
     file: PathBuf,
+
+    #[command(flatten)]
+    point: PointFlags,
 
     /// Skip the ring, if it is too large for one node. `muster import --ring FILE` can add it later
     #[arg(long)]
     without_ring: bool,
 
     /// Restore a copy for inspection, which can run next to the real cluster. A node that starts on this copy ignores
-    /// --registry-address and --join
+    /// --registry-address, --join and --archive
     #[arg(long)]
     isolated: bool,
 
@@ -186,7 +198,17 @@ fn failure_from_backup_error(error: BackupError, place: &Path) -> Failure {
 }
 
 impl Verify {
-    pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
+    pub(crate) fn run(self, connect: &ConnectOptions, format: Format) -> Result<(), Failure> {
+        let point = self.point.to_args();
+        if is_archive(&self.file) || !point.is_empty() {
+            if format == Format::Json {
+                return Err(Failure::new(
+                    Status::Usage,
+                    "verifying an archive has no JSON output; use the exit status",
+                ));
+            }
+            return offline::exec(offline::node_command(connect)?.arg("verify").args(point).arg("--").arg(self.file));
+        }
         let summary = if self.file == Path::new("-") {
             verify_backup(io::stdin())
         } else {
@@ -214,19 +236,10 @@ pub(crate) fn verify_backup(backup: impl Read) -> io::Result<Option<Summary>> {
 }
 
 impl Restore {
-    pub(crate) fn run(self) -> Result<(), Failure> {
-        let program = crate::commands::tools::up::find_program("muster-node")?;
-        // `MUSTER_CONFIG` names a file with flags for `muster`, which do not apply to `muster-node`.
-        let error = Command::new(&program)
-            .env_remove("MUSTER_CONFIG")
-            .arg("--data-dir")
-            .arg(self.data_dir)
-            .arg("restore")
-            .args(self.without_ring.then_some("--without-ring"))
-            .args(self.isolated.then_some("--isolated"))
-            .arg("--")
-            .arg(self.file)
-            .exec();
-        Err(Failure::new(Status::SpawnFailed, format!("failed to start {}: {error}", program.display())))
+    pub(crate) fn run(self, connect: &ConnectOptions) -> Result<(), Failure> {
+        let mut command = offline::node_command(connect)?;
+        command.arg("--data-dir").arg(self.data_dir).arg("restore").args(self.point.to_args());
+        command.args(self.without_ring.then_some("--without-ring")).args(self.isolated.then_some("--isolated"));
+        offline::exec(command.arg("--").arg(self.file))
     }
 }

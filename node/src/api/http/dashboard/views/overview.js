@@ -37,7 +37,19 @@ function renderSummary(health) {
     ),
     stat(status.keys === null ? "counting" : formatNumber(status.keys), "keys in /kv"),
     stat(formatNumber(status.revision), "revision"),
+    status.archive && archiveStat(status.archive),
   );
+}
+
+function archiveStat({ lag_ms: lag, error }) {
+  if (lag === null) {
+    return null;
+  }
+  const level = error || lag > 10_000 ? "warning" : "";
+  if (lag === 0) {
+    return stat("All", "writes to /kv are archived", level);
+  }
+  return stat(formatDuration(lag), "of writes not yet archived", level);
 }
 
 function leaderStat(health, status) {

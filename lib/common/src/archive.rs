@@ -1,0 +1,116 @@
+//! The arguments of the commands that read an archive. `muster` accepts them, and passes them on to `muster-node`.
+
+use std::str::FromStr;
+
+use clap::{Args, Subcommand};
+use muster_api::time::Time;
+
+/// The subcommands of `archive`.
+#[derive(Debug, Clone, Subcommand)]
+pub enum ArchiveCommand {
+    /// List the revisions and times that can be restored, and any gaps
+    ///
+    /// This finds missing objects, and exits with 1 if the newest writes cannot be restored. `muster verify` also finds
+    /// corrupt objects.
+    Status {
+        /// The archive: s3://BUCKET/PATH or a directory
+        #[arg(env = "MUSTER_ARCHIVE")]
+        url: String,
+    },
+    /// Show who changed which key of /kv, and when
+    ///
+    /// This replays the archive in TMPDIR, which needs room for a copy of the data.
+    Log(LogFlags),
+}
+
+/// The arguments of `archive log`.
+#[derive(Debug, Clone, Args)]
+pub struct LogFlags {
+    /// The archive: s3://BUCKET/PATH or a directory
+    #[arg(env = "MUSTER_ARCHIVE")]
+    pub url: String,
+
+    /// Show only keys with this prefix
+    #[arg(long)]
+    pub prefix: Option<String>,
+
+    /// Show only changes from this time on, such as 2h or 2026-12-29T09:30:00Z
+    #[arg(long, value_name = "TIME")]
+    pub since: Option<Time>,
+
+    /// Show only changes before this time
+    #[arg(long, value_name = "TIME")]
+    pub until: Option<Time>,
+
+    /// Show only the timeline with this number or name
+    #[arg(long)]
+    pub timeline: Option<String>,
+}
+
+/// Selects the point of an archive to restore.
+#[derive(Debug, Clone, Default, Args)]
+pub struct PointFlags {
+    /// For an archive: a revision, an age such as 10m, or a time such as 2026-12-29T09:30:00Z [default: the last write]
+    #[arg(long, value_name = "WHEN")]
+    pub to: Option<RevisionOrTime>,
+
+    /// For an archive: the number or name of a timeline, from `muster archive status`
+    #[arg(long)]
+    pub timeline: Option<String>,
+}
+
+/// The value of `--to`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RevisionOrTime {
+    /// Right after this revision.
+    Revision(u64),
+    /// The start of this second.
+    Time(Time),
+}
+
+impl ArchiveCommand {
+    /// Returns the arguments that parse to this command.
+    pub fn to_args(&self) -> Vec<String> {
+        match self {
+            Self::Status { url } => vec!["status".to_owned(), "--".to_owned(), url.clone()],
+            Self::Log(LogFlags { url, prefix, since, until, timeline }) => {
+                let flags =
+                    [flag("prefix", prefix), flag("since", since), flag("until", until), flag("timeline", timeline)];
+                let mut args = vec!["log".to_owned()];
+                args.extend(flags.into_iter().flatten().chain(["--".to_owned(), url.clone()]));
+                args
+            }
+        }
+    }
+}
+
+impl PointFlags {
+    /// Returns the arguments that parse to these flags.
+    pub fn to_args(&self) -> Vec<String> {
+        let to = self.to.map(|to| match to {
+            RevisionOrTime::Revision(revision) => revision.to_string(),
+            RevisionOrTime::Time(time) => time.to_string(),
+        });
+        [flag("to", &to), flag("timeline", &self.timeline)].into_iter().flatten().collect()
+    }
+}
+
+impl FromStr for RevisionOrTime {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        match text.parse() {
+            Ok(revision) => Ok(Self::Revision(revision)),
+            Err(_) => text.parse().map(Self::Time).map_err(|error| format!("not a revision or a time; {error}")),
+        }
+    }
+}
+
+/// Whether the source of a restore is an archive, rather than a file.
+pub fn is_archive(source: &std::path::Path) -> bool {
+    source.is_dir() || source.to_string_lossy().contains("://")
+}
+
+fn flag(name: &str, value: &Option<impl std::fmt::Display>) -> Option<String> {
+    value.as_ref().map(|value| format!("--{name}={value}"))
+}

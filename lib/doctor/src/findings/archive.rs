@@ -1,0 +1,52 @@
+//! Findings about the continuous backup.
+
+use std::time::Duration;
+
+use muster_api::archive::ArchiveStatus;
+
+use super::{Evidence, Level, Report, node_statuses};
+use crate::words::format_age;
+
+/// A healthy archive lags by about a second, and by a few seconds after a failover.
+const MAX_LAG_MS: u64 = 10_000;
+const ADVICE: &str = "Writes continue, but may be only on the nodes' disks. Check the store, --archive and the AWS_* \
+    variables. See docs/operations/backup.md.";
+
+impl Report<'_> {
+    pub(super) fn check_archive(&mut self, evidence: &Evidence) {
+        if node_statuses(evidence).all(|status| status.archive.is_none()) {
+            return;
+        }
+        for status in node_statuses(evidence) {
+            let node = self.name_and_id(status.id);
+            let Some(archive) = &status.archive else {
+                let what = format!("{node} runs without --archive, so nothing is archived while it is the leader");
+                self.add_finding(Level::Warning, what, "Give all nodes the same --archive.");
+                continue;
+            };
+            if let Some(error) = &archive.error {
+                self.add_finding(Level::Warning, format!("{node} {error}"), ADVICE);
+            }
+            self.check_archive_lag(archive);
+        }
+    }
+
+    fn check_archive_lag(&mut self, archive: &ArchiveStatus) {
+        let Some(lag_ms) = archive.lag_ms else { return };
+        let location = &archive.location;
+        let lag = format_age(Duration::from_millis(lag_ms.next_multiple_of(1_000)));
+        let mut what = match lag_ms {
+            0 => format!("the archive {location} has all writes to /kv"),
+            _ => format!("the oldest write that is not yet in the archive {location} is {lag} old"),
+        };
+        match archive.snapshot_age_ms.map(Duration::from_millis) {
+            Some(age) => what += &format!("; its last snapshot, with the ring, is {} old", format_age(age)),
+            None => what += "; the leader knows of no complete snapshot",
+        }
+        if lag_ms > MAX_LAG_MS {
+            self.add_finding(Level::Warning, what, ADVICE);
+        } else {
+            self.add_finding(Level::Note, what, "");
+        }
+    }
+}

@@ -1,0 +1,34 @@
+//! The archive: snapshots, and the committed log between them, in a bucket or a directory. This module reads and writes
+//! the objects. `service/archiver` decides what to upload, and `startup/restore` restores it.
+//!
+//! ```text
+//! 0001-CLUSTER-NONCE/                  a timeline: one unbroken run of a cluster's log
+//!     keys/SECRET                      the timeline's data key, wrapped with each of the cluster's secrets
+//!     manifests/EPOCH-SERIAL           the list of snapshots; the newest one counts, and serves as a heartbeat
+//!     snapshots/EPOCH-SERIAL/CHUNK     the state at one log index, and the ring
+//!     log/SHARD/LAST-FIRST-EPOCH-...   a segment: the committed entries FIRST to LAST
+//! ```
+//!
+//! - No object is ever replaced with different content, so late and repeated uploads are harmless, and the archive
+//!   needs no conditional puts. Each leader writes under an *epoch* of its own, which it first commits through Raft.
+//! - A restore, a recovery, rolled-back disks or a gap in the log begin a new timeline with a higher number.
+//! - Every object is authenticated together with its name, and every segment names the entry before it.
+//! - A manifest lists only snapshots that were read back. An object is deleted only after the manifest has dropped it.
+
+mod bucket;
+mod catalog;
+mod cipher;
+mod error;
+mod objects;
+mod replay;
+#[cfg(simulated)]
+pub mod simulated;
+mod timeline;
+
+pub(crate) use bucket::Bucket;
+pub(crate) use catalog::{Catalog, TimelineContents};
+pub use error::ArchiveError;
+pub use objects::RestorePoint;
+pub(crate) use objects::{Chunk, HEARTBEAT_INTERVAL, LogEnd, Manifest, SnapshotInfo, UploadId, entry_checksum};
+pub(crate) use replay::{Replay, ReplayOptions, Target};
+pub(crate) use timeline::{Timeline, last_index_in_shard};

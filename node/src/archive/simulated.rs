@@ -1,0 +1,70 @@
+//! An unreliable in-memory bucket that all nodes of a simulation share.
+
+use std::cell::{Cell, RefCell};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use muster_cluster::keyring::Keyring;
+use muster_cluster::world;
+use object_store::ObjectStore;
+use object_store::memory::InMemory;
+
+use super::{ArchiveError, Bucket, Catalog, Replay, ReplayOptions, Target};
+use crate::flags::ArchiveLocation;
+
+thread_local! {
+    static STORE: RefCell<Option<Arc<dyn ObjectStore>>> = const { RefCell::new(None) };
+    /// The uploads that have not arrived yet. They outlive the process that sent them.
+    static LATE_UPLOADS: RefCell<Vec<BoxFuture<'static, Result<(), ArchiveError>>>> = RefCell::default();
+    /// The percentage of uploads that fail. A failed upload is lost, arrives late, or has arrived anyway.
+    pub static FAILURE_PERCENT: Cell<u64> = const { Cell::new(0) };
+}
+
+/// Replaces the bucket with an empty, reliable one.
+pub fn reset() {
+    STORE.set(Some(Arc::new(InMemory::new())));
+    LATE_UPLOADS.take();
+    FAILURE_PERCENT.set(0);
+}
+
+/// Lets the late uploads arrive, newest first, and returns their number.
+pub fn deliver_late_uploads() -> usize {
+    LATE_UPLOADS.take().into_iter().rev().filter_map(FutureExt::now_or_never).count()
+}
+
+/// Replays the newest timeline up to `index`, in `dir`, and returns the index and the digest of the resulting state.
+/// Starts from the oldest snapshot, or else from the one that a restore would use.
+pub async fn replay_digest(dir: PathBuf, index: u64, from_oldest: bool) -> Result<(u64, String), ArchiveError> {
+    let bucket = Bucket::new(ArchiveLocation::Directory(dir.clone()));
+    let target = Target::Index(index);
+    let contents = Catalog::read(&bucket, &Keyring::default()).await?.choose(target)?;
+    let snapshots = if from_oldest { &contents.manifest.snapshots[..1] } else { contents.snapshots_before(target) };
+    let options = ReplayOptions { dir, cache_bytes: 1 << 20, shows_progress: false };
+    let mut replay = Replay::start(&contents, snapshots, &options).await?;
+    // An observer makes the replay apply the writes one by one, as it does for a restore to a revision.
+    let mut observer = |_: &Replay, _: &crate::model::Write| Ok(());
+    replay.run_to(&contents, target, if from_oldest { None } else { Some(&mut observer) }).await?;
+    Ok(replay.state.current_digest()?)
+}
+
+pub(super) fn store() -> Option<Arc<dyn ObjectStore>> {
+    STORE.with_borrow(Clone::clone)
+}
+
+pub(super) async fn put_unreliably(
+    put: impl Future<Output = Result<(), ArchiveError>> + Send + 'static,
+) -> Result<(), ArchiveError> {
+    tokio::time::sleep(Duration::from_millis(world::random() % 100)).await;
+    if world::random() % 100 >= FAILURE_PERCENT.get() {
+        return put.await;
+    }
+    match world::random() % 3 {
+        0 => drop(put),
+        1 => LATE_UPLOADS.with_borrow_mut(|late| late.push(put.boxed())),
+        _ => put.await?,
+    }
+    Err(ArchiveError::Unavailable("the upload timed out".to_owned()))
+}

@@ -1,0 +1,251 @@
+//! Reads, writes and deletes the objects of one timeline.
+
+use std::sync::Arc;
+
+use muster_cluster::keyring::{Key, Keyring};
+use muster_cluster::world;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::objects::{Segment, SegmentName};
+use super::{
+    ArchiveError, Bucket, Chunk, LogEnd, Manifest, RestorePoint, SnapshotInfo, UploadId, cipher, entry_checksum,
+};
+use crate::model::archive::TimelineId;
+use crate::storage::log::Record;
+
+/// The log has one directory, or *shard*, for this many entries, which bounds the size of a listing.
+const SHARD_ENTRIES: u64 = if cfg!(simulated) { 500 } else { 100_000 };
+/// Fetching even the smallest segment takes about as long as fetching this much of a snapshot.
+const MIN_SEGMENT_COST: usize = 256 << 10;
+/// The name of the data key in a timeline that was written without a secret.
+const NO_SECRET: &str = "plain";
+
+/// A timeline and its data key. Cheap to clone.
+#[derive(Debug, Clone)]
+pub(crate) struct Timeline {
+    pub(crate) id: TimelineId,
+    pub(crate) is_encrypted: bool,
+    bucket: Arc<Bucket>,
+    data_key: Key,
+}
+
+/// Returns the highest index that may be in the same segment as `index`.
+pub(crate) fn last_index_in_shard(index: u64) -> u64 {
+    (index + 1).next_multiple_of(SHARD_ENTRIES) - 1
+}
+
+impl Timeline {
+    /// Lists the timelines of an archive, oldest first.
+    pub(crate) async fn list(bucket: &Bucket) -> Result<Vec<TimelineId>, ArchiveError> {
+        bucket.list_directories("", TimelineId::parse).await
+    }
+
+    /// Whether a timeline has nothing but keys, because its creation or deletion was interrupted.
+    pub(crate) async fn is_abandoned(bucket: &Bucket, id: TimelineId) -> Result<bool, ArchiveError> {
+        Ok(bucket.list_directories(&id.to_string(), |name| (name != "keys").then_some(())).await?.is_empty())
+    }
+
+    /// Creates a timeline with a new data key, which [`Self::wrap_data_key`] must store first.
+    pub(crate) fn new(bucket: Arc<Bucket>, id: TimelineId, secrets: &Keyring) -> Result<Self, ArchiveError> {
+        Ok(Self { id, is_encrypted: secrets.encryption_key().is_some(), bucket, data_key: cipher::generate_key()? })
+    }
+
+    /// Opens a timeline with any of `secrets`, or without a secret if it is not encrypted.
+    pub(crate) async fn open(bucket: Arc<Bucket>, id: TimelineId, secrets: &Keyring) -> Result<Self, ArchiveError> {
+        let stored = list_wrapped_keys(&bucket, id).await?;
+        if stored.is_empty() {
+            return Err(ArchiveError::Missing(format!("{id}/keys")));
+        }
+        let mut known = named_secrets(secrets).into_iter().chain([public_secret()]);
+        let Some((name, secret)) = known.find(|(name, _)| stored.contains(name)) else {
+            return Err(ArchiveError::NeedsSecret(id, stored));
+        };
+        let object = format!("{id}/keys/{name}");
+        let data_key = Key::new(cipher::unseal(&secret, &object, bucket.get(&object).await?)?);
+        Ok(Self { id, is_encrypted: name != NO_SECRET, bucket, data_key })
+    }
+
+    /// Lets each of `secrets` open the timeline.
+    pub(crate) async fn wrap_data_key(&self, secrets: &Keyring) -> Result<(), ArchiveError> {
+        let stored = list_wrapped_keys(&self.bucket, self.id).await?;
+        for (name, secret) in if self.is_encrypted { named_secrets(secrets) } else { vec![public_secret()] } {
+            if !stored.contains(&name) {
+                let object = self.path(&format!("keys/{name}"));
+                self.bucket.put(&object, cipher::seal(&secret, &object, self.data_key.secret())?).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Stops all secrets except `secrets` from opening the timeline.
+    pub(crate) async fn revoke_other_secrets(&self, secrets: &Keyring) -> Result<(), ArchiveError> {
+        let kept = Vec::from_iter(named_secrets(secrets).into_iter().map(|(name, _)| name));
+        self.bucket.delete(&self.path("keys"), move |name| name != NO_SECRET && kept.iter().all(|it| it != name)).await
+    }
+
+    pub(crate) async fn write_manifest(&self, manifest: Manifest) -> Result<(), ArchiveError> {
+        self.write(self.manifest_path(manifest.id), manifest).await
+    }
+
+    /// Returns the newest intact manifest, and whether it is the newest of all.
+    pub(super) async fn read_manifest(&self) -> Result<(Manifest, bool), ArchiveError> {
+        let mut failure = None;
+        for id in self.list_manifests().await?.into_iter().rev() {
+            match self.read::<Manifest>(self.manifest_path(id)).await {
+                Err(error) if error.is_corruption() => failure = Some(error),
+                Ok(manifest) if manifest.snapshots.is_empty() && failure.is_some() => break,
+                result => return Ok((result?, failure.is_none())),
+            }
+        }
+        Err(failure.unwrap_or_else(|| ArchiveError::Missing(self.path("manifests"))))
+    }
+
+    /// Returns when a manifest was written, in seconds since 1970 by the store's own clock.
+    pub(crate) async fn manifest_time(&self, id: UploadId) -> Result<u64, ArchiveError> {
+        self.bucket.modification_time(&self.manifest_path(id)).await
+    }
+
+    pub(crate) async fn write_chunk(&self, snapshot: UploadId, number: u64, chunk: Chunk) -> Result<(), ArchiveError> {
+        self.write(self.chunk_path(snapshot, number), chunk).await
+    }
+
+    pub(crate) async fn read_chunk(&self, snapshot: UploadId, number: u64) -> Result<Chunk, ArchiveError> {
+        self.read(self.chunk_path(snapshot, number)).await
+    }
+
+    pub(super) async fn has_all_chunks(&self, snapshot: &SnapshotInfo) -> Result<bool, ArchiveError> {
+        let numbers = self.bucket.list(&self.snapshot_path(snapshot.id), "", |name| name.parse::<u64>().ok()).await?;
+        Ok(numbers.iter().filter(|number| **number < snapshot.chunks).count() as u64 == snapshot.chunks)
+    }
+
+    /// Writes the entries that follow `end` as one segment, which reaches `point`. Returns the new end of the log.
+    pub(crate) async fn append_segment(
+        &self,
+        epoch: u64,
+        end: LogEnd,
+        records: Vec<Record>,
+        point: RestorePoint,
+    ) -> Result<LogEnd, ArchiveError> {
+        let Some(last) = records.last() else { return Ok(end) };
+        let cost = MIN_SEGMENT_COST.max(records.iter().map(|record| record.payload.len()).sum());
+        let new_end = LogEnd {
+            index: last.position.index,
+            checksum: entry_checksum(last.position.term, &last.payload),
+            point,
+            replay_cost: end.replay_cost + cost as u64,
+        };
+        let name = SegmentName { last: new_end.index, first: end.index + 1, epoch, point };
+        let entries = records.into_iter().map(|record| (record.position.term, record.payload)).collect();
+        self.write(self.segment_path(name), Segment { previous: end.checksum, entries }).await?;
+        Ok(new_end)
+    }
+
+    pub(super) async fn read_segment(&self, name: SegmentName) -> Result<Segment, ArchiveError> {
+        let segment: Segment = self.read(self.segment_path(name)).await?;
+        if segment.entries.len() as u64 != name.last - name.first + 1 {
+            return Err(ArchiveError::Corrupt(self.segment_path(name)));
+        }
+        Ok(segment)
+    }
+
+    /// Lists the segments that end after `index`, but only in the shard of the next entry.
+    pub(super) async fn list_segments_after(&self, index: u64) -> Result<Vec<SegmentName>, ArchiveError> {
+        let shard = self.shard_path((index + 1) / SHARD_ENTRIES);
+        let mut segments = self.bucket.list(&shard, &format!("{:020}", index + 1), SegmentName::parse).await?;
+        segments.retain(|segment| segment.last > index);
+        Ok(segments)
+    }
+
+    /// Deletes what `manifest` no longer needs: earlier manifests, dropped and unfinished snapshots, and the log before
+    /// its first snapshot. No snapshot of the same epoch may be in progress.
+    pub(crate) async fn delete_unused_objects(&self, manifest: &Manifest) -> Result<(), ArchiveError> {
+        for id in self.bucket.list_directories(&self.path("snapshots"), UploadId::parse).await? {
+            if id < manifest.id && manifest.snapshots.iter().all(|snapshot| snapshot.id != id) {
+                self.delete_snapshot(id).await?;
+            }
+        }
+        let start = manifest.snapshots.first().map_or(0, |snapshot| snapshot.index);
+        for shard in self.bucket.list_directories(&self.path("log"), |name| name.parse::<u64>().ok()).await? {
+            if shard <= start / SHARD_ENTRIES {
+                let is_obsolete = move |name: &str| SegmentName::parse(name).is_some_and(|it| it.last < start);
+                self.bucket.delete(&self.shard_path(shard), is_obsolete).await?;
+            }
+        }
+        self.delete_old_manifests().await
+    }
+
+    pub(crate) async fn delete_snapshot(&self, id: UploadId) -> Result<(), ArchiveError> {
+        self.bucket.delete(&self.snapshot_path(id), |_| true).await
+    }
+
+    /// Deletes all manifests except the newest and one spare.
+    pub(crate) async fn delete_old_manifests(&self) -> Result<(), ArchiveError> {
+        let [.., _, spare, _] = self.list_manifests().await?[..] else { return Ok(()) };
+        self.bucket
+            .delete(&self.path("manifests"), move |name| UploadId::parse(name).is_some_and(|id| id < spare))
+            .await
+    }
+
+    /// Deletes the whole timeline. The keys go last, so that an interrupted deletion can be repeated.
+    pub(crate) async fn delete(bucket: &Bucket, id: TimelineId) -> Result<(), ArchiveError> {
+        for dir in ["log", "snapshots", "manifests", "keys"] {
+            bucket.delete(&format!("{id}/{dir}"), |_| true).await?;
+        }
+        Ok(())
+    }
+
+    async fn list_manifests(&self) -> Result<Vec<UploadId>, ArchiveError> {
+        let mut ids = self.bucket.list(&self.path("manifests"), "", UploadId::parse).await?;
+        ids.sort();
+        Ok(ids)
+    }
+
+    async fn write(&self, name: String, content: impl Serialize + Send + 'static) -> Result<(), ArchiveError> {
+        let (key, own_name) = (self.data_key.clone(), name.clone());
+        let object = world::spawn_blocking(move || cipher::seal(&key, &own_name, &content));
+        self.bucket.put(&name, object.await.map_err(ArchiveError::local)??).await
+    }
+
+    async fn read<T: DeserializeOwned + Send + 'static>(&self, name: String) -> Result<T, ArchiveError> {
+        let (key, object) = (self.data_key.clone(), self.bucket.get(&name).await?);
+        world::spawn_blocking(move || cipher::unseal(&key, &name, object)).await.map_err(ArchiveError::local)?
+    }
+
+    fn path(&self, name: &str) -> String {
+        format!("{}/{name}", self.id)
+    }
+
+    fn manifest_path(&self, id: UploadId) -> String {
+        format!("{}/manifests/{id}", self.id)
+    }
+
+    fn snapshot_path(&self, id: UploadId) -> String {
+        format!("{}/snapshots/{id}", self.id)
+    }
+
+    fn chunk_path(&self, snapshot: UploadId, number: u64) -> String {
+        format!("{}/{number:06}", self.snapshot_path(snapshot))
+    }
+
+    fn shard_path(&self, shard: u64) -> String {
+        format!("{}/log/{shard:06}", self.id)
+    }
+
+    pub(super) fn segment_path(&self, name: SegmentName) -> String {
+        format!("{}/{name}", self.shard_path(name.first / SHARD_ENTRIES))
+    }
+}
+
+/// Returns the names of the secrets that open a timeline.
+async fn list_wrapped_keys(bucket: &Bucket, id: TimelineId) -> Result<Vec<String>, ArchiveError> {
+    bucket.list(&format!("{id}/keys"), "", |name| Some(name.to_owned())).await
+}
+
+fn named_secrets(secrets: &Keyring) -> Vec<(String, Key)> {
+    secrets.keys().map(|secret| (secret.name().to_string(), secret.clone())).collect()
+}
+
+fn public_secret() -> (String, Key) {
+    (NO_SECRET.to_owned(), Key::new([0; 32]))
+}

@@ -1,0 +1,83 @@
+//! The commands that `muster-node` runs instead of the server.
+
+use std::path::PathBuf;
+
+use clap::{Args, Subcommand};
+use muster_common::archive::{ArchiveCommand, PointFlags};
+use uuid::Uuid;
+
+/// Commands for the data directory of a stopped node, and for archives.
+#[derive(Subcommand, Debug, Clone)]
+pub enum NodeCommand {
+    /// Rebuilds a cluster from one surviving disk after a majority of the voters lost their disks. Writes may be lost
+    ///
+    /// Stop the node first. Without --confirm, this command changes nothing: it shows what is on the disk and what
+    /// would be lost, so that you can compare the surviving disks. With --confirm, the node becomes the only voter of a
+    /// new cluster that holds this disk's data. The other old disks cannot join that cluster. Read
+    /// docs/operations/recovery.md.
+    Recover(Recover),
+    /// After `recover` on another disk, prepares this survivor to join the new cluster
+    ///
+    /// The node's copy of /kv moves into a subdirectory, and is no longer used. The node keeps its ring data, and hands
+    /// it over once it has joined.
+    Rejoin,
+    /// Fills an empty data directory from a backup, an archive or an etcd snapshot
+    ///
+    /// Restore the same file on one node or on all of them, and start the nodes with their usual flags. They bootstrap
+    /// one new cluster with the data of the file. Read docs/operations/backup.md.
+    Restore(Restore),
+    /// Reads all data of a stopped node and reports any corruption. Changes nothing
+    Check,
+    /// Rehearses a restore from an archive, in TMPDIR
+    Verify {
+        /// The archive: s3://BUCKET/PATH or a directory
+        url: String,
+        /// The point to restore.
+        #[command(flatten)]
+        point: PointFlags,
+    },
+    /// Inspects an archive
+    Archive {
+        /// Print lines of JSON
+        #[arg(long)]
+        json: bool,
+        /// What to show.
+        #[command(subcommand)]
+        command: ArchiveCommand,
+    },
+}
+
+/// The arguments of `restore`.
+#[derive(Args, Debug, Clone, Default)]
+pub struct Restore {
+    /// An archive, a file from `muster backup` or `etcdctl snapshot save`, or - to read a backup from standard input
+    #[arg(value_name = "SOURCE")]
+    pub file: PathBuf,
+
+    /// The point of an archive to restore.
+    #[command(flatten)]
+    pub point: PointFlags,
+
+    /// Skip the ring's data if it is too large for one node. `muster import --ring FILE` adds it later
+    #[arg(long)]
+    pub without_ring: bool,
+
+    /// Make a copy for inspection, which can run next to the real cluster. Its node ignores --registry-address,
+    /// --join and --archive
+    #[arg(long)]
+    pub isolated: bool,
+}
+
+/// The arguments of `recover`.
+#[derive(Args, Debug, Clone)]
+pub struct Recover {
+    /// Perform the recovery. CLUSTER_ID is the current cluster id, which this command prints when it is run without
+    /// this flag.
+    #[arg(long, value_name = "CLUSTER_ID")]
+    pub confirm: Option<Uuid>,
+
+    /// Recover even if something responds at the last known address of another member. Use this only if that address
+    /// now belongs to a different program.
+    #[arg(long)]
+    pub even_if_reached: bool,
+}

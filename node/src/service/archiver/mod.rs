@@ -1,0 +1,209 @@
+//! The archiver keeps [the archive](crate::archive) current. The leader uploads, and the other nodes check that they
+//! could take over.
+//!
+//! ```text
+//! elected ──> `takeover`: continue the timeline, or begin a new one
+//!                 └──> `uploader`: a segment each second, a manifest each minute ──> `snapshots`, and retention
+//! ```
+//!
+//! - Nothing waits for the archiver, except a shutdown for a few seconds.
+//! - It buffers nothing, but reads from the Raft log. If an outage outlasts that log, a new timeline begins.
+
+mod snapshots;
+mod status;
+mod takeover;
+mod uploader;
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use muster_cluster::keyring::Keyring;
+use muster_cluster::world;
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep, timeout};
+
+use self::status::{Progress, Task};
+use crate::archive::{ArchiveError, Bucket, RestorePoint, Timeline, UploadId};
+use crate::members::context::NodeContext;
+use crate::model::ClusterOperation;
+use crate::model::archive::ArchiveCursor;
+use crate::raft::{ClusterView, Replication};
+use crate::service::kv::Keyspace;
+use crate::service::ring::Ring;
+use crate::storage::Storage;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(5);
+/// The timeout for a read or write through Raft.
+const RAFT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a stopping node tries to upload the last writes. Docker kills a container after ten seconds.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
+/// How often some follower checks its access to the archive.
+const ACCESS_CHECK_INTERVAL: Duration = Duration::from_secs(600);
+/// How long the leader may take to create a timeline that it has announced.
+const CREATION_DELAY: Duration = Duration::from_secs(2);
+
+/// Uploads this cluster's data to its archive.
+#[derive(Debug)]
+pub(crate) struct Archiver {
+    bucket: Arc<Bucket>,
+    context: NodeContext,
+    view: Arc<ClusterView>,
+    replication: Arc<Replication>,
+    keyspace: Arc<Keyspace>,
+    ring: Arc<Ring>,
+    storage: Arc<Storage>,
+    progress: Mutex<Progress>,
+    /// Whether this node has been the leader since it started.
+    has_led: AtomicBool,
+    /// The last manifest that this node has tried to write.
+    last_manifest: Mutex<UploadId>,
+}
+
+impl Archiver {
+    /// Returns `None` if the node runs without `--archive`.
+    pub(crate) fn new(
+        context: NodeContext,
+        replication: Arc<Replication>,
+        keyspace: Arc<Keyspace>,
+        ring: Arc<Ring>,
+        storage: Arc<Storage>,
+    ) -> Option<Self> {
+        Some(Self {
+            bucket: Bucket::new(context.flags.archive.location.clone()?),
+            view: replication.view.clone(),
+            context,
+            replication,
+            keyspace,
+            ring,
+            storage,
+            progress: Mutex::default(),
+            has_led: AtomicBool::new(false),
+            last_manifest: Mutex::default(),
+        })
+    }
+
+    pub(crate) async fn run(&self) -> Infallible {
+        let mut leadership = self.view.subscribe_leadership();
+        let me = Some(self.view.me());
+        loop {
+            tokio::select! {
+                Ok(_) = leadership.wait_for(|now| now.leader == me) => {}
+                never = self.check_access() => return never,
+            }
+            self.has_led.store(true, Ordering::Relaxed);
+            *self.progress.lock() = Progress::of_new_leader(self.view.clock.now());
+            let term = self.view.term();
+            tokio::select! {
+                biased;
+                Ok(_) = leadership.wait_for(|now| now.leader != me || now.term != term) => {}
+                never = self.upload() => return never,
+                never = self.record_outages() => return never,
+            }
+            *self.progress.lock() = Progress::default();
+        }
+    }
+
+    /// Uploads the last writes of a stopping node. This needs no quorum, because the other nodes may be stopping too.
+    pub(crate) async fn flush(&self) {
+        // Every acknowledged write was applied by the node that was leading at the time.
+        if !self.has_led.load(Ordering::Relaxed) {
+            return;
+        }
+        let error = match timeout(FLUSH_TIMEOUT, self.upload_remaining_log()).await {
+            Ok(Ok(())) => return,
+            Ok(Err(error)) => error.to_string(),
+            Err(_) => format!("timed out after {FLUSH_TIMEOUT:?}"),
+        };
+        log::warn!(event = "archive_failed", error; "the archive may lack the last writes, so keep this disk: {error}");
+    }
+
+    async fn upload(&self) -> Infallible {
+        loop {
+            let uploader = self.retry(Task::Log, || self.take_over()).await;
+            let reason = uploader.run().await;
+            log::warn!(event = "archive_timeline", reason; "cannot continue the archive's timeline: {reason}");
+            *self.progress.lock() = Progress::of_new_leader(self.view.clock.now());
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Checks that this node can read the leader's timeline, which proves that both use the same archive.
+    async fn check_access(&self) -> Infallible {
+        let mut configuration = self.view.subscribe_configuration();
+        loop {
+            let checked = self.cursor().map(|cursor| cursor.timeline);
+            sleep(CREATION_DELAY).await;
+            self.retry(Task::Access, || self.open_leaders_timeline()).await;
+            let nodes = self.view.voters().len() + self.view.learners().len();
+            let changed =
+                configuration.wait_for(|now| ArchiveCursor::from_configuration(now).map(|it| it.timeline) != checked);
+            let _: Result<_, _> = timeout(ACCESS_CHECK_INTERVAL * nodes.max(1) as u32, changed).await;
+        }
+    }
+
+    async fn open_leaders_timeline(&self) -> Result<(), ArchiveError> {
+        let Some(cursor) = self.cursor() else { return Ok(()) };
+        match Timeline::open(self.bucket.clone(), cursor.timeline, &self.context.secrets()).await {
+            Err(ArchiveError::Missing(_)) => {
+                Err(ArchiveError::local("the leader's uploads are not there; all nodes must share the same archive"))
+            }
+            result => result.map(drop),
+        }
+    }
+
+    /// Repeats `attempt` until it succeeds. Meanwhile, the node's status shows the last error.
+    async fn retry<T, F: Future<Output = Result<T, ArchiveError>>>(&self, task: Task, attempt: impl Fn() -> F) -> T {
+        let mut delay = POLL_INTERVAL;
+        loop {
+            let began = Instant::now();
+            let result = attempt().await;
+            self.report(task, result.as_ref().err());
+            if let Ok(value) = result {
+                return value;
+            }
+            // A snapshot that keeps failing near its end must not keep the node busy.
+            sleep(if task == Task::Snapshot { delay + began.elapsed() * 4 } else { delay }).await;
+            delay = MAX_RETRY_DELAY.min(delay * 2);
+        }
+    }
+
+    /// Waits until this node has applied all committed entries. Fails unless it is still the leader.
+    async fn confirm_leadership(&self) -> Result<(), ArchiveError> {
+        self.keyspace.ensure_linearizable(Instant::now() + RAFT_TIMEOUT).await?;
+        if self.view.is_active_leader() { Ok(()) } else { Err(ArchiveError::NotLeader) }
+    }
+
+    /// Writes a replicated setting. Fails unless this node is still the leader.
+    async fn configure(&self, name: &str, value: String) -> Result<(), ArchiveError> {
+        let write = ClusterOperation::Configure { name: name.to_owned(), value };
+        match self.replication.proposer.propose_as_leader(vec![write.into()], Instant::now() + RAFT_TIMEOUT).await {
+            Ok(_) => Ok(()),
+            Err(_) => Err(ArchiveError::NotLeader),
+        }
+    }
+
+    fn cursor(&self) -> Option<ArchiveCursor> {
+        ArchiveCursor::from_configuration(&self.view.subscribe_configuration().borrow())
+    }
+
+    /// Returns the index of the last applied entry, and the store's current revision and time.
+    fn applied(&self) -> (u64, RestorePoint) {
+        let time = self.view.clock.now().as_secs();
+        let progress = *self.storage.state().subscribe_progress().borrow();
+        (progress.applied.unwrap_or_default().index, RestorePoint { revision: progress.revision, time })
+    }
+}
+
+/// Whether a timeline's encryption fits a cluster with these secrets.
+fn has_matching_encryption(timeline: &Timeline, secrets: &Keyring) -> bool {
+    timeline.is_encrypted == secrets.encryption_key().is_some()
+}
+
+async fn run_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, ArchiveError> + Send + 'static,
+) -> Result<T, ArchiveError> {
+    world::spawn_blocking(work).await.map_err(ArchiveError::local)?
+}
