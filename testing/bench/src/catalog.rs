@@ -2,7 +2,7 @@
 
 use crate::options::Options;
 use crate::report::Section;
-use crate::{gossip, history, machine, ring, versus};
+use crate::{background, gossip, history, machine, ring, versus};
 
 pub(crate) struct Benchmark {
     /// `GROUP/NAME`. The group is a folder of this package.
@@ -81,6 +81,21 @@ pub(crate) const BENCHMARKS: &[Benchmark] = &[
         name: "history/tail",
         about: "The slowest writes while the engine merges and a node joins",
         measure: |options| block_on(history::tail::measure(options)),
+    },
+    Benchmark {
+        name: "background/scrub",
+        about: "The latency of writes during a scrub",
+        measure: |options| block_on(background::scrub::measure(options)),
+    },
+    Benchmark {
+        name: "background/archive",
+        about: "The rate of writes with a healthy and a hanging bucket (needs MinIO)",
+        measure: |options| block_on(background::archive::measure_throughput(options)),
+    },
+    Benchmark {
+        name: "background/restore",
+        about: "A cluster with 1 GB restores itself (needs MinIO)",
+        measure: |options| block_on(background::archive::measure_restore(options)),
     },
     Benchmark {
         name: "ring/grow",

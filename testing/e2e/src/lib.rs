@@ -37,6 +37,7 @@ pub mod process;
 pub mod raw_sockets;
 pub mod ready;
 pub mod registry;
+pub mod s3;
 pub mod tap;
 pub mod torture;
 pub mod wait;

@@ -76,8 +76,13 @@ impl Process {
 
     /// Adds an environment variable.
     pub fn with_env(mut self, name: &str, value: impl Into<String>) -> Self {
-        self.env.push((name.to_owned(), value.into()));
+        self.set_env(name, value);
         self
+    }
+
+    /// Sets an environment variable for the next start.
+    pub fn set_env(&mut self, name: &str, value: impl Into<String>) {
+        self.env.push((name.to_owned(), value.into()));
     }
 
     /// Runs the process in a network namespace.

@@ -4,6 +4,7 @@
 //! on Linux and macOS. All other tests say why they are ignored, and `.ci/release` runs them. A test that lacks
 //! something fails: it never returns early.
 
+mod archive;
 mod assembly;
 mod backup;
 mod bootstrap;

@@ -102,6 +102,22 @@ async fn restore_on_all_and_on_one(mut cluster: Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Linux"]
+async fn empty_nodes_with_an_archive_elect_the_restored_node() {
+    let mut cluster = without_registry();
+    let archive = cluster.directory("archive").display().to_string();
+    fs::create_dir(&archive).unwrap();
+    cluster.nodes.iter_mut().for_each(|node| node.process.set_env("MUSTER_ARCHIVE", &archive));
+    let leader = cluster.start_all().await;
+    cluster.client().put("k", "archived").await.unwrap();
+    eventually("the upload", SOON, async || cluster.status(leader).await.archive.filter(|it| it.lag_ms == Some(0)))
+        .await;
+    destroy(&mut cluster.nodes);
+    restore(&cluster.nodes[1], &archive, &[]).await;
+    start_one_cluster(&mut cluster, "archived").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 #[ignore = "runs before a release"]
 async fn with_a_registry_every_restore_gives_one_cluster() {
     let mut cluster = Plan::new(3).lay();

@@ -60,6 +60,8 @@ pub struct Cluster {
     pub zones: Vec<char>,
     /// `--join` names the machines below this number.
     pub seeds: usize,
+    /// Additional flags for all nodes.
+    pub more_flags: &'static [&'static str],
     nodes: Vec<Node>,
     clients: usize,
     /// The cluster exists. From now on, a node with an empty disk joins it.
@@ -126,6 +128,7 @@ impl Cluster {
             replace_after: "3s",
             zones: Vec::new(),
             seeds: count,
+            more_flags: &[],
             nodes,
             clients: count,
             bootstrapped: false,
@@ -165,6 +168,7 @@ impl Cluster {
                 add("--join", format!("{}:{PEER_PORT}", address(other)));
             }
         }
+        args.extend(self.more_flags.iter().map(ToString::to_string));
         let mut flags = flags::try_parse(args.into_iter().map(Into::into)).expect("valid flags");
         flags.snapshot_every.0 = SNAPSHOT_EVERY;
         flags.log_keep = Some(muster_api::quantity::Size(SEGMENT));

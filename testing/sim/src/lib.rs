@@ -14,6 +14,7 @@
 #![cfg(simulated)]
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "this is a test harness")]
 
+mod archive;
 pub mod client;
 pub mod cluster;
 pub mod course;

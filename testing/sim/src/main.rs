@@ -49,6 +49,9 @@ mod simulated {
         /// With --operator: restore backups on one node, on all nodes, and next to the live cluster
         #[arg(long, requires = "operator", conflicts_with = "believing")]
         restoring: bool,
+        /// Upload to an unreliable archive, and compare its replays with the live state
+        #[arg(long, conflicts_with = "operator")]
+        archive: bool,
         /// Print all events of a run
         #[arg(long)]
         story: bool,
@@ -82,6 +85,7 @@ mod simulated {
                         Arguments { believing: true, .. } => " --operator --believing",
                         Arguments { restoring: true, .. } => " --operator --restoring",
                         Arguments { operator: true, .. } => " --operator",
+                        Arguments { archive: true, .. } => " --archive",
                         _ => "",
                     };
                     println!("reproduce it with: testing/sim/cargo run --{kind} --from {seed} --story");
@@ -95,7 +99,7 @@ mod simulated {
 
     /// Returns whether the seed has passed.
     fn run_faults(seed: u64, arguments: &Arguments) -> bool {
-        let plan = Plan { seed, ..Plan::default() };
+        let plan = Plan { seed, archive: arguments.archive, ..Plan::default() };
         let report = run(&plan);
         if arguments.story {
             report.log.iter().for_each(|line| println!("{line}"));

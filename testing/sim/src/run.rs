@@ -15,6 +15,7 @@ use muster_test_support::history::operation::{Call, Condition, Freshness, Seen};
 use muster_test_support::history::record::{Copy, Injection, Minority, Record};
 use muster_test_support::history::script::{Executor, Script};
 
+use crate::archive::ArchiveChecker;
 use crate::client::Worker;
 use crate::cluster::Cluster;
 use crate::faults::{ALL, ActiveFault, Fault, isolate, repair};
@@ -53,6 +54,8 @@ pub struct Plan {
     pub faults: Vec<Fault>,
     /// A defect that the checkers must find.
     pub control: Option<Control>,
+    /// Whether the nodes upload to an unreliable archive, which is then checked too.
+    pub archive: bool,
 }
 
 /// A defect.
@@ -113,6 +116,15 @@ pub fn run(plan: &Plan) -> Report {
     violations.extend(run.cluster.layouts.check());
     violations
         .extend(unserved(&record, &run.cluster.layouts).into_iter().map(|what| Violation { checker: "served", what }));
+    // This comes after the other checks, because it loses acknowledged writes on purpose.
+    if let Some(archive) = run.archive.take()
+        && violations.is_empty()
+    {
+        match archive.finish(&mut run.cluster) {
+            Ok(summary) => run.log(summary),
+            Err(what) => violations.push(Violation { checker: "archive", what }),
+        }
+    }
     run.cluster.sim.note(format!("{:?} {:?} {:?}", record.operations, record.ring, record.coordination));
     let trace = run.cluster.sim.trace();
     let traces = run.cluster.sim.traces().to_vec();
@@ -128,13 +140,15 @@ struct Run {
     log: Vec<String>,
     probes: usize,
     ring: RingFaults,
+    archive: Option<ArchiveChecker>,
 }
 
 impl Run {
     fn new(plan: &Plan) -> Self {
         let count = 3 + usize::try_from(plan.seed % 3).unwrap_or(0);
-        let cluster = Cluster::new(plan.seed, count);
+        let mut cluster = Cluster::new(plan.seed, count);
         Self {
+            archive: plan.archive.then(|| ArchiveChecker::new(&mut cluster)),
             cluster,
             control: plan.control,
             stop: Arc::default(),
@@ -243,6 +257,9 @@ impl Run {
                 self.cluster.stop_syncing();
                 let pause = self.cluster.sim.draw(100..1_000);
                 self.run_for(pause)?;
+            }
+            if let Some(archive) = &mut self.archive {
+                archive.check(&mut self.cluster)?;
             }
             self.inject_fault(&faults)?;
             let pause = self.cluster.sim.draw(100..1_500);

@@ -51,7 +51,7 @@ fn acknowledged_writes_are_never_lost() {
 
 #[test]
 fn five_voters_keep_their_promises_without_a_majority() {
-    let plan = Plan { seed: 2, faults: vec![Fault::LostMajority, Fault::LeaderInMinority], control: None };
+    let plan = Plan { seed: 2, faults: vec![Fault::LostMajority, Fault::LeaderInMinority], ..Plan::default() };
     let minorities = run_without_violation(&plan).record.minorities;
     let kinds = BTreeSet::from_iter(minorities.iter().map(|minority| minority.is_outage));
     assert_eq!(kinds.len(), 2, "the run must have both faults");
@@ -63,7 +63,7 @@ fn runs_meet_the_faults_of_the_ring() {
     let mut missing = BTreeSet::from([BothSidesWrite, NodeJoins, OwnerDiesDuringFill, RepairMeetsDelete]);
     // With these seeds, a fourth node joins late.
     let meets_all = (4..100).step_by(12).any(|seed| {
-        let plan = Plan { seed, faults: vec![Fault::CutOff, Fault::PowerOff], control: None };
+        let plan = Plan { seed, faults: vec![Fault::CutOff, Fault::PowerOff], ..Plan::default() };
         missing = &missing - &run_without_violation(&plan).situations;
         missing.is_empty()
     });
@@ -102,7 +102,7 @@ fn nodes_see_the_free_space_of_a_simulated_disk() {
 /// Checks that one of the checkers finds a defect within a few seeds.
 fn detects(faults: &[Fault], control: Control, checkers: &[&str]) {
     let found = (1..20).find_map(|seed| {
-        let report = run(&Plan { seed, faults: faults.to_vec(), control: Some(control) });
+        let report = run(&Plan { seed, faults: faults.to_vec(), control: Some(control), archive: false });
         let all: BTreeSet<&str> = report.violations.iter().map(|violation| violation.checker).collect();
         let found = report.violations.iter().find(|violation| checkers.contains(&violation.checker)).cloned()?;
         Some((seed, found, all))
@@ -155,4 +155,9 @@ fn a_failed_run_is_checked_as_well() {
 #[test]
 fn a_wrong_recovery_is_detected() {
     detects(&[], Control::WrongRecovery, &["durable", "order", "linearizable", "cut", "leaders"]);
+}
+
+#[test]
+fn a_replay_of_the_archive_equals_the_live_state() {
+    run_without_violation(&Plan { seed: 3, archive: true, ..Plan::default() });
 }
