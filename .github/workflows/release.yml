@@ -1,4 +1,5 @@
-# Makes a draft release with the archives of all platforms. Run .ci/release before you push the tag.
+# Publishes the images and the chart, and drafts a release with the archives and the Python wheel.
+# Run .ci/release before you push the tag.
 name: Release
 
 on:
@@ -34,8 +35,45 @@ jobs:
           name: ${{ matrix.runner }}
           path: target/archives
 
+  wheel:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 10
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - run: python3 -m pip wheel --no-deps --wheel-dir wheel ./client/python
+      - name: Check that the wheel has the version of the tag
+        run: ls wheel/*-"${GITHUB_REF_NAME#v}"-*.whl
+      - uses: actions/upload-artifact@v4
+        with:
+          name: wheel
+          path: wheel
+
+  publish:
+    needs: [gate, archive, wheel]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 20
+    permissions:
+      contents: read
+      packages: write
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/download-artifact@v5
+        with:
+          path: archives
+          merge-multiple: true
+      - name: Push the images and the chart
+        env:
+          GH_TOKEN: ${{ github.token }}
+        run: |
+          docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$GH_TOKEN"
+          deploy/publish "ghcr.io/$GITHUB_REPOSITORY" archives/*-linux-*.tar.gz
+
   draft:
-    needs: [gate, archive]
+    needs: publish
     runs-on: ubuntu-24.04
     timeout-minutes: 10
     permissions:
