@@ -8,6 +8,7 @@ tests:
     input_series:
       - {series: 'up{job="muster", instance="a"}', values: 1x40}
       - {series: 'up{job="muster", instance="b"}', values: 1x14 0x25}
+      - {series: 'up{job="muster", instance="c"}', values: 1x40}
       - {series: 'muster_has_leader{job="muster", instance="a"}', values: 1x29 0x10}
       - {series: 'muster_raft_leader{job="muster", instance="a"}', values: 1x40}
       - {series: 'muster_failures_tolerated{job="muster", instance="a"}', values: 1x14 0x25}
@@ -26,6 +27,17 @@ tests:
           - {labels: '{alertname="MusterNodeDown", instance="b"}', value: 1}
           - {labels: '{alertname="MusterNoFailureTolerated"}', value: 1}
           - &no-leader {labels: '{alertname="MusterNoLeader"}', value: 1}
+
+  - name: a pod cannot be scheduled
+    interval: 1m
+    input_series:
+      - {series: 'up{job="muster", instance="a"}', values: 1x20}
+      - {series: 'up{job="muster", instance="b"}', values: 1x20}
+      - {series: 'up{job="muster", instance="c"}', values: 1x9 stale}
+      - {series: 'muster_has_leader{job="muster", instance="a"}', values: 1x20}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 14m, exp_samples: []}
+      - {expr: *firing, eval_time: 16m, exp_samples: [{labels: '{alertname="MusterNodeMissing"}', value: 1}]}
 
   - name: no node leads
     interval: 1m
@@ -145,3 +157,17 @@ tests:
           - *no-leader
           - {labels: '{alertname="MusterChecksOverdue", instance="a"}', value: 1}
           - {labels: '{alertname="MusterDiskKeepsFailing", instance="c"}', value: 1}
+
+  - name: the archive works, and then fails
+    interval: 1m
+    input_series:
+      - {series: 'muster_archive_lag_seconds{job="muster", instance="a"}', values: 1x5 60+60x5}
+      - {series: 'muster_archive_failing{job="muster", instance="a"}', values: 0x5 1x5}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 5m, exp_samples: [*no-leader]}
+      - expr: *firing
+        eval_time: 8m
+        exp_samples:
+          - *no-leader
+          - {labels: '{alertname="MusterArchiveBehind"}', value: 1}
+          - {labels: '{alertname="MusterArchiveFailing", instance="a"}', value: 1}

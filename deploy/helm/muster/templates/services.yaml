@@ -2,13 +2,11 @@
 apiVersion: v1
 kind: Service
 metadata:
-  name: muster
-  labels:
-    app.kubernetes.io/name: muster
+  name: {{ include "muster.fullname" . }}
+  {{- include "muster.metadata" . | nindent 2 }}
 spec:
   selector:
-    app.kubernetes.io/name: muster
-    app.kubernetes.io/component: node
+    {{- include "muster.selectorLabels" . | nindent 4 }}
   ports:
     - {name: client, port: 8050, targetPort: client}
     - {name: etcd, port: 2379, targetPort: client}
@@ -17,16 +15,16 @@ spec:
 apiVersion: v1
 kind: Service
 metadata:
-  name: muster-peers
-  labels:
-    app.kubernetes.io/name: muster
+  name: {{ include "muster.fullname" . }}-peers
+  {{- include "muster.metadata" . | nindent 2 }}
+    app.kubernetes.io/component: node
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
   selector:
-    app.kubernetes.io/name: muster
-    app.kubernetes.io/component: node
+    {{- include "muster.selectorLabels" . | nindent 4 }}
   ports:
     - {name: client, port: 8050, targetPort: client}
     - {name: peer, port: 8051, targetPort: peer}
     - {name: gossip, port: 8051, targetPort: gossip, protocol: UDP}
+    - {name: metrics, port: 8052, targetPort: metrics}

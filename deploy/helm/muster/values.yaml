@@ -1,0 +1,78 @@
+# deploy/helm/README.md explains how to install and operate the chart.
+
+image:
+  repository: muster/node
+  # The chart's appVersion by default.
+  tag: ""
+  pullPolicy: IfNotPresent
+imagePullSecrets: []
+nameOverride: ""
+fullnameOverride: ""
+
+# 3 or more, or 1 for development. Before you lower it, run `muster leave` for each surplus pod.
+replicaCount: 3
+# Stops all pods and keeps their volumes, for a restore or a recovery.
+stopped: false
+# Keeps the cluster compatible with the previous release, so that `helm rollback` can undo an upgrade.
+holdVersion: false
+
+# Required: a Secret with the file `keys`, which encrypts the peer traffic and the archive.
+existingSecret: ""
+auth:
+  # Also requires TLS and credentials from clients.
+  enabled: false
+  # More names for the nodes' certificates, such as that of a load balancer.
+  extraHosts: []
+
+persistence:
+  # Without volumes, the data survives a restart of all pods only in the archive.
+  enabled: true
+  # In Gi or Ti. A node needs at least 1Gi.
+  size: 10Gi
+  # The cluster's default class if empty.
+  storageClass: ""
+  # The data directory on each volume. Change it only in a restore, because the nodes ignore all other directories.
+  directory: node
+
+archive:
+  # Backs up continuously to s3://BUCKET/PATH.
+  url: ""
+  # A Secret with AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, and if needed AWS_REGION and AWS_ENDPOINT_URL.
+  existingSecret: ""
+  # Instead of a bucket: a PersistentVolumeClaim that all pods can mount (ReadWriteMany).
+  existingClaim: ""
+  # Restores the archive if all volumes are empty. docs/operations/backup.md explains the risk.
+  restoreIfEmpty: false
+
+# There is no CPU limit, because a throttled leader misses heartbeats.
+resources:
+  requests: {cpu: 250m, memory: 1Gi}
+  limits: {memory: 1Gi}
+
+# Whether each pod needs a host of its own: hard or soft. `affinity.podAntiAffinity` replaces this rule.
+podAntiAffinity: hard
+# Whether the pods must be spread evenly over zones: hard or soft.
+zoneSpread: soft
+affinity: {}
+nodeSelector: {}
+tolerations: []
+priorityClassName: ""
+podAnnotations: {}
+# An existing ServiceAccount, for example one with a role for the archive's bucket.
+serviceAccountName: ""
+clusterDomain: cluster.local
+# More flags of muster-node, such as {name: MUSTER_ARCHIVE_RETENTION, value: 30d}.
+extraEnv: []
+
+networkPolicy:
+  # Lets only the cluster's own pods reach the peer port.
+  enabled: true
+
+metrics:
+  # These two need the Prometheus Operator.
+  serviceMonitor: {enabled: false}
+  prometheusRule: {enabled: false}
+  # A ConfigMap for the dashboard sidecar of Grafana's chart.
+  dashboard: {enabled: false}
+  # Labels by which your Prometheus and Grafana select the three objects.
+  labels: {}
