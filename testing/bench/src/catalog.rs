@@ -28,6 +28,21 @@ pub(crate) const BENCHMARKS: &[Benchmark] = &[
         measure: |options| block_on(versus::large::measure(options)),
     },
     Benchmark {
+        name: "versus/keys",
+        about: "Counts and a range delete with up to 4 million keys, compared with etcd",
+        measure: |options| block_on(versus::keys::measure(options)),
+    },
+    Benchmark {
+        name: "versus/copies",
+        about: "A backup, a restore and a new node with 3 GB, compared with etcd",
+        measure: |options| block_on(versus::copies::measure(options)),
+    },
+    Benchmark {
+        name: "versus/failover",
+        about: "The time until the next write after the leader fails, compared with etcd",
+        measure: |options| block_on(versus::failover::measure(options)),
+    },
+    Benchmark {
         name: "versus/distance",
         about: "Writes with a round trip of 30 ms between the nodes, compared with etcd",
         measure: |options| block_on(versus::distance::measure(options)),

@@ -35,7 +35,7 @@ pub(crate) struct Options {
 
     /// The systems to compare. Ratios refer to the last one
     #[arg(long, value_enum, value_delimiter = ',', help_heading = "versus")]
-    pub(crate) systems: Vec<System>,
+    systems: Vec<System>,
 
     /// Measure only the loads whose title contains this text
     #[arg(long, value_name = "TEXT", help_heading = "versus")]
@@ -80,6 +80,14 @@ pub(crate) enum System {
 }
 
 impl Options {
+    /// The systems that the flags name, or else all that a benchmark supports.
+    pub(crate) fn systems<'a>(&'a self, supported: &'a [System]) -> &'a [System] {
+        for system in &self.systems {
+            assert!(*system == System::Old || supported.contains(system), "this benchmark cannot measure {system:?}");
+        }
+        if self.systems.is_empty() { supported } else { &self.systems }
+    }
+
     pub(crate) fn rounds(&self, default: u64) -> u64 {
         self.rounds.unwrap_or(if self.quick { 1 } else { default })
     }

@@ -7,7 +7,10 @@ use std::process::Command;
 use std::time::Duration;
 
 use bytes::Bytes;
-use muster_etcd_wire::messages::{Header, PutRequest, PutResponse, RangeRequest, RangeResponse, range_end_for_prefix};
+use futures_util::{StreamExt, stream};
+use muster_etcd_wire::messages::{
+    Header, PutRequest, PutResponse, RangeRequest, RangeResponse, TxnRequest, TxnResponse, range_end_for_prefix,
+};
 use muster_etcd_wire::{Client, Code, Method, Status};
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -58,6 +61,16 @@ pub async fn connect(address: impl ToString) -> Result<Client, Status> {
 pub async fn put(client: &Client, key: impl Into<Bytes>, value: impl Into<Bytes>, lease: i64) -> i64 {
     let request = PutRequest { key: key.into(), value: value.into(), lease, ..PutRequest::default() };
     revision(&client.call_unary::<PutResponse>(Method::Put, &request).await.expect("a put").header)
+}
+
+/// Puts many keys, in transactions of the largest size that etcd allows by default.
+pub async fn put_all(client: &Client, pairs: impl Iterator<Item = (String, Bytes)>) {
+    let puts = pairs.map(|(key, value)| PutRequest { key: key.into(), value, ..PutRequest::default() }.into());
+    let written = stream::iter(puts).chunks(128).for_each_concurrent(8, async |success| {
+        let txn = TxnRequest { success, ..TxnRequest::default() };
+        let _: TxnResponse = client.call_unary(Method::Txn, &txn).await.expect("a transaction");
+    });
+    written.await;
 }
 
 /// The request for all keys with a prefix, which is not empty.

@@ -28,7 +28,7 @@ pub(crate) const PREFIX: &str = "bench/";
 pub(crate) const CLIENTS: usize = 64;
 const HEADERS: &str = "Host: localhost\r\n";
 /// A prime above any number of keys. Multiplying by it shuffles the keys, because sorted writes flatter both engines.
-const SHUFFLE: u64 = 2_654_435_761;
+pub(crate) const SHUFFLE: u64 = 2_654_435_761;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Api {

@@ -51,7 +51,7 @@ pub(crate) async fn measure(options: &Options) -> Section {
             put(&client, "other", "", 0).await;
             let began = Instant::now();
             match list(&client, request.clone(), pages, keys).await {
-                Ok(()) => Sample::of(began.elapsed().as_secs_f64() * 1e3),
+                Ok(()) => Sample::time(began.elapsed()),
                 Err(status) => Sample { errors: [(status.to_string(), 1)].into(), ..Sample::of(f64::INFINITY) },
             }
         };

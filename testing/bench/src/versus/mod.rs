@@ -4,7 +4,10 @@
 
 pub(crate) mod apiserver;
 pub(crate) mod control_plane;
+pub(crate) mod copies;
 pub(crate) mod distance;
+pub(crate) mod failover;
+pub(crate) mod keys;
 pub(crate) mod kubernetes;
 pub(crate) mod large;
 mod results;
@@ -30,10 +33,9 @@ impl<'a> Comparison<'a> {
     }
 
     async fn start_in(options: &'a Options, default: &[System], topology: Topology) -> Self {
-        let systems = if options.systems.is_empty() { default } else { &options.systems };
+        let systems = options.systems(default);
         let mut stores: Vec<Store> = Vec::new();
         for system in systems {
-            assert!(*system == System::Old || default.contains(system), "this benchmark cannot measure {system:?}");
             stores.push(Store::start(*system, systems[0], topology, options).await);
         }
         let names = stores.iter().map(|store| store.name.clone()).collect();

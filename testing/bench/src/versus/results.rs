@@ -4,6 +4,7 @@
 //! of the machine usually affects all stores in the same round.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use muster_load::Tally;
 
@@ -45,6 +46,10 @@ impl Sample {
         Self { value, details: None, errors: BTreeMap::new() }
     }
 
+    pub(super) fn time(time: Duration) -> Self {
+        Self::of(time.as_secs_f64() * 1e3)
+    }
+
     /// A quantile of the latencies.
     pub(super) fn latency(tally: &Tally, quantile: f64) -> Self {
         Self { errors: tally.errors.clone(), ..Self::of(tally.latency_quantile_ms(quantile)) }
@@ -64,6 +69,11 @@ pub(super) struct Row {
 }
 
 impl Row {
+    /// Creates a row without samples.
+    pub(super) fn new(title: &str, unit: Unit, stores: usize) -> Self {
+        Self { title: title.to_owned(), unit, samples: vec![Vec::new(); stores] }
+    }
+
     fn cells(&self) -> Vec<String> {
         let values = |rounds: &[Sample]| Vec::from_iter(rounds.iter().map(|sample| sample.value));
         let ratio = |(own, baseline): (&Sample, &Sample)| match self.unit {

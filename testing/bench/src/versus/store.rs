@@ -6,18 +6,23 @@ use std::time::Duration;
 
 use muster_e2e::etcd::{self, Etcd};
 use muster_e2e::tap::Tap;
-use muster_e2e::{Cluster, Node, Plan, binaries};
+use muster_e2e::{Cluster, Node, Plan, Process, binaries};
 use muster_etcd_wire::Client;
 
 use crate::machine;
 use crate::options::{Options, System};
 use crate::requests::{Api, Target};
 
+/// With its default quota, etcd refuses writes after 2 GB.
+pub(super) const ETCD_QUOTA: &str = "--quota-backend-bytes=68719476736";
+
 pub(super) struct Store {
     /// The heading of its column, with the version.
     pub(super) name: String,
+    /// The path of `muster-node` or `etcd`.
+    pub(super) program: PathBuf,
     api: Api,
-    servers: Servers,
+    pub(super) servers: Servers,
     _taps: Vec<Tap>,
 }
 
@@ -29,7 +34,7 @@ pub(super) struct Topology {
     pub(super) way: Option<Duration>,
 }
 
-enum Servers {
+pub(super) enum Servers {
     Muster(Box<Cluster>),
     Etcd(Etcd),
 }
@@ -46,11 +51,14 @@ impl Store {
             System::Etcd => {
                 let program = options.etcd.clone().unwrap_or_else(|| etcd::program("etcd"));
                 let name = format!("etcd {}", machine::version(&program));
-                // With its default quota, etcd refuses writes after 2 GB.
-                let etcd =
-                    Etcd::start_apart(program, topology.nodes, topology.way, &["--quota-backend-bytes=68719476736"])
-                        .await;
-                Self { name, api: Api::Grpc, servers: Servers::Etcd(etcd.expect("etcd starts")), _taps: Vec::new() }
+                let etcd = Etcd::start_apart(program.clone(), topology.nodes, topology.way, &[ETCD_QUOTA]).await;
+                Self {
+                    name,
+                    program,
+                    api: Api::Grpc,
+                    servers: Servers::Etcd(etcd.expect("etcd starts")),
+                    _taps: Vec::new(),
+                }
             }
         }
     }
@@ -61,7 +69,9 @@ impl Store {
             System::Ring => (Api::Ring, "ring"),
             System::Grpc | System::Old | System::Etcd => (Api::Grpc, "gRPC"),
         };
-        let mut cluster = Plan::new(0).expect(topology.nodes).lay();
+        // Any node that joins later stays a learner.
+        let voters = topology.nodes.to_string();
+        let mut cluster = Plan::new(0).expect(topology.nodes).args(&["--voters", &voters]).lay();
         let mut taps = Vec::new();
         for _ in 0..topology.nodes {
             if let Some(way) = topology.way {
@@ -73,14 +83,24 @@ impl Store {
         cluster.run_as(program);
         cluster.registry.start().await;
         cluster.start_all().await;
-        let name = format!("Muster {}, {label}", machine::version(&program("muster-node")));
-        Self { name, api, servers: Servers::Muster(Box::new(cluster)), _taps: taps }
+        let program = program("muster-node");
+        let name = format!("Muster {}, {label}", machine::version(&program));
+        Self { name, program, api, servers: Servers::Muster(Box::new(cluster)), _taps: taps }
     }
 
     pub(super) fn pids(&self) -> Vec<u32> {
         match &self.servers {
             Servers::Muster(cluster) => cluster.nodes.iter().map(|node| node.process.pid()).collect(),
             Servers::Etcd(etcd) => etcd.pids(),
+        }
+    }
+
+    /// The process that has this client address.
+    pub(super) fn process_at(&self, address: SocketAddr) -> &Process {
+        let url = format!("http://{address}");
+        match &self.servers {
+            Servers::Muster(cluster) => &cluster.nodes.iter().find(|node| node.endpoint() == url).unwrap().process,
+            Servers::Etcd(etcd) => &etcd.members[etcd.endpoints().iter().position(|other| *other == url).unwrap()],
         }
     }
 
