@@ -50,7 +50,10 @@ impl Storage {
 
     /// Runs one [step](Scrub::step) of the scrub of a keyspace. Blocks.
     pub(crate) fn scrub_step(&self, keyspace: KeyspaceKind, scrub: &mut Scrub) -> Result<Option<u64>, StateError> {
-        self.with_keyspace(keyspace, |log, engine| scrub.step(Some(log), engine))
+        match self.with_keyspace(keyspace, |log, engine| scrub.step(Some(log), engine))? {
+            None if keyspace == KeyspaceKind::Kv => scrub.check_next_key_counter(&self.state().current_generation()),
+            bytes => Ok(bytes),
+        }
     }
 
     /// Waits until a read asks for the repair of a value. Cancel-safe.

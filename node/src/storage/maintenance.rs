@@ -27,12 +27,20 @@ struct Keyspaces {
     ring: Arc<RingSpace>,
     disk: Arc<DiskMonitor>,
     ring_bytes: AtomicU64,
+    is_counting_failing: AtomicBool,
     is_closing: AtomicBool,
 }
 
 impl Maintenance {
     pub(super) fn start(state: Arc<State>, ring: Arc<RingSpace>, disk: Arc<DiskMonitor>) -> io::Result<Self> {
-        let keyspaces = Keyspaces { state, ring, disk, ring_bytes: AtomicU64::new(0), is_closing: false.into() };
+        let keyspaces = Keyspaces {
+            state,
+            ring,
+            disk,
+            ring_bytes: AtomicU64::new(0),
+            is_counting_failing: false.into(),
+            is_closing: false.into(),
+        };
         let mut this = Self { keyspaces: Arc::new(keyspaces), threads: Vec::new() };
         if cfg!(not(simulated)) {
             this.spawn_periodic_thread("state-measure", MEASURE_INTERVAL, Keyspaces::measure_disk_usage)?;
@@ -67,8 +75,10 @@ impl Keyspaces {
     }
 
     fn count_keys(&self) {
-        if let Err(error) = self.state.count_keys(|| self.is_closing.load(Ordering::SeqCst)) {
-            log::warn!(error:%; "failed to count the keys: {error}; the count is unknown until this node restarts");
+        let counted = self.state.update_key_counters();
+        let was_failing = self.is_counting_failing.swap(counted.is_err(), Ordering::Relaxed);
+        if !was_failing && let Err(error) = counted {
+            log::warn!(error:%; "failed to count the keys, will retry: {error}");
         }
     }
 

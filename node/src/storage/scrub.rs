@@ -1,7 +1,7 @@
 //! The scrub reads all data of a keyspace from the disk, and marks the files that are corrupt.
 //!
 //! ```text
-//! metadata ──> log segments ──> tables ──> history segments ──> live values ──> done
+//! metadata ──> log segments ──> tables ──> history segments ──> live values ──> key counters (only /kv)
 //! ```
 //!
 //! - The scrub advances in short steps. Its caller limits the rate, and saves the [`ScrubCursor`] for a restart.
@@ -13,11 +13,12 @@ use std::ops::Range;
 use std::path::Path;
 use std::sync::{Arc, Weak};
 
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::corruption::CorruptionMarks;
 use super::log::Log;
-use super::state::{Engine, LiveValues, Pointer, SearchStep, StateError, TableCheck};
+use super::state::{Engine, Generation, LiveValues, Pointer, SearchStep, StateError, TableCheck};
 
 /// About how many bytes a step reads. A segment of the log or the history is always read in one step.
 const STEP_BYTES: u64 = 256 << 10;
@@ -50,6 +51,8 @@ pub(crate) struct Scrub {
     unfinished: Option<Unfinished>,
     /// Identifies the engine of the last step.
     marks: Option<Weak<CorruptionMarks>>,
+    /// The first key whose counter has not been checked. The cursor omits it, because a restart counts all keys again.
+    next_key_to_count: Option<Bytes>,
 }
 
 enum Unfinished {
@@ -65,7 +68,7 @@ enum Unfinished {
 impl Scrub {
     /// Continues a scrub at `cursor`. The default cursor starts a new one.
     pub(crate) fn resume(cursor: ScrubCursor) -> Self {
-        Self { cursor, unfinished: None, marks: None }
+        Self { cursor, unfinished: None, marks: None, next_key_to_count: Some(Bytes::new()) }
     }
 
     /// Verifies some data. Returns the number of bytes read, or `None` at the end. Without `log`, verifies only the
@@ -88,6 +91,14 @@ impl Scrub {
             Some(Unfinished::Values { pointers, evicted_to }) => self.read_values(engine, pointers, evicted_to)?,
         };
         Ok(Some(bytes))
+    }
+
+    /// Compares one key counter with a scan. Returns the same as [`Self::step`]. Blocks.
+    pub(super) fn check_next_key_counter(&mut self, generation: &Generation) -> Result<Option<u64>, StateError> {
+        let Some(key) = self.next_key_to_count.take() else { return Ok(None) };
+        let recount = ignore_corruption(generation.recount_span(&key))?;
+        self.next_key_to_count = recount.next;
+        Ok(Some(recount.bytes_read))
     }
 
     /// Starts on the stage's next file or batch of values, or moves on to the next stage.

@@ -108,6 +108,12 @@ impl Span {
     }
 }
 
+impl From<Span> for Keys {
+    fn from(Span { start, end }: Span) -> Self {
+        Self::Range { start, end }
+    }
+}
+
 /// An arbitrary set of keys, stored as sorted spans that neither overlap nor touch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeySet(Vec<Span>);

@@ -1,53 +1,354 @@
-//! Tracks the number of keys. A node counts them once after it starts or installs a snapshot, and then adjusts the
-//! count as writes are applied.
+//! Counts the keys of a range without reading all of them.
+//!
+//! ```text
+//! spans   │ 1,024 │ 1,530 │   0   │ 2,011 │ not counted yet
+//! range       ├───┼───────────────┼───┤
+//!             scan    counters     scan
+//! ```
+//!
+//! - The keyspace is divided into spans, each with a counter that follows the events of the history. For a count at an
+//!   earlier revision, the events since that revision are subtracted again.
+//! - The counters exist only in memory, so no crash, snapshot or other release can leave them stale. A background
+//!   thread fills them after a start, and splits the spans that grow. Keys that it has not reached yet are scanned.
+//! - The counters are updated after a batch's events are appended and before its rows are committed. So they are never
+//!   behind a snapshot, and the history has the events by which they are ahead.
 
-use std::sync::OnceLock;
-use std::sync::atomic::AtomicI64;
-use std::sync::atomic::Ordering::Relaxed;
+use std::collections::BTreeMap;
+use std::ops::Bound::{Excluded, Included, Unbounded};
+use std::ops::Range;
 
-use super::rows::{self, KEY};
-use super::{State, StateError};
-use crate::model::Keys;
+use bytes::Bytes;
+use parking_lot::Mutex;
 
-/// The number of keys in one generation.
+use super::history::record::parse_records_unchecked;
+use super::rows::{self, APPLIED, KEY};
+use super::{Generation, ScanBudget, State, StateError, read};
+use crate::model::kv::keys::Span;
+use crate::model::{Keys, ReadError};
+
+/// The initial number of keys in a span. Scanning them takes about a millisecond.
+const SPAN_KEYS: i64 = if cfg!(any(test, simulated)) { 1 } else { 1_024 };
+/// The memory limit of the counters. It is reached at about ten million keys, and from then on the spans grow.
+const MAX_MEMORY_BYTES: usize = if cfg!(test) { 1 << 10 } else { 1 << 20 };
+/// The memory of a span, in addition to its first key.
+const SPAN_OVERHEAD_BYTES: usize = 80;
+/// Scanning one key takes about as long as reading this many bytes of events.
+const EVENT_BYTES_PER_KEY: u64 = if cfg!(test) { 16 << 10 } else { 1 << 10 };
+/// For a [`ScanBudget`], this many bytes of events count as one byte of rows.
+const EVENT_BYTES_PER_ROW_BYTE: usize = 8;
+const EVENT_READ_BYTES: usize = 256 << 10;
+
+/// The key counters of one generation.
 #[derive(Debug, Default)]
-pub(super) struct KeyCount {
-    /// The number of keys when the generation was opened, or `None` if counting failed.
-    initial: OnceLock<Option<i64>>,
-    /// The number of keys created since then, minus the number deleted.
-    added: AtomicI64,
+pub(super) struct KeyCounters {
+    /// This lock is never held during disk I/O.
+    spans: Mutex<Spans>,
+    /// Held while a span is recounted, so that its bounds don't change.
+    recounting: Mutex<()>,
 }
 
-impl KeyCount {
-    pub(super) fn add(&self, keys: i64) {
-        self.added.fetch_add(keys, Relaxed);
+#[derive(Debug)]
+struct Spans {
+    /// The number of keys from each key up to the next one. Only the last span may be uncounted.
+    counts: BTreeMap<Bytes, Option<i64>>,
+    /// The address after the last event that was added to the counters, or 0 if there was none since the start.
+    history_end: u64,
+    /// The number of keys in a new span. A span is split once it has more than twice as many.
+    span_keys: i64,
+    memory_bytes: usize,
+}
+
+/// The sum of the counters of adjacent spans.
+#[derive(Debug)]
+pub(super) struct CountedRange {
+    pub(super) span: Span,
+    pub(super) count: i64,
+    /// The count includes the events before this address.
+    pub(super) history_end: u64,
+    /// Scanning the range is faster than reading more than this many bytes of events.
+    pub(super) max_event_bytes: u64,
+}
+
+/// The result of [`Generation::recount_span`].
+#[derive(Debug, Default)]
+pub(in crate::storage) struct Recount {
+    /// The first key of the next span, if there is one.
+    pub(in crate::storage) next: Option<Bytes>,
+    pub(in crate::storage) bytes_read: u64,
+}
+
+impl KeyCounters {
+    /// Updates the counters with the events in `records`, which begin at `address`.
+    pub(super) fn add_events(&self, address: u64, records: &[u8]) {
+        let mut spans = self.spans.lock();
+        spans.history_end = address + records.len() as u64;
+        for record in parse_records_unchecked(records).filter(|record| record.added_keys() != 0) {
+            let mut before = spans.counts.range_mut::<[u8], _>((Unbounded, Included(record.key)));
+            if let Some((_, Some(count))) = before.next_back() {
+                *count += record.added_keys();
+            }
+        }
+    }
+
+    /// Sums the counted spans that lie completely within `range`. Returns `None` if there are none.
+    pub(super) fn sum_within(&self, range: &Span) -> Option<CountedRange> {
+        let spans = self.spans.lock();
+        let mut following = spans.counts.range(range.start.clone()..).peekable();
+        let start = following.peek()?.0.clone();
+        let mut end = None;
+        let mut count = 0;
+        let mut summed = 0;
+        while let Some((_, Some(keys))) = following.next() {
+            let span_end = following.peek().map(|(next, _)| *next);
+            if range.end.as_ref().is_some_and(|limit| span_end.is_none_or(|span_end| span_end > limit)) {
+                break;
+            }
+            end = span_end;
+            count += keys;
+            summed += 1;
+        }
+        (summed > 0).then(|| CountedRange {
+            span: Span { start, end: end.cloned() },
+            count,
+            history_end: spans.history_end,
+            max_event_bytes: summed * spans.span_keys as u64 * EVENT_BYTES_PER_KEY,
+        })
+    }
+}
+
+impl Default for Spans {
+    fn default() -> Self {
+        Self { counts: [(Bytes::new(), None)].into(), history_end: 0, span_keys: SPAN_KEYS, memory_bytes: 0 }
+    }
+}
+
+impl Spans {
+    fn needs_split(&self, count: Option<i64>) -> bool {
+        count.is_none_or(|count| count > 2 * self.span_keys)
+    }
+
+    fn find_span_to_split(&self, from: Bytes) -> Option<Bytes> {
+        self.counts.range(from..).find(|(_, count)| self.needs_split(**count)).map(|(start, _)| start.clone())
+    }
+
+    /// Returns the span that contains `key`, and how many of its keys a recount should read.
+    fn plan_recount(&self, key: &[u8]) -> Option<(Span, i64)> {
+        let (start, count) = self.counts.range::<[u8], _>((Unbounded, Included(key))).next_back()?;
+        let end = self.counts.range::<[u8], _>((Excluded(key), Unbounded)).next().map(|(end, _)| end.clone());
+        Some((Span { start: start.clone(), end }, if self.needs_split(*count) { self.span_keys } else { i64::MAX }))
+    }
+
+    /// Stores the count of a span. If only the first part of a span was counted, the rest becomes a new span.
+    fn set_count(&mut self, Span { start, end }: Span, count: i64) {
+        let previous = self.counts.insert(start, Some(count)).flatten();
+        let split_at = end.filter(|end| !self.counts.contains_key(end));
+        if let Some(end) = split_at {
+            self.memory_bytes += end.len() + SPAN_OVERHEAD_BYTES;
+            self.counts.insert(end, previous.map(|previous| previous - count));
+            self.enforce_memory_limit();
+        } else if let Some(counter) = previous.filter(|previous| *previous != count) {
+            log::error!(
+                event = "key_count_corrected";
+                "corrected a key counter from {counter} to {count}; earlier counts from this node may have been wrong"
+            );
+            #[cfg(simulated)]
+            panic!("a key counter is wrong");
+        }
+    }
+
+    /// Merges spans if they need too much memory. Until then, even empty spans are kept, because they save counts from
+    /// scanning the tombstones of deleted keys.
+    fn enforce_memory_limit(&mut self) {
+        if self.memory_bytes <= MAX_MEMORY_BYTES {
+            return;
+        }
+        self.merge_small_spans();
+        while self.memory_bytes > MAX_MEMORY_BYTES / 4 * 3 && self.counts.len() > 2 {
+            self.span_keys *= 2;
+            self.merge_small_spans();
+        }
+    }
+
+    fn merge_small_spans(&mut self) {
+        for (start, count) in std::mem::take(&mut self.counts) {
+            match (self.counts.values_mut().next_back(), count) {
+                (Some(Some(previous)), Some(count)) if *previous + count <= self.span_keys => {
+                    *previous += count;
+                    self.memory_bytes -= start.len() + SPAN_OVERHEAD_BYTES;
+                }
+                _ => {
+                    self.counts.insert(start, count);
+                }
+            }
+        }
+    }
+}
+
+impl Generation {
+    /// Scans the span that contains `key`, and sets or corrects its counter. A large or uncounted span is split, and
+    /// only its first part is scanned. Blocks.
+    pub(in crate::storage) fn recount_span(&self, key: &[u8]) -> Result<Recount, StateError> {
+        let counters = &self.key_counters;
+        let _recounting = counters.recounting.lock();
+        let snapshot = self.engine()?.snapshot();
+        let history = read::parse_applied_or_default(self, snapshot.get(APPLIED)?)?.history;
+        // Until the history has begun, keys change without events, so counters could not follow them.
+        let Some(history) = history else { return Ok(Recount::default()) };
+        let Some((mut span, limit)) = counters.spans.lock().plan_recount(key) else { return Ok(Recount::default()) };
+
+        let mut count = 0;
+        let mut bytes_read = 0;
+        for row in snapshot.scan_range(&rows::row_name_range(&[KEY], &span.clone().into(), None)) {
+            let (name, row) = row?;
+            if count == limit {
+                span.end = Some(Bytes::copy_from_slice(&name[1..]));
+                break;
+            }
+            count += 1;
+            bytes_read += (name.len() + row.len()) as u64;
+        }
+
+        // Catch up with the writes since the snapshot. This ends soon, because events are read much faster than they
+        // are written. If the history was trimmed in the meantime, leave the span to a later call.
+        let recount = Recount { next: span.end.clone(), bytes_read };
+        let mut counted_to = history.end;
+        loop {
+            let mut spans = counters.spans.lock();
+            let missed = counted_to..spans.history_end;
+            if missed.is_empty() {
+                spans.set_count(span, count);
+                return Ok(recount);
+            }
+            drop(spans);
+            counted_to = missed.end;
+            let added = self.count_added_keys(&span.clone().into(), missed, 0, &ScanBudget::new(i64::MAX));
+            let Some(added) = added.map_err(StateError::Read)? else { return Ok(recount) };
+            count += added;
+        }
+    }
+
+    /// Returns how many of `keys` the events at `addresses` have created after `revision`, minus how many they have
+    /// deleted. Returns `None` if some of those events are deleted or corrupt. Blocks.
+    pub(super) fn count_added_keys(
+        &self,
+        keys: &Keys,
+        mut addresses: Range<u64>,
+        revision: u64,
+        budget: &ScanBudget,
+    ) -> Result<Option<i64>, ReadError> {
+        let events = self.engine()?.event_log();
+        let mut added = 0;
+        while !addresses.is_empty() {
+            let wanted = (addresses.end - addresses.start).min(EVENT_READ_BYTES as u64);
+            let records = match events.read(addresses.start, wanted as usize) {
+                Ok(Some(records)) if !records.is_empty() => records,
+                Err(error) if !error.is_corruption() => return Err(error.into()),
+                Ok(_) | Err(_) => return Ok(None),
+            };
+            for record in parse_records_unchecked(&records) {
+                if record.at.revision > revision && keys.contains(record.key) {
+                    added += record.added_keys();
+                }
+            }
+            budget.consume_bytes(records.len() / EVENT_BYTES_PER_ROW_BYTE)?;
+            addresses.start += records.len() as u64;
+        }
+        Ok(Some(added))
     }
 }
 
 impl State {
-    /// Returns the number of keys, or `None` until [`Self::count_keys`] has succeeded.
+    /// Returns the number of keys, or `None` until [`Self::update_key_counters`] has counted them all.
     pub fn key_count(&self) -> Option<u64> {
-        let count = &self.current_generation().key_count;
-        let initial = (*count.initial.get()?)?;
-        (initial + count.added.load(Relaxed)).try_into().ok()
+        let total: Option<i64> = self.current_generation().key_counters.spans.lock().counts.values().copied().sum();
+        total?.try_into().ok()
     }
 
-    /// Counts the keys, at most once per generation. Blocks until the count is complete or `is_closing` returns true.
-    pub fn count_keys(&self, is_closing: impl Fn() -> bool) -> Result<(), StateError> {
-        if self.current_generation().key_count.initial.get().is_some() {
-            return Ok(());
-        }
-        // Hold the applier's lock, so that the snapshot and the `added` counter reflect the same writes.
-        let applier = self.lock_applier()?;
+    /// Counts the keys that have no counter yet, and splits the spans that have grown. Call it every few seconds.
+    /// Blocks until it is done or the state is closing.
+    pub fn update_key_counters(&self) -> Result<(), StateError> {
         let generation = self.current_generation();
-        let snapshot = generation.engine()?.snapshot();
-        let added = generation.key_count.added.load(Relaxed);
-        drop(applier);
+        let mut next = Some(Bytes::new());
+        while let Some(from) = next
+            && !generation.engine()?.is_closing()
+        {
+            let Some(start) = generation.key_counters.spans.lock().find_span_to_split(from) else { break };
+            next = generation.recount_span(&start)?.next;
+        }
+        Ok(())
+    }
+}
 
-        let mut keys =
-            snapshot.scan_range(&rows::row_name_range(&[KEY], &Keys::ALL, None)).take_while(|_| !is_closing());
-        let counted = keys.try_fold(0, |count, row| row.map(|_| count + 1));
-        generation.key_count.initial.get_or_init(|| counted.as_ref().ok().map(|count| count - added));
-        counted.map(drop)
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicBool, Ordering};
+
+    use super::*;
+    use crate::model::{ClusterOperation, Operation, Write};
+    use crate::storage::scrub::{Scrub, ScrubCursor};
+    use crate::storage::state::tests::{entry, open, put};
+    use crate::storage::{Storage, StorageOptions};
+
+    fn write(state: &State, writes: impl IntoIterator<Item = impl Into<Write>>) {
+        let index = state.applied().map_or(0, |applied| applied.index + 1);
+        state.apply(&[entry(index, 0, writes.into_iter().map(Into::into).collect())]).unwrap();
+    }
+
+    fn fill(state: &State, keys: u64) {
+        write(state, [ClusterOperation::BeginHistory]);
+        write(state, (0..keys).map(|key| put(&format!("{key:04}"), "")));
+        state.update_key_counters().unwrap();
+    }
+
+    #[test]
+    fn a_count_reads_few_keys_and_the_counters_stay_small() {
+        let dir = tempfile::tempdir().unwrap();
+        let state = open(&dir);
+        fill(&state, 2_000);
+        write(&state, [Operation::DeletePrefix("100".into())]);
+        for (revision, expected) in [(None, 1_990), (Some(2_001), 2_000)] {
+            // All rows together have more than 100 KB.
+            let reader = state.reader().unwrap().with_budget(ScanBudget::new(50_000));
+            assert_eq!(reader.view_at_revision(revision).unwrap().count_keys(&Keys::ALL, None), Ok(expected));
+        }
+        let spans = state.current_generation().key_counters.spans.lock().counts.len();
+        assert!(spans <= 1 + MAX_MEMORY_BYTES / SPAN_OVERHEAD_BYTES, "{spans} spans");
+    }
+
+    #[test]
+    fn counts_are_exact_while_keys_change_and_spans_split() {
+        let dir = tempfile::tempdir().unwrap();
+        let state = open(&dir);
+        fill(&state, 0);
+        let is_done = AtomicBool::new(false);
+        std::thread::scope(|scope| {
+            scope.spawn(|| {
+                for round in 0..1_000 {
+                    let keys = (0..3).map(|key| put(&format!("{:03}", (round * 3 + key) * 7 % 1_000), ""));
+                    write(&state, keys.chain([Operation::DeletePrefix(format!("{:02}", round % 100).into())]));
+                }
+                is_done.store(true, Ordering::Relaxed);
+            });
+            while !is_done.load(Ordering::Relaxed) {
+                let reader = state.reader().unwrap();
+                state.update_key_counters().unwrap();
+                state.current_generation().recount_span(b"5").unwrap();
+                let scanned = reader.read_page(&Keys::ALL.into()).unwrap().items.len() as u64;
+                assert_eq!(reader.view_at_revision(None).unwrap().count_keys(&Keys::ALL, None), Ok(scanned));
+            }
+        });
+    }
+
+    #[test]
+    fn the_scrub_corrects_a_wrong_counter() {
+        let dir = tempfile::tempdir().unwrap();
+        let storage = Storage::open(dir.path(), &StorageOptions::default()).unwrap();
+        let state = storage.state();
+        fill(state, 9);
+        state.current_generation().key_counters.spans.lock().counts.insert("0005".into(), Some(0));
+        assert_eq!(state.key_count(), Some(8));
+        let mut scrub = Scrub::resume(ScrubCursor::default());
+        while storage.scrub_step(muster_api::users::KeyspaceKind::Kv, &mut scrub).unwrap().is_some() {}
+        assert_eq!(state.key_count(), Some(9));
     }
 }

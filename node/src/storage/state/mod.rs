@@ -96,6 +96,7 @@ pub struct State {
     /// Bytes written to the event log, plus bytes written by the engines of earlier generations.
     other_bytes_written: AtomicU64,
     applied_bytes: AtomicU64,
+    partial_commits: AtomicU64,
     /// The state at the last request to compare the replicas, until the healer takes it.
     checkpoint: Mutex<Option<Checkpoint>>,
     /// The log index of that request, or 0 if none was applied since the start.
@@ -189,6 +190,7 @@ impl State {
             history_guards: Arc::default(),
             other_bytes_written: AtomicU64::new(0),
             applied_bytes: AtomicU64::new(0),
+            partial_commits: AtomicU64::new(0),
             checkpoint: Mutex::default(),
             stopped_by_corruption: AtomicBool::new(false),
             checkpoint_index: watch::Sender::new(0),
@@ -304,7 +306,7 @@ impl State {
         let generation = self.current_generation();
         applier.applied = AppliedState { revision, log_time_ms, ..AppliedState::from_position(position) };
         let mut batch = Applier::new(self, &generation, &mut applier);
-        // Give the restored state the cluster version of the previous release. The first leader then raises it to the
+        // Give the restored state the previous cluster version. The first leader then raises it to the
         // newest version, unless `--hold-version` prevents that.
         batch.raise_cluster_version(ClusterVersion::PREVIOUS)?;
         items(&mut |item| batch.load_backup_item(item))?;
@@ -530,6 +532,11 @@ impl State {
     /// Returns the total size of the keys and values applied since the state was opened.
     pub fn applied_bytes(&self) -> u64 {
         self.applied_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Returns how many batches were committed in the middle of an entry. It rises while a large delete is applied.
+    pub fn partial_commits(&self) -> u64 {
+        self.partial_commits.load(Ordering::Relaxed)
     }
 
     /// Returns the free space that the next merge needs, since the old tables are deleted only afterwards. Returns 0

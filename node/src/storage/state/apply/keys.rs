@@ -219,7 +219,6 @@ impl Applier<'_> {
             }
         };
         let stored = self.store_key_row(&put.key, row)?;
-        self.batch.added_keys += i64::from(before.is_none());
         self.record_event(false, &put.key, &stored, previous.as_deref().unwrap_or_default());
         Ok(())
     }
@@ -272,7 +271,6 @@ impl Applier<'_> {
         }
         self.record_event(true, key, &earlier.unwrap_or_else(|| Deletion::default().encode()), &previous);
         self.set_row(rows::row_name(KEY, key), None);
-        self.batch.added_keys -= 1;
         Ok(())
     }
 

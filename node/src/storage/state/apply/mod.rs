@@ -98,8 +98,6 @@ struct Batch {
     timers: Vec<(LeaseId, Option<Timer>)>,
     /// Whether any revision in the batch changes more than one key.
     has_multi_key_revision: bool,
-    /// The number of keys created, minus the number deleted.
-    added_keys: i64,
 }
 
 impl Batch {
@@ -248,7 +246,9 @@ impl<'a> Applier<'a> {
         // beyond its size limit. Because trimming blocks, check for that only when the append had to block anyway.
         let mut excess = None;
         if let Some((start, records)) = batch.events {
-            let may_block = engine.append_events(start, records.into())?;
+            let records = Bytes::from(records);
+            let may_block = engine.append_events(start, records.clone())?;
+            self.generation.key_counters.add_events(start.address, &records);
             if may_block {
                 excess = self.state.emergency_revision_to_trim_to();
             }
@@ -264,7 +264,6 @@ impl<'a> Applier<'a> {
             .avoid_cache
             .fetch_or(batch.has_multi_key_revision || applied.is_write_partially_applied(), Ordering::SeqCst);
         engine.commit(&batch.rows, applied.position)?;
-        self.generation.key_count.add(batch.added_keys);
         for (row, value) in batch.rows {
             if let Some(key) = row.strip_prefix(&[KEY]) {
                 let whole = value.map(|stored| batch.full_rows.remove(&row).unwrap_or(stored));
@@ -315,6 +314,7 @@ impl<'a> Applier<'a> {
         if self.batch.size() > PART_BYTES {
             self.applier_state.applied.part = Some(self.part.clone());
             self.commit()?;
+            self.state.partial_commits.fetch_add(1, Ordering::Relaxed);
         }
         Ok(())
     }

@@ -24,7 +24,7 @@ use muster_cluster::world;
 pub(in crate::storage) use self::garbage::MaintenanceBacklog;
 use super::StateError;
 use super::engine::Engine;
-use super::key_count::KeyCount;
+use super::key_count::KeyCounters;
 use super::reclaim::WAITING_FOR_SNAPSHOT;
 use super::rows::{APPLIED, AppliedState, DROPPED, parse_applied_state};
 use crate::model::ReadError;
@@ -37,7 +37,7 @@ pub(in crate::storage) struct Generation {
     pub(super) number: u64,
     pub(in crate::storage) dir: PathBuf,
     engine: Option<Engine>,
-    pub(super) key_count: KeyCount,
+    pub(super) key_counters: KeyCounters,
     /// Whether this generation's keys were discarded to make room for a snapshot. The [`DROPPED`] row persists this
     /// flag.
     pub(in crate::storage) is_dropped: bool,
@@ -103,7 +103,7 @@ impl Generation {
             number,
             dir,
             engine: Some(engine),
-            key_count: KeyCount::default(),
+            key_counters: KeyCounters::default(),
             is_dropped,
             delete_on_drop: AtomicBool::new(false),
             _lock: lock,

@@ -74,6 +74,12 @@ impl<'a> Record<'a> {
         Some(Self { at, is_delete: bytes[24] == 1, key, row, previous })
     }
 
+    /// Returns 1 if the event created its key, -1 if it deleted the key, and 0 otherwise.
+    pub(in crate::storage::state) fn added_keys(&self) -> i64 {
+        let existed = !self.previous.is_empty();
+        i64::from(!self.is_delete) - i64::from(existed)
+    }
+
     /// Returns the number of bytes that the record's rows occupy in the value log.
     pub(in crate::storage::state) fn len_in_value_log(&self) -> usize {
         len_in_value_log(self.row) + len_in_value_log(self.previous)

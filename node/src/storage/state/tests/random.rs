@@ -226,6 +226,7 @@ impl Run {
         let applied = self.state.lock_applier().unwrap().applied.clone();
         if applied.is_write_partially_applied() {
             self.note("crash in the middle of a write");
+            self.state.update_key_counters().unwrap();
         }
         self.check_latest();
         resumed.into_iter().for_each(|(keys, from)| self.watch(keys, from));
@@ -251,6 +252,8 @@ impl Run {
         let latest = normal_page(page(&self.state, &everything()));
         let expected = self.model.at(latest.revision);
         assert_eq!(latest.items, Vec::from_iter(expected.clone()));
+        let count = self.state.reader().unwrap().view_at_revision(None).unwrap().count_keys(&Keys::ALL, None);
+        assert_eq!(count, Ok(expected.len() as u64));
         for key in KEYS {
             assert_eq!(self.state.get(key).unwrap().0.as_ref().map(normal).as_ref(), expected.get(key));
         }
@@ -269,6 +272,7 @@ impl Run {
                 "{query:?}"
             );
         }
+        self.check_counts(&reader);
         let key = self.key();
         let changes = self.model.events_of(&Keys::One(key.clone()), floor + 1).into_iter().rev();
         let versions = reader
@@ -290,6 +294,21 @@ impl Run {
             self.model.leases.contains_key(&id).then(|| with(id).collect())
         );
         assert_eq!(self.state.lock_lessor().count(), self.model.leases.len() + with(OF_A_KEY).count());
+    }
+
+    /// Compares counts with plain scans.
+    fn check_counts(&mut self, reader: &Reader) {
+        for _ in 0..8 {
+            let is_old = !self.one_in(4);
+            let query = PageQuery { limit: KEYS.len(), ..self.query(is_old) };
+            let view = reader.view_at_revision(query.revision);
+            let count = view.and_then(|view| view.count_keys(&query.keys, query.start_after.as_deref()));
+            assert_eq!(count, reader.read_page(&query).map(|page| page.items.len() as u64), "{query:?}");
+        }
+        if let Some(count) = self.state.key_count() {
+            assert_eq!(count, self.model.at(self.model.revision).len() as u64);
+            self.note("all keys counted");
+        }
     }
 
     fn watch(&mut self, keys: Keys, from: u64) {
@@ -381,7 +400,8 @@ impl Run {
                     self.note("collected values");
                 }
             }
-            _ => {}
+            36 => drop(self.state.current_generation().recount_span(&self.key()).unwrap()),
+            _ => self.state.update_key_counters().unwrap(),
         }
         self.check_reads();
     }
@@ -403,5 +423,5 @@ async fn the_state_agrees_with_the_model() {
         seen = std::mem::take(&mut run.seen);
     }
     eprintln!("{seen:?}");
-    assert_eq!(seen.len(), 7, "a situation did not occur: {seen:?}");
+    assert_eq!(seen.len(), 8, "a situation did not occur: {seen:?}");
 }

@@ -12,6 +12,8 @@
 //! So a read at an old revision takes one step for each change of the key since then. Scans read a large value only
 //! if their visitor asks for it.
 
+mod count;
+
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::sync::Arc;
 use std::sync::atomic::AtomicI64;
@@ -75,7 +77,7 @@ impl ScanBudget {
     }
 
     /// Deducts `bytes` from the budget. The last read may exceed the budget, so that even a very large key can be read.
-    fn consume_bytes(&self, bytes: usize) -> Result<(), ReadError> {
+    pub(super) fn consume_bytes(&self, bytes: usize) -> Result<(), ReadError> {
         if self.left.fetch_sub(bytes as i64, Relaxed) > 0 { Ok(()) } else { Err(ReadError::Interrupted) }
     }
 
@@ -493,25 +495,6 @@ impl RevisionView<'_> {
             Ok(Continue(()))
         })?;
         Ok(page)
-    }
-
-    /// Counts the keys in `keys` that sort after `after`.
-    pub fn count_keys(&self, keys: &Keys, after: Option<&[u8]>) -> Result<u64, ReadError> {
-        let reader = self.reader;
-        let mut count = 0;
-        if self.oldest == reader.revision() && !reader.applied.is_write_partially_applied() {
-            for row in reader.snapshot.scan_range(&rows::row_name_range(&[KEY], keys, after)) {
-                let (name, row) = row?;
-                reader.budget.consume_bytes(name.len() + row.len())?;
-                count += 1;
-            }
-        } else {
-            self.scan(keys, after, |_| {
-                count += 1;
-                Ok(Continue(()))
-            })?;
-        }
-        Ok(count)
     }
 
     /// Calls `visit` in order for each key in `keys` that sorts after `after`.

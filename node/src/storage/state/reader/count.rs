@@ -1,0 +1,71 @@
+//! Counts keys, with the help of the [counters](crate::storage::state::key_count).
+
+use std::ops::ControlFlow::Continue;
+
+use super::RevisionView;
+use crate::model::kv::keys::Span;
+use crate::model::{Keys, ReadError};
+use crate::storage::state::rows::{self, KEY};
+
+impl RevisionView<'_> {
+    /// Counts the keys in `keys` that sort after `after`.
+    pub fn count_keys(&self, keys: &Keys, after: Option<&[u8]>) -> Result<u64, ReadError> {
+        let mut range = Span::from_keys(keys);
+        if let Some(after) = after {
+            range.start = range.start.max([after, &[0]].concat().into());
+        }
+        let Some((middle, mut count)) = self.count_from_counters(&range)? else {
+            return self.count_by_scan(keys, after);
+        };
+        count += self.count_by_scan(&Keys::Range { start: range.start, end: Some(middle.start) }, None)?;
+        if let Some(start) = middle.end {
+            count += self.count_by_scan(&Keys::Range { start, end: range.end }, None)?;
+        }
+        Ok(count)
+    }
+
+    /// Returns the part of `range` that the counters cover, and its number of keys. Returns `None` if the counters
+    /// cannot help, or if a scan is faster.
+    fn count_from_counters(&self, range: &Span) -> Result<Option<(Span, u64)>, ReadError> {
+        let generation = &self.reader.generation;
+        let (Some(revision), Some(history)) = (self.revision(), self.reader.applied.history) else { return Ok(None) };
+        let Some(counted) = generation.key_counters.sum_within(range) else { return Ok(None) };
+
+        // Take back the events after this view's revision.
+        let first_event = if self.sees_latest_rows() {
+            history.end
+        } else {
+            let Some(start) = generation.engine()?.event_log().find_revision(revision + 1) else { return Ok(None) };
+            start.address
+        };
+        let events = first_event..counted.history_end.max(history.end);
+        let event_bytes = events.end.saturating_sub(events.start);
+        if event_bytes > counted.max_event_bytes {
+            return Ok(None);
+        }
+        let added = generation.count_added_keys(&counted.span.clone().into(), events, revision, &self.reader.budget)?;
+        Ok(added.map(|added| (counted.span, (counted.count - added) as u64)))
+    }
+
+    fn count_by_scan(&self, keys: &Keys, after: Option<&[u8]>) -> Result<u64, ReadError> {
+        let mut count = 0;
+        if self.sees_latest_rows() {
+            for row in self.reader.snapshot.scan_range(&rows::row_name_range(&[KEY], keys, after)) {
+                let (name, row) = row?;
+                self.reader.budget.consume_bytes(name.len() + row.len())?;
+                count += 1;
+            }
+        } else {
+            self.scan(keys, after, |_| {
+                count += 1;
+                Ok(Continue(()))
+            })?;
+        }
+        Ok(count)
+    }
+
+    /// Returns whether no row of the reader's snapshot is newer than this view.
+    fn sees_latest_rows(&self) -> bool {
+        self.oldest == self.reader.revision() && !self.reader.applied.is_write_partially_applied()
+    }
+}
