@@ -226,8 +226,11 @@ pub(super) struct Deletion {
 }
 
 impl Deletion {
-    pub(super) fn encode(self) -> Bytes {
-        [self.revision.to_le_bytes(), self.address.to_le_bytes()].concat().into()
+    pub(super) fn encode(self) -> [u8; 16] {
+        let mut bytes = [0; 16];
+        bytes[..8].copy_from_slice(&self.revision.to_le_bytes());
+        bytes[8..].copy_from_slice(&self.address.to_le_bytes());
+        bytes
     }
 
     pub(super) fn parse(mut bytes: &[u8]) -> Option<Self> {

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::Applier;
+use super::{Applier, bulk_delete};
 use crate::model::{
     ClusterVersion, Compare, Cursor, Keys, Lifetime, MAX_STORED_BYTES, Operation, Outcome, Put, Rejection, Step, Txn,
     Versioned,
@@ -259,19 +259,25 @@ impl Applier<'_> {
 
     fn delete_key(&mut self, key: &[u8], (previous, head): Row) -> Result<(), StateError> {
         self.move_key_between_leases(key, head.lease, None)?;
-        let revision = self.applier_state.applied.revision + 1;
-        let mut earlier = None;
-        if let Some(address) = self.next_event_address() {
-            let row = rows::row_name(DELETED, key);
-            earlier = self.get_row(&row)?;
-            self.set_row(row, Some(Deletion { revision, address }.encode()));
+        let name = rows::row_name(DELETED, key);
+        let earlier = self.get_row(&name)?;
+        if let Some(deletion) = self.record_delete(key, earlier.as_deref(), &previous) {
+            self.set_row(name, Some(Bytes::copy_from_slice(&deletion.encode())));
         }
+        self.set_row(rows::row_name(KEY, key), None);
+        Ok(())
+    }
+
+    /// Records the event of deleting the row `previous`. `earlier` is the key's last [`Deletion`]. Returns the new one,
+    /// or `None` if the history is not enabled yet.
+    pub(super) fn record_delete(&mut self, key: &[u8], earlier: Option<&[u8]>, previous: &[u8]) -> Option<Deletion> {
+        let revision = self.applier_state.applied.revision + 1;
+        let deletion = self.next_event_address().map(|address| Deletion { revision, address });
         if let Some(history) = &mut self.applier_state.applied.history {
             history.last_delete = revision;
         }
-        self.record_event(true, key, &earlier.unwrap_or_else(|| Deletion::default().encode()), &previous);
-        self.set_row(rows::row_name(KEY, key), None);
-        Ok(())
+        self.record_event(true, key, earlier.unwrap_or(&Deletion::default().encode()), previous);
+        deletion
     }
 
     /// Deletes all keys in `keys`, and returns how many were deleted.
@@ -282,11 +288,14 @@ impl Applier<'_> {
             return Ok(1);
         }
         let mut range = rows::row_name_range(&[KEY], keys, None);
-        while !range.is_empty() {
-            for (name, row) in self.read_next_rows(&mut range, ROWS_PER_READ)? {
+        while !range.is_empty() && self.part.deleted < bulk_delete::MIN_KEYS as u64 {
+            for (name, row) in self.read_next_rows(&mut range, ROWS_PER_READ.min(bulk_delete::MIN_KEYS))? {
                 let row = self.parse_row_header(&name, row)?;
                 self.delete_key_and_count(&name[1..], row)?;
             }
+        }
+        while !range.is_empty() {
+            self.delete_next_part_in_bulk(&mut range)?;
         }
         Ok(std::mem::take(&mut self.part.deleted))
     }

@@ -8,6 +8,7 @@
 //! history, so they never see half of a write.
 
 mod access;
+mod bulk_delete;
 mod keys;
 mod leases;
 mod retries;
@@ -24,6 +25,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 pub(super) use self::sessions::Sessions;
+use super::engine::SortedRows;
 use super::generation::Generation;
 use super::history::event_log::EventLogPosition;
 use super::history::record::Record;
@@ -87,6 +89,8 @@ pub(super) struct Applier<'a> {
 struct Batch {
     /// The changed rows. `None` removes a row.
     rows: BTreeMap<Vec<u8>, Option<Bytes>>,
+    /// The rows of a [bulk delete](bulk_delete). They are set just before the commit, because reads ignore them.
+    bulk_rows: Option<SortedRows>,
     /// The complete contents of the rows that were moved to the value log, for which `rows` holds only a stub. They are
     /// needed to update the row cache.
     full_rows: BTreeMap<Vec<u8>, Bytes>,
@@ -240,19 +244,12 @@ impl<'a> Applier<'a> {
             self.set_row(row, value);
         }
         self.state.session_count.store(self.applier_state.sessions.count(), Ordering::Relaxed);
+        // Append the events before committing the rows that point to them. Also trim the history if it has grown far
+        // beyond its size limit. Because trimming blocks, check for that only when this commit has to block anyway.
+        let may_block = self.append_pending_events()? || self.batch.bulk_rows.is_some();
         let mut batch = std::mem::take(&mut self.batch);
         let engine = self.generation.engine()?;
-        // Append the events before committing the rows that point to them. Also trim the history if it has grown far
-        // beyond its size limit. Because trimming blocks, check for that only when the append had to block anyway.
-        let mut excess = None;
-        if let Some((start, records)) = batch.events {
-            let records = Bytes::from(records);
-            let may_block = engine.append_events(start, records.clone())?;
-            self.generation.key_counters.add_events(start.address, &records);
-            if may_block {
-                excess = self.state.emergency_revision_to_trim_to();
-            }
-        }
+        let excess = if may_block { self.state.emergency_revision_to_trim_to() } else { None };
         if let Some(revision) = excess {
             self.advance_history_start(revision);
         }
@@ -263,7 +260,12 @@ impl<'a> Applier<'a> {
         self.state
             .avoid_cache
             .fetch_or(batch.has_multi_key_revision || applied.is_write_partially_applied(), Ordering::SeqCst);
-        engine.commit(&batch.rows, applied.position)?;
+        if let Some(bulk_rows) = batch.bulk_rows {
+            engine.commit_in_bulk(bulk_rows, &batch.rows, applied.position)?;
+            self.state.cache.clear();
+        } else {
+            engine.commit(&batch.rows, applied.position)?;
+        }
         for (row, value) in batch.rows {
             if let Some(key) = row.strip_prefix(&[KEY]) {
                 let whole = value.map(|stored| batch.full_rows.remove(&row).unwrap_or(stored));
@@ -284,6 +286,15 @@ impl<'a> Applier<'a> {
             engine.event_log().delete_segments_before(revision);
         }
         Ok(self.cluster_rows_changed)
+    }
+
+    /// Moves the batch's events to the event log. Returns whether that had to write to disk.
+    fn append_pending_events(&mut self) -> Result<bool, StateError> {
+        let Some((start, records)) = self.batch.events.take() else { return Ok(false) };
+        let records = Bytes::from(records);
+        let has_written = self.generation.engine()?.append_events(start, records.clone())?;
+        self.generation.key_counters.add_events(start.address, &records);
+        Ok(has_written)
     }
 
     /// Moves the start of this node's history forward to `revision`. Older event files may be deleted once the next
@@ -311,11 +322,13 @@ impl<'a> Applier<'a> {
     /// Commits in the middle of an entry if the batch is large. Call this only at points where [`Self::part`] holds
     /// everything needed to resume after a crash.
     fn commit_partial_entry_if_batch_is_large(&mut self) -> Result<(), StateError> {
-        if self.batch.size() > PART_BYTES {
-            self.applier_state.applied.part = Some(self.part.clone());
-            self.commit()?;
-            self.state.partial_commits.fetch_add(1, Ordering::Relaxed);
-        }
+        if self.batch.size() > PART_BYTES { self.commit_partial_entry() } else { Ok(()) }
+    }
+
+    fn commit_partial_entry(&mut self) -> Result<(), StateError> {
+        self.applier_state.applied.part = Some(self.part.clone());
+        self.commit()?;
+        self.state.partial_commits.fetch_add(1, Ordering::Relaxed);
         Ok(())
     }
 

@@ -7,12 +7,12 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use bytes::Bytes;
 use lsm_tree::compaction::{CompactionStrategy, Leveled};
 use lsm_tree::{AbstractTree, AnyTree, InternalValue, SequenceNumberCounter, ValueType};
 use muster_listener::IoCause;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
+use super::Rows;
 use super::pace::WriteThrottle;
 use super::view::{Memtable, Tables, View};
 use crate::storage::Position;
@@ -107,11 +107,19 @@ pub(super) struct EngineStatus {
 }
 
 impl EngineStatus {
-    /// Returns whether the memtable's size has reached its limit multiplied by `times`.
+    pub(super) fn insert_batch(&mut self, rows: &Rows, position: Option<Position>) {
+        for (row, value) in rows {
+            self.view.memtable.insert(row, value.clone());
+        }
+        self.committed =
+            BatchPosition { batches: self.committed.batches + 1, position: position.or(self.committed.position) };
+    }
+
+    /// Returns whether the memtable is closed, or its size has reached its limit multiplied by `times`.
     pub(super) fn is_memtable_full(&self, cache_bytes: u64, times: u64) -> bool {
         let limit =
             (self.view.tables.bytes / TABLES_SHARE).min(cache_bytes / CACHE_SHARE).clamp(MIN_MEMTABLE, MAX_MEMTABLE);
-        self.view.memtable.bytes >= times * limit
+        self.view.memtable.is_closed || self.view.memtable.bytes >= times * limit
     }
 
     /// Returns whether writers must stall because flushes are behind and the memtable has reached twice its limit.
@@ -151,7 +159,7 @@ impl EngineShared {
             status.view.sealed = std::mem::take(&mut status.view.memtable);
             // Wake any stalled writers, since there is an empty memtable now.
             self.changed.notify_all();
-            (status.view.sealed.rows.clone(), status.committed)
+            (status.view.sealed.clone(), status.committed)
         };
         // The rows point into the event log and the value log, so both logs must be durable before the rows are.
         self.events.sync()?;
@@ -160,10 +168,10 @@ impl EngineShared {
         let number = self.sequence_numbers.next();
         let mut steps = self.throttle.start_throttled_write();
         let rows = rows.iter().map(|(row, value)| {
-            steps.record_write_and_throttle(row.len() + value.as_ref().map_or(0, Bytes::len))?;
+            steps.record_write_and_throttle(row.len() + value.map_or(0, <[u8]>::len))?;
             Ok(match value {
-                Some(value) => InternalValue::from_components(row.clone(), &value[..], number, ValueType::Value),
-                None => InternalValue::new_tombstone(row.clone(), number),
+                Some(value) => InternalValue::from_components(row, value, number, ValueType::Value),
+                None => InternalValue::new_tombstone(row, number),
             })
         });
         if let Some((tables, _)) = self.tree.flush_to_tables(rows)? {

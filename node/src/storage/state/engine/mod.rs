@@ -17,6 +17,7 @@
 mod background;
 mod pace;
 mod snapshot;
+mod sorted_rows;
 mod verify;
 mod view;
 
@@ -37,6 +38,7 @@ pub(super) use self::background::MAX_MERGE_BYTES;
 use self::background::{BatchPosition, EngineShared, EngineStatus};
 use self::pace::{MergeFilterFactory, WriteThrottle};
 pub(in crate::storage) use self::snapshot::{RowIter, Snapshot};
+pub(super) use self::sorted_rows::SortedRows;
 pub(in crate::storage) use self::verify::TableCheck;
 use self::view::{Memtable, Tables, View};
 use super::StateError;
@@ -235,19 +237,39 @@ impl Engine {
             shared.wait_for_background_work(&mut status);
         }
         status.check_not_failed()?;
-        for (row, value) in rows {
-            status.view.memtable.insert(row, value.clone());
-        }
-        status.committed =
-            BatchPosition { batches: status.committed.batches + 1, position: position.or(status.committed.position) };
+        status.insert_batch(rows, position);
         let is_full = status.is_memtable_full(shared.cache_bytes, 1);
-        let is_flushing = !status.view.sealed.rows.is_empty();
+        let is_flushing = !status.view.sealed.is_empty();
         shared.throttle.skip_pauses.store(is_full && is_flushing || status.backpressure_delay().is_some(), Relaxed);
         // Wake the background threads if a flush or an fsync is due. A flush in progress needs no wakeup, because its
         // thread checks for more work when it finishes.
         if is_full && !is_flushing || shared.values.needs_sync() {
             shared.wake_background_threads(&mut status);
         }
+        Ok(())
+    }
+
+    /// Commits `bulk_rows` and `rows` as one batch, which starts a new memtable. Blocks until the flush of the current
+    /// memtable has begun. No other writer may commit meanwhile.
+    pub(super) fn commit_in_bulk(
+        &self,
+        bulk_rows: SortedRows,
+        rows: &Rows,
+        position: Option<Position>,
+    ) -> Result<(), StateError> {
+        let shared = &self.shared;
+        shared.throttle.skip_pauses.store(true, Relaxed);
+        let mut status = shared.status.lock();
+        status.view.memtable.is_closed = !status.view.memtable.is_empty();
+        shared.wake_background_threads(&mut status);
+        while status.writers_must_stall(shared.cache_bytes) {
+            shared.wait_for_background_work(&mut status);
+        }
+        status.check_not_failed()?;
+        assert!(status.view.memtable.is_empty(), "another writer has committed during a bulk commit");
+        status.view.memtable = Memtable::closed_with_bulk_rows(bulk_rows);
+        status.insert_batch(rows, position);
+        shared.wake_background_threads(&mut status);
         Ok(())
     }
 

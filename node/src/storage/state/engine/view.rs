@@ -13,6 +13,8 @@ use imbl::OrdMap;
 use lsm_tree::table::filter::standard_bloom::Builder as Filter;
 use lsm_tree::{AbstractTree, AnyTree, InternalValue, SeqNo, Slice, TableId, Tree};
 
+use super::sorted_rows::{RowRef, SortedRows};
+
 /// The memory overhead of a row in a memtable, in addition to its name and value.
 const OVERHEAD: u64 = 128;
 
@@ -33,8 +35,13 @@ pub(super) struct View {
 /// rarely follows a pointer.
 #[derive(Clone, Default)]
 pub(super) struct Memtable {
-    pub(super) rows: OrdMap<Slice, Option<Bytes>>,
+    rows: OrdMap<Slice, Option<Bytes>>,
+    /// The rows of a bulk commit. None of them is also in `rows`.
+    bulk_rows: Option<Arc<SortedRows>>,
+    /// The memory of `rows`.
     pub(super) bytes: u64,
+    /// Whether the memtable accepts no more batches, and is to be flushed whatever its size.
+    pub(super) is_closed: bool,
 }
 
 /// A set of tables. Their files are not deleted while it exists.
@@ -80,6 +87,39 @@ impl Tables {
 }
 
 impl Memtable {
+    pub(super) fn closed_with_bulk_rows(rows: SortedRows) -> Self {
+        Self { bulk_rows: Some(Arc::new(rows)), is_closed: true, ..Self::default() }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.rows.is_empty() && self.bulk_rows.is_none()
+    }
+
+    /// Iterates over all rows in order.
+    pub(super) fn iter(&self) -> impl Iterator<Item = RowRef<'_>> {
+        let mut rows = self.rows.iter().map(|(name, value)| (&name[..], value.as_deref())).peekable();
+        let mut bulk_rows = self.bulk_rows.iter().flat_map(|rows| rows.iter()).peekable();
+        std::iter::from_fn(move || match (rows.peek(), bulk_rows.peek()) {
+            (Some((name, _)), Some((bulk_name, _))) if name < bulk_name => rows.next(),
+            (_, Some(_)) => bulk_rows.next(),
+            (_, None) => rows.next(),
+        })
+    }
+
+    fn get(&self, row: &[u8]) -> Option<Option<Bytes>> {
+        if let Some(value) = self.rows.get(row) {
+            return Some(value.clone());
+        }
+        let (_, value) = self.bulk_rows.as_ref()?.first_between(Bound::Included(row), Bound::Included(row))?;
+        Some(value.map(Bytes::copy_from_slice))
+    }
+
+    fn first_between(&self, start: Bound<&[u8]>, end: Bound<&[u8]>) -> Option<RowRef<'_>> {
+        let row = self.rows.range::<_, [u8]>((start, end)).next().map(|(name, value)| (&name[..], value.as_deref()));
+        let bulk_row = self.bulk_rows.as_ref().and_then(|rows| rows.first_between(start, end));
+        row.into_iter().chain(bulk_row).min()
+    }
+
     pub(super) fn insert(&mut self, row: &[u8], value: Option<Bytes>) {
         let size = |value: &Option<Bytes>| value.as_ref().map_or(0, Bytes::len) as u64;
         self.bytes += size(&value);
@@ -92,7 +132,7 @@ impl Memtable {
 
 impl View {
     pub(super) fn get_from_memory(&self, row: &[u8]) -> Option<Option<Bytes>> {
-        self.memtable.rows.get(row).or_else(|| self.sealed.rows.get(row)).cloned()
+        self.memtable.get(row).or_else(|| self.sealed.get(row))
     }
 
     pub(super) fn get(&self, row: &[u8]) -> lsm_tree::Result<Option<Bytes>> {
@@ -131,7 +171,7 @@ impl Iterator for ViewRows {
                 self.tables.next();
             }
             if let (row, Some(value)) = self.memory.next()? {
-                return Some(Ok((row, value[..].into())));
+                return Some(Ok((row, value)));
             }
         }
     }
@@ -144,14 +184,15 @@ struct MemoryRows {
 }
 
 impl Iterator for MemoryRows {
-    type Item = (Slice, Option<Bytes>);
+    type Item = (Slice, Option<Slice>);
 
     fn next(&mut self) -> Option<Self::Item> {
         let start = self.range.0.as_ref().map(|row| &row[..]);
         let end = self.range.1.as_ref().map(|row| &row[..]);
-        let firsts = self.memtables.iter().filter_map(|memtable| memtable.rows.range::<_, [u8]>((start, end)).next());
+        let firsts = self.memtables.iter().filter_map(|memtable| memtable.first_between(start, end));
         // If both memtables have a row, the first memtable wins.
-        let (row, value) = firsts.min_by_key(|(row, _)| *row).map(|(row, value)| (row.clone(), value.clone()))?;
+        let (row, value) =
+            firsts.min_by_key(|(row, _)| *row).map(|(row, value)| (Slice::from(row), value.map(Slice::from)))?;
         self.range.0 = Bound::Excluded(row.clone());
         Some((row, value))
     }

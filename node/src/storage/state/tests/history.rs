@@ -44,7 +44,7 @@ fn a_delete_beyond_the_size_limit_drops_its_own_first_events() {
     let state = with_history(&dir);
     fill(&state, 1, 40, &"v".repeat(20_000));
     state.set_history_size_limit(100_000);
-    state.lock_applier().unwrap().crash_after = Some(20);
+    state.lock_applier().unwrap().crash_after = Some(4);
     let delete = || [entry(2, 0, vec![plain(delete_prefix("p/"))])];
     state.apply(&delete()).unwrap_err();
     let copy = crashed_copy(&dir);

@@ -105,3 +105,48 @@ fn configuration_and_membership_are_kept() {
     let progress = ApplyProgress { applied: Some(Position { term: 1, index: 1 }), ..ApplyProgress::default() };
     assert_eq!(*state.subscribe_progress().borrow(), progress);
 }
+
+#[test]
+fn a_bulk_delete_keeps_earlier_deletes_and_leases_through_a_crash_at_any_batch() {
+    let fill = || {
+        let with_ttl = |key| Put { lifetime: crate::model::Lifetime::Ttl(1_000), ..Put::new(key, "leased") }.into();
+        let names = (0..200).map(|key| format!("k/{key:03}"));
+        Vec::from_iter(names.map(|key| plain(if key.ends_with('7') { with_ttl(key) } else { put(&key, "plain") })))
+    };
+    let log = [
+        entry(1, 0, fill()),
+        entry(2, 0, vec![plain(delete_prefix("k/1")), plain(put("later", ""))]),
+        entry(3, 0, fill()),
+    ];
+    let last = [entry(4, 0, vec![plain(put("k/200", "")), plain(delete_prefix("k/"))])];
+    for batches in 0.. {
+        let dir = tempfile::tempdir().unwrap();
+        let mut state = with_history(&dir);
+        let mut pages = Vec::new();
+        for entry in log.chunks(1) {
+            state.apply(entry).unwrap();
+            pages.push(page(&state, &everything()));
+        }
+        state.lock_applier().unwrap().crash_after = Some(batches);
+        let outcomes = state.apply(&last);
+        let has_crashed = outcomes.is_err();
+        if has_crashed {
+            assert!(keys(&state, &everything()).len() > 200, "a part of the delete is visible");
+            state.current_generation().engine().unwrap().flush().unwrap();
+            drop(state);
+            state = open(&dir);
+        }
+        state.update_key_counters().unwrap();
+        let outcomes = outcomes.or_else(|_| state.apply(&last)).unwrap();
+        assert!(matches!(outcomes[0].last(), Some(Outcome::PrefixDeleted { deleted: 201, .. })), "{outcomes:?}");
+        assert_eq!(keys(&state, &everything()), ["later"]);
+        assert_eq!((state.get(b"k/199").unwrap().0, state.key_count()), (None, Some(1)));
+        assert_eq!(state.lock_lessor().count(), 0);
+        for old in pages {
+            assert_eq!(page(&state, &PageQuery { revision: Some(old.revision), ..everything() }), old);
+        }
+        if !has_crashed {
+            return assert!(batches > 4, "the delete had too few parts");
+        }
+    }
+}
