@@ -23,7 +23,6 @@ use muster_etcd_wire::messages::{
 use muster_etcd_wire::{Code, Status};
 use parking_lot::Mutex;
 use prost::Message;
-use tokio::time::Instant;
 
 use super::{Call, Reply};
 use crate::model::kv::keys::Span;
@@ -57,8 +56,9 @@ struct RemainingKeys {
 
 /// Caches the key counts of recent listings.
 ///
-/// Kubernetes lists in pages, and each page reports the number of remaining keys. Counting them for every page would
-/// take quadratic time, so the node starts from an earlier page's count and subtracts the keys in between.
+/// Kubernetes lists in pages, and each page reports the number of remaining keys. The node starts from an earlier
+/// page's count and subtracts the keys in between. A new count would have to read all events since the listing began, or
+/// all keys shortly after a start, so the listing would take quadratic time.
 #[derive(Debug, Default)]
 pub(super) struct KeyCountCache(Mutex<VecDeque<CachedKeyCount>>);
 
@@ -118,7 +118,7 @@ pub(super) async fn reply_with_deleted_values(
     let own = query.clone();
     let read =
         move |reader: &Reader| own.read_range(&reader.view_at_guarded_revision(revision - 1)?, None, PIECE_BYTES);
-    let (first, rest) = call.app.keyspace.read_txn_results(revision, Instant::now() + call.timeout, read).await?;
+    let (first, rest) = call.app.keyspace.read_txn_results(revision, call.timeout, read).await?;
     // The delete has been applied, so from here on an error must not suggest that the call had no effect.
     let applied = |status: Status| {
         Status::new(

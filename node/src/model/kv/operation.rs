@@ -164,12 +164,20 @@ impl Operation {
         reads
     }
 
+    /// Returns whether the operation deletes a range, or the keys of a lease.
+    pub fn may_delete_many_keys(&self) -> bool {
+        match self {
+            Self::DeletePrefix(_) | Self::Revoke(_) => true,
+            Self::Txn(txn) => txn.any_step(&|step| matches!(step, Step::Delete(Keys::Prefix(_) | Keys::Range { .. }))),
+            Self::Put(..) | Self::Delete(..) | Self::Grant { .. } | Self::Compact(_) => false,
+        }
+    }
+
     /// Returns whether applying the operation may take much longer than its size suggests.
     pub fn may_be_slow_to_apply(&self) -> bool {
-        let deletes_a_range = |step: &Step| matches!(step, Step::Delete(keys) if !matches!(keys, Keys::One(_)));
         match self {
             Self::DeletePrefix(_) | Self::Revoke(_) | Self::Compact(_) => true,
-            Self::Txn(txn) => txn.any_step(&deletes_a_range) || !self.data_read_when_applied().is_empty(),
+            Self::Txn(_) => self.may_delete_many_keys() || !self.data_read_when_applied().is_empty(),
             // A put without a value copies the stored value, which may be large.
             Self::Put(put, _) => put.value.is_none(),
             Self::Delete(..) | Self::Grant { .. } => false,

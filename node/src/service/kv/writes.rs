@@ -18,6 +18,9 @@ use crate::storage::disk_reads::read_with_deadline;
 use crate::storage::state::Reader;
 use crate::trace::{self, Phase};
 
+/// How long a large delete may make no progress before its outcome is reported as unknown.
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(5);
+
 impl Keyspace {
     /// Executes a put, delete or revoke, waiting up to `timeout` for a leader and its response.
     pub async fn write(&self, operation: Operation, origin: Origin, timeout: Duration) -> Result<Written, WriteError> {
@@ -46,7 +49,7 @@ impl Keyspace {
             let results = outcome.existed.into_iter().map(StepResult::Existed).collect();
             return Ok(TxnResult { revision: outcome.revision, path: outcome.path, results });
         }
-        self.read_txn_results(outcome.revision, deadline, move |reader| reader.read_txn_results(&txn, outcome.clone()))
+        self.read_txn_results(outcome.revision, timeout, move |reader| reader.read_txn_results(&txn, outcome.clone()))
             .await
     }
 
@@ -72,14 +75,14 @@ impl Keyspace {
     }
 
     /// Reads the results of the transaction that was applied at `revision`. This is the second half of
-    /// [`Self::run_txn`].
+    /// [`Self::run_txn`]. It has its own timeout, because a large delete may outlast the request's.
     pub async fn read_txn_results<T: Send + 'static>(
         &self,
         revision: u64,
-        deadline: Instant,
+        timeout: Duration,
         read: impl Fn(&Reader) -> Result<T, ReadError> + Send + Sync + 'static,
     ) -> Result<T, WriteError> {
-        let results = read_with_deadline(deadline, self.disk.scan(read)).await;
+        let results = read_with_deadline(Instant::now() + timeout, self.disk.scan(read)).await;
         results.map_err(|error| WriteError::NoResults(revision, error))
     }
 
@@ -187,7 +190,7 @@ impl Keyspace {
         &self,
         command: Command,
         mut origin: Origin,
-        deadline: Instant,
+        mut deadline: Instant,
     ) -> Result<Outcome, WriteError> {
         let _phase = trace::enter_phase(Phase::Commit);
         let mut leadership = self.view.subscribe_leadership();
@@ -199,7 +202,17 @@ impl Keyspace {
         if let Some(ticket) = &ticket {
             origin.mark = Some(RetryId::NodeSession(ticket.id()));
         }
+        let mut partial_commits = self.state.partial_commits();
         loop {
+            // A large delete takes effect however long it takes, so wait for its outcome while it makes progress.
+            if uncertain
+                && self.state.partial_commits() > partial_commits
+                && matches!(&command, Command::Kv(operation) if operation.may_delete_many_keys())
+            {
+                partial_commits = self.state.partial_commits();
+                deadline = deadline.max(Instant::now() + PROGRESS_TIMEOUT);
+            }
+
             // Check the deadline before proposing, because a timeout after the proposal would leave the outcome
             // unknown.
             if Instant::now() >= deadline {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use muster_e2e::cluster::SOON;
-use muster_e2e::etcd::{Etcd, connect, prefix, put, range, revision};
+use muster_e2e::etcd::{Etcd, connect, prefix, put, put_all, range, revision};
 use muster_e2e::{Cluster, eventually};
 use muster_etcd_wire::json::Json;
 use muster_etcd_wire::messages::*;
@@ -282,4 +282,38 @@ async fn the_first_leases_of_a_leader_keep_their_time() {
     let client = connect(cluster.endpoint(0)).await.unwrap();
     let request = LeaseTimeToLiveRequest { id: grant(&client, 90).await, keys: false };
     assert!(client.call_unary::<LeaseTimeToLiveResponse>(Method::LeaseTimeToLive, &request).await.unwrap().ttl < 90);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
+async fn a_delete_that_outlasts_its_timeout_succeeds_with_every_event() {
+    const KEYS: usize = 1_000_000;
+    let name = |number| format!("many/{number:07}");
+    let mut cluster = super::empty(3).await;
+    let follower = (cluster.leader().await + 1) % 3;
+    let client = connect(cluster.endpoint(follower)).await.unwrap();
+    put_all(&client, (0..KEYS).map(|number| (name(number), vec![7; 100].into()))).await;
+    let (mut stream, _) = watch(&client, WatchCreateRequest { fragment: true, ..watching("many/") }).await;
+
+    let delete = cluster.http.delete(cluster.nodes[follower].url("/kv?prefix=many/&timeout=1s"));
+    let count = RangeRequest { count_only: true, serializable: true, ..prefix("many/") };
+    let (deleted, ()) = tokio::join!(
+        delete.within(Duration::from_secs(120)).ok(),
+        eventually("no keys", Duration::from_secs(120), async || {
+            match range(&client, count.clone()).await.count as usize {
+                0 => Some(()),
+                KEYS => None,
+                count => panic!("the delete is not atomic: {count} keys were left"),
+            }
+        })
+    );
+    assert_eq!(deleted.json::<Value>()["deleted"], KEYS);
+    let mut received = 0;
+    while received < KEYS {
+        for event in next::<WatchResponse>(&mut stream).await.events {
+            let kv = event.kv.unwrap();
+            assert_eq!((kv.key, kv.mod_revision as u64), (name(received).into(), deleted.revision()));
+            received += 1;
+        }
+    }
 }
