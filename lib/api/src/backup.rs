@@ -114,7 +114,7 @@ pub fn read_format(file: &mut impl Read) -> io::Result<Option<u16>> {
 /// When the file cannot be read, or ends in the middle of the frame.
 pub fn read_frame(file: &mut impl Read) -> io::Result<Vec<u8>> {
     let mut read = |length: usize| {
-        let mut bytes = Vec::new();
+        let mut bytes = Vec::with_capacity(length.min(MAX_FRAME));
         file.take(length.min(MAX_FRAME) as u64).read_to_end(&mut bytes)?;
         if bytes.len() == length { Ok(bytes) } else { Err(io::Error::other("the file is incomplete or corrupt")) }
     };

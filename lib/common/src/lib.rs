@@ -15,3 +15,4 @@ pub mod metrics;
 pub mod progress;
 pub mod rate_limit;
 pub mod tls;
+pub mod worker;

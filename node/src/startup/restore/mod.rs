@@ -25,7 +25,7 @@ use muster_api::key::MAX_STORED_KEY;
 use muster_cluster::keyring::Keyring;
 use muster_cluster::world;
 use muster_common::archive::{PointFlags, is_archive};
-use muster_common::checksum::{Verified, Verifier};
+use muster_common::checksum::{CHUNK_BYTES, Verified, Verifier};
 use muster_common::progress::Progress;
 use muster_secret::SecretFile;
 
@@ -284,7 +284,7 @@ fn verify_and_open_file(mut file: File) -> io::Result<(BackupHeader, Source)> {
 
 fn open_backup_stream(stream: impl Read + 'static, size: Option<u64>) -> io::Result<(BackupHeader, Source)> {
     let stream: Box<dyn Read> = Box::new(Progress::wrap_stream("restoring", size, stream));
-    let mut file = Box::new(BufReader::new(Verifier::new(stream)));
+    let mut file = Box::new(BufReader::with_capacity(CHUNK_BYTES, Verifier::new(stream)));
     let other = || io::Error::other("it is not a Muster backup, and an etcd snapshot must be a regular file");
     let has_ring = read_format(&mut file)?.ok_or_else(other)? == FORMAT;
     Ok((backup::decode_next_frame(&mut file)?, Source::Backup { file, has_ring }))

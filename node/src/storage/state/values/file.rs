@@ -215,10 +215,19 @@ impl PackedFileWriter {
     }
 
     /// Completes the file, which covers the addresses up to `end`. The caller must fsync the directory.
-    pub(super) fn finish(mut self, end: u64) -> io::Result<ValueFile> {
+    pub(super) fn finish(self, end: u64) -> io::Result<ValueFile> {
+        self.finish_with_fsync(end, File::sync_all)
+    }
+
+    /// Like [`Self::finish`], but calls `fsync` to make the file durable.
+    pub(super) fn finish_with_fsync(
+        mut self,
+        end: u64,
+        fsync: impl FnOnce(&File) -> io::Result<()>,
+    ) -> io::Result<ValueFile> {
         self.writer.write_all(&encode_extent_index(&self.extents))?;
         self.writer.flush()?;
-        self.writer.get_ref().sync_all()?;
+        fsync(self.writer.get_ref())?;
         let path = self.dir.join(format!("{:020}-{end}-{}", self.start, self.bytes()));
         fs::rename(self.dir.join(UNFINISHED), &path)?;
         Ok(ValueFile::new(path, self.start, end, Some(self.extents.as_slice().into())))

@@ -36,6 +36,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
+use muster_common::worker::Worker;
 use parking_lot::Mutex;
 
 use self::collector::LastCollection;
@@ -323,7 +324,7 @@ impl ValueLog {
 
     /// Starts filling this empty log with the values of a snapshot.
     pub(in crate::storage) fn start_receiving_snapshot(&self) -> ValueReceiver {
-        ValueReceiver { dir: self.dir.clone(), packer: None }
+        ValueReceiver { dir: self.dir.clone(), packer: None, fsync: None }
     }
 }
 
@@ -332,13 +333,17 @@ impl ValueLog {
 pub(in crate::storage) struct ValueReceiver {
     dir: Arc<Path>,
     packer: Option<PackedFileWriter>,
+    /// Fsyncs the full files while the next ones arrive. They may get their final names before they are durable, because
+    /// a crash discards the whole snapshot.
+    fsync: Option<Worker<File>>,
 }
 
 impl ValueReceiver {
     pub(in crate::storage) fn add_value(&mut self, address: u64, value: &[u8]) -> io::Result<()> {
         let mut packer = self.take_or_create_file_writer(address)?;
         if packer.bytes() >= FILE {
-            packer.finish(address)?;
+            let fsync = self.fsync.get_or_insert_with(Worker::spawn_fsync);
+            packer.finish_with_fsync(address, |file| file.try_clone().map(|file| fsync.send(file)))?;
             packer = PackedFileWriter::create(&self.dir, address)?;
         }
         self.packer.insert(packer).add_value(address, value)
@@ -346,6 +351,9 @@ impl ValueReceiver {
 
     /// Completes the files for the addresses before `end`. The files are durable when this returns.
     pub(in crate::storage) fn finish(&mut self, end: u64) -> io::Result<()> {
+        if let Some(fsync) = self.fsync.take() {
+            fsync.finish()?;
+        }
         if end > 0 {
             self.take_or_create_file_writer(end)?.finish(end)?;
             sync_dir(&self.dir)?;

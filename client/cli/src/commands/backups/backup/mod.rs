@@ -1,9 +1,10 @@
 //! `muster backup`, `muster verify` and `muster restore`
 
 mod retention;
+mod writer;
 
 use std::fs::{self, File};
-use std::io::{self, ErrorKind, IsTerminal, Read, Seek, Write};
+use std::io::{self, ErrorKind, IsTerminal, Read, Write};
 use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 
@@ -19,6 +20,7 @@ use muster_common::flags;
 use muster_common::progress::Progress;
 use serde_json::json;
 
+use self::writer::VerifyingWriter;
 use crate::child::TerminationSignals;
 use crate::connect::ConnectOptions;
 use crate::failure::{Failure, Status};
@@ -157,21 +159,25 @@ impl Backup {
     /// Downloads to a hidden file in `dir`, verifies it, and only then renames it to its final name.
     async fn save_to_file(&self, client: &Client, dir: &Path) -> Result<(PathBuf, Summary), BackupError> {
         let mut attempts = 1;
-        let (mut partial, summary) = loop {
+        let (partial, summary) = loop {
             let partial = retention::create_partial_file(dir)?;
-            match self.download(client, &partial).await {
+            match self.download_to_file(client, partial.as_file()).await {
                 Err(error @ BackupError::Incomplete(_)) if attempts < ATTEMPTS => log::warn!("{error}; starting over"),
                 summary => break (partial, summary?),
             }
             attempts += 1;
         };
-        partial.as_file().sync_all()?;
-        partial.rewind()?;
-        verify_backup(&partial)?;
         let file = if self.file.is_dir() { dir.join(retention::backup_file_name(&summary)) } else { self.file.clone() };
         partial.persist(&file).map_err(io::Error::from)?;
         File::open(dir)?.sync_all()?;
         Ok((file, summary))
+    }
+
+    async fn download_to_file(&self, client: &Client, file: &File) -> Result<Summary, BackupError> {
+        let mut writer = VerifyingWriter::new(file);
+        let summary = self.download(client, &mut writer).await?;
+        writer.finish()?;
+        Ok(summary)
     }
 
     async fn download(&self, client: &Client, to: impl Write) -> Result<Summary, BackupError> {
