@@ -4,7 +4,7 @@
 //! version 0   a new cluster, until its first write
 //! version 1-3 releases 3.4 to 3.7, whose entries may still be in the log
 //! version 4   release 3.8: the log records wall-clock times, and backups can include the ring
-//! version 5   release 4.0: the setting `min_voters`, and peers that report their health
+//! version 5   releases 4.0 and 4.1: the setting `min_voters`, and peers that report their health
 //! ```
 //!
 //! - The version is replicated, and never decreases.
@@ -35,7 +35,7 @@ impl ClusterVersion {
     pub const OLDEST: Self = Self::V3_8;
     /// The newest version that this release supports.
     pub const NEWEST: Self = Self::V4_0;
-    /// The newest version that the previous release supports. `--hold-version` keeps the cluster at this version.
+    /// The version before [`Self::NEWEST`]. `--hold-version` keeps the cluster at this version.
     pub const PREVIOUS: Self = Self::V3_8;
     /// The name of the version in the replicated configuration.
     pub const SETTING: &str = "version";

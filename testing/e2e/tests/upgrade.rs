@@ -16,6 +16,7 @@ use muster_e2e::cluster::{SOON, own_loopback};
 use muster_e2e::figures::figure;
 use muster_e2e::http::{Answer, Http};
 use muster_e2e::{Cluster, History, Load, Plan, binaries, etcd, eventually};
+use muster_etcd_wire::messages::RangeRequest;
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, UdpSocket};
@@ -33,7 +34,11 @@ fn old(name: &str) -> PathBuf {
 
 /// A registry and three nodes of the previous release that agree on the members. Both keyspaces have `early`.
 async fn old_cluster() -> Cluster {
-    let mut cluster = Plan::new(3).args(&PATIENT).lay();
+    old_cluster_with(&[]).await
+}
+
+async fn old_cluster_with(args: &[&str]) -> Cluster {
+    let mut cluster = Plan::new(3).args(&PATIENT).args(args).lay();
     cluster.run_as(old);
     cluster.registry.start().await;
     cluster.start_all().await;
@@ -222,15 +227,22 @@ async fn users_retries_and_locks_survive_a_rolling_upgrade() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs the previous release"]
-async fn the_previous_release_gets_no_vote_in_a_new_cluster() {
-    let mut cluster = Plan::new(2).args(&PATIENT).start().await;
+async fn the_previous_release_agrees_on_the_keys_after_a_large_delete() {
+    let mut cluster = Plan::new(3).args(&PATIENT).start().await;
     has_new_version(&cluster).await;
-    let late = cluster.add(&[]);
-    cluster.nodes[late].process.run_as(old("muster-node"));
-    cluster.nodes[late].spawn();
-    let is_told = async || cluster.nodes[late].process.has_logged("needs a newer release").then_some(());
-    eventually("the old node learns why it cannot join", SOON, is_told).await;
-    assert_eq!(cluster.status(0).await.voters.len(), 2);
+    let client = etcd::connect(cluster.endpoint(0)).await.unwrap();
+    etcd::put_all(&client, (0..50_000).map(|key| (format!("many/{}/{key}", key % 10 / 9), vec![7; 100].into()))).await;
+    let deleted_at = cluster.http.delete(cluster.nodes[0].url("/kv?prefix=many/0/")).ok().await.revision() as i64;
+    for (step, program) in [("down", old("muster-node")), ("up", binaries::program("muster-node"))] {
+        replaced(&mut cluster, 0, program, step).await;
+        let client = etcd::connect(cluster.endpoint(0)).await.unwrap();
+        for (revision, count) in [(deleted_at - 1, 50_000), (0, 5_000)] {
+            let request = RangeRequest { revision, count_only: true, ..etcd::prefix("many/") };
+            assert_eq!(etcd::range(&client, request).await.count, count);
+        }
+        muster(&["-e", &cluster.endpoint(1), "check"]).await.exits(0);
+    }
+    assert!(!cluster.nodes.iter().any(|node| node.process.whole_log().contains("is corrupt")));
 }
 
 /// A member of gossip with the metadata of release 3.7 plays the old node, so this test needs no old binaries.
@@ -313,13 +325,10 @@ async fn a_new_node_joins_a_cluster_of_the_previous_release() {
     .await;
 }
 
-/// Restarts all nodes in turn under load, with the new release and `--hold-version`, or with the previous release.
+/// Restarts all nodes in turn under load, with the new or the previous release.
 async fn roll(cluster: &mut Cluster, is_upgrade: bool, step: &str) -> Vec<History> {
     let mut histories = Vec::new();
     for node in 0..3 {
-        let args = cluster.nodes[node].process.args_mut();
-        args.retain(|arg| arg != "--hold-version");
-        args.extend(is_upgrade.then(|| "--hold-version".to_owned()));
         let program = if is_upgrade { binaries::program("muster-node") } else { old("muster-node") };
         histories.extend(replaced(cluster, node, program, &format!("{step}{node}")).await);
     }
@@ -336,7 +345,7 @@ async fn roll(cluster: &mut Cluster, is_upgrade: bool, step: &str) -> Vec<Histor
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs the previous release"]
 async fn a_held_upgrade_is_rolled_back_with_all_writes_or_finalized() {
-    let mut cluster = old_cluster().await;
+    let mut cluster = old_cluster_with(&["--hold-version"]).await;
     let run = async |cluster: &Cluster, args: &[&str]| muster(&[&["-e", &cluster.endpoint(0)], args].concat()).await;
     let mut histories = roll(&mut cluster, true, "up").await;
     serves(&cluster, "held").await;
@@ -388,7 +397,10 @@ async fn an_upgrade_that_forgets_the_secret_is_refused() {
     let node = &mut cluster.nodes[0];
     node.start().await;
     muster(&["-e", &node.http().to_string(), "--secret", &secret, "put", "k", "v"]).await.exits(0);
-    eventually("the node requires users", SOON, async || node.process.has_logged("needs a user").then_some(())).await;
+    eventually("the node requires users", SOON, async || {
+        node.process.has_logged("enabled authentication").then_some(())
+    })
+    .await;
     assert!(node.stop().await.success());
     let args = node.process.args_mut();
     args.truncate(args.len() - 2);
