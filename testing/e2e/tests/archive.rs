@@ -276,7 +276,7 @@ async fn a_bad_object_never_causes_a_wrong_restore() {
     fs::write(it.objects("/manifests/").pop().unwrap(), "garbage").unwrap();
     assert!(it.offline("verify URL").await.exits(1).err.contains("later writes may be missing"));
 
-    // Whoever can write to the bucket could plant an archive without encryption.
+    // Anyone who can write to the bucket could plant an archive without encryption.
     it.set("MUSTER_SECRET", &format!("{FIXTURES}/4.1/secret"));
     assert!(it.offline("verify URL").await.exits(1).err.contains("could be forged"));
 }

@@ -139,7 +139,7 @@ async fn reads_backups_and_scheduled_scrubs_trigger_the_repair() {
         eventually("a scheduled scrub and comparison", SOON, async || {
             let integrity = cluster.status(node).await.integrity?;
             let repaired: u64 = integrity.repairs.iter().map(|repair| repair.values).sum();
-            integrity.scrub_age_ms.and(integrity.comparison_age_ms).filter(|_| repaired == 4)
+            if repaired == 4 { integrity.scrub_age_ms.and(integrity.comparison_age_ms) } else { None }
         })
         .await;
     }

@@ -92,7 +92,7 @@ pub(crate) enum RebuildRefusal {
 }
 
 impl RebuildRefusal {
-    /// Whether an operator should replace the node. The other refusals protect data, so nobody should bypass them.
+    /// Whether an operator should replace the node. The other refusals protect data, and must not be bypassed.
     pub(super) fn needs_operator(&self) -> bool {
         matches!(self, Self::TurnedOff | Self::TooSoon | Self::NoSpace { .. })
     }
