@@ -14,6 +14,7 @@
 
 mod count;
 
+use std::collections::VecDeque;
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::sync::Arc;
 use std::sync::atomic::AtomicI64;
@@ -45,6 +46,8 @@ const MAX_RESULTS: usize = 32 << 20;
 const MAX_SCANNED: u64 = 128 << 20;
 /// The maximum memory for the keys of a lease in one response.
 const MAX_LEASED_BYTES: usize = 64 << 20;
+/// How many rows a backup reads ahead, which is enough to keep a disk busy.
+const PREFETCHED_ROWS: usize = 64;
 
 const MID_WRITE: &str = "this node is applying a very large delete; retry a little later";
 
@@ -260,8 +263,22 @@ impl Reader {
                 return Ok(());
             }
         }
-        self.view_at_revision(None)?
-            .scan(&Keys::ALL, None, |row| Ok(visit(Item::Key(Bytes::copy_from_slice(row.key), Some(row.read()?)))))
+        // In key order, large values are scattered over the disk, so request each one some time before it is needed.
+        let mut rows = self.snapshot.scan_prefix(&[KEY]).fuse();
+        let mut prefetched = VecDeque::new();
+        loop {
+            for row in rows.by_ref().take(PREFETCHED_ROWS - prefetched.len()) {
+                let (name, stored) = row?;
+                self.snapshot.values.prefetch(&stored);
+                prefetched.push_back((name, stored));
+            }
+            let Some((name, stored)) = prefetched.pop_front() else { return Ok(()) };
+            let key = &name[1..];
+            let found = self.visit_key_at_revision(key, Some(&stored), self.revision(), |row| row.read())?;
+            if visit(Item::Key(Bytes::copy_from_slice(key), found)).is_break() {
+                return Ok(());
+            }
+        }
     }
 
     /// Returns the versions of a key up to `revision`, newest first, and whether the history has older versions. Stops

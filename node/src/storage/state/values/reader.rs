@@ -48,6 +48,20 @@ impl ValueLogView {
         }
     }
 
+    /// If `stored` is a stub, asks the kernel to start reading its value. Only Linux supports this. Any error is left for
+    /// the actual read to report.
+    #[cfg_attr(not(target_os = "linux"), allow(unused_variables, reason = "the body is empty"))]
+    pub(in crate::storage) fn prefetch(&self, stored: &[u8]) {
+        #[cfg(target_os = "linux")]
+        if let Some(Stub { pointer, .. }) = Stub::parse(stored)
+            && let Ok((file, offset)) = self.locate_value(pointer)
+            && let Ok(handle) = File::open(&file.path)
+        {
+            let length = std::num::NonZeroU64::new(pointer.length.into());
+            let _: Result<_, _> = rustix::fs::fadvise(handle, offset, length, rustix::fs::Advice::WillNeed);
+        }
+    }
+
     /// Drops the file that contains `address` from the page cache, and returns the end of that file's addresses.
     pub(in crate::storage) fn evict_file_from_page_cache(&self, address: u64) -> u64 {
         let Some((_, file)) = self.files.get_prev(&address) else { return address };
