@@ -90,15 +90,17 @@ async fn a_restore_has_keys_users_and_leases_and_never_goes_back() {
     let mut bytes = fs::read(file).unwrap();
     let corrupt = dir.join("damaged").display().to_string();
     bytes[100_000] ^= 1;
+    let earlier = format!("{data}-earlier");
+    muster(&["restore", file, "--data-dir", &earlier]).await.exits(0);
     for content in [&bytes[..], &bytes[..5_000]] {
         fs::write(&corrupt, content).unwrap();
+        let new = format!("{data}-{}", content.len());
+        assert!(muster(&["restore", &corrupt, "--data-dir", &new]).await.exits(1).err.contains("checksum mismatch"));
         assert!(
-            muster(&["restore", &corrupt, "--data-dir", &format!("{data}-new")])
-                .await
-                .exits(1)
-                .err
-                .contains("checksum mismatch")
+            run("muster-node", &["--data-dir", &new], b"").await.exits(1).err.contains("a restore was interrupted")
         );
+        muster(&["restore", &corrupt, "--data-dir", &earlier]).await.exits(1);
+        assert!(!fs::read(format!("{earlier}/restoring")).unwrap().is_empty(), "the earlier restore is gone");
     }
     // A node does not start on half a restore, and the next restore begins anew.
     fs::write(format!("{data}/restoring"), "").unwrap();

@@ -1,11 +1,11 @@
 //! `muster-node restore`: fills a data directory from a backup, an archive or an etcd snapshot.
 //!
 //! ```text
-//! verify the checksum ──> create DIR/restoring ──> load the data ──> make this node the only voter ──> fill the marker
+//! create DIR/restoring ──> load the data ──> verify the checksum ──> make this node the only voter ──> fill the marker
 //! ```
 //!
 //! The data then [waits for the bootstrap](crate::members::restored). While the marker file `DIR/restoring` is empty, a
-//! node refuses to start and another restore starts from scratch. This makes it safe to verify a stream while loading
+//! node refuses to start and another restore starts from scratch. This makes it safe to verify a backup while loading
 //! it.
 
 mod archive;
@@ -28,6 +28,7 @@ use muster_common::archive::{PointFlags, is_archive};
 use muster_common::checksum::{CHUNK_BYTES, Verified, Verifier};
 use muster_common::progress::Progress;
 use muster_secret::SecretFile;
+use uuid::Uuid;
 
 use self::archive::{ArchivePlan, ArchiveSource, OnCorruption};
 use self::bolt::Bolt;
@@ -154,7 +155,8 @@ pub fn run_restore_command(how: &Restore, flags: &Flags) -> Result<String, Resto
         }
         (replayed.map_err(|error| RestoreError::archive(&url, error))?, lock)
     } else {
-        let opened = open_restore_source(how).map_err(|source| RestoreError::File { file: file.into(), source })?;
+        let opened =
+            open_restore_source(how, dir).map_err(|source| RestoreError::File { file: file.into(), source })?;
         (opened, claim_data_dir(dir)?)
     };
     let StagedRestore { data, description, revision } = load_into_staging_dir(&head, source, how, flags)
@@ -246,7 +248,7 @@ fn first_revision_after_restore(head: &BackupHeader, now: u64) -> u64 {
     (head.revision + skipped).max(now.saturating_sub(EPOCH) * REVISIONS_PER_SECOND)
 }
 
-fn open_restore_source(how: &Restore) -> io::Result<(BackupHeader, Source)> {
+fn open_restore_source(how: &Restore, data_dir: &Path) -> io::Result<(BackupHeader, Source)> {
     let path = how.file.as_path();
     if how.point.to.is_some() || how.point.timeline.is_some() {
         return Err(io::Error::other("--to and --timeline need an archive, which is a URL or an existing directory"));
@@ -255,20 +257,24 @@ fn open_restore_source(how: &Restore) -> io::Result<(BackupHeader, Source)> {
         return Err(io::Error::other(format!("it is an etcd data directory. {ETCD_ADVICE}")));
     }
     let (head, source) =
-        if path == "-" { open_backup_stream(io::stdin(), None)? } else { verify_and_open_file(File::open(path)?)? };
+        if path == "-" { open_backup_stream(io::stdin(), None)? } else { open_file(File::open(path)?, data_dir)? };
     if head.revision >= 1 << 62 {
         return Err(io::Error::other("the backup's revision is too high"));
     }
     Ok((head, source))
 }
 
-fn verify_and_open_file(mut file: File) -> io::Result<(BackupHeader, Source)> {
+fn open_file(mut file: File, data_dir: &Path) -> io::Result<(BackupHeader, Source)> {
     if !file.metadata()?.is_file() {
         return open_backup_stream(file, None);
     }
     let size = Some(file.metadata()?.len());
     let is_backup = read_format(&mut file)?.is_some();
     file.rewind()?;
+    // Hashing is the slowest step of a restore, so verify a backup in advance only if it could replace an earlier one.
+    if is_backup && !data_dir.join(MARKER).exists() {
+        return open_backup_stream(file, size);
+    }
     let verified = Verifier::new(Progress::wrap_stream("verifying", size, &file)).finish();
     file.rewind()?;
     if is_backup {
@@ -344,26 +350,10 @@ fn load_into_staging_dir(
     }
 
     // Load both keyspaces, and verify the checksum.
-    storage.state().load_backup(LOADED_POSITION, head.revision, now.as_millis() as u64, |add| {
-        let loaded = source.for_each_item(&mut |item| match item {
-            Item::Setting(name, _) if !settings::is_kept_by_restore(&name) => Ok(()),
-            item => add(validate_backup_item(item, head)?).map_err(io::Error::other),
-        });
-        loaded.map_err(StateError::io)
-    })?;
-    let mut has_ring = false;
-    if !how.without_ring
-        && let Some(mut file) = source.ring_records()
-    {
-        let mut records = std::iter::from_fn(|| backup::decode_next_frame(&mut file).transpose()).peekable();
-        has_ring = records.peek().is_some();
-        if has_ring {
-            // Timestamp the records with the time of the backup, capped at the current time. If the backup was made
-            // with a clock that ran ahead, its future timestamp would otherwise stay in the data.
-            ring::restore_ring_records(&storage, node, &flags.name, head.made.min(now.as_secs()), records)?;
-        }
-    }
+    let loaded = load_keyspaces(&storage, node, head, &mut source, how, flags);
+    // A wrong checksum explains any other error.
     let BackupSummary { description, checksum, is_secured } = source.verify_and_summarize(head, how.without_ring)?;
+    let has_ring = loaded?;
     restored::remove_path_if_exists(&archive::scratch_dir(dir))?;
     let id = RestoreId { checksum, has_ring, time: now.as_secs() };
 
@@ -391,6 +381,38 @@ fn load_into_staging_dir(
     // With `--isolated` there is no later bootstrap, so the cluster id is chosen now.
     let data = RestoredData { id, predecessors, cluster_id: how.isolated.then(world::uuid) };
     Ok(StagedRestore { data, description, revision })
+}
+
+/// Loads `/kv` and the ring, and returns whether the ring had any records.
+fn load_keyspaces(
+    storage: &Storage,
+    node: Uuid,
+    head: &BackupHeader,
+    source: &mut Source,
+    how: &Restore,
+    flags: &Flags,
+) -> Result<bool, Box<dyn Error + Send + Sync>> {
+    let now = world::wall_clock();
+    storage.state().load_backup(LOADED_POSITION, head.revision, now.as_millis() as u64, |add| {
+        let loaded = source.for_each_item(&mut |item| match item {
+            Item::Setting(name, _) if !settings::is_kept_by_restore(&name) => Ok(()),
+            item => add(validate_backup_item(item, head)?).map_err(io::Error::other),
+        });
+        loaded.map_err(StateError::io)
+    })?;
+    let mut has_ring = false;
+    if !how.without_ring
+        && let Some(mut file) = source.ring_records()
+    {
+        let mut records = std::iter::from_fn(|| backup::decode_next_frame(&mut file).transpose()).peekable();
+        has_ring = records.peek().is_some();
+        if has_ring {
+            // Timestamp the records with the time of the backup, capped at the current time. If the backup was made
+            // with a clock that ran ahead, its future timestamp would otherwise stay in the data.
+            ring::restore_ring_records(storage, node, &flags.name, head.made.min(now.as_secs()), records)?;
+        }
+    }
+    Ok(has_ring)
 }
 
 /// Returns `item`, or an error if it violates a limit that every write to a running cluster must satisfy.
