@@ -43,6 +43,7 @@ pub(crate) async fn measure_restore(options: &Options) -> Section {
     let keys = options.keys(10_000);
     let server = S3Server::minio().await;
     let mut cluster = start(&server).await;
+    cluster.http.delete(cluster.nodes[0].url("/kv?prefix=harness/")).ok().await;
     fill(&cluster, keys).await;
     wait_until_archived(&mut cluster).await;
     let uploading = highest_peak_mib(&cluster);

@@ -23,6 +23,7 @@ use crate::requests::Operation;
 
 /// The key that is written last. A node that serves it has all data.
 const LAST_KEY: &str = "last";
+const JOIN_TIMEOUT: Duration = Duration::from_secs(600);
 /// The titles of the times that [`measure_store`] returns.
 const ROWS: [&str; 4] =
     ["backup", "floor: copying the backup with an fsync", "restore", "a new node receives the data"];
@@ -53,7 +54,8 @@ pub(crate) async fn measure(options: &Options) -> Section {
     let mut section = Section::new("Backups and new nodes");
     section.note(format!(
         "One node holds {} keys of {} bytes. `muster backup` verifies the file's checksum, whereas `etcdctl snapshot \
-         save` leaves that to the restore. The new node is a learner, and is timed until it serves the newest key. \
+         save` leaves that to the restore. The new node is a learner. Muster's is timed until it serves the newest \
+         key, and etcd's until it has applied the snapshot. \
          Rounds: {rounds}.",
         count(keys),
         count(value_size as u64)
@@ -140,9 +142,17 @@ async fn time_etcd_join(store: &Store, leader: SocketAddr, name: &str, data_dir:
         "--initial-cluster-state=existing".to_owned(),
         super::store::ETCD_QUOTA.to_owned(),
     ];
+    // The learner ignores a snapshot that predates its membership, and the leader takes one every 100 entries.
+    let writer = store.connect().await;
+    for _ in 0..200 {
+        put(&writer, LAST_KEY, "", 0).await;
+    }
     let mut learner = Process::new(name, store.program.clone(), args);
     learner.spawn();
-    let time = time_until_serving(client).await;
+    let began = Instant::now();
+    // etcd may open its client port several seconds later, which has nothing to do with the amount of data.
+    eventually("the snapshot", JOIN_TIMEOUT, async || learner.has_logged("applied snapshot").then_some(())).await;
+    let time = began.elapsed();
     // etcd allows only one learner at a time.
     run(&mut command(store, &format!("{member} remove {:x}", added["member"]["ID"].as_u64().unwrap())));
     time
@@ -156,7 +166,7 @@ fn free_addresses() -> [SocketAddr; 2] {
 async fn time_until_serving(address: SocketAddr) -> Duration {
     let began = Instant::now();
     let request = RangeRequest { key: LAST_KEY.into(), serializable: true, ..Default::default() };
-    eventually("the new node has the data", Duration::from_secs(600), async || {
+    eventually("the new node has the data", JOIN_TIMEOUT, async || {
         let read = async { connect(address).await?.call_unary::<RangeResponse>(Method::Range, &request).await };
         timeout(Duration::from_secs(1), read).await.ok()?.ok()?.kvs.pop()
     })
