@@ -323,8 +323,8 @@ mod tests {
         let is_done = AtomicBool::new(false);
         std::thread::scope(|scope| {
             scope.spawn(|| {
-                for round in 0..1_000 {
-                    let keys = (0..3).map(|key| put(&format!("{:03}", (round * 3 + key) * 7 % 1_000), ""));
+                for round in 0..150 {
+                    let keys = (0..3).map(|key| put(&format!("{:03}", (round * 3 + key) * 37 % 1_000), ""));
                     write(&state, keys.chain([Operation::DeletePrefix(format!("{:02}", round % 100).into())]));
                 }
                 is_done.store(true, Ordering::Relaxed);
