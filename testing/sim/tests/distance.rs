@@ -92,3 +92,15 @@ fn a_follower_applies_its_own_write_without_waiting_for_the_replication_stream()
     let at_follower = fastest([follower; 100].map(&mut time_of_write));
     assert_eq!(at_follower, at_leader + 10, "forwarding adds exactly one round trip");
 }
+
+#[test]
+fn an_entry_that_takes_seconds_to_cross_a_link_is_committed() {
+    let mut cluster = start_apart(3, 2);
+    let leader = cluster.leader().unwrap();
+    cluster.stop((leader + 1) % 3, false);
+    // At 8 kB/s, the entry takes longer than the usual timeout of an append request.
+    cluster.sim.link(leader, (leader + 2) % 3, |link| link.stream_rate = Some(8));
+    ask(&cluster, leader, put(&"v".repeat(24_000)));
+    run_for(&mut cluster, 10_000);
+    assert!(ask(&cluster, leader, put("later")).wait(&mut cluster).is_acked());
+}

@@ -40,6 +40,9 @@ const MAX_IN_FLIGHT_BYTES: usize = 32 << 20;
 /// The leader reconnects if a peer does not respond for this long. This is far longer than a heartbeat, because a disk
 /// may stall briefly.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The timeout for entries that are sent again after a timeout. Over a slow link, they would otherwise be cut off at the
+/// same point each time, and never arrive.
+const RESEND_TIMEOUT: Duration = Duration::from_secs(16);
 /// If the follower cannot respond for this long, it closes the connection, because the leader has given up on it by
 /// then. The follower needs its own timeout, because it cannot see the connection close while it isn't reading.
 const FOLLOWER_TIMEOUT: Duration = Duration::from_secs(4);
@@ -54,6 +57,8 @@ pub(crate) struct ReplicationStream {
     purpose: StreamPurpose,
     connection: Option<Connection>,
     session: u32,
+    /// The last entry that was in flight at the latest timeout.
+    timed_out_entry: Option<LogId>,
 }
 
 /// Whether a stream carries log entries or heartbeats.
@@ -95,6 +100,7 @@ struct Session<'s, S, R = PeerReader, W = PeerWriter> {
     /// The session's id, which forms the upper 32 bits of the frame number of each of its requests.
     number: u32,
     purpose: &'s StreamPurpose,
+    timed_out_entry: &'s mut Option<LogId>,
     /// A request that was already taken from `input`, but has not been sent yet.
     first: Option<AppendEntriesRequest<TypeConfig>>,
     input: Option<S>,
@@ -107,7 +113,7 @@ type AppendOutcome = Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>;
 
 impl ReplicationStream {
     pub(crate) fn new(peers: Peers, target: NodeId, purpose: StreamPurpose) -> Self {
-        Self { peers, target, purpose, connection: None, session: 0 }
+        Self { peers, target, purpose, connection: None, session: 0, timed_out_entry: None }
     }
 
     /// Sends the requests from `input`, and yields the responses in order. The stream ends after the last response or
@@ -132,7 +138,10 @@ impl ReplicationStream {
             self.connection = Some(Connection::new(opened.into_split()));
         }
         self.session = self.session.wrapping_add(1);
-        let session = Session { first, ..Session::new(&mut self.connection, self.session, &self.purpose, input) };
+        let session = Session {
+            first,
+            ..Session::new(&mut self.connection, self.session, &self.purpose, &mut self.timed_out_entry, input)
+        };
         Ok(Box::pin(stream::unfold(Some(session), |session| async move {
             let mut session = session?;
             match session.next_response().await {
@@ -154,10 +163,26 @@ where
     R: AsyncRead + Unpin,
     W: AsyncWrite + Unpin,
 {
-    fn new(connection: &'s mut Option<Connection<R, W>>, number: u32, purpose: &'s StreamPurpose, input: S) -> Self {
+    fn new(
+        connection: &'s mut Option<Connection<R, W>>,
+        number: u32,
+        purpose: &'s StreamPurpose,
+        timed_out_entry: &'s mut Option<LogId>,
+        input: S,
+    ) -> Self {
         let commit_delay = CommitDelay::default();
         let pending = VecDeque::new();
-        Self { connection, number, purpose, first: None, input: Some(input), commit_delay, pending, sent: 0 }
+        Self {
+            connection,
+            number,
+            purpose,
+            timed_out_entry,
+            first: None,
+            input: Some(input),
+            commit_delay,
+            pending,
+            sent: 0,
+        }
     }
 
     /// Sends requests until the next response arrives, and returns that response. Returns `None` after the last
@@ -205,8 +230,10 @@ where
                 },
                 () = self.commit_delay.wait_until_due() => self.send_delayed_request().await?,
                 () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => {
-                    let why = format!("no response for {RESPONSE_TIMEOUT:?}");
-                    return Err(io::Error::new(io::ErrorKind::TimedOut, why));
+                    if let Some(newest) = self.pending.iter().rfind(|request| request.last != request.before) {
+                        *self.timed_out_entry = newest.last;
+                    }
+                    return Err(io::Error::new(io::ErrorKind::TimedOut, "the peer did not respond in time"));
                 }
             }
         }
@@ -242,7 +269,8 @@ where
         let bytes = connection.buffer.len();
         let before = request.prev_log_id;
         let last = request.entries.last().map(|entry| entry.log_id).or(before);
-        self.pending.push_back(InFlightAppend { number, bytes, before, last, deadline: now + RESPONSE_TIMEOUT });
+        let wait = if before < *self.timed_out_entry { RESEND_TIMEOUT } else { RESPONSE_TIMEOUT };
+        self.pending.push_back(InFlightAppend { number, bytes, before, last, deadline: now + wait });
         Ok(())
     }
 
@@ -362,7 +390,8 @@ mod tests {
             let (near, far) = duplex(1024);
             let mut connection = Some(Connection::new(split(near)));
             let input = stream::iter([request(1, 10), request(2, 100_000)]).chain(stream::pending());
-            let mut session = Session::new(&mut connection, 0, &StreamPurpose::Heartbeats, input);
+            let mut timed_out = None;
+            let mut session = Session::new(&mut connection, 0, &StreamPurpose::Heartbeats, &mut timed_out, input);
             let began = Instant::now();
             let peer = async {
                 let (mut reader, mut writer) = split(far);
@@ -390,7 +419,8 @@ mod tests {
         let (near, far) = duplex(MAX_IN_FLIGHT_BYTES * 2);
         let mut connection = Some(Connection::new(split(near)));
         let input = stream::iter((1..).map(|index| request(index, MAX_IN_FLIGHT_BYTES / 4)));
-        let mut session = Session::new(&mut connection, 0, &StreamPurpose::Heartbeats, input);
+        let mut timed_out = None;
+        let mut session = Session::new(&mut connection, 0, &StreamPurpose::Heartbeats, &mut timed_out, input);
         timeout(RESPONSE_TIMEOUT / 2, session.next_response()).await.unwrap_err();
         assert_eq!(session.pending.len(), 4, "each is a little longer than a quarter");
         drop(far);

@@ -166,6 +166,7 @@ impl Operator {
     fn ask(&mut self, about: Option<usize>) -> Result<bool, String> {
         let id = about.and_then(|node| self.cluster.identity(node));
         let asked = self.pick(&self.running());
+        self.note(format!("n{asked} is asked for safe-to-stop"));
         let parts = self.cluster.look_at_parts(asked, Arc::clone).ok_or("the node is starting")?;
         let check = spawn_on(&self.cluster, asked, async move { parts.lifecycle.check_safe_to_stop(id).await });
         Ok(check.try_wait(&mut self.cluster)?.ok)
