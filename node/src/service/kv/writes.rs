@@ -18,8 +18,9 @@ use crate::storage::disk_reads::read_with_deadline;
 use crate::storage::state::Reader;
 use crate::trace::{self, Phase};
 
-/// How long a large delete may make no progress before its outcome is reported as unknown.
-const PROGRESS_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a large delete may make no progress before its outcome is reported as unknown. It may have to wait for a
+/// merge of tables.
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Keyspace {
     /// Executes a put, delete or revoke, waiting up to `timeout` for a leader and its response.
