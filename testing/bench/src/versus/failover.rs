@@ -36,7 +36,7 @@ pub(crate) async fn measure(options: &Options) -> Section {
     let mut section = Section::new("Failover");
     section.note(format!(
         "A client starts a write at a follower every {WRITE_INTERVAL:?}, until the first one succeeds. Rounds: {rounds}, \
-         each with three new nodes."
+         each with three new nodes. Writes that fail in the meantime are not counted."
     ));
     results.report(&mut section);
     section

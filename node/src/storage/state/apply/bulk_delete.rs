@@ -72,6 +72,7 @@ impl Applier<'_> {
 
         // The scan keeps earlier parts in memory, and the commit may wait.
         drop(earlier_deletes);
+        // Commit the rows of both families as one sorted run.
         const { assert!(KEY < DELETED) };
         tombstones.append(deletions);
         self.batch.bytes += tombstones.memory_bytes();
