@@ -87,6 +87,11 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         }
     }
 
+    /// Returns the number of bytes that have arrived, but were not yet returned in a frame.
+    pub(crate) fn buffered_bytes(&self) -> usize {
+        self.buffer.len()
+    }
+
     /// Reads more bytes. Returns false if the peer closed the connection between two frames.
     async fn fill_buffer(&mut self) -> io::Result<bool> {
         if self.stream.read_buf(&mut self.buffer).await? > 0 {

@@ -104,3 +104,21 @@ fn an_entry_that_takes_seconds_to_cross_a_link_is_committed() {
     run_for(&mut cluster, 10_000);
     assert!(ask(&cluster, leader, put("later")).wait(&mut cluster).is_acked());
 }
+
+#[test]
+fn a_new_leader_does_not_resend_entries_that_a_follower_already_has() {
+    let mut cluster = start_apart(3, 2);
+    let leader = cluster.leader().unwrap();
+    let [successor, follower] = [(leader + 1) % 3, (leader + 2) % 3];
+    for _ in 0..20 {
+        assert!(ask(&cluster, leader, put(&"v".repeat(40_000))).wait(&mut cluster).is_acked());
+    }
+    run_for(&mut cluster, 1_000);
+    cluster.stop(follower, false);
+    assert!(ask(&cluster, leader, put("missed")).wait(&mut cluster).is_acked());
+    cluster.stop(leader, false);
+    // Each of the large entries would occupy this link for 5 s.
+    cluster.sim.link(successor, follower, |link| link.stream_rate = Some(8));
+    cluster.start(follower);
+    recovers(&mut cluster, successor, "the follower lacks one small entry");
+}

@@ -69,7 +69,9 @@ impl AppendHandler {
                 tokio::time::sleep(PARTIAL_SUCCESS_DELAY).await;
                 AppendResponse::PartialSuccess(reached)
             }
-            Err(AppendError::Conflict { .. }) => AppendResponse::Conflict,
+            Err(AppendError::Conflict { hint, .. }) => {
+                AppendResponse::Conflict(hint.and_then(|hint| hint.log_ids.last().copied()))
+            }
             Err(AppendError::HigherVote(vote)) => AppendResponse::HigherVote(vote),
         })
     }
@@ -100,7 +102,7 @@ impl AppendHandler {
                 tokio::time::sleep(PARTIAL_SUCCESS_DELAY).await;
                 AppendResponse::PartialSuccess(None)
             }
-            Ok(_) | Err(AppendError::Conflict { .. }) => AppendResponse::Conflict,
+            Ok(_) | Err(AppendError::Conflict { .. }) => AppendResponse::Conflict(None),
         })
     }
 
@@ -159,8 +161,9 @@ mod tests {
             timeout(DEADLINE, intake.handle_append_entries(request)).await.expect("a response").unwrap()
         };
         assert_eq!(append(2, 0).await, AppendResponse::Success);
+        assert_eq!(append(2, 5).await, AppendResponse::Conflict(Some(to_raft_log_id(at(0)))));
         storage.state().drop_keys(at(9)).unwrap();
-        assert_eq!(append(3, 1).await, AppendResponse::Conflict);
+        assert_eq!(append(3, 1).await, AppendResponse::Conflict(None));
         assert!(matches!(append(2, 1).await, AppendResponse::HigherVote(_)), "it follows the new leader");
         assert_eq!(storage.log().bounds().last, Some(at(0)));
         this.shutdown().await;

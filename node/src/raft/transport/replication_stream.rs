@@ -18,7 +18,7 @@ use futures_util::{Stream, StreamExt};
 use openraft::errors::{NetworkError, RPCError};
 use openraft::raft::{AppendEntriesRequest, AppendResult};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout};
 
 use super::commit_delay::CommitDelay;
 use super::compaction::MinLogIndex;
@@ -40,9 +40,11 @@ const MAX_IN_FLIGHT_BYTES: usize = 32 << 20;
 /// The leader reconnects if a peer does not respond for this long. This is far longer than a heartbeat, because a disk
 /// may stall briefly.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The timeout for entries that are sent again after a timeout. Over a slow link, they would otherwise be cut off at the
-/// same point each time, and never arrive.
-const RESEND_TIMEOUT: Duration = Duration::from_secs(16);
+/// How often a follower sends a keepalive while a request is still arriving. Without keepalives, a request that needs
+/// longer than [`RESPONSE_TIMEOUT`] to cross a slow link would be cut off and resent forever.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(250);
+/// The frame number of a keepalive. It matches no request, so the leader ignores the frame's body.
+const KEEPALIVE_NUMBER: u64 = u64::MAX;
 /// If the follower cannot respond for this long, it closes the connection, because the leader has given up on it by
 /// then. The follower needs its own timeout, because it cannot see the connection close while it isn't reading.
 const FOLLOWER_TIMEOUT: Duration = Duration::from_secs(4);
@@ -57,8 +59,6 @@ pub(crate) struct ReplicationStream {
     purpose: StreamPurpose,
     connection: Option<Connection>,
     session: u32,
-    /// The last entry that was in flight at the latest timeout.
-    timed_out_entry: Option<LogId>,
 }
 
 /// Whether a stream carries log entries or heartbeats.
@@ -92,7 +92,7 @@ struct InFlightAppend {
     bytes: usize,
     before: Option<LogId>,
     last: Option<LogId>,
-    deadline: Instant,
+    sent_at: Instant,
 }
 
 struct Session<'s, S, R = PeerReader, W = PeerWriter> {
@@ -100,20 +100,21 @@ struct Session<'s, S, R = PeerReader, W = PeerWriter> {
     /// The session's id, which forms the upper 32 bits of the frame number of each of its requests.
     number: u32,
     purpose: &'s StreamPurpose,
-    timed_out_entry: &'s mut Option<LogId>,
     /// A request that was already taken from `input`, but has not been sent yet.
     first: Option<AppendEntriesRequest<TypeConfig>>,
     input: Option<S>,
     commit_delay: CommitDelay,
     pending: VecDeque<InFlightAppend>,
     sent: u32,
+    /// When the latest response or keepalive arrived.
+    last_contact: Instant,
 }
 
 type AppendOutcome = Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>;
 
 impl ReplicationStream {
     pub(crate) fn new(peers: Peers, target: NodeId, purpose: StreamPurpose) -> Self {
-        Self { peers, target, purpose, connection: None, session: 0, timed_out_entry: None }
+        Self { peers, target, purpose, connection: None, session: 0 }
     }
 
     /// Sends the requests from `input`, and yields the responses in order. The stream ends after the last response or
@@ -138,10 +139,7 @@ impl ReplicationStream {
             self.connection = Some(Connection::new(opened.into_split()));
         }
         self.session = self.session.wrapping_add(1);
-        let session = Session {
-            first,
-            ..Session::new(&mut self.connection, self.session, &self.purpose, &mut self.timed_out_entry, input)
-        };
+        let session = Session { first, ..Session::new(&mut self.connection, self.session, &self.purpose, input) };
         Ok(Box::pin(stream::unfold(Some(session), |session| async move {
             let mut session = session?;
             match session.next_response().await {
@@ -163,25 +161,19 @@ where
     R: AsyncRead + Unpin,
     W: AsyncWrite + Unpin,
 {
-    fn new(
-        connection: &'s mut Option<Connection<R, W>>,
-        number: u32,
-        purpose: &'s StreamPurpose,
-        timed_out_entry: &'s mut Option<LogId>,
-        input: S,
-    ) -> Self {
+    fn new(connection: &'s mut Option<Connection<R, W>>, number: u32, purpose: &'s StreamPurpose, input: S) -> Self {
         let commit_delay = CommitDelay::default();
         let pending = VecDeque::new();
         Self {
             connection,
             number,
             purpose,
-            timed_out_entry,
             first: None,
             input: Some(input),
             commit_delay,
             pending,
             sent: 0,
+            last_contact: Instant::now(),
         }
     }
 
@@ -194,7 +186,7 @@ where
         }
         loop {
             let connection = self.connection.as_mut().ok_or_else(lost)?;
-            let deadline = self.pending.front().map(|first| first.deadline);
+            let deadline = self.pending.front().map(|first| first.sent_at.max(self.last_contact) + RESPONSE_TIMEOUT);
             let bytes: usize = self.pending.iter().map(|pending| pending.bytes).sum();
             let has_capacity = self.pending.len() < MAX_IN_FLIGHT_REQUESTS
                 && bytes < memory::scale_to_memory_limit(MAX_IN_FLIGHT_BYTES);
@@ -230,10 +222,8 @@ where
                 },
                 () = self.commit_delay.wait_until_due() => self.send_delayed_request().await?,
                 () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => {
-                    if let Some(newest) = self.pending.iter().rfind(|request| request.last != request.before) {
-                        *self.timed_out_entry = newest.last;
-                    }
-                    return Err(io::Error::new(io::ErrorKind::TimedOut, "the peer did not respond in time"));
+                    let why = format!("no response for {RESPONSE_TIMEOUT:?}");
+                    return Err(io::Error::new(io::ErrorKind::TimedOut, why));
                 }
             }
         }
@@ -265,21 +255,20 @@ where
         connection.has_partial_frame = true;
         frame::write_with_stall_timeout(&mut connection.writer, &connection.buffer, STALL_TIMEOUT).await?;
         connection.has_partial_frame = false;
-        let now = Instant::now();
         let bytes = connection.buffer.len();
         let before = request.prev_log_id;
         let last = request.entries.last().map(|entry| entry.log_id).or(before);
-        let wait = if before < *self.timed_out_entry { RESEND_TIMEOUT } else { RESPONSE_TIMEOUT };
-        self.pending.push_back(InFlightAppend { number, bytes, before, last, deadline: now + wait });
+        self.pending.push_back(InFlightAppend { number, bytes, before, last, sent_at: Instant::now() });
         Ok(())
     }
 
-    /// Matches a response with its request. Returns `None` for a response to an earlier session.
+    /// Matches a response with its request. Returns `None` for a keepalive, or a response to an earlier session.
     fn handle_response(
         &mut self,
         number: u64,
         response: AppendResponse,
     ) -> io::Result<Option<AppendResult<TypeConfig>>> {
+        self.last_contact = Instant::now();
         let Some(asked) = self.pending.pop_front_if(|first| first.number == number) else { return Ok(None) };
         let partial = matches!(&response, AppendResponse::PartialSuccess(reached) if *reached != asked.last);
         if partial {
@@ -314,12 +303,16 @@ pub(crate) async fn serve_append_stream(
     // leader keeps reconnecting and resending entries that are still in that queue, and the copies would fill the
     // memory.
     timeout(FOLLOWER_TIMEOUT, intake.raft.with_raft_state(|_| ())).await?.map_err(io::Error::other)?;
+    let mut keepalive = interval(KEEPALIVE_INTERVAL);
+    keepalive.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut bytes_at_last_keepalive = 0;
     loop {
         let has_capacity =
             pending.is_empty() || (pending.len() < MAX_IN_FLIGHT_REQUESTS && !intake.must_append_serially());
         tokio::select! {
             request = reader.next_frame::<AppendEntriesRequest<TypeConfig>>(), if has_capacity => {
                 let Some((number, request)) = request? else { return Ok(()) };
+                bytes_at_last_keepalive = 0;
                 let commit = request.leader_commit.map_or(0, |commit| commit.index);
                 let mut append =
                     Box::pin(maybe_done(intake.handle_append_entries(request).map(move |response| (response, commit))));
@@ -337,6 +330,15 @@ pub(crate) async fn serve_append_stream(
                 buffer.clear();
                 frame::encode_frame(&mut buffer, number, &response)?;
                 writer.write_all(&buffer).await?;
+            }
+            // No keepalives are sent while an append is pending, because they would hide a disk that hangs.
+            _ = keepalive.tick(), if pending.is_empty() => {
+                if reader.buffered_bytes() > bytes_at_last_keepalive {
+                    bytes_at_last_keepalive = reader.buffered_bytes();
+                    buffer.clear();
+                    frame::encode_frame(&mut buffer, KEEPALIVE_NUMBER, &AppendResponse::PartialSuccess(None))?;
+                    writer.write_all(&buffer).await?;
+                }
             }
         }
     }
@@ -390,8 +392,7 @@ mod tests {
             let (near, far) = duplex(1024);
             let mut connection = Some(Connection::new(split(near)));
             let input = stream::iter([request(1, 10), request(2, 100_000)]).chain(stream::pending());
-            let mut timed_out = None;
-            let mut session = Session::new(&mut connection, 0, &StreamPurpose::Heartbeats, &mut timed_out, input);
+            let mut session = Session::new(&mut connection, 0, &StreamPurpose::Heartbeats, input);
             let began = Instant::now();
             let peer = async {
                 let (mut reader, mut writer) = split(far);
@@ -415,12 +416,32 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn keepalives_postpone_the_timeout_but_acknowledge_nothing() {
+        let (near, mut far) = duplex(1024);
+        let mut connection = Some(Connection::new(split(near)));
+        let mut session = Session::new(&mut connection, 0, &StreamPurpose::Heartbeats, stream::iter([request(1, 10)]));
+        let began = Instant::now();
+        let peer = async {
+            let mut keepalive = BytesMut::new();
+            frame::encode_frame(&mut keepalive, KEEPALIVE_NUMBER, &AppendResponse::Success).unwrap();
+            for _ in 0..20 {
+                sleep(RESPONSE_TIMEOUT / 2).await;
+                far.write_all(&keepalive).await.unwrap();
+            }
+        };
+        let leader = async {
+            assert_eq!(session.next_response().await.unwrap_err().kind(), io::ErrorKind::TimedOut);
+            assert_eq!(began.elapsed(), RESPONSE_TIMEOUT * 11);
+        };
+        tokio::join!(peer, leader);
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn long_requests_under_way_are_bounded() {
         let (near, far) = duplex(MAX_IN_FLIGHT_BYTES * 2);
         let mut connection = Some(Connection::new(split(near)));
         let input = stream::iter((1..).map(|index| request(index, MAX_IN_FLIGHT_BYTES / 4)));
-        let mut timed_out = None;
-        let mut session = Session::new(&mut connection, 0, &StreamPurpose::Heartbeats, &mut timed_out, input);
+        let mut session = Session::new(&mut connection, 0, &StreamPurpose::Heartbeats, input);
         timeout(RESPONSE_TIMEOUT / 2, session.next_response()).await.unwrap_err();
         assert_eq!(session.pending.len(), 4, "each is a little longer than a quarter");
         drop(far);

@@ -9,8 +9,10 @@ pub(super) mod node_report;
 
 use std::time::Duration;
 
-use openraft::raft::{AppendError, AppendResult, TransferLeaderRequest, TransferLeaderResponse, VoteResponse};
-use serde::{Deserialize, Serialize};
+use openraft::raft::{
+    AppendError, AppendResult, ConflictHint, TransferLeaderRequest, TransferLeaderResponse, VoteResponse,
+};
+use serde::{Deserialize, Deserializer, Serialize};
 use uuid::Uuid;
 
 use self::node_report::{Presence, ProbeResponse};
@@ -120,8 +122,9 @@ pub(crate) enum AppendResponse {
     Success,
     /// Only the entries up to the given log id are on the disk.
     PartialSuccess(Option<LogId>),
-    /// The follower's log does not contain the request's `prev_log_id`.
-    Conflict,
+    /// The follower's log does not contain the request's `prev_log_id`. The field is the follower's last entry, which
+    /// saves the leader a binary search. Releases before 4.1 omit the field, and ignore it as trailing bytes.
+    Conflict(#[serde(deserialize_with = "deserialize_trailing_field")] Option<LogId>),
     /// The follower knows a later term.
     HigherVote(Vote),
 }
@@ -138,10 +141,18 @@ impl AppendResponse {
         Some(match self {
             Self::Success => Ok(last),
             Self::PartialSuccess(reached) => Ok(reached),
-            Self::Conflict => Err(AppendError::Conflict { log_id: before?, hint: None }),
+            Self::Conflict(follower_last) => {
+                let hint = follower_last.map(|log_id| ConflictHint::new(vec![log_id]));
+                Err(AppendError::Conflict { log_id: before?, hint })
+            }
             Self::HigherVote(vote) => Err(AppendError::HigherVote(vote)),
         })
     }
+}
+
+/// Decodes the last field of a message, or returns `None` if the message ends before it.
+fn deserialize_trailing_field<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<LogId>, D::Error> {
+    Ok(Option::deserialize(deserializer).unwrap_or_default())
 }
 
 /// The term and applied index that a follower sends with a read index request. One request serves a batch of reads. The
@@ -335,6 +346,16 @@ mod tests {
         format!("{name}: {hex}\n")
     }
 
+    #[test]
+    fn a_conflict_hint_is_compatible_with_release_4_0() {
+        const CONFLICT: u8 = 2;
+        assert_eq!(postcard::from_bytes(&[CONFLICT]), Ok(AppendResponse::Conflict(None)));
+        let hinted = AppendResponse::Conflict(Some(to_raft_log_id(Position { term: 3, index: 300 })));
+        let encoded = postcard::to_stdvec(&hinted).unwrap();
+        assert_eq!(postcard::from_bytes(&encoded), Ok(hinted));
+        assert_eq!(postcard::from_bytes(&encoded), Ok(CONFLICT), "4.0 reads only the variant");
+    }
+
     /// The transcript was written by release 3.8. If it changes, a rolling upgrade breaks.
     #[test]
     fn raft_messages_and_records_are_encoded_as_in_release_3_8() {
@@ -358,7 +379,6 @@ mod tests {
             line("append request", &append),
             line("append success", &AppendResponse::Success),
             line("append partial success", &AppendResponse::PartialSuccess(last)),
-            line("append conflict", &AppendResponse::Conflict),
             line("append higher vote", &AppendResponse::HigherVote(vote)),
             line("snapshot metadata", &SnapshotMeta { last_log_id: last, last_membership: stored.clone() }),
             line("snapshot response", &SnapshotResponse::<TypeConfig>::new(vote)),
