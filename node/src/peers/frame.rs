@@ -167,12 +167,10 @@ fn invalid_data_error(why: String) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, why)
 }
 
-/// The maximum number of bytes per write call. On an encrypted connection, a write completes entirely or not at all, so
-/// the link must carry a whole chunk within the stall timeout. With a timeout of 4 s, this size needs a link of at
-/// least 16 kbit/s.
-const WRITE_CHUNK: usize = 8 * 1024;
+/// The speed of the slowest link that does not count as stalled.
+const MIN_BYTES_PER_SECOND: usize = 2 * 1024;
 
-/// Writes a frame. Fails if the peer accepts less than [`WRITE_CHUNK`] bytes within the timeout `stall`. The operating
+/// Writes a frame. Fails if the peer accepts less than [`MIN_BYTES_PER_SECOND`] for the duration `stall`. The operating
 /// system would take half a minute to notice such a stall.
 ///
 /// # Errors
@@ -183,7 +181,8 @@ pub(crate) async fn write_with_stall_timeout(
     stall: Duration,
 ) -> io::Result<()> {
     while !frame.is_empty() {
-        match timeout(stall, writer.write(next_write_chunk(frame))).await.map_err(|_| write_stalled_error(stall))?? {
+        let chunk = next_write_chunk(frame, stall);
+        match timeout(stall, writer.write(chunk)).await.map_err(|_| write_stalled_error(stall))?? {
             0 => return Err(io::ErrorKind::WriteZero.into()),
             written => frame = &frame[written..],
         }
@@ -191,9 +190,11 @@ pub(crate) async fn write_with_stall_timeout(
     Ok(())
 }
 
-/// Returns the part of a frame to write next.
-pub(crate) fn next_write_chunk(frame: &[u8]) -> &[u8] {
-    &frame[..frame.len().min(WRITE_CHUNK)]
+/// Returns the part of a frame to write next. Larger chunks need fewer system calls, but a write to a peer completes
+/// entirely or not at all, so even the slowest link must carry a whole chunk within the timeout `stall`.
+pub(crate) fn next_write_chunk(frame: &[u8], stall: Duration) -> &[u8] {
+    let limit = MIN_BYTES_PER_SECOND * stall.as_secs().max(1) as usize;
+    &frame[..frame.len().min(limit)]
 }
 
 /// Returns the error for a write that made no progress for `stall`.
@@ -293,7 +294,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_frame_is_written_in_small_parts() {
+    async fn the_stall_timeout_limits_the_size_of_a_write() {
         struct Whole(usize);
         impl AsyncWrite for Whole {
             fn poll_write(mut self: Pin<&mut Self>, _: &mut Context<'_>, given: &[u8]) -> Poll<io::Result<usize>> {
@@ -307,9 +308,11 @@ mod tests {
                 Poll::Ready(Ok(()))
             }
         }
-        let mut whole = Whole(0);
-        write_with_stall_timeout(&mut whole, &vec![1; 5 * WRITE_CHUNK + 1], Duration::from_secs(1)).await.unwrap();
-        assert_eq!(whole.0, WRITE_CHUNK);
+        for (stall, chunk) in [(4, 8 << 10), (30, 60 << 10)] {
+            let mut whole = Whole(0);
+            write_with_stall_timeout(&mut whole, &vec![1; 1 << 20], Duration::from_secs(stall)).await.unwrap();
+            assert_eq!(whole.0, chunk);
+        }
     }
 
     #[tokio::test]

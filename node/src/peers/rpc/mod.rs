@@ -400,7 +400,7 @@ where
                 }
                 None => return Err(peer_closed_error()),
             },
-            written = writer.write(frame::next_write_chunk(&out)), if sending => {
+            written = writer.write(frame::next_write_chunk(&out, SILENCE_TIMEOUT)), if sending => {
                 match written? {
                     0 => return Err(io::ErrorKind::WriteZero.into()),
                     written => out.advance(written),

@@ -58,8 +58,8 @@ pub(super) fn begin_rows_frame(number: u64, capacity: usize) -> Vec<u8> {
 }
 
 /// Starts a frame of values.
-pub(super) fn begin_values_frame(number: u64) -> Vec<u8> {
-    begin_frame(number, 4, 0)
+pub(super) fn begin_values_frame(number: u64, capacity: usize) -> Vec<u8> {
+    begin_frame(number, 4, capacity)
 }
 
 /// Adds a row or a value to a frame.

@@ -258,7 +258,9 @@ impl SnapshotReader {
 
     fn next_values_frame(&mut self) -> Result<Option<Vec<u8>>, StateError> {
         let Some((live, reader)) = &mut self.values else { return Ok(None) };
-        let mut frame = frame::begin_values_frame(self.frames);
+        reader.prefetch_next_file();
+        // Leave room for the last value, which exceeds the target size.
+        let mut frame = frame::begin_values_frame(self.frames, FRAME + FRAME / 4);
         while frame.len() < FRAME {
             match live.advance_search()? {
                 SearchStep::Found(pointer) => {

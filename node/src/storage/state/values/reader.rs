@@ -48,17 +48,12 @@ impl ValueLogView {
         }
     }
 
-    /// If `stored` is a stub, asks the kernel to start reading its value. Only Linux supports this. Any error is left for
-    /// the actual read to report.
-    #[cfg_attr(not(target_os = "linux"), allow(unused_variables, reason = "the body is empty"))]
+    /// If `stored` is a stub, asks the kernel to start reading its value.
     pub(in crate::storage) fn prefetch(&self, stored: &[u8]) {
-        #[cfg(target_os = "linux")]
         if let Some(Stub { pointer, .. }) = Stub::parse(stored)
             && let Ok((file, offset)) = self.locate_value(pointer)
-            && let Ok(handle) = File::open(&file.path)
         {
-            let length = std::num::NonZeroU64::new(pointer.length.into());
-            let _: Result<_, _> = rustix::fs::fadvise(handle, offset, length, rustix::fs::Advice::WillNeed);
+            prefetch_file_range(&file.path, offset, pointer.length.into());
         }
     }
 
@@ -129,6 +124,8 @@ struct OpenFile {
     start: u64,
     reader: BufReader<File>,
     offset: u64,
+    /// How many bytes of the next file have been prefetched.
+    prefetched: u64,
 }
 
 impl SequentialReader {
@@ -147,7 +144,7 @@ impl SequentialReader {
             Some(open) if open.start == file.start => open,
             _ => {
                 let reader = BufReader::with_capacity(BUFFER, File::open(&file.path).map_err(failed)?);
-                OpenFile { start: file.start, reader, offset: 0 }
+                OpenFile { start: file.start, reader, offset: 0, prefetched: 0 }
             }
         };
         let mut value = vec![0; pointer.length as usize];
@@ -156,5 +153,27 @@ impl SequentialReader {
         open.offset = offset + value.len() as u64;
         self.open = Some(open);
         Ok(value)
+    }
+
+    /// Prefetches as much of the next file as has been read of the current file. The kernel's own readahead starts
+    /// from scratch in each file, which leaves the disk idle for much of the time.
+    pub(in crate::storage) fn prefetch_next_file(&mut self) {
+        if let Some(open) = &mut self.open
+            && let Some((_, next)) = self.values.files.get_next(&(open.start + 1))
+        {
+            prefetch_file_range(&next.path, open.prefetched, open.offset.saturating_sub(open.prefetched));
+            open.prefetched = open.offset;
+        }
+    }
+}
+
+/// Asks the kernel to start reading part of a file. Only Linux supports this. The actual read reports any error.
+#[cfg_attr(not(target_os = "linux"), expect(unused_variables, reason = "the body is empty"))]
+fn prefetch_file_range(path: &Path, offset: u64, length: u64) {
+    #[cfg(target_os = "linux")]
+    if let Some(length) = std::num::NonZeroU64::new(length)
+        && let Ok(file) = File::open(path)
+    {
+        let _: Result<_, _> = rustix::fs::fadvise(file, offset, Some(length), rustix::fs::Advice::WillNeed);
     }
 }
