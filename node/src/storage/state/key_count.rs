@@ -13,6 +13,7 @@
 //! - The counters are updated after a batch's events are appended and before its rows are committed. So they are never
 //!   behind a snapshot, and the history has the events by which they are ahead.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::ops::Range;
@@ -37,6 +38,10 @@ const EVENT_BYTES_PER_KEY: u64 = if cfg!(test) { 16 << 10 } else { 1 << 10 };
 /// For a [`ScanBudget`], this many bytes of events count as one byte of rows.
 const EVENT_BYTES_PER_ROW_BYTE: usize = 8;
 const EVENT_READ_BYTES: usize = 256 << 10;
+/// The number of adjacent empty spans that a scan skips. Fewer are not worth another seek.
+const MIN_SKIPPED_SPANS: u64 = if cfg!(any(test, simulated)) { 1 } else { 4 };
+/// The most ranges that one scan skips. For each, it has to read the events that are newer than its snapshot.
+const MAX_SKIPPED_RANGES: usize = 8;
 
 /// The key counters of one generation.
 #[derive(Debug, Default)]
@@ -107,12 +112,32 @@ impl KeyCounters {
             count += keys;
             summed += 1;
         }
-        (summed > 0).then(|| CountedRange {
-            span: Span { start, end: end.cloned() },
-            count,
-            history_end: spans.history_end,
-            max_event_bytes: summed * spans.span_keys as u64 * EVENT_BYTES_PER_KEY,
-        })
+        (summed > 0).then(|| spans.counted_range(Span { start, end: end.cloned() }, summed, count))
+    }
+
+    /// Returns the longest runs of empty spans within `range`, in order.
+    pub(super) fn find_empty_ranges(&self, range: &Span) -> Vec<CountedRange> {
+        let spans = self.spans.lock();
+        let mut following = spans
+            .counts
+            .range(range.start.clone()..)
+            .take_while(|(start, _)| range.end.as_ref().is_none_or(|limit| *start < limit))
+            .peekable();
+        let mut found = Vec::new();
+        while let Some((start, _)) = following.find(|(_, count)| **count == Some(0)) {
+            let mut length = 1;
+            while following.next_if(|(_, count)| **count == Some(0)).is_some() {
+                length += 1;
+            }
+            if length >= MIN_SKIPPED_SPANS {
+                let end = following.peek().map(|(next, _)| *next).or(range.end.as_ref());
+                found.push(spans.counted_range(Span { start: start.clone(), end: end.cloned() }, length, 0));
+            }
+        }
+        found.sort_by_key(|empty| Reverse(empty.max_event_bytes));
+        found.truncate(MAX_SKIPPED_RANGES);
+        found.sort_by(|left, right| left.span.cmp(&right.span));
+        found
     }
 }
 
@@ -123,6 +148,11 @@ impl Default for Spans {
 }
 
 impl Spans {
+    fn counted_range(&self, span: Span, spans_covered: u64, count: i64) -> CountedRange {
+        let max_event_bytes = spans_covered * self.span_keys as u64 * EVENT_BYTES_PER_KEY;
+        CountedRange { span, count, history_end: self.history_end, max_event_bytes }
+    }
+
     fn needs_split(&self, count: Option<i64>) -> bool {
         count.is_none_or(|count| count > 2 * self.span_keys)
     }
@@ -149,15 +179,15 @@ impl Spans {
         } else if let Some(counter) = previous.filter(|previous| *previous != count) {
             log::error!(
                 event = "key_count_corrected";
-                "corrected a key counter from {counter} to {count}; earlier counts from this node may have been wrong"
+                "corrected a key counter from {counter} to {count}; earlier counts and listings may have been wrong"
             );
             #[cfg(simulated)]
             panic!("a key counter is wrong");
         }
     }
 
-    /// Merges spans if they need too much memory. Until then, even empty spans are kept, because they save counts from
-    /// scanning the tombstones of deleted keys.
+    /// Merges spans if they need too much memory. Until then, even empty spans are kept, because they save counts and
+    /// listings from scanning the tombstones of deleted keys.
     fn enforce_memory_limit(&mut self) {
         if self.memory_bytes <= MAX_MEMORY_BYTES {
             return;
@@ -337,6 +367,21 @@ mod tests {
                 assert_eq!(reader.view_at_revision(None).unwrap().count_keys(&Keys::ALL, None), Ok(scanned));
             }
         });
+    }
+
+    #[test]
+    fn a_listing_skips_deleted_keys_unless_its_snapshot_has_them() {
+        let dir = tempfile::tempdir().unwrap();
+        let state = open(&dir);
+        fill(&state, 2_001);
+        let before = state.reader().unwrap();
+        write(&state, [Operation::DeletePrefix("1".into())]);
+        let after = state.reader().unwrap();
+        for (reader, is_scanned) in [(before, true), (after, false)] {
+            let ranges = reader.find_row_ranges_to_scan(&Keys::ALL, None).unwrap();
+            let covers = |key: &str| ranges.iter().any(|range| range.contains(&rows::row_name(KEY, key.as_bytes())));
+            assert_eq!(["0999", "1500", "2000"].map(covers), [true, is_scanned, true]);
+        }
     }
 
     #[test]

@@ -1,19 +1,45 @@
-//! Counts keys, with the help of the [counters](crate::storage::state::key_count).
+//! Counts keys and skips empty ranges, with the help of the [counters](crate::storage::state::key_count).
 
 use std::ops::ControlFlow::Continue;
+use std::ops::Range;
 
-use super::RevisionView;
+use super::{Reader, RevisionView};
 use crate::model::kv::keys::Span;
 use crate::model::{Keys, ReadError};
 use crate::storage::state::rows::{self, KEY};
 
+impl Reader {
+    /// Returns ranges that cover the latest rows of the keys in `keys` that sort after `after`. They leave out what a
+    /// large delete has emptied, because a scan would spend seconds on its tombstones.
+    pub(in crate::storage::state) fn find_row_ranges_to_scan(
+        &self,
+        keys: &Keys,
+        after: Option<&[u8]>,
+    ) -> Result<Vec<Range<Vec<u8>>>, ReadError> {
+        let mut rest = rows::row_name_range(&[KEY], keys, after);
+        let Some(history) = self.applied.history else { return Ok(vec![rest]) };
+        let mut ranges = Vec::new();
+        for empty in self.generation.key_counters.find_empty_ranges(&span_after(keys, after)) {
+            // The counters may be newer than the snapshot, so check that the range was already empty then.
+            let events = history.end..empty.history_end.max(history.end);
+            let skipped = Keys::from(empty.span);
+            if events.end - events.start <= empty.max_event_bytes
+                && self.generation.count_added_keys(&skipped, events, 0, &self.budget)? == Some(0)
+            {
+                let skipped = rows::row_name_range(&[KEY], &skipped, None);
+                ranges.push(rest.start..skipped.start);
+                rest.start = skipped.end;
+            }
+        }
+        ranges.push(rest);
+        Ok(ranges)
+    }
+}
+
 impl RevisionView<'_> {
     /// Counts the keys in `keys` that sort after `after`.
     pub fn count_keys(&self, keys: &Keys, after: Option<&[u8]>) -> Result<u64, ReadError> {
-        let mut range = Span::from_keys(keys);
-        if let Some(after) = after {
-            range.start = range.start.max([after, &[0]].concat().into());
-        }
+        let range = span_after(keys, after);
         let Some((middle, mut count)) = self.count_from_counters(&range)? else {
             return self.count_by_scan(keys, after);
         };
@@ -68,4 +94,13 @@ impl RevisionView<'_> {
     fn sees_latest_rows(&self) -> bool {
         self.oldest == self.reader.revision() && !self.reader.applied.is_write_partially_applied()
     }
+}
+
+/// Returns the part of `keys` that sorts after `after`.
+fn span_after(keys: &Keys, after: Option<&[u8]>) -> Span {
+    let mut span = Span::from_keys(keys);
+    if let Some(after) = after {
+        span.start = span.start.max([after, &[0]].concat().into());
+    }
+    span
 }

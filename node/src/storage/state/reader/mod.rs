@@ -533,7 +533,8 @@ impl RevisionView<'_> {
         }
         // Merge two sorted streams: the keys that exist now, and the deleted keys, which may have existed at the
         // revision being read. The second stream is needed only if a key was deleted after that revision.
-        let mut existing = reader.snapshot.scan_range(&rows::row_name_range(&[KEY], keys, after));
+        let ranges = reader.find_row_ranges_to_scan(keys, after)?;
+        let mut existing = ranges.iter().flat_map(|range| reader.snapshot.scan_range(range));
         let deleted = (reader.history().last_delete > oldest)
             .then(|| reader.snapshot.scan_range(&rows::row_name_range(&[DELETED], keys, after)));
         let mut deleted = deleted.into_iter().flatten();
