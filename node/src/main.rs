@@ -78,7 +78,7 @@ fn run_check(dir: &Path) -> Result<(), CheckError> {
     match &result {
         Ok(()) => print_to_stdout(format!("all data in {} is intact\n", dir.display())),
         Err(CheckError::Problems(problems)) => print_to_stdout(problems.join("\n") + "\n"),
-        Err(CheckError::NoData(_) | CheckError::Open(_)) => {}
+        Err(CheckError::NoData(_) | CheckError::RestorePending(_) | CheckError::Open(_)) => {}
     }
     result
 }

@@ -87,8 +87,8 @@ pub enum StartError {
     /// The data directory belongs to etcd.
     #[error("{0} is an etcd data directory, which Muster cannot read. {advice}", advice = restore::ETCD_ADVICE)]
     EtcdData(PathBuf),
-    /// A restore was interrupted.
-    #[error("{0} holds a partial backup, because a restore was interrupted; run the same restore again")]
+    /// A restore was interrupted or has failed.
+    #[error("{0} holds a partial backup, because a restore was interrupted or has failed; restore an intact backup")]
     RestoreUnfinished(PathBuf),
     /// The restored data cannot be read or moved into place.
     #[error("failed to open the restored data in {dir}: {cause}")]

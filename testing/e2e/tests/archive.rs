@@ -266,6 +266,8 @@ async fn a_bad_object_never_causes_a_wrong_restore() {
     fs::remove_file(middle).unwrap();
     assert!(it.offline("archive status").await.exits(1).out.contains("GAP"));
     it.restore(&advice).await.exits(0);
+    // A failed restore keeps the earlier restore.
+    it.restore("").await.exits(1);
     it.cluster.start_all().await;
     assert_eq!(it.run("get key").await.exits(0).out, "1");
 

@@ -99,9 +99,16 @@ async fn a_restore_has_keys_users_and_leases_and_never_goes_back() {
         assert!(
             run("muster-node", &["--data-dir", &new], b"").await.exits(1).err.contains("a restore was interrupted")
         );
+        assert!(run("muster-node", &["check", "--data-dir", &new], b"").await.exits(1).err.contains("holds a restore"));
         muster(&["restore", &corrupt, "--data-dir", &earlier]).await.exits(1);
+        muster_reading(&["restore", "-", "--data-dir", &earlier], content).await.exits(1);
         assert!(!fs::read(format!("{earlier}/restoring")).unwrap().is_empty(), "the earlier restore is gone");
     }
+    let inside = format!("{earlier}/today.backup");
+    fs::copy(file, &inside).unwrap();
+    muster(&["restore", &inside, "--data-dir", &earlier]).await.exits(0);
+    let kept = fs::read(&inside).expect("a restore keeps the operator's files");
+    muster_reading(&["restore", "-", "--data-dir", &earlier], &kept).await.exits(0);
     // A node does not start on half a restore, and the next restore begins anew.
     fs::write(format!("{data}/restoring"), "").unwrap();
     assert!(run("muster-node", &["--data-dir", &data], b"").await.exits(1).err.contains("a restore was interrupted"));

@@ -147,11 +147,15 @@ pub fn run_restore_command(how: &Restore, flags: &Flags) -> Result<String, Resto
         let (location, secrets) = open_archive(&url, flags)?;
         let plan =
             ArchivePlan::new(&location, &secrets, &how.point).map_err(|error| RestoreError::archive(&url, error))?;
+        let had_marker = dir.join(MARKER).exists();
         let lock = claim_data_dir(dir)?;
         let replayed = plan.replay(flags, OnCorruption::FallBack);
         if replayed.is_err() {
-            // Nothing has been loaded, so leave the directory empty.
-            let _: Result<_, _> = discard_unfinished(dir).and_then(|()| RestoredData::discard(dir));
+            // Nothing has been loaded, so leave the directory as it was.
+            let removed = restored::remove_path_if_exists(&archive::scratch_dir(dir));
+            if removed.is_ok() && !had_marker {
+                let _: Result<_, _> = fs::remove_file(dir.join(MARKER));
+            }
         }
         (replayed.map_err(|error| RestoreError::archive(&url, error))?, lock)
     } else {
@@ -159,6 +163,7 @@ pub fn run_restore_command(how: &Restore, flags: &Flags) -> Result<String, Resto
             open_restore_source(how, dir).map_err(|source| RestoreError::File { file: file.into(), source })?;
         (opened, claim_data_dir(dir)?)
     };
+    clear_data_dir(dir).map_err(|source| RestoreError::DataDir { dir: dir.clone(), source })?;
     let StagedRestore { data, description, revision } = load_into_staging_dir(&head, source, how, flags)
         .map_err(|source| RestoreError::Load { file: file.into(), source })?;
     data.write_marker_file(dir).map_err(|source| RestoreError::DataDir { dir: dir.clone(), source })?;
@@ -232,7 +237,7 @@ pub(super) fn open_archive(url: &str, flags: &Flags) -> Result<(ArchiveLocation,
 }
 
 fn claim_data_dir(dir: &Path) -> Result<File, RestoreError> {
-    let lock = lock_and_clear_data_dir(dir).map_err(|source| RestoreError::DataDir { dir: dir.into(), source })?;
+    let lock = lock_and_mark_data_dir(dir).map_err(|source| RestoreError::DataDir { dir: dir.into(), source })?;
     lock.ok_or_else(|| RestoreError::NotEmpty(dir.into()))
 }
 
@@ -256,23 +261,40 @@ fn open_restore_source(how: &Restore, data_dir: &Path) -> io::Result<(BackupHead
     if is_etcd_data_dir(path) {
         return Err(io::Error::other(format!("it is an etcd data directory. {ETCD_ADVICE}")));
     }
-    let (head, source) =
-        if path == "-" { open_backup_stream(io::stdin(), None)? } else { open_file(File::open(path)?, data_dir)? };
+    let (head, source) = if path == "-" {
+        open_pipe(io::stdin(), data_dir)?
+    } else if path.is_file() {
+        open_file(File::open(path)?, data_dir)?
+    } else {
+        open_pipe(File::open(path)?, data_dir)?
+    };
     if head.revision >= 1 << 62 {
         return Err(io::Error::other("the backup's revision is too high"));
     }
     Ok((head, source))
 }
 
-fn open_file(mut file: File, data_dir: &Path) -> io::Result<(BackupHeader, Source)> {
-    if !file.metadata()?.is_file() {
-        return open_backup_stream(file, None);
+fn open_pipe(mut pipe: impl Read + 'static, data_dir: &Path) -> io::Result<(BackupHeader, Source)> {
+    if !has_complete_restore(data_dir) {
+        return open_backup_stream(pipe, None);
     }
+    // The backup must be verified before it replaces the earlier restore, but a pipe can be read only once.
+    let mut copy = tempfile::tempfile_in(data_dir)?;
+    io::copy(&mut pipe, &mut copy)?;
+    copy.rewind()?;
+    open_file(copy, data_dir)
+}
+
+fn has_complete_restore(data_dir: &Path) -> bool {
+    data_dir.join(MARKER).exists() && !RestoredData::is_restore_unfinished(data_dir)
+}
+
+fn open_file(mut file: File, data_dir: &Path) -> io::Result<(BackupHeader, Source)> {
     let size = Some(file.metadata()?.len());
     let is_backup = read_format(&mut file)?.is_some();
     file.rewind()?;
     // Hashing is the slowest step of a restore, so verify a backup in advance only if it could replace an earlier one.
-    if is_backup && !data_dir.join(MARKER).exists() {
+    if is_backup && !has_complete_restore(data_dir) {
         return open_backup_stream(file, size);
     }
     let verified = Verifier::new(Progress::wrap_stream("verifying", size, &file)).finish();
@@ -293,13 +315,17 @@ fn open_backup_stream(stream: impl Read + 'static, size: Option<u64>) -> io::Res
     let mut file = Box::new(BufReader::with_capacity(CHUNK_BYTES, Verifier::new(stream)));
     let other = || io::Error::other("it is not a Muster backup, and an etcd snapshot must be a regular file");
     let has_ring = read_format(&mut file)?.ok_or_else(other)? == FORMAT;
-    Ok((backup::decode_next_frame(&mut file)?, Source::Backup { file, has_ring }))
+    match backup::decode_next_frame(&mut file) {
+        Ok(header) => Ok((header, Source::Backup { file, has_ring })),
+        // A wrong checksum explains any other error.
+        Err(error) => Err(file.into_inner().finish().err().unwrap_or(error)),
+    }
 }
 
-/// Locks the data directory, and clears it except for an empty `restoring` marker file. Returns `None` and changes
-/// nothing if the directory holds data. The files of a node that has never had a cluster do not count, even if they
-/// include an earlier restore.
-fn lock_and_clear_data_dir(dir: &Path) -> io::Result<Option<File>> {
+/// Locks the data directory, and creates an empty `restoring` marker file if there is none. Returns `None` and
+/// changes nothing if the directory holds data. The files of a node that has never had a cluster do not count, even if
+/// they include an earlier restore.
+fn lock_and_mark_data_dir(dir: &Path) -> io::Result<Option<File>> {
     storage::log::create_dir_durably(dir)?;
     let mut contents = Vec::new();
     for entry in fs::read_dir(dir)? {
@@ -315,10 +341,18 @@ fn lock_and_clear_data_dir(dir: &Path) -> io::Result<Option<File>> {
         return Ok(None);
     }
     let lock = storage::lock_dir(dir).map_err(io::Error::other)?;
-    File::create(dir.join(MARKER))?.sync_all()?;
+    File::options().append(true).create(true).open(dir.join(MARKER))?.sync_all()?;
     File::open(dir)?.sync_all()?;
-    contents.iter().try_for_each(|path| restored::remove_path_if_exists(path))?;
     Ok(Some(lock))
+}
+
+/// Deletes an earlier restore and the files of the node. Keeps the operator's files, which may include the backup.
+fn clear_data_dir(dir: &Path) -> io::Result<()> {
+    File::create(dir.join(MARKER))?.sync_all()?;
+    for name in quarantine::NODE_ENTRIES.iter().chain(&["integrity.json", "secured", "restored", "ring"]) {
+        restored::remove_path_if_exists(&dir.join(name))?;
+    }
+    Ok(())
 }
 
 /// Whether `contents` are only the files that a node creates while it waits for its first cluster.
