@@ -149,7 +149,7 @@ async fn run_command(cli: Cli) -> Result<(), Failure> {
     match command {
         Command::Put(put) => put.run(&client()?, output).await,
         Command::Get(get) => get.run(&client()?, output).await,
-        Command::Del(del) => del.run(&client()?, output).await,
+        Command::Del(del) => del.run(&connect, output).await,
         Command::List(list) => list.run(&client()?, output).await,
         Command::Watch(watch) => watch.run(&client()?, output).await,
         Command::History(history) => history.run(&client()?, output).await,

@@ -1,13 +1,19 @@
 //! `muster del`
 
+use std::time::Duration;
+
 use clap::Args;
-use muster_client::Client;
 use muster_client::api::Key;
 use muster_client::api::kv::MAX_PAGE;
+use muster_client::{Client, Error};
 use uuid::Uuid;
 
+use crate::connect::ConnectOptions;
 use crate::failure::{Failure, Status};
 use crate::output::{self, Format};
+
+/// The default timeout for deleting a prefix, which takes a few seconds per million keys.
+const PREFIX_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Delete a key, or all keys with a prefix
 ///
@@ -28,7 +34,7 @@ pub(crate) struct Del {
     #[arg(long, value_name = "REVISION", conflicts_with = "prefix")]
     if_revision: Option<u64>,
 
-    /// Delete all keys that start with this prefix
+    /// Delete all keys that start with this prefix. The default of --timeout is then 1m
     #[arg(long, value_name = "PREFIX", value_parser = crate::key_parser())]
     prefix: Option<Key>,
 
@@ -42,12 +48,12 @@ pub(crate) struct Del {
 }
 
 impl Del {
-    pub(crate) async fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
+    pub(crate) async fn run(self, connect: &ConnectOptions, format: Format) -> Result<(), Failure> {
         let Some(key) = self.key else {
-            return delete_prefix(client, self.prefix, self.all, self.dry_run, format).await;
+            return delete_prefix(connect, self.prefix, self.all, self.dry_run, format).await;
         };
         // An idempotency key is cheaper than opening a session for a single write.
-        let mut delete = client.delete(key).idempotency_key(Uuid::new_v4());
+        let mut delete = connect.build_client()?.delete(key).idempotency_key(Uuid::new_v4());
         if let Some(revision) = self.if_revision {
             delete = delete.if_revision(revision);
         }
@@ -66,7 +72,7 @@ impl Del {
 }
 
 async fn delete_prefix(
-    client: &Client,
+    connect: &ConnectOptions,
     prefix: Option<Key>,
     all: bool,
     dry_run: bool,
@@ -79,6 +85,7 @@ async fn delete_prefix(
              To delete every key, write `muster del --prefix '' --all`.",
         );
     };
+    let client = connect.build_client()?;
     let delete = match (prefix.as_bytes().is_empty(), all) {
         (true, false) => {
             return usage("an empty prefix matches every key; nothing was deleted\nAdd --all to delete every key.");
@@ -90,11 +97,15 @@ async fn delete_prefix(
                 "--all cannot be combined with a non-empty prefix; nothing was deleted\nLeave out one of them.",
             );
         }
-        _ if dry_run => return print_keys_to_delete(client, prefix, format).await,
+        _ if dry_run => return print_keys_to_delete(&client, prefix, format).await,
         (true, true) => client.delete_all(),
         (false, false) => client.delete_prefix(prefix),
     };
-    let done = delete.idempotency_key(Uuid::new_v4()).await?;
+    // Report a wrong endpoint after the usual timeout, not after the long one.
+    if let Err(error @ Error::NoResponse { .. }) = client.members().await {
+        return Err(error.into());
+    }
+    let done = delete.timeout(connect.timeout_or(PREFIX_TIMEOUT)).idempotency_key(Uuid::new_v4()).await?;
     match format {
         Format::Json => output::print_json(&done)?,
         Format::Plain => output::print_line(&done.deleted.to_string())?,
