@@ -150,7 +150,7 @@ impl AppendResponse {
     }
 }
 
-/// Decodes the last field of a message, or returns `None` if the message ends before it.
+/// Decodes the last field of a message, or returns `None` if the field is missing or malformed.
 fn deserialize_trailing_field<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<LogId>, D::Error> {
     Ok(Option::deserialize(deserializer).unwrap_or_default())
 }
@@ -352,6 +352,7 @@ mod tests {
         assert_eq!(postcard::from_bytes(&[CONFLICT]), Ok(AppendResponse::Conflict(None)));
         let hinted = AppendResponse::Conflict(Some(to_raft_log_id(Position { term: 3, index: 300 })));
         let encoded = postcard::to_stdvec(&hinted).unwrap();
+        assert_eq!(encoded, [CONFLICT, 1, 3, 0xac, 2]);
         assert_eq!(postcard::from_bytes(&encoded), Ok(hinted));
         assert_eq!(postcard::from_bytes(&encoded), Ok(CONFLICT), "4.0 reads only the variant");
     }
