@@ -92,9 +92,20 @@ pub(super) fn crash(dir: &mut TempDir, state: &mut State, log: &[StateEntry]) {
 
 /// Copies the files as a killed process leaves them.
 pub(super) fn crashed_copy(dir: &TempDir) -> TempDir {
-    let to = tempfile::tempdir().unwrap();
-    copy(dir.path(), to.path());
-    to
+    // Unlike a crash, a copy takes time. Start over if a background flush or merge has replaced the tables meanwhile.
+    loop {
+        let before = table_versions(dir.path());
+        let to = tempfile::tempdir().unwrap();
+        copy(dir.path(), to.path());
+        if table_versions(dir.path()) == before {
+            return to;
+        }
+    }
+}
+
+/// Reads the file that names the current tables of each generation.
+fn table_versions(dir: &Path) -> Vec<Vec<u8>> {
+    files(dir).iter().filter_map(|generation| fs::read(format!("{generation}/current")).ok()).collect()
 }
 
 fn files(dir: &Path) -> Vec<String> {
