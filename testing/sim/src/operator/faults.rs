@@ -20,7 +20,7 @@ const DETECTION_LIMIT: Millis = 15_000;
 /// All signals are green within this time after the last fault has ended and the last new node is ready.
 const RECOVERY_LIMIT: Millis = 30_000;
 
-/// The load writes about 80 bytes in a millisecond, so a follower behind a slow link falls behind.
+/// The load writes about 11 bytes per millisecond through each node, so a follower behind a slow link falls behind.
 const VALUE_BYTES: usize = 4_000;
 const SLOW_LINK_RATE: u64 = 8;
 /// The cache does not keep a value of this size, so each read of it goes to the disk.
@@ -54,7 +54,8 @@ impl Operator {
             self.add()?;
         }
         self.write_large_value()?;
-        self.write_to_kv(VALUE_BYTES);
+        // Each node has its own client. A single client would wait for the slow node, which could then never lag.
+        self.write_to_kv(VALUE_BYTES, MACHINES);
         self.write_to_ring();
         self.wait_for_new_writes(RESUME_LIMIT)?;
         for _ in 0..ROUNDS {

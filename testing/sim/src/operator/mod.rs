@@ -107,7 +107,7 @@ impl Operator {
     fn work(&mut self) -> Result<(), String> {
         self.start_and_wait(0)?;
         self.cluster.set_bootstrapped();
-        self.write_to_kv(0);
+        self.write_to_kv(0, 1);
         let initial_nodes = self.cluster.sim.draw(2..5);
         // The ring may be created at any size of the cluster, and after any change.
         let ring_begins = self.cluster.sim.draw(0..initial_nodes + CHANGES / 2);
@@ -234,21 +234,23 @@ impl Operator {
         })
     }
 
-    /// Keeps writing new keys. Their values are padded to `length` bytes.
-    fn write_to_kv(&self, length: usize) {
-        let nodes = self.cluster.requests.clone();
-        let acked = self.acked.clone();
-        spawn(&self.cluster, async move {
-            for number in 0.. {
-                let key = number.to_string();
-                let value = format!("{key:length$}");
-                let put = Call::Put { key: key.clone(), value, condition: Condition::Always, again: None };
-                if nodes.ask(number % MACHINES, put).await.is_acked() {
-                    acked.lock().unwrap().kv.insert(key);
+    /// Keeps writing new keys from `clients` concurrent clients. The values are padded to `length` bytes.
+    fn write_to_kv(&self, length: usize, clients: usize) {
+        for client in 0..clients {
+            let nodes = self.cluster.requests.clone();
+            let acked = self.acked.clone();
+            spawn(&self.cluster, async move {
+                for number in (client..).step_by(clients) {
+                    let key = number.to_string();
+                    let value = format!("{key:length$}");
+                    let put = Call::Put { key: key.clone(), value, condition: Condition::Always, again: None };
+                    if nodes.ask(number % MACHINES, put).await.is_acked() {
+                        acked.lock().unwrap().kv.insert(key);
+                    }
+                    sleep(PACE * clients as u32).await;
                 }
-                sleep(PACE).await;
-            }
-        });
+            });
+        }
     }
 
     fn write_to_ring(&mut self) {
