@@ -38,7 +38,7 @@ const EVENT_BYTES_PER_KEY: u64 = if cfg!(test) { 16 << 10 } else { 1 << 10 };
 /// For a [`ScanBudget`], this many bytes of events count as one byte of rows.
 const EVENT_BYTES_PER_ROW_BYTE: usize = 8;
 const EVENT_READ_BYTES: usize = 256 << 10;
-/// The number of adjacent empty spans that a scan skips. Fewer are not worth another seek.
+/// The minimum number of adjacent empty spans that a scan skips. Fewer are not worth another seek.
 const MIN_SKIPPED_SPANS: u64 = if cfg!(any(test, simulated)) { 1 } else { 4 };
 /// The most ranges that one scan skips. For each, it has to read the events that are newer than its snapshot.
 const MAX_SKIPPED_RANGES: usize = 8;
@@ -134,6 +134,7 @@ impl KeyCounters {
                 found.push(spans.counted_range(Span { start: start.clone(), end: end.cloned() }, length, 0));
             }
         }
+        // Keep the longest runs. `max_event_bytes` is proportional to the length of a run.
         found.sort_by_key(|empty| Reverse(empty.max_event_bytes));
         found.truncate(MAX_SKIPPED_RANGES);
         found.sort_by(|left, right| left.span.cmp(&right.span));
