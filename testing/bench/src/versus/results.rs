@@ -131,8 +131,12 @@ impl Results {
         let mut failures = Vec::new();
         for row in &self.rows {
             for (name, rounds) in self.names.iter().zip(&row.samples) {
+                let mut totals = BTreeMap::new();
                 for (error, times) in rounds.iter().flat_map(|sample| &sample.errors) {
-                    failures.push(vec![count(*times), name.clone(), row.title.clone(), error.clone()]);
+                    *totals.entry(error).or_insert(0) += times;
+                }
+                for (error, times) in totals {
+                    failures.push(vec![count(times), name.clone(), row.title.clone(), error.clone()]);
                 }
             }
         }
