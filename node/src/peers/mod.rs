@@ -15,6 +15,7 @@ pub(crate) mod greeting;
 pub(crate) mod limits;
 pub mod port;
 pub(crate) mod rpc;
+mod status;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -36,6 +37,8 @@ pub(crate) use muster_cluster::runtime::PeerWriter;
 use muster_cluster::runtime::{Cluster, Options, TimestampStore};
 use muster_cluster::swim::{Config, HlcTimestamp};
 use parking_lot::Mutex;
+pub use status::PeerStatus;
+use status::StatusTracker;
 use tokio::io::AsyncWriteExt;
 use tokio::sync::watch;
 use uuid::Uuid;
@@ -57,17 +60,6 @@ pub(crate) enum ReportedCluster {
     TimedOut,
 }
 
-/// The result of the last attempt to reach a peer.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct PeerStatus {
-    /// Whether the last attempt succeeded and no connection has broken since.
-    pub connected: bool,
-    /// The last error, if the peer is not connected.
-    pub last_error: Option<String>,
-    /// The wire version of the last connection.
-    pub version: Option<u16>,
-}
-
 /// Takes the metadata of a member, and returns the reason why this node must not connect to it, if there is one.
 pub type PeerFilter = fn(&[u8]) -> Option<String>;
 
@@ -77,7 +69,7 @@ pub struct Peers {
     gossip: Cluster,
     cluster_id: watch::Receiver<Option<Uuid>>,
     peer_filter: PeerFilter,
-    statuses: Arc<Mutex<BTreeMap<Uuid, PeerStatus>>>,
+    statuses: Arc<Mutex<BTreeMap<Uuid, StatusTracker>>>,
 }
 
 impl Peers {
@@ -137,22 +129,20 @@ impl Peers {
     /// Opens a connection for the stream kind `kind`, and returns it once the peer has accepted the handshake.
     pub(crate) async fn connect(&self, peer: Uuid, kind: u8) -> Result<PeerStream, ConnectError> {
         let connected = self.dial_and_handshake(peer, kind).await;
-        let mut reach = self.statuses.lock();
-        let entry = reach.entry(peer).or_default();
+        let mut statuses = self.statuses.lock();
+        let tracker = statuses.entry(peer).or_default();
         match &connected {
-            Ok(stream) => {
-                *entry = PeerStatus { connected: true, last_error: None, version: Some(u16::from(stream.version())) }
-            }
+            Ok(stream) => tracker.record_success(u16::from(stream.version())),
             Err(error) => {
                 let why = error.to_string();
-                // Only log a new error, because a peer that stays down would otherwise flood the log.
-                if entry.last_error.as_ref() != Some(&why) {
+                let is_new_error = tracker.record_failed_attempt(&why);
+                // A peer that stays down must not flood the log.
+                if is_new_error {
                     log::info!(
                         event = "peer_unreachable", peer_id:% = peer, error = why;
                         "failed to connect to peer {peer}: {why}"
                     );
                 }
-                *entry = PeerStatus { connected: false, last_error: Some(why), version: entry.version };
             }
         }
         connected
@@ -180,15 +170,12 @@ impl Peers {
 
     /// Records that a connection to a peer broke.
     fn record_broken_connection(&self, peer: Uuid, error: &io::Error) {
-        let mut reach = self.statuses.lock();
-        let entry = reach.entry(peer).or_default();
-        entry.connected = false;
-        entry.last_error = Some(error.to_string());
+        self.statuses.lock().entry(peer).or_default().record_disconnect(error.to_string());
     }
 
     /// Returns the result of the last attempt to reach each peer.
     pub(crate) fn connection_statuses(&self) -> BTreeMap<Uuid, PeerStatus> {
-        self.statuses.lock().clone()
+        self.statuses.lock().iter().map(|(peer, tracker)| (*peer, tracker.status().clone())).collect()
     }
 }
 

@@ -1,0 +1,83 @@
+//! Tracks whether a peer is reachable, and which errors have occurred since it last was.
+
+use std::collections::VecDeque;
+
+/// How many different errors are remembered for each peer. Beyond that, the oldest error is forgotten.
+const MAX_RECENT_ERRORS: usize = 8;
+
+/// The result of the last attempt to reach a peer.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct PeerStatus {
+    /// Whether the last attempt succeeded and no connection has broken since.
+    pub connected: bool,
+    /// The last error, if the peer is not connected.
+    pub last_error: Option<String>,
+    /// The wire version of the last connection.
+    pub version: Option<u16>,
+}
+
+/// Keeps the status of one peer up to date.
+#[derive(Debug, Default)]
+pub(super) struct StatusTracker {
+    status: PeerStatus,
+    /// The different errors since the last successful attempt, oldest first. One outage can cause several errors: for
+    /// example, attempts to reach a dead host alternate between a timeout and "No route to host".
+    recent_errors: VecDeque<String>,
+}
+
+impl StatusTracker {
+    pub(super) fn status(&self) -> &PeerStatus {
+        &self.status
+    }
+
+    /// Records a new connection that uses the wire version `version`.
+    pub(super) fn record_success(&mut self, version: u16) {
+        self.status = PeerStatus { connected: true, last_error: None, version: Some(version) };
+        self.recent_errors.clear();
+    }
+
+    /// Records that an attempt to connect failed. Returns whether `error` is new in the current outage.
+    pub(super) fn record_failed_attempt(&mut self, error: &str) -> bool {
+        self.record_disconnect(error.to_owned());
+        if self.recent_errors.iter().any(|recent| recent == error) {
+            return false;
+        }
+        if self.recent_errors.len() == MAX_RECENT_ERRORS {
+            self.recent_errors.pop_front();
+        }
+        self.recent_errors.push_back(error.to_owned());
+        true
+    }
+
+    /// Records that the peer is not connected because of `error`.
+    pub(super) fn record_disconnect(&mut self, error: String) {
+        self.status.connected = false;
+        self.status.last_error = Some(error);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_error_is_new_once_per_outage() {
+        let mut tracker = StatusTracker::default();
+        let errors = ["timed out", "no route", "timed out", "no route", "refused", "timed out"];
+        assert_eq!(errors.map(|error| tracker.record_failed_attempt(error)), [true, true, false, false, true, false]);
+        assert_eq!(tracker.status().last_error.as_deref(), Some("timed out"));
+
+        tracker.record_success(1);
+        assert!(tracker.record_failed_attempt("timed out"));
+    }
+
+    #[test]
+    fn the_oldest_error_is_forgotten() {
+        let mut tracker = StatusTracker::default();
+        for number in 0..=MAX_RECENT_ERRORS {
+            tracker.record_failed_attempt(&number.to_string());
+        }
+        assert!(!tracker.record_failed_attempt("1"));
+        assert!(tracker.record_failed_attempt("0"));
+    }
+}
