@@ -1,4 +1,4 @@
-//! Tracks whether a peer is reachable, and which errors have occurred since it last was.
+//! Tracks whether a peer is reachable, and which errors have occurred during its current outage.
 
 use std::collections::VecDeque;
 
