@@ -9,7 +9,7 @@
 //!
 //! - A jump of the local clock takes effect immediately, before any probe has seen it.
 //! - While the monitor cannot reach a majority, the last offset stays in effect.
-//! - A node that has never measured its offset, for example because its peers run release 3.8, uses the local time.
+//! - A node that has never measured its offset uses the local time.
 //!   This clock alone must therefore never decide that stored data is deleted.
 
 use std::fmt;

@@ -72,8 +72,7 @@ pub fn nodes_reachable_only_via_peers(views: &[NodeView]) -> BTreeSet<Uuid> {
 }
 
 /// Returns the faults of the member `id`, one of each kind. The member's own report takes precedence. Other nodes'
-/// reports are included as well, because a member that runs release 3.8 does not report its own lag, and only the
-/// leader knows it.
+/// reports are included as well, because the leader may notice a member's lag before the member does.
 pub fn member_faults(views: &[NodeView], id: Uuid) -> Vec<&Fault> {
     let statuses = || views.iter().filter_map(|view| view.status.as_ref().ok());
     let own = statuses().filter(|status| status.id == id);

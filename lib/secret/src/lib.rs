@@ -128,11 +128,6 @@ impl Secrets {
         keys.lines().chain(self.stage_line()).flat_map(|line| [line, "\n"]).collect()
     }
 
-    /// Whether [`Self::to_text`] writes a `stage` line, which release 3.8 cannot parse.
-    pub fn is_unreadable_by_release_3_8(&self) -> bool {
-        self.stage_line().is_some()
-    }
-
     fn stage_line(&self) -> Option<&'static str> {
         let (_, line) = STAGE_LINES.iter().find(|(stage, _)| *stage == self.stage)?;
         self.is_enforced().then_some(line)

@@ -77,7 +77,7 @@ pub struct BootstrapVote {
 }
 
 /// Placeholder bytes that are encoded in front of the `bootstrap_vote` and `version` fields. They used to be feature
-/// flags. Their values no longer matter, but release 3.8 expects them at these positions.
+/// flags. Their values no longer matter, but peers expect them at these positions.
 const BEFORE_VOTE: [u8; 1] = [2];
 const BEFORE_VERSION: [u8; 2] = [1, 1];
 /// The bytes that are encoded in place of a [`BootstrapVote`] when the node has no vote. No release can mistake them
@@ -133,7 +133,7 @@ impl NodeMetadata {
     pub fn unsupported_release_warning(&self) -> Option<String> {
         let Self { name, http, .. } = self;
         self.runs_unsupported_release().then(|| {
-            format!("{name} at {http} runs a release before 3.8, which this release refuses; upgrade it to 3.8 first")
+            format!("{name} at {http} runs a release before 4.0, which this release refuses; upgrade it to 4.1 first")
         })
     }
 
@@ -300,26 +300,26 @@ mod tests {
     }
 
     #[test]
-    fn metadata_is_encoded_as_in_release_3_8() {
+    fn metadata_is_encoded_as_in_release_4_1() {
         let metadata = NodeMetadata {
             name: "n1".into(),
             zone: "z".into(),
-            version: ClusterVersion::V3_8,
+            version: ClusterVersion::V4_0,
             ..NodeMetadata::default()
         };
-        let of_3_8 = b"\x02n1\0\0\0\x02\0\x02\x01z\x01\x01\x04\0\0";
-        assert!(metadata.encode().starts_with(of_3_8));
-        assert_eq!(NodeMetadata::decode(of_3_8).as_ref(), Some(&metadata));
+        let of_4_1 = b"\x02n1\0\0\0\x02\0\x02\x01z\x01\x01\x05\0\0\0\0";
+        assert!(metadata.encode().starts_with(of_4_1));
+        assert_eq!(NodeMetadata::decode(of_4_1).as_ref(), Some(&metadata));
         assert_eq!(metadata.unsupported_release_warning(), None);
     }
 
     #[test]
-    fn a_node_before_release_3_8_is_outdated() {
-        let of_3_7 = b"\x02n1\0\0\0\x02\0\x02\x01z\x01\x01\x03\0";
+    fn a_node_before_release_4_0_is_outdated() {
+        let of_3_8 = b"\x02n1\0\0\0\x02\0\x02\x01z\x01\x01\x04\0\0";
         // Earlier releases end earlier.
-        for length in 6..=of_3_7.len() {
-            let warning = NodeMetadata::decode(&of_3_7[..length]).unwrap().unsupported_release_warning().unwrap();
-            assert!(warning.starts_with("n1 ") && warning.ends_with("upgrade it to 3.8 first"), "{warning}");
+        for length in 6..=of_3_8.len() {
+            let warning = NodeMetadata::decode(&of_3_8[..length]).unwrap().unsupported_release_warning().unwrap();
+            assert!(warning.starts_with("n1 ") && warning.ends_with("upgrade it to 4.1 first"), "{warning}");
         }
     }
 

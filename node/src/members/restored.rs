@@ -8,8 +8,7 @@
 //!
 //! - Until then the node runs as an empty node, so it can neither serve the data nor disturb the cluster that it
 //!   replaces.
-//! - The file `DIR/restoring` describes the data. The file is empty while a restore is in progress. Release 3.8 refuses
-//!   to start while the file exists.
+//! - The file `DIR/restoring` describes the data. The file is empty while a restore is in progress.
 //! - Writing the cluster id to that file commits the bootstrap. After a crash, the next start completes the move.
 
 use std::fs::{self, File};

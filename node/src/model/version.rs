@@ -5,6 +5,7 @@
 //! version 1-3 releases 3.4 to 3.7, whose entries may still be in the log
 //! version 4   release 3.8: the log records wall-clock times, and backups can include the ring
 //! version 5   releases 4.0 and 4.1: the setting `min_voters`, and peers that report their health
+//! version 6   release 4.2
 //! ```
 //!
 //! - The version is replicated, and never decreases.
@@ -13,8 +14,8 @@
 //!   finalizes the upgrade.
 //! - Writes that need a version appear in the log only after the command that raises the version.
 //! - From then on, older releases refuse to open the data directories.
-//! - A node refuses every peer that does not support [`ClusterVersion::OLDEST`], and every data directory that has not
-//!   reached it.
+//! - A node refuses every peer that does not support [`ClusterVersion::OLDEST`], and every data directory whose
+//!   cluster has not reached it.
 
 use std::collections::BTreeMap;
 
@@ -31,12 +32,14 @@ impl ClusterVersion {
     pub const V3_8: Self = Self(4);
     /// Release 4.0: the setting `min_voters`, and peers that report their health.
     pub const V4_0: Self = Self(5);
+    /// Release 4.2.
+    pub const V4_2: Self = Self(6);
     /// The version that every peer must support. This release cannot write entries for an older version.
-    pub const OLDEST: Self = Self::V3_8;
+    pub const OLDEST: Self = Self::V4_0;
     /// The newest version that this release supports.
-    pub const NEWEST: Self = Self::V4_0;
+    pub const NEWEST: Self = Self::V4_2;
     /// The version before [`Self::NEWEST`]. `--hold-version` keeps the cluster at this version.
-    pub const PREVIOUS: Self = Self::V3_8;
+    pub const PREVIOUS: Self = Self::V4_0;
     /// The name of the version in the replicated configuration.
     pub const SETTING: &str = "version";
 

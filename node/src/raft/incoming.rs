@@ -107,7 +107,7 @@ async fn handle_call(this: &Replication, from: Uuid, call: Call) -> Response {
             this.view.raft.handle_transfer_leader(request).await.map_or_else(stopped_response, Response::Transfer)
         }
         Call::Ping => Response::Pong,
-        Call::Presence => Response::Presence(this.health.handle_legacy_probe()),
+        Call::Retired => Response::Retired,
         Call::Probe(wanted) => Response::Probe(Box::new(this.health.handle_probe(wanted).await)),
         Call::Recall => Response::Recall(this.guard.build_peer_record(from)),
         Call::Report(report) => Response::Report { full: this.guard.handle_disk_report(from, report).await },

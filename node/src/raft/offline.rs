@@ -17,7 +17,6 @@ use uuid::Uuid;
 
 use super::store::state_machine::to_state_entry;
 use super::types::{Batch, Entry, Membership, Node, NodeId, Payload, StoredMembership, Vote, to_raft_log_id};
-use crate::model::auth::users::Users;
 use crate::model::{ClusterOperation, Command, Operation, Write, settings};
 use crate::storage::log::{Callback, LogError, Record};
 use crate::storage::state::StateEntry;
@@ -129,30 +128,6 @@ pub(crate) fn decode_entry(position: Position, payload: &[u8]) -> io::Result<Sta
         log_id: to_raft_log_id(position),
         payload: postcard::from_bytes(payload).map_err(decode_error)?,
     })
-}
-
-/// Returns the users as they will be once the whole log is applied.
-///
-/// # Errors
-/// Fails if the log cannot be read.
-pub fn users_after_replaying_log(storage: &Storage) -> io::Result<Users> {
-    let mut users = Users::clone(&storage.state().subscribe_users().borrow());
-    let mut next = storage.state().applied().map_or(0, |applied| applied.index + 1);
-    loop {
-        let records = storage.log().read(next, u64::MAX, CHUNK_BYTES).map_err(io::Error::other)?;
-        let Some(last) = records.last() else { return Ok(users) };
-        next = last.position.index + 1;
-        for record in records {
-            let Payload::Normal(batch) = postcard::from_bytes(&record.payload).map_err(decode_error)? else { continue };
-            for write in batch.writes.iter() {
-                if let Command::Cluster(ClusterOperation::ChangeUsers(changes)) = &write.command
-                    && let Ok(changed) = users.clone().apply_changes(changes)
-                {
-                    users = changed;
-                }
-            }
-        }
-    }
 }
 
 /// Makes one node the only voter. The new entries are durable when this returns. It is safe to call this again after a

@@ -328,7 +328,7 @@ impl Admin {
                 let count: std::num::NonZeroU32 = value
                     .parse()
                     .map_err(|_| invalid(format!("invalid value `{value}`; expected a positive integer")))?;
-                self.validate_voter_setting(name, count.get(), Instant::now() + timeout).await?;
+                self.validate_voter_setting(name, count.get())?;
                 count.to_string()
             }
             settings::REPLACE_AFTER => {
@@ -364,7 +364,7 @@ impl Admin {
     }
 
     /// Validates a new value for the setting `voters` or `min_voters`.
-    async fn validate_voter_setting(&self, name: &str, count: u32, deadline: Instant) -> Result<(), AdminError> {
+    fn validate_voter_setting(&self, name: &str, count: u32) -> Result<(), AdminError> {
         let Config { voters, min_voters, .. } = self.config();
         if name == settings::VOTERS {
             return match min_voters {
@@ -378,10 +378,6 @@ impl Admin {
             return Err(AdminError::Invalid(format!(
                 "min-voters: {count} is above voters ({voters}); raise voters first"
             )));
-        }
-        if !self.view.wait_for_version(ClusterVersion::V4_0, deadline).await {
-            let why = "min-voters needs release 4.0; upgrade all nodes, and run `muster finalize-upgrade` first";
-            return Err(AdminError::Conflict(why.to_owned()));
         }
         Ok(())
     }

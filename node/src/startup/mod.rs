@@ -41,11 +41,9 @@ use crate::members::peer_keys::PeerKeys;
 use crate::members::quarantine;
 use crate::members::restored::RestoredData;
 use crate::memory;
-use crate::model::ClusterVersion;
 use crate::peers::port;
-use crate::raft::offline;
 use crate::startup::parts::{DataDir, NodeParts, StopReason};
-use crate::storage::{self, Storage, StorageOptions};
+use crate::storage::{self, StorageOptions};
 
 /// How long a stopping node waits for gossip to spread its leave message. Containers get one second to stop.
 const LEAVE_TIMEOUT: Duration = Duration::from_millis(400);
@@ -243,7 +241,7 @@ async fn run_node_once(flags: &Flags, tls: Option<Tls>, peer_keys: Option<PeerKe
     let mut data = DataDir::open(flags, &options)?;
     logging::set_node_id(data.identity.id());
     logging::set_cluster_id(data.storage.cluster_id());
-    refuse_security_downgrade(flags, &keys, &data.storage)?;
+    refuse_security_downgrade(flags, &keys)?;
 
     // Bind the ports.
     let (http, peer) = bind_ports(flags, &data.identity).await?;
@@ -381,28 +379,8 @@ async fn run_node_once(flags: &Flags, tls: Option<Tls>, peer_keys: Option<PeerKe
     if was_asked { end.map(|_| StopReason::Stopped) } else { end }
 }
 
-/// Whether release 3.8 may have served this data with `--secret`. That release wrote no marker file for secured data
-/// directories, so the only sign is that authentication is enabled and root has no password.
-fn was_secured_by_release_3_8(storage: &Storage) -> bool {
-    // A data format newer than 3.8 means that a later release has run here. If the data were secured, that release
-    // would already have marked the directory as secured.
-    if !storage.is_readable_by_version(ClusterVersion::V3_8) {
-        return false;
-    }
-    // Ignore an unreadable log here, because a later step of the startup reports that error.
-    let Ok(users) = offline::users_after_replaying_log(storage) else { return false };
-    users.enabled && users.users.get(muster_api::users::ROOT).is_some_and(|root| root.secrets.hash.is_none())
-}
-
 /// Fails if the data directory was previously served with `--secret` or `--keys-file`, but the node now has neither.
-fn refuse_security_downgrade(flags: &Flags, keys: &Keyring, storage: &Storage) -> Result<(), StartError> {
-    if keys.has_no_keys()
-        && flags.tls.tls_client_ca.is_none()
-        && !flags.allow_insecure
-        && was_secured_by_release_3_8(storage)
-    {
-        muster_listener::mark_data_dir_secured(&flags.data_dir)?;
-    }
+fn refuse_security_downgrade(flags: &Flags, keys: &Keyring) -> Result<(), StartError> {
     let is_secured = !keys.has_no_keys();
     Ok(muster_listener::prevent_security_downgrade(
         &flags.data_dir,

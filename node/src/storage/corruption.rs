@@ -6,8 +6,7 @@
 //! ```
 //!
 //! - A *corruption mark* records one such finding. Each engine saves its marks in its own directory, so installing a
-//!   snapshot deletes them along with the corrupt files, and a quarantine moves them. Release 3.8 ignores
-//!   `corrupt.json`.
+//!   snapshot deletes them along with the corrupt files, and a quarantine moves them.
 //! - A write-ahead log keeps its corruption marks only in memory, because the node verifies the whole log at startup
 //!   and refuses to start if it is corrupt.
 //! - Only wrong content, a short file or a missing file sets a corruption mark. Other I/O errors neither set nor clear

@@ -7,6 +7,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use super::log::Log;
 use super::{OpenError, json_file, run_blocking_in_place};
 use crate::model::ClusterVersion;
 
@@ -16,8 +17,10 @@ pub(super) const FORMAT_FILE: &str = "format";
 /// The data directory's format version at cluster version 0. Each cluster version raises the format by one, so that
 /// older releases refuse data that they cannot read.
 const FIRST_FORMAT: u16 = 4;
-/// The format of a new data directory, and the oldest one in which this release accepts data.
+/// The format of a new data directory, and the oldest one in which this release accepts a cluster's data.
 pub(super) const OLDEST_FORMAT: u16 = format_for_version(ClusterVersion::OLDEST);
+/// The format of release 3.8. Release 4.1 also uses it for new directories and for restored data.
+const FORMAT_3_8: u16 = format_for_version(ClusterVersion::V3_8);
 const NEWEST_FORMAT: u16 = format_for_version(ClusterVersion::NEWEST);
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -53,7 +56,7 @@ impl Format {
 }
 
 /// Returns the format of a data directory at a cluster version.
-pub(super) const fn format_for_version(version: ClusterVersion) -> u16 {
+const fn format_for_version(version: ClusterVersion) -> u16 {
     FIRST_FORMAT + version.0
 }
 
@@ -77,13 +80,16 @@ pub(super) fn read_format(dir: &Path) -> Result<Option<FormatFile>, OpenError> {
         return Err(OpenError::newer_format(&path, version.format));
     }
     let FormatFile { format, cluster_id, .. } = serde_json::from_value(object).map_err(corrupt)?;
-    // Accept a directory in `FIRST_FORMAT` if it has no cluster id. Release 3.8 creates new directories in that format,
-    // and they hold no data until the node joins a cluster.
-    let is_unused = format == FIRST_FORMAT && cluster_id.is_none();
-    if format < OLDEST_FORMAT && !is_unused {
-        return Err(OpenError::Older { dir: dir.to_owned(), format });
+    match (format, cluster_id) {
+        (OLDEST_FORMAT.., _) => {}
+        // Earlier releases create directories in these formats, and raise the format only once they are in a cluster.
+        (FIRST_FORMAT | FORMAT_3_8, None) => {}
+        // The node was admitted to a cluster, but has not received anything from it.
+        (FORMAT_3_8, Some(_)) if Log::is_unused(&dir.join("log")) => {}
+        (FORMAT_3_8, Some(_)) => return Err(OpenError::NotFinalized(dir.to_owned())),
+        (..FORMAT_3_8, _) => return Err(OpenError::Older { dir: dir.to_owned(), format }),
     }
-    Ok(Some(FormatFile { format: format.max(OLDEST_FORMAT), cluster_id, lacks_checksum: !has_checksum }))
+    Ok(Some(FormatFile { format, cluster_id, lacks_checksum: !has_checksum }))
 }
 
 pub(super) fn write_format(dir: &Path, format: u16, cluster_id: Option<Uuid>) -> Result<(), OpenError> {

@@ -52,7 +52,7 @@ pub(crate) use integrity::verify_offline;
 pub use position::Position;
 
 use self::canary::Canary;
-use self::format::{FORMAT_FILE, Format, FormatFile, OLDEST_FORMAT, format_for_version, read_format, write_format};
+use self::format::{FORMAT_FILE, Format, FormatFile, OLDEST_FORMAT, read_format, write_format};
 use self::log::{Log, LogOptions};
 use self::maintenance::Maintenance;
 use self::ring::{RingMember, RingSpace, RingStore, RingStoreFailure};
@@ -132,8 +132,8 @@ pub enum OpenError {
     /// The data directory has not reached the cluster version of release 3.8. Nothing was changed.
     #[error(
         "{dir}: this data directory (format {format}) must be upgraded by release 3.8 first; nothing was changed. Run \
-         3.8 on this node and all others until this node's /metrics shows `muster_cluster_version 4`, and then start \
-         this release. If the node cannot rejoin its cluster with 3.8, {KEEP_DATA_DIR}"
+         3.8 on this node and all others until this node's /metrics shows `muster_cluster_version 4`, and then upgrade \
+         to 4.1. If the node cannot rejoin its cluster with 3.8, {KEEP_DATA_DIR}"
     )]
     Older {
         /// The data directory.
@@ -141,6 +141,13 @@ pub enum OpenError {
         /// The format version of the data directory.
         format: u16,
     },
+    /// The data belongs to a cluster that is still at the version of release 3.8. Nothing was changed.
+    #[error(
+        "{0}: this data is still at the cluster version of release 3.8; nothing was changed. Finalize that upgrade \
+         with release 4.1 first: run 4.1 on all nodes, run `muster finalize-upgrade`, and wait until this node's \
+         /metrics shows `muster_cluster_version 5`"
+    )]
+    NotFinalized(PathBuf),
     /// The data directory belongs to another cluster. Nothing was changed.
     #[error("{0}")]
     OtherCluster(String),
@@ -232,6 +239,7 @@ impl Storage {
         let log_options = LogOptions { segment_bytes: options.segment_bytes, reserve_bytes: options.reserve_bytes };
         let log = Log::open(&dir.join("log"), &log_options)?;
         let format = Arc::new(Format { dir: dir.to_owned(), file: Mutex::new(file) });
+        format.upgrade_to_version(ClusterVersion::OLDEST)?;
         let mut state = State::open(&dir.join("state"), options.cache_bytes)?;
         state.format = Some(format.clone());
         check_state_covers_purged_entries(dir, log.bounds().purged, state.applied())?;
@@ -271,11 +279,6 @@ impl Storage {
     /// Returns the state.
     pub fn state(&self) -> &Arc<State> {
         &self.state
-    }
-
-    /// Returns whether a release that supports cluster versions up to `version` can open this data directory.
-    pub(crate) fn is_readable_by_version(&self, version: ClusterVersion) -> bool {
-        self.format.file.lock().format <= format_for_version(version)
     }
 
     /// Reads this node's identity in the ring, which is stored next to its ring data. Returns `None` if the node has no

@@ -111,11 +111,22 @@ fn a_directory_that_release_3_8_has_not_upgraded_is_refused() {
 }
 
 #[test]
-fn a_directory_of_release_3_8_without_a_cluster_can_join_one() {
+fn an_old_directory_without_cluster_data_opens() {
+    for (format, cluster_id) in [(4, None), (8, None), (8, Some(Uuid::from_u128(1)))] {
+        let dir = tempfile::tempdir().unwrap();
+        drop(Storage::open(dir.path(), &options()).unwrap());
+        write_format(dir.path(), format, cluster_id).unwrap();
+        drop(Storage::open(dir.path(), &options()).unwrap());
+        assert_eq!(read_format(dir.path()).unwrap().unwrap().format, OLDEST_FORMAT);
+    }
+}
+
+#[test]
+fn a_cluster_at_the_version_of_release_3_8_is_refused() {
     let dir = tempfile::tempdir().unwrap();
-    write_format(dir.path(), 4, None).unwrap();
-    Storage::open(dir.path(), &options()).unwrap().set_cluster_id(Uuid::from_u128(1)).unwrap();
-    assert!(Storage::open(dir.path(), &options()).unwrap().is_readable_by_version(ClusterVersion::V3_8));
+    purge_unapplied(dir.path());
+    write_format(dir.path(), 8, Some(Uuid::from_u128(1))).unwrap();
+    assert_eq!(refusal(dir.path()), OpenError::NotFinalized(dir.path().to_owned()));
 }
 
 fn flip(path: &Path, offset: usize) {

@@ -185,23 +185,24 @@ fn read_tree(dir: &Path) -> BTreeMap<PathBuf, Option<Vec<u8>>> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_data_dir_from_before_release_3_8_is_left_untouched() {
+async fn a_data_dir_at_an_unsupported_cluster_version_is_left_untouched() {
     let mut cluster = lone().await;
     cluster.nodes[0].kill();
     let dir = cluster.nodes[0].dir();
     // A start would also add the missing checksums, create the lock file, and replay the log into new tables.
-    edit(&dir.join("format"), |format| drop(format.insert("format".to_owned(), 7.into()))).unwrap();
     edit(&dir.join("identity.json"), |_| {}).unwrap();
     fs::remove_file(dir.join("lock")).unwrap();
-    let before = read_tree(dir);
-
-    let started = start(dir, &[]).await.exits(1);
-    let recovered = run("muster-node", &["recover", "--data-dir", &dir.display().to_string()], b"").await.exits(1);
-    for said in [complaint(&started), complaint(&recovered)] {
-        names(&said, &["release 3.8", "muster_cluster_version 4", "nothing was changed"]);
-        assert!(!said.contains("corrupt"), "{said}");
+    for (old, advice) in [(7, "muster_cluster_version 4"), (8, "Finalize that upgrade with release 4.1")] {
+        edit(&dir.join("format"), |format| drop(format.insert("format".to_owned(), old.into()))).unwrap();
+        let before = read_tree(dir);
+        let started = start(dir, &[]).await.exits(1);
+        let recovered = run("muster-node", &["recover", "--data-dir", &dir.display().to_string()], b"").await.exits(1);
+        for said in [complaint(&started), complaint(&recovered)] {
+            names(&said, &["release 3.8", advice, "nothing was changed"]);
+            assert!(!said.contains("corrupt"), "{said}");
+        }
+        assert!(read_tree(dir) == before, "the data directory has changed");
     }
-    assert!(read_tree(dir) == before, "the data directory has changed");
 }
 
 /// Log segments of a node that contain records, oldest first.

@@ -197,9 +197,6 @@ async fn a_server_that_was_secured_does_not_start_open() {
 async fn a_node_needs_allow_insecure_only_once() {
     let mut site = Secured::start(1).await;
     let node = &mut site.cluster.nodes[0];
-    let format = node.dir().join("format");
-    let is_upgraded = async || std::fs::read_to_string(&format).unwrap().contains(r#""format": 9"#).then_some(());
-    eventually("release 3.8 can no longer open the data", SOON, is_upgraded).await;
     node.kill();
     let args = node.process.args_mut();
     args.truncate(args.len() - 2);
@@ -207,7 +204,6 @@ async fn a_node_needs_allow_insecure_only_once() {
     node.process.spawn();
     node.process.ready().await;
 
-    // Root still has no password, which would identify secured data of release 3.8.
     node.kill();
     node.process.args_mut().pop();
     node.process.spawn();

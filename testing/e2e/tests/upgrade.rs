@@ -11,7 +11,7 @@ use muster_client::Client;
 use muster_client::http::{Credentials, Login};
 use muster_cluster::runtime::{self, Options, TimestampFile};
 use muster_cluster::swim::Config;
-use muster_e2e::cli::muster;
+use muster_e2e::cli::{muster, system};
 use muster_e2e::cluster::{SOON, own_loopback};
 use muster_e2e::figures::figure;
 use muster_e2e::http::{Answer, Http};
@@ -27,6 +27,10 @@ const STOP: Duration = Duration::from_secs(10);
 
 /// Long timeouts, because two sets of debug binaries share a busy machine. The tests check compatibility, not speed.
 const PATIENT: [&str; 4] = ["--heartbeat", "200ms", "--election-timeout", "1500ms"];
+
+/// The cluster versions of the previous release and of this release.
+const PREVIOUS_VERSION: u16 = 5;
+const NEW_VERSION: u16 = 6;
 
 fn old(name: &str) -> PathBuf {
     binaries::old_program(name).expect("MUSTER_OLD_BIN_DIR must name the binaries of the previous release")
@@ -134,9 +138,10 @@ async fn add_users(cluster: &mut Cluster, through: usize) {
     }
 }
 
-async fn has_new_version(cluster: &Cluster) {
+async fn has_version(cluster: &Cluster, version: u16) {
     for node in &cluster.nodes {
-        let raised = async || node.metric(&cluster.http, "muster_cluster_version").await.filter(|now: &u16| *now == 5);
+        let raised =
+            async || node.metric(&cluster.http, "muster_cluster_version").await.filter(|now: &u16| *now == version);
         eventually("the cluster version is raised", SOON, raised).await;
     }
 }
@@ -193,7 +198,7 @@ async fn a_rolling_upgrade_fails_no_write() {
     for history in &histories {
         history.check(&there);
     }
-    has_new_version(&cluster).await;
+    has_version(&cluster, NEW_VERSION).await;
     let counts: Vec<String> = histories.iter().map(History::counts).collect();
     figure("upgrade from the previous release, writes", &counts.join("; "));
     assert_eq!(failed(&histories), Vec::<String>::new());
@@ -218,7 +223,7 @@ async fn users_retries_and_locks_survive_a_rolling_upgrade() {
         assert_eq!(cluster.http.get(cluster.nodes[node].url("/locks/held")).ok().await.json::<Holder>(), holder);
         Http::logged_in(&login("writer")).put(cluster.nodes[node].url("/kv/forbidden"), "").expect(403).await;
     }
-    has_new_version(&cluster).await;
+    has_version(&cluster, NEW_VERSION).await;
     assert_eq!(in_session(&cluster, 0).await.revision(), first);
     let there = cluster.same_everywhere("").await;
     histories.iter().for_each(|history| history.check(&there));
@@ -228,8 +233,8 @@ async fn users_retries_and_locks_survive_a_rolling_upgrade() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs the previous release"]
 async fn the_previous_release_agrees_on_the_keys_after_a_large_delete() {
-    let mut cluster = Plan::new(3).args(&PATIENT).start().await;
-    has_new_version(&cluster).await;
+    let mut cluster = Plan::new(3).args(&PATIENT).args(&["--hold-version"]).start().await;
+    has_version(&cluster, PREVIOUS_VERSION).await;
     let client = etcd::connect(cluster.endpoint(0)).await.unwrap();
     etcd::put_all(&client, (0..50_000).map(|key| (format!("many/{}/{key}", key % 10 / 9), vec![7; 100].into()))).await;
     let deleted_at = cluster.http.delete(cluster.nodes[0].url("/kv?prefix=many/0/")).ok().await.revision() as i64;
@@ -245,10 +250,10 @@ async fn the_previous_release_agrees_on_the_keys_after_a_large_delete() {
     assert!(!cluster.nodes.iter().any(|node| node.process.whole_log().contains("is corrupt")));
 }
 
-/// A member of gossip with the metadata of release 3.7 plays the old node, so this test needs no old binaries.
+/// A member of gossip with the metadata of release 3.8 plays the old node, so this test needs no old binaries.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_before_3_8_is_refused_and_told_why() {
-    const ADVICE: &str = "upgrade it to 3.8 first";
+async fn a_node_before_4_0_is_refused_and_told_why() {
+    const ADVICE: &str = "upgrade it to 4.1 first";
     let mut cluster = Cluster::start(1).await;
     let cluster_id = cluster.status(0).await.cluster_id.unwrap();
     let node = &cluster.nodes[0];
@@ -259,7 +264,7 @@ async fn a_node_before_3_8_is_refused_and_told_why() {
     let mut options = Options::new(Config::lan("muster"), Uuid::new_v4(), address, stamps);
     options.seeds = vec![node.peer().to_string()];
     options.metadata =
-        [&b"\x03old\x03h:1\x01\x10"[..], cluster_id.as_bytes(), b"\0\x02\0\x02\0\x01\x01\x03\0"].concat().into();
+        [&b"\x03old\x03h:1\x01\x10"[..], cluster_id.as_bytes(), b"\0\x02\0\x02\0\x01\x01\x04\0\0"].concat().into();
     let (old_node, _incoming) = runtime::Cluster::start(options, udp, tcp).await.unwrap();
 
     eventually("the node warns", SOON, async || node.process.has_logged(ADVICE).then_some(())).await;
@@ -347,6 +352,9 @@ async fn roll(cluster: &mut Cluster, is_upgrade: bool, step: &str) -> Vec<Histor
 async fn a_held_upgrade_is_rolled_back_with_all_writes_or_finalized() {
     let mut cluster = old_cluster_with(&["--hold-version"]).await;
     let run = async |cluster: &Cluster, args: &[&str]| muster(&[&["-e", &cluster.endpoint(0)], args].concat()).await;
+    // With that flag, release 4.1 starts a cluster at the version of 3.8.
+    run(&cluster, &["finalize-upgrade"]).await.exits(0);
+    has_version(&cluster, PREVIOUS_VERSION).await;
     let mut histories = roll(&mut cluster, true, "up").await;
     serves(&cluster, "held").await;
     serves_grpc_and_backups(&cluster, 0, 1).await;
@@ -354,8 +362,7 @@ async fn a_held_upgrade_is_rolled_back_with_all_writes_or_finalized() {
         cluster.http.put(cluster.nodes[0].url(path), vec![7; 500_000]).ok().await;
     }
     assert!(run(&cluster, &["doctor"]).await.out.contains("the upgrade is held"));
-    let new_feature = ["config", "min-voters", "3"];
-    assert!(run(&cluster, &new_feature).await.err.contains("finalize-upgrade"));
+    has_version(&cluster, PREVIOUS_VERSION).await;
     run(&cluster, &["check"]).await.exits(0);
     // Keep checking during the rolling restarts, which must raise no false alarm.
     run(&cluster, &["config", "check-interval", "1s"]).await.exits(0);
@@ -375,8 +382,7 @@ async fn a_held_upgrade_is_rolled_back_with_all_writes_or_finalized() {
 
     histories.extend(roll(&mut cluster, true, "again").await);
     run(&cluster, &["finalize-upgrade"]).await.exits(0);
-    has_new_version(&cluster).await;
-    run(&cluster, &new_feature).await.exits(0);
+    has_version(&cluster, NEW_VERSION).await;
     run(&cluster, &["config", "check-interval", "24h"]).await.exits(0);
     run(&cluster, &["check"]).await.exits(0);
     assert!(!cluster.nodes.iter().any(|node| node.process.whole_log().contains("is corrupt")));
@@ -408,4 +414,56 @@ async fn an_upgrade_that_forgets_the_secret_is_refused() {
     node.spawn();
     assert_eq!(node.process.wait(SOON).await.code(), Some(1));
     assert!(node.process.has_logged("belongs to a secured cluster"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_cluster_with_a_held_version_has_the_features_of_the_previous_release() {
+    let cluster = Plan::new(1).args(&["--hold-version"]).start().await;
+    muster(&["-e", &cluster.endpoint(0), "config", "min-voters", "1"]).await.exits(0);
+    has_version(&cluster, PREVIOUS_VERSION).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the previous release"]
+async fn a_cluster_that_is_held_at_3_8_must_be_finalized_with_4_1() {
+    let mut cluster = old_cluster_with(&["--hold-version"]).await;
+    has_version(&cluster, PREVIOUS_VERSION - 1).await;
+    let node = &mut cluster.nodes[0];
+    node.kill();
+    node.process.run_as(binaries::program("muster-node"));
+    node.spawn();
+    assert_eq!(node.process.wait(SOON).await.code(), Some(1));
+    assert!(node.process.has_logged("Finalize that upgrade with release 4.1"), "{}", node.process.run_log());
+
+    node.process.run_as(old("muster-node"));
+    node.start().await;
+    let leader = cluster.settled().await;
+    muster(&["-e", &cluster.endpoint(leader), "finalize-upgrade"]).await.exits(0);
+    has_version(&cluster, PREVIOUS_VERSION).await;
+    replaced(&mut cluster, 0, binaries::program("muster-node"), "up").await;
+    serves(&cluster, "finalized").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the previous release"]
+async fn a_restore_that_the_previous_release_has_staged_starts() {
+    let source = old_cluster().await;
+    let backup = source.directory("backup").display().to_string();
+    muster(&["-e", &source.endpoint(0), "backup", &backup]).await.exits(0);
+    for flags in [&[][..], &["--isolated"]] {
+        let mut cluster = Plan::new(1).lay();
+        let dir = cluster.nodes[0].dir().display().to_string();
+        let restore = [&["restore", &backup, "--data-dir", &dir], flags].concat();
+        system(old("muster-node").to_str().unwrap(), &restore).await.exits(0);
+        cluster.registry.start().await;
+        for _ in 0..2 {
+            cluster.nodes[0].start().await;
+            for path in ["/kv/early", "/d/early"] {
+                let get = async || cluster.http.get(cluster.nodes[0].url(path)).send().await.ok().filter(Answer::is_ok);
+                assert_eq!(eventually("the key is restored", SOON, get).await.text(), "old");
+            }
+            has_version(&cluster, NEW_VERSION).await;
+            cluster.nodes[0].kill();
+        }
+    }
 }

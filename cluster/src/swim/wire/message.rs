@@ -275,7 +275,7 @@ impl Message {
                 WANT
             }
             Self::Sync => {
-                // Write an empty flags byte. No flags are defined, but release 3.8 expects the byte.
+                // Write an empty flags byte. No flags are defined, but peers expect the byte.
                 out.write_u8(0);
                 SYNC
             }

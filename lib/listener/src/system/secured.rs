@@ -8,7 +8,7 @@ use muster_common::tls::FileError;
 
 use crate::SecurityError;
 
-/// The name of the empty file that marks a data directory as secured. Release 3.8 ignores this file.
+/// The name of the empty file that marks a data directory as secured.
 const MARKER: &str = "secured";
 
 /// Marks the data directory if the server `is_secured`, and refuses to start an unsecured server on a marked directory

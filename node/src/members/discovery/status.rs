@@ -97,11 +97,6 @@ pub(super) fn merge_registry_responses(registries: &[RegistryResponse], predeces
         LastResponse::Received(response) if response.may_bootstrap => ClusterStatus::MayBootstrap,
         LastResponse::Received(response) => ClusterStatus::Waiting(match &response.waits_for {
             Some(reason) => format!("registry {decides} says: {reason}"),
-            // A registry newer than 3.8 would have either allowed the bootstrap or given a reason to wait.
-            None if known_clusters(response, &[]).next().is_some() => format!(
-                "registry {decides} still records the cluster that this node replaces; if the registry runs release \
-                 3.8, upgrade it or run `muster registry -r {decides} --forget`"
-            ),
             None => format!("registry {decides} has not chosen a bootstrap node yet"),
         }),
         LastResponse::Pending => ClusterStatus::Pending,

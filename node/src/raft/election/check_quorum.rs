@@ -8,8 +8,8 @@
 //!   2.9 s   its followers report no leader and become unready
 //! ```
 //!
-//! A follower doesn't respond to heartbeats while its disk is stalled, and a follower of release 3.8 responds only
-//! after its pending fsyncs. Pings don't touch the disk, so they distinguish a slow voter from one that is down.
+//! A follower doesn't respond to heartbeats while its disk is stalled. Pings don't touch the disk, so they
+//! distinguish a slow voter from one that is down.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -21,11 +21,11 @@ use super::MIN_VOTERS;
 use super::clocks::VoterClocks;
 use super::model::ClusterHealth;
 use crate::members::member_list::Phase;
-use crate::model::{ClusterVersion, settings};
+use crate::model::settings;
 use crate::raft::keyspace::read_index::ReadIndex;
 use crate::raft::view::ClusterView;
 use crate::raft::wire::lag::Lag;
-use crate::raft::wire::node_report::{NodeReport, Presence, ProbeResponse};
+use crate::raft::wire::node_report::{NodeReport, ProbeResponse};
 use crate::raft::wire::{Call, RaftRpcClient, Response};
 use crate::storage::Storage;
 use crate::uptime::Uptime;
@@ -130,12 +130,6 @@ impl HealthMonitor {
         response
     }
 
-    /// Handles a probe from release 3.8. That release knows only one fault, so every fault is reported as a full disk.
-    pub(in crate::raft) fn handle_legacy_probe(&self) -> Option<Presence> {
-        let report = self.build_probe_response(None).report?;
-        Some(Presence { is_full: !report.is_healthy(), is_departing: report.is_departing })
-    }
-
     /// Probes the other nodes regularly. Runs until it is dropped.
     pub(in crate::raft) async fn run(self: Arc<Self>) {
         let mut leadership = self.view.subscribe_leadership();
@@ -196,10 +190,8 @@ impl HealthMonitor {
         );
         self.view.clock.record_offset(agreed);
         self.view.clock.set_clocks_disagree(agreed.is_none() && self.clock_offset_ms().is_some());
-        // Followers normally probe only the voters, and the members that the leader reports as down or unhealthy. A
-        // leader of release 3.8 doesn't report such members, so followers then probe all members.
-        let probes_all = self.view.is_active_leader() || self.view.cluster_version() < ClusterVersion::V4_0;
-        let mut targets = if probes_all { self.replicas_and_live_members() } else { voters };
+        // Followers probe only the voters, and the members that the leader reports as down or unhealthy.
+        let mut targets = if self.view.is_active_leader() { self.replicas_and_live_members() } else { voters };
         let mut responses = self.responses.lock();
         targets.extend(responses.values().flat_map(|response| &response.suspects));
         targets.remove(&self.view.me());
@@ -231,18 +223,13 @@ impl HealthMonitor {
         if id == self.view.me() {
             return self.build_probe_response(wanted);
         }
-        let Some(version) = self.view.member_list().members.get(&id).map(|entry| entry.metadata.version) else {
+        if !self.view.member_list().members.contains_key(&id) {
             return ProbeResponse::default();
-        };
-        let call = if version >= ClusterVersion::V4_0 { Call::Probe(wanted) } else { Call::Presence };
-        let Presence { is_full, is_departing } = match self.calls.call(id, call, limit).await {
-            Ok(Response::Probe(response)) => return *response,
-            Ok(Response::Presence(Some(presence))) => presence,
-            Ok(_) | Err(_) => return ProbeResponse::default(),
-        };
-        let can_serve = self.lifecycle_phase(id) != Phase::Joining;
-        let report = Some(NodeReport { can_serve, is_full, is_departing, ..NodeReport::default() });
-        ProbeResponse { report, ..ProbeResponse::default() }
+        }
+        match self.calls.call(id, Call::Probe(wanted), limit).await {
+            Ok(Response::Probe(response)) => *response,
+            Ok(_) | Err(_) => ProbeResponse::default(),
+        }
     }
 
     /// Combines the responses with the roles of the nodes.

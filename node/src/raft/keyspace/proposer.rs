@@ -152,8 +152,8 @@ impl Proposer {
         self.propose_batched(writes, forwarded, deadline).await
     }
 
-    /// Proposes the ordinary writes together, and then each costly write by itself. Only followers of release 3.8
-    /// forward a costly write together with other writes.
+    /// Proposes the ordinary writes together, and then each costly write by itself. A follower of release 4.1
+    /// may forward a costly write together with the setup commands of a new cluster.
     async fn propose_with_costly_writes_separated(
         &self,
         writes: Vec<Write>,
@@ -418,7 +418,8 @@ fn prepend_setup_commands(context: &Context, writes: &mut Vec<Write>) -> usize {
     if context.progress.borrow().history.is_none() {
         commands.push(ClusterOperation::BeginHistory);
     }
-    if context.view.cluster_version() < ClusterVersion::OLDEST {
+    // Nodes of release 4.1 may be holding their cluster at the version of 3.8, and a write must not end that hold.
+    if context.view.cluster_version() < ClusterVersion::V3_8 {
         commands.push(ClusterOperation::RaiseVersion(ClusterVersion::OLDEST));
     }
     let count = commands.len();
@@ -474,12 +475,9 @@ async fn append_as_leader(context: &Context, mut writes: Vec<Write>) -> Result<V
 async fn forward_to_leader(
     context: &Context,
     leader: Uuid,
-    mut writes: Vec<Write>,
+    writes: Vec<Write>,
     deadline: Instant,
 ) -> Result<(Vec<Outcome>, Commit), Refusal> {
-    // In a new cluster, the first write must raise the cluster version. Prepend the setup commands here instead of
-    // relying on the leader, because a leader of release 3.8 would only raise the version to 1.
-    let prepended = prepend_setup_commands(context, &mut writes);
     let left = deadline.saturating_duration_since(Instant::now());
     let response = tokio::select! {
         response = context.calls.call(leader, Call::Write(writes), left) => response,
@@ -488,10 +486,7 @@ async fn forward_to_leader(
         _ = context.view.wait_for_other_leader(leader) => return Err(Refusal::Unknown),
     };
     match response {
-        Ok(Response::Write(outcomes, commit)) => {
-            let outcomes = outcomes?.into_iter().skip(prepended).collect();
-            Ok((outcomes, commit.ok_or(Refusal::Unknown)?))
-        }
+        Ok(Response::Write(outcomes, commit)) => Ok((outcomes?, commit.ok_or(Refusal::Unknown)?)),
         // Don't log the response, because it may contain stored data.
         Ok(_) => {
             log::warn!(leader_id:% = leader; "leader {leader} sent the wrong type of response to a batch of writes");

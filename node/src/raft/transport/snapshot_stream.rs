@@ -21,7 +21,6 @@ use tokio::sync::mpsc;
 
 use super::network::to_unreachable_error;
 use super::snapshot_space::{OfferResponse, SnapshotSpace};
-use crate::model::ClusterVersion;
 use crate::peers::frame::{self, FrameReader};
 use crate::peers::{PeerStream, Peers};
 use crate::raft::store::state_machine::SnapshotData;
@@ -45,13 +44,14 @@ const RETRY_DELAY: Duration = Duration::from_secs(3);
 /// A message to the receiver, which responds to `End` with a [`SnapshotResponse`].
 #[derive(Debug, Serialize, Deserialize)]
 enum Message {
+    /// Release 4.1 sends this instead of `Offer` until it has raised the version of a new or restored cluster.
     Begin {
         vote: Vote,
         meta: SnapshotMeta,
     },
     Frame(Bytes),
     End,
-    /// Replaces `Begin` from cluster version 4.0 on. The receiver responds with an [`OfferResponse`].
+    /// Announces a snapshot. The receiver responds with an [`OfferResponse`].
     Offer {
         vote: Vote,
         meta: SnapshotMeta,
@@ -154,23 +154,17 @@ async fn stream_snapshot_frames(
     let mut reader = FrameReader::new(reader);
     let mut buffer = BytesMut::new();
     let meta = snapshot.meta;
-    let mut view = snapshot.snapshot.into_view()?;
 
     // Announce the snapshot. The receiver may decline an offer, or ask to omit the history.
-    if view.version() >= ClusterVersion::V4_0 {
-        let size;
-        (size, view) = measure_snapshot(view).await?;
-        frame::encode_frame(&mut buffer, 0, &Message::Offer { vote, meta, size })?;
-        frame::write_with_stall_timeout(&mut writer, &buffer, STALL_TIMEOUT).await?;
-        buffer.clear();
-        match reader.next_frame_with_timeout(STALL_TIMEOUT).await? {
-            Some((_, OfferResponse::Accept)) => {}
-            Some((_, OfferResponse::AcceptWithoutHistory)) => view.omit_history().map_err(io::Error::other)?,
-            Some((_, OfferResponse::NoRoom)) => return Err(io::Error::other("the receiver lacks the disk space")),
-            None => return Err(io::Error::from(io::ErrorKind::UnexpectedEof)),
-        }
-    } else {
-        frame::encode_frame(&mut buffer, 0, &Message::Begin { vote, meta })?;
+    let (size, mut view) = measure_snapshot(snapshot.snapshot.into_view()?).await?;
+    frame::encode_frame(&mut buffer, 0, &Message::Offer { vote, meta, size })?;
+    frame::write_with_stall_timeout(&mut writer, &buffer, STALL_TIMEOUT).await?;
+    buffer.clear();
+    match reader.next_frame_with_timeout(STALL_TIMEOUT).await? {
+        Some((_, OfferResponse::Accept)) => {}
+        Some((_, OfferResponse::AcceptWithoutHistory)) => view.omit_history().map_err(io::Error::other)?,
+        Some((_, OfferResponse::NoRoom)) => return Err(io::Error::other("the receiver lacks the disk space")),
+        None => return Err(io::Error::from(io::ErrorKind::UnexpectedEof)),
     }
 
     // Read frames in a separate task, so that the disk and the socket work in parallel. Opening the reader also blocks,

@@ -23,7 +23,6 @@ impl fmt::Display for Disqualification {
             ),
             Self::RolledBack(why) => write!(
                 f,
-                // Keep the start of this message, because `muster doctor` of release 3.8 matches on it.
                 "the data dir is an old copy ({why}): this node does not vote. Once another node leads, it \
                  quarantines the data and rejoins as a new node"
             ),

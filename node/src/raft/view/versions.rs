@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use tokio::time::{Instant, timeout_at};
 use uuid::Uuid;
 
 use super::ClusterView;
@@ -23,20 +22,6 @@ impl ClusterView {
         let holds = |id: &Uuid| member_list.members.get(id).is_none_or(|entry| entry.metadata.holds_version);
         let is_held = self.current_and_joining_nodes().iter().any(holds);
         if is_held { ClusterVersion::PREVIOUS } else { ClusterVersion::NEWEST }
-    }
-
-    /// Returns whether the cluster has reached `version`. If all nodes support that version, waits until `deadline` for
-    /// the leader to raise it.
-    pub(crate) async fn wait_for_version(&self, version: ClusterVersion, deadline: Instant) -> bool {
-        if self.cluster_version() < version
-            && version <= self.target_cluster_version()
-            && self.all_nodes_support_version(version)
-        {
-            let mut configuration = self.subscribe_configuration();
-            let raised = configuration.wait_for(|now| ClusterVersion::from_configuration(now) >= version);
-            let _: Result<_, _> = timeout_at(deadline, raised).await;
-        }
-        self.cluster_version() >= version
     }
 
     /// Whether all replicas and all joining nodes support a cluster version.

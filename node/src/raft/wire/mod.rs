@@ -15,7 +15,7 @@ use openraft::raft::{
 use serde::{Deserialize, Deserializer, Serialize};
 use uuid::Uuid;
 
-use self::node_report::{Presence, ProbeResponse};
+use self::node_report::ProbeResponse;
 use crate::model::{AccessError, Author, LeaseId, Outcome, Write};
 use crate::peers::rpc::{Request, RpcClient};
 use crate::raft::types::{LogId, TypeConfig, Vote};
@@ -56,10 +56,9 @@ pub(crate) enum Call {
     Lease(LeaseCall),
     /// A membership request for the leader, with the user on whose behalf it is made.
     AuthoredAdmin(AdminCall, Author),
-    /// The health probe of release 3.8.
-    Presence,
-    /// A health probe. If a log index is given, the peer also reports whether it has applied that index. Only for peers
-    /// of release 4.0 and later.
+    /// No longer used. It keeps the numbers of the later variants.
+    Retired,
+    /// A health probe. If a log index is given, the peer also reports whether it has applied that index.
     Probe(Option<u64>),
 }
 
@@ -81,7 +80,7 @@ impl Request for Call {
             | Self::ReadIndex(_)
             | Self::Ping
             | Self::Recall
-            | Self::Presence
+            | Self::Retired
             | Self::Probe(_)
             | Self::Lease(_) => true,
             // Never send these calls twice. Forwarded writes would be safe to repeat, but they are the usual reason why
@@ -99,7 +98,7 @@ impl Request for Call {
 }
 
 /// A candidate's request for a vote or a pre-vote. This type is sent instead of openraft's `VoteRequest`, whose
-/// encoding is no longer compatible with release 3.8.
+/// encoding differs from the encoding that peers expect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct VoteRequest {
     pub(crate) vote: Vote,
@@ -275,8 +274,8 @@ pub(crate) enum Response {
     },
     /// The response to `Lease`. Contains `None` if the lease has expired or was revoked.
     Lease(Result<Option<LeaseTime>, Refusal>),
-    /// The response to `Presence`. Contains `None` if the node is starting or stopping, or its disk is stalled.
-    Presence(Option<Presence>),
+    /// No longer used. It keeps the numbers of the later variants.
+    Retired,
     /// The response to `Probe`.
     Probe(Box<ProbeResponse>),
 }

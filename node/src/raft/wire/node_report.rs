@@ -43,20 +43,13 @@ pub(crate) struct NodeReport {
 pub(crate) struct ProbeResponse {
     /// The report, or `None` if the node is starting or stopping, or its disk is stalled.
     pub(in crate::raft) report: Option<NodeReport>,
-    /// The node's wall-clock time since the Unix epoch. Release 3.8 does not report it.
+    /// The node's wall-clock time since the Unix epoch, or `None` if the node did not respond.
     pub(in crate::raft) wall_clock: Option<Duration>,
     /// The lag of each replica that has not caught up. Only the leader fills this in.
     pub(in crate::raft) lags: BTreeMap<Uuid, Lag>,
     /// The members that are down, unready or unhealthy. Only the leader fills this in, and the other nodes then probe
     /// these members too.
     pub(in crate::raft) suspects: BTreeSet<Uuid>,
-}
-
-/// The response to a health probe in the format of release 3.8.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Presence {
-    pub(in crate::raft) is_full: bool,
-    pub(in crate::raft) is_departing: bool,
 }
 
 impl NodeReport {

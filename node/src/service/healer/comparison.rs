@@ -96,18 +96,13 @@ impl Healer {
         find_majority(&digests, voter_count).is_some()
     }
 
-    /// Whether all voters can compute a digest, which is not so during a rolling upgrade from 3.8.
-    pub(super) fn can_compare(&self) -> bool {
-        !self.view.voters().into_iter().any(|id| self.runs_older_release(id))
-    }
-
     fn is_comparison_due(&self) -> bool {
         let requested = settings::comparison_request_time(&self.view.subscribe_configuration().borrow());
         // After a comparison with a problem, try again soon, even if an earlier one succeeded recently.
         let is_in_doubt = self.storage.corrupt_files().iter().any(|file| file.remedy == Remedy::None);
         let has_problem = is_in_doubt || self.progress.lock().comparison.problem.is_some();
         let confirmed = if has_problem { None } else { self.journal.content.lock().compared };
-        self.is_due(confirmed, requested) && self.can_compare()
+        self.is_due(confirmed, requested)
     }
 
     async fn request_comparison_if_due(&self) {

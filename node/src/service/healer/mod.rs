@@ -37,7 +37,7 @@ use self::rebuild::RebuildCause;
 use self::repair::RepairStatus;
 use self::wire::{HEALER_STREAM, HealerCall, HealerResponse};
 use crate::members::context::NodeContext;
-use crate::model::{ClusterVersion, settings};
+use crate::model::settings;
 use crate::peers::PeerStream;
 use crate::peers::rpc::{self, RpcClient};
 use crate::raft::{ClusterView, Replication};
@@ -153,19 +153,12 @@ impl Healer {
         if id == self.view.me() {
             return self.handle_own_call(call).await;
         }
-        if self.runs_older_release(id) {
-            return HealerResponse::Failed("the node runs a release before 4.0".to_owned());
-        }
         self.calls.call(id, call, timeout).await.unwrap_or_else(|error| HealerResponse::Failed(error.to_string()))
     }
 
     /// The future is boxed, because handling one call can lead to another.
     fn handle_own_call(&self, call: HealerCall) -> BoxFuture<'_, HealerResponse> {
         Box::pin(self.handle_call(self.view.me(), call))
-    }
-
-    fn runs_older_release(&self, id: Uuid) -> bool {
-        self.view.member_list().members.get(&id).is_some_and(|peer| peer.metadata.version < ClusterVersion::V4_0)
     }
 
     /// Runs `work` on a blocking thread.

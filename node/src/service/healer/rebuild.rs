@@ -73,7 +73,7 @@ pub(crate) struct RebuildRequest {
 /// Why a node may not rebuild itself now. Add new variants at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub(crate) enum RebuildRefusal {
-    #[error("no leader that runs release 4.0 or later has responded")]
+    #[error("no leader has responded")]
     NoLeader,
     #[error("automatic rebuilds are off; `muster config auto-rebuild on` enables them")]
     TurnedOff,

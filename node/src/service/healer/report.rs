@@ -156,7 +156,7 @@ impl Healer {
         // A node that has never run a check counts from its start.
         let max_age = self.check_interval().max(STARTUP_DELAY).saturating_mul(2);
         let [is_scrub_late, is_comparison_late] = ages.map(|age| age.unwrap_or(self.started.elapsed()) > max_age);
-        let overdue = is_scrub_late || (is_comparison_late && self.can_compare());
+        let overdue = is_scrub_late || is_comparison_late;
         let progress = self.progress.lock();
         Integrity {
             scrub_percent: journal

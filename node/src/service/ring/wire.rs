@@ -170,7 +170,7 @@ pub(crate) enum RingError {
     /// Too few owners acknowledged a write, but some may have stored it.
     #[error("{0}; the write may take effect later")]
     Unknown(String),
-    /// The key has too many concurrent values. The `context` field exists only for compatibility with release 3.8. The
+    /// The key has too many concurrent values. The `context` field exists only to keep the encoding. The
     /// field is always empty, so that a client cannot overwrite values that it has not read.
     #[error(
         "the key has {} concurrent values or {} MiB of them; read them with `siblings=all`, and \

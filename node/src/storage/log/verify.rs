@@ -22,6 +22,13 @@ impl Log {
         Ok(contents.watermarks.purged)
     }
 
+    /// Returns whether the log of a stopped node is readable and has never held an entry. Changes nothing. Blocks.
+    pub(in crate::storage) fn is_unused(dir: &Path) -> bool {
+        let Ok((_, contents)) = ControlFile::open(&dir.join("control"), Access::ReadOnly) else { return false };
+        let recovered = recovery::recover_log(dir, &contents.watermarks, 0, Access::ReadOnly);
+        recovered.is_ok_and(|recovered| recovered.index.last_position().is_none())
+    }
+
     /// Returns the reuse counts of the segments in use.
     pub(in crate::storage) fn segment_ids(&self) -> Vec<u64> {
         self.shared.state.lock().index.segments().map(|segment| segment.tag.reuse_count).collect()

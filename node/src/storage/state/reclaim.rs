@@ -16,7 +16,7 @@ use bytes::Bytes;
 use super::engine::Rows;
 use super::rows::{self, APPLIED, AppliedState, CONFIGURATION, DROPPED, History, LAYOUT, MEMBERSHIP, USERS};
 use super::{State, StateError};
-use crate::model::{ClusterVersion, ReadError};
+use crate::model::ReadError;
 use crate::storage::{DiskSpace, DiskState, Position};
 
 /// The error message for reads while the node has dropped its keys to make room for a snapshot.
@@ -49,17 +49,13 @@ impl State {
     }
 
     /// Drops the keys, the leases and the history, unless the state has already reached the position of the `snapshot`
-    /// that needs the space. The cluster must be at [`ClusterVersion::V4_0`]. Blocks.
+    /// that needs the space. Blocks.
     pub fn drop_keys(&self, snapshot: Position) -> Result<(), StateError> {
         let mut applier = self.lock_applier()?;
         let old = self.current_generation();
         if old.is_dropped || applier.applied.position >= Some(snapshot) {
             return Ok(());
         }
-        // Raise the data format so that release 3.8, which would mistake a dropped state for an empty store, refuses to
-        // open it. The format may still be old, because this lagging node may not have applied the entry that raised
-        // the cluster version.
-        self.upgrade_data_format(ClusterVersion::V4_0)?;
 
         // Copy the rows that the node needs in order to remain a member of the cluster.
         let mut kept = Rows::new();

@@ -2,9 +2,8 @@
 
 use clap::Args;
 use muster_client::Client;
-use muster_client::api::ErrorCode;
 
-use crate::failure::{Failure, Status};
+use crate::failure::Failure;
 use crate::output;
 
 /// Finalize an upgrade of nodes that run with --hold-version
@@ -18,13 +17,7 @@ pub(crate) struct FinalizeUpgrade {}
 
 impl FinalizeUpgrade {
     pub(crate) async fn run(self, client: &Client) -> Result<(), Failure> {
-        if let Err(error) = client.finalize_upgrade().await {
-            // `NotFound` means that the node still runs release 3.8, which lacks this endpoint.
-            return Err(match error.code() {
-                Some(ErrorCode::NotFound) => Failure::new(Status::ConditionNotMet, "upgrade all nodes first"),
-                _ => error.into(),
-            });
-        }
+        client.finalize_upgrade().await?;
         output::print_to_stderr("the upgrade is finalized");
         Ok(())
     }

@@ -20,9 +20,6 @@ use crate::output;
 
 /// The maximum time that a server needs to reload a changed secret file.
 const RELOAD_DELAY: Duration = Duration::from_secs(1);
-/// The cluster version of release 4.0, which added the rotation stage to the secret file.
-const STAGE_VERSION: u16 = 5;
-const VERSION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Create or rotate the secret that secures a cluster
 ///
@@ -106,9 +103,6 @@ async fn rotate_secret(file: &Path, force: bool, connect: &ConnectOptions) -> Re
         check_registries_have_secret(connect, &secrets).await?;
         wait_until_nodes_have_secret(&connect.build_client()?, &secrets, connect.timeout()).await?;
     }
-    if next.is_unreadable_by_release_3_8() {
-        check_cluster_version(&connect.build_client_with_timeout(VERSION_TIMEOUT)?, force).await?;
-    }
     write_private_file(file, &next.to_text())?;
     // Wait for the reload, so that servers that share this file accept new profiles once the command exits.
     tokio::time::sleep(RELOAD_DELAY).await;
@@ -118,26 +112,6 @@ async fn rotate_secret(file: &Path, force: bool, connect: &ConnectOptions) -> Re
         Stage::Settled | Stage::Unknown => ("3 of 3: servers accept only the new secret", ""),
     };
     Ok(output::print_line(&format!("step {done}. Copy the file to all nodes and registries.{then}"))?)
-}
-
-/// Fails unless the cluster is finalized at release 4.0 or later, because a node rolled back to 3.8 could not read the
-/// next secret file. With `force`, an unreachable cluster only causes a warning.
-async fn check_cluster_version(client: &Client, force: bool) -> Result<(), Failure> {
-    match client.status().await {
-        Ok(status) if status.cluster_version.is_none_or(|version| version < STAGE_VERSION) => Err(Failure::new(
-            Status::ConditionNotMet,
-            "release 3.8 cannot read the rotated file. Upgrade all servers, and run `muster finalize-upgrade` first. \
-             Nothing was changed",
-        )),
-        Ok(_) => Ok(()),
-        Err(error) if force => {
-            output::print_to_stderr(&format!(
-                "failed to check the cluster version (release 3.8 cannot read the rotated file): {error}"
-            ));
-            Ok(())
-        }
-        Err(error) => Err(error.into()),
-    }
 }
 
 /// Checks that each registry has the current secret file. A registry without it would reject the nodes after the next

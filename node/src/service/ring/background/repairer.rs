@@ -151,8 +151,7 @@ impl Repairer {
     /// `peers`) has reached, capped at this node's own time. A single wrong clock thus cannot delete a value early or
     /// keep it forever. Returns `None` if no majority responded.
     ///
-    /// The peers are queried directly, because the health monitor may not know their clock offsets. For example, nodes
-    /// of release 3.8 do not report their clocks.
+    /// The peers are queried directly, because the health monitor may not know their clock offsets.
     async fn fetch_majority_clock_time(&self, peers: &[Uuid]) -> Option<u64> {
         let reports =
             peers.iter().map(|id| self.shared.calls.call(*id, RingCall::Report { settled: false }, CALL_TIMEOUT));

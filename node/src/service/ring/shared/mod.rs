@@ -19,7 +19,6 @@ use self::throttle::{Throttle, record_cost_bytes};
 use super::CALL_TIMEOUT;
 use super::wire::{RingCall, RingCalls, RingResponse};
 use crate::members::member_list::MemberList;
-use crate::model::ClusterVersion;
 use crate::raft::ClusterView;
 use crate::storage::ring::RingKey;
 
@@ -52,9 +51,8 @@ impl RingShared {
     }
 
     /// Returns whether this node has just started, and has not yet compared its clock with the other nodes' clocks.
-    /// Returns false below cluster version 4.0, because nodes of release 3.8 do not report their clocks.
     pub(crate) fn is_awaiting_first_clock_check(&self) -> bool {
-        self.view.clock.is_awaiting_first_measurement() && self.view.cluster_version() >= ClusterVersion::V4_0
+        self.view.clock.is_awaiting_first_measurement()
     }
 
     /// Returns whether gossip considers a node alive. This only affects which nodes are tried, and in what order.

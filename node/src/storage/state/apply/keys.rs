@@ -83,7 +83,7 @@ impl Applier<'_> {
 
     /// Returns whether the operation would read more than [`MAX_STORED_BYTES`] of values. The leader checked the limit
     /// before proposing, but the values may have grown since. The limit applies only from cluster version 4.0 on,
-    /// because release 3.8 has no such limit and all replicas must reach the same result.
+    /// because older entries had no such limit, and replaying them must give the same result.
     fn exceeds_value_read_limit(&self, operation: &Operation) -> Result<bool, StateError> {
         let mut bytes = 0;
         for key in operation.data_read_when_applied().keys_whose_values_are_read() {
