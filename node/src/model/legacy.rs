@@ -1,24 +1,48 @@
-//! Decodes the retry ids (idempotency keys and session sequence numbers) in log entries that releases up to 3.4 wrote
-//! at cluster version 0.
+//! The readers of formats that only old releases wrote. An upgrade rewrites nothing, and the log is only purged as it
+//! grows, so a quiet cluster can keep such data indefinitely.
 //!
 //! ```text
-//! key "retry"                    digest 7   an idempotency key
-//! key "\u{1}<32 hex digits>-1f"  digest 30  write 31 of a session; the writes below 30 are settled
+//! up to 2.3   log segments without a salt         UNSALTED_SEGMENT_VERSION
+//! up to 3.0   the row with the applied position   LegacyAppliedRow
+//! up to 3.3   session rows without an owner       decode_session_row_end
+//! up to 3.4   retry ids in log entries            LegacyRetryId
 //! ```
 //!
-//! This release never creates ids in this format. But the log is only purged as it grows, so a quiet cluster can keep
-//! such entries indefinitely, and a new node replays them.
+//! Old key rows and ring records need no reader here, because they are special cases of the current formats.
 
 use serde::{Deserialize, Serialize};
 
 use super::Idempotency;
-use super::retry::session::WriteId;
+use super::retry::session::{SessionOwner, WriteId};
+
+/// The version of log segments without a salt. Later releases keep appending to such a segment until it is full.
+pub(crate) const UNSALTED_SEGMENT_VERSION: u16 = 1;
 
 /// The character that marks a legacy idempotency key as an encoded session sequence number. Real idempotency keys are
 /// printable, so they never start with it.
 const SESSION_PREFIX: char = '\u{1}';
 
-/// The id that identifies the retries of a write, in the format of releases up to 3.4.
+/// The row with the applied position. It remains until the first flush after an upgrade.
+#[derive(Debug, Deserialize)]
+pub(crate) struct LegacyAppliedRow<Position> {
+    pub(crate) position: Option<Position>,
+    pub(crate) revision: u64,
+    pub(crate) log_time_ms: u64,
+    /// An unfinished prefix delete: its log index, the number of completed writes, and the number of deleted keys.
+    pub(crate) part: Option<(u64, u64, u64)>,
+}
+
+/// Decodes the owner and the request digests at the end of a session row. Old rows have neither.
+pub(crate) fn decode_session_row_end(bytes: &[u8]) -> Option<(SessionOwner, Vec<Option<u64>>)> {
+    if bytes.is_empty() { Some(Default::default()) } else { postcard::from_bytes(bytes).ok() }
+}
+
+/// The id that identifies the retries of a write, in log entries of cluster version 0.
+///
+/// ```text
+/// key "retry"                    digest 7   an idempotency key
+/// key "\u{1}<32 hex digits>-1f"  digest 30  write 31 of a session; the writes below 30 are settled
+/// ```
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LegacyRetryId(Idempotency);
 

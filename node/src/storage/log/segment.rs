@@ -16,6 +16,7 @@
 //! The magic, the version and the checksum keep their offsets in all future versions.
 
 use super::record::{SALT_BITS, SegmentTag, read_u32_le, read_u64_le};
+use crate::model::legacy::UNSALTED_SEGMENT_VERSION;
 
 /// Bytes of the header.
 pub(super) const HEADER: usize = 64;
@@ -26,10 +27,6 @@ pub(super) const FIRST_RECORD_OFFSET: u64 = 4096;
 
 /// The format that this release writes.
 const VERSION: u16 = 2;
-
-/// The format version without a salt, written by releases up to 2.3. Later releases keep appending to such a segment
-/// until it is full, so the log of a quiet cluster can keep an unsalted segment indefinitely.
-const UNSALTED: u16 = 1;
 
 const MAGIC: &[u8; 8] = b"MUSTRLOG";
 
@@ -60,7 +57,7 @@ impl Header {
     pub(super) fn encode(&self) -> ([u8; HEADER], u32) {
         let mut bytes = [0; HEADER];
         bytes[..8].copy_from_slice(MAGIC);
-        let version = if self.tag.salt == 0 { UNSALTED } else { VERSION };
+        let version = if self.tag.salt == 0 { UNSALTED_SEGMENT_VERSION } else { VERSION };
         bytes[8..10].copy_from_slice(&version.to_le_bytes());
         bytes[16..24].copy_from_slice(&self.tag.reuse_count.to_le_bytes());
         bytes[24..32].copy_from_slice(&self.size.to_le_bytes());
@@ -83,7 +80,7 @@ impl Header {
             return SegmentStart::Corrupt;
         }
         let salt = match u16::from_le_bytes([bytes[8], bytes[9]]) {
-            UNSALTED => 0,
+            UNSALTED_SEGMENT_VERSION => 0,
             VERSION => match read_u64_le(bytes, 44) {
                 salt if salt != 0 && salt >> SALT_BITS == 0 => salt,
                 _ => return SegmentStart::Corrupt,

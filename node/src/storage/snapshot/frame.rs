@@ -19,9 +19,6 @@ use crate::storage::state::EventLogPosition;
 
 /// The current version of the snapshot format.
 pub(super) const VERSION: u16 = 5;
-/// The oldest accepted version of the snapshot format, which release 3.8 sends if its value log is empty. It encodes
-/// frames in the same way as [`VERSION`].
-pub(super) const OLDEST_VERSION: u16 = 4;
 
 const MAGIC: &[u8; 8] = b"MUSTRSNP";
 const PREFIX: usize = 17;

@@ -395,7 +395,7 @@ impl SnapshotWriter {
         self.frames += 1;
         match frame::parse_frame(bytes, number).map_err(|error| invalid_snapshot_error(&error.to_string()))? {
             _ if self.ended => Err(invalid_snapshot_error("received a frame after the end frame")),
-            Frame::Head(frame::OLDEST_VERSION..=frame::VERSION) if number == 0 => Ok(()),
+            Frame::Head(frame::VERSION) if number == 0 => Ok(()),
             Frame::Head(version) if number == 0 => Err(invalid_snapshot_error(&format!(
                 "unsupported snapshot format {version}; upgrade the node that runs the older release"
             ))),

@@ -31,6 +31,7 @@ use tokio::time::Instant;
 
 use super::StateError;
 use super::values::{Stub, full_row_len};
+use crate::model::legacy::LegacyAppliedRow;
 use crate::model::lessor::Timer;
 use crate::model::{Keys, LeaseId, Rejection, Versioned};
 use crate::storage::Position;
@@ -171,12 +172,8 @@ pub(super) fn encode_applied_state(applied: &AppliedState) -> Result<Bytes, Stat
 
 /// Parses the row with the applied position.
 pub(super) fn parse_applied_state(row: &[u8]) -> Option<AppliedState> {
-    /// The row's format up to release 3.0, in which only a prefix delete could be partially applied. It must still be
-    /// readable: if release 3.8 upgraded a data directory from 3.0 but crashed before its first flush, the row still
-    /// has this format.
-    type Old = (Option<Position>, u64, u64, Option<(u64, u64, u64)>);
     postcard::from_bytes(row).ok().or_else(|| {
-        let (position, revision, log_time_ms, part): Old = postcard::from_bytes(row).ok()?;
+        let LegacyAppliedRow { position, revision, log_time_ms, part } = postcard::from_bytes(row).ok()?;
         let part = part.map(|(index, writes, deleted)| PartialEntry {
             index,
             writes,

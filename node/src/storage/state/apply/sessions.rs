@@ -8,9 +8,9 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use bytes::Bytes;
 
-use crate::model::Outcome;
 use crate::model::retry::idempotency::RETRY_WINDOW_MS;
 use crate::model::retry::session::{RetryStatus, SessionOutcomes, SessionOwner, SessionWrite, WriteId};
+use crate::model::{Outcome, legacy};
 use crate::storage::state::digest::hash_fields;
 use crate::storage::state::generation::Generation;
 use crate::storage::state::rows::{self, SESSION};
@@ -40,9 +40,7 @@ pub(in crate::storage::state) type RowChange = (Vec<u8>, Option<Bytes>);
 /// The first part of a session row. The fields are: (1) the lowest write number that the client may still retry, (2)
 /// the log time of the session's last write, and (3) the outcomes, each with its offset in the row.
 type RowStart = (u64, u64, Vec<(u8, Outcome)>);
-/// The second part of a session row: the session's owner, and the request digest of each write. Rows that releases up
-/// to 3.3 wrote lack this part. An idle cluster can keep such rows indefinitely, because sessions expire only when a
-/// later write is applied.
+/// The second part of a session row: the session's owner, and the request digest of each write.
 type RowEnd = (SessionOwner, Vec<Option<u64>>);
 
 /// A session, and its rows on disk.
@@ -71,10 +69,7 @@ impl Sessions {
             let (id, at) = rows::parse_session_row_name(&row).ok_or_else(unreadable)?;
             let (start, end) = postcard::take_from_bytes::<RowStart>(&value).map_err(|_| unreadable())?;
             let (settled_below, log_time_ms, outcomes) = start;
-            let (owner, digests) = match end {
-                [] => RowEnd::default(),
-                end => postcard::from_bytes(end).map_err(|_| unreadable())?,
-            };
+            let (owner, digests): RowEnd = legacy::decode_session_row_end(end).ok_or_else(unreadable)?;
             let mut digests = digests.into_iter();
             let numbered = outcomes.into_iter().map(|(offset, outcome)| {
                 (at * WRITES_PER_ROW + u64::from(offset), SessionWrite { digest: digests.next().flatten(), outcome })
