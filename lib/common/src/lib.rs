@@ -11,6 +11,7 @@ pub mod logging;
 pub mod manual;
 #[cfg(feature = "metrics")]
 pub mod metrics;
+pub mod paths;
 #[cfg(feature = "program")]
 pub mod progress;
 pub mod rate_limit;

@@ -16,9 +16,12 @@ use std::io::Write;
 use std::sync::{PoisonError, RwLock};
 
 use env_logger::Builder;
+use env_logger::fmt::ConfigurableFormat;
 use log::kv::{self, VisitSource, VisitValue};
 use log::{LevelFilter, Record};
 use serde_json::Value;
+
+use crate::paths::with_given_paths;
 
 /// The default log levels of libraries that are too verbose for operators. `RUST_LOG` can override these levels.
 const NOISY_LIBRARIES: [(&str, LevelFilter); 6] = [
@@ -63,6 +66,13 @@ pub fn init_logger(level: LevelFilter, format: LogFormat) {
             let line = format_json(out.timestamp_millis(), &node, record);
             writeln!(out, "{line}")
         });
+    } else {
+        let text = ConfigurableFormat::default();
+        builder.format(move |out, record| {
+            let message = record.args().to_string();
+            let message = with_given_paths(&message);
+            text.format(out, &record.to_builder().args(format_args!("{message}")).build())
+        });
     }
     builder.init();
 }
@@ -101,7 +111,7 @@ fn format_json(time: impl Display, node: &NodeFields, record: &Record<'_>) -> St
     line.add_field("time", time.to_string());
     line.add_field("level", record.level().as_str().to_lowercase());
     line.add_field("target", record.target());
-    line.add_field("message", record.args().to_string());
+    line.add_field("message", with_given_paths(&record.args().to_string()));
     line.add_field("node", node.name.as_deref());
     line.add_field("node_id", node.id.as_deref());
     line.add_field("cluster", node.cluster.as_deref());
@@ -151,7 +161,7 @@ impl VisitValue<'_> for JsonValue {
         } else if let Some(number) = value.to_f64() {
             number.into()
         } else {
-            value.to_string().into()
+            with_given_paths(&value.to_string()).into()
         };
         Ok(())
     }

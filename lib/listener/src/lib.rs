@@ -52,6 +52,7 @@ pub use outgoing::{MessageParts, ResponseBudget, TooMuchUnread};
 use socket2::{SockRef, TcpKeepalive};
 pub use system::files::{check_file_limit, raise_file_limit};
 pub use system::io_cause::IoCause;
+pub use system::locked_dir::{DirDisplaced, LockedDir, leads_to_file};
 pub use system::private::{make_new_files_private, warn_unless_private};
 pub use system::secured::{mark_data_dir_secured, prevent_security_downgrade};
 use tokio::net::TcpStream;

@@ -6,7 +6,7 @@ use std::num::NonZeroU32;
 use std::path::PathBuf;
 
 use muster_common::tls::FileError;
-use muster_listener::{IoCause, SecurityError};
+use muster_listener::{DirDisplaced, IoCause, SecurityError};
 
 use super::recovery::RecoveryError;
 use super::restore;
@@ -66,12 +66,9 @@ pub enum StartError {
         /// The system's error.
         cause: io::Error,
     },
-    /// The data directory was deleted or moved under a running node.
-    #[error(
-        "stopped: the data directory {0} was deleted or renamed while in use; restore it if you can. Only start with \
-         an empty directory while the other nodes have a leader, and pass --join unless a registry is configured"
-    )]
-    DataDirGone(PathBuf),
+    /// The path of the data directory has come to lead elsewhere.
+    #[error(transparent)]
+    Displaced(#[from] DirDisplaced),
     /// Raft cannot be started.
     #[error(transparent)]
     Replication(#[from] raft::StartError),

@@ -324,7 +324,7 @@ impl NodeParts {
             cause = self.admin.healer.run() => Ok(StopReason::Rebuild(cause)),
             Ok(()) = until(|now| now.removed) => self.record_cluster_departure().await,
             Ok(()) = until(|now| now.may_quarantine_data) => Ok(StopReason::RolledBack),
-            dir = self.joining.storage.wait_until_dir_removed() => Err(StartError::DataDirGone(dir.to_owned())),
+            displaced = self.joining.storage.dir().wait_until_displaced() => Err(displaced.into()),
             failure = self.ring.ring.wait_for_storage_failure() => match failure.is_full {
                 true => Ok(StopReason::Reopen),
                 false => Err(StartError::RingFailed(failure.error.clone())),

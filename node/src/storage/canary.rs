@@ -2,9 +2,6 @@
 //!
 //! A thread that is blocked on a hung disk cannot report the problem itself, and a leader could meanwhile keep sending
 //! heartbeats from memory.
-//!
-//! The canary also checks that the data directory still exists. Writes to open files succeed even after the files are
-//! deleted, so the node would otherwise acknowledge writes that are lost when it exits.
 
 #[cfg(not(simulated))]
 use std::fs::File;
@@ -20,18 +17,12 @@ use std::time::Duration;
 use std::time::Instant;
 
 use parking_lot::{Condvar, Mutex};
-use tokio::sync::Notify;
 
 use super::disk::DiskMonitor;
 
 /// The interval between canary writes. At 250 ms, the canary costs four single-sector fsyncs per second.
 #[cfg(any(test, not(simulated)))]
 const INTERVAL: Duration = Duration::from_millis(250);
-
-/// How many consecutive checks must find the data directory missing before the canary reports it. One check is not
-/// enough, because a network file system may fail briefly.
-#[cfg(any(test, not(simulated)))]
-const CHECKS_BEFORE_REPORT: u32 = 2;
 
 /// A handle to the canary thread, which periodically writes to the disk to check that it responds. The thread stops
 /// when the handle is dropped.
@@ -46,51 +37,44 @@ pub(super) struct Canary {
 struct CanaryShared {
     should_stop: Mutex<bool>,
     stop_requested: Condvar,
-    dir_removed: Notify,
 }
 
 impl Canary {
     /// Does nothing in the simulation, where disks never hang and a real thread would not follow the simulated clock.
     #[cfg(simulated)]
-    pub(super) fn start(_: &Path, _: &str, disk: Arc<DiskMonitor>) -> io::Result<Self> {
+    pub(super) fn start(_: &Path, disk: Arc<DiskMonitor>) -> io::Result<Self> {
         Ok(Self { shared: Arc::default(), disk, thread: None })
     }
 
-    /// Starts writing to the file `canary` in `dir`. `kept` names a file that every data directory contains. If that
-    /// file disappears, the directory counts as removed.
+    /// Starts writing to the file `canary` in `dir`.
     #[cfg(not(simulated))]
-    pub(super) fn start(dir: &Path, kept: &str, disk: Arc<DiskMonitor>) -> io::Result<Self> {
+    pub(super) fn start(dir: &Path, disk: Arc<DiskMonitor>) -> io::Result<Self> {
         let file = File::options().create(true).truncate(false).write(true).open(dir.join("canary"))?;
-        let kept = dir.join(kept);
         let mut count: u64 = 0;
         Self::spawn_thread(disk, move || {
             count += 1;
             file.write_all_at(&count.to_le_bytes(), 0)?;
-            file.sync_data()?;
-            kept.try_exists()
+            file.sync_data()
         })
     }
 
-    /// Starts the thread. `attempt` returns whether the data directory exists. An I/O error does not count as a stall,
-    /// because other code that uses the disk will see the same error.
+    /// Starts the thread. An I/O error does not count as a stall, because other code that uses the disk will see the
+    /// same error.
     #[cfg(any(test, not(simulated)))]
     fn spawn_thread(
         disk: Arc<DiskMonitor>,
-        mut attempt: impl FnMut() -> io::Result<bool> + Send + 'static,
+        mut attempt: impl FnMut() -> io::Result<()> + Send + 'static,
     ) -> io::Result<Self> {
         let shared = Arc::new(CanaryShared::default());
         let own = shared.clone();
         let monitor = disk.clone();
         let thread = std::thread::Builder::new().name("disk-canary".to_owned()).spawn(move || {
-            let mut missed = 0;
             let mut took_before = Duration::ZERO;
             loop {
                 let began = Instant::now();
                 monitor.update(|measured| measured.writing_since = Some(began));
-                match attempt() {
-                    Ok(true) => missed = 0,
-                    Ok(false) => missed += 1,
-                    Err(error) => log::debug!(error:%; "the periodic disk check failed to write: {error}"),
+                if let Err(error) = attempt() {
+                    log::debug!(error:%; "the periodic disk check failed to write: {error}");
                 }
                 let took = began.elapsed();
                 monitor.update(|measured| {
@@ -100,9 +84,6 @@ impl Canary {
                     measured.sync_time = took.min(took_before);
                 });
                 took_before = took;
-                if missed == CHECKS_BEFORE_REPORT {
-                    own.dir_removed.notify_one();
-                }
                 let mut ends = own.should_stop.lock();
                 own.stop_requested.wait_while_for(&mut ends, |ends| !*ends, INTERVAL);
                 if *ends {
@@ -111,11 +92,6 @@ impl Canary {
             }
         })?;
         Ok(Self { shared, disk, thread: Some(thread) })
-    }
-
-    /// Waits until the data directory is deleted or renamed. This is reported only once.
-    pub(super) async fn wait_until_dir_removed(&self) {
-        self.shared.dir_removed.notified().await;
     }
 }
 
@@ -146,7 +122,7 @@ mod tests {
         let monitor = Arc::new(DiskMonitor::default());
         let canary = Canary::spawn_thread(monitor.clone(), move || {
             let _: Result<_, _> = ends.recv();
-            Ok(true)
+            Ok(())
         });
         let canary = canary.unwrap();
         while monitor.state().stall_duration().is_none() {
@@ -164,27 +140,8 @@ mod tests {
     fn its_file_does_not_grow() {
         let dir = tempfile::tempdir().unwrap();
         for _ in 0..2 {
-            drop(Canary::start(dir.path(), "kept", Arc::default()).unwrap());
+            drop(Canary::start(dir.path(), Arc::default()).unwrap());
         }
         assert_eq!(std::fs::metadata(dir.path().join("canary")).unwrap().len(), 8);
-    }
-
-    #[tokio::test]
-    async fn a_missing_data_dir_is_reported_after_two_checks_in_a_row() {
-        let mut there = [true, false, true, false, false].into_iter();
-        let (look, looks) = mpsc::channel::<()>();
-        let canary = Canary::spawn_thread(Arc::default(), move || {
-            let _: Result<_, _> = looks.recv();
-            Ok(there.next().unwrap_or(true))
-        });
-        let canary = canary.unwrap();
-        for _ in 0..4 {
-            look.send(()).unwrap();
-        }
-        let early = tokio::time::timeout(8 * INTERVAL, canary.wait_until_dir_removed()).await;
-        assert!(early.is_err(), "twice, but not in a row");
-        look.send(()).unwrap();
-        canary.wait_until_dir_removed().await;
-        drop(look);
     }
 }

@@ -20,7 +20,8 @@ use std::time::Duration;
 
 use muster_api::users::KeyspaceKind;
 use muster_cluster::world::spawn_blocking;
-use muster_listener::IoCause;
+use muster_common::paths::shown;
+use muster_listener::{IoCause, LockedDir};
 use parking_lot::Mutex;
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::{Mutex as AsyncMutex, SetOnce, mpsc, watch};
@@ -81,13 +82,12 @@ pub struct Storage {
     format: Arc<Format>,
     /// Locked while the records of the ring keyspace are open.
     ring: Arc<AsyncMutex<()>>,
-    canary: Canary,
+    _canary: Canary,
     ring_space: Arc<RingSpace>,
     /// Both ends of the queue in which reads ask for the repair of a value.
     repair_sender: mpsc::Sender<RepairRequest>,
     repair_requests: AsyncMutex<mpsc::Receiver<RepairRequest>>,
-    /// The data directory is locked while this file is open.
-    _lock: File,
+    lock: LockedDir,
 }
 
 /// How to open a data directory.
@@ -188,13 +188,13 @@ pub struct StorageStatus {
 
 impl OpenError {
     pub(crate) fn io(what: &str, path: &Path, error: std::io::Error) -> Self {
-        Self::Io(format!("failed to {what} {}: {error}; {}", path.display(), IoCause::classify(&error)))
+        Self::Io(format!("failed to {what} {}: {error}; {}", shown(path), IoCause::classify(&error)))
     }
 
     fn locked(path: &Path) -> Self {
         Self::Locked(format!(
             "{}: another process uses this data directory; stop it, or choose another with --data-dir",
-            path.display()
+            shown(path)
         ))
     }
 
@@ -202,25 +202,24 @@ impl OpenError {
     pub(crate) fn newer_format(path: &Path, version: u16) -> Self {
         Self::Newer(format!(
             "{}: written by a newer release (format {version}); open this data directory with that release or later",
-            path.display()
+            shown(path)
         ))
     }
 
     pub(crate) fn corrupt(path: &Path, offset: u64, what: &str) -> Self {
-        Self::Corrupt(format!(
-            "{}: corrupt at byte {offset}: {what}; check the disk, and {KEEP_DATA_DIR}",
-            path.display()
-        ))
+        Self::Corrupt(format!("{}: corrupt at byte {offset}: {what}; check the disk, and {KEEP_DATA_DIR}", shown(path)))
     }
 }
 
 impl Storage {
-    /// Opens or creates the data directory, and locks it.
+    /// Opens or creates a directory, and locks it. A node's own data directory needs [`Self::open_locked`] instead.
     pub fn open(dir: &Path, options: &StorageOptions) -> Result<Self, OpenError> {
-        log::create_dir_durably(dir).map_err(|error| OpenError::io("create", dir, error))?;
-        // Check the format before taking the lock, which may create a file.
-        check_format(dir)?;
-        let lock = lock_dir(dir)?;
+        Self::open_locked(&create_and_lock(dir, LockedDir::lock_without_anchor)?, options)
+    }
+
+    /// Opens or creates the data in a directory from [`lock_data_dir`].
+    pub fn open_locked(lock: &LockedDir, options: &StorageOptions) -> Result<Self, OpenError> {
+        let dir = lock.path();
         let file = read_or_create_format(dir)?;
         let cluster_id = file.cluster_id;
         // A killed process may have left directory entries that are not durable yet. Fsync the directories, because the
@@ -248,7 +247,7 @@ impl Storage {
         let ring_space = Arc::new(RingSpace::default());
 
         // Start the background threads.
-        let canary = Canary::start(dir, "lock", log.disk_monitor().clone());
+        let canary = Canary::start(dir, log.disk_monitor().clone());
         let canary = canary.map_err(|error| OpenError::io("start the disk check in", dir, error))?;
         let maintenance = Maintenance::start(state.clone(), ring_space.clone(), log.disk_monitor().clone());
         let (repair_sender, repair_requests) = mpsc::channel(REPAIR_QUEUE_CAPACITY);
@@ -261,14 +260,19 @@ impl Storage {
             log,
             maintenance: maintenance.map_err(|error| OpenError::io("start a thread for", dir, error))?,
             state,
-            canary,
+            _canary: canary,
             ring_space,
             cluster_id: watch::Sender::new(cluster_id),
             format,
-            _lock: lock,
+            lock: lock.clone(),
         };
         this.connect_repair_queue(KeyspaceKind::Kv)?;
         Ok(this)
+    }
+
+    /// Returns the data directory.
+    pub fn dir(&self) -> &LockedDir {
+        &self.lock
     }
 
     /// Returns the log.
@@ -392,7 +396,7 @@ impl Storage {
             own => Err(OpenError::OtherCluster(format!(
                 "{}: the data belongs to {}, not to cluster {to}; start the node with the flags of its own \
                  cluster, or choose another --data-dir and keep this one",
-                self.dir.display(),
+                shown(&self.dir),
                 own.map_or_else(|| "no cluster".to_owned(), |own| format!("cluster {own}"))
             ))),
         }
@@ -431,13 +435,6 @@ impl Storage {
         self.log.measure_disk();
         // Waiting cannot fail, because the monitor that sends the updates lives as long as the log.
         let _: Result<_, _> = self.subscribe_disk_state().wait_for(|disk| disk.space == DiskSpace::Ok).await;
-    }
-
-    /// Waits until the data directory is deleted or renamed, and returns its path. Any later writes are lost when the
-    /// process exits. This is reported only once.
-    pub async fn wait_until_dir_removed(&self) -> &Path {
-        self.canary.wait_until_dir_removed().await;
-        &self.dir
     }
 
     /// Returns the metrics, up to half a second old. Touches no disk, so it returns even while the disk hangs.
@@ -515,7 +512,29 @@ pub(crate) fn read_cluster_id(dir: &Path) -> Result<Option<Uuid>, OpenError> {
     Ok(read_format(dir)?.and_then(|format| format.cluster_id))
 }
 
-/// Locks a data directory until the file is dropped.
+/// Creates a data directory if necessary, and locks it.
+///
+/// # Errors
+/// When the directory is in use or cannot be opened, or if this release does not support its format.
+pub fn lock_data_dir(dir: &Path) -> Result<LockedDir, OpenError> {
+    create_and_lock(dir, LockedDir::lock)
+}
+
+fn create_and_lock(dir: &Path, lock: fn(&Path) -> std::io::Result<LockedDir>) -> Result<LockedDir, OpenError> {
+    log::create_dir_durably(dir).map_err(|error| OpenError::io("create", dir, error))?;
+    // Check the format before taking the lock, which may create a file. A corrupt directory needs the lock for its
+    // rebuild, and fails when it is opened.
+    match check_format(dir) {
+        Ok(()) | Err(OpenError::Corrupt(_)) => {}
+        Err(error) => return Err(error),
+    }
+    lock(dir).map_err(|error| match error.kind() {
+        std::io::ErrorKind::WouldBlock => OpenError::locked(dir),
+        _ => OpenError::io("lock", dir, error),
+    })
+}
+
+/// Locks a directory until the file is dropped.
 pub(crate) fn lock_dir(dir: &Path) -> Result<File, OpenError> {
     let path = dir.join("lock");
     let file = File::options().create(true).truncate(false).read(true).write(true).open(&path);

@@ -175,20 +175,18 @@ async fn only_the_dead_are_removed_and_never_the_majority() {
     cluster.usable().await;
 }
 
-/// Regression test: open files survive the deletion of their folder. Without a check, the node would acknowledge writes
-/// that are on no disk.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "runs before a release"]
-async fn a_node_whose_data_dir_is_deleted_stops() {
+async fn a_node_whose_data_dir_is_renamed_stops() {
     let mut cluster = Plan::new(3).args(&["--replace-after", "1s"]).start().await;
     let victim = cluster.leader().await;
     std::fs::rename(cluster.nodes[victim].dir(), cluster.directory("moved")).unwrap();
     let status = cluster.nodes[victim].process.wait(SOON).await;
     assert_eq!(status.code(), Some(1));
-    assert!(cluster.nodes[victim].process.has_logged("was deleted or renamed while in use"));
+    assert!(cluster.nodes[victim].process.has_logged("no longer leads to the data directory"));
     cluster.usable().await;
     cluster.http.put(cluster.nodes[(victim + 1) % 3].url("/kv/after"), "1").ok().await;
-    // Follow the advice in the log: restart with an empty data directory.
+    // Restart with an empty data directory.
     cluster.nodes[victim].start().await;
     cluster.settled().await;
     assert_eq!(cluster.same_everywhere("after").await["after"], b"1");

@@ -2,5 +2,6 @@
 
 pub(crate) mod files;
 pub(crate) mod io_cause;
+pub(crate) mod locked_dir;
 pub(crate) mod private;
 pub(crate) mod secured;

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use muster_cluster::world;
+use muster_common::paths::shown;
 use muster_listener::IoCause;
 use parking_lot::MutexGuard;
 
@@ -328,7 +329,7 @@ impl Writer {
         let error = match stop {
             StopReason::Failed(reason) => {
                 let reason = match &self.current {
-                    Some(current) => format!("{}: {reason}", current.file.path.display()),
+                    Some(current) => format!("{}: {reason}", shown(&current.file.path)),
                     None => reason,
                 };
                 log::error!(

@@ -3,6 +3,8 @@
 use std::fmt::Display;
 use std::path::PathBuf;
 
+use muster_common::paths::{shown, with_given_paths};
+
 use crate::model::{ClusterVersion, ReadError};
 use crate::storage::OpenError;
 use crate::storage::corruption::ASK_DOCTOR;
@@ -11,7 +13,7 @@ use crate::storage::corruption::ASK_DOCTOR;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum StateError {
     /// A file is missing, truncated or does not match its checksum. Retrying does not help.
-    #[error("{} is corrupt: {reason}; {ASK_DOCTOR}", path.display())]
+    #[error("{} is corrupt: {reason}; {ASK_DOCTOR}", shown(path))]
     CorruptFile {
         /// The file, or its directory if the exact file is not known.
         path: PathBuf,
@@ -19,7 +21,7 @@ pub enum StateError {
         reason: String,
     },
     /// A row was read from disk, but cannot be decoded.
-    #[error("{}: failed to decode the row `{}`; {ASK_DOCTOR}", dir.display(), row.escape_ascii())]
+    #[error("{}: failed to decode the row `{}`; {ASK_DOCTOR}", shown(dir), row.escape_ascii())]
     CorruptRow {
         /// The directory of the engine.
         dir: PathBuf,
@@ -30,7 +32,7 @@ pub enum StateError {
     #[error("the history of this node is inconsistent; {ASK_DOCTOR}")]
     CorruptHistory,
     /// A file or directory has content that cannot be used.
-    #[error("{}: {reason}", path.display())]
+    #[error("{}: {reason}", shown(path))]
     InvalidData {
         /// The file or directory.
         path: PathBuf,
@@ -46,7 +48,7 @@ pub enum StateError {
         cause: Box<Self>,
     },
     /// The storage engine reported an error. After a failed flush or merge, it accepts no writes until it is reopened.
-    #[error("{}: the state engine failed: {details}", dir.display())]
+    #[error("{}: the state engine failed: {details}", shown(dir))]
     Engine {
         /// The directory of the engine.
         dir: PathBuf,
@@ -57,7 +59,7 @@ pub enum StateError {
     #[error(transparent)]
     Open(#[from] OpenError),
     /// Any other I/O error, with its message.
-    #[error("{0}")]
+    #[error("{}", with_given_paths(.0))]
     Io(String),
     /// A row or log entry could not be encoded. Nothing was written.
     #[error(transparent)]
@@ -72,7 +74,7 @@ pub enum StateError {
     /// directory.
     #[error(
         "{}: failed to apply log entries (see the earlier log messages); restart the node to apply them again",
-        .0.display()
+        shown(.0)
     )]
     Poisoned(PathBuf),
     /// The cluster version is newer than this release supports. Nothing was changed.
