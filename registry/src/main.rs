@@ -28,7 +28,8 @@ fn main() -> ExitCode {
         }
         Err(error) => {
             // Write to stderr directly, because logging may be turned off.
-            let _ = writeln!(std::io::stderr(), "muster-registry: {error}");
+            let error = error.to_string();
+            let _ = writeln!(std::io::stderr(), "muster-registry: {}", muster_common::paths::with_given_paths(&error));
             ExitCode::FAILURE
         }
     }

@@ -128,6 +128,10 @@ impl Registry {
         Ok(Self { started: Instant::now(), store, inner: Mutex::new(inner), saving: Mutex::new(()) })
     }
 
+    pub(crate) fn store(&self) -> &Store {
+        &self.store
+    }
+
     fn lock(&self) -> MutexGuard<'_, Inner> {
         // Ignore lock poisoning, so that the registry keeps serving after a handler has panicked.
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)

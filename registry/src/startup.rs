@@ -2,7 +2,6 @@
 
 use std::io;
 use std::net::{SocketAddr, TcpListener};
-use std::path::Path;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,13 +10,13 @@ use actix_web::dev::Server;
 use actix_web::web::{self, ServiceConfig};
 use muster_api::quantity::Span;
 use muster_common::tls::{self, FileError, Reloading};
-use muster_listener::{Limits, ResponseBudget, SecurityError, SiteConfig};
+use muster_listener::{DirDisplaced, Limits, ResponseBudget, SecurityError, SiteConfig};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::flags::Flags;
 use crate::http;
 use crate::registry::Registry;
-use crate::store::{self, StoreError};
+use crate::store::{Store, StoreError};
 
 const LIMITS: Limits = Limits {
     // A renewal takes microseconds. The second worker keeps serving while the first waits for the fsync of a bootstrap
@@ -52,6 +51,9 @@ pub enum StartError {
     /// The data directory cannot be opened.
     #[error(transparent)]
     Store(#[from] StoreError),
+    /// The path of the data directory has come to lead elsewhere.
+    #[error(transparent)]
+    Displaced(#[from] DirDisplaced),
     /// The token file cannot be loaded.
     #[error(transparent)]
     File(#[from] FileError),
@@ -157,12 +159,14 @@ impl RunningRegistry {
         let registry = Arc::new(Registry::open(&flags.data_dir, flags.lease)?);
         let securing = "--secret, --registry-token or --tls-client-ca";
         muster_listener::prevent_security_downgrade(
-            &flags.data_dir,
+            registry.store().dir().path(),
             flags.is_secured(),
             flags.allow_insecure,
             securing,
         )?;
-        let listener = bind_listener(flags.http, &flags.data_dir)?;
+        // Once the store knows the marker, it restores the marker along with its other files.
+        registry.store().read_file(muster_listener::SECURED_MARKER)?;
+        let listener = bind_listener(flags.http, registry.store())?;
         let address = listener.local_addr().map_err(wrap_system_error("failed to get the listener's address"))?;
         let data = web::Data::from(registry.clone());
         let outgoing = web::Data::new(ResponseBudget::new(RESPONSE_BUDGET));
@@ -183,7 +187,8 @@ impl RunningRegistry {
         let mut shutdown = pin!(shutdown);
         tokio::select! {
             ended = &mut server => return ended.map_err(wrap_system_error("the HTTP server failed")),
-            () = run_periodic_work_forever(&self.registry, self.tick) => {}
+            displaced = run_periodic_work(&self.registry, self.tick) => return Err(displaced.into()),
+            displaced = self.registry.store().dir().wait_until_displaced() => return Err(displaced.into()),
             () = &mut shutdown => {}
         }
         // The server must be polled while it stops. Idle connections that outlast the grace period close when the
@@ -197,25 +202,40 @@ impl RunningRegistry {
     }
 }
 
-/// Runs the registry's periodic work forever. The work runs on a blocking thread, so that a slow disk does not block
-/// the async runtime.
-async fn run_periodic_work_forever(registry: &Arc<Registry>, tick: Duration) {
+/// Runs the registry's periodic work on a blocking thread. Returns only if the data directory was deleted, and another
+/// directory has taken its place.
+async fn run_periodic_work(registry: &Arc<Registry>, tick: Duration) -> DirDisplaced {
     let mut ticks = tokio::time::interval(tick);
+    let mut was_failing = false;
     loop {
         ticks.tick().await;
         let registry = Arc::clone(registry);
-        let _: Result<(), _> = tokio::task::spawn_blocking(move || registry.run_periodic_work()).await;
+        let work = tokio::task::spawn_blocking(move || {
+            let restored = registry.store().restore_deleted_files();
+            registry.run_periodic_work();
+            restored
+        });
+        let Ok(Err(error)) = work.await else {
+            was_failing = false;
+            continue;
+        };
+        match error.downcast::<DirDisplaced>() {
+            Ok(displaced) => return displaced,
+            Err(_) if was_failing => {}
+            Err(error) => log::error!(error:%; "failed to check or restore the data directory, retrying: {error}"),
+        }
+        was_failing = true;
     }
 }
 
-/// Binds the HTTP listener. If the port in `wanted` is 0, the port that the OS picks is saved in `data_dir` and reused,
+/// Binds the HTTP listener. If the port in `wanted` is 0, the port that the OS picks is saved in `store` and reused,
 /// so that nodes find the registry again after a restart.
-fn bind_listener(wanted: SocketAddr, data_dir: &Path) -> Result<TcpListener, StartError> {
+fn bind_listener(wanted: SocketAddr, store: &Store) -> Result<TcpListener, StartError> {
     if wanted.port() != 0 {
         return TcpListener::bind(wanted).map_err(|source| StartError::Listen { at: wanted, source });
     }
-    let file = data_dir.join(PORT);
-    let kept = std::fs::read_to_string(&file).ok().and_then(|text| text.trim().parse::<u16>().ok());
+    let file = store.dir().given_path().join(PORT);
+    let kept = store.read_file(PORT)?.and_then(|bytes| String::from_utf8_lossy(&bytes).trim().parse::<u16>().ok());
     let at = SocketAddr::new(wanted.ip(), kept.unwrap_or(0));
     let listener = TcpListener::bind(at).map_err(|source| match kept {
         None => StartError::Listen { at, source },
@@ -223,7 +243,8 @@ fn bind_listener(wanted: SocketAddr, data_dir: &Path) -> Result<TcpListener, Sta
     })?;
     let port = listener.local_addr().map_err(wrap_system_error("failed to get the listener's address"))?.port();
     if kept.is_none() {
-        store::replace_file_atomically(data_dir, PORT, &format!("{port}\n"))
+        store
+            .write_file(PORT, format!("{port}\n"))
             .map_err(wrap_system_error("failed to save the port in the data directory"))?;
     }
     Ok(listener)

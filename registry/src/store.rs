@@ -7,14 +7,18 @@
 //!
 //! Both are text files. The first line has the kind of file and its version, and every other line is `<CRC-32 in hex>
 //! <JSON>`.
+//!
+//! The store remembers the content of its files. It restores a file that was deleted, and never replaces a file that it
+//! has neither read nor written.
 
 use std::collections::BTreeMap;
-use std::fs::{File, OpenOptions, TryLockError};
+use std::fs::File;
 use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
 
 use muster_api::registry::BootstrapRecord;
-use muster_listener::IoCause;
+use muster_listener::{IoCause, LockedDir};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -93,33 +97,82 @@ enum NodeLine {
 /// An open and locked data directory.
 #[derive(Debug)]
 pub struct Store {
-    dir: PathBuf,
-    /// The open lock file, which keeps other registries out of the directory until the store is dropped.
-    _lock: File,
+    dir: LockedDir,
+    /// The last content of each known file. The lock is held while a file is written.
+    known: Mutex<BTreeMap<&'static str, Vec<u8>>>,
 }
 
 impl Store {
     /// Opens the directory, creates it if it is missing, and reads both files.
     pub fn open(dir: &Path) -> Result<(Self, SavedState), StoreError> {
         create_dir_durably(dir).map_err(io_error_at(dir))?;
-        let path = dir.join("lock");
-        let lock =
-            OpenOptions::new().create(true).truncate(false).write(true).open(&path).map_err(io_error_at(&path))?;
-        match lock.try_lock() {
-            Ok(()) => {}
-            Err(TryLockError::WouldBlock) => return Err(StoreError::Locked(dir.to_owned())),
-            Err(TryLockError::Error(source)) => return Err(StoreError::Io { path, source }),
+        let dir = LockedDir::lock(dir).map_err(|source| match source.kind() {
+            ErrorKind::WouldBlock => StoreError::Locked(dir.to_owned()),
+            _ => io_error_at(dir)(source),
+        })?;
+        let store = Self { dir, known: Mutex::default() };
+        let shown = |name| store.dir.given_path().join(name);
+        let records = store.read_file(RECORDS)?.map(|bytes| parse_records(&shown(RECORDS), &bytes)).transpose()?;
+        let nodes = store.read_file(NODES)?.map(|bytes| parse_nodes(&shown(NODES), &bytes)).transpose()?;
+        let saved = SavedState {
+            has_records_file: records.is_some(),
+            nodes: nodes.unwrap_or_default(),
+            records: records.unwrap_or_default(),
+        };
+        Ok((store, saved))
+    }
+
+    /// Returns the data directory.
+    pub fn dir(&self) -> &LockedDir {
+        &self.dir
+    }
+
+    /// Reads a file if it exists, and remembers its content.
+    pub(crate) fn read_file(&self, name: &'static str) -> Result<Option<Vec<u8>>, StoreError> {
+        let bytes = match std::fs::read(self.dir.path().join(name)) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+            read => read.map_err(io_error_at(&self.dir.given_path().join(name)))?,
+        };
+        self.known.lock().unwrap_or_else(PoisonError::into_inner).insert(name, bytes.clone());
+        Ok(Some(bytes))
+    }
+
+    /// Durably creates a file, or replaces a known file.
+    pub(crate) fn write_file(&self, name: &'static str, text: String) -> io::Result<()> {
+        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        if !known.contains_key(name) && self.dir.path().join(name).try_exists()? {
+            let why = format!("another program has created the file `{name}`; restart the registry to load it");
+            return Err(io::Error::new(ErrorKind::AlreadyExists, why));
         }
-        let records = read_records(&dir.join(RECORDS))?;
-        let nodes = read_nodes(&dir.join(NODES))?;
-        let saved = SavedState { has_records_file: records.is_some(), nodes, records: records.unwrap_or_default() };
-        Ok((Self { dir: dir.to_owned(), _lock: lock }, saved))
+        replace_file_atomically(self.dir.path(), name, text.as_bytes())?;
+        known.insert(name, text.into());
+        File::open(self.dir.path())?.sync_all()
+    }
+
+    /// Restores the directory and the known files if they were deleted.
+    pub(crate) fn restore_deleted_files(&self) -> io::Result<()> {
+        let known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        // Without an anchor, the files would be restored into the other directory.
+        if self.dir.is_displaced() {
+            return Ok(());
+        }
+        self.dir.recreate_if_deleted()?;
+        for (name, bytes) in known.iter() {
+            let path = self.dir.path().join(name);
+            if !path.try_exists()? {
+                replace_file_atomically(self.dir.path(), name, bytes)?;
+                File::open(self.dir.path())?.sync_all()?;
+                let path = path.display();
+                log::error!(event = "corruption", path:%; "{path} was deleted while in use; restored it from memory");
+            }
+        }
+        Ok(())
     }
 
     /// Replaces the node list. On error, the old file is unchanged.
     pub fn write_nodes(&self, nodes: &[Member]) -> io::Result<()> {
         let lines = nodes.iter().map(|member| encode_line(&NodeLine::Entered(member.clone())));
-        replace_file_atomically(&self.dir, NODES, &(header_line(NODES) + &lines.collect::<io::Result<String>>()?))
+        self.write_file(NODES, header_line(NODES) + &lines.collect::<io::Result<String>>()?)
     }
 
     /// Replaces the file of bootstrap records. Report a bootstrap as successful only after this has returned `Ok`.
@@ -132,7 +185,7 @@ impl Store {
             text += &encode_line(&RecordLine { name: name.clone(), record: record.clone() })?;
         }
         text += &encode_line(&records.len())?;
-        replace_file_atomically(&self.dir, RECORDS, &text)
+        self.write_file(RECORDS, text)
     }
 }
 
@@ -193,18 +246,6 @@ fn strip_header<'a>(bytes: &'a [u8], kind: &str) -> HeaderCheck<'a> {
     }
 }
 
-fn read_if_exists(path: &Path) -> Result<Option<Vec<u8>>, StoreError> {
-    match std::fs::read(path) {
-        Ok(bytes) => Ok(Some(bytes)),
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(io_error_at(path)(error)),
-    }
-}
-
-fn read_records(path: &Path) -> Result<Option<BTreeMap<String, BootstrapRecord>>, StoreError> {
-    read_if_exists(path)?.map(|bytes| parse_records(path, &bytes)).transpose()
-}
-
 fn parse_records(path: &Path, bytes: &[u8]) -> Result<BTreeMap<String, BootstrapRecord>, StoreError> {
     let corrupt = |line| StoreError::CorruptRecords { path: path.to_owned(), line };
     let body = match strip_header(bytes, RECORDS) {
@@ -225,10 +266,6 @@ fn parse_records(path: &Path, bytes: &[u8]) -> Result<BTreeMap<String, Bootstrap
         records.insert(name, record);
     }
     Err(corrupt(2))
-}
-
-fn read_nodes(path: &Path) -> Result<Vec<Member>, StoreError> {
-    read_if_exists(path)?.map_or(Ok(Vec::new()), |bytes| parse_nodes(path, &bytes))
 }
 
 fn parse_nodes(path: &Path, bytes: &[u8]) -> Result<Vec<Member>, StoreError> {
@@ -332,14 +369,13 @@ pub(crate) fn sample_records_files() -> Vec<Vec<u8>> {
     (0..3).map(text).collect()
 }
 
-/// Replaces a file atomically: writes and fsyncs a temporary file, and renames it.
-pub(crate) fn replace_file_atomically(dir: &Path, name: &str, text: &str) -> io::Result<()> {
+/// Replaces a file atomically: writes and fsyncs a temporary file, and renames it. The caller must fsync `dir`.
+fn replace_file_atomically(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
     let fresh = dir.join(format!("{name}.new"));
     let mut file = File::create(&fresh)?;
-    file.write_all(text.as_bytes())?;
+    file.write_all(bytes)?;
     file.sync_all()?;
-    std::fs::rename(&fresh, dir.join(name))?;
-    File::open(dir)?.sync_all()
+    std::fs::rename(&fresh, dir.join(name))
 }
 
 #[cfg(test)]
@@ -385,6 +421,15 @@ mod tests {
 
     fn reopen(dir: &TempDir) -> Result<SavedState, StoreError> {
         Store::open(dir.path()).map(|(_, saved)| saved)
+    }
+
+    #[test]
+    fn a_file_that_appears_after_the_start_is_not_replaced() {
+        let dir = tempfile::tempdir().unwrap();
+        let (store, _) = Store::open(dir.path()).unwrap();
+        std::fs::write(dir.path().join(RECORDS), "from a backup").unwrap();
+        assert_eq!(store.write_records(&BTreeMap::new()).unwrap_err().kind(), ErrorKind::AlreadyExists);
+        assert_eq!(std::fs::read(dir.path().join(RECORDS)).unwrap(), b"from a backup");
     }
 
     #[test]

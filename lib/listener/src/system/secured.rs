@@ -9,7 +9,7 @@ use muster_common::tls::FileError;
 use crate::SecurityError;
 
 /// The name of the empty file that marks a data directory as secured.
-const MARKER: &str = "secured";
+pub const SECURED_MARKER: &str = "secured";
 
 /// Marks the data directory if the server `is_secured`, and refuses to start an unsecured server on a marked directory
 /// unless `allow_insecure` is set. `flags` lists the flags that would secure this server, for the error message.
@@ -22,7 +22,7 @@ pub fn prevent_security_downgrade(
     allow_insecure: bool,
     flags: &'static str,
 ) -> Result<(), SecurityError> {
-    let marker = dir.join(MARKER);
+    let marker = dir.join(SECURED_MARKER);
     let was_secured = marker.try_exists().map_err(|error| FileError::new(&marker, error))?;
     match (was_secured, is_secured) {
         (true, true) | (false, false) => Ok(()),
@@ -54,6 +54,6 @@ pub fn prevent_security_downgrade(
 /// # Errors
 /// When the file cannot be created.
 pub fn mark_data_dir_secured(dir: &Path) -> io::Result<()> {
-    File::create(dir.join(MARKER))?;
+    File::create(dir.join(SECURED_MARKER))?;
     File::open(dir)?.sync_all()
 }
