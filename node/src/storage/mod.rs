@@ -24,7 +24,7 @@ use muster_common::paths::shown;
 use muster_listener::{IoCause, LockedDir};
 use parking_lot::Mutex;
 use tokio::runtime::{Handle, RuntimeFlavor};
-use tokio::sync::{Mutex as AsyncMutex, SetOnce, mpsc, watch};
+use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard, SetOnce, mpsc, watch};
 use uuid::Uuid;
 
 mod canary;
@@ -88,6 +88,7 @@ pub struct Storage {
     repair_sender: mpsc::Sender<RepairRequest>,
     repair_requests: AsyncMutex<mpsc::Receiver<RepairRequest>>,
     lock: LockedDir,
+    _reservation: OwnedMutexGuard<()>,
 }
 
 /// How to open a data directory.
@@ -220,6 +221,7 @@ impl Storage {
     /// Opens or creates the data in a directory from [`lock_data_dir`].
     pub fn open_locked(lock: &LockedDir, options: &StorageOptions) -> Result<Self, OpenError> {
         let dir = lock.path();
+        let reservation = lock.try_reserve().ok_or_else(|| OpenError::locked(dir))?;
         let file = read_or_create_format(dir)?;
         let cluster_id = file.cluster_id;
         // A killed process may have left directory entries that are not durable yet. Fsync the directories, because the
@@ -265,6 +267,7 @@ impl Storage {
             cluster_id: watch::Sender::new(cluster_id),
             format,
             lock: lock.clone(),
+            _reservation: reservation,
         };
         this.connect_repair_queue(KeyspaceKind::Kv)?;
         Ok(this)

@@ -21,6 +21,7 @@ use std::time::Duration;
 
 use muster_common::paths;
 use parking_lot::Mutex;
+use tokio::sync::OwnedMutexGuard;
 
 const LOCK_FILE: &str = "lock";
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -35,6 +36,7 @@ struct Shared {
     path: PathBuf,
     anchor: Option<&'static Mutex<OwnedFd>>,
     locks: Mutex<Locks>,
+    in_use: Arc<tokio::sync::Mutex<()>>,
     has_deleted_files: AtomicBool,
 }
 
@@ -79,7 +81,14 @@ impl LockedDir {
 
     fn new(given: &Path, path: PathBuf, anchor: Option<&'static Mutex<OwnedFd>>) -> io::Result<Self> {
         let locks = Mutex::new(Locks::acquire(&path)?);
-        Ok(Self(Arc::new(Shared { given: given.to_owned(), path, anchor, locks, has_deleted_files: false.into() })))
+        Ok(Self(Arc::new(Shared {
+            given: given.to_owned(),
+            path,
+            anchor,
+            locks,
+            in_use: Arc::default(),
+            has_deleted_files: false.into(),
+        })))
     }
 
     /// Returns the path to use for all I/O. [`paths::shown`] formats it for a message.
@@ -90,6 +99,11 @@ impl LockedDir {
     /// Returns the path that the user gave.
     pub fn given_path(&self) -> &Path {
         &self.0.given
+    }
+
+    /// Reserves the files for one user within this process. Returns `None` while an earlier guard exists.
+    pub fn try_reserve(&self) -> Option<OwnedMutexGuard<()>> {
+        self.0.in_use.clone().try_lock_owned().ok()
     }
 
     /// Returns whether the directory itself was deleted. Blocks.
