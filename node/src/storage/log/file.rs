@@ -170,6 +170,11 @@ pub(crate) fn create_dir_durably(dir: &Path) -> io::Result<()> {
     }
 }
 
+/// Renames a file, unless that would replace another file.
+pub(crate) fn rename_to_new_name(from: &Path, to: &Path) -> io::Result<()> {
+    if to.try_exists()? { Err(ErrorKind::AlreadyExists.into()) } else { std::fs::rename(from, to) }
+}
+
 /// Fsyncs a directory, which makes its entries durable.
 pub(crate) fn sync_dir(dir: &Path) -> io::Result<()> {
     #[cfg(simulated)]

@@ -64,7 +64,7 @@ mod tests;
 use control::{ControlFile, LogWatermarks};
 use driver::WriterSignal;
 pub(crate) use driver::free_bytes;
-pub(crate) use file::{create_dir_durably, sync_dir};
+pub(crate) use file::{create_dir_durably, rename_to_new_name, sync_dir};
 use index::Index;
 use latency::FsyncLatency;
 use spares::SpareSegments;

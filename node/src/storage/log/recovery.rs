@@ -103,7 +103,8 @@ fn list_segment_files(dir: &Path) -> Result<Vec<(u64, PathBuf)>, OpenError> {
     for entry in listed.map_err(|error| OpenError::io("list", dir, error))? {
         let path = entry.path();
         if path.extension().is_some_and(|extension| extension == "seg")
-            && let Some(number) = path.file_stem().and_then(|stem| stem.to_str()?.parse().ok())
+            && let Some(number) = path.file_stem().and_then(|stem| stem.to_str()?.parse::<u64>().ok())
+            && path.ends_with(format!("{number:010}.seg"))
         {
             files.push((number, path));
         }

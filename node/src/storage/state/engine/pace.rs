@@ -17,6 +17,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use lsm_tree::compaction::filter::{CompactionFilter, Context, Factory, ItemAccessor, Verdict};
 
+use crate::storage::state::generation::foreign::is_table;
 use crate::storage::state::rows::{DELETED, Deletion};
 
 /// The bytes to write between pauses. A disk writes this much in a few milliseconds at most.
@@ -63,7 +64,7 @@ impl WriteThrottle {
         for table in std::fs::read_dir(&self.tables)? {
             let table = table?;
             let changed = table.metadata().and_then(|metadata| metadata.modified());
-            if changed.is_ok_and(|changed| changed >= since) {
+            if changed.is_ok_and(|changed| changed >= since) && is_table(&table.path()) {
                 match std::fs::File::open(table.path()) {
                     Ok(file) => file.sync_data()?,
                     // The table was deleted in the meantime.

@@ -7,6 +7,7 @@
 //!
 //! After a crash, either the old or the new generation is current, and the next start removes the other.
 
+pub(super) mod foreign;
 mod garbage;
 pub(super) mod precheck;
 
@@ -85,9 +86,7 @@ impl Generation {
     /// Creates an empty generation, which is deleted when dropped unless it has been made current.
     pub(super) fn create_staged(state_dir: &Path, number: u64, cache_bytes: u64) -> Result<Self, OpenError> {
         let dir = state_dir.join(number.to_string());
-        if dir.exists() {
-            std::fs::remove_dir_all(&dir).map_err(|error| OpenError::io("remove", &dir, error))?;
-        }
+        foreign::remove_engine_files(&dir)?;
         let generation = Self::open(dir, number, cache_bytes)?;
         generation.delete_on_drop();
         Ok(generation)
@@ -96,7 +95,8 @@ impl Generation {
     fn open(dir: PathBuf, number: u64, cache_bytes: u64) -> Result<Self, OpenError> {
         create_dir_durably(&dir).map_err(|error| OpenError::io("create", &dir, error))?;
         let lock = lock_dir(&dir)?;
-        let engine = open_engine(&dir, || Engine::open(&dir, cache_bytes))?;
+        let engine =
+            foreign::with_foreign_files_hidden(&dir, || open_engine(&dir, || Engine::open(&dir, cache_bytes)))?;
         engine.open_value_log(Access::ReadWrite)?;
         let is_dropped = engine.get(DROPPED)?.is_some();
         Ok(Self {
@@ -175,9 +175,11 @@ pub(in crate::storage) fn open_engine_read_only(
             "the file or the directory that it names is missing",
         ));
     };
-    for (from, to) in [(dir.clone(), scratch.to_owned()), (dir.join("tables"), scratch.join("tables"))] {
+    let mut metadata = precheck::list_dir_paths(&dir)?;
+    metadata.retain(|path| foreign::is_engine_metadata(path));
+    for (files, to) in [(metadata, scratch.to_owned()), (foreign::list_tables(&dir)?, scratch.join("tables"))] {
         std::fs::create_dir_all(&to).map_err(|error| OpenError::io("create", &to, error))?;
-        for file in precheck::list_dir_paths(&from)?.into_iter().filter(|path| path.is_file()) {
+        for file in files {
             let link = to.join(file.file_name().unwrap_or_default());
             let linked = std::path::absolute(&file).and_then(|file| std::os::unix::fs::symlink(file, &link));
             linked.map_err(|error| OpenError::io("create", &link, error))?;
@@ -264,7 +266,7 @@ fn has_no_applied_entries(generation: &Generation) -> Result<bool, OpenError> {
 fn remove_generations_except(state_dir: &Path, number: Option<u64>) -> Result<(), OpenError> {
     for (other, dir) in list_generations(state_dir)? {
         if Some(other) != number {
-            remove_generation_dir(&dir).map_err(|error| OpenError::io("remove", &dir, error))?;
+            remove_generation_dir(&dir)?;
         }
     }
     Ok(())
@@ -272,17 +274,19 @@ fn remove_generations_except(state_dir: &Path, number: Option<u64>) -> Result<()
 
 /// Deletes a generation's directory. Some file systems free its space only after an fsync of the parent, and a snapshot
 /// may be waiting for that space.
-fn remove_generation_dir(dir: &Path) -> std::io::Result<()> {
-    std::fs::remove_dir_all(dir)?;
-    dir.parent().map_or(Ok(()), |parent| File::open(parent)?.sync_all())
+fn remove_generation_dir(dir: &Path) -> Result<(), OpenError> {
+    foreign::remove_engine_files(dir)?;
+    let parent = dir.parent().unwrap_or(dir);
+    File::open(parent).and_then(|parent| parent.sync_all()).map_err(|error| OpenError::io("fsync", parent, error))
 }
 
 /// Lists the numbers and directories of all generations.
 fn list_generations(state_dir: &Path) -> Result<Vec<(u64, PathBuf)>, OpenError> {
     let listed = std::fs::read_dir(state_dir).and_then(Iterator::collect::<std::io::Result<Vec<_>>>);
     let entries = listed.map_err(|error| OpenError::io("list", state_dir, error))?;
-    let numbered = |entry: std::fs::DirEntry| Some((entry.file_name().to_str()?.parse().ok()?, entry.path()));
-    Ok(entries.into_iter().filter_map(numbered).collect())
+    let numbered =
+        |entry: std::fs::DirEntry| Some((foreign::parse_number(entry.file_name().as_encoded_bytes())?, entry.path()));
+    Ok(entries.into_iter().filter_map(numbered).filter(|(_, path)| path.is_dir()).collect())
 }
 
 impl Drop for Generation {
@@ -297,8 +301,7 @@ impl Drop for Generation {
                 if let Err(error) = remove_generation_dir(&dir) {
                     log::warn!(
                         path:% = dir.display(), error:%;
-                        "failed to remove {}: {error}; will retry at the next start",
-                        dir.display()
+                        "{error}; will retry at the next start"
                     );
                 }
             });

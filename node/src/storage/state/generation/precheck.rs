@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 
 use xxhash_rust::xxh3::xxh3_128;
 
+use super::foreign::list_tables;
 use crate::storage::OpenError;
 use crate::storage::scrub::read_uncached;
 
@@ -26,7 +27,7 @@ const CONTENTS_ENTRY: u64 = 8 + 8 + 2;
 /// Checks the directory of an engine before it is opened. The engine detects other corruption itself.
 pub(in crate::storage::state) fn check_engine_files(engine: &Path) -> Result<(), OpenError> {
     check_table_list(engine)?;
-    for table in list_dir_paths(&engine.join("tables"))? {
+    for table in list_tables(engine)? {
         check_table_of_contents(&table).map_err(|error| OpenError::io("read", &table, error))??;
     }
     Ok(())
@@ -49,7 +50,7 @@ pub(in crate::storage::state) fn check_table_list(engine: &Path) -> Result<(), O
     let pointer = engine.join("current");
     let Some(current) = read(&pointer)? else {
         // Without this file, the engine would start over as an empty one.
-        if list_dir_paths(&engine.join("tables"))?.is_empty() {
+        if list_tables(engine)?.is_empty() {
             return Ok(());
         }
         return Err(OpenError::corrupt(&pointer, 0, "the file is missing, but tables exist"));

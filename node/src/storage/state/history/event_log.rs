@@ -22,7 +22,7 @@ use std::collections::VecDeque;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::FileExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -221,7 +221,12 @@ impl EventLog {
                     fs::metadata(parent)?;
                 }
                 create_dir_durably(&self.dir)?;
-                let file = File::options().write(true).create(true).truncate(false).open(&segment.path)?;
+                let file = File::options()
+                    .write(true)
+                    .create(true)
+                    .create_new(segment.start == *start)
+                    .truncate(false)
+                    .open(&segment.path)?;
                 unsynced.push((segment.start.address, file));
             }
             unsynced.last().map_or(Ok(()), |(address, file)| file.write_all_at(&bytes, start.address - address))
@@ -555,14 +560,21 @@ fn list_segments(log: &EventLog) -> io::Result<VecDeque<Arc<Segment>>> {
         Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
         entries => entries?.collect::<io::Result<_>>()?,
     };
-    let parse = |entry: &fs::DirEntry| {
-        let name = entry.file_name();
-        let (address, rest) = name.to_str()?.split_once('-')?;
-        let (after, pinned) = rest.split_once('-').unwrap_or((rest, "0"));
-        let start = EventLogPosition { address: address.parse().ok()?, after_revision: after.parse().ok()? };
-        Some(Segment::new(log, start, pinned.parse().ok()?))
-    };
-    let mut segments: Vec<_> = entries.iter().filter_map(parse).collect();
+    let names = entries.iter().filter_map(|entry| parse_segment_name(&entry.path()));
+    let mut segments: Vec<_> = names.map(|(start, pinned)| Segment::new(log, start, pinned)).collect();
     segments.sort_by_key(|segment| segment.start);
     Ok(segments.into())
+}
+
+/// Returns whether a file in the event log's directory belongs to the event log.
+pub(in crate::storage::state) fn is_segment_file(path: &Path) -> bool {
+    parse_segment_name(path).is_some()
+}
+
+fn parse_segment_name(path: &Path) -> Option<(EventLogPosition, u64)> {
+    // The padding tells a segment from a name such as 2027-01-31.
+    let (address, rest) = path.file_name()?.to_str()?.split_once('-').filter(|(address, _)| address.len() == 20)?;
+    let (after, pinned) = rest.split_once('-').unwrap_or((rest, "0"));
+    let start = EventLogPosition { address: address.parse().ok()?, after_revision: after.parse().ok()? };
+    Some((start, pinned.parse().ok()?))
 }

@@ -16,7 +16,7 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use super::Pointer;
-use crate::storage::log::{read_u32_le, read_u64_le};
+use crate::storage::log::{read_u32_le, read_u64_le, rename_to_new_name};
 use crate::storage::{OpenError, path_exists};
 
 /// The temporary name of a packed file (a value file without garbage) while it is being written.
@@ -65,8 +65,7 @@ impl ValueFile {
 
     /// Opens a value file. Returns `None` if the path is not named like one.
     pub(super) fn open(path: PathBuf) -> Result<Option<Self>, OpenError> {
-        let name = path.file_name().unwrap_or_default().to_string_lossy();
-        let numbers: Vec<u64> = name.split('-').map(str::parse).collect::<Result<_, _>>().unwrap_or_default();
+        let Some(numbers) = parse_file_name(&path) else { return Ok(None) };
         let failed = |error| OpenError::io("read", &path, error);
         let length = fs::metadata(&path).map_err(failed)?.len();
         match numbers[..] {
@@ -157,6 +156,18 @@ impl Drop for ValueFile {
     }
 }
 
+/// Returns whether a file in the value log's directory belongs to the value log.
+pub(in crate::storage::state) fn is_value_file(path: &Path) -> bool {
+    path.ends_with(UNFINISHED) || parse_file_name(path).is_some()
+}
+
+fn parse_file_name(path: &Path) -> Option<Vec<u64>> {
+    let name = path.file_name()?.to_str()?;
+    let numbers: Vec<u64> = name.split('-').map(|number| number.parse().ok()).collect::<Option<_>>()?;
+    // The padding tells a value file from a name such as 2027-01-31.
+    (matches!(numbers.len(), 1 | 3) && name.starts_with(&format!("{:020}", numbers[0]))).then_some(numbers)
+}
+
 fn encode_extent_index(extents: &[Extent]) -> Vec<u8> {
     let mut index = Vec::new();
     for extent in extents {
@@ -229,7 +240,7 @@ impl PackedFileWriter {
         self.writer.flush()?;
         fsync(self.writer.get_ref())?;
         let path = self.dir.join(format!("{:020}-{end}-{}", self.start, self.bytes()));
-        fs::rename(self.dir.join(UNFINISHED), &path)?;
+        rename_to_new_name(&self.dir.join(UNFINISHED), &path)?;
         Ok(ValueFile::new(path, self.start, end, Some(self.extents.as_slice().into())))
     }
 }

@@ -40,6 +40,7 @@ use muster_common::worker::Worker;
 use parking_lot::Mutex;
 
 use self::collector::LastCollection;
+pub(super) use self::file::is_value_file;
 use self::file::{PackedFileWriter, UNFINISHED, ValueFile};
 pub(in crate::storage) use self::live::{LiveValues, SearchStep};
 pub(in crate::storage) use self::reader::{SequentialReader, ValueLogView};
@@ -260,7 +261,7 @@ impl ValueLog {
             create_dir_durably(&self.dir)?;
         }
         let file = Arc::new(ValueFile::plain(&self.dir, tail.end));
-        let handle = File::create(&file.path)?;
+        let handle = File::create_new(&file.path)?;
         self.current.lock().files.insert(file.start, file.clone());
         tail.has_new_files = true;
         Ok(tail.open.insert((file, Arc::new(handle))).clone())
