@@ -30,6 +30,9 @@ pub struct Integrity {
     pub needs_replacement: bool,
     /// The size of the quarantined data in the node's data directory.
     pub quarantined_bytes: u64,
+    /// Whether the node serves data from files that were deleted, which is lost when the node stops.
+    #[serde(default)]
+    pub has_deleted_files: bool,
 }
 
 /// A repair that a node has made to its own data.

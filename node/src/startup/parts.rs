@@ -318,18 +318,20 @@ impl NodeParts {
             tokio::join!(self.lifecycle.finish_joining(), archiving);
             std::future::pending().await
         };
+        let healer = &self.admin.healer;
         tokio::select! {
-            joined = self.joining.run() => joined.map(|()| StopReason::Restored),
+            joined = healer.withhold_while_files_deleted(self.joining.run()) => joined.map(|()| StopReason::Restored),
             never = background => never,
+            error = healer.watch_for_deleted_files() => Err(error.into()),
             cause = self.admin.healer.run() => Ok(StopReason::Rebuild(cause)),
             Ok(()) = until(|now| now.removed) => self.record_cluster_departure().await,
             Ok(()) = until(|now| now.may_quarantine_data) => Ok(StopReason::RolledBack),
             displaced = self.joining.storage.dir().wait_until_displaced() => Err(displaced.into()),
-            failure = self.ring.ring.wait_for_storage_failure() => match failure.is_full {
+            failure = healer.withhold_while_files_deleted(self.ring.ring.wait_for_storage_failure()) => match failure.is_full {
                 true => Ok(StopReason::Reopen),
                 false => Err(StartError::RingFailed(failure.error.clone())),
             },
-            error = self.replication.wait_for_failure() => match self.joining.storage.state().ran_out_of_space() {
+            error = healer.withhold_while_files_deleted(self.replication.wait_for_failure()) => match self.joining.storage.state().ran_out_of_space() {
                 true => Ok(StopReason::Reopen),
                 false => Err(StartError::RaftFailed(error).with_known_corruption(&self.joining.storage)),
             },

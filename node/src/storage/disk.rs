@@ -56,12 +56,20 @@ pub struct DiskState {
     pub(crate) writing_since: Option<Instant>,
     /// The current fsync latency, capped at one second.
     pub(crate) sync_time: Duration,
+    /// Whether files of `/kv` were deleted while in use, so that this node must not acknowledge new log entries.
+    pub(crate) has_deleted_kv_files: bool,
+    /// The same for the ring and its records.
+    pub(crate) has_deleted_ring_files: bool,
 }
 
 impl DiskState {
     /// Returns whether the disk is too full to accept new values.
     pub fn is_full(&self) -> bool {
         self.space != DiskSpace::Ok
+    }
+
+    pub(crate) fn has_any_deleted_files(&self) -> bool {
+        self.has_deleted_kv_files || self.has_deleted_ring_files
     }
 
     /// Bytes that can be written before the disk is full.
@@ -104,6 +112,8 @@ pub(super) struct DiskMeasurements {
     pub(super) writing_since: Option<Instant>,
     /// The current fsync latency.
     pub(super) sync_time: Duration,
+    pub(super) has_deleted_kv_files: bool,
+    pub(super) has_deleted_ring_files: bool,
 }
 
 /// Identifies a keyspace in the accounting of disk space. Each keyspace has its own log and storage engine.
@@ -138,6 +148,8 @@ impl DiskMeasurements {
         match self.free {
             Some(free) if free < self.reserve / 2 => DiskSpace::Critical,
             Some(free) if free < self.needed_bytes() => DiskSpace::Low,
+            // Writes to a deleted directory fail however much space there is.
+            _ if self.has_deleted_kv_files || self.has_deleted_ring_files => DiskSpace::Ok,
             _ if self.needs.iter().any(|needs| needs.write_failed) => DiskSpace::Low,
             _ => DiskSpace::Ok,
         }
@@ -182,6 +194,8 @@ impl DiskMonitor {
             needed_bytes: measured.needed_bytes(),
             writing_since: measured.writing_since,
             sync_time: measured.sync_time.min(STALL_THRESHOLD),
+            has_deleted_kv_files: measured.has_deleted_kv_files,
+            has_deleted_ring_files: measured.has_deleted_ring_files,
         };
         // Published under the lock, so that an older state never replaces a newer one.
         if !self.state.send_if_modified(|published| std::mem::replace(published, state).space != state.space) {

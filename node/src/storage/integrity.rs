@@ -12,13 +12,13 @@ use super::scrub::{Scrub, ScrubCursor};
 use super::state::{CorruptValue, Engine, Generation, RepairQueue, RepairRequest, StateError, open_engine_read_only};
 use super::{CorruptFile, OpenError, RING, Storage, check_state_covers_purged_entries, json_file, read_format};
 
-const KEYSPACES: [KeyspaceKind; 2] = [KeyspaceKind::Kv, KeyspaceKind::Ring];
+pub(super) const KEYSPACES: [KeyspaceKind; 2] = [KeyspaceKind::Kv, KeyspaceKind::Ring];
 
 impl Storage {
     /// Lists the files that were found corrupt, truncated or missing, including findings from before a restart. Does no
     /// disk I/O.
     pub fn corrupt_files(&self) -> Vec<CorruptFile> {
-        let mut files = Vec::new();
+        let mut files = self.deleted.lost.lock().clone();
         for keyspace in KEYSPACES {
             let marked = self.with_keyspace(keyspace, |log, engine| {
                 Ok([log.corruption_marks().corrupt_files(), engine.corruption_marks().corrupt_files()])
@@ -109,7 +109,7 @@ impl Storage {
     }
 
     /// Calls `visit` with a keyspace's log and engine. Returns the default value if the ring's store is not open.
-    fn with_keyspace<T: Default>(
+    pub(super) fn with_keyspace<T: Default>(
         &self,
         keyspace: KeyspaceKind,
         visit: impl FnOnce(&Log, &Engine) -> Result<T, StateError>,

@@ -87,8 +87,9 @@ impl Keyspaces {
         // only when it frees a page, which never happens on an idle node.
         drop(std::hint::black_box(Vec::<u8>::with_capacity(1 << 20)));
         // Skip the rest on a critically full disk. Reclaiming space writes files first, and running out of space would
-        // make the engine unusable until it is reopened.
-        if self.disk.state().space == DiskSpace::Critical || self.state.ran_out_of_space() {
+        // make the engine unusable until it is reopened. So would a deleted directory.
+        let disk = self.disk.state();
+        if disk.space == DiskSpace::Critical || disk.has_any_deleted_files() || self.state.ran_out_of_space() {
             return;
         }
         let results = [

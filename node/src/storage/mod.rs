@@ -29,6 +29,7 @@ use uuid::Uuid;
 
 mod canary;
 mod corruption;
+mod deleted;
 mod disk;
 pub(crate) mod disk_reads;
 mod format;
@@ -36,6 +37,7 @@ mod integrity;
 pub(crate) mod json_file;
 pub mod log;
 mod maintenance;
+mod pin;
 mod position;
 pub mod ring;
 pub(crate) mod scrub;
@@ -48,11 +50,14 @@ pub(crate) mod fuzz;
 mod tests;
 
 pub use corruption::{CorruptFile, KEEP_DATA_DIR, Remedy};
+pub(crate) use deleted::DELETED_FILES_ADVICE;
 pub use disk::{DiskSpace, DiskState};
 pub(crate) use integrity::verify_offline;
+pub(crate) use pin::max_pinned_files;
 pub use position::Position;
 
 use self::canary::Canary;
+use self::deleted::DeletedFiles;
 use self::format::{FORMAT_FILE, Format, FormatFile, OLDEST_FORMAT, read_format, write_format};
 use self::log::{Log, LogOptions};
 use self::maintenance::Maintenance;
@@ -83,6 +88,7 @@ pub struct Storage {
     /// Locked while the records of the ring keyspace are open.
     ring: Arc<AsyncMutex<()>>,
     _canary: Canary,
+    deleted: DeletedFiles,
     ring_space: Arc<RingSpace>,
     /// Both ends of the queue in which reads ask for the repair of a value.
     repair_sender: mpsc::Sender<RepairRequest>,
@@ -263,6 +269,7 @@ impl Storage {
             maintenance: maintenance.map_err(|error| OpenError::io("start a thread for", dir, error))?,
             state,
             _canary: canary,
+            deleted: DeletedFiles::new(dir),
             ring_space,
             cluster_id: watch::Sender::new(cluster_id),
             format,
@@ -352,6 +359,7 @@ impl Storage {
     /// # Errors
     /// When the directory cannot be renamed.
     pub(crate) fn quarantine_ring(&self) -> Result<PathBuf, StateError> {
+        self.ring_space.forget_store();
         let quarantined = self.dir.join(format!("set-aside-{RING}-{}", muster_cluster::world::uuid()));
         std::fs::rename(self.dir.join(RING), &quarantined).map_err(StateError::io)?;
         Ok(quarantined)

@@ -15,6 +15,7 @@ mod containers;
 mod coordination;
 mod crash_at_sync;
 mod dashboard;
+mod data_dir;
 mod deploy;
 mod disks;
 mod distance;

@@ -19,6 +19,17 @@ impl Report<'_> {
         let Some(integrity) = status.and_then(|status| status.integrity.as_ref()) else {
             return (Level::Warning, self.advice_for_replacing_node(id));
         };
+        if integrity.has_deleted_files {
+            let rebuild = match &integrity.rebuild_blocker {
+                Some(blocker) => format!("It cannot rebuild itself: {blocker}."),
+                None => "It rebuilds itself if the other nodes have the data.".to_owned(),
+            };
+            let advice = format!(
+                "Do not stop the node, because its open files may be the last copy. Save them now with `muster \
+                 --no-discovery --endpoint NODE backup --stale FILE`. {rebuild} See docs/operations/corruption.md."
+            );
+            return (Level::Critical, advice);
+        }
         if integrity.unreadable_keys > 0 {
             let keys = format_count(integrity.unreadable_keys, "key", "keys");
             let advice = format!(

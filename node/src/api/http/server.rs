@@ -105,7 +105,11 @@ impl BoundSocket {
         // watches.
         let alone = std::thread::available_parallelism().is_ok_and(|cores| cores.get() == 1);
         let factor = if alone { 2 } else { 1 };
-        let limits = Limits { connections_per_worker: factor * LIMITS.connections_per_worker, ..LIMITS };
+        let limits = Limits {
+            connections_per_worker: factor * LIMITS.connections_per_worker,
+            reserved_files: LIMITS.reserved_files + crate::storage::max_pinned_files(),
+            ..LIMITS
+        };
         let cluster_id = app.admin.storage.subscribe_cluster_id();
         let cluster = OnceLock::new();
         let add_headers = move |headers: &mut HeaderMap| {

@@ -333,7 +333,8 @@ fn handle_election_output(
         Output::Campaign => {
             let view = &context.view;
             // A voter with a stalled disk leaves the leadership to the others, unless it is the only voter.
-            let is_unfit = view.disk.borrow().stall_duration().is_some() && view.voters().len() > 1;
+            let disk = *view.disk.borrow();
+            let is_unfit = (disk.stall_duration().is_some() || disk.has_deleted_kv_files) && view.voters().len() > 1;
             if is_unfit
                 || view.has_dropped_state()
                 || context.stopping.load(Ordering::Relaxed)

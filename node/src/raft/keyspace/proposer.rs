@@ -430,6 +430,10 @@ fn prepend_setup_commands(context: &Context, writes: &mut Vec<Write>) -> usize {
 /// Appends the writes to the leader's log as one entry, and waits until it is applied.
 async fn append_as_leader(context: &Context, mut writes: Vec<Write>) -> Result<Vec<Outcome>, Refusal> {
     let view = &context.view;
+    // The caller retries, and this node hands over the leadership if it can.
+    if view.has_deleted_files() {
+        return Err(Refusal::NoMajority);
+    }
     if view.is_disk_too_full_to_apply()
         || (context.view.is_leader_out_of_space(view.me()) && writes.iter().any(needs_disk_space))
     {

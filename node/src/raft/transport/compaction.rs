@@ -133,7 +133,8 @@ pub(crate) async fn run_log_compaction(
             claims.extend(purge_limits_for_lagging_nodes(&view, &mut absences, purged));
             snapshot_bytes = snapshot_bytes.max(storage.state().disk_usage_bytes() + storage.state().history_bytes());
         }
-        if log.live_bytes() < compaction.log_size_threshold_bytes() {
+        // A flush into a deleted directory would stop Raft.
+        if log.live_bytes() < compaction.log_size_threshold_bytes() || disk.has_deleted_kv_files {
             continue;
         }
         let longest = compaction.max_retained_bytes(snapshot_bytes, &disk);

@@ -1,4 +1,5 @@
-//! Passes the leader's append requests to openraft, dropping the entries that do not fit on the disk.
+//! Passes the leader's append requests to openraft, dropping the entries that do not fit on the disk, or that would
+//! go into deleted files.
 //!
 //! # Workaround for openraft 0.10.2
 //!
@@ -55,7 +56,9 @@ impl AppendHandler {
             return self.reject_entries_to_force_snapshot(request).await;
         }
         let sent = request.entries.len();
-        if self.is_disk_full() && !self.entries_fit_on_disk(&request) {
+        if self.log.subscribe_disk_state().borrow().has_deleted_kv_files {
+            request.entries.clear();
+        } else if self.is_disk_full() && !self.entries_fit_on_disk(&request) {
             let last = self.log.bounds().last.map(|last| last.index);
             request.entries.retain(|entry| Some(entry.log_id.index) <= last);
         }

@@ -84,7 +84,7 @@ fn choose_next_step(size: SnapshotSize, room: SpaceEstimate) -> Step {
 
 /// Decides whether this node has enough disk space for a snapshot, and frees space if it does not.
 pub(in crate::raft) struct SnapshotSpace {
-    view: Arc<ClusterView>,
+    pub(super) view: Arc<ClusterView>,
     storage: Arc<Storage>,
     health: Arc<HealthMonitor>,
     /// What this node has already tried in order to free disk space. Locked while disk space is being freed.

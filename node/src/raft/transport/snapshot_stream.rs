@@ -231,6 +231,9 @@ pub(crate) async fn receive_and_install_snapshot(
         }
     };
     let last = meta.last_log_id.map(to_log_position);
+    if room.view.has_deleted_files() {
+        return Err(io::Error::other(StateError::FilesDeleted));
+    }
 
     // Respond to an offer. If the snapshot doesn't fit, free disk space before the sender repeats the offer.
     if let Some(size) = size {

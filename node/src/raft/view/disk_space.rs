@@ -45,6 +45,11 @@ impl ClusterView {
         self.disk.borrow().space == DiskSpace::Critical
     }
 
+    /// Whether files of this node's `/kv` were deleted while in use, so that it must not store new entries.
+    pub(crate) fn has_deleted_files(&self) -> bool {
+        self.disk.borrow().has_deleted_kv_files
+    }
+
     /// Returns the shortage of disk space that keeps this node from receiving the snapshot that it needs.
     pub fn snapshot_shortage(&self) -> Option<SnapshotShortage> {
         let (last, shortage) = (*self.snapshot_shortage.lock())?;

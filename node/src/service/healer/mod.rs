@@ -12,6 +12,7 @@
 //! - Key names appear only in the log and in the report of `muster check`, which needs the role `root`.
 
 mod comparison;
+mod deletions;
 pub(crate) mod journal;
 pub(crate) mod rebuild;
 mod repair;
@@ -119,13 +120,19 @@ impl Healer {
 
     /// Checks and repairs the data. Returns once the leader has permitted this node to rebuild itself.
     pub(crate) async fn run(&self) -> RebuildCause {
-        tokio::select! {
+        let cause = tokio::select! {
             never = self.run_scrubs() => match never {},
             never = self.run_comparisons() => match never {},
             never = self.repair_values_for_reads() => match never {},
             never = self.measure_quarantine() => match never {},
             cause = self.repair_until_rebuild() => cause,
+        };
+        if self.storage.has_deleted_files()
+            && let Err(error) = self.prepare_rebuild_of_deleted_files().await
+        {
+            log::error!(error:%; "failed to recreate the data directory: {error}");
         }
+        cause
     }
 
     /// Handles a peer's requests until the connection closes.

@@ -117,7 +117,8 @@ impl Healer {
         let mut unreadable_keys = Vec::new();
         let mut unreadable_ranges = Vec::new();
         let mut error = None;
-        if !self.storage.corrupt_files().is_empty() {
+        // Repairs need to write, and might close a deleted file.
+        if !self.storage.corrupt_files().is_empty() && !self.storage.has_deleted_files() {
             for keyspace in [KeyspaceKind::Kv, KeyspaceKind::Ring] {
                 match self.repair_keyspace(keyspace).await {
                     Ok(keys) => unreadable_keys.extend(keys),

@@ -52,7 +52,7 @@ impl Healer {
     }
 
     async fn scrub(&self, mut running: RunningScrub, is_requested: bool) {
-        if let Err(error) = self.repair_metadata().await {
+        if let Err(error) = self.check_for_deleted_files().await.and(self.repair_metadata().await) {
             running.record_error(&error);
         }
         if let Err(error) = self.scrub_keyspaces(&mut running, is_requested).await {
@@ -112,7 +112,10 @@ impl Healer {
     }
 
     /// Rewrites corrupt or missing metadata files from their in-memory copies. Also opens the ring's store for the scrub.
-    async fn repair_metadata(&self) -> Result<(), StateError> {
+    pub(super) async fn repair_metadata(&self) -> Result<(), StateError> {
+        if self.storage.has_deleted_files() {
+            return Ok(());
+        }
         let ring = self.ring.local_store().await?;
         let identity = self.context.identity.clone();
         let repaired = self.with_storage(move |storage| {

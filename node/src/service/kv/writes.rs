@@ -14,6 +14,7 @@ use crate::model::{
     RetryId, Step, StepResult, Txn, TxnOutcome, TxnResult, Write, WriteError, Written,
 };
 use crate::raft::Refusal;
+use crate::storage::DELETED_FILES_ADVICE;
 use crate::storage::disk_reads::read_with_deadline;
 use crate::storage::state::Reader;
 use crate::trace::{self, Phase};
@@ -221,6 +222,11 @@ impl Keyspace {
                     return Err(WriteError::Unknown);
                 }
                 return Err(WriteError::NoLeader(self.view.leader_unavailable_reason()));
+            }
+
+            if self.view.has_deleted_files() {
+                let why = format!("files of this node were deleted while in use; {DELETED_FILES_ADVICE}");
+                return Err(if uncertain { WriteError::Unknown } else { WriteError::NotReady(why) });
             }
 
             // Propose the write to the current leader.

@@ -82,6 +82,11 @@ impl LogFile {
         })
     }
 
+    /// Returns whether the file's path provably no longer leads to it.
+    pub(super) fn is_deleted(&self) -> bool {
+        matches!(muster_listener::leads_to_file(&self.path, &self.file), Ok(false))
+    }
+
     pub(super) fn length(&self) -> io::Result<u64> {
         Ok(self.file.metadata()?.len())
     }
@@ -168,6 +173,12 @@ pub(crate) fn create_dir_durably(dir: &Path) -> io::Result<()> {
         Err(error) if error.kind() != ErrorKind::AlreadyExists => Err(error),
         Ok(()) | Err(_) => sync_dir(parent),
     }
+}
+
+/// Like [`create_dir_durably`], but fails if the parent is missing, instead of recreating part of a deleted directory.
+pub(crate) fn recreate_subdir(dir: &Path) -> io::Result<()> {
+    std::fs::metadata(dir.parent().unwrap_or(dir))?;
+    create_dir_durably(dir)
 }
 
 /// Renames a file, unless that would replace another file.

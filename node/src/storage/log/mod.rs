@@ -64,7 +64,7 @@ mod tests;
 use control::{ControlFile, LogWatermarks};
 use driver::WriterSignal;
 pub(crate) use driver::free_bytes;
-pub(crate) use file::{create_dir_durably, rename_to_new_name, sync_dir};
+pub(crate) use file::{create_dir_durably, recreate_subdir, rename_to_new_name, sync_dir};
 use index::Index;
 use latency::FsyncLatency;
 use spares::SpareSegments;
@@ -126,6 +126,8 @@ pub enum LogError {
 pub struct Log {
     shared: Arc<LogShared>,
     dir: PathBuf,
+    /// A second handle of the writer's control file, to notice its deletion.
+    control: file::LogFile,
     corruption: CorruptionMarks,
     threads: Vec<JoinHandle<()>>,
 }
@@ -213,9 +215,11 @@ impl Log {
         };
         let shared = Arc::new(LogShared { state: Mutex::new(state), work: WriterSignal::default(), spares });
         let writer = Writer::new(shared.clone(), control, watermarks, recovered.checksum);
+        let control =
+            file::LogFile::open(&path, Access::ReadOnly).map_err(|error| OpenError::io("open", &path, error))?;
         let threads =
             driver::start_writer(&shared, writer).map_err(|error| OpenError::io("start a thread for", dir, error))?;
-        Ok(Self { shared, dir: dir.to_owned(), corruption: CorruptionMarks::in_memory(dir), threads })
+        Ok(Self { shared, control, dir: dir.to_owned(), corruption: CorruptionMarks::in_memory(dir), threads })
     }
 
     /// Appends entries. They can be read when this returns, and are on disk when `done` is called.

@@ -154,6 +154,14 @@ impl SpareSegments {
         true
     }
 
+    /// Removes the spare segments whose files were deleted from the pool. Blocks.
+    pub(super) fn forget_deleted_segments(&self) {
+        let ready = self.pool.lock().ready.clone();
+        for deleted in ready.iter().filter(|file| file.is_deleted()) {
+            self.pool.lock().ready.retain(|file| !Arc::ptr_eq(file, deleted));
+        }
+    }
+
     /// Number of segments that are ready.
     pub(super) fn spare_segment_count(&self) -> u64 {
         self.pool.lock().ready.len() as u64

@@ -2,7 +2,7 @@
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use super::control::{self, ControlFile};
 use super::record::{self, SegmentTag};
@@ -27,6 +27,19 @@ impl Log {
         let Ok((_, contents)) = ControlFile::open(&dir.join("control"), Access::ReadOnly) else { return false };
         let recovered = recovery::recover_log(dir, &contents.watermarks, 0, Access::ReadOnly);
         recovered.is_ok_and(|recovered| recovered.index.last_position().is_none())
+    }
+
+    /// Returns the path of a file in use that was deleted or replaced. Blocks.
+    pub(in crate::storage) fn find_deleted_file(&self) -> Option<PathBuf> {
+        if self.control.is_deleted() {
+            return Some(self.control.path.clone());
+        }
+        self.shared.spares.forget_deleted_segments();
+        let segments: Vec<_> =
+            self.shared.state.lock().index.segments().map(|it| (it.tag.reuse_count, it.file.clone())).collect();
+        // A purge may delete a segment during the check.
+        let deleted = segments.iter().find(|(id, file)| file.is_deleted() && self.segment_ids().contains(id));
+        deleted.map(|(_, file)| file.path.clone())
     }
 
     /// Returns the reuse counts of the segments in use.

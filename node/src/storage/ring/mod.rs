@@ -390,6 +390,9 @@ impl RingStore {
         mut own: Record,
         change: impl FnOnce(&mut Record),
     ) -> Result<MergeFuture, StateError> {
+        if self.shared.log.disk_monitor().state().has_deleted_ring_files {
+            return Err(StateError::FilesDeleted);
+        }
         if let Some(failure) = self.shared.failure.get() {
             return Err(failure.error.clone());
         }

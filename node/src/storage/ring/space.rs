@@ -27,6 +27,10 @@ impl RingSpace {
         *self.store.lock() = Arc::downgrade(&store.shared);
     }
 
+    pub(in crate::storage) fn forget_store(&self) {
+        *self.store.lock() = Weak::new();
+    }
+
     /// Reports the space that the next table merge needs to the disk monitor, and returns the total size of the ring's
     /// files.
     pub(in crate::storage) fn measure_disk_usage(&self) -> u64 {

@@ -112,6 +112,9 @@ pub enum StateError {
     /// The disk has no room for a write to the ring. Nothing was written.
     #[error("the node's disk is full")]
     DiskFull,
+    /// Files of the keyspace were deleted while in use. Nothing was written.
+    #[error("the node's files were deleted while in use; see `muster doctor`")]
+    FilesDeleted,
     /// A read of the ring's store timed out.
     #[error("the node's disk is not responding")]
     DiskTimeout,

@@ -31,7 +31,7 @@ use std::thread::JoinHandle;
 use bytes::Bytes;
 use lsm_tree::compaction::CompactionStrategy;
 use lsm_tree::config::PinningPolicy;
-use lsm_tree::{AbstractTree, AnyTree, Cache, Config, DescriptorTable, SequenceNumberCounter};
+use lsm_tree::{AbstractTree, AnyTree, Cache, Config, SequenceNumberCounter};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
 pub(super) use self::background::MAX_MERGE_BYTES;
@@ -50,9 +50,6 @@ use crate::storage::{Access, OpenError, Position};
 /// The block cache gets `--cache-size` divided by this number, and the row cache gets the rest. The block cache serves
 /// scans, and reads that miss the row cache.
 const BLOCK_CACHE_DIVISOR: u64 = 8;
-
-/// The number of table files to keep open, which is enough for gigabytes of data.
-const MAX_OPEN_TABLES: usize = 128;
 
 /// The rows to change. `None` removes a row.
 pub(in crate::storage) type Rows = BTreeMap<Vec<u8>, Option<Bytes>>;
@@ -89,7 +86,8 @@ impl Engine {
             .use_cache(Arc::new(Cache::with_capacity_bytes(cache_bytes / BLOCK_CACHE_DIVISOR)))
             .index_block_partitioning_policy(split())
             .filter_block_partitioning_policy(split())
-            .use_descriptor_table(Some(Arc::new(DescriptorTable::new(MAX_OPEN_TABLES))))
+            // Keep all tables open, so that they stay readable if they are deleted.
+            .use_descriptor_table(None)
             .with_compaction_filter_factory(Some(Arc::new(MergeFilterFactory {
                 pace: pace.clone(),
                 deleted_before: events.deleted_before.clone(),

@@ -11,6 +11,7 @@ use xxhash_rust::xxh3::Xxh3Default;
 use super::Engine;
 use crate::storage::OpenError;
 use crate::storage::corruption::{CorruptData, CorruptionMarks, RecheckResult};
+use crate::storage::pin::is_missing;
 use crate::storage::scrub::evict_from_page_cache;
 use crate::storage::state::StateError;
 use crate::storage::state::generation::precheck;
@@ -47,6 +48,17 @@ impl Engine {
     /// Returns the ids of the tables in use.
     pub(in crate::storage) fn table_ids(&self) -> Vec<u64> {
         self.shared.status.lock().view.tables.sizes.keys().copied().collect()
+    }
+
+    /// Returns the path of a file of the LSM tree that is in use, but was deleted. Blocks.
+    pub(in crate::storage) fn find_deleted_tree_file(&self) -> Option<PathBuf> {
+        let version = self.tree().current_version();
+        let tables = version.iter_tables().map(|table| format!("tables/{}", table.id()));
+        let names = ["current".to_owned(), "tables".to_owned()].into_iter().chain(tables);
+        let deleted = names.map(|name| self.shared.dir.join(name)).find(|path| is_missing(path));
+        // `version` keeps its tables on disk, but a flush or a merge may replace their list during the check.
+        let list = self.shared.dir.join(format!("v{}", version.id()));
+        deleted.or_else(|| (is_missing(&list) && self.tree().current_version().id() == version.id()).then_some(list))
     }
 
     /// Starts verifying a table. Returns `None` if the table is no longer in use. Blocks.

@@ -31,7 +31,8 @@ use parking_lot::Mutex;
 
 use super::record;
 use crate::storage::corruption::{self, CorruptData, CorruptionMarks};
-use crate::storage::log::{create_dir_durably, sync_dir};
+use crate::storage::log::{recreate_subdir, sync_dir};
+use crate::storage::pin::FilePin;
 use crate::storage::scrub::evict_from_page_cache;
 use crate::storage::state::StateError;
 use crate::storage::state::rows::History;
@@ -96,6 +97,7 @@ struct Segment {
     /// The cumulative size of the large values that the records of all earlier segments have pinned in the value log.
     pinned_before: u64,
     path: PathBuf,
+    pin: FilePin,
     marks: Arc<CorruptionMarks>,
     /// Whether to delete the file once its last reader is gone.
     delete_on_drop: AtomicBool,
@@ -216,17 +218,12 @@ impl EventLog {
         let segment = last.unwrap_or_else(|| Segment::new(self, *start, pinned.start));
         self.run_io_unless_poisoned(|| {
             if unsynced.last().is_none_or(|(address, _)| *address != segment.start.address) {
-                // Fail instead of recreating part of a data directory that has been deleted.
-                if let Some(parent) = self.dir.parent() {
-                    fs::metadata(parent)?;
+                recreate_subdir(&self.dir)?;
+                if segment.pin.is_deleted(&segment.path) {
+                    segment.pin.restore(&segment.path)?;
                 }
-                create_dir_durably(&self.dir)?;
-                let file = File::options()
-                    .write(true)
-                    .create(true)
-                    .create_new(segment.start == *start)
-                    .truncate(false)
-                    .open(&segment.path)?;
+                let file = File::options().write(true).create_new(segment.start == *start).open(&segment.path)?;
+                segment.pin.pin(&segment.path);
                 unsynced.push((segment.start.address, file));
             }
             unsynced.last().map_or(Ok(()), |(address, file)| file.write_all_at(&bytes, start.address - address))
@@ -255,6 +252,24 @@ impl EventLog {
         Ok(next.map(|next| next.start))
     }
 
+    /// Restores the segments that were deleted while in use, and adds their paths to `restored`. Blocks.
+    ///
+    /// # Errors
+    /// Returns the path of the first segment that cannot be restored.
+    pub(in crate::storage) fn restore_deleted_files(&self, restored: &mut Vec<PathBuf>) -> Result<(), PathBuf> {
+        for segment in self.view().segments.iter().filter(|segment| segment.pin.is_deleted(&segment.path)) {
+            let mut unsynced = self.writer.lock();
+            // The writer may have restored the segment meanwhile.
+            if segment.pin.is_deleted(&segment.path) {
+                // Make the writer reopen the segment, because its handle belongs to the deleted file.
+                unsynced.retain(|(address, _)| *address != segment.start.address);
+                segment.pin.restore(&segment.path).map_err(|_| segment.path.clone())?;
+            }
+            restored.push(segment.path.clone());
+        }
+        Ok(())
+    }
+
     /// Writes and fsyncs all records. Blocks.
     pub(in crate::storage) fn sync(&self) -> io::Result<()> {
         self.write_pending_chunks()?;
@@ -280,7 +295,7 @@ impl EventLog {
                 files.iter().try_for_each(|(_, file)| file.sync_data())?;
             }
             let has_new_files = files.iter().any(|(address, _)| *address >= *synced);
-            if has_new_files { sync_dir(&self.dir) } else { Ok(()) }
+            if has_new_files && self.dir.try_exists()? { sync_dir(&self.dir) } else { Ok(()) }
         })?;
         *synced = end;
         Ok(())
@@ -489,6 +504,7 @@ impl Segment {
         Arc::new(Self {
             start,
             pinned_before,
+            pin: FilePin::new(&log.dir.join(&name)),
             path: log.dir.join(name),
             marks: log.marks.clone(),
             delete_on_drop: AtomicBool::new(false),
@@ -517,7 +533,7 @@ impl Segment {
 
     fn read_bytes(&self, offset: u64, length: usize) -> Result<Vec<u8>, StateError> {
         let mut bytes = vec![0; length];
-        match File::open(&self.path).and_then(|file| file.read_exact_at(&mut bytes, offset)) {
+        match self.pin.open(&self.path).and_then(|file| file.read_exact_at(&mut bytes, offset)) {
             Ok(()) => Ok(bytes),
             Err(error) => Err(self.marks.classify_read_error(self.as_corrupt_data(), &self.path, error)),
         }

@@ -89,7 +89,7 @@ fn a_flipped_bit_is_marked_across_restarts_until_the_file_verifies() {
 }
 
 #[test]
-fn truncated_and_missing_files_are_marked_but_other_io_errors_are_not() {
+fn truncated_files_are_marked_but_other_io_errors_are_not() {
     for kind in ["values", "history"] {
         let dir = stored();
         let file = first_file(&dir, kind);
@@ -103,17 +103,16 @@ fn truncated_and_missing_files_are_marked_but_other_io_errors_are_not() {
         assert!(marked(&state).is_empty(), "{kind}: EISDIR stands for a transient error");
 
         fs::remove_dir(&file).unwrap();
+        assert!(watch().is_ok(), "the file is still open");
+        fs::write(&file, &bytes[..10]).unwrap();
         assert!(watch().is_err());
-        assert_eq!(files_and_reasons(&state), [(file.clone(), "the file is missing".to_owned())]);
+        assert_eq!(files_and_reasons(&state), [(file.clone(), "the file is truncated".to_owned())]);
+        fs::remove_file(&file).unwrap();
         fs::create_dir(&file).unwrap();
         assert_eq!(marked_after_recheck(&state), slice::from_ref(&file), "an I/O error clears no mark");
         fs::remove_dir(&file).unwrap();
         fs::write(&file, &bytes).unwrap();
         assert!(marked_after_recheck(&state).is_empty());
-
-        fs::write(&file, &bytes[..10]).unwrap();
-        assert!(watch().is_err());
-        assert_eq!(files_and_reasons(&state), [(file, "the file is truncated".to_owned())]);
     }
 }
 

@@ -46,8 +46,13 @@ fn digest(state: &State) -> StateDigest {
 const FAULTS: [fn(&Path); 3] = [
     |path| flip(path, path.metadata().unwrap().len() as usize / 2),
     |path| fs::File::options().write(true).open(path).unwrap().set_len(10).unwrap(),
-    |path| fs::remove_file(path).unwrap(),
+    replace_with_empty_file,
 ];
+
+/// A file that is only deleted stays readable through its open handle.
+fn replace_with_empty_file(path: &Path) {
+    fs::remove_file(path).and_then(|()| fs::write(path, "")).unwrap();
+}
 
 #[test]
 fn the_scrub_finds_each_fault_in_each_kind_of_file() {
@@ -101,6 +106,51 @@ fn plain_and_packed_value_files_are_restored_byte_for_byte() {
 }
 
 #[test]
+fn deleted_values_and_history_are_restored_with_the_writes_since_the_deletion() {
+    let (dir, state) = filled();
+    state.persist().unwrap();
+    for kind in ["1/values", "1/history"] {
+        fs::remove_dir_all(dir.path().join(kind)).unwrap();
+    }
+    fill(&state, 500..520);
+    let generation = state.current_generation();
+    let engine = generation.engine().unwrap();
+    engine.value_log().restore_deleted_files(&mut Vec::new()).unwrap();
+    engine.event_log().restore_deleted_files(&mut Vec::new()).unwrap();
+    fill(&state, 520..540);
+    state.persist().unwrap();
+
+    let copy = crashed_copy(&dir);
+    let restarted = open(&copy);
+    assert!(scrub(&restarted).is_empty());
+    assert_eq!(digest(&restarted), digest(&state));
+}
+
+#[test]
+fn foreign_files_outlast_their_generation_and_an_interrupted_start() {
+    let dir = stored();
+    fs::write(dir.path().join("1/tables/._muster-notes"), "").unwrap();
+    let state = open(&dir);
+    send_snapshot(&state, &state).unwrap();
+    drop(state);
+    drop(open(&dir));
+    assert!(dir.path().join("1/tables/notes").exists());
+    assert_eq!(["1", "1/tables"].map(|name| fs::read_dir(dir.path().join(name)).unwrap().count()), [1, 1]);
+}
+
+#[test]
+fn a_new_value_file_replaces_no_unknown_file() {
+    let dir = stored();
+    let state = open(&dir);
+    let generation = state.current_generation();
+    let values = generation.engine().unwrap().value_log();
+    let unknown = dir.path().join(format!("1/values/{:020}", values.end_address()));
+    fs::write(&unknown, "unknown").unwrap();
+    assert!(values.append(b"row", b"").is_err());
+    assert_eq!(fs::read(unknown).unwrap(), b"unknown");
+}
+
+#[test]
 fn a_wrong_copy_is_rejected() {
     let (_peer_dir, peer) = filled();
     let (dir, state) = filled();
@@ -119,7 +169,7 @@ fn a_wrong_copy_is_rejected() {
 fn a_repair_of_the_newest_file_continues_after_a_crash() {
     let (_peer_dir, peer) = filled();
     let (dir, state) = filled();
-    fs::remove_file(files(&dir.path().join("1/values")).into_iter().max().unwrap()).unwrap();
+    replace_with_empty_file(files(&dir.path().join("1/values")).into_iter().max().unwrap().as_ref());
     scrub(&state);
     let values = corrupt_values(&state);
     repair_from(&state, &peer, &values[0]);
@@ -142,7 +192,7 @@ fn a_replica_that_has_dropped_its_whole_history_keeps_working_and_matches_the_ot
     let (_peer_dir, peer) = filled();
     let (dir, state) = filled();
     state.persist().unwrap();
-    fs::remove_file(first_file(&dir, "history")).unwrap();
+    replace_with_empty_file(&first_file(&dir, "history"));
     assert_eq!(scrub(&state).len(), 1);
     let first_kept = state.drop_history_through(u64::MAX).unwrap();
     assert!(marked_after_recheck(&state).is_empty() && scrub(&state).is_empty());

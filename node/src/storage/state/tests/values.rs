@@ -55,7 +55,7 @@ fn stored(dir: &TempDir) -> u64 {
 #[test]
 fn listings_of_keys_and_writes_read_no_value() {
     let (dir, state) = filled();
-    files(&directory(&dir)).iter().for_each(|file| fs::remove_file(file).unwrap());
+    files(&directory(&dir)).iter().for_each(|file| fs::write(file, "").unwrap());
     assert!(state.reader().unwrap().read_page(&everything()).is_err());
     let compare = Compare { keys: Keys::ALL, relation: Relation::Equal, field: Field::Version(1) };
     let txn = Txn { compares: vec![compare], then: vec![Step::Put(Put::new("k000", "new"))], otherwise: Vec::new() };

@@ -17,6 +17,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use super::Pointer;
 use crate::storage::log::{read_u32_le, read_u64_le, rename_to_new_name};
+use crate::storage::pin::FilePin;
 use crate::storage::{OpenError, path_exists};
 
 /// The temporary name of a packed file (a value file without garbage) while it is being written.
@@ -27,6 +28,7 @@ pub(super) const BUFFER: usize = 256 << 10;
 #[derive(Debug)]
 pub(super) struct ValueFile {
     pub(super) path: PathBuf,
+    pub(super) pin: FilePin,
     pub(super) start: u64,
     /// The end address, which grows as values are appended.
     end: AtomicU64,
@@ -55,7 +57,7 @@ fn total_extent_bytes(extents: &[Extent]) -> u32 {
 
 impl ValueFile {
     fn new(path: PathBuf, start: u64, end: u64, extents: Option<Box<[Extent]>>) -> Self {
-        Self { path, start, end: end.into(), extents, delete_on_drop: false.into() }
+        Self { pin: FilePin::new(&path), path, start, end: end.into(), extents, delete_on_drop: false.into() }
     }
 
     /// Describes an empty plain file without creating it.
@@ -126,9 +128,14 @@ impl ValueFile {
         }
     }
 
-    /// Restores the file's length and index from memory. Missing values become zeros, which do not match their
-    /// checksums. No value may be appended to the file any more, and the caller must fsync the directory.
+    /// Restores a deleted file from its open handle, or else the file's length and index from memory. Missing values
+    /// then become zeros, which do not match their checksums.
+    ///
+    /// No value may be appended to the file any more, and the caller must fsync the directory.
     pub(super) fn restore_layout(&self) -> io::Result<()> {
+        if self.pin.is_deleted(&self.path) {
+            return self.pin.restore(&self.path);
+        }
         let file = File::options().write(true).create(true).truncate(false).open(&self.path)?;
         let index = self.extents.as_deref().map(encode_extent_index).unwrap_or_default();
         file.set_len(self.bytes() + index.len() as u64)?;

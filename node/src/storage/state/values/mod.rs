@@ -49,7 +49,7 @@ pub(crate) use self::repair::{CorruptValue, RepairRequest};
 pub(in crate::storage) use self::stub::{Pointer, Stub, full_row_len, len_in_value_log};
 use crate::model::ClusterVersion;
 use crate::storage::corruption::CorruptionMarks;
-use crate::storage::log::{create_dir_durably, sync_dir};
+use crate::storage::log::{create_dir_durably, recreate_subdir, sync_dir};
 use crate::storage::{Access, OpenError, path_exists};
 
 /// The name of the row that stores the value log's end address.
@@ -90,6 +90,8 @@ pub(in crate::storage) struct ValueLog {
     /// The error kind of a failed fsync, which is never retried because the data may be lost. The lock is held during
     /// an fsync.
     syncing: Mutex<Option<ErrorKind>>,
+    /// Held while a file is restored.
+    restoring: Mutex<()>,
     unsynced_bytes: AtomicU64,
     bytes: AtomicU64,
     written: AtomicU64,
@@ -118,6 +120,7 @@ impl ValueLog {
             current: Mutex::new(ValueLogView { dir: dir.into(), files: Default::default(), marks }),
             tail: Mutex::default(),
             syncing: Mutex::default(),
+            restoring: Mutex::default(),
             unsynced_bytes: AtomicU64::new(0),
             bytes: AtomicU64::new(0),
             written: AtomicU64::new(0),
@@ -255,13 +258,10 @@ impl ValueLog {
     }
 
     fn create_next_file(&self, tail: &mut Tail) -> io::Result<(Arc<ValueFile>, Arc<File>)> {
-        if tail.end == 0 {
-            // Fail instead of recreating part of a data directory that has been deleted.
-            fs::metadata(self.dir.parent().unwrap_or(&self.dir))?;
-            create_dir_durably(&self.dir)?;
-        }
+        recreate_subdir(&self.dir)?;
         let file = Arc::new(ValueFile::plain(&self.dir, tail.end));
         let handle = File::create_new(&file.path)?;
+        file.pin.pin(&file.path);
         self.current.lock().files.insert(file.start, file.clone());
         tail.has_new_files = true;
         Ok(tail.open.insert((file, Arc::new(handle))).clone())
@@ -291,7 +291,7 @@ impl ValueLog {
         drop(tail);
         let sync = || {
             handles.iter().try_for_each(|handle| handle.sync_data())?;
-            if has_new_files { sync_dir(&self.dir) } else { Ok(()) }
+            if has_new_files { self.sync_directory() } else { Ok(()) }
         };
         sync().inspect_err(|error| *failed = Some(error.kind()))?;
         self.unsynced_bytes.fetch_sub(bytes, SeqCst);

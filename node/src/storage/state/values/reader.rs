@@ -1,6 +1,5 @@
 //! Reads from a point-in-time view of the value log.
 
-use std::fs::File;
 use std::io::{BufReader, Read};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
@@ -12,6 +11,7 @@ use imbl::OrdMap;
 use super::file::{BUFFER, ValueFile};
 use super::{CorruptValue, Pointer, Stub};
 use crate::storage::corruption::{self, CorruptData, CorruptionMarks, RecheckResult};
+use crate::storage::pin::FileCursor;
 use crate::storage::scrub::evict_from_page_cache;
 use crate::storage::state::StateError;
 
@@ -76,7 +76,7 @@ impl ValueLogView {
     pub(super) fn read(&self, pointer: Pointer) -> Result<Vec<u8>, StateError> {
         let (file, offset) = self.locate_value(pointer)?;
         let mut value = vec![0; pointer.length as usize];
-        let read = File::open(&file.path).and_then(|handle| handle.read_exact_at(&mut value, offset));
+        let read = file.pin.open(&file.path).and_then(|handle| handle.read_exact_at(&mut value, offset));
         read.map_err(|error| self.marks.classify_read_error(pointer.into(), &file.path, error))?;
         self.verify_checksum(pointer, &value)?;
         Ok(value)
@@ -122,7 +122,7 @@ pub(in crate::storage) struct SequentialReader {
 
 struct OpenFile {
     start: u64,
-    reader: BufReader<File>,
+    reader: BufReader<FileCursor>,
     offset: u64,
     /// How many bytes of the next file have been prefetched.
     prefetched: u64,
@@ -143,7 +143,8 @@ impl SequentialReader {
         let mut open = match self.open.take() {
             Some(open) if open.start == file.start => open,
             _ => {
-                let reader = BufReader::with_capacity(BUFFER, File::open(&file.path).map_err(failed)?);
+                let reader =
+                    BufReader::with_capacity(BUFFER, FileCursor::new(file.pin.open(&file.path).map_err(failed)?));
                 OpenFile { start: file.start, reader, offset: 0, prefetched: 0 }
             }
         };
@@ -172,7 +173,7 @@ impl SequentialReader {
 fn prefetch_file_range(path: &Path, offset: u64, length: u64) {
     #[cfg(target_os = "linux")]
     if let Some(length) = std::num::NonZeroU64::new(length)
-        && let Ok(file) = File::open(path)
+        && let Ok(file) = std::fs::File::open(path)
     {
         let _: Result<_, _> = rustix::fs::fadvise(file, offset, Some(length), rustix::fs::Advice::WillNeed);
     }

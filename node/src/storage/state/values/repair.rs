@@ -193,7 +193,20 @@ impl ValueLog {
         Ok(restored)
     }
 
+    /// Restores the files that were deleted while in use, and adds their paths to `restored`. Blocks.
+    ///
+    /// # Errors
+    /// Returns the path of the first file that cannot be restored.
+    pub(in crate::storage) fn restore_deleted_files(&self, restored: &mut Vec<PathBuf>) -> Result<(), PathBuf> {
+        for file in self.view().files.values().filter(|file| file.pin.is_deleted(&file.path)) {
+            self.restore_layout(file).map_err(|_| file.path.clone())?;
+            restored.push(file.path.clone());
+        }
+        Ok(())
+    }
+
     fn restore_layout(&self, file: &ValueFile) -> Result<bool, OpenError> {
+        let _alone = self.restoring.lock();
         if file.has_intact_layout()? {
             return Ok(false);
         }

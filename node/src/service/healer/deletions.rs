@@ -1,0 +1,84 @@
+//! Watches for files that are deleted while in use, and keeps the node alive while its open files are the last copy.
+
+use std::future::pending;
+use std::time::Duration;
+
+use tokio::time::sleep;
+
+use super::Healer;
+use crate::storage::state::StateError;
+use crate::storage::{OpenError, Storage};
+
+/// The pause between two checks, each of which looks up the name of every file in use.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+impl Healer {
+    /// Checks for deleted files regularly. Returns only if this node has lost files before it has joined a cluster,
+    /// because it then has nothing to save, and no leader to ask for a rebuild.
+    pub(crate) async fn watch_for_deleted_files(&self) -> OpenError {
+        if cfg!(simulated) {
+            return pending().await;
+        }
+        let mut was_failing = false;
+        loop {
+            let checked = self.check_for_deleted_files().await;
+            if let (false, Err(error)) = (was_failing, &checked) {
+                log::warn!(error:%; "failed to find or restore deleted files, will retry: {error}");
+            }
+            was_failing = checked.is_err();
+            if self.storage.has_deleted_files() && self.storage.cluster_id().is_none() {
+                let dir = self.storage.dir().given_path().display();
+                return OpenError::Io(format!(
+                    "files in {dir} were deleted before this node joined a cluster; start it again"
+                ));
+            }
+            sleep(CHECK_INTERVAL).await;
+        }
+    }
+
+    pub(super) async fn check_for_deleted_files(&self) -> Result<(), StateError> {
+        // A simulated power failure replaces files.
+        if cfg!(simulated) {
+            return Ok(());
+        }
+        let restored = self.with_storage(Storage::check_for_deleted_files).await?;
+        for path in &restored {
+            let action = format!("recreated {}, which was deleted while in use", self.storage.relative_path(path));
+            self.journal.add_repair(self.view.clock.now(), action, None);
+        }
+        if self.storage.has_deleted_files() {
+            return Ok(());
+        }
+        let is_metadata_missing = self.with_storage(|storage| Ok(storage.is_metadata_missing())).await?;
+        if is_metadata_missing {
+            self.repair_metadata().await?;
+        }
+        if is_metadata_missing || !restored.is_empty() {
+            self.journal.save().await;
+        }
+        Ok(())
+    }
+
+    /// Waits for a `failure` that stops the node, but withholds it while files are deleted. A deletion causes such
+    /// failures, and stopping would close the files.
+    pub(crate) async fn withhold_while_files_deleted<T>(&self, failure: impl Future<Output = T>) -> T {
+        let failure = failure.await;
+        let _: Result<_, _> = self.check_for_deleted_files().await;
+        while self.storage.has_deleted_files() {
+            sleep(CHECK_INTERVAL).await;
+        }
+        failure
+    }
+
+    /// Rewrites the deleted files from which a rebuilt node takes its ports, its peers and its place in the ring.
+    pub(super) async fn prepare_rebuild_of_deleted_files(&self) -> Result<(), StateError> {
+        let ring = self.ring.local_store().await;
+        let identity = self.context.identity.clone();
+        self.with_storage(move |storage| {
+            storage.give_up_deleted_files()?;
+            identity.lock().repair_file()?;
+            ring?.map_or(Ok(()), |ring| ring.repair_member_file().map(drop))
+        })
+        .await
+    }
+}
