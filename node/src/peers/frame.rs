@@ -202,6 +202,14 @@ pub(crate) fn write_stalled_error(stall: Duration) -> io::Error {
     io::Error::new(io::ErrorKind::TimedOut, format!("the peer accepted no data for {stall:?}"))
 }
 
+/// Deserializes a field that was appended to a message, for `#[serde(deserialize_with)]`. An older release ignores the
+/// field and does not send it, in which case it gets its default. Only other such fields may follow it in the frame.
+pub(crate) fn trailing<'de, D: serde::Deserializer<'de>, T: serde::Deserialize<'de> + Default>(
+    deserializer: D,
+) -> Result<T, D::Error> {
+    Ok(T::deserialize(deserializer).unwrap_or_default())
+}
+
 #[cfg(test)]
 mod tests {
     use std::pin::Pin;

@@ -100,9 +100,9 @@ impl ClusterHealth {
         self.layout.slots.iter().map(|slot| self.spare_owner_count(slot, None).unwrap_or(0)).min()
     }
 
-    /// The number of slots whose requests fail, because too few of their owners are up.
+    /// The number of slots whose requests fail, because too few of their owners are up and know the slot's epoch.
     pub(crate) fn unavailable_slot_count(&self) -> usize {
-        self.layout.slots.iter().filter(|slot| self.is_slot_unavailable(slot)).count()
+        self.layout.slots.iter().filter(|slot| !self.is_slot_served(slot, None)).count()
     }
 
     /// Whether every slot keeps a healthy quorum without the nodes of a zone.
@@ -267,10 +267,10 @@ impl ClusterHealth {
                 | Blocker::NoMajority(_) => {}
             }
         }
-        blockers.extend(self.lost_slots_blocker(|slot| self.is_slot_unavailable(slot)));
+        blockers.extend(self.lost_slots_blocker(|slot| self.has_too_few_live_owners(slot)));
         let mut unhealthy = BTreeSet::new();
         for slot in &self.layout.slots {
-            if !self.is_slot_unavailable(slot) && self.spare_owner_count(slot, None).is_none() {
+            if !self.has_too_few_live_owners(slot) && self.spare_owner_count(slot, None).is_none() {
                 unhealthy.extend(self.unhealthy_slot_holders(slot).filter(|holder| self.is_up(*holder)));
             }
         }
@@ -333,18 +333,26 @@ impl ClusterHealth {
         })
     }
 
-    /// Whether every slot move in progress waits for a node with a full disk. The planner starts only a few moves per
-    /// node at a time, so the moves that have not started are then stuck too.
+    /// Whether every slot that has to move waits for a node with a full disk.
     fn are_slot_moves_stuck(&self) -> bool {
-        let mut moving = self
-            .layout
-            .slots
-            .iter()
-            .filter(|slot| slot.next.is_some() && !self.has_too_few_owners_to_move(slot))
-            .peekable();
+        // Computing the target owners is expensive, and rarely needed.
+        if !self.reports.values().any(|report| report.is_full) {
+            return false;
+        }
         let is_full = |id| self.node_report(id).is_some_and(|report| report.is_full);
-        moving.peek().is_some()
-            && moving.all(|slot| self.resolve_node_ids(slot.receiving_nodes()).into_iter().any(is_full))
+        let mut is_stuck = false;
+        for (slot, target) in self.layout.slots.iter().zip(self.layout.compute_target_owners()) {
+            let new_owners = target.into_iter().filter(|node| !slot.owners.contains(node));
+            let receivers = self.resolve_node_ids(new_owners.chain(slot.receiving_nodes()));
+            if receivers.is_empty() || self.has_too_few_owners_to_move(slot) {
+                continue;
+            }
+            is_stuck = receivers.into_iter().any(is_full);
+            if !is_stuck {
+                break;
+            }
+        }
+        is_stuck
     }
 
     fn lost_slots_blocker(&self, is_lost: impl Fn(&Slot) -> bool) -> Option<Blocker> {
@@ -381,13 +389,14 @@ impl ClusterHealth {
     fn spare_owner_count(&self, slot: &Slot, lost: Option<Uuid>) -> Option<usize> {
         slot.tolerated_failures(|node| {
             self.layout.node_id(node).is_some_and(|id| Some(id) != lost && self.counts_toward_ring_quorum(id))
+                && self.serves_slot(node, slot)
         })
     }
 
     fn unhealthy_slot_holders(&self, slot: &Slot) -> impl Iterator<Item = Uuid> {
-        self.resolve_node_ids(slot.data_holders().into_iter())
-            .into_iter()
-            .filter(|id| !self.counts_toward_ring_quorum(*id))
+        slot.data_holders().into_iter().filter_map(move |node| {
+            self.layout.node_id(node).filter(|id| !self.counts_toward_ring_quorum(*id) || !self.serves_slot(node, slot))
+        })
     }
 
     fn counts_toward_kv_quorum(&self, id: Uuid) -> bool {
@@ -403,7 +412,23 @@ impl ClusterHealth {
         self.node_report(id).is_some_and(|report| report.is_full || report.lag.is_far_behind())
     }
 
-    fn is_slot_unavailable(&self, slot: &Slot) -> bool {
+    /// Whether a quorum of the slot's owners, not counting `lost`, serves its requests.
+    fn is_slot_served(&self, slot: &Slot, lost: Option<NodeNumber>) -> bool {
+        slot.tolerated_failures(|node| Some(node) != lost && self.serves_slot(node, slot)).is_some()
+    }
+
+    /// Whether an owner is up and knows the slot's epoch. A node that keeps up with the log learns a new epoch while
+    /// the request waits.
+    fn serves_slot(&self, node: NodeNumber, slot: &Slot) -> bool {
+        let Some(report) = self.layout.node_id(node).and_then(|id| self.node_report(id)) else { return false };
+        let knows_epoch = match report.ring_version {
+            Some(version) => version >= slot.epoch,
+            None => slot.next.is_none(),
+        };
+        knows_epoch || report.keeps_up_with_log()
+    }
+
+    fn has_too_few_live_owners(&self, slot: &Slot) -> bool {
         slot.tolerated_failures(|node| self.is_owner_up(node)).is_none()
     }
 

@@ -248,6 +248,7 @@ impl HealthMonitor {
             if let Some(lag) = lags.get(&id) {
                 report.lag = report.lag.max(*lag);
             }
+            report.ring_version = response.ring_version;
             if report.is_departing {
                 departing.insert(id);
             }
@@ -275,6 +276,8 @@ impl HealthMonitor {
         if self.view.may_vote() && !is_stalled && !self.stopping.load(Ordering::Relaxed) {
             response.report = Some(self.build_own_report(wanted));
         }
+        let layout = self.view.ring.borrow().clone();
+        response.ring_version = Some(if layout.member(self.view.me()).is_some() { layout.version } else { 0 });
         for (id, matched) in self.view.match_indexes() {
             // A replica that needs a snapshot has no matching entry to measure from, so use the time since this leader
             // was elected as its lag.
@@ -317,6 +320,7 @@ impl HealthMonitor {
             ring_corruption: corruption(true),
             clock_offset_ms: self.clock_offset_ms(),
             joined_cluster_of: joined.map(|(size, _)| size),
+            ring_version: None,
         }
     }
 

@@ -123,6 +123,20 @@ fn an_unhealthy_node_is_no_spare_and_is_the_only_one_that_may_stop() {
 }
 
 #[test]
+fn a_slot_is_unavailable_if_its_quorum_needs_an_owner_that_lacks_the_layout() {
+    let unavailable = |ring_version, is_catching_up| {
+        let mut health = cluster(&[1, 2, 4], ALL, ALL)
+            .with(4, |report| *report = NodeReport { ring_version, is_catching_up, ..NodeReport::default() });
+        let slot = &mut Arc::make_mut(&mut health.layout).slots[0];
+        slot.next = Some(Move { owners: [1, 3, 4].map(NodeNumber).to_vec(), step: Step::Fill });
+        slot.epoch = 7;
+        health.unavailable_slot_count()
+    };
+    assert_eq!([Some(6), None, Some(7)].map(|version| unavailable(version, true)), [1, 1, 0]);
+    assert_eq!(unavailable(Some(6), false), 0, "the report is older than the layout");
+}
+
+#[test]
 fn corruption_counts_only_in_its_keyspace() {
     let health = cluster(ALL, ALL, ALL).with(3, |report| report.ring_corruption = Some(String::new()));
     assert_eq!((health.kv_failures_tolerated(), health.ring_failures_tolerated()), (1, Some(0)));

@@ -36,6 +36,9 @@ pub(crate) struct NodeReport {
     /// The number of replicas that the cluster had before this node joined. Only set if the node has recently joined a
     /// cluster that already had data.
     pub(crate) joined_cluster_of: Option<usize>,
+    /// A copy of [`ProbeResponse::ring_version`].
+    #[serde(skip)]
+    pub(crate) ring_version: Option<u64>,
 }
 
 /// The response to a probe.
@@ -50,6 +53,10 @@ pub(crate) struct ProbeResponse {
     /// The members that are down, unready or unhealthy. Only the leader fills this in, and the other nodes then probe
     /// these members too.
     pub(in crate::raft) suspects: BTreeSet<Uuid>,
+    /// The version of the node's ring layout, or 0 if the node is not a member in that layout. Release 4.1 does not
+    /// report it.
+    #[serde(deserialize_with = "crate::peers::frame::trailing")]
+    pub(in crate::raft) ring_version: Option<u64>,
 }
 
 impl NodeReport {
@@ -75,6 +82,11 @@ impl NodeReport {
     /// Whether the node has no fault.
     pub(crate) fn is_healthy(&self) -> bool {
         !self.is_full && self.fault_severity() == FaultSeverity::default()
+    }
+
+    /// Whether the node applies new log entries promptly, and so learns about new layouts of the ring.
+    pub(crate) fn keeps_up_with_log(&self) -> bool {
+        !self.is_catching_up && self.lag.is_caught_up()
     }
 
     /// Whether a quorum of `/kv` may rely on the node.
