@@ -5,13 +5,17 @@
 //! reports of the nodes ──> moves whose step is done ──> the next step
 //! ```
 //!
-//! A planned change is only a proposal until Raft has committed it.
+//! - A planned change is only a proposal until Raft has committed it.
+//! - No move begins toward a node that cannot serve the slot yet, and no step takes away a slot's working quorum.
+
+mod availability;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use self::availability::Availability;
 use crate::layout::{FIRST_SLOTS, Layout, LayoutChange, Member, Move, NO_DATA, NodeNumber, Slot, Step};
 use crate::quorum::majority;
 use crate::record::timestamp_from_millis;
@@ -66,6 +70,13 @@ pub struct PlannerInput {
     pub wanted: WantedMembers,
     /// The nodes that are down. No slot moves to them.
     pub down_nodes: BTreeSet<Uuid>,
+    /// The nodes that are behind the log. They would not learn a slot's next epoch, and so could not serve the slot
+    /// after any change.
+    pub lagging_nodes: BTreeSet<Uuid>,
+    /// The nodes that have not confirmed that they use the current layout. No move that relies on them begins.
+    pub unconfirmed_nodes: BTreeSet<Uuid>,
+    /// The nodes whose disks are too full for new values.
+    pub full_nodes: BTreeSet<Uuid>,
     /// The names of the wanted nodes.
     pub names: BTreeMap<Uuid, String>,
     /// The reports of the members that responded.
@@ -271,9 +282,7 @@ fn assign_initial_owners(layout: &Layout) -> Vec<(usize, Slot)> {
 
 /// Begins, advances, retargets or cancels moves. Returns the slots that change.
 fn plan_slot_changes(layout: &Layout, input: &PlannerInput) -> Vec<(usize, Slot)> {
-    let is_up = |node| layout.node_id(node).is_some_and(|id| !input.down_nodes.contains(&id));
-    let has_left = |node: &NodeNumber| layout.members.get(node).is_none_or(|member| member.left.is_some());
-    let can_fill = |slot: &Slot| slot.has_live_quorum_for_move(is_up) && slot.receiving_nodes().all(is_up);
+    let nodes = Availability { layout, input };
     // Count the slots that each node is already receiving.
     let mut busy: BTreeMap<NodeNumber, usize> = BTreeMap::new();
     for node in layout.slots.iter().flat_map(Slot::receiving_nodes) {
@@ -281,19 +290,21 @@ fn plan_slot_changes(layout: &Layout, input: &PlannerInput) -> Vec<(usize, Slot)
     }
     let mut slots: Vec<_> = layout.slots.iter().zip(layout.compute_target_owners()).enumerate().collect();
     // Move the slots that can tolerate the fewest further failures first.
-    slots.sort_by_key(|(_, (slot, _))| slot.tolerated_failures(is_up));
+    slots.sort_by_key(|(_, (slot, _))| slot.tolerated_failures(|node| nodes.is_up(node)));
     let mut changed = Vec::new();
     for (at, (slot, wanted)) in slots {
-        let towards_target = plan_move(slot, wanted).filter(can_fill);
+        let towards_target = plan_move(slot, wanted).filter(|moving| nodes.may_begin_move(moving));
         let next = match &slot.next {
             None => towards_target.and_then(|moving| begin_move_unless_busy(moving, &mut busy)),
             // The move cannot finish, so retarget or cancel it. The old owners keep serving.
-            Some(Move { owners, step: Step::Fill }) if owners.iter().any(has_left) || !can_fill(slot) => {
+            Some(Move { step: Step::Fill, .. }) if !nodes.may_continue_fill(slot) => {
                 towards_target.or_else(|| Some(Slot { next: None, ..slot.clone() }))
             }
             Some(next) => advance_move(slot, at, next, &input.reports),
         };
-        if let Some(next) = next {
+        if let Some(next) = next
+            && nodes.keeps_quorum(slot, &next)
+        {
             changed.push((at, Slot { epoch: layout.version, ..next }));
         }
     }
@@ -459,6 +470,50 @@ mod tests {
         assert!(layout.try_apply_change(plan_next_layout_change(&layout, &seen).unwrap()));
         assert!(layout.slots.iter().all(|slot| slot.next.is_none()));
         assert_eq!(plan_next_layout_change(&layout, &seen), None);
+    }
+
+    /// Commits the next change, if there is one, and returns the number of moving slots.
+    fn step(layout: &mut Layout, input: &PlannerInput) -> usize {
+        if let Some(change) = plan_next_layout_change(layout, input) {
+            assert!(layout.try_apply_change(change));
+        }
+        layout.slots.iter().filter(|slot| slot.next.is_some()).count()
+    }
+
+    fn set(ids: &[u128]) -> BTreeSet<Uuid> {
+        ids.iter().copied().map(Uuid::from_u128).collect()
+    }
+
+    #[test]
+    fn no_move_begins_that_would_cost_a_slot_its_quorum() {
+        let mut three = Layout::default();
+        settle(&mut three, &ids(&[1, 2, 3]));
+        let replaced = || PlannerInput { down_nodes: set(&[3]), ..input(&ids(&[1, 2, 4])) };
+        assert_eq!(step(&mut three.clone(), &replaced()), MOVES_PER_NODE);
+        for node in [2, 4] {
+            assert_eq!(step(&mut three.clone(), &PlannerInput { lagging_nodes: set(&[node]), ..replaced() }), 0);
+            assert_eq!(step(&mut three.clone(), &PlannerInput { unconfirmed_nodes: set(&[node]), ..replaced() }), 0);
+        }
+
+        // While the dead node is still a member, only its own slots move to the new node.
+        assert!(step(&mut three, &PlannerInput { wanted: ids(&[1, 2, 3, 4]), ..replaced() }) > 0);
+        let is_healthy = |node| set(&[1, 2]).contains(&three.members[&node].id);
+        assert!(three.slots.iter().all(|slot| slot.tolerated_failures(is_healthy).is_some()));
+    }
+
+    #[test]
+    fn a_move_is_cancelled_if_its_new_owners_cannot_form_a_quorum() {
+        let grown = || input(&ids(&[1, 2]));
+        for unfit in
+            [PlannerInput { lagging_nodes: set(&[2]), ..grown() }, PlannerInput { full_nodes: set(&[2]), ..grown() }]
+        {
+            let mut layout = Layout::default();
+            settle(&mut layout, &ids(&[1]));
+            assert_eq!(step(&mut layout, &grown()), MOVES_PER_NODE);
+            assert_eq!(step(&mut layout, &PlannerInput { unconfirmed_nodes: set(&[2]), ..grown() }), MOVES_PER_NODE);
+            assert_eq!(step(&mut layout, &unfit), 0);
+            assert_eq!(plan_next_layout_change(&layout, &unfit), None);
+        }
     }
 
     #[test]

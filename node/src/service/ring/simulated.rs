@@ -29,6 +29,8 @@ pub enum BrokenRule {
     NoHorizon,
     /// An owner accepts a delayed copy of a record that is older than the tombstone horizon.
     TakesLateCopies,
+    /// The leader begins a move without checking that a quorum of the next owners can serve the slot.
+    MovesToLaggingNodes,
 }
 
 impl BrokenRule {

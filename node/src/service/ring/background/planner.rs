@@ -138,13 +138,16 @@ impl Planner {
         // tombstones exist, because each node must fsync before it reports that progress.
         let mut has_tombstones = false;
         let mut silent = BTreeMap::new();
+        // Whether moves may be waiting for a node that is up, but has not caught up yet.
+        let mut awaits_node = false;
         loop {
             // Wait for a change, or poll. Poll faster while slots are moving.
             let moves = layout.borrow_and_update().slots.iter().any(|slot| slot.next.is_some());
+            let expects_node = awaits_node && self.shared.layouts.time_since_last_change() < POLL_INTERVAL;
             tokio::select! {
                 changed = layout.changed() => if changed.is_err() { return },
                 () = self.shared.view.wait_for_membership_change() => {}
-                () = sleep(if moves { MOVE_POLL_INTERVAL } else { POLL_INTERVAL }) => {}
+                () = sleep(if moves || expects_node { MOVE_POLL_INTERVAL } else { POLL_INTERVAL }) => {}
             }
 
             // Only the leader plans, and only once the ring exists.
@@ -163,14 +166,15 @@ impl Planner {
 
             // Collecting progress reports takes a call to every member, so do it only occasionally while nothing
             // changes.
-            let is_unchanged = now.version == last_version && wanted == last_wanted && absent == last_absent;
+            let is_unchanged =
+                now.version == last_version && wanted == last_wanted && absent == last_absent && !awaits_node;
             let leaves = |member: &Member| {
                 member.left.is_some() && member.may_have_data() && self.shared.is_node_alive(member.id)
             };
             if !moves && is_unchanged && asked.elapsed() < REPORT_INTERVAL && !now.members.values().any(leaves) {
                 continue;
             }
-            let planner_input = PlannerInput {
+            let mut planner_input = PlannerInput {
                 reports: self.collect_progress_reports(&now, has_tombstones).await,
                 down_nodes: absent.clone(),
                 survivor: if self.shared.view.cluster_id() == Some(now.cluster) {
@@ -180,6 +184,9 @@ impl Planner {
                 },
                 ..self.build_planner_input(wanted.clone())
             };
+            self.add_unready_nodes(&now, &mut planner_input);
+            let mut unready = planner_input.lagging_nodes.union(&planner_input.unconfirmed_nodes);
+            awaits_node = unready.any(|id| !absent.contains(id));
             last_version = now.version;
             last_wanted = wanted;
             last_absent = absent;
@@ -239,6 +246,29 @@ impl Planner {
             _ => absent.contains(&id) && (has_successor || !replicas.contains(&id) || !holds_slots(id)),
         };
         silent.iter().filter(|(id, since)| is_dead(**id, since)).map(|(id, _)| *id).collect()
+    }
+
+    /// Adds the nodes that cannot be relied on in a move to `input`, which must already have the reports.
+    fn add_unready_nodes(&self, layout: &Layout, input: &mut PlannerInput) {
+        #[cfg(simulated)]
+        if crate::service::ring::BrokenRule::MovesToLaggingNodes.is_active() {
+            input.down_nodes.clear();
+            return;
+        }
+        let health = self.health.cached_health();
+        let members = layout.members.values().filter(|member| member.is_active_or_has_data());
+        for id in members.map(|member| member.id).chain(input.wanted.keys().copied()) {
+            if !health.node_report(id).is_some_and(NodeReport::keeps_up_with_log) {
+                input.lagging_nodes.insert(id);
+            }
+            if health.node_report(id).is_some_and(|report| report.is_full) {
+                input.full_nodes.insert(id);
+            }
+            let report = layout.node_number(id).and_then(|number| input.reports.get(&number));
+            if report.is_none_or(|report| report.version < layout.version) {
+                input.unconfirmed_nodes.insert(id);
+            }
+        }
     }
 
     /// Collects reports from all live members that may hold data.
