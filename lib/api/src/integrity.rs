@@ -28,11 +28,31 @@ pub struct Integrity {
     pub rebuild_blocker: Option<String>,
     /// Whether the rebuild is left to an operator, because of a setting or the state of the disk.
     pub needs_replacement: bool,
+    /// The nodes whose rebuild this node has refused in the last 15 seconds. Only the leader lists any.
+    #[serde(default)]
+    pub waiting_rebuilds: Vec<WaitingRebuild>,
     /// The size of the quarantined data in the node's data directory.
     pub quarantined_bytes: u64,
     /// Whether the node serves data from files that were deleted, which is lost when the node stops.
     #[serde(default)]
     pub has_deleted_files: bool,
+}
+
+/// A node that waits for the leader's permission to rebuild itself.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub struct WaitingRebuild {
+    /// The node's id.
+    pub id: Uuid,
+    /// The node's name.
+    pub name: String,
+    /// Why the node needs a rebuild; empty if it runs release 4.1.
+    pub cause: String,
+    /// Why the leader does not permit the rebuild.
+    pub blocker: String,
+    /// Whether the rebuild is left to an operator, because of a setting or the state of the disk.
+    pub needs_replacement: bool,
 }
 
 /// A repair that a node has made to its own data.

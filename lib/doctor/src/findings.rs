@@ -10,10 +10,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use muster_api::cluster::{Member, Members, Role, Status};
-use muster_api::health::{Check, Finding, Level};
-use muster_api::ring::{Ring, RingNode};
+use muster_api::health::{Check, FaultKind, Finding, Level};
+use muster_api::ring::{Ring, RingNode, Tombstones};
 use uuid::Uuid;
 
+use self::integrity::waiting_rebuilds;
 use super::Evidence;
 use crate::views::{self, nodes_reachable_only_via_peers};
 use crate::words::{describe_tombstones, format_age, format_count, format_short_id, name_or_short_id};
@@ -43,6 +44,7 @@ pub fn diagnose(evidence: &Evidence) -> Vec<Finding> {
     let mut report = Report::new(evidence);
     report.check_cluster_ids(evidence);
     report.check_leadership(evidence);
+    report.check_waiting_rebuilds(evidence);
     report.check_ring_outage(evidence);
     report.check_unreachable_nodes(evidence);
     report.check_full_or_stalled_disks(evidence);
@@ -387,7 +389,8 @@ impl<'a> Report<'a> {
         let Some(ring) = views::merge_ring_reports(&evidence.nodes).filter(|ring| ring.unavailable > 0) else { return };
         let verb = if ring.unavailable == 1 { "has" } else { "have" };
         let slots = format!("{} of {} slots of the ring {verb} too few live owners", ring.unavailable, ring.slots);
-        let down: Vec<&RingNode> = down_slot_owners(&ring).collect();
+        let (mut running, down): (Vec<&RingNode>, Vec<_>) =
+            down_slot_owners(&ring).partition(|owner| runs_without_serving(evidence, owner.id));
         if let Some(at) = self.no_leader
             && down.iter().all(|owner| self.explained.contains(&owner.id))
         {
@@ -395,17 +398,26 @@ impl<'a> Report<'a> {
             return;
         }
         self.explained.extend(down.iter().map(|owner| owner.id));
-        let labels: Vec<String> =
-            down.iter().map(|owner| format!("{} ({})", owner.name, format_short_id(owner.id))).collect();
-        let (cause, them) = match &labels[..] {
-            [] => ("some nodes are down".to_owned(), "them"),
-            [one] => (format!("{one} is down"), "it"),
-            _ => (format!("{} are down", labels.join(", ")), "them"),
+        let lags = |id| views::member_faults(&evidence.nodes, id).iter().any(|fault| fault.kind == FaultKind::Lag);
+        running.extend(ring.nodes.iter().filter(|node| node.alive && node.slots + node.filling > 0 && lags(node.id)));
+        let causes = [describe_owners(&down, "down"), describe_owners(&running, "running but cannot serve them yet")];
+        let cause = match causes {
+            [Some(down), Some(running)] => format!("{down}, and {running}"),
+            [Some(cause), None] | [None, Some(cause)] => cause,
+            [None, None] => "some nodes have not caught up with the leader".to_owned(),
         };
-        let advice = format!(
-            "Start {them} again, and stop no other node. No data is lost meanwhile. (If disks are permanently lost, \
-             see `muster ring forget --help`.)"
-        );
+        let advice = match down.len() {
+            0 => "See the findings about these nodes, and stop no other node.".to_owned(),
+            count => format!(
+                "Start {} again, and stop no other node. No data is lost meanwhile. (If disks are permanently lost, \
+                 see `muster ring forget --help`.)",
+                match (count, running.is_empty()) {
+                    (_, false) => "each node that is down",
+                    (1, true) => "it",
+                    (_, true) => "them",
+                }
+            ),
+        };
         self.add_finding(
             Level::Critical,
             format!("{slots}, because {cause}: most requests for their keys fail"),
@@ -419,6 +431,9 @@ impl<'a> Report<'a> {
         // removed is no longer a member, but keeps its slots until they have moved.
         if ring.failures_tolerated == 0 {
             for owner in down_slot_owners(&ring) {
+                if runs_without_serving(evidence, owner.id) {
+                    continue;
+                }
                 let what = format!(
                     "{} ({}) is down and still owns {} of the ring{NO_TOLERANCE_SUFFIX}",
                     owner.name,
@@ -445,7 +460,10 @@ impl<'a> Report<'a> {
         if let Some(kept) = ring.kept_deletes.as_ref().filter(|kept| kept.oldest_ms > OLD_TOMBSTONE_MS) {
             let advice = "Each deleted key takes some space until all nodes have received the delete. If a node is \
                 permanently gone, use `muster remove` and then `muster ring forget`.";
-            self.add_finding(Level::Warning, format!("in the ring, {}", describe_tombstones(kept)), advice);
+            // After a long sleep or shutdown, all tombstones are old until the nodes have compared their data again.
+            let is_blocked = kept.reason != Tombstones::NOT_COMPARED;
+            let (level, advice) = if is_blocked { (Level::Warning, advice) } else { (Level::Note, "") };
+            self.add_finding(level, format!("in the ring, {}", describe_tombstones(kept)), advice);
         }
     }
 
@@ -590,6 +608,24 @@ fn describe_cluster(id: Uuid, nodes: &[&Status]) -> String {
 /// Returns the nodes that are down although they own slots of the ring or are receiving some.
 fn down_slot_owners(ring: &Ring) -> impl Iterator<Item = &RingNode> {
     ring.nodes.iter().filter(|node| !node.alive && node.slots + node.filling > 0)
+}
+
+/// Whether a node runs, but has a reason not to serve the ring. For example, it may not vote yet. Other findings say
+/// why.
+fn runs_without_serving(evidence: &Evidence, id: Uuid) -> bool {
+    let status = node_statuses(evidence).find(|status| status.id == id);
+    status.is_some_and(|status| status.leader.is_none() || status.health_of(id).is_some_and(|health| !health.up))
+        || waiting_rebuilds(evidence).any(|node| node.id == id)
+}
+
+/// Says that these owners are in some `state`. Returns `None` if there are no owners.
+fn describe_owners(owners: &[&RingNode], state: &str) -> Option<String> {
+    let labels = Vec::from_iter(owners.iter().map(|owner| format!("{} ({})", owner.name, format_short_id(owner.id))));
+    match &labels[..] {
+        [] => None,
+        [one] => Some(format!("{one} is {state}")),
+        _ => Some(format!("{} are {state}", labels.join(", "))),
+    }
 }
 
 fn node_statuses(evidence: &Evidence) -> impl Iterator<Item = &Status> {

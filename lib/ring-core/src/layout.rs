@@ -29,7 +29,7 @@ use crate::quorum::majority;
 /// The number of slots in a new ring.
 pub const FIRST_SLOTS: usize = 1024;
 
-/// The number that identifies a node in the layout. Numbers are never reused for another node.
+/// The number that identifies a node in the layout. Numbers are never reused for another copy of the data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct NodeNumber(pub u32);
 

@@ -158,6 +158,14 @@ fn plan_change_after_recovery(layout: &Layout, input: &PlannerInput) -> LayoutCh
     LayoutChange { cluster: input.cluster, members, slots, ..layout.empty_change() }
 }
 
+/// Plans the change that lets the node `successor` continue as the member `number`, with all its slots. The node must
+/// have every write that the member has acknowledged. Returns `None` if the ring has forgotten the member.
+pub fn plan_succession(layout: &Layout, number: NodeNumber, successor: Uuid) -> Option<LayoutChange> {
+    let member = layout.members.get(&number).filter(|member| member.may_have_data())?;
+    let member = Member { id: successor, left: None, ..member.clone() };
+    Some(LayoutChange { members: vec![(number, member)], ..layout.empty_change() })
+}
+
 fn next_node_number(layout: &Layout) -> NodeNumber {
     NodeNumber(layout.members.last_key_value().map_or(0, |(last, _)| last.0 + 1))
 }
@@ -630,6 +638,17 @@ mod tests {
         assert_eq!(layout.node_number(seen.leader), survivor);
         assert!(layout.slots.iter().all(|slot| slot.owners == survivor.into_iter().collect::<Vec<_>>()));
         assert_eq!(plan_next_layout_change(&layout, &seen), None);
+    }
+
+    #[test]
+    fn a_successor_keeps_the_slots_of_a_member_unless_it_was_forgotten() {
+        let mut layout = Layout::default();
+        settle(&mut layout, &ids(&[1, 2, 3]));
+        let (number, new) = (layout.node_number(Uuid::from_u128(3)).unwrap(), Uuid::from_u128(4));
+        assert!(layout.try_apply_change(plan_succession(&layout, number, new).unwrap()));
+        assert_eq!(settle(&mut layout, &ids(&[1, 2, 4])), 0);
+        assert!(layout.try_apply_change(plan_forget_member(&layout, new, true).unwrap().unwrap()));
+        assert_eq!(plan_succession(&layout, number, Uuid::from_u128(5)), None);
     }
 
     #[test]

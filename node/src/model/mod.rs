@@ -9,6 +9,7 @@ pub mod error;
 pub mod kv;
 pub mod legacy;
 pub mod lessor;
+pub(crate) mod rebuild;
 pub mod retry;
 pub mod settings;
 pub(crate) mod tally;

@@ -14,7 +14,7 @@ use crate::members::address::ResolveError;
 use crate::members::gossip::GossipError;
 use crate::members::identity::IdentityError;
 use crate::raft;
-use crate::service::healer::rebuild::RebuildCause;
+use crate::service::healer::rebuild::{RebuildCause, RingFiles};
 use crate::storage::state::StateError;
 use crate::storage::{KEEP_DATA_DIR, OpenError, Remedy, Storage};
 
@@ -187,7 +187,7 @@ impl StartError {
         };
         // In all these messages, the advice for the operator follows the first semicolon.
         let reason = message.split("; ").next().unwrap_or_default().to_owned();
-        Some(RebuildCause { reason, includes_ring })
+        Some(RebuildCause { reason, ring: if includes_ring { RingFiles::Lost } else { RingFiles::Intact } })
     }
 }
 

@@ -22,7 +22,7 @@ use crate::flags::Flags;
 use crate::members::identity::Identity;
 use crate::members::peer_keys::PeerKeys;
 use crate::peers::{Peers, ReportedCluster};
-use crate::service::healer::rebuild::{DECISION_TIMEOUT, RebuildRefusal, RebuildRequest};
+use crate::service::healer::rebuild::{DECISION_TIMEOUT, RebuildCause, RebuildRefusal, RebuildRequest};
 use crate::service::healer::wire::{HEALER_STREAM, HealerCall, HealerResponse};
 use crate::storage;
 
@@ -59,8 +59,7 @@ pub(super) fn quarantine_if_corrupt(
     let credentials = registry_credentials(flags, tls.and_then(Tls::secret).cloned());
     let registries = flags.registry_address.iter().map(|url| Registry::with_credentials(url, &credentials));
     let registries = registries.collect::<Result<_, _>>().map_err(StartError::Registry)?;
-    let applicant =
-        Applicant { flags, peer_keys, identity, cluster_id, registries, includes_ring: cause.includes_ring };
+    let applicant = Applicant { flags, peer_keys, identity, cluster_id, registries, cause: &cause };
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
         let mut stop = [signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?];
         let is_permitted = tokio::select! {
@@ -82,7 +81,7 @@ struct Applicant<'a> {
     identity: Option<Identity>,
     cluster_id: Option<Uuid>,
     registries: Vec<Registry>,
-    includes_ring: bool,
+    cause: &'a RebuildCause,
 }
 
 impl Applicant<'_> {
@@ -140,13 +139,9 @@ impl Applicant<'_> {
         if self.cluster_id.is_some_and(|own| own != cluster_id) {
             return None;
         }
-        let request = RebuildRequest {
-            id: self.identity.as_ref().map(Identity::id),
-            name: self.flags.name.clone(),
-            knows_cluster: self.cluster_id.is_some(),
-            includes_ring: self.includes_ring,
-            free_bytes: storage::log::free_bytes(&self.flags.data_dir).unwrap_or(0),
-        };
+        let id = self.identity.as_ref().map(Identity::id);
+        let free_bytes = storage::log::free_bytes(&self.flags.data_dir).unwrap_or(0);
+        let request = RebuildRequest::new(self.flags, id, self.cluster_id.is_some(), self.cause, free_bytes);
         match peers.call_address(address, cluster_id, HEALER_STREAM, HealerCall::Rebuild(request)).await? {
             HealerResponse::Rebuild(decision) => Some(decision),
             _ => None,

@@ -4,6 +4,7 @@
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, symlink};
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use muster_e2e::cli::{CommandOutput, muster};
 use muster_e2e::cluster::SOON;
@@ -408,6 +409,87 @@ async fn two_of_five_nodes_rebuild_one_after_the_other() {
     }
     assert!(cluster.nodes.iter().any(|node| node.process.has_logged("only one node may rebuild at a time")));
     assert_eq!(cluster.same_everywhere("key").await.len(), 1);
+}
+
+async fn write_ring_keys(cluster: &Cluster, query: &str, value: &'static str) {
+    for key in 0..100 {
+        cluster.http.put(cluster.nodes[0].url(&format!("/d/{key}?timeout=20s{query}")), value).ok().await;
+    }
+}
+
+/// Waits until n4 and n5 are rebuilt, and checks the keys of [`write_ring_keys`].
+async fn assert_both_are_rebuilt(cluster: &Cluster, value: &str) {
+    for node in [3, 4] {
+        eventually("a quarantine", 3 * SOON, async || has_quarantine(cluster, node).then_some(())).await;
+    }
+    run(cluster, "wait voters=5").await.exits(0);
+    run(cluster, "wait safe-to-stop").await.exits(0);
+    for key in 0..100 {
+        let read = cluster.http.get(cluster.nodes[0].url(&format!("/d/{key}?timeout=20s"))).ok().await;
+        assert_eq!(read.text(), value);
+    }
+}
+
+async fn wait_for_finding(cluster: &Cluster, text: &str, count: usize) -> String {
+    let report = eventually(text, SOON, async || {
+        Some(run(cluster, "doctor").await.out).filter(|report| report.matches(text).count() == count)
+    })
+    .await;
+    eprintln!("{report}");
+    report
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "waits for two rebuilds"]
+async fn two_of_five_nodes_with_intact_ring_files_rebuild_and_lose_no_write() {
+    let mut cluster = Cluster::start(5).await;
+    write_ring_keys(&cluster, "&w=all", "old").await;
+    // For some keys, only n4 and n5 have the new value.
+    cluster.nodes[2].kill();
+    write_ring_keys(&cluster, "", "new").await;
+    for node in [3, 4] {
+        cluster.nodes[node].kill();
+        fs::write(file(&cluster, node, "log/control"), "").unwrap();
+    }
+    cluster.spawn_all();
+    assert_both_are_rebuilt(&cluster, "new").await;
+    assert!(cluster.nodes.iter().any(|node| node.process.has_logged("only one node may rebuild at a time")));
+    eventually("no warning", 3 * SOON, async || run(&cluster, "doctor").await.status.filter(|it| *it == 0)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "waits for two rebuilds"]
+async fn two_of_five_corrupt_nodes_with_old_disks_wait_until_the_advice_is_followed() {
+    let mut cluster = Cluster::start(5).await;
+    write_ring_keys(&cluster, "&w=all", "old").await;
+    for node in [3, 4] {
+        cluster.nodes[node].kill();
+        let copy = cluster.directory(&format!("copy-{node}"));
+        assert!(Command::new("cp").arg("-a").arg(cluster.nodes[node].dir()).arg(copy).status().unwrap().success());
+    }
+    cluster.start_all().await;
+    run(&cluster, "check").await.exits(0);
+    write_ring_keys(&cluster, "&w=all", "new").await;
+    for node in [3, 4] {
+        cluster.nodes[node].kill();
+        fs::remove_dir_all(cluster.nodes[node].dir()).unwrap();
+        fs::rename(cluster.directory(&format!("copy-{node}")), cluster.nodes[node].dir()).unwrap();
+        fs::write(file(&cluster, node, "log/control"), "").unwrap();
+    }
+    cluster.spawn_all();
+    let report = wait_for_finding(&cluster, "n4 and n5 share slots", 2).await;
+    assert!(report.contains("is waiting for a rebuild") && !report.contains("Start"), "{report}");
+
+    for node in [3, 4] {
+        assert!(!has_quarantine(&cluster, node));
+        cluster.nodes[node].stop().await;
+    }
+    for name in ["n4", "n5"] {
+        let forget = format!("ring forget --force {name}");
+        eventually(&forget, SOON, async || run(&cluster, &forget).await.status.filter(|it| *it == 0)).await;
+    }
+    cluster.spawn_all();
+    assert_both_are_rebuilt(&cluster, "new").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -2,10 +2,13 @@
 
 use std::time::Duration;
 
+use muster_api::health::FaultKind;
+use muster_api::integrity::WaitingRebuild;
 use uuid::Uuid;
 
 use super::{Evidence, Level, Report, node_statuses};
-use crate::words::{format_age, format_count};
+use crate::views;
+use crate::words::{format_age, format_count, format_short_id};
 
 /// A disk is suspect once it has needed this many repairs in a week. The alert `MusterDiskKeepsFailing` agrees.
 const SUSPECT_REPAIRS: usize = 3;
@@ -13,6 +16,27 @@ const SUSPECT_REPAIRS: usize = 3;
 const MAX_REPAIR_AGE_MS: u64 = 7 * 24 * 3_600_000;
 
 impl Report<'_> {
+    /// Reports the nodes whose rebuild the leader refuses. To the other nodes, they usually appear to be down.
+    pub(super) fn check_waiting_rebuilds(&mut self, evidence: &Evidence) {
+        for WaitingRebuild { id, name, cause, blocker, needs_replacement, .. } in waiting_rebuilds(evidence) {
+            // `check_faults` reports a corrupt node that still serves.
+            if views::member_faults(&evidence.nodes, *id).iter().any(|fault| fault.kind == FaultKind::Corruption) {
+                continue;
+            }
+            let cause = if cause.is_empty() { String::new() } else { format!(" ({cause})") };
+            let what = format!("{name} ({}) is waiting for a rebuild{cause}", format_short_id(*id));
+            let advice = if *needs_replacement {
+                format!("The node cannot rebuild itself: {blocker}. {}", self.advice_for_replacing_node(*id))
+            } else {
+                format!(
+                    "Keep its data directory. It cannot rebuild itself yet: {blocker}. See \
+                     docs/operations/corruption.md."
+                )
+            };
+            self.add_member_finding(*id, Level::Warning, what, advice);
+        }
+    }
+
     /// Returns the level and the advice for a node with corrupt data, depending on what the node can do by itself.
     pub(super) fn assess_corruption(&self, evidence: &Evidence, id: Uuid) -> (Level, String) {
         let status = node_statuses(evidence).find(|status| status.id == id);
@@ -107,6 +131,12 @@ impl Report<'_> {
             self.add_finding(Level::Note, what, "");
         }
     }
+}
+
+/// Returns the nodes that wait for a rebuild, according to the leader.
+pub(super) fn waiting_rebuilds(evidence: &Evidence) -> impl Iterator<Item = &WaitingRebuild> {
+    let leaders = node_statuses(evidence).filter(|status| status.leader == Some(status.id));
+    leaders.filter_map(|status| status.integrity.as_ref()).flat_map(|integrity| &integrity.waiting_rebuilds)
 }
 
 fn format_last_time(age_ms: Option<u64>) -> String {

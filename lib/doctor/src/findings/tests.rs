@@ -2,8 +2,8 @@
 
 use muster_api::cluster::{Disk, Link, MemberState, Replica, Security};
 use muster_api::health::{Fault, FaultKind, Health, MemberHealth};
+use muster_api::integrity::{Integrity, WaitingRebuild};
 use muster_api::registry::Cluster;
-use muster_api::ring::Tombstones;
 
 use super::*;
 use crate::views::{NodeView, Registered, RegistryView};
@@ -273,8 +273,8 @@ fn a_node_that_has_left_says_so_itself() {
     assert_eq!(found(&evidence).len(), 2);
 }
 
-#[test]
-fn the_ring_has_findings_of_its_own() {
+/// A healthy ring of three nodes.
+fn well_ring() -> Ring {
     let node = |n: u128| RingNode {
         id: id(n),
         name: format!("n{n}"),
@@ -286,11 +286,36 @@ fn the_ring_has_findings_of_its_own() {
         settled_ms: 0,
         repair: None,
     };
-    let well_ring =
-        Ring { version: 1, slots: 1024, failures_tolerated: 1, nodes: (1..=3).map(node).collect(), ..Ring::default() };
+    Ring { version: 1, slots: 1024, failures_tolerated: 1, nodes: (1..=3).map(node).collect(), ..Ring::default() }
+}
+
+#[test]
+fn the_advice_is_never_to_start_an_owner_that_runs() {
+    let mut ring = Ring { unavailable: 7, failures_tolerated: 0, ..well_ring() };
+    ring.nodes[2].alive = false;
+    let mut restarted = well();
+    for n in 1..=3 {
+        restarted.nodes[n - 1].status = Ok(status(n as u128, None));
+    }
+    let mut corrupt = well();
+    kill(&mut corrupt, 3);
+    let [name, cause, blocker] = ["n3", "log/control is missing", "n2 is being rebuilt"].map(str::to_owned);
+    let waiting_rebuilds = vec![WaitingRebuild { id: id(3), name, cause, blocker, needs_replacement: false }];
+    change(&mut corrupt, 1, |status| status.integrity = Some(Integrity { waiting_rebuilds, ..Integrity::default() }));
+
+    for (mut evidence, expected) in [(restarted, "there is no leader"), (corrupt, "n2 is being rebuilt")] {
+        evidence.nodes[0].ring = Some(ring.clone());
+        let text = format!("{:?}", diagnose(&evidence));
+        assert!(text.contains(expected) && text.contains("7 of 1024 slots"), "{text}");
+        assert!(!text.contains("Start") && !text.contains("is down"), "{text}");
+    }
+}
+
+#[test]
+fn the_ring_has_findings_of_its_own() {
     let found = |change: &dyn Fn(&mut Ring)| {
         let mut evidence = well();
-        let mut ring = well_ring.clone();
+        let mut ring = well_ring();
         change(&mut ring);
         evidence.nodes[1].ring = Some(ring);
         let mut found = found(&evidence);
@@ -315,6 +340,8 @@ fn the_ring_has_findings_of_its_own() {
     assert_eq!(found(&|ring| ring.kept_deletes = Some(kept(23))), []);
     let what = "in the ring, deletes have been kept for 3d, because n3 is away";
     assert_eq!(found(&|ring| ring.kept_deletes = Some(kept(72))), [(Level::Warning, what.to_owned())]);
+    let after_sleep = || Tombstones { reason: Tombstones::NOT_COMPARED.to_owned(), ..kept(72) };
+    assert_eq!(found(&|ring| ring.kept_deletes = Some(after_sleep()))[0].0, Level::Note);
 }
 
 #[test]

@@ -37,7 +37,26 @@ pub(crate) enum Blocker {
     NoMajority(BTreeSet<Uuid>),
 }
 
+/// How the ring depends on a node, and why.
+#[derive(Debug)]
+pub(crate) enum RingDependence {
+    /// Slots have no healthy quorum without the node's data, but no request would fail because the node stops.
+    Data(Blocker),
+    /// Slots that work now would fail while the node is stopped.
+    Service(Blocker),
+}
+
 impl Blocker {
+    /// Describes the `waiting` nodes as waiting for a rebuild, instead of as unresponsive.
+    pub(super) fn with_waiting_nodes(mut self, waiting: &BTreeSet<Uuid>) -> Self {
+        if let Self::Unhealthy(nodes) = &mut self {
+            for (_, fault) in nodes.iter_mut().filter(|(id, _)| waiting.contains(id)) {
+                "needs a rebuild too".clone_into(fault);
+            }
+        }
+        self
+    }
+
     /// Explains the blocker to an operator. `name` returns the name of a node.
     pub(crate) fn describe(&self, name: impl Fn(Uuid) -> String) -> String {
         let names = |ids: &BTreeSet<Uuid>| {

@@ -17,9 +17,9 @@ mod clocks;
 mod model;
 mod monitor;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 
-pub(crate) use blocker::Blocker;
+pub(crate) use blocker::{Blocker, RingDependence};
 pub(crate) use model::ClusterHealth;
 pub(crate) use monitor::HealthMonitor;
 

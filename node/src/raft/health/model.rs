@@ -20,7 +20,7 @@ use muster_ring_core::{Layout, NodeNumber, Slot};
 use uuid::Uuid;
 
 use super::MIN_VOTERS;
-use super::blocker::Blocker;
+use super::blocker::{Blocker, RingDependence};
 use crate::raft::wire::node_report::{FaultSeverity, NodeReport};
 
 /// The roles of the nodes, and their state.
@@ -192,6 +192,32 @@ impl ClusterHealth {
         })
     }
 
+    /// Returns the reason why `/kv` has no healthy quorum without node `id` and the other nodes that are `waiting` for
+    /// a rebuild.
+    pub(crate) fn find_kv_rebuild_blocker(&self, id: Uuid, mut waiting: BTreeSet<Uuid>) -> Option<Blocker> {
+        waiting.remove(&id);
+        let rest = Self { layout: Arc::default(), ..self.without_nodes(&waiting) };
+        rest.find_stop_blocker(id).map(|blocker| blocker.with_waiting_nodes(&waiting))
+    }
+
+    /// Returns how the ring depends on node `id`, if it does. The ring data of the `waiting` nodes does not count.
+    pub(crate) fn ring_dependence_on(&self, id: Uuid, waiting: &BTreeSet<Uuid>) -> Option<RingDependence> {
+        let rest = self.without_nodes(waiting);
+        let slots = rest.slots_depending_on(id);
+        if slots.is_empty() {
+            return None;
+        }
+        let unfit = slots.iter().flat_map(|slot| rest.unhealthy_slot_holders(slot)).filter(|other| *other != id);
+        let blocker = rest.unhealthy_nodes_blocker(unfit.collect());
+        let blocker = blocker.unwrap_or(Blocker::UnderReplicatedSlots(slots.len())).with_waiting_nodes(waiting);
+        let number = self.layout.node_number(id);
+        if slots.iter().any(|slot| self.is_slot_served(slot, None) && !self.is_slot_served(slot, number)) {
+            Some(RingDependence::Service(blocker))
+        } else {
+            Some(RingDependence::Data(blocker))
+        }
+    }
+
     /// Returns the reason why a member cannot be removed. A live member hands off its data first, which a dead member
     /// cannot do.
     pub(crate) fn find_removal_blocker(&self, id: Uuid) -> Option<Blocker> {
@@ -279,6 +305,13 @@ impl ClusterHealth {
         }
         blockers.extend(self.unhealthy_nodes_blocker(unhealthy));
         blockers
+    }
+
+    /// Returns the health that the cluster would have if these nodes were down.
+    fn without_nodes(&self, ids: &BTreeSet<Uuid>) -> Self {
+        let mut rest = self.clone();
+        rest.reports.retain(|id, _| !ids.contains(id));
+        rest
     }
 
     fn check_voters_allow_stop(&self) -> Option<Blocker> {

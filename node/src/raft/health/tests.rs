@@ -38,7 +38,7 @@ fn lagging_by_bytes(report: &mut NodeReport) {
     report.lag = Lag { time: Duration::from_secs(1), bytes: 1 << 30 };
 }
 
-fn id(number: u32) -> Uuid {
+pub(crate) fn id(number: u32) -> Uuid {
     Uuid::from_u128(number.into())
 }
 
@@ -47,7 +47,7 @@ fn ids(numbers: &[u32]) -> BTreeSet<Uuid> {
 }
 
 /// A cluster with a ring of one slot, or without a ring if the slot has no owners.
-fn cluster(up: &[u32], voters: &[u32], owners: &[u32]) -> ClusterHealth {
+pub(crate) fn cluster(up: &[u32], voters: &[u32], owners: &[u32]) -> ClusterHealth {
     let member = |number| Member { id: id(number), name: String::new(), zone: String::new(), left: None, settled: 0 };
     let mut layout = Layout::default();
     if !owners.is_empty() {

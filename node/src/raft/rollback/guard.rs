@@ -183,6 +183,11 @@ impl RollbackGuard {
         }
     }
 
+    /// Returns the highest incarnation that node `id` has reported as fsynced, or 0.
+    pub(crate) fn witnessed_incarnation(&self, id: Uuid) -> u64 {
+        self.witness.reported_state(id).incarnation
+    }
+
     /// Writes the witness file before the node stops.
     pub(in crate::raft) async fn save_witness_file(&self) {
         self.witness.flush_to_disk().await;

@@ -14,13 +14,14 @@
 mod comparison;
 mod deletions;
 pub(crate) mod journal;
+mod permission;
 pub(crate) mod rebuild;
 mod repair;
 mod report;
 mod scrubber;
 pub(crate) mod wire;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,7 +35,7 @@ use uuid::Uuid;
 
 use self::comparison::ComparisonStatus;
 use self::journal::Journal;
-use self::rebuild::RebuildCause;
+use self::rebuild::{RebuildCause, RefusedRebuild};
 use self::repair::RepairStatus;
 use self::wire::{HEALER_STREAM, HealerCall, HealerResponse};
 use crate::members::context::NodeContext;
@@ -80,6 +81,7 @@ pub(crate) struct Healer {
     /// Held by the leader while it decides about a rebuild, so that it permits only one at a time. Lists the nodes
     /// for whose rebuild the leader has requested a comparison.
     permitting: tokio::sync::Mutex<BTreeSet<Uuid>>,
+    refused_rebuilds: Mutex<BTreeMap<Uuid, RefusedRebuild>>,
 }
 
 /// What the healer's tasks have reached since the node started.
@@ -115,6 +117,7 @@ impl Healer {
             repair_wanted: Notify::new(),
             repairing: tokio::sync::Mutex::default(),
             permitting: tokio::sync::Mutex::default(),
+            refused_rebuilds: Mutex::default(),
         }
     }
 
@@ -144,7 +147,7 @@ impl Healer {
         match call {
             HealerCall::Ping => HealerResponse::Pong,
             // A node that cannot open its data directory calls under a temporary id.
-            HealerCall::Rebuild(request) => HealerResponse::Rebuild(self.decide_about_rebuild(request).await),
+            HealerCall::Rebuild(request) => HealerResponse::Rebuild(self.handle_rebuild_request(request).await),
             _ if !self.view.is_replica(from) => HealerResponse::Failed("the caller is not a replica".to_owned()),
             HealerCall::ReadCopy(id) => match self.read_intact_copy(id).await {
                 Ok(copy) => HealerResponse::Copy(copy),

@@ -2,48 +2,63 @@
 //! Under its old identity, it would vote as if it still had the entries that it has acknowledged.
 //!
 //! The node needs the leader's permission, which the leader records in the log so that its successors know of it.
-//! [`RebuildRefusal`] lists the conditions.
+//! [`permission`](super::permission) has the conditions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
 use std::time::Duration;
 
+use muster_api::integrity::WaitingRebuild;
+use muster_cluster::runtime::{TimestampFile, TimestampStore};
+use parking_lot::MutexGuard;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
 use uuid::Uuid;
 
 use super::journal::Journal;
+use super::permission::{Applicant, Observations, decide_rebuild};
 use super::wire::{HealerCall, HealerResponse};
 use super::{CALL_TIMEOUT, Healer};
-use crate::members::member_list::Phase;
+use crate::flags::Flags;
+use crate::members::gossip::INCARNATION_FILE;
 use crate::members::quarantine;
-use crate::model::{Author, ClusterOperation, settings};
-use crate::raft::health::{ClusterHealth, NodeReport};
+use crate::model::rebuild::{self, RebuildPermit};
+use crate::model::{Author, ClusterOperation, ClusterVersion, settings};
+use crate::raft::health::ClusterHealth;
 use crate::storage::CorruptFile;
 
 /// The timeout for the leader's decision, for which the leader probes all members.
 pub(crate) const DECISION_TIMEOUT: Duration = Duration::from_secs(10);
-/// The least time between two rebuilds of a node. A bad disk or a bug would otherwise fill the disk with quarantined
-/// copies.
-const MIN_REBUILD_INTERVAL: Duration = Duration::from_secs(24 * 3_600);
-/// The space that a new node needs in addition to the data: the disk reserve, and the first segments of the log.
-const EMPTY_NODE_BYTES: u64 = 128 << 20;
+/// A node counts as waiting for this long after a refusal. A node that cannot run asks more often.
+const WAITING_WINDOW: Duration = Duration::from_secs(15);
+/// The most waiting nodes that the leader remembers. It does not list further nodes.
+const MAX_WAITING_NODES: usize = 256;
 
-/// The corruption that makes a node rebuild itself.
+/// The state of the ring files of a node that needs a rebuild.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RingFiles {
+    /// The files hold every write that the node has acknowledged.
+    Intact,
+    /// The disk was rolled back. The new node hands the records to their owners, but no quorum may rely on them.
+    Outdated,
+    /// The files are corrupt or missing, and are quarantined too.
+    Lost,
+}
+
+/// The fault that makes a node rebuild itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RebuildCause {
     pub(crate) reason: String,
-    /// Whether the ring's files must be quarantined too. Otherwise the new node takes over their records.
-    pub(crate) includes_ring: bool,
+    pub(crate) ring: RingFiles,
 }
 
 impl RebuildCause {
     /// Returns the cause for rebuilding a node with these corrupt files, or `None` if there are none.
     pub(crate) fn from_files<'a>(mut files: impl Iterator<Item = &'a CorruptFile>) -> Option<Self> {
         let first = files.next()?;
-        let includes_ring = first.in_ring || files.any(|file| file.in_ring);
-        Some(Self { reason: format!("{}: {}", first.path, first.reason), includes_ring })
+        let ring = if first.in_ring || files.any(|file| file.in_ring) { RingFiles::Lost } else { RingFiles::Intact };
+        Some(Self { reason: format!("{}: {}", first.path, first.reason), ring })
     }
 
     /// Quarantines the data in `dir`, so that the node starts as a new one. The caller must hold the lock on `dir`, and
@@ -52,7 +67,10 @@ impl RebuildCause {
     /// # Errors
     /// Fails if a file cannot be moved. The next start moves the remaining files.
     pub fn quarantine(&self, dir: &Path) -> io::Result<()> {
-        quarantine::quarantine_corrupt_data(dir, self.includes_ring)?;
+        if self.ring == RingFiles::Outdated {
+            return quarantine::quarantine_data_dir(dir);
+        }
+        quarantine::quarantine_corrupt_data(dir, self.ring == RingFiles::Lost)?;
         Journal::open(dir).record_rebuild(&self.reason);
         Ok(())
     }
@@ -66,8 +84,51 @@ pub(crate) struct RebuildRequest {
     pub(crate) name: String,
     /// Whether the node could read which cluster its data belongs to.
     pub(crate) knows_cluster: bool,
-    pub(crate) includes_ring: bool,
-    pub(crate) free_bytes: u64,
+    is_ring_lost: bool,
+    free_bytes: u64,
+    #[serde(deserialize_with = "crate::peers::frame::trailing")]
+    details: RequestDetails,
+}
+
+/// The part of a request that release 4.1 neither sends nor reads.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+struct RequestDetails {
+    reason: String,
+    is_outdated: bool,
+    /// The gossip incarnation on the node's disk, if it can be read.
+    incarnation: Option<u64>,
+}
+
+impl RebuildRequest {
+    /// Creates a request. Reads one small file in the data directory.
+    pub(crate) fn new(
+        flags: &Flags,
+        id: Option<Uuid>,
+        knows_cluster: bool,
+        cause: &RebuildCause,
+        free_bytes: u64,
+    ) -> Self {
+        let stamp = TimestampFile::new(flags.data_dir.join(INCARNATION_FILE)).load();
+        let details = RequestDetails {
+            reason: cause.reason.clone(),
+            is_outdated: cause.ring == RingFiles::Outdated,
+            incarnation: stamp.ok().map(|stamp| stamp.to_bits()).filter(|incarnation| *incarnation > 0),
+        };
+        let is_ring_lost = cause.ring == RingFiles::Lost;
+        Self { id, name: flags.name.clone(), knows_cluster, is_ring_lost, free_bytes, details }
+    }
+
+    /// Returns the state of the node's ring files. A node that cannot start does not know whether its disk was rolled
+    /// back, so its incarnation is compared with the incarnation that the leader has `witnessed`.
+    fn ring_files(&self, witnessed: u64) -> RingFiles {
+        if self.is_ring_lost {
+            RingFiles::Lost
+        } else if self.details.is_outdated || self.details.incarnation.is_some_and(|on_disk| on_disk < witnessed) {
+            RingFiles::Outdated
+        } else {
+            RingFiles::Intact
+        }
+    }
 }
 
 /// Why a node may not rebuild itself now. Add new variants at the end.
@@ -98,34 +159,35 @@ impl RebuildRefusal {
     }
 }
 
-/// The record of a permitted rebuild in the replicated configuration.
-#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub(super) struct RebuildPermit {
-    /// The node's id before the rebuild.
-    pub(super) id: Uuid,
-    /// When the leader permitted the rebuild, as the time since 1970.
-    pub(super) time: Duration,
+/// A node whose request the leader has refused.
+#[derive(Debug)]
+pub(super) struct RefusedRebuild {
+    at: Instant,
+    term: u64,
+    ring: RingFiles,
+    status: WaitingRebuild,
 }
 
 impl Healer {
     /// Asks the leader whether this node may rebuild itself.
     pub(super) async fn ask_for_rebuild(&self, cause: &RebuildCause) -> Result<(), RebuildRefusal> {
-        let leader = self.view.leader().ok_or(RebuildRefusal::NoLeader)?;
-        let request = RebuildRequest {
-            id: Some(self.view.me()),
-            name: self.context.flags.name.clone(),
-            knows_cluster: true,
-            includes_ring: cause.includes_ring,
-            free_bytes: self.storage.subscribe_disk_state().borrow().free_bytes,
-        };
+        self.ask_node_for_rebuild(self.view.leader().ok_or(RebuildRefusal::NoLeader)?, cause).await
+    }
+
+    /// Like [`Self::ask_for_rebuild`], for a caller that knows the leader.
+    pub(super) async fn ask_node_for_rebuild(&self, leader: Uuid, cause: &RebuildCause) -> Result<(), RebuildRefusal> {
+        let free_bytes = self.storage.subscribe_disk_state().borrow().free_bytes;
+        let mut request = RebuildRequest::new(&self.context.flags, Some(self.view.me()), true, cause, free_bytes);
+        // A corrupt disk may also be an old copy, unless the rollback guard has confirmed it.
+        request.details.is_outdated |= !self.view.may_vote();
         match self.call(leader, HealerCall::Rebuild(request), DECISION_TIMEOUT).await {
             HealerResponse::Rebuild(decision) => decision,
             _ => Err(RebuildRefusal::NoLeader),
         }
     }
 
-    /// Decides, as the leader, whether a node may rebuild itself.
-    pub(super) async fn decide_about_rebuild(&self, request: RebuildRequest) -> Result<(), RebuildRefusal> {
+    /// Handles a request for a rebuild as the leader, and remembers a refusal for `muster doctor`.
+    pub(super) async fn handle_rebuild_request(&self, request: RebuildRequest) -> Result<(), RebuildRefusal> {
         let mut compared_for = self.permitting.lock().await;
         // Catch up first, so that the permits of earlier leaders are known.
         let term = self.view.term();
@@ -134,42 +196,89 @@ impl Healer {
         {
             return Err(RebuildRefusal::NoLeader);
         }
-        if !settings::is_auto_rebuild_on(&self.view.subscribe_configuration().borrow()) {
-            return Err(RebuildRefusal::TurnedOff);
-        }
+        let seen = self.observe_cluster().await;
+        let id = self.identify_requester(&request, &seen.health).ok_or(RebuildRefusal::NotAMember)?;
+        let ring = request.ring_files(self.replication.guard.witnessed_incarnation(id));
+        let applicant = Applicant { id, name: request.name, ring, free_bytes: request.free_bytes };
+        let decision = match decide_rebuild(&applicant, &seen) {
+            Ok(permit) => self.issue_permit(&applicant.name, permit, term, &mut compared_for).await,
+            Err(reason) => Err(reason.into_refusal(|id| self.view.name(id))),
+        };
 
+        let mut refused = self.recent_refusals();
+        refused.remove(&id);
+        if let Err(refusal) = &decision
+            && refused.len() < MAX_WAITING_NODES
+        {
+            let status = WaitingRebuild {
+                id,
+                name: applicant.name,
+                cause: request.details.reason,
+                blocker: refusal.to_string(),
+                needs_replacement: refusal.needs_operator(),
+            };
+            refused.insert(id, RefusedRebuild { at: Instant::now(), term, ring, status });
+        }
+        decision
+    }
+
+    /// Lists the nodes whose requests this node has recently refused as the leader.
+    pub(super) fn waiting_rebuilds(&self) -> Vec<WaitingRebuild> {
+        self.recent_refusals().values().map(|refused| refused.status.clone()).collect()
+    }
+
+    fn recent_refusals(&self) -> MutexGuard<'_, BTreeMap<Uuid, RefusedRebuild>> {
+        let term = self.view.term();
+        let mut refused = self.refused_rebuilds.lock();
+        // In another term, another leader may have permitted these rebuilds.
+        refused.retain(|_, refused| refused.at.elapsed() < WAITING_WINDOW && refused.term == term);
+        refused
+    }
+
+    /// Probes all members, and collects the other inputs of the decision.
+    async fn observe_cluster(&self) -> Observations {
         let health = self.replication.health.probe_all_members().await;
-        let id = self.identify_requester(&request, &health).ok_or(RebuildRefusal::NotAMember)?;
-        // A permit for the same id does not count, because the node has not used it.
-        for (name, permit) in self.rebuild_permits().into_iter().filter(|(_, permit)| permit.id != id) {
-            if name == request.name && self.age(permit.time) < MIN_REBUILD_INTERVAL {
-                return Err(RebuildRefusal::TooSoon);
-            }
-            if name != request.name && self.is_rebuilding(&name, permit, &health) {
-                return Err(RebuildRefusal::OtherRebuild(name));
-            }
-        }
-        if let Some(blocker) = health.find_stop_blocker(id) {
-            return Err(RebuildRefusal::Needed(blocker.describe(|id| self.view.name(id))));
-        }
-        // The history is not counted, because a snapshot leaves it out if it does not fit.
+        let is_turned_off = !settings::is_auto_rebuild_on(&self.view.subscribe_configuration().borrow());
+        let waiting = self.recent_refusals().iter().map(|(id, refused)| (*id, refused.ring)).collect();
+        let member_list = self.view.member_list();
+        let live = member_list.members.iter().filter(|(_, node)| node.state.is_live());
         let sizes = self.storage.status();
-        let needed_bytes =
-            EMPTY_NODE_BYTES + sizes.state_bytes + if request.includes_ring { sizes.ring_bytes } else { 0 };
-        if request.free_bytes < needed_bytes {
-            return Err(RebuildRefusal::NoSpace { free_bytes: request.free_bytes, needed_bytes });
+        let can_keep_slots = self.view.cluster_version() >= ClusterVersion::V4_2
+            || self.view.all_nodes_support_version(ClusterVersion::V4_2);
+        #[cfg(simulated)]
+        let can_keep_slots = can_keep_slots && !crate::service::ring::BrokenRule::IntactFilesCountAsLost.is_active();
+        Observations {
+            is_turned_off,
+            can_keep_slots,
+            health,
+            live_nodes: live.map(|(id, node)| (*id, (node.metadata.name.clone(), node.metadata.phase))).collect(),
+            waiting,
+            permits: self.rebuild_permits(),
+            now: self.view.clock.now(),
+            state_bytes: sizes.state_bytes,
+            ring_bytes: sizes.ring_bytes,
         }
-        self.confirm_voters_agree(id, &mut compared_for).await?;
+    }
 
-        // The permit is valid only if no other leader can have issued one in the meantime.
-        let value = serde_json::json!(RebuildPermit { id, time: self.view.clock.now() }).to_string();
-        let record = ClusterOperation::Configure { name: format!("{}{}", settings::REBUILD, request.name), value };
+    /// Records a permit that was decided in `term`, once the voters have confirmed that their data is equal.
+    async fn issue_permit(
+        &self,
+        name: &str,
+        permit: RebuildPermit,
+        term: u64,
+        compared_for: &mut BTreeSet<Uuid>,
+    ) -> Result<(), RebuildRefusal> {
+        let id = permit.id;
+        self.confirm_voters_agree(id, compared_for).await?;
+        let value = serde_json::json!(permit).to_string();
+        let record = ClusterOperation::Configure { name: format!("{}{name}", settings::REBUILD), value };
         let written =
             self.replication.proposer.propose_as_leader(vec![record.into()], Instant::now() + CALL_TIMEOUT).await;
+        // The permit is valid only if no other leader can have issued one in the meantime.
         if written.is_err() || self.view.term() != term {
             return Err(RebuildRefusal::NoLeader);
         }
-        log::warn!(event = "rebuild_permitted", peer = request.name, peer_id:% = id; "permitted {} ({id}) to rebuild itself", request.name);
+        log::warn!(event = "rebuild_permitted", peer = name, peer_id:% = id; "permitted {name} ({id}) to rebuild itself");
         Ok(())
     }
 
@@ -189,26 +298,7 @@ impl Healer {
 
     /// Returns the last permit for each node name.
     pub(super) fn rebuild_permits(&self) -> BTreeMap<String, RebuildPermit> {
-        let configuration = self.view.subscribe_configuration().borrow().clone();
-        let mut permits = BTreeMap::new();
-        for (setting, value) in configuration.iter() {
-            if let Some(name) = setting.strip_prefix(settings::REBUILD)
-                && let Ok(permit) = serde_json::from_str(value)
-            {
-                permits.insert(name.to_owned(), permit);
-            }
-        }
-        permits
-    }
-
-    /// Whether a permitted rebuild is unfinished: the old node is still a member, or the new one is still joining.
-    fn is_rebuilding(&self, name: &str, permit: RebuildPermit, health: &ClusterHealth) -> bool {
-        let has_recovered = health.node_report(permit.id).is_some_and(NodeReport::is_healthy);
-        let member_list = self.view.member_list();
-        let mut namesakes =
-            member_list.members.values().filter(|node| node.state.is_live() && node.metadata.name == name);
-        (health.members().contains(&permit.id) && !has_recovered)
-            || namesakes.any(|node| node.metadata.phase == Phase::Joining)
+        rebuild::permits(&self.view.subscribe_configuration().borrow())
     }
 
     /// Returns the id of the node that wants to rebuild itself, if its data provably belongs to this cluster.
@@ -225,5 +315,23 @@ impl Healer {
             (None, false) => return None,
         };
         (!self.view.is_removed(id)).then_some(id)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_request_is_compatible_with_release_4_1_and_reveals_an_old_disk() {
+        let old = (Some(Uuid::max()), "n1".to_owned(), true, false, 7_u64);
+        let mut request: RebuildRequest = postcard::from_bytes(&postcard::to_stdvec(&old).unwrap()).unwrap();
+        assert_eq!(request.ring_files(5), RingFiles::Intact);
+
+        request.details.incarnation = Some(4);
+        let bytes = postcard::to_stdvec(&request).unwrap();
+        assert_eq!(postcard::from_bytes(&bytes), Ok(old));
+        let request: RebuildRequest = postcard::from_bytes(&bytes).unwrap();
+        assert_eq!([4, 5].map(|witnessed| request.ring_files(witnessed)), [RingFiles::Intact, RingFiles::Outdated]);
     }
 }

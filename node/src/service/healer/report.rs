@@ -172,6 +172,7 @@ impl Healer {
             rebuild_blocker: progress.repair.rebuild_blocker.as_ref().map(RebuildRefusal::to_string),
             needs_replacement: progress.repair.rebuild_blocker.as_ref().is_some_and(RebuildRefusal::needs_operator),
             has_deleted_files: self.storage.has_deleted_files(),
+            waiting_rebuilds: self.waiting_rebuilds(),
             quarantined_bytes: progress.quarantined_bytes,
         }
     }

@@ -206,6 +206,7 @@ impl Ring {
                 self.repairer.handle_compare_request(version, node, digest).await
             }
             RingCall::Versions { range, digest } => self.repairer.handle_versions_request(range, digest).await,
+            RingCall::StoredMember => self.shared.replica.read_stored_member().map(RingResponse::StoredMember),
             RingCall::Keys(query) => list::handle_keys_request(&self.shared, query).await,
             RingCall::Report { settled } => self.planner.build_progress_report(settled).await.map(RingResponse::Report),
             // A wrong clock could push all later timestamps of this node into the future, so refuse the write until the

@@ -31,6 +31,8 @@ pub enum BrokenRule {
     TakesLateCopies,
     /// The leader begins a move without checking that a quorum of the next owners can serve the slot.
     MovesToLaggingNodes,
+    /// The leader refuses a rebuild whenever the ring needs the node, even if its ring files are intact.
+    IntactFilesCountAsLost,
 }
 
 impl BrokenRule {
@@ -42,7 +44,7 @@ impl BrokenRule {
         result
     }
 
-    pub(super) fn is_active(self) -> bool {
+    pub(crate) fn is_active(self) -> bool {
         BROKEN.get() == Some(self)
     }
 

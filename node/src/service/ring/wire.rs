@@ -7,6 +7,7 @@ use muster_ring_core::plan::Report;
 use muster_ring_core::quorum::Consistency;
 use muster_ring_core::{Attempt, CausalContext, DedupStatus, Metadata, NodeNumber, Record};
 use serde::{Deserialize, Serialize};
+use uuid::Uuid;
 
 use crate::peers::rpc::{Request, RpcClient};
 use crate::storage::ring::HashBounds;
@@ -58,6 +59,8 @@ pub(crate) enum RingCall {
     /// Asks an owner for the records with these hashes, after a key. The request uses hashes because slot numbers
     /// change when the slots are split.
     Scan { epoch: u64, hashes: HashBounds, after: Option<Bytes> },
+    /// Asks a rebuilt node which member its ring files belong to. Release 4.1 does not know this call.
+    StoredMember,
 }
 
 /// The part of a key listing that one owner serves.
@@ -148,6 +151,8 @@ pub(crate) enum RingResponse {
     },
     /// The owner has the same copy as the caller.
     Same,
+    /// The id of the ring and the number of the member, or `None` if the node has no complete ring files.
+    StoredMember(Option<(Uuid, NodeNumber)>),
 }
 
 /// The state of a key after a request.
@@ -212,7 +217,12 @@ impl Request for RingCall {
             | Self::Compare { .. }
             | Self::Versions { .. }
             | Self::Forward(..) => false,
-            Self::Ping | Self::Read { .. } | Self::Keys(_) | Self::Report { .. } | Self::RepairStatus => true,
+            Self::Ping
+            | Self::Read { .. }
+            | Self::Keys(_)
+            | Self::Report { .. }
+            | Self::RepairStatus
+            | Self::StoredMember => true,
         }
     }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use muster_cluster::world;
-use muster_ring_core::layout::NO_DATA;
+use muster_ring_core::layout::{LayoutChange, NO_DATA};
 use muster_ring_core::plan::{self, PlannerInput, Report, WantedMembers};
 use muster_ring_core::{Layout, Member, NodeNumber};
 use tokio::time::{Instant, sleep, timeout_at};
@@ -18,7 +18,7 @@ use uuid::Uuid;
 use super::mover::Mover;
 use super::repairer::Repairer;
 use crate::members::member_list::Phase;
-use crate::model::{Author, settings};
+use crate::model::{Author, ClusterVersion, rebuild, settings};
 use crate::raft::HealthMonitor;
 use crate::raft::health::NodeReport;
 use crate::service::kv::Keyspace;
@@ -162,7 +162,11 @@ impl Planner {
             let absent = self.find_nodes_likely_down(&silent);
             let dead = self.find_nodes_to_replace(&now, &silent, &absent);
             let members = now.members.values().rev().filter(|member| member.left.is_none());
-            let wanted = self.select_desired_owners(|id| !dead.contains(&id), members.map(|member| member.id));
+            let mut wanted = self.select_desired_owners(|id| !dead.contains(&id), members.map(|member| member.id));
+            if let Some(change) = self.plan_return_from_rebuild(&now, &mut wanted).await {
+                self.propose_change(change).await;
+                continue;
+            }
 
             // Collecting progress reports takes a call to every member, so do it only occasionally while nothing
             // changes.
@@ -194,11 +198,53 @@ impl Planner {
             has_tombstones = planner_input.reports.values().any(|report| report.oldest_tombstone.is_some());
 
             // Propose the next step, if there is one.
-            if let Some(change) = plan::plan_next_layout_change(&now, &planner_input)
-                && let Err(error) = self.keyspace.change_ring_layout(change, &Author::Node, CHANGE_TIMEOUT).await
-            {
-                log::info!(keyspace = "ring", error:%; "failed to change the ring layout, will retry: {error}");
+            if let Some(change) = plan::plan_next_layout_change(&now, &planner_input) {
+                self.propose_change(change).await;
             }
+        }
+    }
+
+    async fn propose_change(&self, change: LayoutChange) {
+        if let Err(error) = self.keyspace.change_ring_layout(change, &Author::Node, CHANGE_TIMEOUT).await {
+            log::info!(keyspace = "ring", error:%; "failed to change the ring layout, will retry: {error}");
+        }
+    }
+
+    /// Returns the change that gives a rebuilt node its slots back, if its permit says so and it still has the files.
+    /// Removes the ids that must not join as new members from `wanted`.
+    async fn plan_return_from_rebuild(&self, layout: &Layout, wanted: &mut WantedMembers) -> Option<LayoutChange> {
+        let view = &self.shared.view;
+        let permits = rebuild::permits(&view.subscribe_configuration().borrow());
+        for (name, permit) in permits.into_iter().filter(|(_, permit)| permit.keeps_slots) {
+            let Some(number) = layout.node_number(permit.id) else {
+                // The node has returned, but its old id remains a replica for a while.
+                wanted.remove(&permit.id);
+                continue;
+            };
+            let is_successor = |id: &Uuid| layout.member(*id).is_none() && view.name(*id) == name;
+            for id in Vec::from_iter(wanted.keys().copied().filter(is_successor)) {
+                let Some(change) = plan::plan_succession(layout, number, id) else { continue };
+                match self.has_files_of(id, (layout.ring, number)).await {
+                    Some(true) => return Some(change),
+                    Some(false) => {}
+                    None => drop(wanted.remove(&id)),
+                }
+            }
+        }
+        None
+    }
+
+    /// Asks node `id` whether it has the ring files of a member. Returns `None` if the node does not respond.
+    async fn has_files_of(&self, id: Uuid, member: (Uuid, NodeNumber)) -> Option<bool> {
+        if id == self.shared.me {
+            return Some(self.shared.replica.read_stored_member().ok()? == Some(member));
+        }
+        if self.shared.view.member_list().members.get(&id)?.metadata.version < ClusterVersion::V4_2 {
+            return Some(false);
+        }
+        match self.shared.calls.call(id, RingCall::StoredMember, CALL_TIMEOUT).await {
+            Ok(RingResponse::StoredMember(stored)) => Some(stored == Some(member)),
+            _ => None,
         }
     }
 

@@ -174,6 +174,16 @@ impl Replica {
         self.storage.read_ring_member().ok().flatten().map(|member| member.number)
     }
 
+    /// Returns the ring and the member that this node's ring files belong to, unless files are missing or corrupt.
+    pub(crate) fn read_stored_member(&self) -> Result<Option<(Uuid, NodeNumber)>, StateError> {
+        let exist = self.storage.check_ring_files_exist().map_err(StateError::Open);
+        match exist.and_then(|()| self.storage.read_ring_member()) {
+            Ok(member) => Ok(member.map(|member| (member.ring, member.number))),
+            Err(error) if error.is_corruption() => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
     /// Returns whether this node may have records.
     pub(crate) fn may_have_records(&self) -> bool {
         self.store.read().is_some() || self.storage.read_ring_member().is_ok_and(|member| member.is_some())
