@@ -1,10 +1,12 @@
 //! An operator replaces and removes nodes, and trusts only readiness and the answers of the command line.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a panic is the verdict of a test")]
 
-use std::time::Duration;
+use std::os::unix::fs::symlink;
+use std::time::{Duration, Instant};
 
 use muster_e2e::cli::{CommandOutput, muster};
 use muster_e2e::cluster::SOON;
+use muster_e2e::disk::Disk;
 use muster_e2e::{Cluster, Plan, eventually};
 
 /// 60 s: votes move after ten, and a thousand slots move in several steps.
@@ -137,4 +139,38 @@ async fn the_probe_of_the_ring_needs_no_leader() {
         let url = cluster.nodes[2].url(fails);
         eventually(fails, SOON, async || (cluster.http.get(&url).send().await.ok()?.status == 503).then_some(())).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and /dev/fuse"]
+async fn a_replacement_that_cannot_catch_up_fails_no_request_to_the_ring() {
+    let disk = Disk::mount().expect("this test needs root and /dev/fuse");
+    let mut cluster = Plan::new(3).args(&["--snapshot-every", "1MiB", "--log-keep", "1MiB"]).start().await;
+    let write_ring_for = async |cluster: &Cluster, seconds| {
+        let began = Instant::now();
+        for key in (0..200).cycle().take_while(|_| began.elapsed().as_secs() < seconds) {
+            cluster.http.put(cluster.nodes[0].url(&format!("/d/{key}")), "value").ok().await;
+        }
+    };
+    write_keys(&cluster, 0, 1).await;
+    for key in 0..100 {
+        cluster.http.put(cluster.nodes[0].url(&format!("/kv/large/{key}?timeout=20s")), vec![7; 1 << 20]).ok().await;
+    }
+    cluster.nodes[2].kill();
+    // Under a new leader, the replacement would not count as far behind at first.
+    write_ring_for(&cluster, 8).await;
+
+    // The disk is too small for the data of /kv.
+    disk.fill(150 << 20);
+    let new = cluster.add(&[]);
+    symlink(disk.path(), cluster.nodes[new].dir()).unwrap();
+    cluster.nodes[new].start().await;
+    write_ring_for(&cluster, 15).await;
+    assert!(cluster.status(new).await.revision < 100, "the replacement has caught up");
+    cluster.http.get(cluster.nodes[0].url("/readyz/ring")).ok().await;
+
+    disk.empty();
+    ask(&cluster, 0, &["--timeout", "90s", "wait", "safe-to-stop"]).await.exits(0);
+    cluster.nodes[1].kill();
+    read_and_write_keys(&cluster, new).await;
 }
