@@ -25,7 +25,7 @@ pub enum PeerKeys {
 
 impl PeerKeys {
     /// Reads the file given by `--keys-file`, and starts watching it.
-    pub(crate) fn open_keys_file(path: &Path) -> Result<Self, FileError> {
+    pub fn open_keys_file(path: &Path) -> Result<Self, FileError> {
         let path = path.to_owned();
         let file = Reloading::new(vec![path.clone()], move || read_keys_file(&path))?;
         Ok(Self::KeysFile(Arc::new(file)))

@@ -23,7 +23,8 @@ impl ArchiveChecker {
     /// Gives the nodes an archive, with periods so short that a run takes and deletes several snapshots.
     pub(crate) fn new(cluster: &mut Cluster) -> Self {
         simulated::reset();
-        cluster.more_flags = &["--archive=bucket", "--archive-snapshot-interval=6s", "--archive-retention=10s"];
+        let flags = ["--archive=bucket", "--archive-snapshot-interval=6s", "--archive-retention=10s"];
+        cluster.more_flags.extend(flags.map(str::to_owned));
         Self::default()
     }
 

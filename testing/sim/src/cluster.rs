@@ -61,7 +61,7 @@ pub struct Cluster {
     /// `--join` names the machines below this number.
     pub seeds: usize,
     /// Additional flags for all nodes.
-    pub more_flags: &'static [&'static str],
+    pub more_flags: Vec<String>,
     nodes: Vec<Node>,
     clients: usize,
     /// The cluster exists. From now on, a node with an empty disk joins it.
@@ -128,7 +128,7 @@ impl Cluster {
             replace_after: "3s",
             zones: Vec::new(),
             seeds: count,
-            more_flags: &[],
+            more_flags: Vec::new(),
             nodes,
             clients: count,
             bootstrapped: false,
@@ -168,7 +168,7 @@ impl Cluster {
                 add("--join", format!("{}:{PEER_PORT}", address(other)));
             }
         }
-        args.extend(self.more_flags.iter().map(ToString::to_string));
+        args.extend(self.more_flags.clone());
         let mut flags = flags::try_parse(args.into_iter().map(Into::into)).expect("valid flags");
         flags.snapshot_every.0 = SNAPSHOT_EVERY;
         flags.log_keep = Some(muster_api::quantity::Size(SEGMENT));
@@ -437,7 +437,9 @@ async fn run(
     let data = DataDir::open(&flags, &options).map_err(|error| text(&error))?;
     let udp = UdpSocket::bind(flags.peer).await.map_err(|error| text(&error))?;
     let tcp = TcpListener::bind(flags.peer).await.map_err(|error| text(&error))?;
-    let parts = NodeParts::start(&flags, data, (udp, tcp), flags.http.address, None, None)
+    let keys = flags.keys_file.as_deref().map(muster_node::members::peer_keys::PeerKeys::open_keys_file);
+    let keys = keys.transpose().map_err(|error| text(&error))?;
+    let parts = NodeParts::start(&flags, data, (udp, tcp), flags.http.address, None, keys)
         .await
         .map_err(|error| text(&error))?;
     let parts = Arc::new(parts);

@@ -96,9 +96,16 @@ pub struct ActiveFault {
 }
 
 impl Fault {
-    /// Whether the fault has an effect with this number of nodes. In a ring of three, all machines are neighbours.
+    /// Whether the fault has an effect with this number of nodes, and the cluster can survive it.
     pub fn suits(self, count: usize) -> bool {
-        self != Self::Ring || count > 3
+        match self {
+            Self::Kill | Self::KillAll | Self::PowerOff | Self::PowerOffAll => true,
+            Self::Pause | Self::PauseAll | Self::Clocks => true,
+            Self::WipedDisk => count > 2,
+            // In a ring of three, all machines are neighbours.
+            Self::Ring => count > 3,
+            _ => count > 1,
+        }
     }
 
     /// Whether the fault needs a complete cluster without another fault. Acknowledged writes survive the loss of one

@@ -1,4 +1,4 @@
-//! Runs three to five whole nodes in a simulated world, with their real storage, replication, election, gossip and
+//! Runs one to five whole nodes in a simulated world, with their real storage, replication, election, gossip and
 //! joining code.
 //!
 //! Everything runs in one thread and in virtual time. Faults and client operations follow from a seed, so every failure
@@ -17,6 +17,7 @@
 mod archive;
 pub mod client;
 pub mod cluster;
+pub mod configuration;
 pub mod course;
 mod door;
 pub mod evidence;

@@ -20,6 +20,7 @@ mod simulated {
     use std::time::Instant;
 
     use clap::Parser;
+    use muster_sim::configuration::Configuration;
     use muster_sim::course;
     use muster_sim::operator::{self, Signals};
     use muster_sim::run::{Plan, run};
@@ -49,9 +50,12 @@ mod simulated {
         /// With --operator: restore backups on one node, on all nodes, and next to the live cluster
         #[arg(long, requires = "operator", conflicts_with = "believing")]
         restoring: bool,
-        /// Upload to an unreliable archive, and compare its replays with the live state
+        /// Give every seed an archive, instead of half of them
         #[arg(long, conflicts_with = "operator")]
         archive: bool,
+        /// Run this many nodes, instead of the number that the seed draws
+        #[arg(long, conflicts_with = "operator", value_parser = clap::value_parser!(u8).range(1..=5))]
+        nodes: Option<u8>,
         /// Print all events of a run
         #[arg(long)]
         story: bool,
@@ -88,7 +92,8 @@ mod simulated {
                         Arguments { archive: true, .. } => " --archive",
                         _ => "",
                     };
-                    println!("reproduce it with: testing/sim/cargo run --{kind} --from {seed} --story");
+                    let nodes = arguments.nodes.map(|nodes| format!(" --nodes {nodes}")).unwrap_or_default();
+                    println!("reproduce it with: testing/sim/cargo run --{kind}{nodes} --from {seed} --story");
                     break;
                 }
             }
@@ -99,13 +104,16 @@ mod simulated {
 
     /// Returns whether the seed has passed.
     fn run_faults(seed: u64, arguments: &Arguments) -> bool {
-        let plan = Plan { seed, archive: arguments.archive, ..Plan::default() };
+        let mut configuration = Configuration::draw(seed);
+        configuration.archive |= arguments.archive;
+        configuration.nodes = arguments.nodes.map_or(configuration.nodes, usize::from);
+        let plan = Plan { seed, configuration: Some(configuration), ..Plan::default() };
         let report = run(&plan);
         if arguments.story {
             report.log.iter().for_each(|line| println!("{line}"));
         }
         println!(
-            "seed {seed}: trace {:016x}, {} ms, {}, {} requests to the ring {:?}, {} violations",
+            "seed {seed}: {configuration:?}, trace {:016x}, {} ms, {}, {} requests to the ring {:?}, {} violations",
             report.trace,
             report.length,
             report.record.counts(),

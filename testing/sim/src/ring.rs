@@ -182,7 +182,7 @@ const BEARABLE: [Fault; 11] = [
 
 /// See [`served`](muster_test_support::checkers::served). Requests to the victim of a [bearable](BEARABLE) fault do not
 /// count. A fault is bearable only in a steady ring: its creation needs a leader, and a move needs majorities of two
-/// groups.
+/// groups. With fewer than three owners, a quorum needs them all.
 pub fn unserved(record: &record::Record, layouts: &Layouts) -> Vec<String> {
     // The clocks stay wrong after their fault. If no majority of them agrees, a restarted node refuses writes for 3 s,
     // so the ring takes that long to recover from a restart of all nodes.
@@ -193,8 +193,10 @@ pub fn unserved(record: &record::Record, layouts: &Layouts) -> Vec<String> {
         }
     }
     let record = record::Record { ring: record.ring.clone(), injections, ..Default::default() };
+    let has_spare_owner = layouts.latest().is_some_and(|layout| layout.placement_candidates().len() > 2);
     served::unserved(&record, |fault, done| {
-        BEARABLE.iter().any(|bearable| format!("{bearable:?}") == fault.fault)
+        has_spare_owner
+            && BEARABLE.iter().any(|bearable| format!("{bearable:?}") == fault.fault)
             && done.asked.is_none_or(|node| fault.on != format!("n{node}"))
             && layouts.was_steady(done.began / 1_000..done.ended / 1_000)
     })

@@ -18,6 +18,7 @@ use muster_test_support::history::script::{Executor, Script};
 use crate::archive::ArchiveChecker;
 use crate::client::Worker;
 use crate::cluster::Cluster;
+use crate::configuration::Configuration;
 use crate::faults::{ALL, ActiveFault, Fault, isolate, repair};
 use crate::ring::{RingClient, are_equal, copies, unserved};
 use crate::ring_faults::{RingFaults, Situation};
@@ -54,8 +55,15 @@ pub struct Plan {
     pub faults: Vec<Fault>,
     /// A defect that the checkers must find.
     pub control: Option<Control>,
-    /// Whether the nodes upload to an unreliable archive, which is then checked too.
-    pub archive: bool,
+    /// The size and the features of the cluster. The seed draws them if this is `None`.
+    pub configuration: Option<Configuration>,
+}
+
+impl Plan {
+    /// Returns a plan for three to five nodes with ring data and no other feature, for tests of the checkers.
+    pub fn plain(seed: u64) -> Self {
+        Self { seed, configuration: Some(Configuration::plain(3 + seed as usize % 3)), ..Self::default() }
+    }
 }
 
 /// A defect.
@@ -134,6 +142,7 @@ pub fn run(plan: &Plan) -> Report {
 
 struct Run {
     cluster: Cluster,
+    configuration: Configuration,
     control: Option<Control>,
     /// Tells the clients to stop.
     stop: Arc<AtomicBool>,
@@ -145,14 +154,15 @@ struct Run {
 
 impl Run {
     fn new(plan: &Plan) -> Self {
-        let count = 3 + usize::try_from(plan.seed % 3).unwrap_or(0);
-        let mut cluster = Cluster::new(plan.seed, count);
+        let configuration = plan.configuration.unwrap_or_else(|| Configuration::draw(plan.seed));
+        let mut cluster = configuration.create_cluster(plan.seed);
         Self {
-            archive: plan.archive.then(|| ArchiveChecker::new(&mut cluster)),
+            archive: configuration.archive.then(|| ArchiveChecker::new(&mut cluster)),
             cluster,
+            configuration,
             control: plan.control,
             stop: Arc::default(),
-            log: Vec::new(),
+            log: vec![format!("{configuration:?}")],
             probes: 0,
             ring: RingFaults::default(),
         }
@@ -161,7 +171,8 @@ impl Run {
     /// Returns the violations that the record cannot show.
     fn execute(&mut self, plan: &Plan) -> Result<Vec<Violation>, String> {
         let count = self.cluster.count();
-        let joins_late = count > 3 && plan.seed.is_multiple_of(LATE_JOIN) && plan.control.is_none();
+        let joins_late =
+            count > 3 && self.configuration.ring && plan.seed.is_multiple_of(LATE_JOIN) && plan.control.is_none();
         for node in 0..count - usize::from(joins_late) {
             self.cluster.start(node);
             let pause = self.cluster.sim.draw(0..300);
@@ -179,7 +190,7 @@ impl Run {
         if plan.control.is_none() {
             self.check_often()?;
         }
-        for number in 0..count {
+        for number in 0..self.client_count() {
             let control = match plan.control {
                 Some(Control::Client(control)) => Some(control),
                 Some(Control::DisksDoNotSync | Control::WrongRecovery | Control::HalvesAreBearable) | None => None,
@@ -196,8 +207,10 @@ impl Run {
                     .sim
                     .spawn(self.cluster.clients(), async move { coordination::work(&door, seed, number, &stop).await });
             }
-            let client = self.ring_client(number);
-            self.cluster.sim.spawn(self.cluster.clients(), client.work(plan.seed, self.stop.clone()));
+            if self.configuration.ring {
+                let client = self.ring_client(number);
+                self.cluster.sim.spawn(self.cluster.clients(), client.work(plan.seed, self.stop.clone()));
+            }
         }
         if joins_late {
             self.join(count - 1)?;
@@ -210,7 +223,7 @@ impl Run {
         self.stop_clients()?;
         self.wait_until_complete("all faults")?;
         if plan.control.is_none() {
-            let door = self.worker(count);
+            let door = self.worker(self.client_count());
             spawn(&self.cluster, async move { coordination::finish(&door).await }).try_wait(&mut self.cluster)??;
         }
         self.list_all_data()?;
@@ -218,8 +231,10 @@ impl Run {
         self.wait_until_equal()?;
         if plan.control.is_none() {
             self.wait_until_verified()?;
+            let configuration = self.configuration;
+            self.wait_until("the drawn configuration", |cluster| configuration.check(cluster))?;
         }
-        spawn(&self.cluster, self.ring_client(count).read_all()).try_wait(&mut self.cluster)?;
+        spawn(&self.cluster, self.ring_client(self.client_count()).read_all()).try_wait(&mut self.cluster)?;
         self.ring.check(&mut self.cluster)
     }
 
@@ -366,7 +381,7 @@ impl Run {
                 _ => fault.begin(&mut self.cluster),
             };
             self.ring.note_beginning(&self.cluster, &begun);
-            if active.is_empty() {
+            if active.is_empty() && self.configuration.ring {
                 self.ring.send(&mut self.cluster);
             }
             self.log(format!("{fault:?} begins on {}", begun.names()));
@@ -472,6 +487,11 @@ impl Run {
         Ok(())
     }
 
+    /// Returns the number of clients: equally many for each node, and enough for their operations to overlap.
+    fn client_count(&self) -> usize {
+        COORDINATORS.next_multiple_of(self.cluster.count())
+    }
+
     fn worker(&self, number: usize) -> Worker {
         let nodes = self.cluster.requests.clone();
         let recorder = self.cluster.recorder.clone();
@@ -532,7 +552,7 @@ impl Run {
 
     /// Calls a node as an additional client.
     fn perform(&mut self, node: usize, call: Call) -> Result<Seen, String> {
-        let worker = self.worker(self.cluster.count());
+        let worker = self.worker(self.client_count());
         spawn(&self.cluster, async move { worker.perform(&call, node).await }).try_wait(&mut self.cluster)
     }
 

@@ -7,6 +7,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use muster_node::storage::{Storage, StorageOptions};
+use muster_sim::configuration::Configuration;
 use muster_sim::faults::Fault;
 use muster_sim::ring_faults::Situation;
 use muster_sim::run::{Control, Plan, Report, run};
@@ -50,8 +51,14 @@ fn acknowledged_writes_are_never_lost() {
 }
 
 #[test]
+fn the_seeds_draw_every_combination_of_sizes_and_features() {
+    let drawn = BTreeSet::from_iter((0..5_000).map(|seed| format!("{:?}", Configuration::draw(seed))));
+    assert_eq!(drawn.len(), 5 * 2_usize.pow(4));
+}
+
+#[test]
 fn five_voters_keep_their_promises_without_a_majority() {
-    let plan = Plan { seed: 2, faults: vec![Fault::LostMajority, Fault::LeaderInMinority], ..Plan::default() };
+    let plan = Plan { faults: vec![Fault::LostMajority, Fault::LeaderInMinority], ..Plan::plain(2) };
     let minorities = run_without_violation(&plan).record.minorities;
     let kinds = BTreeSet::from_iter(minorities.iter().map(|minority| minority.is_outage));
     assert_eq!(kinds.len(), 2, "the run must have both faults");
@@ -63,7 +70,7 @@ fn runs_meet_the_faults_of_the_ring() {
     let mut missing = BTreeSet::from([BothSidesWrite, NodeJoins, OwnerDiesDuringFill, RepairMeetsDelete]);
     // With these seeds, a fourth node joins late.
     let meets_all = (4..100).step_by(12).any(|seed| {
-        let plan = Plan { seed, faults: vec![Fault::CutOff, Fault::PowerOff], ..Plan::default() };
+        let plan = Plan { faults: vec![Fault::CutOff, Fault::PowerOff], ..Plan::plain(seed) };
         missing = &missing - &run_without_violation(&plan).situations;
         missing.is_empty()
     });
@@ -102,7 +109,7 @@ fn nodes_see_the_free_space_of_a_simulated_disk() {
 /// Checks that one of the checkers finds a defect within a few seeds.
 fn detects(faults: &[Fault], control: Control, checkers: &[&str]) {
     let found = (1..20).find_map(|seed| {
-        let report = run(&Plan { seed, faults: faults.to_vec(), control: Some(control), archive: false });
+        let report = run(&Plan { faults: faults.to_vec(), control: Some(control), ..Plan::plain(seed) });
         let all: BTreeSet<&str> = report.violations.iter().map(|violation| violation.checker).collect();
         let found = report.violations.iter().find(|violation| checkers.contains(&violation.checker)).cloned()?;
         Some((seed, found, all))
@@ -146,7 +153,7 @@ fn a_lost_write_to_one_owner_is_detected() {
 /// The two clusters never merge, so the run fails. The checkers must report the lost writes as well.
 #[test]
 fn a_failed_run_is_checked_as_well() {
-    let report = run(&Plan { seed: 1, control: Some(Control::WrongRecovery), ..Plan::default() });
+    let report = run(&Plan { control: Some(Control::WrongRecovery), ..Plan::plain(1) });
     let checkers: BTreeSet<&str> = report.violations.iter().map(|violation| violation.checker).collect();
     assert!(checkers.contains("run") && checkers.contains("order") && checkers.contains("durable"), "{checkers:?}");
     assert!(!report.record.copies.is_empty(), "no node could be read");
@@ -159,5 +166,6 @@ fn a_wrong_recovery_is_detected() {
 
 #[test]
 fn a_replay_of_the_archive_equals_the_live_state() {
-    run_without_violation(&Plan { seed: 3, archive: true, ..Plan::default() });
+    let configuration = Some(Configuration { archive: true, ..Configuration::plain(3) });
+    run_without_violation(&Plan { seed: 3, configuration, ..Plan::default() });
 }

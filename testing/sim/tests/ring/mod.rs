@@ -25,7 +25,12 @@ const ROUNDS: Millis = 45_000;
 
 /// Starts a ring of this many nodes. One more machine can join later.
 fn start(nodes: usize, voters: usize) -> Cluster {
+    start_with(nodes, voters, "3s")
+}
+
+fn start_with(nodes: usize, voters: usize, replace_after: &'static str) -> Cluster {
     let mut cluster = Cluster::new(1, nodes + 1);
+    cluster.replace_after = replace_after;
     cluster.wanted_voters = voters;
     (0..nodes).for_each(|node| cluster.start(node));
     until(&mut cluster, "all members", |cluster| {

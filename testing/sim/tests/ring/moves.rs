@@ -3,7 +3,9 @@
 use muster_node::startup::parts::BrokenRule;
 use muster_ring_core::Step;
 use muster_sim::faults::{isolate, repair};
-use muster_sim::scene::start_cluster;
+use muster_sim::ring::unserved;
+use muster_sim::scene::{self, start_cluster};
+use muster_test_support::history::operation::{Call, Condition};
 
 use super::*;
 
@@ -79,6 +81,40 @@ fn missed_after_a_wiped_disk() -> usize {
 fn a_write_survives_a_wiped_disk() {
     assert_eq!(missed_after_a_wiped_disk(), 0);
     assert_ne!(BrokenRule::FillsFromOne.run_with_defect(missed_after_a_wiped_disk), 0);
+}
+
+/// n2 dies, and its replacement needs a long time for the snapshot of `/kv`. Returns what the checker `served` finds,
+/// and whether n0 has reported unavailable slots.
+fn replace_slowly() -> (Vec<String>, bool) {
+    let cluster = &mut start_with(3, 3, "5m");
+    for key in 0..40 {
+        let (key, value) = (key.to_string(), "v".repeat(20_000));
+        scene::ask(cluster, 0, Call::Put { key, value, condition: Condition::Always, again: None }).wait(cluster);
+    }
+    cluster.stop(2, false);
+    run_for(cluster, 6_000);
+    cluster.sim.link(0, 3, |link| link.stream_rate = Some(20));
+    cluster.start(3);
+    let mut is_reported = false;
+    for key in 0..100 {
+        begin(cluster, key % 2, &key.to_string(), put("value"));
+        run_for(cluster, 100);
+        is_reported |= cluster.look_at_parts(0, |parts| parts.replication.unavailable_slot_count()) > Some(0);
+    }
+    assert_eq!(cluster.look_at_parts(3, |parts| parts.status().applied_index), Some(0), "n3 has caught up");
+    let violations = cluster.recorder.with(|record| unserved(record, &cluster.layouts));
+    if violations.is_empty() {
+        cluster.sim.link(0, 3, |link| link.stream_rate = None);
+        settle(cluster);
+    }
+    (violations, is_reported)
+}
+
+#[test]
+fn a_replacement_that_catches_up_fails_no_request() {
+    assert_eq!(replace_slowly(), (Vec::new(), false));
+    let (violations, is_reported) = BrokenRule::MovesToLaggingNodes.run_with_defect(replace_slowly);
+    assert!(!violations.is_empty() && is_reported, "{violations:?}");
 }
 
 #[test]

@@ -1,0 +1,75 @@
+//! The features that are on in a run. Each seed draws its own, because the worst faults are where two features meet.
+
+use std::hash::{DefaultHasher, Hash, Hasher};
+
+use crate::cluster::Cluster;
+
+/// The sizes of the clusters. One and two nodes are rarer, because fewer faults apply to them.
+const NODE_COUNTS: [usize; 8] = [1, 2, 3, 3, 3, 4, 5, 5];
+const PEER_KEY: &str = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=\n";
+
+/// The size and the features of a cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Configuration {
+    /// The number of nodes.
+    pub nodes: usize,
+    /// Whether clients use the ring.
+    pub ring: bool,
+    /// Whether the nodes upload to an unreliable archive, which is then checked too.
+    pub archive: bool,
+    /// Whether peer traffic is encrypted.
+    pub peer_keys: bool,
+    /// Whether the nodes run with `--hold-version`.
+    pub held_version: bool,
+}
+
+impl Configuration {
+    /// Draws the configuration of a seed. Each feature is drawn by itself, so a new one changes none of the others.
+    pub fn draw(seed: u64) -> Self {
+        let draw = |feature: &str, choices: usize| {
+            let mut hasher = DefaultHasher::new();
+            (seed, feature).hash(&mut hasher);
+            hasher.finish() as usize % choices
+        };
+        Self {
+            nodes: NODE_COUNTS[draw("nodes", NODE_COUNTS.len())],
+            ring: draw("ring", 4) > 0,
+            archive: draw("archive", 2) == 0,
+            peer_keys: draw("peer keys", 2) == 0,
+            held_version: draw("held version", 3) == 0,
+        }
+    }
+
+    /// Returns the configuration of this many nodes with ring data, and without other features.
+    pub fn plain(nodes: usize) -> Self {
+        Self { nodes, ring: true, archive: false, peer_keys: false, held_version: false }
+    }
+
+    /// Creates the machines, without starting them. The archive's checker adds its own flags.
+    pub(crate) fn create_cluster(self, seed: u64) -> Cluster {
+        let mut cluster = Cluster::new(seed, self.nodes);
+        if self.peer_keys {
+            let path = cluster.directory().join("keys");
+            std::fs::write(&path, PEER_KEY).expect("the key is written");
+            cluster.more_flags.push(format!("--keys-file={}", path.display()));
+        }
+        if self.held_version {
+            cluster.more_flags.push("--hold-version".to_owned());
+        }
+        cluster
+    }
+
+    /// Checks that the features have taken effect.
+    pub(crate) fn check(self, cluster: &Cluster) -> Result<(), String> {
+        let status = cluster.look_at_parts(0, |parts| parts.status()).ok_or("n0 is not running")?;
+        let has_keys = cluster.look_at_parts(0, |parts| !parts.gossip.keys().has_no_keys());
+        let found = Self {
+            nodes: status.voters.len(),
+            ring: cluster.layouts.latest().is_some(),
+            archive: status.archive.is_some(),
+            peer_keys: has_keys == Some(true),
+            held_version: status.holds_upgrade,
+        };
+        if found == self { Ok(()) } else { Err(format!("the cluster runs as {found:?}")) }
+    }
+}
