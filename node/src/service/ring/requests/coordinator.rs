@@ -23,6 +23,7 @@ use crate::service::ring::hints::Hints;
 use crate::service::ring::metrics::RingMetrics;
 use crate::service::ring::shared::RingShared;
 use crate::service::ring::wire::{AttemptInfo, KeyState, RingCall, RingError, RingRequest, RingResponse};
+use crate::storage::state::StateError;
 
 /// The pause before a request tries the owners again.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
@@ -237,6 +238,10 @@ impl Coordinator {
         let began = Instant::now();
         let deadline = began + timeout.min(MAX_REQUEST);
 
+        if change.is_some() && self.shared.replica.has_deleted_files() {
+            let name = self.shared.view.name(self.shared.me);
+            return Err(RingError::NotReady(format!("{name}: {}", StateError::FilesDeleted)));
+        }
         // A full disk refuses new values, but still serves reads and deletes.
         if change.as_ref().is_some_and(|change| change.value.is_some()) && self.shared.replica.is_disk_full() {
             let view = &self.shared.view;

@@ -203,6 +203,10 @@ impl Replica {
         }
     }
 
+    pub(crate) fn has_deleted_files(&self) -> bool {
+        self.storage.subscribe_disk_state().borrow().has_deleted_ring_files
+    }
+
     pub(crate) fn is_disk_full(&self) -> bool {
         self.storage.subscribe_disk_state().borrow().is_full()
     }
