@@ -14,6 +14,7 @@ use parking_lot::{Condvar, Mutex};
 use super::driver::{self, free_bytes};
 use super::file::{LogFile, sync_dir};
 use crate::storage::disk::{DiskMonitor, DiskSpace, DiskUser};
+use crate::storage::pin::is_missing;
 
 /// The number of recycled segments to keep: one more than a typical purge frees, so that a steady load needs no new
 /// segments. The rest are deleted to return their space.
@@ -237,7 +238,8 @@ impl SpareSegments {
 
     /// Publishes the free space and the space that the log needs.
     pub(super) fn publish_free_space(&self) {
-        let free = free_bytes(&self.dir);
+        // A node whose log was deleted must still know whether it has the space for a rebuild.
+        let free = self.dir.ancestors().find(|dir| !is_missing(dir)).and_then(free_bytes);
         let pool = self.pool.lock();
         let segment = if pool.ready.is_empty() { self.size } else { 0 };
         let write_failed = pool.blocked;
