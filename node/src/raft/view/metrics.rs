@@ -73,7 +73,10 @@ impl ClusterView {
     pub fn match_indexes(&self) -> BTreeMap<Uuid, Option<u64>> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
-        let Some(replication) = &metrics.replication else { return BTreeMap::new() };
+        // The metrics of a stopped Raft keep their last values.
+        let (Ok(()), Some(replication)) = (&metrics.running_state, &metrics.replication) else {
+            return BTreeMap::new();
+        };
         replication.iter().map(|(id, log_id)| (id.0, log_id.map(|log_id| log_id.index))).collect()
     }
 }

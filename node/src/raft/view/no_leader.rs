@@ -7,6 +7,7 @@ use uuid::Uuid;
 
 use super::ClusterView;
 use super::members::voter_sets;
+use crate::storage::DELETED_FILES_ADVICE;
 
 impl ClusterView {
     /// Explains why a request did not reach a leader: either no leader is known, or the leader did not respond.
@@ -24,6 +25,9 @@ impl ClusterView {
     pub fn no_leader_reason(&self) -> String {
         // Check for local causes first.
         if let Some(why) = self.raft_metrics().stopped {
+            // The error advises a restart, which would destroy the deleted files.
+            let why =
+                if self.has_deleted_files() { format!("its files were deleted; {DELETED_FILES_ADVICE}") } else { why };
             return format!("Raft has stopped on this node: {why}");
         }
         if self.is_disk_too_full_to_join() {
