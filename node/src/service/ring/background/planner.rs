@@ -178,8 +178,14 @@ impl Planner {
             if !moves && is_unchanged && asked.elapsed() < REPORT_INTERVAL && !now.members.values().any(leaves) {
                 continue;
             }
+            // The anti-entropy progress also shows that a rejoined node has handed over the records of its former member.
+            let awaits_handover = now.members.iter().any(|(number, member)| {
+                member.left.is_some()
+                    && member.may_have_data()
+                    && !now.slots.iter().any(|slot| slot.is_held_by(*number))
+            });
             let mut planner_input = PlannerInput {
-                reports: self.collect_progress_reports(&now, has_tombstones).await,
+                reports: self.collect_progress_reports(&now, has_tombstones || awaits_handover).await,
                 down_nodes: absent.clone(),
                 survivor: if self.shared.view.cluster_id() == Some(now.cluster) {
                     None
