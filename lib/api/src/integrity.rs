@@ -36,6 +36,9 @@ pub struct Integrity {
     /// Whether the node serves data from files that were deleted, which is lost when the node stops.
     #[serde(default)]
     pub has_deleted_files: bool,
+    /// The names of the quarantined directories that hold committed writes that the cluster lacks.
+    #[serde(default)]
+    pub diverged_quarantines: Vec<String>,
 }
 
 /// A node that waits for the leader's permission to rebuild itself.

@@ -15,7 +15,7 @@ use muster_api::ring::{Ring, RingNode, Tombstones};
 use uuid::Uuid;
 
 use self::integrity::waiting_rebuilds;
-use super::Evidence;
+use super::{Evidence, RESTORED_DISKS_ADVICE};
 use crate::views::{self, nodes_reachable_only_via_peers};
 use crate::words::{describe_tombstones, format_age, format_count, format_short_id, name_or_short_id};
 
@@ -27,6 +27,8 @@ const OLD_TOMBSTONE_MS: u64 = 86_400_000;
 
 /// A node's `no_leader_reason` contains this text if the node's disk was rolled back to an older state.
 const OLD_COPY: &str = " is an old copy";
+/// The same, if the node has committed entries that the leader lacks.
+const DIVERGED: &str = " holds writes that the cluster lacks";
 /// Precedes the names of the missing voters in the status message of a node without a leader.
 const NOT_SEEN: &str = "not seen: ";
 const NO_TOLERANCE_SUFFIX: &str = "; no further failure is tolerated";
@@ -96,7 +98,7 @@ impl<'a> Report<'a> {
         for member in lists.into_iter().flat_map(|list| &list.members) {
             members.entry(member.id).or_insert_with(|| member.clone());
         }
-        let is_old = |status: &&Status| status.no_leader_reason.as_ref().is_some_and(|why| why.contains(OLD_COPY));
+        let is_old = |status: &&Status| status.no_leader_reason.as_ref().is_some_and(|why| reports_restored_disk(why));
         Self {
             findings: Vec::new(),
             best,
@@ -240,11 +242,12 @@ impl<'a> Report<'a> {
             if self.no_leader.is_none() && status.cluster_id.is_some() && status.leader.is_none() {
                 let why = status.no_leader_reason.as_deref().map_or(String::new(), |why| format!(": {why}"));
                 let what = format!("{} has no leader, although other nodes have one{why}", self.name_and_id(status.id));
-                self.warn_unless_explained(
-                    status.id,
-                    what,
-                    "The node only serves local reads. Check which nodes it cannot reach.",
-                );
+                let advice = if self.old_disks.contains(&status.id) {
+                    "Keep the node running. See docs/operations/machine-snapshots.md."
+                } else {
+                    "The node only serves local reads. Check which nodes it cannot reach."
+                };
+                self.warn_unless_explained(status.id, what, advice);
             }
         }
     }
@@ -271,9 +274,7 @@ impl<'a> Report<'a> {
         let needed = voters.len() / 2 + 1;
         let old = voters.intersection(&self.old_disks).count();
         if old > 0 && voters.len() - old < needed {
-            return "Bring back the newer disks. Or, if you want the older state, stop all nodes, delete the file \
-                `witness` in every data directory, and start them (docs/internals/storage.md)."
-                .to_owned();
+            return format!("{RESTORED_DISKS_ADVICE}.");
         }
         // Our count of live voters may be based on an outdated voter set, because a node that is down may have a newer
         // one. So also check whether the most up-to-date node itself reports missing voters.
@@ -474,7 +475,7 @@ impl<'a> Report<'a> {
             // reason.
             let is_unexplained = |name: &str, check: &Check| {
                 let needs_leader =
-                    ["leader", "replica", "takeover"].contains(&name) || check.message.contains(OLD_COPY);
+                    ["leader", "replica", "takeover"].contains(&name) || reports_restored_disk(&check.message);
                 let is_consequence = needs_leader && self.no_leader.is_some();
                 !check.ok && !is_consequence
             };
@@ -626,6 +627,11 @@ fn describe_owners(owners: &[&RingNode], state: &str) -> Option<String> {
         [one] => Some(format!("{one} is {state}")),
         _ => Some(format!("{} are {state}", labels.join(", "))),
     }
+}
+
+/// Whether a node's message says that its disk was rolled back or has diverged.
+fn reports_restored_disk(message: &str) -> bool {
+    message.contains(OLD_COPY) || message.contains(DIVERGED)
 }
 
 fn node_statuses(evidence: &Evidence) -> impl Iterator<Item = &Status> {

@@ -23,6 +23,8 @@ const PREFIX: &str = "set-aside-";
 /// start what to do after a crash.
 const CORRUPT: &str = "-corrupt";
 const CORRUPT_WITH_RING: &str = "-corrupt-with-ring";
+/// The suffix for data with committed writes that the cluster lacks.
+const DIVERGED: &str = "-diverged";
 /// The files and directories to quarantine (see docs/internals/storage.md). The lock file stays because other processes
 /// may be waiting for it, and `ring` stays so that the new node can hand its records to their owners. Temporary files
 /// left by a crash also stay, because the node overwrites them.
@@ -41,6 +43,11 @@ pub fn quarantine_data_dir(dir: &Path) -> io::Result<()> {
 /// Like [`quarantine_data_dir`], but any of the files may be corrupt or missing, including the identity.
 pub(crate) fn quarantine_corrupt_data(dir: &Path, includes_ring: bool) -> io::Result<()> {
     start_quarantine(dir, if includes_ring { CORRUPT_WITH_RING } else { CORRUPT })
+}
+
+/// Like [`quarantine_data_dir`], for data with committed writes that the cluster lacks.
+pub(crate) fn quarantine_diverged_data(dir: &Path) -> io::Result<()> {
+    start_quarantine(dir, DIVERGED)
 }
 
 fn start_quarantine(dir: &Path, suffix: &str) -> io::Result<()> {
@@ -108,6 +115,13 @@ pub fn finish_quarantine(dir: &Path) -> io::Result<()> {
 pub(crate) fn quarantined_bytes(dir: &Path) -> u64 {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(PREFIX)).map(total_bytes).sum()
+}
+
+/// Returns the names of the quarantine directories in `dir` that hold committed writes that the cluster lacks.
+pub(crate) fn diverged_quarantines(dir: &Path) -> Vec<String> {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+    let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
+    names.filter(|name| name.starts_with(PREFIX) && name.ends_with(DIVERGED)).collect()
 }
 
 fn total_bytes(entry: fs::DirEntry) -> u64 {

@@ -4,6 +4,8 @@
 pub mod archive;
 pub mod auth;
 pub mod backup;
+#[cfg(simulated)]
+mod broken_rule;
 pub mod command;
 pub mod error;
 pub mod kv;
@@ -16,6 +18,8 @@ pub(crate) mod tally;
 mod version;
 
 pub use auth::access::{AccessError, Author, Rights};
+#[cfg(simulated)]
+pub use broken_rule::BrokenRule;
 pub use command::{ClusterOperation, Command, Envelope, Origin, RetryId, Write};
 pub use error::{ReadError, WriteError};
 pub use kv::event::{Cursor, Event};

@@ -29,6 +29,8 @@ pub const AUTO_REBUILD: &str = "auto_rebuild";
 pub const COMPARISON_REQUESTED: &str = "comparison_requested";
 /// The prefix of the setting that records the last rebuild that the leader permitted. The node's name follows.
 pub const REBUILD: &str = "rebuild/";
+/// The log entries at which the Raft term has jumped after a restart of all nodes, as JSON.
+pub const TERM_JUMPS: &str = "term_jumps";
 /// Where the leader uploads the log, and how far it has got, as JSON.
 pub const ARCHIVE_CURSOR: &str = "archive_cursor";
 /// The time of the oldest write that is not archived, in seconds since 1970. It is empty unless there is an outage.

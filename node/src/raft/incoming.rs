@@ -43,6 +43,7 @@ impl Replication {
     pub(crate) async fn serve_peer_connection(&self, from: Uuid, kind: u8, stream: PeerStream) -> io::Result<()> {
         self.calls.ping_open_connections(from);
         let view = &self.view;
+        let guard = &*self.guard;
         match kind {
             APPEND_STREAM => {
                 let intake = AppendHandler {
@@ -52,7 +53,7 @@ impl Replication {
                 };
                 let mut eligibility = view.eligibility.clone();
                 let served = tokio::select! {
-                    served = replication_stream::serve_append_stream(&intake, stream, &view.contact) => served,
+                    served = replication_stream::serve_append_stream(&intake, stream, &view.contact, guard) => served,
                     // Close the stream if this node loses its right to vote, because its acknowledgements would count
                     // toward a quorum.
                     _ = eligibility.wait_for(|now| !now.may_vote) => Ok(()),
@@ -66,6 +67,7 @@ impl Replication {
                     &view.raft,
                     self.storage.state(),
                     &self.snapshot_space,
+                    guard,
                     stream,
                 )
                 .await
@@ -96,6 +98,9 @@ async fn handle_call(this: &Replication, from: Uuid, call: Call) -> Response {
         Call::Transfer(request) if this.view.has_dropped_state() && request.to_node_id().0 == this.view.me() => {
             stopped_response("the node has dropped its /kv data and is waiting for a snapshot")
         }
+        Call::Vote(request) | Call::PreVote(request) if !this.lineage.may_vote_for(&request).await => {
+            stopped_response("the candidate has not confirmed that it has this node's committed entries")
+        }
         Call::Vote(request) => handle_vote_request(&this.view, VoteRound::Vote, request)
             .await
             .map_or_else(stopped_response, Response::Vote),
@@ -109,6 +114,7 @@ async fn handle_call(this: &Replication, from: Uuid, call: Call) -> Response {
         Call::Ping => Response::Pong,
         Call::Retired => Response::Retired,
         Call::Probe(wanted) => Response::Probe(Box::new(this.health.handle_probe(wanted).await)),
+        Call::CompareLog(sample) => Response::CompareLog(this.lineage.handle_sample(&sample).await),
         Call::Recall => Response::Recall(this.guard.build_peer_record(from)),
         Call::Report(report) => Response::Report { full: this.guard.handle_disk_report(from, report).await },
         Call::Election(message) => {

@@ -11,7 +11,7 @@
 //! the layers below it, which `.ci/imports` checks.
 //!
 //! - `membership`: which nodes replicate and vote, and requests to remove a member.
-//! - `rollback`: whether this node may vote, given that its disk might be an old copy.
+//! - `rollback`: whether this node may vote and follow a leader, given that any disk might be an old copy.
 //! - `transport`: sending entries and snapshots to followers, and log compaction.
 //! - `election`: when this node campaigns, votes, transfers the leadership or steps down.
 //! - `health`: which nodes are ready, and which nodes the cluster can afford to lose.
@@ -113,6 +113,7 @@ pub struct Replication {
     name: String,
     storage: Arc<Storage>,
     log_store: log_store::LogStore,
+    lineage: Arc<rollback::Lineage>,
     calls: RaftRpcClient,
     transfer: LeadershipTransfer,
     election_messages: mpsc::Sender<(Uuid, Vec<u8>)>,
@@ -121,7 +122,7 @@ pub struct Replication {
     stopping: Arc<AtomicBool>,
     /// Whether the state machine waits for disk space before it applies entries.
     waits_for_space: Arc<AtomicBool>,
-    tasks: [AbortOnDropHandle<()>; 10],
+    tasks: [AbortOnDropHandle<()>; 11],
 }
 
 impl std::fmt::Debug for Replication {
@@ -207,7 +208,9 @@ impl Replication {
         let health = HealthMonitor::new(view.clone(), calls.clone(), storage.clone(), reads.clone(), stopping.clone());
         let health = Arc::new(health);
         let transfer = LeadershipTransfer { view: view.clone(), health: health.clone() };
+        let lineage = Arc::new(rollback::Lineage::new(view.clone(), log_store.clone(), calls.clone(), reads.clone()));
         let guard = rollback::Context {
+            lineage: lineage.clone(),
             view: view.clone(),
             storage: storage.clone(),
             peers: peers.clone(),
@@ -265,6 +268,7 @@ impl Replication {
             tokio::spawn(step_down::transfer_leadership_when_unfit(transfer.clone())),
             tokio::spawn(check_quorum::run_quorum_check(transfer.clone(), calls.clone())),
             tokio::spawn(guard.clone().run()),
+            tokio::spawn(lineage.clone().record_term_jumps(proposer.clone())),
             tokio::spawn(leases.clone().run()),
         ];
         Ok(Arc::new(Self {
@@ -279,6 +283,7 @@ impl Replication {
             name: options.name,
             storage,
             log_store,
+            lineage,
             calls,
             transfer,
             election_messages: mailbox,

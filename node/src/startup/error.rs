@@ -187,7 +187,11 @@ impl StartError {
         };
         // In all these messages, the advice for the operator follows the first semicolon.
         let reason = message.split("; ").next().unwrap_or_default().to_owned();
-        Some(RebuildCause { reason, ring: if includes_ring { RingFiles::Lost } else { RingFiles::Intact } })
+        Some(RebuildCause {
+            reason,
+            ring: if includes_ring { RingFiles::Lost } else { RingFiles::Intact },
+            has_lost_writes: false,
+        })
     }
 }
 

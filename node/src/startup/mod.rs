@@ -133,7 +133,6 @@ fn run_with_restarts(flags: &Flags, tls: Option<&Tls>, peer_keys: Option<&PeerKe
             StopReason::Left => {}
             // Restart in-process. The restart moves the restored data into place and opens it.
             StopReason::Restored => {}
-            StopReason::RolledBack => run_quarantine_with_dir_locked(flags, quarantine::quarantine_data_dir)?,
             StopReason::Rebuild(cause) => run_quarantine_with_dir_locked(flags, |dir| cause.quarantine(dir))?,
             StopReason::Reopen => {
                 info!(event = "disk_recovered"; "the disk has space again, reopening the data directory")

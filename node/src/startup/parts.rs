@@ -47,10 +47,8 @@ pub enum StopReason {
     Stopped,
     /// The node has permanently left its cluster.
     Left,
-    /// The data directory is an old copy, for example from a VM snapshot. The node must quarantine it and rejoin as a
-    /// new node.
-    RolledBack,
-    /// The data is corrupt, and the leader has permitted the node to quarantine it and rejoin as a new node.
+    /// The data is corrupt, rolled back or diverged, and the leader has permitted the node to quarantine it and rejoin
+    /// as a new node.
     Rebuild(RebuildCause),
     /// The storage engine ran out of disk space, and space is available again. The data directory must be reopened.
     Reopen,
@@ -250,6 +248,12 @@ impl NodeParts {
         self.joining.storage.state().current_digest().ok()
     }
 
+    /// Returns the term and the index of the last log entry.
+    #[cfg(simulated)]
+    pub fn end_of_log(&self) -> (u64, u64) {
+        self.joining.storage.log().bounds().last.map_or((0, 0), |last| (last.term, last.index))
+    }
+
     /// Sets whether this node treats its disk as full.
     #[cfg(simulated)]
     pub fn simulate_full_disk(&self, is_full: bool) {
@@ -325,7 +329,6 @@ impl NodeParts {
             error = healer.watch_for_deleted_files() => Err(error.into()),
             cause = self.admin.healer.run() => Ok(StopReason::Rebuild(cause)),
             Ok(()) = until(|now| now.removed) => self.record_cluster_departure().await,
-            Ok(()) = until(|now| now.may_quarantine_data) => Ok(StopReason::RolledBack),
             displaced = self.joining.storage.dir().wait_until_displaced() => Err(displaced.into()),
             failure = healer.withhold_while_files_deleted(self.ring.ring.wait_for_storage_failure()) => match failure.is_full {
                 true => Ok(StopReason::Reopen),

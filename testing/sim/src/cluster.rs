@@ -255,6 +255,26 @@ impl Cluster {
         }
     }
 
+    /// Copies the disk of a node, like a snapshot of its machine.
+    pub fn copy_disk(&self, node: usize) {
+        disk::keep(&self.nodes[node].dir).expect("the disk is copied");
+    }
+
+    /// Replaces the disk of a stopped node with its last [copy](Self::copy_disk).
+    pub fn roll_back_disk(&mut self, node: usize) {
+        assert!(!self.sim.runs(node), "the node still runs");
+        disk::restore(&self.nodes[node].dir, false).expect("the disk is restored");
+    }
+
+    /// Runs `muster-node rejoin` on a stopped node.
+    ///
+    /// # Errors
+    /// If the node refuses the command.
+    pub fn rejoin(&mut self, node: usize) -> Result<String, String> {
+        let flags = self.flags(node);
+        self.sim.within(node, || muster_node::startup::run_rejoin_command(&flags)).map_err(|error| error.to_string())
+    }
+
     /// Empties the disk of a stopped node.
     pub fn wipe(&mut self, node: usize) {
         assert!(!self.sim.runs(node), "the node still runs");
@@ -391,9 +411,10 @@ impl Cluster {
             drop(process);
             match ended {
                 None => {}
-                Some(Ok(StopReason::RolledBack)) => {
+                Some(Ok(StopReason::Rebuild(cause))) if cause.is_rollback() => {
                     self.stop(node, false);
-                    muster_node::members::quarantine::quarantine_data_dir(&self.nodes[node].dir)
+                    self.sim
+                        .within(node, || cause.quarantine(&self.nodes[node].dir))
                         .map_err(|error| error.to_string())?;
                     self.start(node);
                 }

@@ -104,7 +104,13 @@ impl Report<'_> {
                     self.add_finding(Level::Note, format!("{}, {node} {repair}", format_last_time(age_ms)), "");
                 }
             }
-            if integrity.quarantined_bytes > 0 {
+            for name in &integrity.diverged_quarantines {
+                let what = format!("{node} has quarantined data that holds writes that the cluster lacks, in {name}");
+                let advice = "The other nodes were probably restored from older copies. Read these writes as \
+                    docs/operations/machine-snapshots.md shows, and then delete that directory.";
+                self.add_finding(Level::Warning, what, advice);
+            }
+            if integrity.quarantined_bytes > 0 && integrity.diverged_quarantines.is_empty() {
                 let what =
                     format!("{node} keeps {} MiB of quarantined data", integrity.quarantined_bytes.div_ceil(1 << 20));
                 let advice = "Once `muster check` passes and you miss no data, you can delete `set-aside-*` in its data \

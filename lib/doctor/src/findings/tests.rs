@@ -515,7 +515,7 @@ fn old_disks_of_a_majority_need_a_decision() {
     let all = diagnose(&evidence);
     let what = "there is no leader, so writes fail (no majority; nodes with outdated disks must not vote: n1, n2)";
     assert_eq!(all[0].what, what);
-    assert!(all[0].advice.contains("delete the file `witness` in every data directory"), "{}", all[0].advice);
+    assert!(all[0].advice.contains("muster-node recover"), "{}", all[0].advice);
     let misleads = |text: &str| text.contains("Once another") || text.contains("firewall") || text.contains("may fail");
     assert!(!all.iter().any(|finding| misleads(&finding.what) || misleads(&finding.advice)), "{all:?}");
 }

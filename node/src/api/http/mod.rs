@@ -113,7 +113,10 @@ async fn admit_and_handle(
 ) -> Result<HttpResponse, ApiError> {
     let level = at.route.required_privilege(request.method());
     check_cluster_id_header(app, request)?;
-    let lacked_users = level != PrivilegeLevel::Anyone && app.keyspace.check_has_data().is_err();
+    // A diverged node has the users, and must be able to report its status.
+    let lacked_users = level != PrivilegeLevel::Anyone
+        && app.keyspace.check_has_data().is_err()
+        && app.admin.view.check_not_diverged().is_ok();
     let class = at.route.class(request.method());
     let peer = muster_listener::request_peer(request);
     admission::admit_call(app, class, peer.as_deref(), authorization_header(request), || Query::peek_timeout(request))

@@ -18,6 +18,7 @@ use openraft::errors::{Fatal, RaftError};
 use openraft::raft::{TransferLeaderRequest, VoteResponse};
 
 use super::tally::VoteRound;
+use super::term_jump::skip_forgotten_terms;
 use crate::raft::types::{NodeId, TypeConfig};
 use crate::raft::view::ClusterView;
 use crate::raft::wire::VoteRequest;
@@ -51,8 +52,8 @@ pub(in crate::raft) async fn handle_vote_request(
 /// Starts a pre-vote, unless the current leader's lease is still valid.
 pub(in crate::raft) async fn campaign_if_lease_expired(view: &ClusterView) -> Result<(), Fatal<TypeConfig>> {
     match end_lease_if_expired(view, VoteRound::PreVote, NodeId(view.me())).await? {
-        LeaseStatus::Valid { .. } => Ok(()),
-        LeaseStatus::Expired => view.raft.trigger().elect(true).await,
+        LeaseStatus::Expired if skip_forgotten_terms(view).await? => view.raft.trigger().elect(true).await,
+        LeaseStatus::Expired | LeaseStatus::Valid { .. } => Ok(()),
     }
 }
 

@@ -10,4 +10,5 @@ mod dead_leader;
 pub(super) mod leader_lease;
 pub(super) mod step_down;
 pub(super) mod tally;
+pub(super) mod term_jump;
 pub(super) mod transfer;

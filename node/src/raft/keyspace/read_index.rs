@@ -105,7 +105,12 @@ impl ReadIndex {
             }
             return Ok(index);
         }
-        self.get_read_index_as_leader().await
+        let index = self.get_read_index_as_leader().await?;
+        // The entry at the read index is from this term, so a follower in another term has applied a different entry.
+        if follower.is_some_and(|follower| follower.term != view.term() && follower.applied == index) {
+            return Err(Refusal::NotLeader(None));
+        }
+        Ok(index)
     }
 
     /// Records that this node has applied the log up to `point.index`, so that its data is fresh as of
@@ -241,11 +246,20 @@ async fn request_read_index(
     if leader == view.me() {
         return here.wait_for_next_result().await;
     }
+    // An index only means something in the leader's log. The rollback guard compares the logs on the first contact.
+    if view.contact.last_contact_at().is_none() {
+        return Err(Refusal::NotLeader(None));
+    }
+    let committed = log.last_committed();
     // Only send this node's term if it may vote. Until the rollback guard has confirmed that the disk was not rolled
     // back, the node may have forgotten a later vote, so its term cannot confirm the leader.
     let state = log.follower_state();
     let follower = if view.may_vote() { state } else { None };
     match send_call_to_leader(view, calls, leader, Call::ReadIndex(follower), ROUND_TIMEOUT).await? {
+        // A leader can only be behind this node if it has lost committed entries.
+        Response::ReadIndex(Ok(index)) if committed.is_some_and(|own| own.index > index) => {
+            Err(Refusal::NotLeader(None))
+        }
         Response::ReadIndex(result) => result,
         _ => Err(Refusal::NotLeader(None)),
     }

@@ -8,6 +8,7 @@
 //!      |    +------------------------ Duplicate <-----------------------+ two nodes run under this identity
 //!      |                                                                |
 //!      +--> RolledBack: permanent, a peer knows more than the disk <----+
+//!      +--> Diverged: permanent, the leader lacks committed entries <---+
 //!      +--> Replaced: until a restart, by another cluster <-------------+ only if that happened before this start
 //! ```
 
@@ -18,10 +19,9 @@ use tokio::time::Instant;
 use uuid::Uuid;
 
 use super::verdict::{
-    MemberHints, RecallRound, Verdict, decide_if_node_may_vote, find_disqualified_voters, find_rollback_evidence,
-    has_leader_and_quorum_without_this_node, has_too_few_eligible_voters, peer_knows_newer_voters,
+    MemberHints, RecallRound, Verdict, decide_if_node_may_vote, find_disqualified_voters, find_leader,
+    find_rollback_evidence, has_too_few_eligible_voters, peer_knows_newer_voters,
 };
-use crate::raft::view::eligibility::RESTART_FROM_OLD_DISKS_HINT;
 use crate::raft::view::{Disqualification, Eligibility};
 use crate::raft::wire::DurableState;
 use crate::raft::wire::PeerRecord;
@@ -44,6 +44,8 @@ pub(super) enum Input<'a> {
     StartedVoting { incarnation: u64 },
     /// Responses from peers that this node had not reached before it started to vote.
     LateResponses(&'a BTreeMap<Uuid, PeerRecord>),
+    /// The leader's log contradicts this node's committed entries.
+    Diverged(String),
     /// Two nodes are running with this node's id.
     Duplicate(String),
     /// Gossip sees only one node with this node's id again. `on_disk` is the incarnation, term and log index now on
@@ -72,6 +74,7 @@ pub(super) struct GuardState {
     duplicate_heard: Instant,
     /// Whether another cluster's claim to have replaced this node's cluster has already been logged.
     has_logged_replacement_claim: bool,
+    has_logged_recovery_steps: bool,
     eligibility: Eligibility,
 }
 
@@ -87,6 +90,7 @@ impl GuardState {
             confirmed_incarnation: None,
             duplicate_heard: now,
             has_logged_replacement_claim: false,
+            has_logged_recovery_steps: false,
             eligibility,
         }
     }
@@ -100,7 +104,13 @@ impl GuardState {
         match input {
             Input::Bootstrapped => self.allow_voting(true),
             Input::MemberHints(others) => self.others = Some(others),
-            Input::Responses(round) => self.handle_recall_responses(now, round),
+            Input::Responses(round) => {
+                self.handle_recall_responses(now, round);
+                if self.eligibility.needs_recovery() && !self.has_logged_recovery_steps {
+                    self.has_logged_recovery_steps = true;
+                    log::error!(event = "recovery_needed"; "{}", self.eligibility.not_voting_reason());
+                }
+            }
             Input::StartedVoting { incarnation } => {
                 // `confirmed_incarnation` is normally set when peers confirm that the disk was not rolled back. Set it
                 // here in the two remaining cases: this is the bootstrap node, which needs no confirmation, or gossip
@@ -122,6 +132,7 @@ impl GuardState {
                     }
                 }
             }
+            Input::Diverged(why) => self.disqualify(Disqualification::Diverged(why)),
             Input::Duplicate(why) => {
                 self.duplicate_heard = now;
                 self.disqualify(Disqualification::Duplicate(why));
@@ -139,11 +150,11 @@ impl GuardState {
         let latest_voters = round.latest_voters();
         self.eligibility.newer_voters = if latest_voters == round.voters { None } else { Some(latest_voters) };
         self.eligibility.too_few_eligible_voters = has_too_few_eligible_voters(round);
+        self.eligibility.reported_leader = find_leader(round);
+        let voting = round.responses.values().filter(|record| record.votes);
+        self.eligibility.current_peer_term = voting.filter_map(|record| record.current_term).max();
         match self.eligibility.disqualification {
-            Some(Disqualification::RolledBack(_)) => {
-                self.eligibility.may_quarantine_data |= has_leader_and_quorum_without_this_node(round)
-            }
-            Some(Disqualification::Duplicate(_) | Disqualification::Replaced(_)) => {}
+            Some(_) => {}
             // Don't campaign until this node has the latest membership that its peers know. A round without responses
             // cannot prove that the membership is the latest.
             None if self.confirmed_incarnation.is_some() => {
@@ -240,14 +251,17 @@ impl GuardState {
 
     /// Disqualifies this node from voting. If `new` is `Duplicate`, it does not replace an existing reason.
     fn disqualify(&mut self, new: Disqualification) {
-        use Disqualification::{Duplicate, Replaced, RolledBack};
+        use Disqualification::{Diverged, Duplicate, Replaced, RolledBack};
         self.eligibility.may_vote = false;
         self.eligibility.may_campaign = false;
         let is_changed = match (&self.eligibility.disqualification, &new) {
-            (None, Duplicate(_) | RolledBack(_) | Replaced(_))
+            (None, _)
             | (Some(Duplicate(_) | Replaced(_)), RolledBack(_))
-            | (Some(Duplicate(_) | RolledBack(_)), Replaced(_)) => true,
-            (Some(_), Duplicate(_)) | (Some(RolledBack(_)), RolledBack(_)) | (Some(Replaced(_)), Replaced(_)) => false,
+            | (Some(Duplicate(_) | RolledBack(_)), Replaced(_) | Diverged(_)) => true,
+            (Some(_), Duplicate(_))
+            | (Some(Diverged(_)), _)
+            | (Some(RolledBack(_)), RolledBack(_))
+            | (Some(Replaced(_)), Replaced(_) | Diverged(_)) => false,
         };
         if !is_changed {
             return;
@@ -255,12 +269,10 @@ impl GuardState {
         let event = match new {
             Duplicate(_) => "duplicate_id",
             RolledBack(_) => "disk_rolled_back",
+            Diverged(_) => "log_diverged",
             Replaced(_) => "cluster_replaced",
         };
         log::error!(event; "{new}");
-        if matches!(new, RolledBack(_)) {
-            log::error!("if you restored the whole cluster from copies on purpose, {RESTART_FROM_OLD_DISKS_HINT}");
-        }
         self.eligibility.disqualification = Some(new);
     }
 }
@@ -312,12 +324,12 @@ mod tests {
             assert_eq!(rights(&core), (false, false));
         }
         assert!(matches!(core.eligibility().disqualification, Some(Disqualification::RolledBack(_))));
-        assert!(!core.eligibility().may_quarantine_data, "no other node leads");
+        assert_eq!(core.eligibility().reported_leader, None);
         let mut led = round(HELD);
         led.responses.get_mut(&OTHER).unwrap().leads = true;
         led.responses.get_mut(&OTHER).unwrap().voters = vec![OTHER];
         core.handle_input(now, Input::Responses(&led));
-        assert!(core.eligibility().may_quarantine_data);
+        assert_eq!(core.eligibility().reported_leader, Some(OTHER));
     }
 
     #[test]
@@ -327,9 +339,8 @@ mod tests {
         let mut rollback_evidence = round(DurableState { index: 51, ..HELD });
         rollback_evidence.voters.extend([3, 4, 5].map(Uuid::from_u128));
         core.handle_input(now, Input::Responses(&rollback_evidence));
-        let told = |core: &GuardState| {
-            core.eligibility().disqualification_message().unwrap().contains("delete the file `witness`")
-        };
+        let told =
+            |core: &GuardState| core.eligibility().disqualification_message().unwrap().contains("muster-node recover");
         assert!(!told(&core), "the others can elect a leader");
         for id in [3, 4].map(Uuid::from_u128) {
             rollback_evidence.responses.insert(id, PeerRecord::default());

@@ -2,24 +2,28 @@
 //! node may vote.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use muster_cluster::swim::MemberState;
 use openraft::async_runtime::WatchReceiver;
+use openraft::raft::AppendEntriesRequest;
 use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, timeout};
 use uuid::Uuid;
 
 use super::core::{GuardState, Input};
-use super::verdict::{MemberHints, RecallRound, majority_confirms_removal};
+use super::lineage::{Lineage, LineageError};
+use super::verdict::{MemberHints, RecallRound, find_leader, is_record_superseded, majority_confirms_removal};
 use super::witness::Witness;
 use crate::members::member_list::MemberList;
 use crate::peers::{ConnectError, Peers};
 use crate::raft::election::transfer::LeadershipTransfer;
-use crate::raft::types::{Vote, to_log_position};
+use crate::raft::transport::intake::LeaderGuard;
+use crate::raft::types::{LogId, TypeConfig, Vote, to_log_position};
 use crate::raft::view::ClusterView;
 use crate::raft::view::Disqualification;
 use crate::raft::view::Eligibility;
@@ -51,6 +55,7 @@ const MAX_FOREIGN_NODES: usize = 3;
 pub(in crate::raft) struct Context {
     pub(in crate::raft) view: Arc<ClusterView>,
     pub(in crate::raft) storage: Arc<Storage>,
+    pub(in crate::raft) lineage: Arc<Lineage>,
     pub(in crate::raft) peers: Peers,
     pub(in crate::raft) calls: RaftRpcClient,
     pub(in crate::raft) transfer: LeadershipTransfer,
@@ -206,8 +211,19 @@ impl RollbackGuard {
     async fn query_peers_before_voting(&self, asked: &mut BTreeSet<Uuid>) {
         let round = self.query_members_for_own_records().await;
         asked.extend(round.responses.keys());
+        // Don't wait for the leader to connect. This node would meanwhile serve the ring, with a layout that may be lost.
+        if let Some(leader) = find_leader(&round)
+            && self.context.view.check_not_diverged().is_ok()
+            && let Err(error) = self.context.lineage.compare_with(leader).await
+        {
+            self.handle_lineage_error(leader, error);
+        }
         match self.apply_input(Input::Responses(&round)).disqualification {
             Some(Disqualification::RolledBack(_)) => self.give_up_leadership().await,
+            Some(Disqualification::Diverged(_)) => {
+                let Context { view, transfer, .. } = &self.context;
+                let _: Result<_, _> = transfer.step_down(None, view.term(), "its log has diverged").await;
+            }
             Some(Disqualification::Duplicate(_)) => {
                 self.give_up_leadership().await;
                 // Keep reporting the durable state, as the other process with this id does too. After one of the two
@@ -217,6 +233,16 @@ impl RollbackGuard {
             }
             Some(Disqualification::Replaced(_)) | None => {}
         }
+    }
+
+    /// Disqualifies this node if `error` proves that it has diverged. Returns the error that ends the leader's stream.
+    fn handle_lineage_error(&self, leader: Uuid, error: LineageError) -> io::Error {
+        // While this node has another working leader, the sender is the node that is wrong. It may be an old copy from
+        // the time when it was the only voter.
+        if error != LineageError::Unconfirmed && self.context.view.leader().is_none_or(|own| own == leader) {
+            self.apply_input(Input::Diverged(error.to_string()));
+        }
+        io::Error::other(error)
     }
 
     /// Reports this voter's durable state to the replicas. A report overwrites the replica's record of this node's
@@ -294,6 +320,7 @@ impl RollbackGuard {
             membership_index: view.membership_index(),
             voters: voters.into_iter().collect(),
             removed: view.is_removed_and_has_no_ring_data(id),
+            current_term: view.contact.is_term_current().then(|| view.term()),
         }
     }
 
@@ -353,7 +380,13 @@ impl RollbackGuard {
                 Ok(_) | Err(_) => None,
             }
         };
-        join_all(ids.into_iter().map(ask)).await.into_iter().flatten().collect()
+        let mut records = BTreeMap::from_iter(join_all(ids.into_iter().map(ask)).await.into_iter().flatten());
+        let last_log_term = self.context.storage.log().bounds().last.map_or(0, |last| last.term);
+        let voters = self.context.view.voters();
+        for record in records.values_mut().filter(|record| is_record_superseded(record, last_log_term, &voters)) {
+            record.mark = DurableState::default();
+        }
+        records
     }
 
     /// Asks nodes of other clusters whether their cluster has replaced this node's cluster. After a
@@ -430,6 +463,22 @@ impl RollbackGuard {
             let _: Result<_, _> = done.send(result.is_ok());
         }));
         matches!(timeout(CALL_TIMEOUT.max(view.expected_response_delay()), synced).await, Ok(Ok(true))).then_some(mark)
+    }
+}
+
+impl LeaderGuard for RollbackGuard {
+    async fn check_append(&self, request: &AppendEntriesRequest<TypeConfig>) -> io::Result<()> {
+        let mut named = Vec::from_iter(request.prev_log_id.into_iter().chain(request.leader_commit));
+        named.extend(request.entries.iter().map(|entry| entry.log_id));
+        let checked = self.context.lineage.check_request(request.vote, &named).await;
+        checked.map_err(|error| self.handle_lineage_error(request.vote.leader_id.voted_for.0, error))
+    }
+
+    async fn check_snapshot(&self, vote: Vote, last: Option<LogId>) -> io::Result<()> {
+        let leader = vote.leader_id.voted_for.0;
+        let refuse = |error| self.handle_lineage_error(leader, error);
+        self.context.lineage.check_request(vote, last.as_slice()).await.map_err(refuse)?;
+        self.context.lineage.compare_with(leader).await.map_err(refuse)
     }
 }
 

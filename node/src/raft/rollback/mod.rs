@@ -17,15 +17,18 @@
 //!   incarnation.
 //!
 //! [`core`] is the state machine, [`verdict`] has its rules, [`witness`] stores the reports, and [`guard`] connects
-//! them to the network.
+//! them to the network. If a majority of the disks was rolled back, the reports may be lost too. [`lineage`] then finds
+//! the nodes that have committed more than the new leader has.
 
 mod core;
 mod guard;
+mod lineage;
 mod verdict;
 mod witness;
 
 pub use guard::RollbackGuard;
 pub(super) use guard::{Context, read_durable_state};
+pub(super) use lineage::Lineage;
 pub use verdict::{MemberHints, RegistryListing};
 pub(super) use witness::Witness;
 #[cfg(any(test, feature = "fuzzing"))]

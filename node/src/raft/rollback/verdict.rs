@@ -171,13 +171,23 @@ pub(super) fn peer_knows_newer_voters(round: &RecallRound) -> bool {
     round.responses.values().any(later)
 }
 
-/// Whether the cluster works without this node and its data: another node is the leader, and a quorum of its voters has
-/// responded, not counting this node. Without such a quorum, the other nodes could not commit the membership change
-/// that replaces this node.
-pub(super) fn has_leader_and_quorum_without_this_node(round: &RecallRound) -> bool {
-    let there = |id: &Uuid| *id != round.me && round.responses.get(id).is_some_and(|record| record.votes);
-    let enough = |leader: &PeerRecord| leader.voters.iter().filter(|id| there(id)).count() * 2 > leader.voters.len();
-    round.responses.iter().any(|(id, record)| *id != round.me && record.leads && enough(record))
+/// Returns the leader, if exactly one peer leads and is not disqualified.
+pub(super) fn find_leader(round: &RecallRound) -> Option<Uuid> {
+    let mut leaders = round.responses.iter().filter(|(_, record)| record.leads && record.confirmed);
+    match (leaders.next(), leaders.next()) {
+        (Some((id, _)), None) => Some(*id),
+        _ => None,
+    }
+}
+
+/// Whether a peer's record of this node no longer matters, because this node's log ends in a later term. The log then
+/// has all that the cluster has kept of the recorded term. Disqualifying this node would bring nothing back, and would
+/// endanger the writes that it has acknowledged since.
+///
+/// The exception is a peer whose voters have a quorum without this node's `voters`, and may have kept their own history.
+pub(super) fn is_record_superseded(record: &PeerRecord, last_log_term: u64, voters: &BTreeSet<Uuid>) -> bool {
+    let unknown_voters = record.voters.iter().filter(|id| !voters.contains(id)).count();
+    record.mark.term < last_log_term && unknown_voters * 2 <= record.voters.len()
 }
 
 /// Returns the voters that report themselves as disqualified.
@@ -320,20 +330,12 @@ mod tests {
     }
 
     #[test]
-    fn data_that_the_others_need_is_not_quarantined() {
-        let [a, b, c] = [2, 3, 4].map(Uuid::from_u128);
-        let voter = |leads, votes, voters: &[Uuid]| PeerRecord { leads, votes, voters: voters.to_vec(), ..says(HELD) };
-        let without =
-            |responses: &[(Uuid, PeerRecord)]| has_leader_and_quorum_without_this_node(&round(&[ME], responses));
-        let two = [ME, a];
-        assert!(!without(&[(a, voter(true, true, &two))]), "the other one of two leads with this node's vote");
-        let three = [ME, a, b];
-        assert!(without(&[(a, voter(true, true, &three)), (b, voter(false, true, &three))]));
-        assert!(!without(&[(a, voter(false, true, &three)), (b, voter(false, true, &three))]), "there is no leader");
-        assert!(!without(&[(a, voter(true, true, &three))]), "one of three");
-        assert!(!without(&[(a, voter(true, true, &three)), (b, voter(false, false, &three))]), "another old copy");
-        assert!(!without(&[(a, voter(true, true, &three)), (c, voter(false, true, &three))]), "no voter");
-        assert!(without(&[(a, voter(true, true, &[a]))]), "replaced already");
+    fn a_later_term_supersedes_a_record_unless_the_cluster_may_have_forked() {
+        let three = [1, 2, 3].map(Uuid::from_u128);
+        let record = PeerRecord { voters: three.to_vec(), ..says(HELD) };
+        assert!(!is_record_superseded(&record, HELD.term, &three.into()));
+        assert!(is_record_superseded(&record, HELD.term + 1, &three.into()));
+        assert!(!is_record_superseded(&record, HELD.term + 1, &[ME].into()), "this node has elected itself");
     }
 
     #[test]

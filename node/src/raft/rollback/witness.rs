@@ -136,7 +136,9 @@ fn merge_report(marks: &mut DurableStates, id: Uuid, mark: DurableState) -> Reco
     if before.max(mark) == before {
         return RecordChange::None;
     }
-    marks.insert(id, before.max(mark));
+    // The index can decrease in a later term if a majority of the disks was rolled back.
+    let index = if mark.term > before.term { mark.index } else { before.index.max(mark.index) };
+    marks.insert(id, DurableState { index, ..before.max(mark) });
     while marks.len() > MAX_NODES {
         let oldest = marks.iter().min_by_key(|(_, mark)| mark.incarnation).map(|(id, _)| *id);
         if let Some(id) = oldest {

@@ -19,6 +19,7 @@ use openraft::storage::{
 };
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
+use xxhash_rust::xxh3::xxh3_64;
 
 use crate::memory;
 use crate::raft::types::{Entry, LeaderId, LogId, Payload, TypeConfig, Vote, to_log_position, to_raft_log_id};
@@ -33,6 +34,9 @@ const ENTRY_CACHE_BYTES: u64 = if cfg!(test) { 1 << 20 } else { 4 << 20 };
 
 /// The most bytes that are read, or passed to a follower, at a time.
 const CHUNK_BYTES: u64 = 1 << 20;
+
+/// How many entries two nodes compare by checksum. One is not enough, because the first entry of every term is empty.
+const SAMPLED_ENTRIES: u64 = 16;
 
 /// The most bytes that may wait to be written. Beyond that, openraft's main loop blocks, which applies backpressure to
 /// the senders. Only a stalled disk reaches this limit, because openraft normally has far fewer bytes in flight.
@@ -114,6 +118,32 @@ impl LogStore {
         let entry = to_raft_log_id(self.state.as_ref()?.applied()?);
         let vote = self.saved_vote().ok()??;
         Some(Commit { entry, vote })
+    }
+
+    /// Returns the last entry that this node has applied or knows to be committed.
+    pub(in crate::raft) fn last_committed(&self) -> Option<Position> {
+        #[cfg(simulated)]
+        if crate::model::BrokenRule::TrustsEveryLeader.is_active() {
+            return None;
+        }
+        self.state.as_ref()?.applied().max(self.log.committed())
+    }
+
+    /// Returns the term of the saved vote, or 0 if there is none.
+    pub(in crate::raft) fn saved_term(&self) -> u64 {
+        self.saved_vote().ok().flatten().map_or(0, |vote| vote.leader_id.term)
+    }
+
+    /// Returns the checksums of a few entries from the index `from` on, without those that are purged or unreadable.
+    pub(in crate::raft) async fn read_checksums(&self, from: u64) -> Vec<(Position, u64)> {
+        let mut checksums = Vec::new();
+        for entry in self.read_chunk(from, from.saturating_add(SAMPLED_ENTRIES)).await.unwrap_or_default() {
+            // Encode the entry again, because an older release may have stored it in another form.
+            if let Ok(payload) = postcard::to_stdvec(&entry.payload) {
+                checksums.push((to_log_position(entry.log_id), xxh3_64(&payload)));
+            }
+        }
+        checksums
     }
 
     fn saved_vote(&self) -> io::Result<Option<Vote>> {
@@ -332,6 +362,15 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> Result<(), io::Error> {
         let last = last_log_id.map(|last| last.index);
+        // The rollback guard refuses every request that could lead here. The log may lack the committed entry if that
+        // came with a snapshot.
+        if let Some(committed) = self.last_committed()
+            && last < Some(committed.index)
+            && let [entry] = &self.read_chunk(committed.index, committed.index + 1).await?[..]
+            && to_log_position(entry.log_id) == committed
+        {
+            return Err(io::Error::other(format!("cannot truncate entry {}: it is committed", committed.index)));
+        }
         self.recent.lock().truncate_after(last);
         submit_and_wait(|done| self.log.truncate_after(last, done)).await
     }
@@ -454,6 +493,18 @@ mod tests {
         assert_eq!(storage.state().persisted_position(), Some(Position { term: 1, index: 0 }));
         submit_and_wait(|done| storage.log().notify_when_durable(done)).await.unwrap();
         assert_eq!(indices(&store.try_get_log_entries(..).await.unwrap()), [1]);
+    }
+
+    #[tokio::test]
+    async fn committed_entries_are_not_truncated() {
+        let dir = tempfile::tempdir().unwrap();
+        let storage = open(&dir);
+        let mut store = LogStore::new(storage.log().clone(), storage.state().clone());
+        append(&mut store, (0..3).map(|index| entry(1, index)).collect()).await;
+        store.save_committed(Some(entry(1, 1).log_id)).await.unwrap();
+        store.truncate_after(Some(entry(1, 0).log_id)).await.unwrap_err();
+        store.truncate_after(Some(entry(1, 1).log_id)).await.unwrap();
+        assert_eq!(indices(&store.try_get_log_entries(..).await.unwrap()), [0, 1]);
     }
 
     #[tokio::test]

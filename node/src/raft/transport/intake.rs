@@ -10,6 +10,7 @@
 //!
 //! So we drop the entries and respond with a partial success, and the leader sends them again.
 
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,7 +19,7 @@ use openraft::raft::{AppendEntriesRequest, AppendError};
 use postcard::ser_flavors::Size;
 
 use crate::raft::store::Raft;
-use crate::raft::types::TypeConfig;
+use crate::raft::types::{LogId, TypeConfig, Vote};
 use crate::raft::wire::AppendResponse;
 use crate::storage::log::Log;
 use crate::storage::state::State;
@@ -28,6 +29,14 @@ use crate::storage::state::State;
 /// below the leader's response timeout.
 const PARTIAL_SUCCESS_DELAY: Duration = Duration::from_secs(1);
 const DISK_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Refuses the data of a leader whose log may contradict this node's committed entries.
+pub(crate) trait LeaderGuard {
+    async fn check_append(&self, request: &AppendEntriesRequest<TypeConfig>) -> io::Result<()>;
+
+    /// Checks a snapshot that ends with the entry `last`.
+    async fn check_snapshot(&self, vote: Vote, last: Option<LogId>) -> io::Result<()>;
+}
 
 /// Passes the leader's append requests to openraft.
 pub(crate) struct AppendHandler {
@@ -122,7 +131,7 @@ mod tests {
 
     use super::*;
     use crate::raft::testing::{DEADLINE, start};
-    use crate::raft::types::{Entry, NodeId, Payload, Vote, to_raft_log_id};
+    use crate::raft::types::{Entry, NodeId, Payload, to_raft_log_id};
     use crate::storage::{Position, Storage, StorageOptions};
 
     #[tokio::test(flavor = "multi_thread")]

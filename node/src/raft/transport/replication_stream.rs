@@ -22,7 +22,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout};
 
 use super::commit_delay::CommitDelay;
 use super::compaction::MinLogIndex;
-use super::intake::AppendHandler;
+use super::intake::{AppendHandler, LeaderGuard};
 use super::network::to_unreachable_error;
 use crate::memory;
 use crate::peers::frame::{self, FrameReader};
@@ -289,11 +289,12 @@ where
 }
 
 /// Serves the follower's end of the stream until the peer closes it. Passes the requests to openraft in the order of
-/// arrival, and responds in the same order.
+/// arrival, and responds in the same order. Fails as soon as `guard` refuses a request.
 pub(crate) async fn serve_append_stream(
     intake: &AppendHandler,
     stream: PeerStream,
     contact: &LeaderContact,
+    guard: &impl LeaderGuard,
 ) -> io::Result<()> {
     let (reader, mut writer) = stream.into_split();
     let mut reader = FrameReader::new(reader);
@@ -312,6 +313,7 @@ pub(crate) async fn serve_append_stream(
         tokio::select! {
             request = reader.next_frame::<AppendEntriesRequest<TypeConfig>>(), if has_capacity => {
                 let Some((number, request)) = request? else { return Ok(()) };
+                guard.check_append(&request).await?;
                 bytes_at_last_keepalive = 0;
                 let commit = request.leader_commit.map_or(0, |commit| commit.index);
                 let mut append =

@@ -19,6 +19,7 @@ use serde::{Deserialize, Serialize};
 use tokio::io::AsyncWriteExt;
 use tokio::sync::mpsc;
 
+use super::intake::LeaderGuard;
 use super::network::to_unreachable_error;
 use super::snapshot_space::{OfferResponse, SnapshotSpace};
 use crate::peers::frame::{self, FrameReader};
@@ -215,6 +216,7 @@ pub(crate) async fn receive_and_install_snapshot(
     raft: &Raft,
     state: &Arc<State>,
     room: &SnapshotSpace,
+    guard: &impl LeaderGuard,
     stream: PeerStream,
 ) -> io::Result<()> {
     let (reader, mut writer) = stream.into_split();
@@ -234,6 +236,8 @@ pub(crate) async fn receive_and_install_snapshot(
     if room.view.has_deleted_files() {
         return Err(io::Error::other(StateError::FilesDeleted));
     }
+    // Check this first, because the node may drop its state to make room for the snapshot.
+    guard.check_snapshot(vote, meta.last_log_id).await?;
 
     // Respond to an offer. If the snapshot doesn't fit, free disk space before the sender repeats the offer.
     if let Some(size) = size {

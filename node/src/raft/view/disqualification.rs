@@ -9,6 +9,8 @@ pub enum Disqualification {
     Duplicate(String),
     /// The node's disk was rolled back to an earlier state.
     RolledBack(String),
+    /// The node has committed entries that the leader lacks, because a majority of the disks was rolled back.
+    Diverged(String),
     /// The node's cluster was replaced by another cluster in a recovery or a restore.
     Replaced(String),
 }
@@ -23,7 +25,13 @@ impl fmt::Display for Disqualification {
             ),
             Self::RolledBack(why) => write!(
                 f,
-                "the data dir is an old copy ({why}): this node does not vote. Once another node leads, it \
+                "the data dir is an old copy ({why}): this node does not vote. Once the leader permits it, it \
+                 quarantines the data and rejoins as a new node"
+            ),
+            Self::Diverged(why) => write!(
+                f,
+                "the data dir holds writes that the cluster lacks ({why}), probably because other nodes were restored \
+                 from older copies: this node serves no data and does not vote. Once the leader permits it, it \
                  quarantines the data and rejoins as a new node"
             ),
             Self::Replaced(why) => write!(

@@ -3,13 +3,10 @@
 
 use std::collections::BTreeSet;
 
+use muster_doctor::RESTORED_DISKS_ADVICE;
 use uuid::Uuid;
 
 use super::disqualification::Disqualification;
-
-/// Tells the operator how to restart a cluster from old copies of its disks.
-pub(in crate::raft) const RESTART_FROM_OLD_DISKS_HINT: &str = "stop all nodes, delete the file `witness` in each \
-    data directory, and start them: the cluster continues with the older data";
 
 /// Whether this node may vote and campaign, and if not, why.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -31,9 +28,10 @@ pub struct Eligibility {
     pub(in crate::raft) membership_index: Option<u64>,
     /// Whether too few voters remain for a quorum without this node and the `disqualified_voters`.
     pub(in crate::raft) too_few_eligible_voters: bool,
-    /// Whether the disk was rolled back and the cluster has a leader without this node, so that its data can be
-    /// quarantined.
-    pub may_quarantine_data: bool,
+    /// The leader according to the peers' last responses. A disqualified node does not hear from the leader otherwise.
+    pub(crate) reported_leader: Option<Uuid>,
+    /// The highest term among the other voters that know their term to be current.
+    pub(in crate::raft) current_peer_term: Option<u64>,
     /// Whether the node was removed from the cluster.
     pub removed: bool,
 }
@@ -49,7 +47,8 @@ impl Default for Eligibility {
             newer_voters: None,
             membership_index: None,
             too_few_eligible_voters: false,
-            may_quarantine_data: false,
+            reported_leader: None,
+            current_peer_term: None,
             removed: false,
         }
     }
@@ -65,15 +64,22 @@ impl Eligibility {
     /// disqualified.
     pub fn disqualification_message(&self) -> Option<String> {
         let disqualification = self.disqualification.as_ref()?;
-        match disqualification {
-            Disqualification::RolledBack(why) if self.too_few_eligible_voters => Some(format!(
-                "the data dir is an old copy ({why}), and too few other voters are eligible to elect a leader. If \
-                 their disks are old copies too, {RESTART_FROM_OLD_DISKS_HINT}"
-            )),
-            Disqualification::RolledBack(_) | Disqualification::Duplicate(_) | Disqualification::Replaced(_) => {
-                Some(disqualification.to_string())
-            }
+        if self.needs_recovery() {
+            return Some(format!(
+                "{disqualification}. But too few voters are eligible to elect a leader. {RESTORED_DISKS_ADVICE}"
+            ));
         }
+        Some(disqualification.to_string())
+    }
+
+    /// Whether this node can only return to the cluster by rebuilding itself.
+    pub(crate) fn needs_rebuild(&self) -> bool {
+        matches!(self.disqualification, Some(Disqualification::RolledBack(_) | Disqualification::Diverged(_)))
+    }
+
+    /// Whether this node needs a rebuild, but no leader can be elected to permit it.
+    pub(in crate::raft) fn needs_recovery(&self) -> bool {
+        self.needs_rebuild() && self.too_few_eligible_voters
     }
 
     pub(in crate::raft) fn has_duplicate_id(&self) -> bool {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
@@ -101,6 +101,7 @@ pub(crate) struct LeaderContact {
     broken_peers: Mutex<BTreeSet<Uuid>>,
     stream_broke: Notify,
     commits: Mutex<CommitTimeline>,
+    is_term_current: AtomicBool,
 }
 
 impl LeaderContact {
@@ -114,6 +115,7 @@ impl LeaderContact {
             broken_peers: Mutex::default(),
             stream_broke: Notify::new(),
             commits: Mutex::default(),
+            is_term_current: AtomicBool::new(false),
         }
     }
 
@@ -184,8 +186,19 @@ impl LeaderContact {
         }
     }
 
+    /// Whether this node has followed a leader, led or skipped terms since it started. Until then, its term may come
+    /// from an old copy of its disk.
+    pub(crate) fn is_term_current(&self) -> bool {
+        self.is_term_current.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn record_term_is_current(&self) {
+        self.is_term_current.store(true, Ordering::Relaxed);
+    }
+
     /// Records the current commit index of the leader, which may be this node.
     pub(crate) fn record_commit_index(&self, index: u64) {
+        self.record_term_is_current();
         self.commits.lock().record_commit_index(Instant::now(), index);
     }
 

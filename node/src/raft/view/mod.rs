@@ -36,7 +36,7 @@ pub use self::metrics::{RaftMetrics, RaftRole};
 use self::round_trips::RoundTrips;
 use crate::clock::ClusterClock;
 use crate::members::member_list::MemberList;
-use crate::model::settings;
+use crate::model::{ReadError, settings};
 use crate::raft::store::Raft;
 use crate::storage::state::ApplyProgress;
 use crate::storage::{DiskState, Position};
@@ -140,6 +140,20 @@ impl ClusterView {
     /// Whether this node may vote.
     pub fn may_vote(&self) -> bool {
         self.eligibility.borrow().may_vote
+    }
+
+    /// Fails if the leader's log contradicts this node's copy of `/kv`.
+    pub(crate) fn check_not_diverged(&self) -> Result<(), ReadError> {
+        match &self.eligibility.borrow().disqualification {
+            Some(diverged @ Disqualification::Diverged(_)) => Err(ReadError::NotReady(diverged.to_string())),
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    /// Explains why this node's ring files are outdated, if they are. They must then not count toward a quorum.
+    pub(crate) fn outdated_ring_reason(&self) -> Option<String> {
+        let eligibility = self.eligibility.borrow();
+        if eligibility.needs_rebuild() { eligibility.disqualification.as_ref().map(ToString::to_string) } else { None }
     }
 
     /// Returns the term of this node's vote, which never decreases.

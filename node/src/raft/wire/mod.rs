@@ -19,6 +19,7 @@ use self::node_report::ProbeResponse;
 use crate::model::{AccessError, Author, LeaseId, Outcome, Write};
 use crate::peers::rpc::{Request, RpcClient};
 use crate::raft::types::{LogId, TypeConfig, Vote};
+use crate::storage::Position;
 
 /// The stream kind for log entries and heartbeats. The cluster library reserves the lower numbers.
 pub(crate) const APPEND_STREAM: u8 = 16;
@@ -60,6 +61,8 @@ pub(crate) enum Call {
     Retired,
     /// A health probe. If a log index is given, the peer also reports whether it has applied that index.
     Probe(Option<u64>),
+    /// Asks whether the peer's log continues the caller's committed entries. Only for peers of release 4.2 and later.
+    CompareLog(LogSample),
 }
 
 /// Sends [`Call`]s to other nodes.
@@ -82,6 +85,7 @@ impl Request for Call {
             | Self::Recall
             | Self::Retired
             | Self::Probe(_)
+            | Self::CompareLog(_)
             | Self::Lease(_) => true,
             // Never send these calls twice. Forwarded writes would be safe to repeat, but they are the usual reason why
             // a peer is slow to respond, so a repeat would add to its load.
@@ -244,6 +248,28 @@ pub(crate) struct PeerRecord {
     pub(crate) voters: Vec<Uuid>,
     /// Whether the caller was removed from the cluster.
     pub(crate) removed: bool,
+    /// The member's term, unless that may come from an old copy of its disk. Releases before 4.2 omit the field.
+    #[serde(deserialize_with = "crate::peers::frame::trailing")]
+    pub(crate) current_term: Option<u64>,
+}
+
+/// Identifies the history that a node's log belongs to.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct LogSample {
+    /// The last entry that the node has applied or knows to be committed.
+    pub(crate) committed: Position,
+    /// The checksums of a few entries from `committed` on, as far as the log has them.
+    pub(crate) checksums: Vec<(Position, u64)>,
+}
+
+/// How a log relates to a [`LogSample`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum LogComparison {
+    Continues,
+    /// The log lacks this entry of the sample, although a quorum has just confirmed its node as the leader.
+    Contradicts(Position),
+    /// The log may lack an entry, but its node is not a confirmed leader.
+    Unknown,
 }
 
 /// The response to a [`Call`].
@@ -278,6 +304,8 @@ pub(crate) enum Response {
     Retired,
     /// The response to `Probe`.
     Probe(Box<ProbeResponse>),
+    /// The response to `CompareLog`.
+    CompareLog(LogComparison),
 }
 
 /// Why a write or a read index was refused.
@@ -338,7 +366,6 @@ mod tests {
     use crate::raft::types::{
         Entry, Membership, Node, NodeId, Payload, SnapshotMeta, StoredMembership, to_raft_log_id,
     };
-    use crate::storage::Position;
 
     fn line(name: &str, value: &impl Serialize) -> String {
         let hex: String = postcard::to_stdvec(value).unwrap().iter().map(|byte| format!("{byte:02x}")).collect();

@@ -92,6 +92,7 @@ struct Progress {
     comparison: ComparisonStatus,
     repair: RepairStatus,
     quarantined_bytes: u64,
+    diverged_quarantines: Vec<String>,
 }
 
 impl Healer {

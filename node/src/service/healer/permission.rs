@@ -12,6 +12,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use muster_doctor::RESTORED_DISKS_ADVICE;
 use uuid::Uuid;
 
 use super::rebuild::{RebuildRefusal, RingFiles};
@@ -67,6 +68,8 @@ pub(super) enum WaitReason {
     RingQuorum(Blocker),
     /// These waiting nodes share slots, and none of them has intact ring files. Only an operator can accept the loss.
     RingMajorityLost(BTreeSet<Uuid>),
+    /// The same, but all their files are only outdated. A recovery keeps the writes that they took since the rollback.
+    RingMajorityOutdated,
     NoSpace {
         free_bytes: u64,
         needed_bytes: u64,
@@ -91,6 +94,9 @@ impl WaitReason {
                     names.join(" and ")
                 ))
             }
+            Self::RingMajorityOutdated => RebuildRefusal::Needed(format!(
+                "it shares slots of the ring with other nodes whose disks were restored. {RESTORED_DISKS_ADVICE}"
+            )),
             Self::NoSpace { free_bytes, needed_bytes } => RebuildRefusal::NoSpace { free_bytes, needed_bytes },
         }
     }
@@ -139,6 +145,11 @@ fn decide_about_slots(applicant: &Applicant, seen: &Observations) -> Result<bool
     match (applicant.ring, seen.health.ring_dependence_on(applicant.id, &not_intact)) {
         (Intact | Outdated | Lost, None) => Ok(false),
         (Intact, Some(Data(_))) if seen.can_keep_slots => Ok(true),
+        (Outdated, Some(Data(Blocker::Unhealthy(others))))
+            if others.keys().all(|id| seen.waiting.get(id) == Some(&Outdated)) =>
+        {
+            Err(WaitReason::RingMajorityOutdated)
+        }
         (Outdated | Lost, Some(Data(Blocker::Unhealthy(others))))
             if others.keys().all(|id| not_intact.contains(id)) =>
         {

@@ -1,4 +1,4 @@
-//! The last resort: a node quarantines its data and rejoins under a new identity, as it does after a disk rollback.
+//! The last resort: a node quarantines its data and rejoins under a new identity.
 //! Under its old identity, it would vote as if it still had the entries that it has acknowledged.
 //!
 //! The node needs the leader's permission, which the leader records in the log so that its successors know of it.
@@ -25,6 +25,7 @@ use crate::members::gossip::INCARNATION_FILE;
 use crate::members::quarantine;
 use crate::model::rebuild::{self, RebuildPermit};
 use crate::model::{Author, ClusterOperation, ClusterVersion, settings};
+use crate::raft::Disqualification;
 use crate::raft::health::ClusterHealth;
 use crate::storage::CorruptFile;
 
@@ -51,6 +52,8 @@ pub(crate) enum RingFiles {
 pub struct RebuildCause {
     pub(crate) reason: String,
     pub(crate) ring: RingFiles,
+    /// Whether the data holds committed writes that the cluster lacks.
+    pub(crate) has_lost_writes: bool,
 }
 
 impl RebuildCause {
@@ -58,7 +61,23 @@ impl RebuildCause {
     pub(crate) fn from_files<'a>(mut files: impl Iterator<Item = &'a CorruptFile>) -> Option<Self> {
         let first = files.next()?;
         let ring = if first.in_ring || files.any(|file| file.in_ring) { RingFiles::Lost } else { RingFiles::Intact };
-        Some(Self { reason: format!("{}: {}", first.path, first.reason), ring })
+        Some(Self { reason: format!("{}: {}", first.path, first.reason), ring, has_lost_writes: false })
+    }
+
+    /// Returns the cause for rebuilding a node that must not vote, or `None` if a rebuild would not help.
+    pub(super) fn from_disqualification(disqualification: &Disqualification) -> Option<Self> {
+        let (reason, has_lost_writes) = match disqualification {
+            Disqualification::RolledBack(why) => (format!("its disk is an old copy: {why}"), false),
+            Disqualification::Diverged(why) => (format!("its disk holds writes that the cluster lacks: {why}"), true),
+            Disqualification::Duplicate(_) | Disqualification::Replaced(_) => return None,
+        };
+        // A diverged node was probably restored too, and may have used ring layouts that the cluster has lost.
+        Some(Self { reason, ring: RingFiles::Outdated, has_lost_writes })
+    }
+
+    /// Whether the cause is a rollback of this node's disk or of other disks, rather than corruption.
+    pub fn is_rollback(&self) -> bool {
+        self.ring == RingFiles::Outdated
     }
 
     /// Quarantines the data in `dir`, so that the node starts as a new one. The caller must hold the lock on `dir`, and
@@ -67,7 +86,10 @@ impl RebuildCause {
     /// # Errors
     /// Fails if a file cannot be moved. The next start moves the remaining files.
     pub fn quarantine(&self, dir: &Path) -> io::Result<()> {
-        if self.ring == RingFiles::Outdated {
+        if self.has_lost_writes {
+            return quarantine::quarantine_diverged_data(dir);
+        }
+        if self.is_rollback() {
             return quarantine::quarantine_data_dir(dir);
         }
         quarantine::quarantine_corrupt_data(dir, self.ring == RingFiles::Lost)?;
@@ -153,6 +175,12 @@ pub(crate) enum RebuildRefusal {
 }
 
 impl RebuildRefusal {
+    /// Whether two refusals differ at most in details that keep changing, and are not worth another log line.
+    pub(super) fn is_like(&self, other: &Self) -> bool {
+        let without_numbers = |refusal: &Self| refusal.to_string().replace(|c: char| c.is_ascii_digit(), "");
+        without_numbers(self) == without_numbers(other)
+    }
+
     /// Whether an operator should replace the node. The other refusals protect data, and must not be bypassed.
     pub(super) fn needs_operator(&self) -> bool {
         matches!(self, Self::TurnedOff | Self::TooSoon | Self::NoSpace { .. })
@@ -171,16 +199,16 @@ pub(super) struct RefusedRebuild {
 impl Healer {
     /// Asks the leader whether this node may rebuild itself.
     pub(super) async fn ask_for_rebuild(&self, cause: &RebuildCause) -> Result<(), RebuildRefusal> {
-        self.ask_node_for_rebuild(self.view.leader().ok_or(RebuildRefusal::NoLeader)?, cause).await
-    }
-
-    /// Like [`Self::ask_for_rebuild`], for a caller that knows the leader.
-    pub(super) async fn ask_node_for_rebuild(&self, leader: Uuid, cause: &RebuildCause) -> Result<(), RebuildRefusal> {
+        let reported_leader = self.replication.guard.eligibility().borrow().reported_leader;
+        let leader = if cause.is_rollback() { reported_leader } else { self.view.leader() };
+        let leader = leader.ok_or(RebuildRefusal::NoLeader)?;
         let free_bytes = self.storage.subscribe_disk_state().borrow().free_bytes;
         let mut request = RebuildRequest::new(&self.context.flags, Some(self.view.me()), true, cause, free_bytes);
         // A corrupt disk may also be an old copy, unless the rollback guard has confirmed it.
         request.details.is_outdated |= !self.view.may_vote();
         match self.call(leader, HealerCall::Rebuild(request), DECISION_TIMEOUT).await {
+            // The node was removed after the copy of its disk was made, so it needs no permission.
+            HealerResponse::Rebuild(Err(RebuildRefusal::NotAMember)) if cause.is_rollback() => Ok(()),
             HealerResponse::Rebuild(decision) => decision,
             _ => Err(RebuildRefusal::NoLeader),
         }

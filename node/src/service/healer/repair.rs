@@ -69,9 +69,10 @@ impl Healer {
 
             let remaining = self.storage.corrupt_files();
             let mut rebuild_blocker = None;
-            if let Some(cause) =
-                RebuildCause::from_files(remaining.iter().filter(|file| file.remedy == Remedy::Rebuild))
-            {
+            let disqualification = self.replication.guard.eligibility().borrow().disqualification.clone();
+            let rollback = disqualification.as_ref().and_then(RebuildCause::from_disqualification);
+            let corruption = RebuildCause::from_files(remaining.iter().filter(|file| file.remedy == Remedy::Rebuild));
+            if let Some(cause) = rollback.or(corruption) {
                 match self.ask_for_rebuild(&cause).await {
                     Ok(()) => return cause,
                     Err(refusal) => rebuild_blocker = Some(refusal),
@@ -79,7 +80,9 @@ impl Healer {
             }
             {
                 let status = &mut self.progress.lock().repair;
-                if let (None, Some(reason)) = (&status.rebuild_blocker, &rebuild_blocker) {
+                if let Some(reason) = &rebuild_blocker
+                    && status.rebuild_blocker.as_ref().is_none_or(|old| !old.is_like(reason))
+                {
                     log::warn!(event = "rebuild_refused", reason:%; "this node cannot rebuild itself yet: {reason}");
                 }
                 (status.rebuild_blocker, status.is_running) = (rebuild_blocker, false);

@@ -174,6 +174,7 @@ impl Healer {
             has_deleted_files: self.storage.has_deleted_files(),
             waiting_rebuilds: self.waiting_rebuilds(),
             quarantined_bytes: progress.quarantined_bytes,
+            diverged_quarantines: progress.diverged_quarantines.clone(),
         }
     }
 
@@ -216,8 +217,12 @@ impl Healer {
     pub(super) async fn measure_quarantine(&self) -> Infallible {
         loop {
             let dir = self.context.flags.data_dir.clone();
-            if let Ok(bytes) = self.with_storage(move |_| Ok(quarantine::quarantined_bytes(&dir))).await {
-                self.progress.lock().quarantined_bytes = bytes;
+            let measure =
+                move |_: &_| Ok((quarantine::quarantined_bytes(&dir), quarantine::diverged_quarantines(&dir)));
+            if let Ok((bytes, diverged)) = self.with_storage(measure).await {
+                let mut progress = self.progress.lock();
+                progress.quarantined_bytes = bytes;
+                progress.diverged_quarantines = diverged;
             }
             tokio::time::sleep(MEASURE_INTERVAL).await;
         }

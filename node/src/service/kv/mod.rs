@@ -147,10 +147,11 @@ impl Keyspace {
     }
 
     /// Returns an error if this node has never caught up with the cluster, because every key would appear to be
-    /// missing. Also fails while the node has dropped its state to make room for a snapshot. Otherwise the node may
-    /// serve local reads, no matter how long it was down.
+    /// missing. Also fails while the node has dropped its state to make room for a snapshot, and if it has diverged
+    /// from the leader. Otherwise the node may serve local reads, no matter how long it was down.
     pub fn check_has_data(&self) -> Result<(), ReadError> {
         self.state.check_not_dropped()?;
+        self.view.check_not_diverged()?;
         if self.had_data || self.reads.has_caught_up() || self.view.is_active_leader() {
             return Ok(());
         }

@@ -189,6 +189,7 @@ impl Keyspace {
     /// a new index.
     pub async fn ensure_linearizable(&self, deadline: Instant) -> Result<(), ReadError> {
         self.state.check_not_dropped()?;
+        self.view.check_not_diverged()?;
         let point = self.call_leader_with_retries(deadline, || self.reads.get_read_index()).await?;
         tokio::select! {
             // Poll `wait_for_read_index` first, because the entry is usually applied already.

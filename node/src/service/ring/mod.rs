@@ -29,11 +29,11 @@ mod wire;
 
 use std::time::Duration;
 
+#[cfg(simulated)]
+pub use crate::model::BrokenRule;
 pub(crate) use requests::list::KeyPage;
 pub(crate) use requests::scan::RingScan;
 pub(crate) use service::{Ring, RunningRing};
-#[cfg(simulated)]
-pub use simulated::BrokenRule;
 #[cfg(simulated)]
 pub use simulated::SimulatedRing;
 pub(crate) use wire::{KeyState, RING_STREAM, RingChange, RingError, RingRequest};

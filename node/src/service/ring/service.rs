@@ -114,7 +114,13 @@ impl Ring {
     pub(crate) async fn execute_request(&self, request: RingRequest) -> Result<KeyState, RingError> {
         let _phase = trace::enter_phase(Phase::RingOwners);
         self.wait_for_clock_check(request.timeout).await;
+        self.check_not_outdated()?;
         self.coordinator.execute_request(request).await
+    }
+
+    /// Fails if this node's disk was rolled back, so that it may lack writes that it has acknowledged.
+    fn check_not_outdated(&self) -> Result<(), RingError> {
+        self.shared.view.outdated_ring_reason().map_or(Ok(()), |why| Err(RingError::NotReady(why)))
     }
 
     /// Returns the cluster's time, as a timestamp.
@@ -158,6 +164,7 @@ impl Ring {
         limit: usize,
     ) -> Result<KeyPage, RingError> {
         let _phase = trace::enter_phase(Phase::RingOwners);
+        self.check_not_outdated()?;
         self.planner.fetch_layout_if_unknown().await?;
         Ok(list::list_keys(&self.shared, &self.coordinator, prefix, after, limit).await)
     }
@@ -165,6 +172,9 @@ impl Ring {
     /// Starts a scan of all records. Unless `allow_stale` is set, fails immediately if a slot is known to lack a
     /// quorum.
     pub(crate) async fn start_scan(&self, allow_stale: bool) -> Result<RingScan, RingError> {
+        if !allow_stale {
+            self.check_not_outdated()?;
+        }
         // Checking whether the ring exists needs a leader. With `allow_stale`, skip the check if there is no leader.
         if !allow_stale || self.shared.view.leader().is_some() {
             self.planner.fetch_layout_if_unknown().await?;
@@ -189,6 +199,8 @@ impl Ring {
     async fn handle_call(&self, call: RingCall) -> RingResponse {
         let response = match call {
             RingCall::Ping => Ok(RingResponse::Pong),
+            RingCall::Forward(..) if let Err(error) = self.check_not_outdated() => Ok(RingResponse::Done(Err(error))),
+            _ if let Err(error) = self.check_not_outdated() => Ok(RingResponse::Failed(error.to_string())),
             RingCall::Read { epoch, key, attempt, votes, digest } => {
                 self.shared.replica.handle_read_request(epoch, &key, attempt, votes, digest).await
             }

@@ -1,6 +1,5 @@
-//! Simulation support: the ring keyspace without HTTP, and deliberate bugs that prove that the tests can detect them.
+//! Simulation support: the ring keyspace without HTTP.
 
-use std::cell::Cell;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,46 +12,6 @@ use tokio::sync::watch;
 use super::service::Ring;
 use super::wire::{RingChange, RingError, RingRequest};
 use crate::storage::ring::{KeyDigests, xor_key_digests};
-
-thread_local! {
-    static BROKEN: Cell<Option<BrokenRule>> = const { Cell::new(None) };
-}
-
-/// A defect that a test must notice.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum BrokenRule {
-    /// A read skips read repair: it does not write its result back to the owners that lack the record.
-    NoWriteBack,
-    /// A new owner copies a slot from one owner instead of a majority.
-    FillsFromOne,
-    /// An owner removes all tombstones, without waiting for the horizon.
-    NoHorizon,
-    /// An owner accepts a delayed copy of a record that is older than the tombstone horizon.
-    TakesLateCopies,
-    /// The leader begins a move without checking that a quorum of the next owners can serve the slot.
-    MovesToLaggingNodes,
-    /// The leader refuses a rebuild whenever the ring needs the node, even if its ring files are intact.
-    IntactFilesCountAsLost,
-}
-
-impl BrokenRule {
-    /// Runs a scenario in which every node on this thread has the defect.
-    pub fn run_with_defect<T>(self, scene: impl FnOnce() -> T) -> T {
-        BROKEN.set(Some(self));
-        let result = scene();
-        BROKEN.set(None);
-        result
-    }
-
-    pub(crate) fn is_active(self) -> bool {
-        BROKEN.get() == Some(self)
-    }
-
-    /// Returns `wrong` if the nodes have this defect, and `right` otherwise.
-    pub(super) fn pick_right_or_wrong<T>(self, right: T, wrong: T) -> T {
-        if self.is_active() { wrong } else { right }
-    }
-}
 
 /// The ring keyspace of a node.
 #[derive(Debug, Clone)]

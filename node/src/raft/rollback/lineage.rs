@@ -1,0 +1,258 @@
+//! Checks that a leader's log continues the entries that this node knows to be committed.
+//!
+//! ```text
+//!   n1, n2 (restored from older copies)   a b | x y z      the leader's log
+//!   n3                                    a b | c d        committed before the restore: n3 has diverged
+//! ```
+//!
+//! Raft guarantees that every leader has all committed entries, but only if no majority has lost data. openraft relies
+//! on that guarantee: n3 would keep the effects of `c` and `d`, and never apply `x` and `y`.
+//!
+//! - Each request of a leader is checked against the last committed entry before openraft sees it.
+//! - After a start, after a gap in the terms, and before a snapshot, the node also sends the leader a [`LogSample`]. Its
+//!   checksums tell entries apart even if a term was used twice.
+//! - A history can only fork where the term jumps (`election/term_jump.rs`). Leaders record these places in the
+//!   replicated state, so that they can still compare a sample after they have purged their log.
+//! - A deposed leader may lack committed entries, which proves nothing about this node.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep};
+use uuid::Uuid;
+
+use crate::model::{ClusterOperation, ClusterVersion, settings};
+use crate::raft::election::term_jump::MIN_TERM_JUMP;
+use crate::raft::keyspace::proposer::Proposer;
+use crate::raft::keyspace::read_index::ReadIndex;
+use crate::raft::store::log_store::LogStore;
+use crate::raft::types::{LogId, Vote, to_log_position};
+use crate::raft::view::ClusterView;
+use crate::raft::wire::{Call, LogComparison, LogSample, RaftRpcClient, Response, VoteRequest};
+use crate::storage::Position;
+
+/// The timeout for a comparison, for which the leader may have to confirm its leadership.
+const CALL_TIMEOUT: Duration = Duration::from_secs(2);
+/// The pause after a failure to record the jumps of the term.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The most entries in [`TermJumps`]. A node must have missed half as many restarts of the cluster to need an older one.
+const MAX_RECORDED_ENTRIES: usize = 64;
+
+/// Why this node must not follow a leader.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub(in crate::raft) enum LineageError {
+    #[error("the leader's log contradicts entry {} of term {}", .0.index, .0.term)]
+    Contradicted(Position),
+    #[error("the leader has not confirmed that it has this node's committed entries")]
+    Unconfirmed,
+}
+
+/// The value of the setting [`settings::TERM_JUMPS`].
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct TermJumps {
+    /// A restored cluster may inherit the setting, but has a log of its own.
+    cluster_id: Option<Uuid>,
+    /// The last entry before each jump, and the first entry after it.
+    entries: BTreeSet<Position>,
+}
+
+/// Compares this node's log with the logs of leaders and candidates.
+pub(in crate::raft) struct Lineage {
+    view: Arc<ClusterView>,
+    log: LogStore,
+    calls: RaftRpcClient,
+    reads: ReadIndex,
+    /// The highest term whose leader has passed the check since this node started, or 0.
+    checked_term: AtomicU64,
+}
+
+impl Lineage {
+    pub(in crate::raft) fn new(view: Arc<ClusterView>, log: LogStore, calls: RaftRpcClient, reads: ReadIndex) -> Self {
+        Self { view, log, calls, reads, checked_term: AtomicU64::new(0) }
+    }
+
+    /// Checks a request of the leader with `vote`. `named` are the entries of the leader's log that the request names.
+    pub(super) async fn check_request(&self, vote: Vote, named: &[LogId]) -> Result<(), LineageError> {
+        let term = vote.leader_id.term;
+        // Read the vote last, so that it is at least as new as the leader that has committed the entry.
+        if let Some(committed) = self.log.last_committed()
+            && named.iter().any(|id| contradict(to_log_position(*id), committed))
+            && term >= self.log.saved_term()
+        {
+            return Err(LineageError::Contradicted(committed));
+        }
+        // An ordinary failover leads to the next term, and should not cost another round trip.
+        let checked = self.checked_term.load(Ordering::Relaxed);
+        if checked == 0 || term.saturating_sub(checked) > 1 {
+            self.compare_with(vote.leader_id.voted_for.0).await?;
+        }
+        self.checked_term.fetch_max(term, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Whether this node may vote for a candidate. Raft prefers the log with the later term, but that term may belong to
+    /// a history that the cluster has lost.
+    pub(in crate::raft) async fn may_vote_for(&self, request: &VoteRequest) -> bool {
+        let (Some(committed), Some(last)) = (self.log.last_committed(), request.last_log_id) else { return true };
+        last.leader_id.term <= committed.term || self.compare_with(request.vote.leader_id.voted_for.0).await.is_ok()
+    }
+
+    /// Asks `peer` whether its log continues this node's committed entries.
+    pub(super) async fn compare_with(&self, peer: Uuid) -> Result<(), LineageError> {
+        let Some(committed) = self.log.last_committed() else { return Ok(()) };
+        if self.view.member_list().members.get(&peer).is_some_and(|it| it.metadata.version < ClusterVersion::V4_2) {
+            return Ok(());
+        }
+        let sample = LogSample { committed, checksums: self.log.read_checksums(committed.index).await };
+        let timeout = CALL_TIMEOUT.max(self.view.expected_response_delay());
+        match self.calls.call(peer, Call::CompareLog(sample), timeout).await {
+            Ok(Response::CompareLog(LogComparison::Continues)) => Ok(()),
+            Ok(Response::CompareLog(LogComparison::Contradicts(entry))) => Err(LineageError::Contradicted(entry)),
+            Ok(_) | Err(_) => Err(LineageError::Unconfirmed),
+        }
+    }
+
+    /// Compares a peer's sample with this node's log.
+    pub(in crate::raft) async fn handle_sample(&self, sample: &LogSample) -> LogComparison {
+        if self.compare_with_own_log(sample).await == LogComparison::Continues {
+            return LogComparison::Continues;
+        }
+        // Only a leader that a quorum confirms after the sample was taken must have all of its committed entries.
+        if !self.view.may_vote() || self.reads.get_read_index_as_leader().await.is_err() {
+            return LogComparison::Unknown;
+        }
+        self.compare_with_own_log(sample).await
+    }
+
+    async fn compare_with_own_log(&self, sample: &LogSample) -> LogComparison {
+        let index = sample.committed.index;
+        let ids = self.view.raft.with_raft_state(move |state| {
+            [state.log_ids.purged().copied(), state.log_ids.get(index), state.log_ids.last().copied()]
+        });
+        let Ok(ids) = ids.await else { return LogComparison::Unknown };
+        let mut known = self.recorded_jumps().entries;
+        known.extend(ids.into_iter().flatten().map(to_log_position));
+        compare_sample(sample, &known, &self.log.read_checksums(index).await)
+    }
+
+    /// Records the jumps of the term while this node leads. Runs until Raft stops.
+    pub(in crate::raft) async fn record_term_jumps(self: Arc<Self>, proposer: Proposer) {
+        let mut leadership = self.view.subscribe_leadership();
+        let mut recorded_term = 0;
+        loop {
+            let elected = leadership.wait_for(|now| now.leader == Some(self.view.me()) && now.term > recorded_term);
+            let Ok(term) = elected.await.map(|now| now.term) else { return };
+            let Ok(ids) = self.view.raft.with_raft_state(|state| state.log_ids.clone()).await else { return };
+            let [first, last] = [ids.purged(), ids.last()].map(|id| id.map_or(0, |id| id.index));
+            let recorded = self.recorded_jumps();
+            let mut jumps = recorded.clone();
+            jumps.entries.extend(find_jumps(first, last, &|index| ids.get(index).map(to_log_position)));
+            while jumps.entries.len() > MAX_RECORDED_ENTRIES {
+                jumps.entries.pop_first();
+            }
+            let value = serde_json::json!(jumps).to_string();
+            let writes = vec![ClusterOperation::Configure { name: settings::TERM_JUMPS.to_owned(), value }.into()];
+            if jumps == recorded || proposer.propose_as_leader(writes, Instant::now() + CALL_TIMEOUT).await.is_ok() {
+                recorded_term = term;
+            } else {
+                sleep(RETRY_DELAY).await;
+            }
+        }
+    }
+
+    fn recorded_jumps(&self) -> TermJumps {
+        let cluster_id = self.view.cluster_id();
+        let configuration = self.view.configuration.borrow();
+        match configuration.get(settings::TERM_JUMPS).map(|value| serde_json::from_str::<TermJumps>(value)) {
+            Some(Ok(jumps)) if jumps.cluster_id == cluster_id => jumps,
+            Some(_) | None => TermJumps { cluster_id, entries: BTreeSet::new() },
+        }
+    }
+}
+
+/// Whether no log can contain both entries. Along a log, the term never decreases.
+fn contradict(one: Position, other: Position) -> bool {
+    (one.index <= other.index && one.term > other.term) || (one.index >= other.index && one.term < other.term)
+}
+
+/// Compares a sample with a log. `known` are entries that this log has or has purged, including its last entry.
+fn compare_sample(sample: &LogSample, known: &BTreeSet<Position>, checksums: &[(Position, u64)]) -> LogComparison {
+    let committed = sample.committed;
+    if known.iter().all(|own| own.index < committed.index) || known.iter().any(|own| contradict(*own, committed)) {
+        return LogComparison::Contradicts(committed);
+    }
+    // Uncommitted entries count too, because Raft never replaces an entry that has the right term and index.
+    for (position, checksum) in checksums {
+        if sample.checksums.iter().any(|(at, theirs)| at == position && theirs != checksum) {
+            return LogComparison::Contradicts(*position);
+        }
+    }
+    LogComparison::Continues
+}
+
+/// Returns the entries on both sides of each jump of the term between two indexes of a log.
+fn find_jumps(first: u64, last: u64, entry_at: &impl Fn(u64) -> Option<Position>) -> Vec<Position> {
+    let (Some(before), Some(after)) = (entry_at(first), entry_at(last)) else { return Vec::new() };
+    if after.term.saturating_sub(before.term) < MIN_TERM_JUMP {
+        return Vec::new();
+    }
+    if last - first == 1 {
+        return vec![before, after];
+    }
+    let middle = first.midpoint(last);
+    [find_jumps(first, middle, entry_at), find_jumps(middle, last, entry_at)].concat()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at((term, index): (u64, u64)) -> Position {
+        Position { term, index }
+    }
+
+    #[test]
+    fn a_log_must_contain_the_committed_entry() {
+        let sample = LogSample { committed: at((4, 100)), checksums: Vec::new() };
+        for (case, known, continues) in [
+            ("the same log", &[(4, 100)][..], true),
+            ("a longer log", &[(4, 100), (6, 300)], true),
+            ("an empty log", &[], false),
+            ("a shorter log", &[(4, 99)], false),
+            ("a later term at that index", &[(5, 100), (5, 300)], false),
+            ("an earlier term at that index", &[(3, 100), (5, 300)], false),
+            ("purged, without a jump", &[(6, 200), (6, 300)], true),
+            ("purged, with a jump after the entry", &[(4, 100), (9_000, 101), (9_000, 300)], true),
+            ("purged, with a jump before the entry", &[(4, 99), (9_000, 100), (9_000, 300)], false),
+            ("purged, with a jump over the entry's term", &[(3, 120), (9_000, 121), (9_000, 300)], false),
+        ] {
+            let comparison = compare_sample(&sample, &known.iter().copied().map(at).collect(), &[]);
+            assert_eq!(comparison == LogComparison::Continues, continues, "{case}");
+        }
+    }
+
+    #[test]
+    fn equal_terms_and_indexes_do_not_prove_equal_entries() {
+        let [committed, next, replacement] = [(4, 100), (4, 101), (5, 101)].map(at);
+        let sample = LogSample { committed, checksums: vec![(committed, 1), (next, 2)] };
+        for (checksums, expected) in [
+            ([(committed, 1), (next, 2)], LogComparison::Continues),
+            ([(committed, 1), (replacement, 9)], LogComparison::Continues),
+            ([(committed, 9), (next, 2)], LogComparison::Contradicts(committed)),
+            ([(committed, 1), (next, 9)], LogComparison::Contradicts(next)),
+        ] {
+            assert_eq!(compare_sample(&sample, &checksums.map(|(at, _)| at).into(), &checksums), expected);
+        }
+    }
+
+    #[test]
+    fn ordinary_elections_are_not_recorded() {
+        let terms = [0, 1, 1, 3, 5_000, 5_001, 5_001, 9_000];
+        let entry_at = |index| Some(at((terms[index as usize], index)));
+        assert_eq!(find_jumps(0, 7, &entry_at), [(3, 3), (5_000, 4), (5_001, 6), (9_000, 7)].map(at));
+        assert_eq!(find_jumps(4, 6, &entry_at), []);
+    }
+}
