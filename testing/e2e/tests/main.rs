@@ -31,6 +31,7 @@ mod hostile;
 mod keys;
 mod limits;
 mod lost_files;
+mod machine_snapshots;
 mod manual;
 mod membership;
 mod memory;

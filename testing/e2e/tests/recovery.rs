@@ -20,7 +20,7 @@ use uuid::Uuid;
 /// 60 s for several restarts, followed by a change of the voters.
 const LATER: Duration = Duration::from_secs(60);
 
-async fn recover(dir: &Path, more: &[&str]) -> CommandOutput {
+pub(crate) async fn recover(dir: &Path, more: &[&str]) -> CommandOutput {
     let dir = dir.display().to_string();
     run("muster-node", &[&["recover", "--data-dir", &dir], more].concat(), b"").await
 }
@@ -46,7 +46,7 @@ async fn gives_way(cluster: &Cluster, node: usize, to: Uuid) {
 }
 
 /// The last log entry and its term, as reported by `muster-node recover`.
-fn ends_with(said: &CommandOutput) -> (u64, u64) {
+pub(crate) fn ends_with(said: &CommandOutput) -> (u64, u64) {
     let line = said.out.lines().find(|line| line.trim_start().starts_with("log ")).unwrap();
     let words: Vec<&str> = line.split([' ', ';']).collect();
     let after = |word| words[words.iter().position(|w| *w == word).unwrap() + 1].parse().unwrap();

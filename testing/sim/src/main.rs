@@ -50,6 +50,9 @@ mod simulated {
         /// With --operator: restore backups on one node, on all nodes, and next to the live cluster
         #[arg(long, requires = "operator", conflicts_with = "believing")]
         restoring: bool,
+        /// With --operator: roll all disks back to different moments
+        #[arg(long, requires = "operator", conflicts_with_all = ["believing", "restoring"])]
+        rolling_back: bool,
         /// Give every seed an archive, instead of half of them
         #[arg(long, conflicts_with = "operator")]
         archive: bool,
@@ -88,6 +91,7 @@ mod simulated {
                     let kind = match arguments {
                         Arguments { believing: true, .. } => " --operator --believing",
                         Arguments { restoring: true, .. } => " --operator --restoring",
+                        Arguments { rolling_back: true, .. } => " --operator --rolling-back",
                         Arguments { operator: true, .. } => " --operator",
                         Arguments { archive: true, .. } => " --archive",
                         _ => "",
@@ -136,6 +140,7 @@ mod simulated {
         let result = match arguments {
             Arguments { believing: true, .. } => operator::run_under_faults(seed, signals),
             Arguments { restoring: true, .. } => operator::run_with_restores(seed),
+            Arguments { rolling_back: true, .. } => operator::run_with_rollbacks(seed),
             _ => operator::run(seed, signals),
         };
         match &result {

@@ -11,6 +11,7 @@ mod lost_majority;
 mod operator;
 mod read_index;
 mod ring;
+mod rollbacks;
 mod seeds;
 mod sleeper;
 mod slow_disks;

@@ -5,6 +5,7 @@
 
 mod faults;
 mod restores;
+mod rollbacks;
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
@@ -19,6 +20,7 @@ use uuid::Uuid;
 
 pub use self::faults::run_under_faults;
 pub use self::restores::{run_with_isolated_restores, run_with_restores};
+pub use self::rollbacks::{Rollback, run_with_rollbacks};
 use crate::cluster::Cluster;
 use crate::ring::RingClient;
 use crate::scene::{ask, spawn, spawn_on};
