@@ -142,7 +142,7 @@ impl Identity {
     /// Reads the identity in `dir` without changing anything. Also returns whether the file has a checksum.
     pub(crate) fn read(dir: &Path) -> Result<(Self, bool), IdentityError> {
         let path = dir.join(FILE);
-        let text = match std::fs::read(&path) {
+        let text = match crate::storage::media::read_file(&path) {
             Ok(text) => text,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Err(IdentityError::Missing { path }),
             Err(cause) => return Err(IdentityError::Io { path, cause }),

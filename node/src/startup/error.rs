@@ -163,7 +163,7 @@ impl StartError {
         let proven = files.iter().filter(|file| !file.in_ring).filter(|file| match file.remedy {
             Remedy::Rebuild => true,
             Remedy::FetchValue => storage.state().is_stopped_by_corruption(),
-            Remedy::DropHistory(_) | Remedy::None => false,
+            Remedy::DropHistory(_) | Remedy::PurgeLog(_) | Remedy::None => false,
         });
         match RebuildCause::from_files(proven) {
             Some(cause) => Self::Corrupt(Box::new(self), cause),

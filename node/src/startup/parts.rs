@@ -345,7 +345,10 @@ impl NodeParts {
 /// Reads this node's last gossip incarnation, or 0 if there is none.
 pub(super) fn read_last_incarnation(dir: &Path) -> Result<u64, StartError> {
     let path = dir.join(INCARNATION_FILE);
-    let stamp = TimestampFile::new(path.clone()).load().map_err(|cause| StartError::Incarnation { path, cause })?;
+    let stamp = TimestampFile::new(path.clone()).load().map_err(|cause| {
+        let cause = crate::storage::media::find_bad_block(&path).unwrap_or(cause);
+        StartError::Incarnation { path, cause }
+    })?;
     Ok(stamp.to_bits())
 }
 

@@ -8,9 +8,9 @@
 //! - A *corruption mark* records one such finding. Each engine saves its marks in its own directory, so installing a
 //!   snapshot deletes them along with the corrupt files, and a quarantine moves them.
 //! - A write-ahead log keeps its corruption marks only in memory, because the node verifies the whole log at startup
-//!   and refuses to start if it is corrupt.
-//! - Only wrong content, a short file or a missing file sets a corruption mark. Other I/O errors neither set nor clear
-//!   a mark.
+//!   and never opens a corrupt one.
+//! - Only wrong content, a [bad block](super::media), a short file or a missing file sets a corruption mark. Other I/O
+//!   errors neither set nor clear a mark.
 //! - A file is deleted only after its last reader has finished, so a reader that races with a compaction never finds it
 //!   missing.
 
@@ -22,7 +22,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::state::{RepairQueue, StateError};
-use super::{OpenError, json_file};
+use super::{OpenError, json_file, media};
 
 /// The advice to the operator in errors about corrupt data that a running node has found.
 pub(super) const ASK_DOCTOR: &str =
@@ -59,6 +59,8 @@ pub enum Remedy {
     FetchValue,
     /// Drop the history up to the end of the segment at this address.
     DropHistory(u64),
+    /// Purge the log up to the entry with this index.
+    PurgeLog(u64),
     /// Quarantine the data, and join as a new node.
     Rebuild,
     /// Change nothing, because it is not proven which data is wrong.
@@ -85,6 +87,12 @@ pub(super) enum CorruptData {
     HistorySegment {
         address: u64,
     },
+    /// Records in a segment of a log. No entry after `last_index` is affected.
+    LogEntries {
+        reuse_count: u64,
+        last_index: u64,
+    },
+    /// A segment of a log that is missing.
     LogRecord {
         #[serde(rename = "generation")]
         reuse_count: u64,
@@ -103,6 +111,7 @@ impl CorruptData {
         match self {
             Self::Value { .. } => Remedy::FetchValue,
             Self::HistorySegment { address } => Remedy::DropHistory(address),
+            Self::LogEntries { last_index, .. } => Remedy::PurgeLog(last_index),
             Self::Table { .. } | Self::LogRecord { .. } | Self::Metadata | Self::Diverged => Remedy::Rebuild,
             Self::AnyTable | Self::Disputed => Remedy::None,
         }
@@ -166,7 +175,7 @@ impl CorruptionMarks {
     /// When the file exists, but an I/O error prevents reading it.
     pub(super) fn open(dir: &Path) -> io::Result<Self> {
         let path = dir.join(MARKS_FILE);
-        let marks = match std::fs::read(&path) {
+        let marks = match media::read_file(&path) {
             Ok(text) => parse_marks_file(&text).unwrap_or_else(|error| {
                 log::warn!(
                     path:% = path.display(), error:%;
@@ -259,9 +268,9 @@ impl CorruptionMarks {
         self.recheck_all(|subject| if is_resolved(subject) { RecheckResult::Clear } else { RecheckResult::Keep });
     }
 
-    /// Converts the error of a read, and marks `subject` if the error shows that the file is missing or truncated.
+    /// Converts the error of a read, and marks `subject` if the error proves corruption.
     pub(super) fn classify_read_error(&self, subject: CorruptData, path: &Path, error: io::Error) -> StateError {
-        match missing_or_truncated_reason(&error) {
+        match corruption_reason(&error) {
             Some(reason) => self.record_corruption(subject, path, reason),
             None => OpenError::io("read", path, error).into(),
         }
@@ -307,13 +316,13 @@ pub(super) fn corrupt_file_error(path: &Path, reason: &str) -> StateError {
     StateError::CorruptFile { path: path.to_owned(), reason: reason.to_owned() }
 }
 
-/// Returns a description if a read error shows that the file is missing or truncated. Returns `None` for other errors,
-/// which may be transient.
-pub(super) fn missing_or_truncated_reason(error: &io::Error) -> Option<&'static str> {
+/// Returns a description if a read error shows that the file is missing, is truncated or has a bad block. Returns `None`
+/// for other errors, which may be transient.
+pub(super) fn corruption_reason(error: &io::Error) -> Option<&'static str> {
     match error.kind() {
         ErrorKind::NotFound => Some("the file is missing"),
         ErrorKind::UnexpectedEof => Some("the file is truncated"),
-        _ => None,
+        _ => media::bad_block_offset(error).map(|_| media::UNREADABLE),
     }
 }
 

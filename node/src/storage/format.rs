@@ -67,7 +67,7 @@ pub(super) fn read_format(dir: &Path) -> Result<Option<FormatFile>, OpenError> {
         format: u16,
     }
     let path = dir.join(FORMAT_FILE);
-    let bytes = match std::fs::read(&path) {
+    let bytes = match super::media::read_file(&path) {
         Ok(bytes) => bytes,
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(OpenError::io("read", &path, error)),

@@ -37,6 +37,7 @@ mod integrity;
 pub(crate) mod json_file;
 pub mod log;
 mod maintenance;
+pub(crate) mod media;
 mod pin;
 mod position;
 pub mod ring;
@@ -195,6 +196,9 @@ pub struct StorageStatus {
 
 impl OpenError {
     pub(crate) fn io(what: &str, path: &Path, error: std::io::Error) -> Self {
+        if let Some(offset) = media::bad_block_offset(&error) {
+            return Self::corrupt(path, offset, media::UNREADABLE);
+        }
         Self::Io(format!("failed to {what} {}: {error}; {}", shown(path), IoCause::classify(&error)))
     }
 

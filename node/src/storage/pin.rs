@@ -118,6 +118,7 @@ impl FileCursor {
 
 impl Read for FileCursor {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        super::media::check_read(&self.file, self.offset, buffer.len())?;
         self.file.read_at(buffer, self.offset).inspect(|read| self.offset += *read as u64)
     }
 }

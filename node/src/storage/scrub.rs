@@ -219,7 +219,7 @@ fn ignore_corruption<T: Default>(read: Result<T, StateError>) -> Result<T, State
 /// Reads a small file from the disk instead of the page cache.
 pub(super) fn read_uncached(path: &Path) -> std::io::Result<Vec<u8>> {
     evict_from_page_cache(path, path.metadata()?.len());
-    std::fs::read(path)
+    super::media::read_file(path)
 }
 
 /// Drops the first `length` bytes of a file from the page cache, so that the next read comes from the disk. That read

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -19,6 +19,8 @@ use crate::world::{try_with, with};
 pub const FREE_BYTES: u64 = 1 << 40;
 /// The size of the unit that a disk writes completely or not at all.
 const SECTOR: u64 = 512;
+/// The size of the unit that becomes unreadable.
+const BLOCK: u64 = 4096;
 
 /// Whether the current machine has lost its power. Its files must not change then. False outside of a simulation.
 pub fn is_lost() -> bool {
@@ -114,6 +116,36 @@ pub fn reached() -> io::Result<()> {
     sync().result
 }
 
+/// Call this before a read.
+///
+/// # Errors
+/// If the range has a bad block.
+pub fn check_read(file: &File, offset: u64, length: usize) -> io::Result<()> {
+    let inode = |file: &File| file.metadata().map(|metadata| metadata.ino()).ok();
+    let blocks = offset / BLOCK..(offset + length as u64).div_ceil(BLOCK);
+    let failed = try_with(|world| {
+        let disk = &mut world.machines[world.current?].disk;
+        let mut in_range =
+            disk.bad_blocks.iter_mut().filter(|bad| length > 0 && blocks.contains(&(bad.offset / BLOCK)));
+        let bad = in_range.find(|bad| bad.failures_left > 0 && inode(&bad.file) == inode(file))?;
+        bad.failures_left -= 1;
+        disk.failed_reads += 1;
+        Some(rustix::io::Errno::IO)
+    });
+    failed.flatten().map_or(Ok(()), |error| Err(error.into()))
+}
+
+/// A block that cannot be read, even after it has been overwritten.
+#[derive(Debug)]
+pub struct BadBlock {
+    /// The file. It stays open, so that no other file gets its inode.
+    pub file: File,
+    /// Any offset in the block.
+    pub offset: u64,
+    /// How many more reads fail.
+    pub failures_left: u64,
+}
+
 /// A machine's disk.
 #[derive(Debug, Default)]
 pub(crate) struct Disk {
@@ -122,6 +154,8 @@ pub(crate) struct Disk {
     /// How much longer than usual a sync takes.
     pub(crate) sync_delay: Duration,
     pub(crate) sectors: Sectors,
+    pub(crate) bad_blocks: Vec<BadBlock>,
+    pub(crate) failed_reads: u64,
     /// The number of the sync at which the power fails.
     pub(crate) fails: Option<(u64, Moment)>,
 }

@@ -147,6 +147,21 @@ impl Simulation {
         with(|world| world.machines[machine].disk.sync_delay = Duration::from_millis(by));
     }
 
+    /// Makes a block of a machine's disk unreadable.
+    pub fn break_block(&mut self, machine: usize, block: crate::disk::BadBlock) {
+        with(|world| world.machines[machine].disk.bad_blocks.push(block));
+    }
+
+    /// Makes all blocks of a machine's disk readable again.
+    pub fn mend_blocks(&mut self, machine: usize) {
+        with(|world| world.machines[machine].disk.bad_blocks.clear());
+    }
+
+    /// The number of reads that have hit a bad block of a machine.
+    pub fn failed_reads(&self, machine: usize) -> u64 {
+        with(|world| world.machines[machine].disk.failed_reads)
+    }
+
     /// The fate of unsynced sectors in all power failures of a machine.
     pub fn sectors(&self, machine: usize) -> Sectors {
         with(|world| world.machines[machine].disk.sectors)

@@ -74,7 +74,7 @@ impl Witness {
     /// Fails if the file cannot be read or a newer release wrote it. The file is left unchanged.
     pub(in crate::raft) fn open(dir: &Path) -> Result<Self, OpenError> {
         let path = dir.join(FILE);
-        let read = match fs::read(&path) {
+        let read = match crate::storage::media::read_file(&path) {
             Ok(bytes) => decode_witness_file(&bytes),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(DurableStates::new()),
             Err(error) => return Err(OpenError::io("read", &path, error)),

@@ -7,8 +7,8 @@ use muster_ring_core::NodeNumber;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::storage::json_file;
 use crate::storage::state::StateError;
+use crate::storage::{json_file, media};
 
 pub(super) const MEMBER: &str = "member.json";
 
@@ -39,7 +39,7 @@ impl RingMember {
     /// When the file cannot be read or is corrupt.
     pub fn read(dir: &Path) -> Result<Option<Self>, StateError> {
         let path = dir.join(MEMBER);
-        let text = match std::fs::read(&path) {
+        let text = match media::read_file(&path) {
             Ok(text) => text,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(StateError::Io(format!("{}: {error}", path.display()))),

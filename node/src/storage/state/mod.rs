@@ -61,7 +61,7 @@ pub(super) use read::read_applied_state;
 pub use reader::{KeyRow, Reader, RevisionView, ScanBudget, Version};
 pub use rows::History;
 use rows::MEMBERSHIP;
-pub(super) use rows::{APPLIED, AppliedState};
+pub(super) use rows::{APPLIED, AppliedState, DROPPED};
 pub(crate) use values::{CorruptValue, RepairRequest};
 pub(super) use values::{
     LiveValues, Pointer, RepairQueue, SearchStep, SequentialReader, Stub, ValueReceiver, full_row_len,

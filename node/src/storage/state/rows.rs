@@ -56,7 +56,7 @@ pub(super) const LAYOUT: &[u8] = b"mlayout";
 /// The row of the users and roles.
 pub(super) const USERS: &[u8] = b"musers";
 /// This row exists only in a state whose keys were dropped to make room for a snapshot.
-pub(super) const DROPPED: &[u8] = b"mdropped";
+pub(in crate::storage) const DROPPED: &[u8] = b"mdropped";
 /// The row of the membership.
 pub(super) const MEMBERSHIP: &[u8] = b"mmembership";
 

@@ -15,11 +15,12 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 use super::Rows;
 use super::pace::WriteThrottle;
 use super::view::{Memtable, Tables, View};
-use crate::storage::Position;
-use crate::storage::corruption::{self, ASK_DOCTOR, CorruptData, CorruptionMarks, missing_or_truncated_reason};
+use crate::storage::corruption::{self, ASK_DOCTOR, CorruptData, CorruptionMarks, corruption_reason};
 use crate::storage::state::StateError;
+use crate::storage::state::generation::precheck;
 use crate::storage::state::history::event_log::EventLog;
 use crate::storage::state::values::ValueLog;
+use crate::storage::{Position, media};
 
 /// The minimum size of a memtable. The minimum is small, so that a node with little data uses little memory.
 const MIN_MEMTABLE: u64 = 2 << 20;
@@ -79,6 +80,8 @@ pub(super) struct EngineShared {
     pub(super) changed: Condvar,
     /// Held during a merge, because a concurrent merge would select the same tables.
     pub(super) merging: Mutex<()>,
+    /// Held during a search for a bad block, which may read all tables.
+    pub(super) searching: Mutex<()>,
     pub(super) cache_bytes: u64,
     /// Set when a write fails because the disk is full.
     pub(super) ran_out_of_space: AtomicBool,
@@ -314,7 +317,10 @@ impl EngineShared {
     /// indicates corruption.
     pub(super) fn convert_read_error(&self, error: &lsm_tree::Error) -> StateError {
         let is_corruption = match error {
-            lsm_tree::Error::Io(error) => missing_or_truncated_reason(error).is_some(),
+            lsm_tree::Error::Io(error) if let Some(corruption) = self.mark_unreadable_table(error) => {
+                return corruption;
+            }
+            lsm_tree::Error::Io(error) => corruption_reason(error).is_some(),
             _ => true,
         };
         if !is_corruption {
@@ -327,10 +333,24 @@ impl EngineShared {
         };
         // The error does not say which table is corrupt. Recording it as `AnyTable` triggers a check of all tables, so
         // skip that if a corrupt table has already been identified.
-        if self.corruption_marks.corrupt_data().iter().any(|subject| matches!(subject, CorruptData::Table { .. })) {
+        if self.has_corrupt_table() {
             return corruption::corrupt_file_error(&tables, &reason);
         }
         self.corruption_marks.record_corruption(CorruptData::AnyTable, &tables, &reason)
+    }
+
+    /// Marks the table whose bad block has caused `error`, if there is one, and returns the error for the failed read.
+    fn mark_unreadable_table(&self, error: &std::io::Error) -> Option<StateError> {
+        if media::is_media_error(error) && self.has_corrupt_table() {
+            return Some(corruption::corrupt_file_error(&self.dir.join("tables"), media::UNREADABLE));
+        }
+        let _alone = self.searching.try_lock()?;
+        let (id, path) = precheck::find_unreadable_table(&self.dir, error)?;
+        Some(self.corruption_marks.record_corruption(CorruptData::Table { id }, &path, media::UNREADABLE))
+    }
+
+    fn has_corrupt_table(&self) -> bool {
+        self.corruption_marks.corrupt_data().iter().any(|subject| matches!(subject, CorruptData::Table { .. }))
     }
 
     pub(super) fn convert_error(&self, error: &lsm_tree::Error) -> StateError {

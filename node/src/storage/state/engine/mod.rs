@@ -120,6 +120,7 @@ impl Engine {
             status: Mutex::new(status),
             changed: Condvar::new(),
             merging: Mutex::default(),
+            searching: Mutex::default(),
             cache_bytes,
             ran_out_of_space: AtomicBool::new(false),
         });

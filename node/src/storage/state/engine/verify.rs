@@ -1,7 +1,6 @@
 //! Verifies an engine's tables, and rereads the files that are marked as corrupt.
 
 use std::fs::File;
-use std::io::Read;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -11,6 +10,7 @@ use xxhash_rust::xxh3::Xxh3Default;
 use super::Engine;
 use crate::storage::OpenError;
 use crate::storage::corruption::{CorruptData, CorruptionMarks, RecheckResult};
+use crate::storage::media::{self, PartialRead, Retries};
 use crate::storage::pin::is_missing;
 use crate::storage::scrub::evict_from_page_cache;
 use crate::storage::state::StateError;
@@ -41,7 +41,7 @@ impl Engine {
             CorruptData::Metadata => RecheckResult::from_read(self.verify_metadata()),
             // Only the next comparison can tell.
             CorruptData::Diverged | CorruptData::Disputed => RecheckResult::Keep,
-            CorruptData::LogRecord { .. } => RecheckResult::Clear,
+            CorruptData::LogRecord { .. } | CorruptData::LogEntries { .. } => RecheckResult::Clear,
         });
     }
 
@@ -70,7 +70,7 @@ impl Engine {
         evict_from_page_cache(&path, table.metadata.file_size);
         let file =
             File::open(&path).map_err(|error| marks.classify_read_error(CorruptData::Table { id }, &path, error))?;
-        Ok(Some(TableCheck { table, path, file, hasher: Box::default(), marks }))
+        Ok(Some(TableCheck { table, path, file, offset: 0, hasher: Box::default(), marks }))
     }
 
     /// Verifies the files through which the next start finds the tables. Blocks.
@@ -152,6 +152,7 @@ pub(in crate::storage) struct TableCheck {
     table: Table,
     path: PathBuf,
     file: File,
+    offset: u64,
     hasher: Box<Xxh3Default>,
     marks: Arc<CorruptionMarks>,
 }
@@ -159,13 +160,15 @@ pub(in crate::storage) struct TableCheck {
 impl TableCheck {
     /// Returns the number of bytes read, or 0 once the whole table has been verified. Blocks.
     pub(in crate::storage) fn read_next_chunk(&mut self) -> Result<u64, StateError> {
-        let mut buffer = vec![0; BUFFER];
-        let length = self.file.read(&mut buffer).map_err(|error| OpenError::io("read", &self.path, error))?;
-        self.hasher.update(&buffer[..length]);
-        if length == 0 && self.hasher.digest128() != self.table.checksum().into_u128() {
-            let subject = CorruptData::Table { id: self.table.id() };
+        let subject = CorruptData::Table { id: self.table.id() };
+        let read = media::read_at(&self.file, &self.path, self.offset, BUFFER, Retries::Spread)
+            .and_then(PartialRead::into_complete);
+        let chunk = read.map_err(|error| self.marks.classify_read_error(subject, &self.path, error))?;
+        self.hasher.update(&chunk);
+        self.offset += chunk.len() as u64;
+        if chunk.is_empty() && self.hasher.digest128() != self.table.checksum().into_u128() {
             return Err(self.marks.record_corruption(subject, &self.path, "the table does not match its checksum"));
         }
-        Ok(length as u64)
+        Ok(chunk.len() as u64)
     }
 }

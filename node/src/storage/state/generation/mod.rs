@@ -31,7 +31,7 @@ use super::rows::{APPLIED, AppliedState, DROPPED, parse_applied_state};
 use crate::model::ReadError;
 use crate::storage::corruption::CorruptionMarks;
 use crate::storage::log::{create_dir_durably, sync_dir};
-use crate::storage::{Access, OpenError, lock_dir, path_exists};
+use crate::storage::{Access, OpenError, lock_dir, media, path_exists};
 
 /// One copy of the state: a storage engine and its numbered directory.
 pub(in crate::storage) struct Generation {
@@ -203,6 +203,9 @@ fn open_engine(dir: &Path, open: impl FnOnce() -> lsm_tree::Result<Engine>) -> R
     // `lsm-tree` panics on some corrupt files.
     catch_panic_silently(open).map_err(|error| match error {
         lsm_tree::Error::InvalidVersion(version) => OpenError::newer_format(dir, version.into()),
+        lsm_tree::Error::Io(error) if let Some((_, table)) = precheck::find_unreadable_table(dir, &error) => {
+            OpenError::corrupt(&table, 0, media::UNREADABLE)
+        }
         // A truncated table makes `lsm-tree` read past the end of the file, or seek before its start.
         lsm_tree::Error::Io(error) if !matches!(error.kind(), ErrorKind::UnexpectedEof | ErrorKind::InvalidInput) => {
             OpenError::io("open", dir, error)
@@ -236,7 +239,7 @@ fn catch_panic_silently<T>(open: impl FnOnce() -> lsm_tree::Result<T>) -> lsm_tr
 /// Reads the number of the current generation. Returns `None` if the file is missing.
 fn read_current_file(state_dir: &Path) -> Result<Option<u64>, OpenError> {
     let path = state_dir.join("current");
-    match std::fs::read(&path) {
+    match media::read_file(&path) {
         Ok(bytes) => match String::from_utf8_lossy(&bytes).trim().parse() {
             Ok(number) => Ok(Some(number)),
             Err(_) => Err(OpenError::corrupt(&path, 0, "the file does not contain a generation number")),

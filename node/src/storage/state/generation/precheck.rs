@@ -7,13 +7,13 @@
 
 use std::fs::File;
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::foreign::list_tables;
 use crate::storage::OpenError;
+use crate::storage::media::{self, Retries};
 use crate::storage::scrub::read_uncached;
 
 /// The size of a table file's trailer: the magic and versions, then the checksum, offset and length of the table of
@@ -31,6 +31,17 @@ pub(in crate::storage::state) fn check_engine_files(engine: &Path) -> Result<(),
         check_table_of_contents(&table).map_err(|error| OpenError::io("read", &table, error))??;
     }
     Ok(())
+}
+
+/// Returns the id and the path of a table with a bad block, if such a table can explain `error`. The errors of
+/// `lsm-tree` name no file, so this may read all tables.
+pub(in crate::storage::state) fn find_unreadable_table(engine: &Path, error: &io::Error) -> Option<(u64, PathBuf)> {
+    if !media::is_media_error(error) {
+        return None;
+    }
+    let paths = list_dir_paths(&engine.join("tables")).ok()?.into_iter();
+    let mut tables = paths.filter_map(|path| Some((path.file_name()?.to_str()?.parse().ok()?, path)));
+    tables.find(|(_, path)| media::has_bad_block(path))
 }
 
 pub(super) fn list_dir_paths(dir: &Path) -> Result<Vec<PathBuf>, OpenError> {
@@ -76,13 +87,13 @@ fn check_table_of_contents(path: &Path) -> io::Result<Result<(), OpenError>> {
     let Some(end) = file.metadata()?.len().checked_sub(TABLE_END as u64) else { return Ok(Ok(())) };
     let mut trailer = [0; TABLE_END];
     let mut head = [0; CONTENTS_HEAD];
-    file.read_exact_at(&mut trailer, end)?;
+    trailer.copy_from_slice(&media::read_exact_at(&file, path, end, TABLE_END, Retries::Spread)?);
     let [b'S', b'F', b'A', b'!', 1, 0, rest @ ..] = trailer else { return Ok(Ok(())) };
     let begin = rest[16..].first_chunk().map_or(end, |begin| u64::from_le_bytes(*begin));
     let Some(room) = end.checked_sub(begin).and_then(|left| left.checked_sub(CONTENTS_HEAD as u64)) else {
         return Ok(Ok(()));
     };
-    file.read_exact_at(&mut head, begin)?;
+    head.copy_from_slice(&media::read_exact_at(&file, path, begin, CONTENTS_HEAD, Retries::Spread)?);
     match head {
         [b'T', b'O', b'C', b'!', count @ ..] if u64::from(u32::from_le_bytes(count)) > room / CONTENTS_ENTRY => {
             Ok(Err(OpenError::corrupt(path, begin, "its table of contents is too short for its number of entries")))

@@ -21,7 +21,6 @@
 use std::collections::VecDeque;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -32,6 +31,7 @@ use parking_lot::Mutex;
 use super::record;
 use crate::storage::corruption::{self, CorruptData, CorruptionMarks};
 use crate::storage::log::{recreate_subdir, sync_dir};
+use crate::storage::media::{self, Retries};
 use crate::storage::pin::FilePin;
 use crate::storage::scrub::evict_from_page_cache;
 use crate::storage::state::StateError;
@@ -151,7 +151,7 @@ impl EventLog {
                 self.marks.record_corruption(subject, &segment.path, "the file is truncated, or a segment is missing");
                 segment.is_sealed.store(true, Ordering::SeqCst);
             } else if length > expected && access == Access::ReadWrite {
-                File::options().write(true).open(&segment.path).and_then(|file| file.set_len(expected)).map_err(io)?;
+                media::truncate(&segment.path, expected).map_err(io)?;
             }
         }
         if !uncommitted.is_empty() && access == Access::ReadWrite {
@@ -165,7 +165,13 @@ impl EventLog {
         if let Some(last) = contents.segments.back().cloned() {
             contents.pinned = last.pinned_before;
             if !last.is_sealed.load(Ordering::SeqCst) {
-                contents.track_referenced_values(&fs::read(&last.path).map_err(io)?);
+                let read = media::read_all(&last.path).map_err(io)?;
+                if read.bad_blocks.is_empty() {
+                    contents.track_referenced_values(&read.bytes);
+                } else {
+                    self.marks.record_corruption(last.as_corrupt_data(), &last.path, media::UNREADABLE);
+                    last.is_sealed.store(true, Ordering::SeqCst);
+                }
             }
             contents.pinned_by_written = contents.pinned;
         }
@@ -226,7 +232,12 @@ impl EventLog {
                 segment.pin.pin(&segment.path);
                 unsynced.push((segment.start.address, file));
             }
-            unsynced.last().map_or(Ok(()), |(address, file)| file.write_all_at(&bytes, start.address - address))
+            if let Some((address, file)) = unsynced.last()
+                && media::write_at(file, &segment.path, &bytes, start.address - address)?
+            {
+                self.marks.record_corruption(segment.as_corrupt_data(), &segment.path, media::UNREADABLE);
+            }
+            Ok(())
         })?;
         let mut contents = self.contents.lock();
         // Make the written records visible to readers, and drop the chunks that no longer need to stay in memory.
@@ -532,11 +543,11 @@ impl Segment {
     }
 
     fn read_bytes(&self, offset: u64, length: usize) -> Result<Vec<u8>, StateError> {
-        let mut bytes = vec![0; length];
-        match self.pin.open(&self.path).and_then(|file| file.read_exact_at(&mut bytes, offset)) {
-            Ok(()) => Ok(bytes),
-            Err(error) => Err(self.marks.classify_read_error(self.as_corrupt_data(), &self.path, error)),
-        }
+        let read = self
+            .pin
+            .open(&self.path)
+            .and_then(|file| media::read_exact_at(&file, &self.path, offset, length, Retries::Spread));
+        read.map_err(|error| self.marks.classify_read_error(self.as_corrupt_data(), &self.path, error))
     }
 
     fn as_corrupt_data(&self) -> CorruptData {

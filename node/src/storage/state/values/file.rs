@@ -17,6 +17,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use super::Pointer;
 use crate::storage::log::{read_u32_le, read_u64_le, rename_to_new_name};
+use crate::storage::media::{self, Retries};
 use crate::storage::pin::FilePin;
 use crate::storage::{OpenError, path_exists};
 
@@ -73,8 +74,9 @@ impl ValueFile {
         match numbers[..] {
             [start] => Ok(Some(Self::new(path, start, start.saturating_add(length), None))),
             [start, end, bytes] => {
-                let mut index = vec![0; length.saturating_sub(bytes) as usize];
-                File::open(&path).and_then(|file| file.read_exact_at(&mut index, bytes)).map_err(failed)?;
+                let index_bytes = length.saturating_sub(bytes) as usize;
+                let file = File::open(&path).map_err(failed)?;
+                let index = media::read_exact_at(&file, &path, bytes, index_bytes, Retries::Spread).map_err(failed)?;
                 let extents =
                     parse_extent_index(&index).filter(|extents| u64::from(total_extent_bytes(extents)) == bytes);
                 let extents =
@@ -165,7 +167,7 @@ impl Drop for ValueFile {
 
 /// Returns whether a file in the value log's directory belongs to the value log.
 pub(in crate::storage::state) fn is_value_file(path: &Path) -> bool {
-    path.ends_with(UNFINISHED) || parse_file_name(path).is_some()
+    path.ends_with(UNFINISHED) || path.ends_with(media::REPLACEMENT) || parse_file_name(path).is_some()
 }
 
 fn parse_file_name(path: &Path) -> Option<Vec<u64>> {

@@ -28,7 +28,6 @@ mod stub;
 use std::cmp::Reverse;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicU64};
@@ -50,7 +49,7 @@ pub(in crate::storage) use self::stub::{Pointer, Stub, full_row_len, len_in_valu
 use crate::model::ClusterVersion;
 use crate::storage::corruption::CorruptionMarks;
 use crate::storage::log::{create_dir_durably, recreate_subdir, sync_dir};
-use crate::storage::{Access, OpenError, path_exists};
+use crate::storage::{Access, OpenError, media, path_exists};
 
 /// The name of the row that stores the value log's end address.
 pub(super) const END: &[u8] = b"mvalues";
@@ -90,7 +89,7 @@ pub(in crate::storage) struct ValueLog {
     /// The error kind of a failed fsync, which is never retried because the data may be lost. The lock is held during
     /// an fsync.
     syncing: Mutex<Option<ErrorKind>>,
-    /// Held while a file is restored.
+    /// Held while a file is restored or repaired, which may replace it with a copy.
     restoring: Mutex<()>,
     unsynced_bytes: AtomicU64,
     bytes: AtomicU64,
@@ -207,9 +206,7 @@ impl ValueLog {
         self.sync_directory()?;
         remains.iter().try_for_each(|file| fs::remove_file(&file.path))?;
         if let Some(last) = last.filter(|last| !last.is_packed()) {
-            let handle = File::options().write(true).open(&last.path)?;
-            handle.set_len(end - last.start)?;
-            handle.sync_all()?;
+            media::truncate(&last.path, end - last.start)?.sync_all()?;
         }
         if remains.is_empty() { Ok(()) } else { self.sync_directory() }
     }
@@ -233,7 +230,10 @@ impl ValueLog {
             None => self.create_next_file(&mut tail)?,
         };
         let pointer = Pointer { address: tail.end, length: row.len() as u32, checksum: crc32fast::hash(row) };
-        handle.write_all_at(row, pointer.address - file.start)?;
+        if media::write_at(&handle, &file.path, row, pointer.address - file.start)? {
+            let last_byte = Pointer { address: pointer.address.saturating_sub(1), length: 1, checksum: 0 };
+            self.view().marks.record_corruption(last_byte.into(), &file.path, media::UNREADABLE);
+        }
         tail.end += row.len() as u64;
         file.set_end(tail.end);
         for counter in [&self.unsynced_bytes, &self.bytes, &self.written] {

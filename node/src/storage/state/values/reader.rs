@@ -1,7 +1,6 @@
 //! Reads from a point-in-time view of the value log.
 
 use std::io::{BufReader, Read};
-use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -11,6 +10,7 @@ use imbl::OrdMap;
 use super::file::{BUFFER, ValueFile};
 use super::{CorruptValue, Pointer, Stub};
 use crate::storage::corruption::{self, CorruptData, CorruptionMarks, RecheckResult};
+use crate::storage::media::{self, Retries};
 use crate::storage::pin::FileCursor;
 use crate::storage::scrub::evict_from_page_cache;
 use crate::storage::state::StateError;
@@ -31,7 +31,11 @@ impl ValueLogView {
         let Some(stub) = Stub::parse(&stored) else { return Ok(stored) };
         match (self.read(stub.pointer), self.marks.repair_queue.get()) {
             (Err(error), Some(queue)) if error.is_corruption() => {
-                queue.wait_for_repair(CorruptValue::new(self, key, stub)).ok_or(error)
+                match queue.wait_for_repair(CorruptValue::new(self, key, stub)) {
+                    Some(row) => Ok(row),
+                    // The failure may stop the node, so make sure that the error is not a passing one.
+                    None => self.read_with_retries(stub.pointer, Retries::Spread).map(Bytes::from),
+                }
             }
             (read, _) => read.map(Bytes::from),
         }
@@ -73,13 +77,25 @@ impl ValueLogView {
         }
     }
 
+    /// Reads and verifies a value. It does not wait for a media error to pass, because a peer's copy arrives sooner.
     pub(super) fn read(&self, pointer: Pointer) -> Result<Vec<u8>, StateError> {
-        let (file, offset) = self.locate_value(pointer)?;
-        let mut value = vec![0; pointer.length as usize];
-        let read = file.pin.open(&file.path).and_then(|handle| handle.read_exact_at(&mut value, offset));
-        read.map_err(|error| self.marks.classify_read_error(pointer.into(), &file.path, error))?;
+        self.read_with_retries(pointer, Retries::Immediate)
+    }
+
+    pub(super) fn read_with_retries(&self, pointer: Pointer, retries: Retries) -> Result<Vec<u8>, StateError> {
+        let value = self.read_unchecked(pointer, retries)?;
         self.verify_checksum(pointer, &value)?;
         Ok(value)
+    }
+
+    fn read_unchecked(&self, pointer: Pointer, retries: Retries) -> Result<Vec<u8>, StateError> {
+        let (file, offset) = self.locate_value(pointer)?;
+        let length = pointer.length as usize;
+        let read = file
+            .pin
+            .open(&file.path)
+            .and_then(|handle| media::read_exact_at(&handle, &file.path, offset, length, retries));
+        read.map_err(|error| self.marks.classify_read_error(pointer.into(), &file.path, error))
     }
 
     /// Returns a buffered reader for reading many values in address order.
@@ -150,7 +166,10 @@ impl SequentialReader {
         };
         let mut value = vec![0; pointer.length as usize];
         open.reader.seek_relative(offset as i64 - open.offset as i64).map_err(failed)?;
-        open.reader.read_exact(&mut value).map_err(failed)?;
+        if open.reader.read_exact(&mut value).is_err() {
+            // The error may come from a later value in the buffer.
+            return self.values.read_unchecked(pointer, Retries::Spread);
+        }
         open.offset = offset + value.len() as u64;
         self.open = Some(open);
         Ok(value)

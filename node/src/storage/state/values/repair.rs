@@ -9,6 +9,7 @@
 //! - A copy is written only if it matches the length and the checksum in this node's own stub.
 //! - A repair writes only over the corrupt value, so a crash in the middle leaves that value corrupt and harms no
 //!   other.
+//! - A file with a bad block is first replaced with a copy of its other blocks.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -26,6 +27,7 @@ use tokio::sync::mpsc;
 use super::file::{BUFFER, ValueFile};
 use super::{Pointer, Stub, ValueLog, ValueLogView};
 use crate::storage::corruption::{CorruptData, CorruptionMarks};
+use crate::storage::media::{self, Retries};
 use crate::storage::state::{Engine, StateError, parse_records, rows};
 use crate::storage::{OpenError, run_blocking_in_place};
 
@@ -155,10 +157,15 @@ impl Engine {
     /// Overwrites a corrupt value with `row`, which must come from [`CorruptValue::restore_row`]. Returns false if the
     /// value has been repaired or freed in the meantime. Blocks.
     pub(in crate::storage) fn rewrite_value(&self, value: &CorruptValue, row: &[u8]) -> Result<bool, StateError> {
+        let _alone = self.value_log().restoring.lock();
         let values = self.value_log().view();
         let Ok((file, offset)) = values.locate_value(value.pointer) else { return Ok(false) };
         if !Arc::ptr_eq(&value.marks, &values.marks) || values.read(value.pointer).is_ok() {
             return Ok(false);
+        }
+        // Reading the whole file for each of its corrupt values would be slow, so look at the value's blocks first.
+        if File::open(&file.path).is_ok_and(|handle| media::is_read_failing(&handle, offset, row.len())) {
+            self.value_log().replace_if_unreadable(file)?;
         }
         self.value_log().restore_layout(file)?;
         let written = File::options().write(true).open(&file.path).and_then(|handle| {
@@ -186,6 +193,7 @@ impl ValueLog {
     pub(in crate::storage) fn restore_layouts(&self) -> Result<Vec<PathBuf>, OpenError> {
         let mut restored = Vec::new();
         for file in self.view().files.values() {
+            let _alone = self.restoring.lock();
             if self.restore_layout(file)? {
                 restored.push(file.path.clone());
             }
@@ -199,23 +207,37 @@ impl ValueLog {
     /// Returns the path of the first file that cannot be restored.
     pub(in crate::storage) fn restore_deleted_files(&self, restored: &mut Vec<PathBuf>) -> Result<(), PathBuf> {
         for file in self.view().files.values().filter(|file| file.pin.is_deleted(&file.path)) {
+            let _alone = self.restoring.lock();
             self.restore_layout(file).map_err(|_| file.path.clone())?;
             restored.push(file.path.clone());
         }
         Ok(())
     }
 
-    fn restore_layout(&self, file: &ValueFile) -> Result<bool, OpenError> {
-        let _alone = self.restoring.lock();
-        if file.has_intact_layout()? {
-            return Ok(false);
+    /// Replaces a file that has bad blocks. The values in those blocks then fail their checksums until they are repaired.
+    fn replace_if_unreadable(&self, file: &ValueFile) -> Result<(), OpenError> {
+        if !media::has_bad_block(&file.path) {
+            return Ok(());
         }
-        // Stop appending to the file, because the open handle may belong to a deleted file.
+        self.stop_appending_to(file);
+        media::replace_with_copy(&file.path).map_err(|error| OpenError::io("replace", &file.path, error))
+    }
+
+    fn stop_appending_to(&self, file: &ValueFile) {
         let mut tail = self.tail.lock();
         if let Some((_, handle)) = tail.open.take_if(|(open, _)| open.start == file.start) {
             tail.filled.push(handle);
         }
-        drop(tail);
+    }
+
+    /// The caller must hold `restoring`.
+    fn restore_layout(&self, file: &ValueFile) -> Result<bool, OpenError> {
+        if file.has_intact_layout()? {
+            return Ok(false);
+        }
+        self.replace_if_unreadable(file)?;
+        // The open handle may belong to a deleted file.
+        self.stop_appending_to(file);
         let restored = file.restore_layout().and_then(|()| self.sync_directory());
         restored.map_err(|error| OpenError::io("write", &file.path, error))?;
         Ok(true)
@@ -236,7 +258,8 @@ impl CorruptValueSearch<'_> {
 
     fn check_row(&mut self, key: &[u8], stored: &[u8], replaced_at: Option<u64>) -> Result<(), StateError> {
         let Some(stub) = Stub::parse(stored).filter(|stub| self.covers(stub.pointer.address)) else { return Ok(()) };
-        match self.values.read(stub.pointer) {
+        // The healer gives up a value that no peer has, so it must not find one that only a passing error hides.
+        match self.values.read_with_retries(stub.pointer, Retries::Spread) {
             Err(error) if error.is_corruption() => {
                 let value = CorruptValue { replaced_at, ..CorruptValue::new(self.values, key, stub) };
                 self.found.insert(stub.pointer.address, value);
