@@ -114,6 +114,7 @@ pub struct Replication {
     storage: Arc<Storage>,
     log_store: log_store::LogStore,
     lineage: Arc<rollback::Lineage>,
+    min_log_index: compaction::MinLogIndex,
     calls: RaftRpcClient,
     transfer: LeadershipTransfer,
     election_messages: mpsc::Sender<(Uuid, Vec<u8>)>,
@@ -260,7 +261,7 @@ impl Replication {
                 storage.clone(),
                 health.clone(),
                 snapshots.clone(),
-                min_log_index,
+                min_log_index.clone(),
                 options.compaction,
             )),
             tokio::spawn(health.clone().run()),
@@ -284,6 +285,7 @@ impl Replication {
             storage,
             log_store,
             lineage,
+            min_log_index,
             calls,
             transfer,
             election_messages: mailbox,
@@ -307,6 +309,11 @@ impl Replication {
             self.guard.handle_bootstrap();
         }
         Ok(())
+    }
+
+    /// Purges the log up to the applied entry `index`, even if followers still need the entries.
+    pub(crate) async fn purge_log(&self, index: u64) -> Result<(), compaction::PurgeFailed> {
+        compaction::purge_now(&self.view.raft, &self.min_log_index, index).await
     }
 
     /// Returns the progress of each snapshot that this node is sending, in percent, by receiver.

@@ -11,14 +11,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::sync::mpsc;
 
 use uuid::Uuid;
 
 use super::store::state_machine::to_state_entry;
 use super::types::{Batch, Entry, Membership, Node, NodeId, Payload, StoredMembership, Vote, to_raft_log_id};
 use crate::model::{ClusterOperation, Command, Operation, Write, settings};
-use crate::storage::log::{Callback, LogError, Record};
+use crate::storage::log::Record;
+use crate::storage::salvage::wait_until_durable;
 use crate::storage::state::StateEntry;
 use crate::storage::{Position, Storage};
 
@@ -172,14 +172,9 @@ pub fn force_single_voter(storage: &Storage, how: &RecoveryEntries) -> io::Resul
     accepted.map_err(io::Error::other).and(written)
 }
 
-/// Sends a request to the log and waits until it is on the disk.
-fn wait_until_durable(ask: impl FnOnce(Callback)) -> io::Result<()> {
-    let (sender, receiver) = mpsc::channel();
-    ask(Box::new(move |result| drop(sender.send(result))));
-    match receiver.recv() {
-        Ok(result) => result.map_err(io::Error::other),
-        Err(mpsc::RecvError) => Err(io::Error::other(LogError::Closed)),
-    }
+/// Returns the payload of a log entry that changes nothing.
+pub(crate) fn encode_blank_entry() -> io::Result<bytes::Bytes> {
+    Ok(postcard::to_stdvec(&Payload::Blank).map_err(encode_error)?.into())
 }
 
 fn encode_error(error: postcard::Error) -> io::Error {

@@ -9,8 +9,12 @@ use super::format::FORMAT_FILE;
 use super::log::Log;
 use super::ring::{RingKey, RingMember};
 use super::scrub::{Scrub, ScrubCursor};
-use super::state::{CorruptValue, Engine, Generation, RepairQueue, RepairRequest, StateError, open_engine_read_only};
-use super::{CorruptFile, OpenError, RING, Storage, check_state_covers_purged_entries, json_file, read_format};
+use super::state::{
+    CorruptValue, DROPPED, Engine, Generation, RepairQueue, RepairRequest, StateError, open_engine_read_only,
+};
+use super::{
+    CorruptFile, OpenError, Position, RING, Remedy, Storage, check_state_covers_purged_entries, json_file, read_format,
+};
 
 pub(super) const KEYSPACES: [KeyspaceKind; 2] = [KeyspaceKind::Kv, KeyspaceKind::Ring];
 
@@ -25,10 +29,19 @@ impl Storage {
             });
             for (path, reason, remedy) in marked.unwrap_or_default().into_iter().flatten() {
                 let in_ring = keyspace == KeyspaceKind::Ring;
+                // The ring applies its entries from memory, but `/kv` may have to read an entry that is not applied yet.
+                let remedy = match remedy {
+                    Remedy::PurgeLog(index) if !in_ring && !self.has_applied(index) => Remedy::Rebuild,
+                    remedy => remedy,
+                };
                 files.push(CorruptFile { path: self.relative_path(&path), in_ring, reason, remedy });
             }
         }
         files
+    }
+
+    fn has_applied(&self, index: u64) -> bool {
+        self.state.applied().is_some_and(|applied| applied.index >= index)
     }
 
     /// Returns a path relative to the data directory.
@@ -54,6 +67,49 @@ impl Storage {
             None if keyspace == KeyspaceKind::Kv => scrub.check_next_key_counter(&self.state().current_generation()),
             bytes => Ok(bytes),
         }
+    }
+
+    /// Like [`Self::scrub_step`], but verifies only the files of the state. Blocks.
+    pub(crate) fn scrub_state_step(
+        &self,
+        keyspace: KeyspaceKind,
+        scrub: &mut Scrub,
+    ) -> Result<Option<u64>, StateError> {
+        self.with_keyspace(keyspace, |_, engine| scrub.step(None, engine))
+    }
+
+    /// Flushes the state of a keyspace, and returns the index of the last entry that it contains. Blocks.
+    pub(crate) fn flush_state(&self, keyspace: KeyspaceKind) -> Result<Option<u64>, StateError> {
+        let flushed = match keyspace {
+            KeyspaceKind::Kv => self.state.persist()?,
+            KeyspaceKind::Ring => self.with_keyspace(keyspace, |_, engine| engine.flush())?,
+        };
+        Ok(flushed.map(|position| position.index))
+    }
+
+    /// Returns the index up to which the log of a keyspace has been purged.
+    pub(crate) fn last_purged_index(&self, keyspace: KeyspaceKind) -> Result<Option<u64>, StateError> {
+        self.with_keyspace(keyspace, |log, _| Ok(log.bounds().purged.map(|purged| purged.index)))
+    }
+
+    /// Starts purging the ring's log up to `index`, but not beyond the flushed records.
+    pub(crate) fn purge_ring_log(&self, index: u64) -> Result<(), StateError> {
+        self.with_keyspace(KeyspaceKind::Ring, |log, engine| {
+            if let Some(flushed) = engine.flushed_position() {
+                log.purge(Position { index: index.min(flushed.index), ..flushed }, Box::new(drop));
+            }
+            Ok(())
+        })
+    }
+
+    /// See [`Log::replace_corrupt_segment`].
+    pub(crate) async fn replace_corrupt_log_segment(&self, keyspace: KeyspaceKind) -> Result<(), StateError> {
+        let (done, replaced) = tokio::sync::oneshot::channel();
+        self.with_keyspace(keyspace, |log, _| {
+            log.replace_corrupt_segment(Box::new(move |result| drop(done.send(result))));
+            Ok(())
+        })?;
+        replaced.await.map_err(|_| StateError::Closed)?.map_err(StateError::io)
     }
 
     /// Waits until a read asks for the repair of a value. Cancel-safe.
@@ -87,6 +143,9 @@ impl Storage {
         let mut repaired = Vec::new();
         repaired.extend(json_file::rewrite_if_corrupt(&self.dir.join(FORMAT_FILE), &*self.format.file.lock())?);
         repaired.extend(self.state.repair_current_file()?);
+        for keyspace in KEYSPACES {
+            repaired.extend(self.with_keyspace(keyspace, |log, _| Ok(log.repair_control_file()))?);
+        }
         repaired.extend(self.ring_space.with_files(|_, ring| ring.repair_current_file()).transpose()?.flatten());
         Ok(repaired)
     }
@@ -140,7 +199,7 @@ pub(crate) fn verify_offline(dir: &Path, has_ring: bool) -> Result<Vec<String>, 
         Err(OpenError::Corrupt(problem)) => problems.push(problem),
         Err(error) => return Err(error),
     }
-    verify_keyspace_offline(dir, KeyspaceKind::Kv, &mut problems)?;
+    verify_keyspace_offline(dir, KeyspaceKind::Kv, &mut problems);
     let ring = dir.join(RING);
     if has_ring || ring.join("log").exists() {
         match RingMember::read(&ring) {
@@ -148,34 +207,49 @@ pub(crate) fn verify_offline(dir: &Path, has_ring: bool) -> Result<Vec<String>, 
             Ok(None) => problems.push(format!("{}: member.json is missing", ring.display())),
             Err(error) => problems.push(error.to_string()),
         }
-        verify_keyspace_offline(&ring, KeyspaceKind::Ring, &mut problems)?;
+        verify_keyspace_offline(&ring, KeyspaceKind::Ring, &mut problems);
     }
     Ok(problems)
 }
 
-fn verify_keyspace_offline(dir: &Path, keyspace: KeyspaceKind, problems: &mut Vec<String>) -> Result<(), OpenError> {
+fn verify_keyspace_offline(dir: &Path, keyspace: KeyspaceKind, problems: &mut Vec<String>) {
     let purged = Log::verify_offline(&dir.join("log")).unwrap_or_else(|error| {
         problems.push(error.to_string());
         None
     });
+    match verify_state_offline(dir, keyspace) {
+        Ok(state) => {
+            problems
+                .extend(check_state_covers_purged_entries(dir, purged, state.applied).err().map(|it| it.to_string()));
+            problems.extend(state.problems);
+        }
+        Err(error) => problems.push(error.to_string()),
+    }
+}
+
+/// The result of [`verify_state_offline`].
+pub(super) struct VerifiedState {
+    pub(super) applied: Option<Position>,
+    pub(super) is_dropped: bool,
+    pub(super) problems: Vec<String>,
+    /// The errors that left some data unchecked. They are among the problems too.
+    pub(super) errors: Vec<StateError>,
+}
+
+/// Verifies the state of the keyspace in `dir` without changing it. Blocks.
+pub(super) fn verify_state_offline(dir: &Path, keyspace: KeyspaceKind) -> Result<VerifiedState, OpenError> {
     // In Muster's image, the temporary directory is on the data volume, which may be mounted read-only.
     let scratch = tempfile::tempdir().or_else(|_| tempfile::tempdir_in("/dev/shm"));
     let scratch = scratch.map_err(|error| OpenError::io("create a directory in", &std::env::temp_dir(), error))?;
-    let (engine, applied) = match open_engine_read_only(&dir.join("state"), scratch.path()) {
-        Ok(opened) => opened,
-        Err(error) => {
-            problems.push(error.to_string());
-            return Ok(());
-        }
-    };
-    if let Err(error) = check_state_covers_purged_entries(dir, purged, applied.position) {
-        problems.push(error.to_string());
-    }
+    let (engine, applied) = open_engine_read_only(&dir.join("state"), scratch.path())?;
+    let is_dropped = engine.get(DROPPED)?.is_some();
 
+    let (mut problems, mut errors) = (Vec::new(), Vec::new());
     let mut scrub = Scrub::resume(ScrubCursor::default());
     while let Some(step) = scrub.step(None, &engine).transpose() {
         if let Err(error) = step {
             problems.push(format!("some data could not be checked: {error}"));
+            errors.push(error);
         }
     }
     for (path, reason, _) in engine.corruption_marks().corrupt_files() {
@@ -189,7 +263,7 @@ fn verify_keyspace_offline(dir: &Path, keyspace: KeyspaceKind, problems: &mut Ve
         let which = if value.replaced_at.is_some() { "an old value" } else { "the value" };
         problems.push(format!("{which} of {} is corrupt", value.describe_key(keyspace)));
     }
-    Ok(())
+    Ok(VerifiedState { applied: applied.position, is_dropped, problems, errors })
 }
 
 impl CorruptValue {

@@ -41,6 +41,7 @@ pub(crate) mod media;
 mod pin;
 mod position;
 pub mod ring;
+pub(crate) mod salvage;
 pub(crate) mod scrub;
 pub mod snapshot;
 pub mod state;
@@ -248,7 +249,7 @@ impl Storage {
 
         // Open the log and the state, and check that there is no gap between them.
         let log_options = LogOptions { segment_bytes: options.segment_bytes, reserve_bytes: options.reserve_bytes };
-        let log = Log::open(&dir.join("log"), &log_options)?;
+        let log = salvage::open_log(dir, KeyspaceKind::Kv, |path| Log::open(path, &log_options))?;
         let format = Arc::new(Format { dir: dir.to_owned(), file: Mutex::new(file) });
         format.upgrade_to_version(ClusterVersion::OLDEST)?;
         let mut state = State::open(&dir.join("state"), options.cache_bytes)?;

@@ -13,8 +13,8 @@ use muster_e2e::{Cluster, Plan, eventually};
 use serde_json::json;
 
 /// The caches do not keep a value of this size, so every read of it goes to the disk.
-const LARGE: usize = 1 << 20;
-const VALUE_FILE: &str = "state/1/values/00000000000000000000";
+pub(crate) const LARGE: usize = 1 << 20;
+pub(crate) const VALUE_FILE: &str = "state/1/values/00000000000000000000";
 const RING_VALUE_FILE: &str = "ring/state/1/values/00000000000000000000";
 
 #[derive(Debug, Clone, Copy)]
@@ -38,7 +38,7 @@ impl Fault {
     }
 }
 
-fn xor(path: &Path, offset: usize, mask: &[u8]) {
+pub(crate) fn xor(path: &Path, offset: usize, mask: &[u8]) {
     let file = File::options().read(true).write(true).open(path).unwrap();
     let mut bytes = vec![0; mask.len()];
     file.read_exact_at(&mut bytes, offset as u64).unwrap();
@@ -54,43 +54,53 @@ pub(crate) fn files(dir: &Path) -> Vec<PathBuf> {
 }
 
 /// The first file of a node whose relative path starts with `prefix`.
-fn file(cluster: &Cluster, node: usize, prefix: &str) -> PathBuf {
+pub(crate) fn file(cluster: &Cluster, node: usize, prefix: &str) -> PathBuf {
     let dir = cluster.nodes[node].dir();
     let matches = |path: &PathBuf| path.strip_prefix(dir).unwrap().to_str().unwrap().starts_with(prefix);
     files(dir).into_iter().find(matches).unwrap_or_else(|| panic!("no file {prefix}"))
 }
 
-fn has_quarantine(cluster: &Cluster, node: usize) -> bool {
+/// The file that names the list of tables of `/kv`. Only a rebuild can repair it.
+fn table_list_pointer(cluster: &Cluster, node: usize) -> PathBuf {
+    let state = cluster.nodes[node].dir().join("state");
+    state.join(fs::read_to_string(state.join("current")).unwrap().trim()).join("current")
+}
+
+pub(crate) fn has_quarantine(cluster: &Cluster, node: usize) -> bool {
     let mut entries = fs::read_dir(cluster.nodes[node].dir()).unwrap();
     entries.any(|entry| entry.unwrap().file_name().to_str().unwrap().starts_with("set-aside"))
 }
 
-async fn run(cluster: &Cluster, command: &str) -> CommandOutput {
+pub(crate) async fn run(cluster: &Cluster, command: &str) -> CommandOutput {
     let registry = cluster.registry.url();
     muster(&Vec::from_iter(["-r", &registry, "--timeout", "50s"].into_iter().chain(command.split(' ')))).await
 }
 
-async fn wait_for_log(cluster: &Cluster, node: usize, text: &str) {
+pub(crate) async fn wait_for_log(cluster: &Cluster, node: usize, text: &str) {
     eventually(text, 3 * SOON, async || cluster.nodes[node].process.has_logged(text).then_some(())).await;
 }
 
 /// Starts a cluster with the large values 0, 1 and 2 in both keyspaces.
 async fn filled(nodes: usize) -> Cluster {
     let cluster = Cluster::start(nodes).await;
-    run(&cluster, "ring put small value").await.exits(0);
-    if nodes > 1 {
-        run(&cluster, "wait safe-to-stop").await.exits(0);
+    fill(&cluster).await;
+    cluster
+}
+
+pub(crate) async fn fill(cluster: &Cluster) {
+    run(cluster, "ring put small value").await.exits(0);
+    if cluster.nodes.len() > 1 {
+        run(cluster, "wait safe-to-stop").await.exits(0);
     }
     for number in 0..3 {
         for path in [format!("/kv/{number}"), format!("/d/{number}?w=all")] {
             cluster.http.put(cluster.nodes[0].url(&path), vec![number + 1; LARGE]).query("timeout", "20s").ok().await;
         }
     }
-    assert_has_all_data(&cluster).await;
-    cluster
+    assert_has_all_data(cluster).await;
 }
 
-async fn assert_has_all_data(cluster: &Cluster) {
+pub(crate) async fn assert_has_all_data(cluster: &Cluster) {
     for node in &cluster.nodes {
         for number in 0..3 {
             for path in [format!("/kv/{number}?consistency=linearizable"), format!("/d/{number}?r=all")] {
@@ -374,7 +384,7 @@ async fn a_rebuild_waits_for_each_of_its_conditions() {
     };
 
     run(&cluster, "config auto-rebuild off").await.exits(0);
-    Fault::FlippedBit.strike(&file(&cluster, 0, "log/0"));
+    Fault::FlippedBit.strike(&table_list_pointer(&cluster, 0));
     is_refused(&cluster, "automatic rebuilds are off").await;
     cluster.nodes[2].stop().await;
     run(&cluster, "config auto-rebuild on").await.exits(0);
@@ -388,7 +398,7 @@ async fn a_rebuild_waits_for_each_of_its_conditions() {
     disk.fill(1 << 30);
     wait_for_log(&cluster, 0, "quarantined its data").await;
     run(&cluster, "check").await.exits(0);
-    Fault::FlippedBit.strike(&file(&cluster, 0, "log/0"));
+    Fault::FlippedBit.strike(&table_list_pointer(&cluster, 0));
     is_refused(&cluster, "already rebuilt in the last 24 hours").await;
 }
 

@@ -7,6 +7,7 @@ use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, RangeBounds};
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream, Stream, TryStreamExt};
@@ -41,6 +42,9 @@ const SAMPLED_ENTRIES: u64 = 16;
 /// The most bytes that may wait to be written. Beyond that, openraft's main loop blocks, which applies backpressure to
 /// the senders. Only a stalled disk reaches this limit, because openraft normally has far fewer bytes in flight.
 const MAX_UNWRITTEN_BYTES: usize = 64 << 20;
+
+/// The pause before replication tries again to read a corrupt entry.
+const CORRUPT_READ_DELAY: Duration = Duration::from_millis(250);
 
 /// openraft's log storage, backed by the write-ahead log. Clones share the same log and cache.
 #[derive(Debug, Clone)]
@@ -234,7 +238,15 @@ impl RaftLogReader<TypeConfig> for LogStore {
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, io::Error> {
-        self.read_chunk(start, end).await
+        match self.read_chunk(start, end).await {
+            // Only replication calls this method. An error would stop Raft, whereas openraft retries after an empty
+            // result. Meanwhile the healer purges the corrupt entry, and the follower gets a snapshot.
+            Err(_) if self.log.is_corrupt() => {
+                tokio::time::sleep(CORRUPT_READ_DELAY).await;
+                Ok(Vec::new())
+            }
+            read => read,
+        }
     }
 
     async fn entries_stream<RB>(&mut self, range: RB) -> impl Stream<Item = Result<Entry, io::Error>> + OptionalSend

@@ -158,12 +158,31 @@ pub(crate) async fn run_log_compaction(
         let Some(applied) = take_snapshot(raft).await else { continue };
         let upto = upto.min(applied);
         if is_long {
-            min_log_index.store(upto, Ordering::Relaxed);
+            min_log_index.fetch_max(upto, Ordering::Relaxed);
         }
         if raft.trigger().purge_log(upto).await.is_err() {
             return;
         }
     }
+}
+
+/// Raft has stopped, or has not purged the log in time.
+#[derive(Debug, thiserror::Error)]
+#[error("failed to purge the log")]
+pub(crate) struct PurgeFailed;
+
+/// Purges the log up to the applied entry `index`. Followers that need the entries get a snapshot.
+pub(in crate::raft) async fn purge_now(
+    raft: &Raft,
+    min_log_index: &MinLogIndex,
+    index: u64,
+) -> Result<(), PurgeFailed> {
+    take_snapshot(raft).await.filter(|applied| *applied >= index).ok_or(PurgeFailed)?;
+    min_log_index.fetch_max(index, Ordering::Relaxed);
+    raft.trigger().purge_log(index).await.map_err(|_| PurgeFailed)?;
+    let wait = raft.wait(Some(FLUSH_TIMEOUT));
+    let purged = wait.metrics(|metrics| metrics.purged.is_some_and(|purged| purged.index >= index), "a purge");
+    purged.await.map(drop).map_err(|_| PurgeFailed)
 }
 
 /// Flushes the state, and returns the index up to which the log may then be purged. Returns `None` if the flush failed

@@ -241,9 +241,8 @@ where
         let has = self.pending.front().map_or(request.prev_log_id, |first| first.before);
         // Fail the request if the follower needs entries that compaction wants to purge. openraft does not purge
         // entries while they are being sent. After this error, it can purge them and send the follower a snapshot
-        // instead.
+        // instead. A request without entries fails too, because that is all that a corrupt log yields.
         if let StreamPurpose::Entries(min_log_index) = self.purpose
-            && !request.entries.is_empty()
             && has.map_or(0, |has| has.index) < min_log_index.load(Ordering::Relaxed)
         {
             return Err(io::Error::other("the peer is too slow: the entries that it needs are no longer retained"));

@@ -3,6 +3,7 @@
 //! ```text
 //! reads ──────┐                         ┌─ a value ──────> fetch it from a peer
 //! scrubber ───┼──> corruption marks ──> ┼─ the history ──> drop its older part
+//!             │                         ├─ the log ──────> purge the entries that the state contains
 //! comparison ─┘        `repair`         └─ anything else ─> `rebuild`: quarantine the data, and rejoin as a new node
 //! ```
 //!
@@ -14,6 +15,7 @@
 mod comparison;
 mod deletions;
 pub(crate) mod journal;
+mod log_repair;
 mod permission;
 pub(crate) mod rebuild;
 mod repair;

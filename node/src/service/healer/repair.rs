@@ -65,6 +65,11 @@ impl Healer {
                 (status.is_wanted, status.is_running) = (false, true);
             }
             self.repair_marked_data().await;
+            for keyspace in [KeyspaceKind::Kv, KeyspaceKind::Ring] {
+                if let Err(error) = self.repair_log(keyspace).await {
+                    self.progress.lock().repair.error = Some(error.to_string());
+                }
+            }
             let retry_delay = (began.elapsed() * RETRY_DELAY_FACTOR).clamp(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
 
             let remaining = self.storage.corrupt_files();

@@ -22,6 +22,9 @@
 //! purge fsyncs both slots, as for the vote. Both slots are also fsynced when a new ring layout is committed, so that
 //! the node applies that layout's entry after a restart.
 //!
+//! **A clean close** appends the log's next index to the watermarks, as eight bytes that earlier releases ignore. If the
+//! last records turn out to be corrupt, that index says which entries they held. The next start removes it.
+//!
 //! **On startup**, both slots are rewritten and fsynced before they are used, because what was read from them may exist
 //! only in the page cache.
 
@@ -34,7 +37,7 @@ use super::super::{OpenError, Position};
 use super::file::{LogFile, NoSpaceHandler, is_out_of_space_error, sync_dir};
 use super::record::{read_u32_le, read_u64_le};
 use super::segment::header_checksum;
-use crate::storage::Access;
+use crate::storage::{Access, media};
 
 const MAGIC: &[u8; 8] = b"MUSTRCTL";
 const VERSION: u16 = 1;
@@ -63,6 +66,8 @@ pub(super) struct ControlFile {
     pub(super) file: LogFile,
     vote_sequence: u64,
     watermarks_sequence: u64,
+    /// Written along with the watermarks. No entry may be appended once it is set.
+    pub(super) next_index_at_close: Option<u64>,
     /// The newest copy of the vote and the newest copy of the watermarks, as read at startup.
     /// [`Self::rewrite_vote_and_watermarks`] writes them back to the file.
     found: Vec<NewestSlot>,
@@ -81,6 +86,8 @@ struct NewestSlot {
 pub(super) struct ControlContents {
     pub(super) vote: Option<Vec<u8>>,
     pub(super) watermarks: LogWatermarks,
+    /// The index after the last entry, if the log was closed cleanly.
+    pub(super) next_index_at_close: Option<u64>,
 }
 
 impl ControlFile {
@@ -97,7 +104,8 @@ impl ControlFile {
         }
         let file = LogFile::create(&temporary)?;
         file.write_zeros(0, 4 * SLOT)?;
-        let mut control = Self { file, vote_sequence: 0, watermarks_sequence: 0, found: Vec::new() };
+        let mut control =
+            Self { file, vote_sequence: 0, watermarks_sequence: 0, next_index_at_close: None, found: Vec::new() };
         control.write_vote(&[], &Err)?;
         control.write_watermarks_synced(watermarks, &Err)?;
         std::fs::rename(&temporary, path)?;
@@ -109,17 +117,31 @@ impl ControlFile {
     /// Opens the `control` file, and reads the vote and the log positions.
     pub(super) fn open(path: &Path, access: Access) -> Result<(Self, ControlContents), OpenError> {
         let file = LogFile::open(path, access).map_err(|error| OpenError::io("open", path, error))?;
-        let bytes = file.read_at(0, 4 * SLOT as usize).map_err(|error| OpenError::io("read", path, error))?;
-        let vote = newest_valid_slot(path, &bytes, [0, 1], "the vote")?;
-        let watermarks = newest_valid_slot(path, &bytes, [2, 3], "the watermarks")?;
+        let read = file.read_partially(0, 4 * SLOT as usize).map_err(|error| OpenError::io("read", path, error))?;
+        let vote = newest_valid_slot(path, &read.bytes, [0, 1], "the vote")?;
+        let mut slot = newest_valid_slot(path, &read.bytes, [2, 3], "the watermarks")?;
+        let (watermarks, rest) = postcard::take_from_bytes(&slot.content)
+            .map_err(|_| both_slots_corrupt_error(path, "the watermarks", 2 * SLOT))?;
         let contents = ControlContents {
             vote: Some(vote.content.clone()).filter(|vote| !vote.is_empty()),
-            watermarks: postcard::from_bytes(&watermarks.content)
-                .map_err(|_| both_slots_corrupt_error(path, "the watermarks", 2 * SLOT))?,
+            watermarks,
+            next_index_at_close: rest.first_chunk().copied().map(u64::from_le_bytes),
         };
-        let vote_sequence = vote.sequence;
-        let watermarks_sequence = watermarks.sequence;
-        Ok((Self { file, vote_sequence, watermarks_sequence, found: vec![vote, watermarks] }, contents))
+        slot.content.truncate(slot.content.len() - rest.len());
+        let (vote_sequence, watermarks_sequence) = (vote.sequence, slot.sequence);
+        let mut this =
+            Self { file, vote_sequence, watermarks_sequence, next_index_at_close: None, found: vec![vote, slot] };
+        if access == Access::ReadWrite && !read.bad_blocks.is_empty() {
+            this.replace_with_copy().map_err(|error| OpenError::io("replace", path, error))?;
+        }
+        Ok((this, contents))
+    }
+
+    /// Replaces a file that has a bad block. The caller must then rewrite the vote and the watermarks.
+    pub(super) fn replace_with_copy(&mut self) -> io::Result<()> {
+        media::replace_with_copy(&self.file.path)?;
+        self.file = LogFile::open(&self.file.path, Access::ReadWrite)?;
+        Ok(())
     }
 
     /// Rewrites the vote and the watermarks to both of their slots. A killed process may have left the latest version
@@ -179,7 +201,8 @@ impl ControlFile {
         no_space: NoSpaceHandler<'_>,
     ) -> io::Result<()> {
         let sequence = self.watermarks_sequence + 1;
-        let content = postcard::to_stdvec(&watermarks).map_err(io::Error::other)?;
+        let mut content = postcard::to_stdvec(&watermarks).map_err(io::Error::other)?;
+        content.extend(self.next_index_at_close.into_iter().flat_map(u64::to_le_bytes));
         self.write_slot(2 + sequence % 2, sequence, &content, no_space)?;
         // Advance the sequence only after a successful write. A failed write may have torn its slot, so the retry must
         // use the same slot and not overwrite the remaining intact slot.
@@ -291,12 +314,16 @@ mod tests {
         let (_dir, path, mut control) = fresh();
         assert_eq!(
             ControlFile::open(&path, Access::ReadWrite).unwrap().1,
-            ControlContents { vote: None, watermarks: watermarks(0) }
+            ControlContents { vote: None, watermarks: watermarks(0), next_index_at_close: None }
         );
         for round in 1..5 {
             control.write_vote(&[round], &Err).unwrap();
             control.write_watermarks(watermarks(u64::from(round)), &Err).unwrap();
-            let contents = ControlContents { vote: Some(vec![round]), watermarks: watermarks(u64::from(round)) };
+            let contents = ControlContents {
+                vote: Some(vec![round]),
+                watermarks: watermarks(u64::from(round)),
+                next_index_at_close: None,
+            };
             assert_eq!(ControlFile::open(&path, Access::ReadWrite).unwrap().1, contents);
         }
     }
@@ -307,7 +334,8 @@ mod tests {
         control.write_vote(b"vote", &Err).unwrap();
         control.write_watermarks_synced(watermarks(7), &Err).unwrap();
         let whole = std::fs::read(&path).unwrap();
-        let expected = ControlContents { vote: Some(b"vote".to_vec()), watermarks: watermarks(7) };
+        let expected =
+            ControlContents { vote: Some(b"vote".to_vec()), watermarks: watermarks(7), next_index_at_close: None };
         for slot in 0..4 {
             for bit in 0..48 * 8 {
                 let mut bytes = whole.clone();
@@ -354,7 +382,11 @@ mod tests {
             // The next writes are newer than both.
             control.write_vote(b"next", &Err).unwrap();
             control.write_watermarks(self::watermarks(8), &Err).unwrap();
-            let next = ControlContents { vote: Some(b"next".to_vec()), watermarks: self::watermarks(8) };
+            let next = ControlContents {
+                vote: Some(b"next".to_vec()),
+                watermarks: self::watermarks(8),
+                next_index_at_close: None,
+            };
             assert_eq!(
                 (found.vote, ControlFile::open(&path, Access::ReadWrite).unwrap().1),
                 (Some(b"vote".to_vec()), next)

@@ -6,17 +6,16 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 #[cfg(test)]
 use std::sync::Arc;
-#[cfg(test)]
 use std::sync::atomic::AtomicBool;
 #[cfg(test)]
 use std::sync::atomic::AtomicU32;
-#[cfg(test)]
 use std::sync::atomic::Ordering;
 
 use muster_listener::IoCause;
 
 use super::driver::UnsyncedWrites;
 use crate::storage::Access;
+use crate::storage::media::{self, PartialRead, Retries};
 
 /// The buffer for zeroing segments. It is only 16 KiB, because Linux caches a larger write as one large page (folio),
 /// and every later fsync would scan that whole page.
@@ -58,6 +57,8 @@ pub(super) fn is_out_of_space_error(error: &io::Error) -> bool {
 pub(super) struct LogFile {
     pub(super) path: PathBuf,
     file: File,
+    /// Whether corruption was found in the file. Such a file is not recycled, because it may have a bad block.
+    pub(super) is_corrupt: AtomicBool,
     #[cfg(test)]
     pub(super) faults: Arc<Faults>,
     unsynced: UnsyncedWrites,
@@ -76,6 +77,7 @@ impl LogFile {
         Ok(Self {
             path: path.to_owned(),
             file: options.open(path)?,
+            is_corrupt: AtomicBool::new(false),
             #[cfg(test)]
             faults: Arc::default(),
             unsynced: Default::default(),
@@ -108,24 +110,23 @@ impl LogFile {
     }
 
     pub(super) fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        self.unsynced.before_write(offset, bytes.len(), |offset, length| self.read_at(offset, length))?;
-        self.file.write_all_at(bytes, offset)
+        self.unsynced.before_write(offset, bytes.len(), |offset, length| {
+            media::read_without_retries(&self.file, offset, length)
+        })?;
+        if media::write_at(&self.file, &self.path, bytes, offset)? {
+            self.is_corrupt.store(true, Ordering::Relaxed);
+        }
+        Ok(())
     }
 
     /// Reads `length` bytes, or fewer at the end of the file.
     pub(super) fn read_at(&self, offset: u64, length: usize) -> io::Result<Vec<u8>> {
-        let mut bytes = vec![0; length];
-        let mut filled = 0;
-        while filled < length {
-            match self.file.read_at(&mut bytes[filled..], offset + filled as u64) {
-                Ok(0) => break,
-                Ok(read) => filled += read,
-                Err(error) if error.kind() == ErrorKind::Interrupted => {}
-                Err(error) => return Err(error),
-            }
-        }
-        bytes.truncate(filled);
-        Ok(bytes)
+        self.read_partially(offset, length)?.into_complete()
+    }
+
+    /// Like [`Self::read_at`], but a bad block is not an error.
+    pub(super) fn read_partially(&self, offset: u64, length: usize) -> io::Result<PartialRead> {
+        media::read_at(&self.file, &self.path, offset, length, Retries::Spread)
     }
 
     /// Makes the file's data durable with `fdatasync`.

@@ -22,6 +22,13 @@ pub(super) struct Segment {
     offsets: VecDeque<u32>,
 }
 
+impl Segment {
+    /// Returns the offset of the first entry, or the end of the records if the segment has no entry.
+    pub(super) fn first_entry_offset(&self) -> u64 {
+        self.offsets.front().map_or(self.end, |offset| u64::from(*offset) * ALIGN as u64)
+    }
+}
+
 /// A byte range of a segment file that contains consecutive entries. Records of truncated entries may lie between them.
 #[derive(Debug, Clone)]
 pub(super) struct Extent {
@@ -162,6 +169,26 @@ impl Index {
             free.extend(self.segments.pop_front());
         }
         free
+    }
+
+    /// Returns the index before the first entry that is stored at or after `offset` of a segment. Once the log is purged
+    /// up to that index, it needs no earlier record.
+    pub(super) fn last_index_before(&self, reuse_count: u64, offset: u64) -> u64 {
+        for segment in &self.segments {
+            let is_before = |at: &u32| (segment.tag.reuse_count, u64::from(*at) * ALIGN as u64) < (reuse_count, offset);
+            let before = segment.offsets.partition_point(is_before);
+            if before < segment.offsets.len() {
+                return (segment.first + before as u64).saturating_sub(1);
+            }
+        }
+        self.last.map_or(0, |last| last.index)
+    }
+
+    /// Gives the oldest segment a new file, which has its entries at the same offsets.
+    pub(super) fn replace_oldest_file(&mut self, file: Arc<LogFile>) {
+        if let Some(oldest) = self.segments.front_mut() {
+            oldest.file = file;
+        }
     }
 
     /// Returns the term of an entry.

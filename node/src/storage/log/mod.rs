@@ -33,7 +33,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::corruption::{CorruptData, CorruptionMarks};
+use super::corruption::CorruptionMarks;
 use super::disk::{DiskMonitor, DiskSpace, DiskState, DiskUser};
 use super::{Access, OpenError, Position, path_exists};
 
@@ -51,8 +51,10 @@ pub mod recent;
 mod record;
 pub(super) use record::{read_u32_le, read_u64_le};
 mod recovery;
+mod repair;
 mod segment;
 mod spares;
+mod survey;
 mod verify;
 mod writer;
 
@@ -67,7 +69,9 @@ pub(crate) use driver::free_bytes;
 pub(crate) use file::{create_dir_durably, recreate_subdir, rename_to_new_name, sync_dir};
 use index::Index;
 use latency::FsyncLatency;
+pub(super) use repair::LogRepair;
 use spares::SpareSegments;
+pub(super) use survey::Survey;
 use writer::{Job, ReadFailure, Writer};
 
 /// Called on the writer thread once a job is on disk or has failed. The callback must not block.
@@ -126,9 +130,7 @@ pub enum LogError {
 pub struct Log {
     shared: Arc<LogShared>,
     dir: PathBuf,
-    /// A second handle of the writer's control file, to notice its deletion.
-    control: file::LogFile,
-    corruption: CorruptionMarks,
+    corruption: Arc<CorruptionMarks>,
     threads: Vec<JoinHandle<()>>,
 }
 
@@ -137,6 +139,9 @@ struct LogShared {
     state: Mutex<State>,
     work: WriterSignal,
     spares: SpareSegments,
+    /// A second handle of the writer's control file, to notice its deletion. The writer holds the lock while it replaces
+    /// any file of the log, which would otherwise look like a deletion.
+    watched_control: Mutex<file::LogFile>,
 }
 
 #[derive(Debug)]
@@ -185,7 +190,10 @@ impl Log {
             if found.index.newest_segment().is_some() {
                 return Err(OpenError::corrupt(&path, 0, "the file is missing, but log segments exist"));
             }
-            (ControlFile::create(&path, watermarks)?, control::ControlContents { vote: None, watermarks })
+            (
+                ControlFile::create(&path, watermarks)?,
+                control::ControlContents { vote: None, watermarks, next_index_at_close: None },
+            )
         };
         let watermarks = contents.watermarks;
         let recovered = recovery::recover_log(dir, &watermarks, segment_bytes, Access::ReadWrite)?;
@@ -213,13 +221,19 @@ impl Log {
             failure: None,
             closed: false,
         };
-        let shared = Arc::new(LogShared { state: Mutex::new(state), work: WriterSignal::default(), spares });
-        let writer = Writer::new(shared.clone(), control, watermarks, recovered.checksum);
-        let control =
+        let watched =
             file::LogFile::open(&path, Access::ReadOnly).map_err(|error| OpenError::io("open", &path, error))?;
+        let shared = Arc::new(LogShared {
+            state: Mutex::new(state),
+            work: WriterSignal::default(),
+            spares,
+            watched_control: Mutex::new(watched),
+        });
+        let corruption = Arc::new(CorruptionMarks::in_memory(dir));
+        let writer = Writer::new(shared.clone(), corruption.clone(), control, watermarks, recovered.checksum);
         let threads =
             driver::start_writer(&shared, writer).map_err(|error| OpenError::io("start a thread for", dir, error))?;
-        Ok(Self { shared, control, dir: dir.to_owned(), corruption: CorruptionMarks::in_memory(dir), threads })
+        Ok(Self { shared, dir: dir.to_owned(), corruption, threads })
     }
 
     /// Appends entries. They can be read when this returns, and are on disk when `done` is called.
@@ -320,18 +334,24 @@ impl Log {
                 // A purge ran during the read and may have recycled the segment, so retry.
                 Err(_) if self.shared.state.lock().index.last_purged() != purged => {}
                 Err(ReadFailure::Io(message)) => return Err(LogError::Io(message)),
-                Err(ReadFailure::Corrupt { path, reuse_count, offset }) => {
-                    let reason = format!("the record at byte {offset} is truncated or does not match its checksum");
-                    let error = self.corruption.record_corruption(
-                        CorruptData::LogRecord { reuse_count, offset },
-                        &path,
-                        &reason,
-                    );
+                Err(ReadFailure::Corrupt { file, reuse_count, offset }) => {
+                    let reason = format!("the record at byte {offset} is unreadable or does not match its checksum");
+                    let (_, error) = self.mark_corrupt_records(&file, reuse_count, offset + 1, &reason);
                     return Err(LogError::Corrupt(error.to_string()));
                 }
                 Ok(records) => return Ok(records),
             }
         }
+    }
+
+    /// Returns whether a file of the log is marked as corrupt.
+    pub(crate) fn is_corrupt(&self) -> bool {
+        !self.corruption.corrupt_data().is_empty()
+    }
+
+    /// Replaces the oldest segment with a file without its purged records, if that segment is corrupt.
+    pub(super) fn replace_corrupt_segment(&self, done: Callback) {
+        self.enqueue_job(Job::ReplaceCorruptSegment(done));
     }
 
     pub(super) fn corruption_marks(&self) -> &CorruptionMarks {

@@ -102,6 +102,31 @@ pub(super) fn encode_record(head: &RecordHeader, payload: &[u8], out: &mut Vec<u
     checksum
 }
 
+/// Returns a record of `size` bytes that stands in for purged records: it refers to the checksum `previous`, and has
+/// the checksum `checksum` itself. Returns `None` if no record has that size.
+pub(super) fn encode_filler(tag: SegmentTag, size: usize, previous: u32, checksum: u32) -> Option<Vec<u8>> {
+    const POLYNOMIAL: u32 = 0xedb8_8320;
+    const TERM_OFFSET: usize = 24;
+    let head = RecordHeader { kind: Kind::Entry, tag, index: 0, term: 0, previous, synced: 0 };
+    let mut bytes = Vec::with_capacity(size);
+    let mut difference = encode_record(&head, &vec![0; size.checked_sub(HEADER)?], &mut bytes) ^ checksum;
+    // Any four bytes can give a CRC-32 any value. Run the CRC backwards from the end to four bytes that nothing reads.
+    let free = if size > HEADER { size - 4 } else { TERM_OFFSET };
+    for _ in 0..(size - free) * 8 {
+        difference = if difference >> 31 == 1 { (difference ^ POLYNOMIAL) << 1 | 1 } else { difference << 1 };
+    }
+    bytes[free..free + 4].copy_from_slice(&difference.to_le_bytes());
+    bytes[..4].copy_from_slice(&checksum.to_le_bytes());
+    Some(bytes)
+}
+
+/// Returns the tag of the record at the start of `bytes`, if that record is intact.
+pub(super) fn tag_of_record(bytes: &[u8]) -> Option<SegmentTag> {
+    let header = bytes.get(..HEADER)?;
+    let tag = SegmentTag { reuse_count: read_u64_le(header, 8), salt: read_u64_le(header, 40) >> 8 };
+    parse_record(bytes, tag).map(|_| tag)
+}
+
 /// Returns the header at the start of `bytes` and the payload length, if the header has this tag and the payload fits
 /// into `bytes`. This is cheap, because it skips the checksum.
 pub(super) fn parse_header_unverified(bytes: &[u8], tag: SegmentTag) -> Option<(RecordHeader, usize)> {
@@ -179,6 +204,15 @@ mod tests {
             assert_eq!((parsed.head, parsed.checksum, parsed.payload), (head, checksum, &payload[..]));
             assert_eq!(parse_record(&bytes, SegmentTag { reuse_count: 8, ..head.tag }), None, "another reuse count");
             assert_eq!(parse_record(&bytes, SegmentTag { salt: salt ^ 1, ..head.tag }), None, "another salt");
+        }
+    }
+
+    #[test]
+    fn a_filler_links_any_two_checksums() {
+        for (size, checksum) in [(48, 0), (56, u32::MAX), (4096, 0x1234_5678)] {
+            let bytes = encode_filler(BRAND, size, 99, checksum).unwrap();
+            let parsed = parse_record(&bytes, BRAND).unwrap();
+            assert_eq!((parsed.size_on_disk(), parsed.head.previous, parsed.checksum), (size, 99, checksum));
         }
     }
 

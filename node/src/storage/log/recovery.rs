@@ -97,7 +97,7 @@ pub(super) fn recover_log(
 }
 
 /// Returns the segment files and their numbers.
-fn list_segment_files(dir: &Path) -> Result<Vec<(u64, PathBuf)>, OpenError> {
+pub(super) fn list_segment_files(dir: &Path) -> Result<Vec<(u64, PathBuf)>, OpenError> {
     let listed = std::fs::read_dir(dir).and_then(Iterator::collect::<io::Result<Vec<_>>>);
     let mut files = Vec::new();
     for entry in listed.map_err(|error| OpenError::io("list", dir, error))? {
@@ -256,7 +256,7 @@ fn repair_tail(candidate: &SegmentInUse, bytes: &[u8], unproven: Range<usize>, t
 
 /// The valid records, if any, that lie beyond the end of the log.
 #[derive(Debug, PartialEq, Eq)]
-enum StrayRecords {
+pub(super) enum StrayRecords {
     Nothing,
     /// There are valid records, but they were written before the invalid record was fsynced, so they may be part of a
     /// torn write.
@@ -268,7 +268,7 @@ enum StrayRecords {
 /// Searches for valid records after the invalid record at offset `at`. Segments in the old format have no salt, so a
 /// leftover client value in them can look like many records. The search therefore skips implausible headers, and limits
 /// how many bytes it checksums.
-fn find_records_beyond_end(bytes: &[u8], at: usize, tag: SegmentTag, last: Option<u64>) -> StrayRecords {
+pub(super) fn find_records_beyond_end(bytes: &[u8], at: usize, tag: SegmentTag, last: Option<u64>) -> StrayRecords {
     /// The search may checksum at most this multiple of the segment's size. Real records do not overlap, so a factor of
     /// 1 is enough for them. The rest is a margin for corrupt length fields.
     const OVERLAP: usize = 4;

@@ -122,11 +122,12 @@ impl SpareSegments {
         }
     }
 
-    /// Returns a fully purged segment to the pool, or queues it for deletion if the pool is full or its size is
-    /// unusual.
+    /// Returns a fully purged segment to the pool, or queues it for deletion if the pool is full, or if the segment
+    /// is corrupt or has an unusual size.
     pub(super) fn recycle_segment(&self, file: Arc<LogFile>, size: u64) {
         let mut pool = self.pool.lock();
-        let is_kept = size == self.size && pool.ready.len() < self.max_spare_count();
+        let is_kept =
+            size == self.size && !file.is_corrupt.load(Ordering::Relaxed) && pool.ready.len() < self.max_spare_count();
         if is_kept {
             pool.ready.push(file);
         } else {

@@ -2,7 +2,6 @@
 //! and then runs their callbacks.
 
 use std::io;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -13,11 +12,13 @@ use muster_common::paths::shown;
 use muster_listener::IoCause;
 use parking_lot::MutexGuard;
 
-use super::super::Position;
+use super::super::corruption::{CorruptData, CorruptionMarks};
+use super::super::{Access, OpenError, Position, media};
 use super::control::{ControlFile, LogWatermarks};
-use super::file::{LogFile, is_out_of_space_error};
+use super::file::{LogFile, is_out_of_space_error, sync_dir};
 use super::index::Extent;
 use super::record::{self, Kind, RecordHeader, SALT_BITS, SegmentTag};
+use super::repair::{Suffix, replace_segment};
 use super::segment::{FIRST_RECORD_OFFSET, Header};
 use super::{Callback, LogError, LogShared, Record, State};
 
@@ -39,6 +40,10 @@ pub(super) enum Job {
     Vote(Bytes, Callback),
     /// Fsyncs the log positions in the control file, including the committed position.
     SyncWatermarks(Callback),
+    /// Removes the purged records from the oldest segment, if that segment is corrupt.
+    ReplaceCorruptSegment(Callback),
+    /// Replaces a control file that has a bad block.
+    ReplaceControlFile(Callback),
 }
 
 impl Job {
@@ -48,6 +53,8 @@ impl Job {
             | Self::Truncate(_, done)
             | Self::Purge(_, done)
             | Self::Vote(_, done)
+            | Self::ReplaceCorruptSegment(done)
+            | Self::ReplaceControlFile(done)
             | Self::SyncWatermarks(done) => done(result),
         }
     }
@@ -61,6 +68,8 @@ impl std::fmt::Debug for Job {
             Self::Purge(..) => "Purge",
             Self::Vote(..) => "Vote",
             Self::SyncWatermarks(..) => "SyncWatermarks",
+            Self::ReplaceCorruptSegment(..) => "ReplaceCorruptSegment",
+            Self::ReplaceControlFile(..) => "ReplaceControlFile",
         })
     }
 }
@@ -79,6 +88,7 @@ struct CurrentSegment {
 /// State that only the writer uses.
 pub(super) struct Writer {
     pub(super) shared: Arc<LogShared>,
+    corruption: Arc<CorruptionMarks>,
     control: ControlFile,
     watermarks: LogWatermarks,
     current: Option<CurrentSegment>,
@@ -119,7 +129,13 @@ fn sleep_before_space_retry(shared: &LogShared) -> io::Result<()> {
 }
 
 impl Writer {
-    pub(super) fn new(shared: Arc<LogShared>, control: ControlFile, watermarks: LogWatermarks, chain: u32) -> Self {
+    pub(super) fn new(
+        shared: Arc<LogShared>,
+        corruption: Arc<CorruptionMarks>,
+        control: ControlFile,
+        watermarks: LogWatermarks,
+        chain: u32,
+    ) -> Self {
         let current = shared.state.lock().index.newest_segment().map(|segment| CurrentSegment {
             file: segment.file.clone(),
             tag: segment.tag,
@@ -129,6 +145,7 @@ impl Writer {
         });
         Self {
             shared,
+            corruption,
             control,
             watermarks,
             current,
@@ -142,6 +159,11 @@ impl Writer {
     pub(super) fn run_batch(&mut self, mut state: MutexGuard<'_, State>) -> bool {
         let mut jobs = std::mem::take(&mut state.queue);
         if jobs.is_empty() && !state.committed_changed {
+            if state.closed {
+                let next_index = state.index.last_position().map_or(0, |last| last.index.saturating_add(1));
+                drop(state);
+                self.record_clean_close(next_index);
+            }
             return false;
         }
         // Read the committed position and take the queue under one lock. Every committed entry is then either on disk
@@ -192,7 +214,9 @@ impl Writer {
                 Some(Job::Purge(last, _)) => {
                     let last = *last;
                     self.write_and_sync_buffered_records()?;
-                    self.purge(last)?;
+                    if self.watermarks.purged.is_none_or(|purged| purged.index < last.index) {
+                        self.purge(last)?;
+                    }
                     complete_jobs(waiting);
                 }
                 Some(Job::Vote(vote, _)) => {
@@ -201,6 +225,25 @@ impl Writer {
                     self.control.write_vote(&vote, &|_| sleep_before_space_retry(&self.shared))?;
                     self.shared.state.lock().vote = Some(vote);
                     complete_jobs(waiting);
+                }
+                Some(Job::ReplaceCorruptSegment(_)) => {
+                    self.write_and_sync_buffered_records()?;
+                    let replaced = self.replace_corrupt_segment()?;
+                    let job = waiting.pop();
+                    complete_jobs(waiting);
+                    if let Some(job) = job {
+                        job.complete(replaced);
+                    }
+                }
+                Some(Job::ReplaceControlFile(_)) => {
+                    let vote = self.shared.state.lock().vote.clone().unwrap_or_default();
+                    let mut watched = self.shared.watched_control.lock();
+                    self.control.replace_with_copy()?;
+                    *watched = LogFile::open(&watched.path, Access::ReadOnly)?;
+                    drop(watched);
+                    self.control.write_vote(&vote, &|_| sleep_before_space_retry(&self.shared))?;
+                    self.control
+                        .write_watermarks_synced(self.watermarks, &|_| sleep_before_space_retry(&self.shared))?;
                 }
                 Some(Job::SyncWatermarks(_)) => {
                     self.write_and_sync_buffered_records()?;
@@ -255,8 +298,16 @@ impl Writer {
         }
         let started = Instant::now();
         let offset = current.end - self.group.len() as u64;
+        let was_corrupt = current.file.is_corrupt.load(Ordering::Relaxed);
         current.file.overwrite(&self.group, offset, &|_| sleep_before_space_retry(&self.shared))?;
         current.file.sync()?;
+        if !was_corrupt && current.file.is_corrupt.load(Ordering::Relaxed) {
+            // The write has erased a bad block, and with it the end of the earlier records.
+            let reuse_count = current.tag.reuse_count;
+            let last_index = self.shared.state.lock().index.last_index_before(reuse_count, offset);
+            let subject = CorruptData::LogEntries { reuse_count, last_index };
+            self.corruption.record_corruption(subject, &current.file.path, media::UNREADABLE);
+        }
         let blocks = current.end.next_multiple_of(BLOCK) - offset / BLOCK * BLOCK;
         self.shared.spares.written.fetch_add(blocks, Ordering::Relaxed);
         let took = started.elapsed();
@@ -308,9 +359,6 @@ impl Writer {
     /// otherwise report that segment as missing.
     fn purge(&mut self, last: Position) -> Result<(), StopReason> {
         let mut state = self.shared.state.lock();
-        if state.index.last_purged().is_some_and(|purged| purged.index >= last.index) {
-            return Ok(());
-        }
         let free = state.index.purge(last);
         self.watermarks.purged = Some(last);
         self.watermarks.first_reuse_count =
@@ -321,6 +369,50 @@ impl Writer {
             self.shared.spares.recycle_segment(segment.file, segment.size);
         }
         Ok(())
+    }
+
+    /// Replaces the oldest segment if it is corrupt. After the inner error, the log continues with the old file.
+    fn replace_corrupt_segment(&mut self) -> Result<Result<(), LogError>, StopReason> {
+        let Some(purged) = self.watermarks.purged else { return Ok(Ok(())) };
+        // Purge again, because an empty segment remains if it was the newest one at the time of its purge.
+        self.purge(purged)?;
+        let state = self.shared.state.lock();
+        let Some(oldest) = state.index.segments().next().filter(|it| it.file.is_corrupt.load(Ordering::Relaxed)) else {
+            return Ok(Ok(()));
+        };
+        let (old, tag, size) = (oldest.file.clone(), oldest.tag, oldest.size);
+        let kept = oldest.first_entry_offset()..oldest.end;
+        drop(state);
+
+        let _replacing = self.shared.watched_control.lock();
+        let replaced = old.read_at(kept.start, (kept.end - kept.start) as usize).and_then(|records| {
+            let previous = match record::parse_record(&records, tag) {
+                Some(first) => first.head.previous,
+                // Only the newest segment can be without entries.
+                None if kept.is_empty() => self.last_checksum,
+                None => return Err(io::Error::other("another record is corrupt")),
+            };
+            replace_segment(&old.path, tag, size, Suffix { offset: kept.start, previous, records: &records })
+        });
+        let file = match replaced {
+            Ok(file) => Arc::new(file),
+            Err(error) => return Ok(Err(LogError::Io(OpenError::io("replace", &old.path, error).to_string()))),
+        };
+        if let Some(current) = self.current.as_mut().filter(|current| current.tag == tag) {
+            current.file = file.clone();
+        }
+        self.shared.state.lock().index.replace_oldest_file(file);
+        old.path.parent().map_or(Ok(()), sync_dir)?;
+        Ok(Ok(()))
+    }
+
+    /// Records where the log ends. This needs no fsync, because losing the record only looks like a crash.
+    fn record_clean_close(&mut self, next_index: u64) {
+        if let Some(current) = &self.current {
+            self.watermarks.flushed = (current.tag.reuse_count, current.end);
+        }
+        self.control.next_index_at_close = Some(next_index);
+        let _: Result<_, _> = self.control.write_watermarks(self.watermarks, &Err);
     }
 
     /// Fails all jobs, and closes the log.
@@ -360,25 +452,25 @@ fn complete_jobs(waiting: &mut Vec<Job>) {
 pub(super) enum ReadFailure {
     /// An I/O error, which may be transient.
     Io(String),
-    /// A record is truncated or does not match its checksum.
-    Corrupt { path: PathBuf, reuse_count: u64, offset: u64 },
+    /// A record is truncated, is in a bad block, or does not match its checksum.
+    Corrupt { file: Arc<LogFile>, reuse_count: u64, offset: u64 },
 }
 
 /// Reads the entries of an extent from disk, and verifies their checksums and indices.
 pub(super) fn read_extent(extent: &Extent) -> Result<Vec<Record>, ReadFailure> {
     let path = extent.file.path.display();
     let Some(start) = extent.offsets.first().copied() else { return Ok(Vec::new()) };
-    let bytes = extent.file.read_at(start, (extent.end - start) as usize).map_err(|error| {
+    let read = extent.file.read_partially(start, (extent.end - start) as usize).map_err(|error| {
         ReadFailure::Io(format!("failed to read {path} at byte {start}: {error}; {}", IoCause::classify(&error)))
     })?;
-    let bytes = Bytes::from(bytes);
+    let bytes = Bytes::from(read.bytes);
     let mut records = Vec::with_capacity(extent.offsets.len());
     for (index, &offset) in (extent.first..).zip(&extent.offsets) {
         let at = (offset - start) as usize;
         let parsed = bytes.get(at..).and_then(|rest| record::parse_record(rest, extent.tag));
         let Some(parsed) = parsed.filter(|parsed| parsed.head.index == index) else {
-            let path = extent.file.path.clone();
-            return Err(ReadFailure::Corrupt { path, reuse_count: extent.tag.reuse_count, offset });
+            let file = extent.file.clone();
+            return Err(ReadFailure::Corrupt { file, reuse_count: extent.tag.reuse_count, offset });
         };
         let payload = bytes.slice_ref(parsed.payload);
         records.push(Record { position: Position { term: parsed.head.term, index }, payload });

@@ -208,3 +208,14 @@ impl StoreShared {
         });
     }
 }
+
+impl Drop for StoreShared {
+    /// Flushes the engine, so that the next start needs no entry of the log, even if the log is corrupt by then.
+    fn drop(&mut self) {
+        if self.failure.get().is_none()
+            && let Err(error) = self.generation.engine().and_then(Engine::flush)
+        {
+            log::warn!(keyspace = "ring", error:%; "failed to flush the ring's records on close: {error}");
+        }
+    }
+}

@@ -30,6 +30,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
+use muster_api::users::KeyspaceKind;
 use muster_cluster::world::spawn_blocking;
 use muster_ring_core::layout::MIN_RANGES;
 use muster_ring_core::recent::MAX_WRITES;
@@ -187,7 +188,9 @@ impl RingStore {
         if RingMember::read(dir) != Ok(Some(member)) {
             member.write(dir).map_err(|error| OpenError::io("write", dir, error))?;
         }
-        let log = Log::open_with_monitor(&dir.join("log"), options.segment_bytes, disk, DiskUser::Ring)?;
+        let log = super::salvage::open_log(dir, KeyspaceKind::Ring, |path| {
+            Log::open_with_monitor(path, options.segment_bytes, disk.clone(), DiskUser::Ring)
+        })?;
         let generation = Generation::open_current(&dir.join("state"), options.cache_bytes)?;
         let engine = generation.engine()?;
         engine.value_log().enable_if_supported_by(ClusterVersion::OLDEST);

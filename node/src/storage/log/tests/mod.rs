@@ -3,6 +3,7 @@
 mod corruption;
 mod full_disk;
 mod old_segments;
+mod repair;
 
 use std::fs;
 use std::path::PathBuf;
