@@ -80,4 +80,9 @@ pub struct Recover {
     /// now belongs to a different program.
     #[arg(long)]
     pub even_if_reached: bool,
+
+    /// If the log is corrupt, also apply the intact entries after the lost ones. This keeps more writes, but the result
+    /// may be a state that never existed.
+    #[arg(long)]
+    pub keep_later_entries: bool,
 }

@@ -15,6 +15,6 @@ pub(crate) fn plan_samples() -> Vec<Vec<u8>> {
     // Add a plan without a checksum, as releases before 2.4 wrote it, and a plan in a future format.
     let unsummed: String = text.lines().filter(|line| !line.contains("\"sum\"")).collect::<Vec<_>>().join("\n");
     let unsummed = unsummed.replace(",\n}", "\n}");
-    let later = unsummed.replace("\"version\": 1", "\"version\": 2, \"more\": [null, 1.5]");
+    let later = unsummed.replace("\"version\": 1", "\"version\": 3, \"more\": [null, 1.5]");
     vec![written, unsummed.into_bytes(), later.into_bytes()]
 }

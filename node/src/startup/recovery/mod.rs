@@ -7,6 +7,8 @@
 //! finish    a new identity without known peers, the new cluster id
 //! ```
 //!
+//! If the disk's log is corrupt, a [salvage] comes first.
+//!
 //! Only an operator can know that the other disks are gone, so a node never recovers automatically.
 //!
 //! The survivor continues with **a new cluster id and a new node id**. Nodes of different clusters never exchange an
@@ -16,6 +18,7 @@
 pub(crate) mod fuzz;
 mod plan;
 mod report;
+mod salvage;
 #[cfg(test)]
 mod tests;
 
@@ -69,6 +72,11 @@ pub enum RecoveryError {
          node to let it join"
     )]
     Empty(PathBuf),
+    /// The state is empty, and the first entry of the log is lost.
+    #[error(
+        "no data precedes the first lost entry; nothing was changed. Add --keep-later-entries, or restore a backup"
+    )]
+    NothingToKeep,
     /// The data belongs to a different cluster than `--confirm` names.
     #[error("--confirm names cluster {given}, but the data in {dir} belongs to cluster {found}; nothing was changed")]
     OtherCluster {
@@ -137,6 +145,9 @@ pub fn run_recover_command(dir: &Path, recover: &Recover) -> Result<String, Reco
             report::describe_recovery_result(&plan)
         ));
     }
+    if let Some(text) = salvage::run_if_needed(dir, recover)? {
+        return Ok(text);
+    }
     let written = time_since_last_write(&dir.join("log"));
     let storage = open_storage(dir)?;
     let survivor = inspect_survivor(dir, &storage, written)?;
@@ -168,8 +179,18 @@ pub fn is_recovery_unfinished(dir: &Path) -> bool {
 
 /// Completes an interrupted recovery.
 fn resume_recovery(dir: &Path) -> Result<Plan, RecoveryError> {
+    let failed = |cause| RecoveryError::Io { path: dir.join("recovering"), cause };
+    let mut plan = Plan::read(dir).map_err(failed)?;
+    if let Some(salvage) = &plan.salvage {
+        salvage.execute(dir, plan.to)?;
+    }
     let storage = open_storage(dir)?;
-    let plan = Plan::read(dir).map_err(|cause| RecoveryError::Io { path: dir.join("recovering"), cause })?;
+    if plan.salvage.is_some() {
+        // Only now is it known where the log ends.
+        let found = offline::read_disk_contents(&storage).map_err(failed)?;
+        plan = Plan { to: plan.to, ..plan_new_cluster(&found, plan.from, Identity::open(dir, true)?.id()) };
+        plan.write(dir).map_err(failed)?;
+    }
     execute_recovery_plan(dir, &storage, &plan)?;
     Ok(plan)
 }
@@ -185,12 +206,16 @@ pub fn finish_interrupted_recovery(dir: &Path) -> Result<(), RecoveryError> {
 }
 
 fn open_storage(dir: &Path) -> Result<Storage, RecoveryError> {
-    // Use small log segments in tests, which create hundreds of logs.
-    #[cfg(test)]
-    let options = StorageOptions { segment_bytes: 64 << 10, reserve_bytes: 0, ..StorageOptions::default() };
-    #[cfg(not(test))]
-    let options = StorageOptions::default();
-    Ok(Storage::open(dir, &options)?)
+    Ok(Storage::open(dir, &storage_options())?)
+}
+
+fn storage_options() -> StorageOptions {
+    if cfg!(test) {
+        // Use small log segments in tests, which create hundreds of logs.
+        StorageOptions { segment_bytes: 64 << 10, reserve_bytes: 0, ..StorageOptions::default() }
+    } else {
+        StorageOptions::default()
+    }
 }
 
 fn inspect_survivor(dir: &Path, storage: &Storage, written: Option<Duration>) -> Result<Survivor, RecoveryError> {
@@ -231,11 +256,16 @@ fn make_recovery_plan(
     if !reached.is_empty() && !even_if_reached {
         return Err(RecoveryError::MembersReachable(reached.clone()));
     }
+    Ok(plan_new_cluster(found, *cluster_id, *node))
+}
+
+/// Plans the cluster that replaces the cluster `from`, with the data of `node`.
+fn plan_new_cluster(found: &DiskContents, from: Uuid, node: Uuid) -> Plan {
     let last = found.last.unwrap_or_default();
-    let name = found.voters.get(node).or_else(|| found.learners.get(node)).cloned().unwrap_or_default();
-    Ok(Plan {
+    let name = found.voters.get(&node).or_else(|| found.learners.get(&node)).cloned().unwrap_or_default();
+    Plan {
         version: plan::VERSION,
-        from: *cluster_id,
+        from,
         to: world::uuid(),
         node: world::uuid(),
         name,
@@ -244,7 +274,8 @@ fn make_recovery_plan(
         index: last.index + 1,
         revision: found.revision,
         began: world::wall_clock().as_secs(),
-    })
+        salvage: None,
+    }
 }
 
 impl Survivor {

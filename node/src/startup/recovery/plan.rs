@@ -8,16 +8,19 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use super::salvage::SalvagePlan;
 use crate::model::settings;
 use crate::raft::offline::{RecoveryEntries, SKIPPED_REVISIONS};
 use crate::storage::{Position, json_file};
 
 const FILE: &str = "recovering";
-/// The format version that this release writes. Plans with a higher version are rejected.
+/// The format version of a plan without a salvage.
 pub(super) const VERSION: u32 = 1;
+/// The format version of a plan with a salvage, which earlier releases would skip. Higher versions are rejected.
+pub(super) const SALVAGE_VERSION: u32 = 2;
 
 /// The plan of a recovery.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Plan {
     pub(super) version: u32,
     /// The id of the cluster that has lost its quorum.
@@ -36,6 +39,9 @@ pub(super) struct Plan {
     pub(super) revision: u64,
     /// The time of the recovery, in seconds since 1970 by this machine's clock.
     pub(super) began: u64,
+    /// The logs that must be salvaged first. Until that is done, only `from` and `to` are set.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) salvage: Option<SalvagePlan>,
 }
 
 impl Plan {
@@ -47,8 +53,10 @@ impl Plan {
         }
         let (object, _) = json_file::parse_and_verify(&fs::read(dir.join(FILE))?)?;
         let FormatVersion { version } = FormatVersion::deserialize(&object)?;
-        if version > VERSION {
-            let why = format!("unsupported format {version} (this release reads up to {VERSION}); use a newer release");
+        if version > SALVAGE_VERSION {
+            let why = format!(
+                "unsupported format {version} (this release reads up to {SALVAGE_VERSION}); use a newer release"
+            );
             return Err(io::Error::new(io::ErrorKind::InvalidData, why));
         }
         Ok(serde_json::from_value(object)?)
@@ -91,7 +99,7 @@ pub(super) fn fuzz_plan_file(dir: &Path, bytes: &[u8]) {
         fs::write(dir.join(FILE), bytes).unwrap();
         assert!(Plan::exists(dir));
         let plan = Plan::read(dir).ok()?;
-        assert!(plan.version <= VERSION);
+        assert!(plan.version <= SALVAGE_VERSION);
         plan.write(dir).unwrap();
         assert_eq!(Plan::read(dir).unwrap(), plan, "it changed when it was written again");
         Some(plan)
@@ -118,7 +126,7 @@ pub(super) fn sample_plan_file() -> Vec<u8> {
     let index = u64::MAX;
     let revision = 500;
     let began = 1_700_000_000;
-    let plan = Plan { version: VERSION, from, to, node, name, term, index, revision, began };
+    let plan = Plan { version: VERSION, from, to, node, name, term, index, revision, began, salvage: None };
     plan.write(dir.path()).unwrap();
     fs::read(dir.path().join(FILE)).unwrap()
 }

@@ -99,7 +99,7 @@ pub(super) fn format_recovery_advice(dir: &Path, survivor: &Survivor) -> String 
 /// Formats the message that tells the operator that the recovery is complete, and what to do next.
 pub(super) fn describe_recovery_result(plan: &Plan) -> String {
     format!(
-        "Done. Node {} is the only voter of cluster {}, which replaces {}. It has everything that was in this log. New \
+        "Done. Node {} is the only voter of cluster {}, which replaces {}. New \
          revisions are {SKIPPED_REVISIONS} higher.\nStart the node as before, and the other machines with empty data \
          directories: they join by themselves. Old disks cannot take part any more. Keep them until you are sure that \
          you need nothing from them.\n",

@@ -65,7 +65,7 @@ fn filled() -> (tempfile::TempDir, Uuid) {
 }
 
 fn recover(confirm: Option<Uuid>) -> Recover {
-    Recover { confirm, even_if_reached: false }
+    Recover { confirm, even_if_reached: false, keep_later_entries: false }
 }
 
 /// All of the log that a node would go on with.
@@ -218,15 +218,73 @@ fn what_is_no_survivor_or_may_not_be_alone_is_refused_and_left_as_it_is() {
     assert!(reached.contains(&at) && reached.contains("nothing was changed"), "{reached}");
     assert_eq!(log_of(dir.path()), before);
     assert_eq!(Identity::open(dir.path(), true).unwrap().id(), me);
-    run_recover_command(dir.path(), &Recover { confirm: Some(OLD), even_if_reached: true }).unwrap();
+    run_recover_command(dir.path(), &Recover { even_if_reached: true, ..recover(Some(OLD)) }).unwrap();
     check(dir.path(), me);
 }
 
 #[test]
 fn a_note_of_a_newer_release_is_refused() {
     let (dir, _) = filled();
-    fs::write(dir.path().join("recovering"), r#"{"version":2,"and":"more"}"#).unwrap();
+    fs::write(dir.path().join("recovering"), r#"{"version":3,"and":"more"}"#).unwrap();
     let refused = finish_interrupted_recovery(dir.path()).unwrap_err().to_string();
     assert!(refused.contains("newer release"), "{refused}");
     assert!(is_recovery_unfinished(dir.path()));
+}
+
+/// Flips a bit in the entry that writes `key`.
+fn corrupt_entry(dir: &Path, key: &str) {
+    let path = dir.join("log/0000000001.seg");
+    let mut bytes = fs::read(&path).unwrap();
+    let key = [&[key.len() as u8], key.as_bytes()].concat();
+    let offset = bytes.windows(key.len()).position(|bytes| bytes == key).unwrap();
+    bytes[offset] ^= 1;
+    fs::write(path, bytes).unwrap();
+}
+
+#[test]
+fn a_corrupt_entry_is_purged_only_if_the_state_is_intact() {
+    let (dir, _) = filled();
+    corrupt_entry(dir.path(), "k4");
+    // Only a full check of the table notices an additional byte before its trailer.
+    let table = dir.path().join("state/1/tables/0");
+    let intact = fs::read(&table).unwrap();
+    let trailer = intact.len() - 38;
+    fs::write(&table, [&intact[..trailer], &[0], &intact[trailer..]].concat()).unwrap();
+    assert!(open_storage(dir.path()).unwrap_err().to_string().contains("muster-node recover"));
+    fs::write(&table, intact).unwrap();
+    assert!(log_of(dir.path()).iter().map(|(position, _)| position.index).eq(5..=12));
+}
+
+#[test]
+fn an_interrupted_salvage_ends_in_a_new_cluster() {
+    for (steps, keep_later_entries) in [(0, false), (1, true), (2, false)] {
+        let (dir, _) = filled();
+        let dir = dir.path();
+        corrupt_entry(dir, "k10");
+        let text = run_recover_command(dir, &recover(None)).unwrap();
+        assert!(text.contains("LOST  entry 10,") && text.contains("LOST  2 intact entries"), "{text}");
+
+        let corrupt = crate::storage::salvage::Salvage::inspect(dir).unwrap();
+        salvage::begin(dir, OLD, &corrupt, keep_later_entries).unwrap();
+        let plan = Plan::read(dir).unwrap();
+        match steps {
+            0 => {}
+            1 => fs::rename(dir.join("log"), dir.join(format!("set-aside-{}-original/log", plan.to))).unwrap(),
+            _ => plan.salvage.unwrap().execute(dir, plan.to).unwrap(),
+        }
+        run_recover_command(dir, &recover(None)).unwrap();
+        let storage = open_storage(dir).unwrap();
+        let found = offline::read_disk_contents(&storage).unwrap();
+        assert_eq!((storage.cluster_id(), found.voters.len()), (Some(plan.to), 1));
+        assert_eq!(found.unapplied_writes, if keep_later_entries { 3 } else { 1 });
+    }
+}
+
+#[test]
+fn a_log_without_its_control_file_is_salvaged() {
+    let (dir, _) = filled();
+    fs::remove_file(dir.path().join("log/control")).unwrap();
+    let text = run_recover_command(dir.path(), &recover(Some(OLD))).unwrap();
+    assert!(text.contains("kept  4 intact entries") && text.contains("cannot tell"), "{text}");
+    assert_eq!(offline::read_disk_contents(&open_storage(dir.path()).unwrap()).unwrap().unapplied_writes, 4);
 }
