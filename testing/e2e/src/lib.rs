@@ -17,6 +17,7 @@
 
 pub mod binaries;
 pub mod browser;
+pub mod btrfs;
 pub mod cli;
 pub mod clock;
 pub mod cluster;

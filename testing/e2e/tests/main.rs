@@ -7,12 +7,14 @@
 mod archive;
 mod assembly;
 mod backup;
+mod bad_blocks;
 mod bootstrap;
 mod cache;
 mod cli;
 mod clocks;
 mod containers;
 mod coordination;
+mod corrupt_logs;
 mod crash_at_sync;
 mod dashboard;
 mod data_dir;

@@ -53,8 +53,12 @@ impl Parts {
         self.platter.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    fn path_contains(&self, number: u64, part: &str) -> bool {
+        self.platter().path(number).is_some_and(|path| path.to_string_lossy().contains(part))
+    }
+
     fn sync_file(&self, number: u64) -> Result<(), Errno> {
-        let has = |part: &str| self.platter().path(number).is_some_and(|path| path.to_string_lossy().contains(part));
+        let has = |part: &str| self.path_contains(number, part);
         match self.switch.sync(|| self.platter().place(number).unwrap_or_default(), has) {
             Sync::Done => self.platter().sync(number),
             Sync::Lied => {}
@@ -74,7 +78,7 @@ impl Parts {
     }
 
     fn write(&self, number: u64, at: u64, new: &[u8]) -> Result<(), Errno> {
-        self.switch.check(Kind::Write)?;
+        self.switch.check(Kind::Write, |_| false)?;
         // Release the platter first: a sync locks the switch before the platter.
         let written = self.platter().write(number, at, new);
         if written == Err(Errno::ENOSPC) {
@@ -232,7 +236,7 @@ impl Filesystem for Drive {
         reply: ReplyData,
     ) {
         self.perform(Kind::Read, move |parts| {
-            let checked = parts.switch.check(Kind::Read);
+            let checked = parts.switch.check(Kind::Read, |part| parts.path_contains(ino.0, part));
             let platter = parts.platter();
             match checked.and_then(|()| platter.read(ino.0, offset, size as usize)) {
                 Ok(bytes) => reply.data(bytes),

@@ -17,6 +17,8 @@ pub struct Trouble {
     pub sync_fails_once: Option<&'static str>,
     /// Reads fail with EIO.
     pub reads_fail: bool,
+    /// Reads of files whose path contains this text fail with EIO.
+    pub unreadable: Option<&'static str>,
     /// Writes fail with EIO.
     pub writes_fail: bool,
     /// Syncs report success without doing anything. Used only as a control: the checkers must find the lost writes.
@@ -163,11 +165,11 @@ impl Switch {
         true
     }
 
-    /// Fails a read or a write if the current faults require it.
-    pub(super) fn check(&self, kind: Kind) -> Result<(), Errno> {
+    /// Fails a read or a write if the current faults require it. `has` is as for [`Self::sync`].
+    pub(super) fn check(&self, kind: Kind, has: impl Fn(&str) -> bool) -> Result<(), Errno> {
         let State { trouble, counts, .. } = &mut *self.lock();
         let fails = match kind {
-            Kind::Read => trouble.reads_fail,
+            Kind::Read => trouble.reads_fail || trouble.unreadable.is_some_and(has),
             Kind::Write => trouble.writes_fail,
             Kind::Sync | Kind::Name => false,
         };
