@@ -14,6 +14,7 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
 use uuid::Uuid;
 
+use super::readiness::Waiting;
 use crate::flags::Flags;
 use crate::members::discovery::DiscoveryState;
 use crate::members::member_list::MemberList;
@@ -51,7 +52,7 @@ pub(crate) struct Admin {
     pub(crate) peer_keys: Option<PeerKeys>,
     pub(crate) registries: Option<watch::Receiver<DiscoveryState>>,
     /// A human-readable reason why this node has not joined a cluster yet.
-    pub(crate) join_wait_reason: watch::Receiver<Option<String>>,
+    pub(crate) join_wait_reason: watch::Receiver<Option<Waiting>>,
     /// Limits concurrent backups, because each backup pins the tables and memtables of its snapshot.
     pub(crate) backup_permits: Arc<Semaphore>,
 }

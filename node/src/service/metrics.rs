@@ -5,6 +5,7 @@ use muster_cluster::swim::MemberState;
 use muster_common::metrics::MetricsPage;
 
 use super::admin::Admin;
+use super::readiness::WaitKind;
 use crate::members::gossip;
 use crate::raft::RaftRole;
 use crate::storage::StorageStatus;
@@ -12,6 +13,7 @@ use crate::storage::StorageStatus;
 impl Admin {
     /// Adds the replication, health, keyspace, disk and gossip metrics to the `/metrics` page.
     pub(crate) async fn collect_metrics(&self, into: &mut MetricsPage) {
+        WaitKind::collect_metrics(self.waiting().map(|waiting| waiting.kind), into);
         self.collect_replication_metrics(into);
         self.collect_health_metrics(into);
         self.healer.collect_metrics(into);

@@ -10,6 +10,6 @@ pub mod kv;
 pub mod lifecycle;
 pub mod lock;
 mod metrics;
-mod readiness;
+pub mod readiness;
 pub(crate) mod ring;
 pub mod watch;

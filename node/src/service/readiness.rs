@@ -4,9 +4,62 @@ use std::collections::BTreeMap;
 
 use muster_api::health::{Check, FaultKind};
 use muster_cluster::swim;
+use muster_common::metrics::MetricsPage;
 
 use super::admin::Admin;
 use crate::storage::{DiskSpace, StorageStatus};
+
+/// What a node waits for before it can serve. Anyone may read this in `/readyz`, so it says nothing about stored data.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Waiting {
+    /// The kind of the reason.
+    pub kind: WaitKind,
+    /// The reason, and what the operator can do about it.
+    pub message: String,
+}
+
+/// The label `reason` of the metric `muster_waiting`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum WaitKind {
+    /// The node is opening its data, or creating its cluster.
+    Starting,
+    /// The disk is too full to open the data.
+    DiskSpace,
+    /// The node is too corrupt to run, and needs the leader's permission to rebuild itself.
+    Rebuild,
+    /// The node has left its cluster.
+    Left,
+    /// No cluster exists yet.
+    Bootstrap,
+    /// A cluster has not yet admitted the node.
+    Admission,
+    /// The node is empty, but its archive may have data.
+    Archive,
+    /// Another cluster or backup conflicts with the node's restored data.
+    Conflict,
+}
+
+impl WaitKind {
+    pub(crate) fn because(self, message: impl ToString) -> Waiting {
+        Waiting { kind: self, message: message.to_string() }
+    }
+
+    /// Adds `muster_waiting` to the metrics of a node that is waiting for `current`, if anything.
+    pub(crate) fn collect_metrics(current: Option<Self>, into: &mut MetricsPage) {
+        let kinds = [
+            ("starting", Self::Starting),
+            ("disk_space", Self::DiskSpace),
+            ("rebuild", Self::Rebuild),
+            ("left", Self::Left),
+            ("bootstrap", Self::Bootstrap),
+            ("admission", Self::Admission),
+            ("archive", Self::Archive),
+            ("conflict", Self::Conflict),
+        ];
+        let levels = kinds.map(|(name, kind)| (name, u32::from(current == Some(kind))));
+        into.add_labeled_gauges("muster_waiting", "Whether this node cannot serve yet, by reason.", "reason", levels);
+    }
+}
 
 impl Admin {
     /// Returns the checks of `/readyz`.
@@ -116,7 +169,14 @@ impl Admin {
     /// Returns a human-readable reason why this node is not participating in the cluster, if that is the case.
     pub(super) fn not_participating_reason(&self) -> Option<String> {
         let disqualification = self.replication.guard.eligibility().borrow().disqualification_message();
-        disqualification.or_else(|| self.join_wait_reason.borrow().clone())
+        disqualification.or_else(|| Some(self.waiting()?.message))
+    }
+
+    /// Returns what this node waits for before it has a usable cluster.
+    pub(super) fn waiting(&self) -> Option<Waiting> {
+        let waiting = self.join_wait_reason.borrow().clone()?;
+        // A leader can admit this node at any time, which ends every wait except that for the node's own bootstrap.
+        (self.view.cluster_id().is_none() || waiting.kind == WaitKind::Starting).then_some(waiting)
     }
 
     /// Returns a warning if a registry or gossip knows of another cluster with the same name.

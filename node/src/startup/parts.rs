@@ -214,8 +214,7 @@ impl NodeParts {
             replication: replication.clone(),
             keyspace: keyspace.clone(),
             ring: ring.ring.clone(),
-            join_wait_reason: waits_for,
-            archive_verdict: Mutex::default(),
+            waiting: waits_for,
         };
         joining.spawn_peer_acceptor(inspector, healer, incoming);
         let id = joining.gossip.cluster.id();

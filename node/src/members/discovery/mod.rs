@@ -7,7 +7,7 @@
 //!  merge_registry_responses(): a cluster, a conflict, or none yet       (status, no I/O)
 //!        |
 //!        v
-//!  decide_bootstrap_or_join(): record the bootstrap, or join            (decision)
+//!  advise(): record the bootstrap, join, or wait                        (decision)
 //! ```
 //!
 //! A registry only gives hints. It never decides who votes or what is committed, and a node that belongs to a cluster
@@ -19,7 +19,7 @@ mod schedule;
 mod status;
 
 pub use agent::{Discovery, DiscoveryState};
-pub use decision::{BootstrapClaimStore, Decision};
+pub use decision::{Advice, BootstrapRefusal};
 pub use status::ClusterStatus;
 
 #[cfg(test)]

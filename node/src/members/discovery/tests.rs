@@ -4,7 +4,6 @@ use std::path::Path;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use futures_util::FutureExt;
 use muster_api::registry::{BootstrapRecord, Registration};
 use muster_client::http::{RecordOutcome, Registry};
 use muster_registry::flags::Flags;
@@ -15,7 +14,7 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 use uuid::Uuid;
 
-use super::{BootstrapClaimStore, ClusterStatus, Decision, Discovery};
+use super::{Advice, BootstrapRefusal, ClusterStatus, Discovery};
 
 /// Far longer than anything here takes.
 const DEADLINE: Duration = Duration::from_secs(20);
@@ -85,29 +84,50 @@ impl Disk {
     fn claiming(id: Uuid) -> Self {
         Self(Mutex::new(Some(id)))
     }
-}
 
-impl BootstrapClaimStore for Disk {
-    type Error = std::convert::Infallible;
-
-    async fn load_claim(&self) -> Option<Uuid> {
+    fn claim(&self) -> Option<Uuid> {
         *self.0.lock().unwrap()
     }
+}
 
-    async fn may_claim_bootstrap(&self) -> bool {
-        true
-    }
+#[derive(Debug, PartialEq, Eq)]
+enum Decision {
+    Bootstrap { cluster_id: Uuid },
+    Join { cluster_id: Uuid },
+}
 
-    async fn create_claim(&self) -> Result<Uuid, Self::Error> {
-        let id = Uuid::new_v4();
-        assert_eq!(self.0.lock().unwrap().replace(id), None, "a claim was standing");
-        Ok(id)
+/// Follows the advice of the registries, as a node does that has neither peers nor an archive.
+async fn follow_advice(node: &Discovery, disk: &Disk) -> Decision {
+    loop {
+        let advice = node.subscribe_state().borrow().advise(disk.claim(), &mut None);
+        let winner = match advice {
+            Advice::Bootstrap => {
+                let cluster_id = *disk.0.lock().unwrap().get_or_insert_with(Uuid::new_v4);
+                match node.record_bootstrap(cluster_id).await {
+                    Ok(()) => return Decision::Bootstrap { cluster_id },
+                    Err(BootstrapRefusal::OtherCluster(winner)) => Some(winner),
+                    Err(BootstrapRefusal::NotYet(_)) => None,
+                }
+            }
+            Advice::Join(winner) => Some(winner),
+            Advice::Forgotten(_) | Advice::Wait => None,
+        };
+        if let Some(cluster_id) = winner {
+            let claim = disk.0.lock().unwrap().take();
+            if let Some(claim) = claim {
+                node.abandon_bootstrap(claim, cluster_id).await;
+            }
+            return Decision::Join { cluster_id };
+        }
+        tokio::time::sleep(Duration::from_millis(50)).await;
     }
+}
 
-    async fn delete_claim(&self) -> Result<(), Self::Error> {
-        assert!(self.0.lock().unwrap().take().is_some(), "there was no claim");
-        Ok(())
-    }
+/// Whether a node that waited for this cluster may stop doing so.
+fn is_gone(state: &super::DiscoveryState, cluster_id: Uuid) -> bool {
+    let mut awaited = Some(cluster_id);
+    state.advise(None, &mut awaited);
+    awaited != Some(cluster_id)
 }
 
 fn registration(expect: u32) -> Registration {
@@ -130,7 +150,7 @@ fn node(n: u128, registries: &[&Running], expect: u32) -> Discovery {
 }
 
 async fn settled(node: &Discovery, disk: &Disk) -> Decision {
-    timeout(DEADLINE, node.decide_bootstrap_or_join(disk)).await.expect("settles").unwrap()
+    timeout(DEADLINE, follow_advice(node, disk)).await.expect("settles")
 }
 
 fn id_of(settled: &Decision) -> Uuid {
@@ -154,7 +174,7 @@ async fn of_three_that_start_one_bootstraps_and_two_join() {
     assert!(matches!(a, Decision::Bootstrap { .. }), "{a:?}");
     assert!(matches!(b, Decision::Join { .. }) && matches!(c, Decision::Join { .. }), "{b:?} {c:?}");
     assert!(id_of(&a) == id_of(&b) && id_of(&b) == id_of(&c));
-    assert_eq!(disks[0].load_claim().await, Some(id_of(&a)), "until the cluster stands");
+    assert_eq!(disks[0].claim(), Some(id_of(&a)), "until the cluster stands");
     nodes[0].update_registration(|said| said.cluster_id = Some(id_of(&a)));
     until(&nodes[1], |state| state.seeds.first().is_some_and(|seed| seed.cluster_id == Some(id_of(&a)))).await;
     nodes[2].stop_and_deregister().await;
@@ -173,7 +193,7 @@ async fn a_bootstrap_node_that_comes_back_goes_on_or_joins() {
     let second = node(2, &[&registry], 1);
     let disk = Disk::claiming(Uuid::from_u128(200));
     assert_eq!(id_of(&settled(&second, &disk).await), claim);
-    assert_eq!(disk.load_claim().await, None);
+    assert_eq!(disk.claim(), None);
 }
 
 /// Two registries in alphabetical order of their URLs.
@@ -203,7 +223,7 @@ async fn nothing_is_bootstrapped_without_the_first_registry() {
     let url = first.url.clone();
     drop(first);
     let disk = Disk::claiming(Uuid::from_u128(100));
-    assert!(timeout(Duration::from_secs(3), node.decide_bootstrap_or_join(&disk)).await.is_err());
+    assert!(timeout(Duration::from_secs(3), follow_advice(&node, &disk)).await.is_err());
     let summary = node.subscribe_state().borrow().summary();
     assert!(summary.contains(&format!("waiting for registry {url}")), "{summary}");
     assert!(second.client().clusters().await.unwrap().clusters.iter().all(|cluster| cluster.record.is_none()));
@@ -280,12 +300,12 @@ async fn a_node_bootstraps_once_a_person_has_the_old_record_deleted() {
     assert!(matches!(settled(&node, &disk).await, Decision::Join { cluster_id } if cluster_id == lost.cluster_id));
     drop(registry);
     until(&node, |state| state.responding_registries == 0).await;
-    assert_eq!(node.wait_until_cluster_is_gone(lost.cluster_id).now_or_never(), None, "silence says nothing");
+    assert!(!is_gone(&node.subscribe_state().borrow(), lost.cluster_id), "silence says nothing");
     let registry = Running::start(dir.path());
     until(&node, |state| state.responding_registries == 1).await;
-    assert_eq!(node.wait_until_cluster_is_gone(lost.cluster_id).now_or_never(), None, "it is there still");
+    assert!(!is_gone(&node.subscribe_state().borrow(), lost.cluster_id), "it is there still");
     assert!(registry.client().forget_cluster("muster").await.unwrap());
-    timeout(DEADLINE, node.wait_until_cluster_is_gone(lost.cluster_id)).await.expect("it is gone");
+    until(&node, |state| is_gone(state, lost.cluster_id)).await;
     let bootstrapped = settled(&node, &disk).await;
     assert!(
         matches!(bootstrapped, Decision::Bootstrap { cluster_id } if cluster_id != lost.cluster_id),
@@ -309,10 +329,10 @@ async fn a_node_goes_on_waiting_when_the_registry_loses_its_data() {
     }
     let registry = Running::start(dir.path());
     until(&node, |state| state.status == ClusterStatus::MayBootstrap).await;
-    let mut wait_until_gone = Box::pin(node.wait_until_cluster_is_gone(down.cluster_id));
-    assert!(timeout(Duration::from_secs(3), &mut wait_until_gone).await.is_err(), "its members may only be down");
+    let advice = node.subscribe_state().borrow().advise(None, &mut Some(down.cluster_id));
+    assert_eq!(advice, Advice::Forgotten(down.cluster_id), "its members may only be down");
     assert!(!registry.client().forget_cluster("muster").await.unwrap(), "there is no record any more");
-    timeout(DEADLINE, wait_until_gone).await.expect("a person gave it up");
+    until(&node, |state| is_gone(state, down.cluster_id)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

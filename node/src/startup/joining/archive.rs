@@ -1,5 +1,4 @@
-//! Keeps an empty node from bootstrapping while its archive may have data, and restores that data if the node has
-//! `--restore-if-empty`.
+//! Watches the archive of an empty node, and restores it for `--restore-if-empty`.
 //!
 //! ```text
 //! no member responds, and the archive does not change ── 2 min ──> restore ── still so? ──> restart, and bootstrap
@@ -8,16 +7,20 @@
 //! Only the live node with the lowest id restores. It keeps running as an empty node meanwhile, so that the old cluster
 //! can still admit it. From the restart on, the rules are those of `muster restore`.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
 use muster_cluster::world;
 use muster_common::archive::PointFlags;
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use super::ClusterJoiner;
+use super::decision::{ArchiveState, AutoRestore};
 use crate::archive::{ArchiveError, Bucket, Catalog, HEARTBEAT_INTERVAL, Target, UploadId};
 use crate::model::archive::TimelineId;
+use crate::service::readiness::WaitKind;
 use crate::startup::restore::{self, RestoreError, StagedRestore};
 use crate::storage::run_blocking_in_place;
 
@@ -27,136 +30,145 @@ const POLL_INTERVAL: Duration = Duration::from_secs(3);
 /// The pause after a failed restore. It is long, because each attempt may download all data.
 const RETRY_DELAY: Duration = Duration::from_secs(600);
 
-/// Whether the archive lets this node bootstrap an empty cluster.
-#[derive(Debug, Clone, Default)]
-pub(crate) enum ArchiveVerdict {
-    /// Not yet, because the archive has not responded or other nodes take precedence.
-    #[default]
-    Pending,
-    Allows,
-    /// The text says why not, and what to do.
-    Forbids(String),
+/// The archive of an empty node.
+pub(super) struct ArchiveWatcher<'a> {
+    joiner: &'a ClusterJoiner,
+    bucket: Arc<Bucket>,
+    seen: Mutex<Seen>,
 }
 
-/// The newest timeline, manifest and log index. A live cluster changes at least one of them every minute.
-type Activity = (TimelineId, UploadId, u64);
+struct Seen {
+    contents: Contents,
+    read_at: Instant,
+    /// When the archive last changed, or another node last stood in the way of a restore.
+    silent_since: Instant,
+    /// The error of the last restore, and when to try again.
+    failure: Option<(String, Instant)>,
+}
 
-impl ClusterJoiner {
-    /// Keeps the verdict current until this node has a cluster. Returns only after a restore, which needs a restart.
-    pub(super) async fn watch_archive(&self) {
-        let is_empty = self.storage.cluster_id().is_none() && self.context.restored.is_none();
-        let (Some(location), true) = (&self.context.flags.archive.location, is_empty) else {
-            self.set_archive_verdict(ArchiveVerdict::Allows);
-            return std::future::pending().await;
-        };
-        let bucket = Bucket::new(location.clone());
+#[derive(Clone, PartialEq)]
+enum Contents {
+    Unread,
+    Empty,
+    Unusable(String),
+    /// The newest timeline, manifest and log index. A live cluster changes at least one of them every minute.
+    Data(TimelineId, UploadId, u64),
+}
+
+impl<'a> ArchiveWatcher<'a> {
+    /// Returns `None` if the node has no archive, or is not empty.
+    pub(super) fn new(joiner: &'a ClusterJoiner) -> Option<Self> {
+        let location = joiner.context.flags.archive.location.clone()?;
+        if joiner.storage.cluster_id().is_some() || joiner.context.restored.is_some() {
+            return None;
+        }
+        let now = Instant::now();
+        let seen = Seen { contents: Contents::Unread, read_at: now, silent_since: now, failure: None };
+        let this = Self { joiner, bucket: Bucket::new(location), seen: Mutex::new(seen) };
+        this.discard_unfinished_restore();
+        Some(this)
+    }
+
+    /// Keeps reading the archive. This runs beside the decisions, because a request can take minutes to fail.
+    pub(super) async fn run(&self) -> Infallible {
         loop {
-            // A restore that was interrupted or overtaken leaves files behind. They only take up space.
-            let _: Result<_, _> = run_blocking_in_place(|| restore::discard_unfinished(&self.context.flags.data_dir));
-            let Some(activity) = self.wait_for_silence(&bucket).await else { return std::future::pending().await };
-            self.forbid_bootstrap(format!("restoring from the archive {location}"));
-            match self.restore_unless_overtaken(&bucket, activity).await {
-                Ok(true) => return,
-                Ok(false) => {
-                    log::warn!("discarding the restored data, because the old cluster is no longer known to be silent")
+            let contents = self.read_contents().await;
+            let silence = {
+                let mut seen = self.seen.lock();
+                seen.read_at = Instant::now();
+                if seen.contents != contents {
+                    seen.silent_since = seen.read_at;
+                    seen.contents = contents;
                 }
-                Err(error) => {
-                    self.forbid_bootstrap(format!("the automatic restore failed: {error}"));
-                    if !matches!(error, RestoreError::Archive { source: ArchiveError::Unavailable(_), .. }) {
-                        sleep(RETRY_DELAY).await;
-                    }
-                }
-            }
-        }
-    }
-
-    /// Waits until this node should restore the archive. Returns `None` once the node has a cluster.
-    async fn wait_for_silence(&self, bucket: &Arc<Bucket>) -> Option<Activity> {
-        let mut last_change = (None, Instant::now());
-        while self.storage.cluster_id().is_none() {
-            let activity = self.observe_old_cluster(bucket).await;
-            if activity != last_change.0 {
-                last_change = (activity, Instant::now());
-            }
-            if activity.is_some() {
-                let location = &bucket.location;
-                if last_change.1.elapsed() < REQUIRED_SILENCE {
-                    self.forbid_bootstrap(format!(
-                        "the archive {location} will be restored once its cluster has been silent for two minutes"
-                    ));
-                } else if let Some(name) = self.live_node_with_lower_id() {
-                    self.forbid_bootstrap(format!("waiting for {name} to restore the archive {location}; see its log"));
-                } else {
-                    return activity;
-                }
-            }
+                seen.silent_since.elapsed()
+            };
             // The wait for a person can take days, and stores charge for requests.
-            sleep((last_change.1.elapsed() / 40).clamp(POLL_INTERVAL, HEARTBEAT_INTERVAL)).await;
+            sleep((silence / 40).clamp(POLL_INTERVAL, HEARTBEAT_INTERVAL)).await;
         }
-        None
     }
 
-    /// Returns the old cluster's last activity, or sets the verdict if something else prevents a restore.
-    async fn observe_old_cluster(&self, bucket: &Arc<Bucket>) -> Option<Activity> {
-        let location = &bucket.location;
-        let newest = Catalog::read(bucket, &self.context.secrets()).await.and_then(|it| it.choose(Target::LATEST));
-        let has_other_source = self.storage.cluster_id().is_some()
-            || self.find_peer_obstacle().await.or_else(|| self.describe_wait_for_restored_peer()).is_some();
-        // A former member has quarantined data, which may be newer than the archive.
-        let may_restore = self.context.flags.archive.restore_if_empty
-            && !self.context.with_identity(|identity| identity.must_rejoin_cluster()).await;
-        match newest {
-            Err(ArchiveError::Empty) => self.set_archive_verdict(ArchiveVerdict::Allows),
-            _ if has_other_source => self.set_archive_verdict(ArchiveVerdict::Pending),
-            Err(error) => self.forbid_bootstrap(format!(
-                "this node is empty, and does not bootstrap while it cannot use the archive {location}: {error}"
-            )),
-            Ok(newest) if may_restore => return Some((newest.timeline.id, newest.manifest.id, newest.last_index())),
-            Ok(newest) => self.forbid_bootstrap(format!(
-                "this node is empty, but the archive has the data of cluster {}. Start that cluster's nodes. If their \
-                 disks are lost, stop this node, run `muster restore {location} --data-dir {}`, and start it again. \
-                 For a new, empty cluster, use another --archive",
-                newest.timeline.id.cluster,
-                self.context.flags.data_dir.display()
-            )),
+    /// Starts the required silence over, because another node may have the data.
+    pub(super) fn reset_silence(&self) {
+        self.seen.lock().silent_since = Instant::now();
+    }
+
+    pub(super) fn state(&self) -> ArchiveState {
+        let seen = self.seen.lock();
+        let cluster = match &seen.contents {
+            Contents::Unread => return ArchiveState::Unread,
+            Contents::Empty => return ArchiveState::Empty,
+            Contents::Unusable(error) => return ArchiveState::Unusable(error.clone()),
+            Contents::Data(timeline, ..) => timeline.cluster,
+        };
+        let restore = match &seen.failure {
+            _ if !self.joiner.context.flags.archive.restore_if_empty => AutoRestore::Off,
+            Some((error, retry_at)) if Instant::now() < *retry_at => AutoRestore::Failed(error.clone()),
+            _ if seen.read_at < seen.silent_since + REQUIRED_SILENCE => AutoRestore::TooEarly,
+            _ => self.live_node_with_lower_id().map_or(AutoRestore::Due, AutoRestore::ByOtherNode),
+        };
+        ArchiveState::HasData(cluster, restore)
+    }
+
+    /// Restores the archive, and returns whether the node must now restart with the restored data.
+    pub(super) async fn restore(&self) -> bool {
+        let location = &self.bucket.location;
+        self.joiner.report_wait(WaitKind::Archive.because(format!("restoring from the archive {location}")));
+        match self.restore_unless_overtaken().await {
+            Ok(true) => return true,
+            Ok(false) => {
+                log::warn!("discarding the restored data, because the old cluster is no longer known to be silent")
+            }
+            Err(error) => {
+                let is_outage = matches!(error, RestoreError::Archive { source: ArchiveError::Unavailable(_), .. });
+                let delay = if is_outage { REQUIRED_SILENCE } else { RETRY_DELAY };
+                self.seen.lock().failure = Some((error.to_string(), Instant::now() + delay));
+            }
         }
-        None
+        self.reset_silence();
+        self.discard_unfinished_restore();
+        false
     }
 
     /// Restores the archive, and returns whether the old cluster has stayed silent, so that the data may be used.
-    async fn restore_unless_overtaken(&self, bucket: &Arc<Bucket>, activity: Activity) -> Result<bool, RestoreError> {
-        let (location, context) = (bucket.location.clone(), self.context.clone());
-        let dir = &self.context.flags.data_dir;
+    async fn restore_unless_overtaken(&self) -> Result<bool, RestoreError> {
+        let before = self.seen.lock().contents.clone();
+        let (location, context) = (self.bucket.location.clone(), self.joiner.context.clone());
+        let dir = &self.joiner.context.flags.data_dir;
         let failed = |source| RestoreError::DataDir { dir: dir.clone(), source };
         let staging = world::spawn_blocking(move || {
             restore::stage_archive(&location, &context.secrets(), &PointFlags::default(), &context.flags)
         });
         let StagedRestore { data, description, .. } = staging.await.map_err(|error| failed(error.into()))??;
-        if self.observe_old_cluster(bucket).await != Some(activity) {
+        if self.read_contents().await != before
+            || self.joiner.find_obstacle(&self.joiner.probe_seeds().await).is_some()
+            || self.joiner.storage.cluster_id().is_some()
+        {
             return Ok(false);
         }
         run_blocking_in_place(|| data.write_marker_file(dir)).map_err(failed)?;
-        log::warn!(event = "archive_restored"; "restored {}: {}", bucket.location, description.replace('\n', " "));
+        log::warn!(event = "archive_restored"; "restored {}: {}", self.bucket.location, description.replace('\n', " "));
         Ok(true)
     }
 
-    fn live_node_with_lower_id(&self) -> Option<String> {
-        let member_list = self.gossip.members.borrow();
-        let (_, lowest) = member_list.members.range(..self.gossip.cluster.id()).find(|(_, it)| it.state.is_live())?;
-        Some(lowest.metadata.name.clone())
-    }
-
-    fn forbid_bootstrap(&self, reason: String) {
-        self.set_archive_verdict(ArchiveVerdict::Forbids(reason));
-    }
-
-    fn set_archive_verdict(&self, verdict: ArchiveVerdict) {
-        let previous = std::mem::replace(&mut *self.archive_verdict.lock(), verdict.clone());
-        match (previous, verdict) {
-            _ if self.storage.cluster_id().is_some() => {}
-            (_, ArchiveVerdict::Forbids(reason)) => self.report_wait_reason(reason),
-            (ArchiveVerdict::Forbids(_), _) => drop(self.join_wait_reason.send_replace(None)),
-            _ => {}
+    async fn read_contents(&self) -> Contents {
+        let catalog = Catalog::read(&self.bucket, &self.joiner.context.secrets()).await;
+        match catalog.and_then(|catalog| catalog.choose(Target::LATEST)) {
+            Ok(newest) => Contents::Data(newest.timeline.id, newest.manifest.id, newest.last_index()),
+            Err(ArchiveError::Empty) => Contents::Empty,
+            Err(error) => Contents::Unusable(error.to_string()),
         }
+    }
+
+    /// Deletes the files of a restore that was interrupted or overtaken. They only take up space.
+    fn discard_unfinished_restore(&self) {
+        let _: Result<_, _> =
+            run_blocking_in_place(|| restore::discard_unfinished(&self.joiner.context.flags.data_dir));
+    }
+
+    fn live_node_with_lower_id(&self) -> Option<String> {
+        let gossip = &self.joiner.gossip;
+        let member_list = gossip.members.borrow();
+        let (_, lowest) = member_list.members.range(..gossip.cluster.id()).find(|(_, it)| it.state.is_live())?;
+        Some(lowest.metadata.name.clone())
     }
 }

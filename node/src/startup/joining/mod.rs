@@ -4,7 +4,7 @@
 //!
 //! 1. The data directory already belongs to a cluster.
 //! 2. The node bootstraps a cluster, because a registry chose it, the other nodes elected it (`election`), or it is
-//!    alone. A restored node takes precedence over empty nodes, and `obstacles` lists what prevents a bootstrap.
+//!    alone. A restored node takes precedence over empty nodes, and `decision` lists what prevents a bootstrap.
 //!    An empty node may first restore its `archive`.
 //! 3. The leader of an existing cluster admits the node by connecting to it (`incoming`).
 //!
@@ -13,16 +13,17 @@
 
 mod archive;
 mod bootstrap;
+mod decision;
 mod election;
 mod events;
 mod incoming;
 mod known_peers;
+mod observer;
 mod obstacles;
 
 use std::sync::Arc;
 
 use muster_cluster::runtime::IncomingStream;
-use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 
 use crate::members::context::NodeContext;
@@ -32,6 +33,7 @@ use crate::raft::Replication;
 use crate::service::healer::Healer;
 use crate::service::inspector::Inspector;
 use crate::service::kv::Keyspace;
+use crate::service::readiness::Waiting;
 use crate::service::ring::Ring;
 use crate::startup::StartError;
 use crate::storage::Storage;
@@ -45,9 +47,8 @@ pub struct ClusterJoiner {
     pub(crate) replication: Arc<Replication>,
     pub(crate) keyspace: Arc<Keyspace>,
     pub(crate) ring: Arc<Ring>,
-    /// A human-readable reason why there is no usable cluster yet.
-    pub(crate) join_wait_reason: watch::Sender<Option<String>>,
-    pub(crate) archive_verdict: Mutex<archive::ArchiveVerdict>,
+    /// Why there is no usable cluster yet.
+    pub(crate) waiting: watch::Sender<Option<Waiting>>,
 }
 
 impl ClusterJoiner {
@@ -90,16 +91,8 @@ impl ClusterJoiner {
                 self.gossip.announce_address_changes(&self.context),
             )
         };
-        let joining = async {
-            tokio::select! {
-                // Without an archive, the first branch allows a bootstrap before the second one asks.
-                biased;
-                () = self.watch_archive() => Ok(()),
-                result = self.bootstrap_or_join() => result,
-            }
-        };
         tokio::select! {
-            result = joining => result,
+            result = self.bootstrap_or_join() => result,
             // Gossip only stops on its own because of a bug. The other nodes now consider this node failed, so this
             // node must not keep running.
             () = cluster.stopped() => Err(StartError::GossipEnded),

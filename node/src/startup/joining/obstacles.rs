@@ -1,12 +1,4 @@
-//! The reasons why a node without a cluster must not bootstrap a cluster, even if it was chosen as the bootstrap node.
-//!
-//! | this node | it finds | it waits until |
-//! |---|---|---|
-//! | any | a member of a cluster | that cluster admits it |
-//! | empty | a restored node | that node has bootstrapped the cluster |
-//! | empty | an archive with data, or no access to the archive | the archive is restored, or turns out to be empty |
-//! | restored | its predecessor, or the cluster of an earlier restore | it is restarted, because that cluster may be down only for a moment |
-//! | restored | a cluster or a node with other data | that cluster or node is gone |
+//! Finds the other nodes that stand in the way of a bootstrap, even if this node was chosen as the bootstrap node.
 //!
 //! Gossip may not have reached every seed yet, so the node queries each seed directly.
 
@@ -16,18 +8,16 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use tokio::net::lookup_host;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use uuid::Uuid;
 
 use super::ClusterJoiner;
-use super::archive::ArchiveVerdict;
 use crate::members::member_list::MemberList;
 use crate::members::restored::RestoredData;
 use crate::peers::ReportedCluster;
 
 /// How long a name may take to resolve.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A node that has just responded to a direct request.
 #[derive(Debug, Clone, Copy)]
@@ -35,6 +25,26 @@ pub(super) struct ProbedNode {
     address: SocketAddr,
     pub(super) id: Uuid,
     cluster: ReportedCluster,
+}
+
+/// Why another node stands in the way of a bootstrap.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub(super) enum Obstacle {
+    #[error(transparent)]
+    Conflict(RestoreConflict),
+    #[error("waiting for cluster {cluster}, which has a node at {address}, to admit this node")]
+    LiveCluster { cluster: Uuid, address: SocketAddr },
+    #[error("waiting for a response from the node at {0}")]
+    NoResponse(SocketAddr),
+    #[error("waiting for gossip from the node at {0}")]
+    NoGossip(SocketAddr),
+    #[error("searching for the members of an existing cluster")]
+    Searching,
+    #[error(
+        "waiting for {0}, which was restored from a backup, to bootstrap the cluster. If this node has no --join, \
+         restore the backup here too"
+    )]
+    RestoredPeer(String),
 }
 
 /// Why a restored node must not use its data.
@@ -59,97 +69,40 @@ pub(super) enum RestoreConflict {
 }
 
 impl ClusterJoiner {
-    /// Explains why this node must not bootstrap a cluster now, or vote for another node to do so. Returns `None` if
-    /// nothing prevents a bootstrap.
-    pub(super) async fn find_reason_not_to_bootstrap(&self) -> Option<String> {
-        self.find_peer_obstacle().await.or_else(|| match &*self.archive_verdict.lock() {
-            ArchiveVerdict::Allows => None,
-            ArchiveVerdict::Pending => Some("checking whether the archive has data".to_owned()),
-            ArchiveVerdict::Forbids(reason) => Some(reason.clone()),
-        })
-    }
-
-    /// Returns the reason not to bootstrap that other nodes give, if any.
-    pub(super) async fn find_peer_obstacle(&self) -> Option<String> {
-        let contacts = self.probe_seeds().await;
-        let member_list = self.gossip.members.borrow().clone();
-        if let Some(conflict) = self
-            .context
-            .restored
-            .as_ref()
-            .and_then(|own| detect_restore_conflict(self.gossip.cluster.id(), own, &member_list, &contacts))
+    /// Returns the most important obstacle that gossip or the nodes in `contacts` reveal.
+    pub(super) fn find_obstacle(&self, contacts: &[ProbedNode]) -> Option<Obstacle> {
+        let list = self.gossip.members.borrow().clone();
+        if let Some(own) = &self.context.restored
+            && let Some(conflict) = detect_restore_conflict(self.gossip.cluster.id(), own, &list, contacts)
         {
-            return Some(conflict.to_string());
+            return Some(Obstacle::Conflict(conflict));
         }
-        for ProbedNode { address, id, cluster } in contacts {
-            if !member_list.members.contains_key(&id) {
+        for &ProbedNode { address, id, cluster } in contacts {
+            let is_known = list.members.contains_key(&id);
+            if !is_known {
                 let _: Result<_, _> = self.gossip.cluster.add_seeds(vec![address.to_string()]);
             }
             match cluster {
-                ReportedCluster::TimedOut => return Some(format!("waiting for a response from the node at {address}")),
-                ReportedCluster::Member(cluster) => {
-                    return Some(format!(
-                        "waiting for cluster {cluster}, which has a node at {address}, to admit this node"
-                    ));
-                }
+                ReportedCluster::Member(cluster) => return Some(Obstacle::LiveCluster { cluster, address }),
+                ReportedCluster::TimedOut => return Some(Obstacle::NoResponse(address)),
+                ReportedCluster::NoCluster if !is_known => return Some(Obstacle::NoGossip(address)),
                 ReportedCluster::NoCluster => {}
             }
-            if !member_list.members.contains_key(&id) {
-                return Some(format!("waiting for gossip from the node at {address}"));
+        }
+        let mut restored_peer = None;
+        for member in list.members.values().filter(|member| member.state.is_live()) {
+            if let Some(cluster) = member.metadata.cluster_id {
+                return Some(Obstacle::LiveCluster { cluster, address: member.peer });
+            }
+            if self.context.restored.is_none() && member.metadata.restore.is_some() {
+                restored_peer = Some(Obstacle::RestoredPeer(member.metadata.name.clone()));
             }
         }
-        None
-    }
-
-    /// Returns a message that says this node is waiting for a peer to bootstrap the cluster from a backup. Returns
-    /// `None` if no live peer has restored data, or if this node has restored data itself.
-    pub(super) fn describe_wait_for_restored_peer(&self) -> Option<String> {
-        if self.context.restored.is_some() {
-            return None;
-        }
-        let member_list = self.gossip.members.borrow();
-        let mut live = member_list.members.values().filter(|member| member.state.is_live());
-        let restored = live.find(|member| member.metadata.restore_id_if_not_joined().is_some())?;
-        Some(format!(
-            "waiting for {}, which was restored from a backup, to bootstrap the cluster. If this node has no \
-             --join, restore the backup here too",
-            restored.metadata.name
-        ))
-    }
-
-    /// Waits until this node finds a cluster or a node that conflicts with its restored data. Never returns if this
-    /// node has no restored data.
-    pub(super) async fn wait_for_restore_conflict(&self) -> RestoreConflict {
-        if self.context.restored.is_none() {
-            return std::future::pending().await;
-        }
-        loop {
-            if let Some(conflict) = self.find_restore_conflict().await {
-                return conflict;
-            }
-            sleep(POLL_INTERVAL).await;
-        }
-    }
-
-    /// Waits until `conflict` no longer blocks this node's restored data, or a different conflict has replaced it.
-    /// Never returns if the conflict is with the cluster that the restore replaces.
-    pub(super) async fn wait_until_restore_conflict_changes(&self, conflict: RestoreConflict) {
-        if let RestoreConflict::Predecessor { .. } = conflict {
-            return std::future::pending().await;
-        }
-        while self.find_restore_conflict().await.as_ref() == Some(&conflict) {
-            sleep(POLL_INTERVAL).await;
-        }
-    }
-
-    pub(super) async fn find_restore_conflict(&self) -> Option<RestoreConflict> {
-        let own = self.context.restored.as_ref()?;
-        let contacts = self.probe_seeds().await;
-        detect_restore_conflict(self.gossip.cluster.id(), own, &self.gossip.members.borrow(), &contacts)
+        restored_peer
     }
 
     /// Contacts every seed, and every member of a cluster that gossip considers alive.
-    async fn probe_seeds(&self) -> Vec<ProbedNode> {
+    pub(super) async fn probe_seeds(&self) -> Vec<ProbedNode> {
         let mut names = BTreeSet::from_iter(self.context.seed_addresses().await);
         for member in self.gossip.members.borrow().members.values() {
             if member.state.is_live() && member.metadata.cluster_id.is_some() {
