@@ -49,6 +49,16 @@ tests:
       - {expr: *firing, eval_time: 2m, exp_samples: [*no-leader]}
 
   # The tests below have no targets, so MusterNoLeader fires in all of them.
+  - name: one node restarts, and another keeps waiting
+    interval: 1m
+    input_series:
+      - {series: 'muster_waiting{job="muster", instance="a", reason="starting"}', values: 0x8 1 1 0}
+      - {series: 'muster_waiting{job="muster", instance="b", reason="rebuild"}', values: 1x11}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 10m
+        exp_samples: [*no-leader, {labels: '{alertname="MusterNodeWaiting", instance="b"}', value: 1}]
+
   - name: a rolling restart is quiet, and more elections are not
     interval: 1m
     input_series:

@@ -22,8 +22,8 @@ use serde::de::DeserializeOwned;
 use uuid::Uuid;
 
 use crate::api::{etcd, http};
-use crate::members::identity::Identity;
-use crate::members::quarantine;
+use crate::datadir::identity::Identity;
+use crate::datadir::quarantine;
 use crate::startup::{recovery, restore};
 use crate::{raft, storage};
 

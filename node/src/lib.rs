@@ -1,12 +1,13 @@
 //! The Muster server. Each module imports only from the modules below it in this list:
 //!
-//! - [`startup`]: creates the parts, joins a cluster, restores and recovers. Start reading here.
+//! - [`startup`]: supervises the parts, joins a cluster, restores and recovers. Start reading here.
 //! - `api`: the client port: HTTP, etcd's API, authentication and admission.
 //! - [`service`]: what clients can ask for: keys, watches, locks, the ring, backups and administration.
 //! - [`archive`]: the format of the continuous backup, and its replay.
 //! - [`raft`]: openraft over the storage, and the rules around it: elections, voters, rollback protection.
-//! - [`members`]: identity, registries and gossip.
+//! - [`members`]: registries and gossip.
 //! - [`peers`]: connections between nodes, for every protocol between them.
+//! - [`datadir`]: the layout and the state of the data directory, and the node's identity.
 //! - [`storage`]: the data on disk: log, state, snapshots, and the records of the ring.
 //! - `trace`: records the key of a request and where it spends its time.
 //! - [`flags`]: command-line flags and configuration.
@@ -22,6 +23,7 @@
 mod api;
 pub mod archive;
 mod clock;
+pub mod datadir;
 pub mod flags;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzz;

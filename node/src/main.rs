@@ -52,9 +52,9 @@ fn main() -> ExitCode {
         Some(NodeCommand::Recover(how)) => {
             to_exit_code(muster_node::startup::recovery::run_recover_command(&flags.data_dir, how).map(print_to_stdout))
         }
-        Some(NodeCommand::Rejoin) => {
-            to_exit_code(muster_node::startup::run_rejoin_command(&flags).map(print_to_stdout))
-        }
+        Some(NodeCommand::Rejoin { even_if_only_copy }) => to_exit_code(
+            muster_node::startup::run_rejoin_command(&flags.data_dir, *even_if_only_copy).map(print_to_stdout),
+        ),
         Some(NodeCommand::Restore(how)) => {
             to_exit_code(muster_node::startup::restore::run_restore_command(how, &flags).map(print_to_stdout))
         }
@@ -78,7 +78,7 @@ fn run_check(dir: &Path) -> Result<(), CheckError> {
     match &result {
         Ok(()) => print_to_stdout(format!("all data in {} is intact\n", dir.display())),
         Err(CheckError::Problems(problems)) => print_to_stdout(problems.join("\n") + "\n"),
-        Err(CheckError::NoData(_) | CheckError::RestorePending(_) | CheckError::Open(_)) => {}
+        Err(CheckError::Refused(_) | CheckError::Open(_)) => {}
     }
     result
 }

@@ -51,7 +51,7 @@ impl Health {
     }
 
     /// Returns whether this readiness report comes from a node that has permanently left its cluster. Such a node
-    /// reports a failed `cluster` check and nothing else, whereas every other node also reports `http`.
+    /// reports a failed `cluster` check and nothing else, whereas every other node reports `http` or `startup`.
     pub fn has_left_cluster(&self) -> bool {
         self.checks.len() == 1 && self.checks.get("cluster").is_some_and(|check| !check.ok)
     }

@@ -47,6 +47,7 @@ pub fn diagnose(evidence: &Evidence) -> Vec<Finding> {
     report.check_cluster_ids(evidence);
     report.check_leadership(evidence);
     report.check_waiting_rebuilds(evidence);
+    report.check_starting_nodes(evidence);
     report.check_ring_outage(evidence);
     report.check_unreachable_nodes(evidence);
     report.check_full_or_stalled_disks(evidence);
@@ -496,6 +497,8 @@ impl<'a> Report<'a> {
                     format!("{} is not ready: {failed}", self.name_and_id(status.id)),
                     "",
                 ),
+                // `check_starting_nodes` has already reported this node.
+                Err(_) if health.checks.contains_key(network::STARTUP_CHECK) => {}
                 Err(_) => self.add_finding(Level::Warning, format!("{} is not ready: {failed}", node.address), ""),
             }
         }

@@ -90,6 +90,8 @@ pub struct SiteConfig {
     pub has_users: bool,
     /// The handler for gRPC. If it is `None`, gRPC calls go to the HTTP routes.
     pub grpc: Option<GrpcHandler>,
+    /// Whether the port speaks only HTTP/1.1, so that gRPC clients consider the server down and use another one.
+    pub refuses_http2: bool,
 }
 
 /// Adds headers to a response.
@@ -344,9 +346,12 @@ async fn handshake_and_detect_protocol(
     // Responses are written whole, so Nagle's algorithm would only delay them.
     let _ = stream.set_nodelay(true);
     let opened = async {
-        let (socket, peer) = tls::accept_with_optional_tls(site.tls.as_ref(), stream).await?;
+        let (socket, peer) = tls::accept_with_optional_tls(site, stream).await?;
         let mut stream = WatchedStream::new(socket, peer, Rc::clone(&watched.state));
-        stream.detect_http2().await.map(|is_http2| (stream, is_http2))
+        match stream.detect_http2().await? {
+            true if site.refuses_http2 => Err(io::ErrorKind::Unsupported.into()),
+            is_http2 => Ok((stream, is_http2)),
+        }
     };
     tokio::select! {
         opened = tokio::time::timeout(limit, opened) => opened?,

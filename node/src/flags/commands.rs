@@ -20,7 +20,11 @@ pub enum NodeCommand {
     ///
     /// The node's copy of /kv moves into a subdirectory, and is no longer used. The node keeps its ring data, and hands
     /// it over once it has joined.
-    Rejoin,
+    Rejoin {
+        /// Continue even if this node is the only voter of its cluster, so that no other node may have its data
+        #[arg(long)]
+        even_if_only_copy: bool,
+    },
     /// Fills an empty data directory from a backup, an archive or an etcd snapshot
     ///
     /// Restore the same file on one node or on all of them, and start the nodes with their usual flags. They bootstrap

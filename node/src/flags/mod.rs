@@ -43,6 +43,13 @@ pub struct Flags {
     #[arg(long, env = "MUSTER_DATA_DIR", value_name = "DIR", default_value = "./muster-data", global = true)]
     pub data_dir: PathBuf,
 
+    /// Exit if the data directory is empty.
+    ///
+    /// A node whose volume is not mounted yet would otherwise start as a new node, and might create an empty cluster.
+    /// Off by default, because every node starts empty once. Add it after the node has joined its cluster.
+    #[arg(long, env = "MUSTER_REQUIRE_DATA")]
+    pub require_data: bool,
+
     /// Address to listen on for clients.
     ///
     /// All interfaces by default, so that containers and other hosts can connect. Port 0 picks a free port and

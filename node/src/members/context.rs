@@ -8,9 +8,9 @@ use muster_cluster::world::spawn_blocking;
 use parking_lot::Mutex;
 
 use super::discovery::Discovery;
-use super::identity::Identity;
 use super::peer_keys::PeerKeys;
-use super::restored::RestoredData;
+use crate::datadir::identity::Identity;
+use crate::datadir::restored::RestoredData;
 use crate::flags::Flags;
 
 /// The flags, the identity and the registries of this node. Cheap to clone.

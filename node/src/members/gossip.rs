@@ -14,10 +14,8 @@ use uuid::Uuid;
 use super::address::{OwnAddress, ResolveError};
 use super::context::NodeContext;
 use super::member_list::{MemberList, NodeMetadata, Phase};
+use crate::datadir::INCARNATION;
 use crate::model::ClusterVersion;
-
-/// The file in the data directory that stores this node's last gossip incarnation (an HLC timestamp).
-pub(crate) const INCARNATION_FILE: &str = "stamp";
 
 /// Why gossip cannot start.
 #[derive(Debug, thiserror::Error)]
@@ -86,7 +84,7 @@ impl Gossip {
             zone: flags.zone.clone().unwrap_or_default(),
         };
         let id = context.with_identity(|identity| identity.id()).await;
-        let stamps = TimestampFile::new(flags.data_dir.join(INCARNATION_FILE));
+        let stamps = TimestampFile::new(flags.data_dir.join(INCARNATION));
         let config = swim::Config::lan(&flags.cluster);
         let mut options = Options::new(config, id, SocketAddr::new(own_address.host, peer_at.port()), stamps);
         options.metadata = own.encode();

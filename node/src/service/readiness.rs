@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use muster_api::health::{Check, FaultKind};
 use muster_cluster::swim;
 use muster_common::metrics::MetricsPage;
+use muster_common::paths::with_given_paths;
 
 use super::admin::Admin;
 use crate::storage::{DiskSpace, StorageStatus};
@@ -41,7 +42,7 @@ pub enum WaitKind {
 
 impl WaitKind {
     pub(crate) fn because(self, message: impl ToString) -> Waiting {
-        Waiting { kind: self, message: message.to_string() }
+        Waiting { kind: self, message: with_given_paths(&message.to_string()).into_owned() }
     }
 
     /// Adds `muster_waiting` to the metrics of a node that is waiting for `current`, if anything.

@@ -10,9 +10,10 @@ use muster_listener::{DirDisplaced, IoCause, SecurityError};
 
 use super::recovery::RecoveryError;
 use super::restore;
+use crate::datadir::identity::IdentityError;
+use crate::datadir::state::DirError;
 use crate::members::address::ResolveError;
 use crate::members::gossip::GossipError;
-use crate::members::identity::IdentityError;
 use crate::raft;
 use crate::service::healer::rebuild::{RebuildCause, RingFiles};
 use crate::storage::state::StateError;
@@ -84,9 +85,15 @@ pub enum StartError {
     /// The data directory belongs to etcd.
     #[error("{0} is an etcd data directory, which Muster cannot read. {advice}", advice = restore::ETCD_ADVICE)]
     EtcdData(PathBuf),
-    /// A restore was interrupted or has failed.
-    #[error("{0} holds a partial backup, because a restore was interrupted or has failed; restore an intact backup")]
-    RestoreUnfinished(PathBuf),
+    /// The state of the data directory cannot be read, or does not allow the command.
+    #[error(transparent)]
+    Refused(#[from] DirError),
+    /// `rejoin` would give up data that no other node is known to have.
+    #[error(
+        "{0} may hold the only copy of its cluster's data, because it knows no other voter; nothing was changed. If you \
+         ran `recover` on this disk, just start the node. To quarantine the data anyway, add --even-if-only-copy"
+    )]
+    OnlyCopy(PathBuf),
     /// The restored data cannot be read or moved into place.
     #[error("failed to open the restored data in {dir}: {cause}")]
     Restored {
@@ -153,6 +160,15 @@ pub enum StartError {
 }
 
 impl StartError {
+    /// Returns a function that converts a bind error into a message that names the responsible flag.
+    pub(super) fn from_bind(address: SocketAddr, flag: &'static str) -> impl Fn(io::Error) -> Self {
+        move |cause| match cause.kind() {
+            io::ErrorKind::AddrInUse => Self::AddressInUse { address, flag },
+            _ if IoCause::classify(&cause).is_temporary() => Self::System(cause),
+            _ => Self::Listen { address, flag, cause },
+        }
+    }
+
     /// Adds the corruption that `storage` has found to an error of Raft, which passes on its causes only as text.
     /// Blocks.
     pub(super) fn with_known_corruption(self, storage: &Storage) -> Self {

@@ -1,4 +1,4 @@
-//! The components of a node, without the client port and signal handling, so that the simulation can run them too.
+//! The components of a running node. The supervisor creates them anew at each restart.
 
 use std::net::SocketAddr;
 use std::num::NonZeroU32;
@@ -9,18 +9,20 @@ use futures_util::future::OptionFuture;
 use muster_api::registry::Registration;
 use muster_cluster::runtime::{Cluster, TimestampFile, TimestampStore};
 use muster_cluster::world::net::{TcpListener, UdpSocket};
+use muster_listener::LockedDir;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 use uuid::Uuid;
 
+use crate::datadir::INCARNATION;
+use crate::datadir::identity::Identity;
+use crate::datadir::restored::RestoredData;
 use crate::flags::Flags;
 use crate::members::context::NodeContext;
 use crate::members::discovery::Discovery;
-use crate::members::gossip::{Gossip, INCARNATION_FILE};
-use crate::members::identity::Identity;
+use crate::members::gossip::Gossip;
 use crate::members::member_list::NodeMetadata;
 use crate::members::peer_keys::PeerKeys;
-use crate::members::restored::RestoredData;
 use crate::model::settings;
 use crate::peers::Peers;
 use crate::raft::{self, Compaction, Eligibility, Replication};
@@ -50,6 +52,8 @@ pub enum StopReason {
     /// The data is corrupt, rolled back or diverged, and the leader has permitted the node to quarantine it and rejoin
     /// as a new node.
     Rebuild(RebuildCause),
+    /// The data is too corrupt for the node to run. It must ask for the permission to rebuild itself.
+    Corrupt,
     /// The storage engine ran out of disk space, and space is available again. The data directory must be reopened.
     Reopen,
     /// This node will bootstrap the cluster from a backup, and must restart to move the restored data into place.
@@ -72,13 +76,13 @@ impl DataDir {
     ///
     /// # Errors
     /// Fails if the directory is unusable or belongs to another cluster, or if the flags can never lead to a cluster.
-    pub fn open(flags: &Flags, options: &StorageOptions) -> Result<Self, StartError> {
-        let restored = RestoredData::load_pending_or_finish_restore(&flags.data_dir, options)
+    pub fn open(flags: &Flags, dir: &LockedDir, options: &StorageOptions) -> Result<Self, StartError> {
+        let restored = RestoredData::load_pending_or_finish_restore(dir, options)
             .map_err(|cause| StartError::Restored { dir: flags.data_dir.clone(), cause })?;
-        let storage = Arc::new(Storage::open(&flags.data_dir, options)?);
+        let storage = Arc::new(Storage::open_locked(dir, options)?);
         storage.purge_log_if_disk_full();
         let mut identity = Identity::open(&flags.data_dir, storage.cluster_id().is_some())?;
-        if identity.has_ring_data() && !identity.has_left_cluster() {
+        if identity.has_ring_data() {
             storage.check_ring_files_exist().map_err(StartError::RingData)?;
         }
         if storage.cluster_id().is_none()
@@ -295,6 +299,11 @@ impl NodeParts {
         self.record_cluster_departure().await
     }
 
+    /// Returns the agent that keeps this node registered, if it has a registry.
+    pub(super) fn discovery(&self) -> Option<&Discovery> {
+        self.joining.context.discovery.as_ref()
+    }
+
     /// Uploads the last writes to the archive, if there is one. Call this once the node accepts no more writes.
     pub async fn flush_archive(&self) {
         if let Some(archiver) = &self.admin.archiver {
@@ -328,7 +337,6 @@ impl NodeParts {
             error = healer.watch_for_deleted_files() => Err(error.into()),
             cause = self.admin.healer.run() => Ok(StopReason::Rebuild(cause)),
             Ok(()) = until(|now| now.removed) => self.record_cluster_departure().await,
-            displaced = self.joining.storage.dir().wait_until_displaced() => Err(displaced.into()),
             failure = healer.withhold_while_files_deleted(self.ring.ring.wait_for_storage_failure()) => match failure.is_full {
                 true => Ok(StopReason::Reopen),
                 false => Err(StartError::RingFailed(failure.error.clone())),
@@ -343,7 +351,7 @@ impl NodeParts {
 
 /// Reads this node's last gossip incarnation, or 0 if there is none.
 pub(super) fn read_last_incarnation(dir: &Path) -> Result<u64, StartError> {
-    let path = dir.join(INCARNATION_FILE);
+    let path = dir.join(INCARNATION);
     let stamp = TimestampFile::new(path.clone()).load().map_err(|cause| {
         let cause = crate::storage::media::find_bad_block(&path).unwrap_or(cause);
         StartError::Incarnation { path, cause }
@@ -375,7 +383,8 @@ mod tests {
         let args = ["muster-node", "--data-dir", dir, "--http", "127.0.0.1:0", "--peer", "127.0.0.1:0"];
         let flags = flags::try_parse(args.map(Into::into)).unwrap();
         let options = StorageOptions { cache_bytes: 1 << 20, segment_bytes: 1 << 20, reserve_bytes: 0 };
-        let data = DataDir::open(&flags, &options).unwrap();
+        let dir = LockedDir::lock_without_anchor(&flags.data_dir).unwrap();
+        let data = DataDir::open(&flags, &dir, &options).unwrap();
         let sockets = port::bind(flags.peer).await.unwrap();
         NodeParts::start(&flags, data, sockets, flags.http.address, None, None).await.unwrap()
     }

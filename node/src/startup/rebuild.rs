@@ -4,78 +4,32 @@
 //! the permission until the leader grants it. It changes nothing before that.
 
 use std::collections::BTreeSet;
-use std::io;
 use std::net::SocketAddr;
-use std::ops::ControlFlow;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use muster_client::http::Registry;
-use muster_listener::Tls;
+use muster_client::http::{Credentials, Registry};
+use muster_cluster::world;
 use tokio::net::lookup_host;
-use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{sleep, timeout};
 use uuid::Uuid;
 
-use super::{StartError, registry_credentials, wait_for_stop_signal};
+use super::StartError;
+use super::supervisor::ClientPort;
+use crate::datadir::identity::Identity;
 use crate::flags::Flags;
-use crate::members::identity::Identity;
 use crate::members::peer_keys::PeerKeys;
 use crate::peers::{Peers, ReportedCluster};
 use crate::service::healer::rebuild::{DECISION_TIMEOUT, RebuildCause, RebuildRefusal, RebuildRequest};
 use crate::service::healer::wire::{HEALER_STREAM, HealerCall, HealerResponse};
+use crate::service::readiness::WaitKind;
 use crate::storage;
 
 /// The pause after a refusal.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
-/// If `error` proves corruption, waits for the leader's permission and quarantines the data. Returns `Continue` if the
-/// node can then start again, and `Break` if a stop signal has ended the wait.
-///
-/// # Errors
-/// Returns `error` if it proves no corruption, if the node knows no other node, or if rebuilds are turned off.
-pub(super) fn quarantine_if_corrupt(
-    error: StartError,
-    flags: &Flags,
-    tls: Option<&Tls>,
-    peer_keys: Option<&PeerKeys>,
-) -> Result<ControlFlow<()>, StartError> {
-    let Some(cause) = error.rebuild_cause() else { return Err(error) };
-    let dir = &flags.data_dir;
-    let identity = Identity::read(dir).ok().map(|(identity, _)| identity);
-    let cluster_id = storage::read_cluster_id(dir).ok().flatten();
-    let may_have_peers = match &identity {
-        Some(identity) => !identity.peer_addresses().is_empty() && !identity.has_left_cluster(),
-        None => cluster_id.is_some() && !(flags.join.is_empty() && flags.registry_address.is_empty()),
-    };
-    if !may_have_peers {
-        return Err(error);
-    }
-    let _lock = storage::lock_dir(dir).map_err(StartError::Data)?;
-    let is_secured = peer_keys.is_some_and(|keys| !keys.current().has_no_keys());
-    muster_listener::prevent_security_downgrade(dir, is_secured, flags.allow_insecure, "--secret or --keys-file")?;
-    log::error!(event = "corruption", error = cause.reason; "this node cannot run, and asks to be rebuilt: {}", cause.reason);
-
-    let credentials = registry_credentials(flags, tls.and_then(Tls::secret).cloned());
-    let registries = flags.registry_address.iter().map(|url| Registry::with_credentials(url, &credentials));
-    let registries = registries.collect::<Result<_, _>>().map_err(StartError::Registry)?;
-    let applicant = Applicant { flags, peer_keys, identity, cluster_id, registries, cause: &cause };
-    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
-        let mut stop = [signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?];
-        let is_permitted = tokio::select! {
-            is_permitted = applicant.wait_for_permission() => is_permitted?,
-            _ = wait_for_stop_signal(&mut stop) => return Ok(ControlFlow::Break(())),
-        };
-        if !is_permitted {
-            return Err(error);
-        }
-        cause.quarantine(dir).map_err(|cause| StartError::Quarantine { dir: dir.clone(), cause })?;
-        Ok(ControlFlow::Continue(()))
-    })
-}
-
 /// What a corrupt node still knows about itself and its cluster.
-struct Applicant<'a> {
+pub(super) struct Applicant<'a> {
     flags: &'a Flags,
     peer_keys: Option<&'a PeerKeys>,
     identity: Option<Identity>,
@@ -84,13 +38,36 @@ struct Applicant<'a> {
     cause: &'a RebuildCause,
 }
 
-impl Applicant<'_> {
+impl<'a> Applicant<'a> {
+    /// Returns `None` if no other node can have the data.
+    pub(super) fn new(
+        flags: &'a Flags,
+        peer_keys: Option<&'a PeerKeys>,
+        credentials: &Credentials,
+        cause: &'a RebuildCause,
+    ) -> Result<Option<Self>, StartError> {
+        let identity = Identity::read(&flags.data_dir).ok().map(|(identity, _)| identity);
+        let cluster_id = storage::read_cluster_id(&flags.data_dir).ok().flatten();
+        let may_have_peers = match &identity {
+            Some(identity) => identity.knows_other_voters() && !identity.has_left_cluster(),
+            None => cluster_id.is_some() && !(flags.join.is_empty() && flags.registry_address.is_empty()),
+        };
+        let registries = flags.registry_address.iter().map(|url| Registry::with_credentials(url, credentials));
+        let registries = registries.collect::<Result<_, _>>().map_err(StartError::Registry)?;
+        Ok(may_have_peers.then_some(Self { flags, peer_keys, identity, cluster_id, registries, cause }))
+    }
+
     /// Asks until the leader permits the rebuild. Returns false if waiting is pointless.
-    async fn wait_for_permission(&self) -> io::Result<bool> {
+    pub(super) async fn wait_for_permission(&self, port: &mut impl ClientPort) -> Result<bool, StartError> {
+        // Only the log says what is corrupt, because anyone may read these messages.
+        let describe = |refusal: &RebuildRefusal| {
+            WaitKind::Rebuild.because(format!("this node has corrupt data, and cannot rebuild itself yet: {refusal}"))
+        };
+        port.stand_by(describe(&RebuildRefusal::NoLeader)).await?;
         let keys = self.peer_keys.map(PeerKeys::current).unwrap_or_default();
         let peers = Peers::without_members(
             &self.flags.cluster,
-            Uuid::new_v4(),
+            world::uuid(),
             keys,
             tokio::sync::watch::channel(self.cluster_id).1,
         )
@@ -117,6 +94,7 @@ impl Applicant<'_> {
             if matches!(refusal, RebuildRefusal::TurnedOff | RebuildRefusal::NotAMember) {
                 return Ok(false);
             }
+            port.stand_by(describe(&refusal)).await?;
             sleep(RETRY_DELAY).await;
         }
     }

@@ -9,6 +9,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use muster_e2e::cli::muster;
 use muster_e2e::cluster::SOON;
 use muster_e2e::disk::{CrashPoint, Disk};
 use muster_e2e::figures::figure;
@@ -74,6 +75,24 @@ impl SingleNode {
             let ended = until(SOON, async || self.gone().then_some(())).await;
             assert!(ended.is_some(), "the node does not stop");
         }
+        self.finish().await
+    }
+
+    /// Runs a command of `muster-node` on the data directory, unless it dies earlier.
+    async fn run_command(&mut self, crash_point: Option<CrashPoint>, command: &[&str]) -> End {
+        self.disk.trouble(|trouble| trouble.dies = crash_point);
+        let node = &mut self.cluster.nodes[0];
+        let dir = node.dir().display().to_string();
+        let args = command.iter().map(ToString::to_string).chain(["--data-dir".to_owned(), dir]).collect();
+        let usual = std::mem::replace(node.process.args_mut(), args);
+        node.spawn();
+        *node.process.args_mut() = usual;
+        until(SOON, async || self.gone().then_some(())).await.expect("the command ends");
+        self.finish().await
+    }
+
+    /// Checks that the process has ended well, or cuts the power if it waits at the chosen sync.
+    async fn finish(&mut self) -> End {
         let Some(died) = self.disk.died() else {
             let status = self.cluster.nodes[0].process.exited().unwrap();
             assert!(status.success(), "{status}:\n{}", self.cluster.nodes[0].process.run_log());
@@ -246,5 +265,37 @@ async fn power_fails_during_later_starts_and_log_rotation() {
     let (long, short) = tokio::join!(lives(false, 17, LONG), lives(true, 4, 10));
     for (name, (syncs, met)) in [("before syncs of a run with 17 MB", long), ("after syncs of a short run", short)] {
         figure(&format!("power failure just {name}"), &format!("up to the {syncs}th, of {met:?}"));
+    }
+}
+
+/// The commands must succeed when they are repeated, and the node must then start with the data of the backup.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
+async fn power_fails_during_a_quarantine_a_restore_and_its_bootstrap() {
+    let mut node = SingleNode::new(1, false);
+    let backup = node.cluster.directory("backup").display().to_string();
+    node.cluster.nodes[0].spawn();
+    node.go_on(KEYS, 10).await.unwrap();
+    muster(&["-e", &node.cluster.endpoint(0), "backup", &backup]).await.exits(0);
+    node.cluster.nodes[0].stop().await;
+    for sync in (1..).step_by(stride()) {
+        let crash_point = Some(CrashPoint { sync, done: false, but: BUT });
+        let mut ends = Vec::new();
+        for command in [["rejoin", "--even-if-only-copy"], ["restore", &backup], ["restore", &backup]] {
+            ends.push(node.run_command(crash_point, &command).await);
+            if ends.last() == Some(&End::Died) {
+                node.run_command(None, &command).await;
+            }
+        }
+        ends.push(node.live(crash_point, 0, 0).await);
+        assert_eq!(node.live(None, 0, 0).await, End::Old);
+        for entry in std::fs::read_dir(node.disk.path()).unwrap().map(|entry| entry.unwrap().path()) {
+            if entry.to_str().unwrap().contains("set-aside") {
+                std::fs::remove_dir_all(entry).unwrap();
+            }
+        }
+        if !ends.contains(&End::Died) {
+            return figure("power failure in transitions", &format!("up to the {sync}th sync, of {:?}", node.met));
+        }
     }
 }

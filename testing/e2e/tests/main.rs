@@ -31,6 +31,7 @@ mod healing;
 mod health;
 mod hostile;
 mod keys;
+mod lifecycle;
 mod limits;
 mod lost_files;
 mod machine_snapshots;

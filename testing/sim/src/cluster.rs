@@ -1,19 +1,21 @@
 //! A cluster of simulated nodes, each with its own machine and data directory.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
-use muster_cluster::world::net::{TcpListener, UdpSocket};
+use muster_node::datadir::identity::Identity;
 use muster_node::flags::{self, Flags, Recover, Restore};
-use muster_node::members::identity::Identity;
+use muster_node::members::peer_keys::PeerKeys;
 use muster_node::model::Author;
 use muster_node::raft::{RaftRole, Replication};
-use muster_node::startup::parts::{DataDir, NodeParts, StopReason};
-use muster_node::startup::{recovery, restore};
+use muster_node::service::readiness::Waiting;
+use muster_node::startup::parts::{NodeParts, StopReason};
+use muster_node::startup::supervisor::{ClientPort, StopRequest, Supervisor};
+use muster_node::startup::{StartError, recovery, restore};
 use muster_node::storage::StorageOptions;
 use muster_ring_core::Layout;
 use muster_sim_runtime::{Simulation, disk};
@@ -39,8 +41,6 @@ const SNAPSHOT_EVERY: u64 = 64 << 10;
 const LEADER_CHECK: Duration = Duration::from_millis(20);
 /// How long a transfer of the leadership may take.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a stopping node waits until others have heard its goodbye.
-const GOODBYE: Duration = Duration::from_millis(400);
 
 /// The nodes and their simulation.
 pub struct Cluster {
@@ -79,18 +79,29 @@ struct Node {
     alone: bool,
     /// The disk only pretends to sync, and loses everything since then in a power failure.
     lies: bool,
+    /// A fault has destroyed a file, so the node may rebuild itself.
+    is_corrupt: bool,
     process: Arc<Mutex<Process>>,
 }
 
 /// A process of a node.
-#[derive(Debug, Default)]
+#[derive(Default)]
 struct Process {
     parts: Weak<NodeParts>,
-    /// It has got SIGTERM.
-    is_stopping: bool,
+    /// Delivers SIGTERM.
+    stop: Option<mpsc::Sender<StopRequest>>,
     /// The id of the node, and the layout that it uses.
     layout: Option<(Uuid, watch::Receiver<Arc<Layout>>)>,
-    ended: Option<Result<StopReason, String>>,
+    /// The node has stopped, and its supervisor waits for a new runtime.
+    ended: Option<(Supervisor<Port>, Result<StopReason, StartError>)>,
+}
+
+/// The client port of a node, which is a request queue instead of a socket.
+struct Port {
+    node: usize,
+    requests: Nodes,
+    recorder: Recorder,
+    process: Weak<Mutex<Process>>,
 }
 
 fn address(node: usize) -> Ipv4Addr {
@@ -109,6 +120,7 @@ impl Cluster {
             starts: 0,
             alone: false,
             lies: false,
+            is_corrupt: false,
             process: Arc::default(),
         };
         let nodes: Vec<Node> = (0..count).map(node).collect();
@@ -178,15 +190,21 @@ impl Cluster {
     /// Starts the process of a node. A running process is killed first.
     pub fn start(&mut self, node: usize) {
         let flags = self.flags(node);
+        let (stop, stop_requests) = mpsc::channel(1);
+        self.nodes[node].process = Arc::new(Mutex::new(Process { stop: Some(stop), ..Process::default() }));
+        let process = Arc::downgrade(&self.nodes[node].process);
+        let port = Port { node, requests: self.requests.clone(), recorder: self.recorder.clone(), process };
+        let options = StorageOptions { cache_bytes: flags.cache_size.0, segment_bytes: SEGMENT, reserve_bytes: 0 };
+        let keys = flags.keys_file.as_deref().map(|file| PeerKeys::open_keys_file(file).expect("valid keys"));
+        self.run_on_new_runtime(node, Supervisor::new(flags, options, keys, port, stop_requests));
+    }
+
+    fn run_on_new_runtime(&mut self, node: usize, mut supervisor: Supervisor<Port>) {
         self.nodes[node].starts += 1;
-        let process = Arc::new(Mutex::new(Process::default()));
-        self.nodes[node].process = process.clone();
-        let (sender, requests) = mpsc::unbounded_channel();
-        self.requests.set(node, Some(sender));
-        let recorder = self.recorder.clone();
+        let process = self.nodes[node].process.clone();
         self.sim.start(node, || async move {
-            let ended = run(flags, requests, recorder, process.clone()).await;
-            process.lock().unwrap_or_else(PoisonError::into_inner).ended = Some(ended);
+            let end = supervisor.run_once().await;
+            process.lock().unwrap_or_else(PoisonError::into_inner).ended = Some((supervisor, end));
         });
     }
 
@@ -272,13 +290,22 @@ impl Cluster {
     /// If the node refuses the command.
     pub fn rejoin(&mut self, node: usize) -> Result<String, String> {
         let flags = self.flags(node);
-        self.sim.within(node, || muster_node::startup::run_rejoin_command(&flags)).map_err(|error| error.to_string())
+        self.sim
+            .within(node, || muster_node::startup::run_rejoin_command(&flags.data_dir, false))
+            .map_err(|error| error.to_string())
     }
 
     /// Empties the disk of a stopped node.
     pub fn wipe(&mut self, node: usize) {
         assert!(!self.sim.runs(node), "the node still runs");
         std::fs::remove_dir_all(&self.nodes[node].dir).expect("the disk is emptied");
+    }
+
+    /// Truncates a file of a stopped node, so that it must rebuild itself.
+    pub fn destroy_file(&mut self, node: usize, name: &str) {
+        assert!(!self.sim.runs(node), "the node still runs");
+        std::fs::write(self.nodes[node].dir.join(name), "").expect("the file is truncated");
+        self.nodes[node].is_corrupt = true;
     }
 
     /// The first running node that considers itself the leader.
@@ -302,15 +329,9 @@ impl Cluster {
 
     /// Begins to stop a node as SIGTERM does, with or without `--leave-on-stop`.
     pub fn terminate(&mut self, node: usize, leaves: bool) {
-        let parts = self.look_at_parts(node, Arc::clone).expect("the node runs");
-        let process = self.nodes[node].process.clone();
-        process.lock().unwrap_or_else(PoisonError::into_inner).is_stopping = true;
-        self.sim.spawn(node, async move {
-            let end = if leaves { parts.leave_cluster().await } else { Ok(StopReason::Stopped) };
-            parts.replication.prepare_shutdown().await;
-            let _: Result<_, _> = parts.gossip.leave(GOODBYE).await;
-            process.lock().unwrap_or_else(PoisonError::into_inner).ended = Some(end.map_err(|error| error.to_string()));
-        });
+        let stop = self.nodes[node].process.lock().unwrap_or_else(PoisonError::into_inner).stop.take();
+        let request = StopRequest { signal: "SIGTERM", leaves_cluster: leaves };
+        stop.and_then(|stop| stop.try_send(request).ok()).expect("the node runs");
     }
 
     /// Checks that all nodes are voters, and that no other voter exists.
@@ -406,31 +427,23 @@ impl Cluster {
             {
                 self.layouts.note(*id, &layout.borrow_and_update(), muster_sim_runtime::now());
             }
-            let ended = process.ended.take();
-            let is_stopping = process.is_stopping;
+            let Some((supervisor, end)) = process.ended.take() else { continue };
             drop(process);
-            match ended {
-                None => {}
-                Some(Ok(StopReason::Rebuild(cause))) if cause.is_rollback() => {
+            match end.map_err(|why| format!("n{node} stopped: {why}"))? {
+                StopReason::Stopped => self.stop(node, false),
+                StopReason::Left => return Err(format!("n{node} was removed without a request")),
+                // Writes to a simulated disk never fail for lack of space.
+                StopReason::Reopen => return Err(format!("n{node} reports that its disk was full")),
+                StopReason::Rebuild(cause) if !cause.is_rollback() && !self.nodes[node].is_corrupt => {
+                    return Err(format!("n{node} raised a false alarm: {cause:?}"));
+                }
+                StopReason::Rebuild(_) | StopReason::Corrupt | StopReason::Restored => {
+                    // The process lives on, and only the node's tasks end.
+                    let process = self.nodes[node].process.clone();
                     self.stop(node, false);
-                    self.sim
-                        .within(node, || cause.quarantine(&self.nodes[node].dir))
-                        .map_err(|error| error.to_string())?;
-                    self.start(node);
+                    self.nodes[node].process = process;
+                    self.run_on_new_runtime(node, supervisor);
                 }
-                Some(Ok(StopReason::Restored)) => {
-                    self.stop(node, false);
-                    self.start(node);
-                }
-                // The simulation corrupts only values, which are repaired in place.
-                Some(Ok(StopReason::Rebuild(cause))) => return Err(format!("n{node} raised a false alarm: {cause:?}")),
-                // The simulated disks are never full.
-                Some(Ok(StopReason::Reopen)) => return Err(format!("n{node} reports that its disk was full")),
-                Some(Ok(StopReason::Stopped | StopReason::Left)) if is_stopping => self.stop(node, false),
-                Some(Ok(StopReason::Stopped | StopReason::Left)) => {
-                    return Err(format!("n{node} was removed without a request"));
-                }
-                Some(Err(why)) => return Err(format!("n{node} stopped: {why}")),
             }
         }
         Ok(())
@@ -447,32 +460,31 @@ fn leads(replication: &Replication) -> Option<u64> {
     (raft.role == Some(RaftRole::Leader)).then_some(raft.term)
 }
 
-async fn run(
-    flags: Flags,
-    requests: mpsc::UnboundedReceiver<service::Request>,
-    recorder: Recorder,
-    process: Arc<Mutex<Process>>,
-) -> Result<StopReason, String> {
-    let text = |error: &dyn std::error::Error| error.to_string();
-    let options = StorageOptions { cache_bytes: flags.cache_size.0, segment_bytes: SEGMENT, reserve_bytes: 0 };
-    let data = DataDir::open(&flags, &options).map_err(|error| text(&error))?;
-    let udp = UdpSocket::bind(flags.peer).await.map_err(|error| text(&error))?;
-    let tcp = TcpListener::bind(flags.peer).await.map_err(|error| text(&error))?;
-    let keys = flags.keys_file.as_deref().map(muster_node::members::peer_keys::PeerKeys::open_keys_file);
-    let keys = keys.transpose().map_err(|error| text(&error))?;
-    let parts = NodeParts::start(&flags, data, (udp, tcp), flags.http.address, None, keys)
-        .await
-        .map_err(|error| text(&error))?;
-    let parts = Arc::new(parts);
-    *process.lock().unwrap_or_else(PoisonError::into_inner) = Process {
-        parts: Arc::downgrade(&parts),
-        is_stopping: false,
-        layout: Some((parts.replication.view.me(), parts.simulated_ring().layouts())),
-        ended: None,
-    };
-    tokio::spawn(service::serve(parts.keyspace.clone(), parts.simulated_ring(), requests));
-    tokio::spawn(record_leader(parts.replication.clone(), recorder));
-    parts.run().await.map_err(|error| text(&error))
+impl ClientPort for Port {
+    async fn stand_by(&mut self, _: Waiting) -> Result<SocketAddr, StartError> {
+        self.close().await;
+        Ok((address(self.node), HTTP_PORT).into())
+    }
+
+    async fn serve(&mut self, parts: &Arc<NodeParts>) -> Result<(), StartError> {
+        let process = self.process.upgrade().expect("the process runs");
+        let mut process = process.lock().unwrap_or_else(PoisonError::into_inner);
+        process.parts = Arc::downgrade(parts);
+        process.layout = Some((parts.id, parts.simulated_ring().layouts()));
+        let (sender, requests) = mpsc::unbounded_channel();
+        self.requests.set(self.node, Some(sender));
+        tokio::spawn(service::serve(parts.keyspace.clone(), parts.simulated_ring(), requests));
+        tokio::spawn(record_leader(parts.replication.clone(), self.recorder.clone()));
+        Ok(())
+    }
+
+    fn begin_draining(&mut self) {}
+
+    async fn close(&mut self) {
+        self.requests.set(self.node, None);
+        let process = self.process.upgrade().expect("the process runs");
+        process.lock().unwrap_or_else(PoisonError::into_inner).parts = Weak::new();
+    }
 }
 
 /// Records regularly whether this node leads.

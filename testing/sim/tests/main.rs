@@ -10,6 +10,7 @@ mod layouts;
 mod lost_majority;
 mod operator;
 mod read_index;
+mod rebuilds;
 mod ring;
 mod rollbacks;
 mod seeds;

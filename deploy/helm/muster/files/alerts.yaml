@@ -20,6 +20,14 @@ groups:
           summary: "Prometheus cannot scrape {{ $labels.instance }}."
           description: Read the node's log and start it again. If its disk is lost, start an empty node, which replaces it.
 
+      - alert: MusterNodeWaiting
+        expr: muster_waiting{job="muster"} == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} is running, but cannot serve: {{ $labels.reason }}."
+          description: Keep its data directory. `muster doctor` says what the node is waiting for.
+
       # A pod that is Pending has no address, so it is not even down. Replace the 3 with your number of nodes.
       - alert: MusterNodeMissing
         expr: count by (job) (up{job="muster"}) < 3

@@ -111,7 +111,7 @@ spec:
             - {name: peer, containerPort: 8051}
             - {name: gossip, containerPort: 8051, protocol: UDP}
             - {name: metrics, containerPort: 8052}
-          # The node has five minutes to open its data and replay its log.
+          # /livez responds while the node is still opening its data. After a rollback to 4.1, it does not.
           startupProbe:
             httpGet: {path: /livez, port: client}
             periodSeconds: 2

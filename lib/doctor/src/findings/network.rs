@@ -11,8 +11,30 @@ use crate::words::member_state_name;
 
 /// The prefix of a link's `last_error` if the peer was reachable but rejected the connection.
 const DECLINED: &str = "declined";
+/// The only check in `/readyz` of a node that has not opened its data.
+pub(super) const STARTUP_CHECK: &str = "startup";
 
 impl Report<'_> {
+    /// Reports the nodes that respond to probes, but have not opened their data.
+    pub(super) fn check_starting_nodes(&mut self, evidence: &Evidence) {
+        for node in evidence.nodes.iter().filter(|node| node.status.is_err()) {
+            let Some(check) = node.health.as_ref().and_then(|health| health.checks.get(STARTUP_CHECK)) else {
+                continue;
+            };
+            let id = current_members(&self.members).find(|member| member.http == node.address).map(|member| member.id);
+            if super::integrity::waiting_rebuilds(evidence).any(|waiting| Some(waiting.id) == id) {
+                continue;
+            }
+            let name = id.map_or_else(|| node.address.clone(), |id| self.name_and_id(id));
+            let what = format!("{name} is running, but cannot serve: {}", check.message);
+            let advice = "Keep its data directory. If this lasts, its log has the details.";
+            match id {
+                Some(id) => self.add_member_finding(id, Level::Warning, what, advice),
+                None => self.add_finding(Level::Warning, what, advice),
+            }
+        }
+    }
+
     pub(super) fn check_unreachable_nodes(&mut self, evidence: &Evidence) {
         if evidence.nodes.is_empty() && evidence.registries.iter().any(|view| view.response.is_err()) {
             let what = "no node is known, because the registry does not respond";
@@ -61,7 +83,7 @@ impl Report<'_> {
         let has_address = |other: &&Member| other.http == member.http && self.reached.contains(&other.id);
         let successor = self.members.iter().find(has_address);
         // Don't report a node as down if it still serves `/readyz`. Such a node is starting or has left the cluster,
-        // and `check_readiness` reports it.
+        // and has a finding of its own.
         let is_unready =
             evidence.nodes.iter().any(|node| node.address == member.http && serves_only_failing_readyz(node));
         let why = match (successor, failure) {

@@ -32,6 +32,7 @@ use tokio_util::either::Either;
 use x509_cert::Certificate;
 use x509_cert::der::Decode;
 
+use crate::SiteConfig;
 use crate::{Peer, SecurityError};
 
 /// The first byte of a TLS handshake.
@@ -289,9 +290,9 @@ impl Tls {
 }
 
 /// Performs the TLS handshake if the client starts one.
-pub(crate) async fn accept_with_optional_tls(tls: Option<&Tls>, stream: TcpStream) -> io::Result<(Socket, Peer)> {
+pub(crate) async fn accept_with_optional_tls(site: &SiteConfig, stream: TcpStream) -> io::Result<(Socket, Peer)> {
     let mut peer = Peer::new(stream.peer_addr().ok());
-    let Some(tls) = tls else { return Ok((Either::Left(stream), peer)) };
+    let Some(tls) = &site.tls else { return Ok((Either::Left(stream), peer)) };
     let mut first = [0];
     stream.peek(&mut first).await?;
     if first != [HANDSHAKE] {
@@ -302,7 +303,11 @@ pub(crate) async fn accept_with_optional_tls(tls: Option<&Tls>, stream: TcpStrea
         return Ok((Either::Left(stream), peer));
     }
     let client = stream.peer_addr()?;
-    let config = tls.server_config_for(stream.local_addr()?.ip().to_canonical())?;
+    let mut config = tls.server_config_for(stream.local_addr()?.ip().to_canonical())?;
+    if site.refuses_http2 {
+        // Clients that speak both protocols then choose HTTP/1.1.
+        Arc::make_mut(&mut config).alpn_protocols.reverse();
+    }
     let stream = TlsAcceptor::from(config).accept(stream).await.inspect_err(|error| {
         if error.kind() == io::ErrorKind::InvalidData
             && let Some(suppressed) = FAILED_HANDSHAKES.try_acquire()

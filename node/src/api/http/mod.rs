@@ -197,11 +197,15 @@ async fn handle_http_request(app: &Arc<AppState>, request: &HttpRequest, payload
             .flatten(),
         (Some(at), Ok(_share)) => observer.run_with_trace(pin!(admit_and_handle(app, request, payload, at))).await,
     };
-    let response = match result {
+    let response = unwrap_response(request, result);
+    app.metrics.record_response(route, request.method(), &response, observer.elapsed());
+    response
+}
+
+fn unwrap_response(request: &HttpRequest, result: Result<HttpResponse, ApiError>) -> HttpResponse {
+    match result {
         Ok(response) => response,
         Err(error) if is_read_request(request) => error.into_response(),
         Err(error) => error.with_write_outcome().into_response(),
-    };
-    app.metrics.record_response(route, request.method(), &response, observer.elapsed());
-    response
+    }
 }

@@ -14,12 +14,13 @@ use actix_web::http::header::HeaderMap;
 use actix_web::web::{self, Payload, ServiceConfig};
 use muster_listener::{Limits, SiteConfig};
 use tokio::net::TcpSocket;
-use tokio::sync::mpsc;
+use tokio::runtime::Handle;
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 
-use super::error::ApiError;
 use super::response;
 use crate::api::{AppState, activity, etcd, security};
+use crate::service::readiness::Waiting;
 
 /// The listen backlog. It is large because all clients may reconnect at once, for example after the leader failed.
 const BACKLOG: u32 = 1_024;
@@ -45,6 +46,10 @@ const LIMITS: Limits = Limits {
     shutdown_seconds: 2,
 };
 
+/// How long a starting node waits for its standby server to stop. That server stops accepting connections at once, but
+/// takes a second to close those that are open.
+const HANDOVER_TIMEOUT: Duration = Duration::from_millis(100);
+
 /// A socket that is bound but not served yet, so that its address can already be announced.
 #[derive(Debug)]
 pub(crate) struct BoundSocket {
@@ -63,6 +68,13 @@ pub(crate) struct RunningServer {
     released: mpsc::Receiver<Infallible>,
 }
 
+/// The server of a node that cannot serve. It responds to probes, and refuses everything else.
+#[derive(Debug)]
+pub(crate) struct StandbyServer {
+    reason: watch::Sender<Waiting>,
+    handle: ServerHandle,
+}
+
 /// Binds the socket. Must be called within a tokio runtime.
 pub(crate) fn bind(address: SocketAddr) -> io::Result<BoundSocket> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
@@ -74,6 +86,11 @@ pub(crate) fn bind(address: SocketAddr) -> io::Result<BoundSocket> {
 }
 
 impl BoundSocket {
+    /// Returns another handle to the same socket.
+    pub(crate) fn try_clone(&self) -> io::Result<Self> {
+        Ok(Self { address: self.address, listener: self.listener.try_clone()? })
+    }
+
     /// Serves on one thread for each core. Must be called within a tokio runtime.
     pub(crate) fn serve(self, site: SiteConfig, app: AppState) -> io::Result<RunningServer> {
         let node = response::id_header_value(app.admin.view.me());
@@ -131,20 +148,36 @@ impl BoundSocket {
         Ok(RunningServer { app, handle, task: tokio::spawn(server), released })
     }
 
-    /// Serves a node that has left its cluster: liveness checks pass, and everything else fails with `why`.
-    pub(crate) fn serve_after_leaving_cluster(self, site: SiteConfig, why: String) -> io::Result<ServerHandle> {
+    /// Starts a standby server, which runs as long as `runtime` does.
+    pub(crate) fn stand_by(self, site: SiteConfig, reason: Waiting, runtime: &Handle) -> io::Result<StandbyServer> {
+        let (reason, current) = watch::channel(reason);
         let routes = move |routes: &mut ServiceConfig| {
-            let why = why.clone();
+            let current = current.clone();
             routes.default_service(web::to(move |request: HttpRequest| {
-                let reply = super::routes::health::handle_request_after_leaving_cluster(&request, &why)
-                    .unwrap_or_else(ApiError::into_response);
-                async move { reply }
+                let mut response = super::routes::health::handle_standby_request(&request, &current.borrow());
+                // The client's next request should reach the node, once that is running.
+                response.head_mut().set_connection_type(ConnectionType::Close);
+                async move { response }
             }));
         };
-        let server = muster_listener::serve(self.listener, LIMITS, site, routes)?;
+        let limits = Limits { workers: Some(1), connections_per_worker: 256, ..LIMITS };
+        // etcd's clients send a share of their writes to each node that they can connect to, and do not retry them.
+        let site = SiteConfig { refuses_http2: true, has_users: true, ..site };
+        let server = muster_listener::serve(self.listener, limits, site, routes)?;
         let handle = server.handle();
-        tokio::spawn(server);
-        Ok(handle)
+        runtime.spawn(server);
+        Ok(StandbyServer { reason, handle })
+    }
+}
+
+impl StandbyServer {
+    pub(crate) fn set_reason(&self, reason: Waiting) {
+        self.reason.send_replace(reason);
+    }
+
+    /// Stops accepting connections. Requests in flight still get their response.
+    pub(crate) async fn stop(self) {
+        let _: Result<_, _> = tokio::time::timeout(HANDOVER_TIMEOUT, self.handle.stop(true)).await;
     }
 }
 

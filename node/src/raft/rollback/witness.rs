@@ -21,10 +21,10 @@ use muster_cluster::world::spawn_blocking;
 use parking_lot::Mutex;
 use uuid::Uuid;
 
+use crate::datadir::WITNESS;
 use crate::raft::wire::DurableState;
 use crate::storage::OpenError;
 
-const FILE: &str = "witness";
 const MAGIC: &[u8; 8] = b"MUSTRWIT";
 const VERSION: u16 = 1;
 const HEADER_BYTES: usize = 16;
@@ -73,7 +73,7 @@ impl Witness {
     /// # Errors
     /// Fails if the file cannot be read or a newer release wrote it. The file is left unchanged.
     pub(in crate::raft) fn open(dir: &Path) -> Result<Self, OpenError> {
-        let path = dir.join(FILE);
+        let path = dir.join(WITNESS);
         let read = match crate::storage::media::read_file(&path) {
             Ok(bytes) => decode_witness_file(&bytes),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(DurableStates::new()),
@@ -262,7 +262,7 @@ mod tests {
             merge_report(&mut marks, id, DurableState { incarnation: 4, term: 2, index: 20 }),
             RecordChange::None
         );
-        replace_file_atomically(&dir.path().join(FILE), &encode_witness_file(&marks)).unwrap();
+        replace_file_atomically(&dir.path().join(WITNESS), &encode_witness_file(&marks)).unwrap();
         assert_eq!(
             Witness::open(dir.path()).unwrap().reported_state(id),
             DurableState { incarnation: 5, term: 2, index: 20 }
@@ -285,7 +285,7 @@ mod tests {
     #[test]
     fn a_damaged_file_is_set_aside_and_begun_anew() {
         let dir = tempfile::tempdir().unwrap();
-        fs::write(dir.path().join(FILE), b"nonsense").unwrap();
+        fs::write(dir.path().join(WITNESS), b"nonsense").unwrap();
         assert_eq!(Witness::open(dir.path()).unwrap().reported_state(Uuid::from_u128(1)), DurableState::default());
         assert!(dir.path().join("witness.damaged").exists());
     }
@@ -296,10 +296,10 @@ mod tests {
         let mut rollback_evidence = encode_witness_file(&some());
         rollback_evidence[8] += 1;
         rollback_evidence.extend([7; 9]);
-        fs::write(dir.path().join(FILE), &rollback_evidence).unwrap();
+        fs::write(dir.path().join(WITNESS), &rollback_evidence).unwrap();
         let error = Witness::open(dir.path()).unwrap_err().to_string();
         assert!(error.contains("newer release (format 2)"), "{error}");
-        assert_eq!(fs::read(dir.path().join(FILE)).unwrap(), rollback_evidence);
+        assert_eq!(fs::read(dir.path().join(WITNESS)).unwrap(), rollback_evidence);
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
     }
 

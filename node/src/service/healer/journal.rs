@@ -11,10 +11,10 @@ use muster_cluster::world;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
+use crate::datadir::JOURNAL;
 use crate::storage::json_file;
 use crate::storage::scrub::ScrubCursor;
 
-const FILE: &str = "integrity.json";
 /// The number of repairs to keep. The node's log has all of them.
 const MAX_REPAIRS: usize = 32;
 /// Repairs of the same file within this time count as one repair.
@@ -58,7 +58,7 @@ pub(crate) struct Journal {
 impl Journal {
     /// Reads the journal of a data directory, or starts an empty one if it cannot be read.
     pub(crate) fn open(dir: &Path) -> Self {
-        let path = dir.join(FILE);
+        let path = dir.join(JOURNAL);
         let text = std::fs::read(&path).unwrap_or_default();
         let content = json_file::parse_and_verify(&text).and_then(|(object, _)| serde_json::from_value(object));
         Self { path: Mutex::new(path), content: Mutex::new(content.unwrap_or_default()) }

@@ -20,9 +20,9 @@ use super::journal::Journal;
 use super::permission::{Applicant, Observations, decide_rebuild};
 use super::wire::{HealerCall, HealerResponse};
 use super::{CALL_TIMEOUT, Healer};
+use crate::datadir::INCARNATION;
+use crate::datadir::quarantine;
 use crate::flags::Flags;
-use crate::members::gossip::INCARNATION_FILE;
-use crate::members::quarantine;
 use crate::model::rebuild::{self, RebuildPermit};
 use crate::model::{Author, ClusterOperation, ClusterVersion, settings};
 use crate::raft::Disqualification;
@@ -130,7 +130,7 @@ impl RebuildRequest {
         cause: &RebuildCause,
         free_bytes: u64,
     ) -> Self {
-        let stamp = TimestampFile::new(flags.data_dir.join(INCARNATION_FILE)).load();
+        let stamp = TimestampFile::new(flags.data_dir.join(INCARNATION)).load();
         let details = RequestDetails {
             reason: cause.reason.clone(),
             is_outdated: cause.ring == RingFiles::Outdated,

@@ -11,8 +11,8 @@ use uuid::Uuid;
 use super::rebuild::RebuildRefusal;
 use super::wire::{HealerCall, HealerResponse};
 use super::{CALL_TIMEOUT, Healer, STARTUP_DELAY};
+use crate::datadir::quarantine;
 use crate::members::member_list::Phase;
-use crate::members::quarantine;
 use crate::model::{Author, WriteError};
 
 /// A repair counts as recent for this long.

@@ -19,9 +19,10 @@ use tokio::time::{Instant, sleep};
 use super::ClusterJoiner;
 use super::decision::{ArchiveState, AutoRestore};
 use crate::archive::{ArchiveError, Bucket, Catalog, HEARTBEAT_INTERVAL, Target, UploadId};
+use crate::datadir::restored::RestoredData;
 use crate::model::archive::TimelineId;
 use crate::service::readiness::WaitKind;
-use crate::startup::restore::{self, RestoreError, StagedRestore};
+use crate::startup::restore::{self, RestoreError};
 use crate::storage::run_blocking_in_place;
 
 /// How long the old cluster must be silent: two missed heartbeats.
@@ -135,18 +136,20 @@ impl<'a> ArchiveWatcher<'a> {
         let (location, context) = (self.bucket.location.clone(), self.joiner.context.clone());
         let dir = &self.joiner.context.flags.data_dir;
         let failed = |source| RestoreError::DataDir { dir: dir.clone(), source };
-        let staging = world::spawn_blocking(move || {
-            restore::stage_archive(&location, &context.secrets(), &PointFlags::default(), &context.flags)
+        let node = self.joiner.gossip.cluster.id();
+        let loading = world::spawn_blocking(move || {
+            restore::load_archive(&location, &context.secrets(), &PointFlags::default(), node, &context.flags)
         });
-        let StagedRestore { data, description, .. } = staging.await.map_err(|error| failed(error.into()))??;
+        let loaded = loading.await.map_err(|error| failed(error.into()))??;
         if self.read_contents().await != before
             || self.joiner.find_obstacle(&self.joiner.probe_seeds().await).is_some()
             || self.joiner.storage.cluster_id().is_some()
         {
             return Ok(false);
         }
-        run_blocking_in_place(|| data.write_marker_file(dir)).map_err(failed)?;
-        log::warn!(event = "archive_restored"; "restored {}: {}", self.bucket.location, description.replace('\n', " "));
+        run_blocking_in_place(|| loaded.stage(dir)).map_err(failed)?;
+        let description = loaded.description.replace('\n', " ");
+        log::warn!(event = "archive_restored"; "restored {}: {description}", self.bucket.location);
         Ok(true)
     }
 
@@ -161,8 +164,7 @@ impl<'a> ArchiveWatcher<'a> {
 
     /// Deletes the files of a restore that was interrupted or overtaken. They only take up space.
     fn discard_unfinished_restore(&self) {
-        let _: Result<_, _> =
-            run_blocking_in_place(|| restore::discard_unfinished(&self.joiner.context.flags.data_dir));
+        let _: Result<_, _> = run_blocking_in_place(|| RestoredData::discard(&self.joiner.context.flags.data_dir));
     }
 
     fn live_node_with_lower_id(&self) -> Option<String> {

@@ -51,6 +51,24 @@ impl ClusterJoiner {
         save_peers_on_change(self.gossip.cluster.watch_members(), live_peer_addresses, remembered, keep).await;
     }
 
+    /// Saves whether this node is the only voter. The saved addresses cannot tell, because they outlast their nodes.
+    pub(super) async fn persist_only_voter_flag(&self) {
+        let view = &self.replication.view;
+        let save = async || {
+            loop {
+                let is_only_voter = view.voters().into_iter().eq([view.me()]);
+                match self.context.with_identity(move |identity| identity.set_only_voter(is_only_voter)).await {
+                    Ok(()) => return,
+                    Err(_) => sleep(RETRY_DELAY).await,
+                }
+            }
+        };
+        loop {
+            // Start to wait first, so that a change during the write is not missed.
+            tokio::join!(biased; view.wait_for_membership_change(), save());
+        }
+    }
+
     /// Tells the registries which clusters this node's cluster has replaced through a restore or a recovery.
     pub(super) async fn announce_replaced_clusters(&self) {
         let Some(discovery) = &self.context.discovery else { return };

@@ -83,6 +83,7 @@ impl ClusterJoiner {
                 self.handle_gossip_events(cluster.subscribe_events()),
                 self.forward_seeds_to_gossip(),
                 self.persist_peer_addresses(),
+                self.persist_only_voter_flag(),
                 self.report_peers_to_rollback_guard(),
                 self.announce_replaced_clusters(),
                 self.announce_cluster_id(),

@@ -12,8 +12,8 @@ use tokio::time::timeout;
 use uuid::Uuid;
 
 use super::ClusterJoiner;
+use crate::datadir::restored::RestoredData;
 use crate::members::member_list::MemberList;
-use crate::members::restored::RestoredData;
 use crate::peers::ReportedCluster;
 
 /// How long a name may take to resolve.

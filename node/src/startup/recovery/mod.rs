@@ -28,13 +28,14 @@ use std::time::Duration;
 use std::{fs, io};
 
 use muster_cluster::world;
-use muster_listener::IoCause;
+use muster_listener::{IoCause, LockedDir};
 use plan::Plan;
 use uuid::Uuid;
 
+use crate::datadir::identity::{Identity, IdentityError};
+use crate::datadir::state::{Action, Command, DirError, Refusal};
+use crate::datadir::{RECOVERY_MARKER, WITNESS};
 use crate::flags::Recover;
-use crate::members::identity::{Identity, IdentityError};
-use crate::members::quarantine;
 use crate::raft::offline::{self, DiskContents};
 use crate::storage::{OpenError, Storage, StorageOptions};
 
@@ -44,34 +45,22 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Why `muster-node recover` failed. Unless a variant says otherwise, the data is unchanged.
 #[derive(Debug, thiserror::Error)]
 pub enum RecoveryError {
-    /// The data directory was never used by a node.
-    #[error("{0} holds no node data; pass the surviving node's data directory to --data-dir")]
-    NoData(PathBuf),
-    /// The data is in use or corrupt.
+    /// The data directory is in use, or holds nothing to recover from.
+    #[error(transparent)]
+    Refused(#[from] DirError),
+    /// The data is unreadable or corrupt.
     #[error(transparent)]
     Data(#[from] OpenError),
     /// The identity file cannot be read or written. After a failed write, running the same command again resumes the
     /// recovery.
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    /// The data directory is an old copy, and the node has not finished moving its contents into quarantine.
-    #[error(
-        "{0} holds an old copy of the data, which is being quarantined; start the node once, or pass its \
-         set-aside-... subdirectory to --data-dir"
-    )]
-    BeingQuarantined(PathBuf),
     /// The node dropped its state to make room for a snapshot, and has not received that snapshot.
     #[error(
         "the node in {0} has dropped its outdated /kv data to make room for a snapshot; recover from another node's \
          data directory, or restore a backup"
     )]
     StateDropped(PathBuf),
-    /// The node never received a Raft log entry.
-    #[error(
-        "the node in {0} holds no cluster data; recover from the data directory of a node that does, or start this \
-         node to let it join"
-    )]
-    Empty(PathBuf),
     /// The state is empty, and the first entry of the log is lost.
     #[error(
         "no data precedes the first lost entry; nothing was changed. Add --keep-later-entries, or restore a backup"
@@ -130,26 +119,20 @@ struct Survivor {
 /// # Errors
 /// Fails if a recovery is impossible or unsafe, see [`RecoveryError`].
 pub fn run_recover_command(dir: &Path, recover: &Recover) -> Result<String, RecoveryError> {
-    match dir.join("format").try_exists() {
-        Ok(true) => {}
-        Ok(false) => return Err(RecoveryError::NoData(dir.to_owned())),
-        Err(cause) => return Err(RecoveryError::Io { path: dir.to_owned(), cause }),
-    }
-    if quarantine::is_quarantine_unfinished(dir) {
-        return Err(RecoveryError::BeingQuarantined(dir.to_owned()));
-    }
-    if is_recovery_unfinished(dir) {
-        let plan = resume_recovery(dir)?;
+    let (locked, _, action) = Command::Recover.lock(dir)?;
+    let dir = locked.path();
+    if action == Action::FinishRecovery {
+        let plan = resume_recovery(&locked)?;
         return Ok(format!(
             "A recovery was interrupted here, and is complete now. {}",
             report::describe_recovery_result(&plan)
         ));
     }
-    if let Some(text) = salvage::run_if_needed(dir, recover)? {
+    if let Some(text) = salvage::run_if_needed(&locked, recover)? {
         return Ok(text);
     }
     let written = time_since_last_write(&dir.join("log"));
-    let storage = open_storage(dir)?;
+    let storage = open_storage(&locked)?;
     let survivor = inspect_survivor(dir, &storage, written)?;
     let Some(given) = recover.confirm else {
         return Ok(format!(
@@ -172,19 +155,15 @@ pub fn run_recover_command(dir: &Path, recover: &Recover) -> Result<String, Reco
     Ok(format!("{}\n{}", report::describe_disk(dir, &survivor), report::describe_recovery_result(&plan)))
 }
 
-/// Whether a crash has interrupted a recovery.
-pub fn is_recovery_unfinished(dir: &Path) -> bool {
-    Plan::exists(dir)
-}
-
 /// Completes an interrupted recovery.
-fn resume_recovery(dir: &Path) -> Result<Plan, RecoveryError> {
-    let failed = |cause| RecoveryError::Io { path: dir.join("recovering"), cause };
+fn resume_recovery(locked: &LockedDir) -> Result<Plan, RecoveryError> {
+    let dir = locked.path();
+    let failed = |cause| RecoveryError::Io { path: dir.join(RECOVERY_MARKER), cause };
     let mut plan = Plan::read(dir).map_err(failed)?;
     if let Some(salvage) = &plan.salvage {
         salvage.execute(dir, plan.to)?;
     }
-    let storage = open_storage(dir)?;
+    let storage = open_storage(locked)?;
     if plan.salvage.is_some() {
         // Only now is it known where the log ends.
         let found = offline::read_disk_contents(&storage).map_err(failed)?;
@@ -199,14 +178,14 @@ fn resume_recovery(dir: &Path) -> Result<Plan, RecoveryError> {
 ///
 /// # Errors
 /// Fails on a disk error or an invalid plan. The next start tries again.
-pub fn finish_interrupted_recovery(dir: &Path) -> Result<(), RecoveryError> {
+pub(super) fn finish_interrupted_recovery(dir: &LockedDir) -> Result<(), RecoveryError> {
     let plan = resume_recovery(dir)?;
     log::warn!(cluster:% = plan.to; "completed an interrupted recovery: cluster {} replaces {}", plan.to, plan.from);
     Ok(())
 }
 
-fn open_storage(dir: &Path) -> Result<Storage, RecoveryError> {
-    Ok(Storage::open(dir, &storage_options())?)
+fn open_storage(dir: &LockedDir) -> Result<Storage, RecoveryError> {
+    Ok(Storage::open_locked(dir, &storage_options())?)
 }
 
 fn storage_options() -> StorageOptions {
@@ -228,7 +207,7 @@ fn inspect_survivor(dir: &Path, storage: &Storage, written: Option<Duration>) ->
     let has_joined = found.last.is_some() && !found.voters.is_empty();
     let cluster_id = match storage.cluster_id() {
         Some(id) if has_joined => id,
-        _ => return Err(RecoveryError::Empty(dir.to_owned())),
+        _ => return Err(DirError::Refused(dir.to_owned(), Refusal::NoCluster).into()),
     };
     Ok(Survivor {
         node: identity.id(),
@@ -293,8 +272,8 @@ fn execute_recovery_plan(dir: &Path, storage: &Storage, plan: &Plan) -> Result<(
         Identity::open(dir, true)?.reset_for_recovery(plan.node)?;
         // Delete the `witness` file, in which this node recorded the state of the old cluster's nodes in order to
         // detect rolled-back disks.
-        match fs::remove_file(dir.join("witness")) {
-            Err(cause) if cause.kind() != io::ErrorKind::NotFound => return Err(failed(dir.join("witness"))(cause)),
+        match fs::remove_file(dir.join(WITNESS)) {
+            Err(cause) if cause.kind() != io::ErrorKind::NotFound => return Err(failed(dir.join(WITNESS))(cause)),
             Ok(()) | Err(_) => {}
         }
         storage.replace_cluster_id(plan.from, plan.to)?;

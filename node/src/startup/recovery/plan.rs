@@ -9,11 +9,11 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::salvage::SalvagePlan;
+use crate::datadir::RECOVERY_MARKER;
 use crate::model::settings;
 use crate::raft::offline::{RecoveryEntries, SKIPPED_REVISIONS};
 use crate::storage::{Position, json_file};
 
-const FILE: &str = "recovering";
 /// The format version of a plan without a salvage.
 pub(super) const VERSION: u32 = 1;
 /// The format version of a plan with a salvage, which earlier releases would skip. Higher versions are rejected.
@@ -51,7 +51,7 @@ impl Plan {
         struct FormatVersion {
             version: u32,
         }
-        let (object, _) = json_file::parse_and_verify(&fs::read(dir.join(FILE))?)?;
+        let (object, _) = json_file::parse_and_verify(&fs::read(dir.join(RECOVERY_MARKER))?)?;
         let FormatVersion { version } = FormatVersion::deserialize(&object)?;
         if version > SALVAGE_VERSION {
             let why = format!(
@@ -64,19 +64,13 @@ impl Plan {
 
     /// Writes the plan durably.
     pub(super) fn write(&self, dir: &Path) -> io::Result<()> {
-        json_file::write_atomically(&dir.join(FILE), self)
+        json_file::write_atomically(&dir.join(RECOVERY_MARKER), self)
     }
 
     /// Removes the plan after the recovery has completed.
     pub(super) fn remove(dir: &Path) -> io::Result<()> {
-        fs::remove_file(dir.join(FILE))?;
+        fs::remove_file(dir.join(RECOVERY_MARKER))?;
         File::open(dir)?.sync_all()
-    }
-
-    /// Whether a plan exists. Returns `true` on an I/O error, because a node must not start in the middle of a
-    /// recovery.
-    pub(super) fn exists(dir: &Path) -> bool {
-        dir.join(FILE).try_exists().unwrap_or(true)
     }
 
     /// Describes the log entries that make this node the only voter of the new cluster.
@@ -96,8 +90,7 @@ impl Plan {
 #[cfg(any(test, feature = "fuzzing"))]
 pub(super) fn fuzz_plan_file(dir: &Path, bytes: &[u8]) {
     let read = |bytes: &[u8]| {
-        fs::write(dir.join(FILE), bytes).unwrap();
-        assert!(Plan::exists(dir));
+        fs::write(dir.join(RECOVERY_MARKER), bytes).unwrap();
         let plan = Plan::read(dir).ok()?;
         assert!(plan.version <= SALVAGE_VERSION);
         plan.write(dir).unwrap();
@@ -109,8 +102,8 @@ pub(super) fn fuzz_plan_file(dir: &Path, bytes: &[u8]) {
     if let Ok(mut object) = serde_json::from_slice::<serde_json::Map<String, serde_json::Value>>(bytes)
         && object.remove("sum").is_some()
     {
-        json_file::write_atomically(&dir.join(FILE), &object).unwrap();
-        let summed = fs::read(dir.join(FILE)).unwrap();
+        json_file::write_atomically(&dir.join(RECOVERY_MARKER), &object).unwrap();
+        let summed = fs::read(dir.join(RECOVERY_MARKER)).unwrap();
         let summed = read(&summed);
         assert!(as_it_is.is_none() || summed == as_it_is, "{as_it_is:?} and {summed:?}");
     }
@@ -128,5 +121,5 @@ pub(super) fn sample_plan_file() -> Vec<u8> {
     let began = 1_700_000_000;
     let plan = Plan { version: VERSION, from, to, node, name, term, index, revision, began, salvage: None };
     plan.write(dir.path()).unwrap();
-    fs::read(dir.path().join(FILE)).unwrap()
+    fs::read(dir.path().join(RECOVERY_MARKER)).unwrap()
 }

@@ -13,19 +13,18 @@ use std::path::{Path, PathBuf};
 
 use muster_api::users::KeyspaceKind;
 use muster_cluster::world;
+use muster_listener::LockedDir;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::plan::{self, Plan};
 use super::{RecoveryError, find_reachable_addresses, report, resume_recovery, storage_options};
+use crate::datadir;
+use crate::datadir::identity::Identity;
 use crate::flags::Recover;
-use crate::members::identity::Identity;
 use crate::raft::offline;
 use crate::storage;
 use crate::storage::salvage::{GapPolicy, Salvage};
-
-/// What the copy needs in order to serve as a data directory.
-const COPIED: [&str; 8] = ["format", "identity.json", "log", "ring", "secured", "stamp", "state", "witness"];
 
 /// The part of a [`Plan`] that says which logs to replace.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,7 +36,6 @@ pub(super) struct SalvagePlan {
 impl SalvagePlan {
     /// Replaces the corrupt logs for the new cluster `to`. This can be repeated after a crash.
     pub(super) fn execute(&self, dir: &Path, to: Uuid) -> Result<(), RecoveryError> {
-        let _lock = storage::lock_dir(dir)?;
         for &keyspace in &self.keyspaces {
             let gaps = match (keyspace, self.keep_later_entries) {
                 (KeyspaceKind::Kv, false) => GapPolicy::Stop,
@@ -52,9 +50,9 @@ impl SalvagePlan {
 }
 
 /// Runs `recover` if a log needs to be salvaged, and returns the text for the operator. Returns `None` otherwise.
-pub(super) fn run_if_needed(dir: &Path, recover: &Recover) -> Result<Option<String>, RecoveryError> {
+pub(super) fn run_if_needed(locked: &LockedDir, recover: &Recover) -> Result<Option<String>, RecoveryError> {
+    let dir = locked.path();
     let Some(cluster_id) = storage::read_cluster_id(dir)? else { return Ok(None) };
-    let lock = storage::lock_dir(dir)?;
     let corrupt = Salvage::inspect(dir)?;
     if corrupt.is_empty() {
         return Ok(None);
@@ -84,8 +82,7 @@ pub(super) fn run_if_needed(dir: &Path, recover: &Recover) -> Result<Option<Stri
     }
 
     begin(dir, cluster_id, &corrupt, recover.keep_later_entries)?;
-    drop(lock);
-    let plan = resume_recovery(dir)?;
+    let plan = resume_recovery(locked)?;
     let originals = originals_dir(dir, plan.to);
     Ok(Some(format!(
         "{text}\n{}The original files are in {}.\n",
@@ -105,7 +102,7 @@ pub(super) fn begin(
     let salvage = Some(SalvagePlan { keyspaces, keep_later_entries });
     let plan = Plan { version: plan::SALVAGE_VERSION, from, to: world::uuid(), salvage, ..Plan::default() };
     let originals = originals_dir(dir, plan.to);
-    if let Err(cause) = Salvage::copy_originals(dir, &COPIED, corrupt, &originals) {
+    if let Err(cause) = Salvage::copy_originals(dir, &datadir::data_entries(), corrupt, &originals) {
         let _: Result<_, _> = fs::remove_dir_all(&originals);
         return Err(RecoveryError::Io { path: originals, cause });
     }

@@ -15,6 +15,18 @@ const OTHERS: [Uuid; 2] = [Uuid::from_u128(2), Uuid::from_u128(3)];
 /// Entries 0 to 1 are memberships, the others a put each; up to 8 they are applied.
 const LAST: Position = Position { term: 3, index: 12 };
 
+fn lock(dir: &Path) -> LockedDir {
+    LockedDir::lock_without_anchor(dir).unwrap()
+}
+
+fn open_storage(dir: &Path) -> Result<Storage, RecoveryError> {
+    super::open_storage(&lock(dir))
+}
+
+fn is_recovery_unfinished(dir: &Path) -> bool {
+    dir.join(RECOVERY_MARKER).exists()
+}
+
 fn done(ask: impl FnOnce(Callback)) {
     let (sender, answer) = mpsc::channel();
     ask(Box::new(move |result| sender.send(result).unwrap()));
@@ -168,7 +180,7 @@ fn wherever_a_crash_stops_it_the_next_start_does_the_rest() {
             plan
         };
         assert!(is_recovery_unfinished(dir.path()));
-        finish_interrupted_recovery(dir.path()).unwrap();
+        finish_interrupted_recovery(&lock(dir.path())).unwrap();
         check(dir.path(), me);
         assert_eq!(Identity::open(dir.path(), true).unwrap().id(), plan.node);
         assert_eq!(open_storage(dir.path()).unwrap().cluster_id(), Some(plan.to));
@@ -191,13 +203,19 @@ fn the_command_finishes_what_was_interrupted_as_well() {
 #[test]
 fn what_is_no_survivor_or_may_not_be_alone_is_refused_and_left_as_it_is() {
     let empty = tempfile::tempdir().unwrap();
-    assert!(matches!(run_recover_command(empty.path(), &recover(None)), Err(RecoveryError::NoData(_))));
+    assert!(matches!(
+        run_recover_command(empty.path(), &recover(None)),
+        Err(RecoveryError::Refused(DirError::Refused(_, Refusal::NoData)))
+    ));
     assert_eq!(fs::read_dir(empty.path()).unwrap().count(), 0);
 
     let fresh = tempfile::tempdir().unwrap();
     drop(open_storage(fresh.path()).unwrap());
     Identity::open(fresh.path(), false).unwrap();
-    assert!(matches!(run_recover_command(fresh.path(), &recover(None)), Err(RecoveryError::Empty(_))));
+    assert!(matches!(
+        run_recover_command(fresh.path(), &recover(None)),
+        Err(RecoveryError::Refused(DirError::Refused(_, Refusal::NoCluster)))
+    ));
 
     let (dir, me) = filled();
     let before = log_of(dir.path());
@@ -226,7 +244,7 @@ fn what_is_no_survivor_or_may_not_be_alone_is_refused_and_left_as_it_is() {
 fn a_note_of_a_newer_release_is_refused() {
     let (dir, _) = filled();
     fs::write(dir.path().join("recovering"), r#"{"version":3,"and":"more"}"#).unwrap();
-    let refused = finish_interrupted_recovery(dir.path()).unwrap_err().to_string();
+    let refused = finish_interrupted_recovery(&lock(dir.path())).unwrap_err().to_string();
     assert!(refused.contains("newer release"), "{refused}");
     assert!(is_recovery_unfinished(dir.path()));
 }

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::io;
 use std::ops::ControlFlow::{Break, Continue};
-use std::path::{Path, PathBuf};
 
 use muster_api::backup::Summary;
 use muster_api::time::Time;
@@ -18,8 +17,8 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::{BackupSummary, Source};
 use crate::archive::{ArchiveError, Bucket, Catalog, Replay, ReplayOptions, Target, TimelineContents};
+use crate::datadir::{REPLAY, remove_path_if_exists};
 use crate::flags::{ArchiveLocation, Flags};
-use crate::members::restored::remove_path_if_exists;
 use crate::model::backup::Item;
 use crate::service::backup::BackupHeader;
 
@@ -47,11 +46,6 @@ pub(super) struct ArchiveSource {
     pub(super) replay: Replay,
     summary: Summary,
     shows_progress: bool,
-}
-
-/// Returns the directory in which a restore into `data_dir` replays the archive.
-pub(super) fn scratch_dir(data_dir: &Path) -> PathBuf {
-    data_dir.join("replay")
 }
 
 impl ArchivePlan {
@@ -89,7 +83,7 @@ impl ArchivePlan {
         // A running node has only its log on standard error.
         let shows_progress = flags.command.is_some();
         let options =
-            ReplayOptions { dir: scratch_dir(&flags.data_dir), cache_bytes: flags.cache_size.0, shows_progress };
+            ReplayOptions { dir: flags.data_dir.join(REPLAY), cache_bytes: flags.cache_size.0, shows_progress };
         remove_path_if_exists(&options.dir)?;
         fs::create_dir(&options.dir)?;
         let mut snapshots = self.contents.snapshots_before(self.target);

@@ -1,12 +1,11 @@
 //! `muster-node restore`: fills a data directory from a backup, an archive or an etcd snapshot.
 //!
 //! ```text
-//! create DIR/restoring ──> load the data ──> verify the checksum ──> make this node the only voter ──> fill the marker
+//! load the data ──> verify the checksum ──> make this node the only voter ──> replace what the directory held
 //! ```
 //!
-//! The data then [waits for the bootstrap](crate::members::restored). While the marker file `DIR/restoring` is empty, a
-//! node refuses to start and another restore starts from scratch. This makes it safe to verify a backup while loading
-//! it.
+//! The data then [waits for the bootstrap](crate::datadir::restored). Nothing is replaced before the last step, so it is
+//! safe to verify a backup while loading it.
 
 mod archive;
 mod bolt;
@@ -33,18 +32,19 @@ use uuid::Uuid;
 use self::archive::{ArchivePlan, ArchiveSource, OnCorruption};
 use self::bolt::Bolt;
 use crate::archive::ArchiveError;
+use crate::datadir::identity::Identity;
+use crate::datadir::restored::RestoredData;
+use crate::datadir::state::{Command, DirError, DirState};
+use crate::datadir::{LOADING, REPLAY, remove_path_if_exists};
 use crate::flags::{ArchiveLocation, Flags, Restore};
-use crate::members::identity::Identity;
 use crate::members::peer_keys::PeerKeys;
-use crate::members::quarantine;
-use crate::members::restored::{self, MARKER, RestoredData};
 use crate::model::auth::users;
 use crate::model::backup::{Item, RestoreId};
 use crate::model::settings;
 use crate::raft::offline::{self, RecoveryEntries, SKIPPED_REVISIONS};
 use crate::service::backup::{self, BackupHeader};
 use crate::storage::state::StateError;
-use crate::storage::{self, Position, Storage, StorageOptions};
+use crate::storage::{Position, Storage, StorageOptions};
 
 /// Explains how to migrate an etcd data directory. Only etcd can replay its write-ahead log, so etcd must run once
 /// more.
@@ -78,10 +78,10 @@ pub enum RestoreError {
         /// What is wrong with the archive.
         source: ArchiveError,
     },
-    /// The data directory already holds data, and is unchanged.
-    #[error("cannot use {0}: it is not empty; nothing was changed. Move it away, or name another --data-dir")]
-    NotEmpty(PathBuf),
-    /// The data directory cannot be created, locked or cleared.
+    /// The data directory is in use or already holds data, and is unchanged.
+    #[error(transparent)]
+    Refused(#[from] DirError),
+    /// The data directory cannot be written.
     #[error("cannot use {dir}: {source}")]
     DataDir {
         /// The data directory.
@@ -89,7 +89,8 @@ pub enum RestoreError {
         /// The error.
         source: io::Error,
     },
-    /// The restore failed partway. No node starts on the data directory until a restore has succeeded.
+    /// The restore failed partway. Unless the data directory holds an earlier restore, no node starts on it until a
+    /// restore has succeeded.
     #[error("failed to restore {file}: {source}")]
     Load {
         /// The file, or `standard input`.
@@ -120,13 +121,23 @@ struct BackupSummary {
     is_secured: bool,
 }
 
-/// Data that has been loaded into the staging directory. Writing its marker file completes the restore.
-pub(super) struct StagedRestore {
-    pub(super) data: RestoredData,
+/// Data that has been loaded and verified. [`Self::stage`] completes the restore.
+pub(super) struct LoadedRestore {
+    data: RestoredData,
+    is_secured: bool,
     /// A human-readable description.
     pub(super) description: String,
     /// The revision at which the store continues.
     revision: u64,
+}
+
+impl LoadedRestore {
+    pub(super) fn stage(&self, dir: &Path) -> io::Result<()> {
+        if self.is_secured {
+            muster_listener::mark_data_dir_secured(dir)?;
+        }
+        self.data.stage(dir)
+    }
 }
 
 /// Whether `dir` is an etcd data directory. Doesn't look inside `member`, which may only be readable by etcd's user.
@@ -142,31 +153,16 @@ pub fn run_restore_command(how: &Restore, flags: &Flags) -> Result<String, Resto
     let dir = &flags.data_dir;
     let file = if how.file == Path::new("-") { Path::new("standard input") } else { &how.file };
     // Check the source as far as possible before touching the data directory.
-    let ((head, source), _lock) = if is_archive(&how.file) && !is_etcd_data_dir(&how.file) {
+    let LoadedRestore { description, revision, .. } = if is_archive(&how.file) && !is_etcd_data_dir(&how.file) {
         let url = how.file.to_string_lossy();
+        let failed = |error| RestoreError::archive(&url, error);
         let (location, secrets) = open_archive(&url, flags)?;
-        let plan =
-            ArchivePlan::new(&location, &secrets, &how.point).map_err(|error| RestoreError::archive(&url, error))?;
-        let had_marker = dir.join(MARKER).exists();
-        let lock = claim_data_dir(dir)?;
-        let replayed = plan.replay(flags, OnCorruption::FallBack);
-        if replayed.is_err() {
-            // Nothing has been loaded, so leave the directory as it was.
-            let removed = restored::remove_path_if_exists(&archive::scratch_dir(dir));
-            if removed.is_ok() && !had_marker {
-                let _: Result<_, _> = fs::remove_file(dir.join(MARKER));
-            }
-        }
-        (replayed.map_err(|error| RestoreError::archive(&url, error))?, lock)
+        let plan = ArchivePlan::new(&location, &secrets, &how.point).map_err(failed)?;
+        restore_into_data_dir(how, flags, file, |flags| plan.replay(flags, OnCorruption::FallBack).map_err(failed))?
     } else {
-        let opened =
-            open_restore_source(how, dir).map_err(|source| RestoreError::File { file: file.into(), source })?;
-        (opened, claim_data_dir(dir)?)
+        let opened = open_restore_source(how).map_err(|source| RestoreError::File { file: file.into(), source })?;
+        restore_into_data_dir(how, flags, file, |_| Ok(opened))?
     };
-    clear_data_dir(dir).map_err(|source| RestoreError::DataDir { dir: dir.clone(), source })?;
-    let StagedRestore { data, description, revision } = load_into_staging_dir(&head, source, how, flags)
-        .map_err(|source| RestoreError::Load { file: file.into(), source })?;
-    data.write_marker_file(dir).map_err(|source| RestoreError::DataDir { dir: dir.clone(), source })?;
     let next = match how.isolated {
         true => format!("Start a node with --data-dir {} and free ports. It contacts no other node.", dir.display()),
         false => "Start all nodes with their usual flags, after the old cluster has stopped. On each node, either \
@@ -176,6 +172,38 @@ pub fn run_restore_command(how: &Restore, flags: &Flags) -> Result<String, Resto
     Ok(format!("Restored {}: {description}.\nThe store continues at revision {revision}.\n{next}\n", file.display()))
 }
 
+/// Locks the data directory, loads the source that `open` returns, and stages the data for a new node.
+fn restore_into_data_dir(
+    how: &Restore,
+    flags: &Flags,
+    file: &Path,
+    open: impl FnOnce(&Flags) -> Result<(BackupHeader, Source), RestoreError>,
+) -> Result<LoadedRestore, RestoreError> {
+    let (locked, state, _) = Command::Restore.lock(&flags.data_dir)?;
+    let dir = locked.path();
+    let flags = &Flags { data_dir: dir.to_owned(), ..flags.clone() };
+    let failed = |source| RestoreError::DataDir { dir: dir.to_owned(), source };
+    RestoredData::begin_restore(dir).map_err(failed)?;
+
+    let node = world::uuid();
+    let loaded = open(flags).and_then(|(head, source)| {
+        load_source(&head, source, node, how, flags).map_err(|source| RestoreError::Load { file: file.into(), source })
+    });
+    let loaded = loaded.inspect_err(|error| {
+        let had_restore = matches!(state, DirState::Restoring | DirState::Staged);
+        // If nothing has been loaded, leave the directory as it was.
+        let _: Result<_, _> = match error {
+            RestoreError::Archive { .. } if !had_restore => RestoredData::discard(dir),
+            _ => RestoredData::remove_work_files(dir),
+        };
+    })?;
+
+    RestoredData::remove_previous_node(dir).map_err(failed)?;
+    let created = Identity::create(dir, node).and_then(|mut it| if how.isolated { it.set_isolated() } else { Ok(()) });
+    created.map_err(io::Error::other).and_then(|()| loaded.stage(dir)).map_err(failed)?;
+    Ok(loaded)
+}
+
 /// Restores an archive into a temporary directory. Returns the text for the operator.
 ///
 /// # Errors
@@ -183,8 +211,9 @@ pub fn run_restore_command(how: &Restore, flags: &Flags) -> Result<String, Resto
 pub fn rehearse_restore(url: &str, point: &PointFlags, flags: &Flags) -> Result<String, RestoreError> {
     let (location, secrets) = open_archive(url, flags)?;
     let dir = create_temp_dir().map_err(|source| RestoreError::DataDir { dir: std::env::temp_dir(), source })?;
-    let staged = stage_archive(&location, &secrets, point, &Flags { data_dir: dir.path().into(), ..flags.clone() })?;
-    Ok(format!("The archive can be restored: {}.\n", staged.description))
+    let flags = Flags { data_dir: dir.path().into(), ..flags.clone() };
+    let loaded = load_archive(&location, &secrets, point, Uuid::new_v4(), &flags)?;
+    Ok(format!("The archive can be restored: {}.\n", loaded.description))
 }
 
 /// Creates a temporary directory for decrypted data. From now on, SIGINT and SIGTERM delete it and end the process.
@@ -205,24 +234,19 @@ pub(super) fn create_temp_dir() -> io::Result<tempfile::TempDir> {
     Ok(dir)
 }
 
-/// Loads an archive into the staging directory. Unlike `muster restore`, this tolerates no corruption. Blocks.
-pub(super) fn stage_archive(
+/// Loads an archive for the node `node`. Unlike `muster restore`, this tolerates no corruption. Blocks.
+pub(super) fn load_archive(
     location: &ArchiveLocation,
     secrets: &Keyring,
     point: &PointFlags,
+    node: Uuid,
     flags: &Flags,
-) -> Result<StagedRestore, RestoreError> {
+) -> Result<LoadedRestore, RestoreError> {
     let (head, source) = ArchivePlan::new(location, secrets, point)
         .and_then(|plan| plan.replay(flags, OnCorruption::Fail))
         .map_err(|error| RestoreError::archive(location, error))?;
-    load_into_staging_dir(&head, source, &Restore::default(), flags)
+    load_source(&head, source, node, &Restore::default(), flags)
         .map_err(|source| RestoreError::Load { file: location.to_string().into(), source })
-}
-
-/// Deletes what [`stage_archive`] has written to `dir`.
-pub(super) fn discard_unfinished(dir: &Path) -> io::Result<()> {
-    restored::remove_path_if_exists(&archive::scratch_dir(dir))?;
-    restored::remove_path_if_exists(&RestoredData::staging_dir(dir))
 }
 
 /// Parses the URL of an archive, and reads the secrets that may open it.
@@ -234,11 +258,6 @@ pub(super) fn open_archive(url: &str, flags: &Flags) -> Result<(ArchiveLocation,
         (None, None) => return Ok((location, Keyring::default())),
     };
     Ok((location, secrets.map_err(|error| RestoreError::archive(&url, ArchiveError::local(error)))?.current()))
-}
-
-fn claim_data_dir(dir: &Path) -> Result<File, RestoreError> {
-    let lock = lock_and_mark_data_dir(dir).map_err(|source| RestoreError::DataDir { dir: dir.into(), source })?;
-    lock.ok_or_else(|| RestoreError::NotEmpty(dir.into()))
 }
 
 /// Returns the first revision of the restored store, which must be higher than any revision that clients have seen,
@@ -253,7 +272,7 @@ fn first_revision_after_restore(head: &BackupHeader, now: u64) -> u64 {
     (head.revision + skipped).max(now.saturating_sub(EPOCH) * REVISIONS_PER_SECOND)
 }
 
-fn open_restore_source(how: &Restore, data_dir: &Path) -> io::Result<(BackupHeader, Source)> {
+fn open_restore_source(how: &Restore) -> io::Result<(BackupHeader, Source)> {
     let path = how.file.as_path();
     if how.point.to.is_some() || how.point.timeline.is_some() {
         return Err(io::Error::other("--to and --timeline need an archive, which is a URL or an existing directory"));
@@ -262,11 +281,11 @@ fn open_restore_source(how: &Restore, data_dir: &Path) -> io::Result<(BackupHead
         return Err(io::Error::other(format!("it is an etcd data directory. {ETCD_ADVICE}")));
     }
     let (head, source) = if path == "-" {
-        open_pipe(io::stdin(), data_dir)?
+        open_backup_stream(io::stdin(), None)?
     } else if path.is_file() {
-        open_file(File::open(path)?, data_dir)?
+        open_file(File::open(path)?)?
     } else {
-        open_pipe(File::open(path)?, data_dir)?
+        open_backup_stream(File::open(path)?, None)?
     };
     if head.revision >= 1 << 62 {
         return Err(io::Error::other("the backup's revision is too high"));
@@ -274,34 +293,15 @@ fn open_restore_source(how: &Restore, data_dir: &Path) -> io::Result<(BackupHead
     Ok((head, source))
 }
 
-fn open_pipe(mut pipe: impl Read + 'static, data_dir: &Path) -> io::Result<(BackupHeader, Source)> {
-    if !has_complete_restore(data_dir) {
-        return open_backup_stream(pipe, None);
-    }
-    // The backup must be verified before it replaces the earlier restore, but a pipe can be read only once.
-    let mut copy = tempfile::tempfile_in(data_dir)?;
-    io::copy(&mut pipe, &mut copy)?;
-    copy.rewind()?;
-    open_file(copy, data_dir)
-}
-
-fn has_complete_restore(data_dir: &Path) -> bool {
-    data_dir.join(MARKER).exists() && !RestoredData::is_restore_unfinished(data_dir)
-}
-
-fn open_file(mut file: File, data_dir: &Path) -> io::Result<(BackupHeader, Source)> {
+fn open_file(mut file: File) -> io::Result<(BackupHeader, Source)> {
     let size = Some(file.metadata()?.len());
     let is_backup = read_format(&mut file)?.is_some();
     file.rewind()?;
-    // Hashing is the slowest step of a restore, so verify a backup in advance only if it could replace an earlier one.
-    if is_backup && !has_complete_restore(data_dir) {
+    if is_backup {
         return open_backup_stream(file, size);
     }
     let verified = Verifier::new(Progress::wrap_stream("verifying", size, &file)).finish();
     file.rewind()?;
-    if is_backup {
-        return verified.and_then(|_| open_backup_stream(file, size));
-    }
     let neither = || io::Error::other("it is neither a Muster backup nor an etcd snapshot");
     let mut file = Bolt::open(file)?.ok_or_else(neither)?;
     let verified = verified.map_err(|error| {
@@ -322,58 +322,19 @@ fn open_backup_stream(stream: impl Read + 'static, size: Option<u64>) -> io::Res
     }
 }
 
-/// Locks the data directory, and creates an empty `restoring` marker file if there is none. Returns `None` and
-/// changes nothing if the directory holds data. The files of a node that has never had a cluster do not count, even if
-/// they include an earlier restore.
-fn lock_and_mark_data_dir(dir: &Path) -> io::Result<Option<File>> {
-    storage::log::create_dir_durably(dir)?;
-    let mut contents = Vec::new();
-    for entry in fs::read_dir(dir)? {
-        let path = entry?.path();
-        // Every new file system has `lost+found`.
-        if !["lost+found", "lock", MARKER].iter().any(|name| path.ends_with(name)) {
-            contents.push(path);
-        }
-    }
-    let is_waiting = (dir.join(MARKER).exists() || has_never_joined(dir, &contents))
-        && matches!(storage::read_cluster_id(dir), Ok(None));
-    if !contents.is_empty() && !is_waiting && !RestoredData::is_restore_unfinished(dir) {
-        return Ok(None);
-    }
-    let lock = storage::lock_dir(dir).map_err(io::Error::other)?;
-    File::options().append(true).create(true).open(dir.join(MARKER))?.sync_all()?;
-    File::open(dir)?.sync_all()?;
-    Ok(Some(lock))
-}
-
-/// Deletes an earlier restore and the files of the node. Keeps the operator's files, which may include the backup.
-fn clear_data_dir(dir: &Path) -> io::Result<()> {
-    File::create(dir.join(MARKER))?.sync_all()?;
-    for name in quarantine::NODE_ENTRIES.iter().chain(&["integrity.json", "secured", "restored", "ring"]) {
-        restored::remove_path_if_exists(&dir.join(name))?;
-    }
-    Ok(())
-}
-
-/// Whether `contents` are only the files that a node creates while it waits for its first cluster.
-fn has_never_joined(dir: &Path, contents: &[PathBuf]) -> bool {
-    let names = quarantine::NODE_ENTRIES.iter().chain(&["integrity.json", "secured", "replay", "restored"]);
-    dir.join("format").exists() && contents.iter().all(|path| names.clone().any(|name| path.ends_with(name)))
-}
-
-/// Loads the backup into the staging directory.
-fn load_into_staging_dir(
+/// Loads the source into [`LOADING`], as the data of the node `node`.
+fn load_source(
     head: &BackupHeader,
     mut source: Source,
+    node: Uuid,
     how: &Restore,
     flags: &Flags,
-) -> Result<StagedRestore, Box<dyn Error + Send + Sync>> {
+) -> Result<LoadedRestore, Box<dyn Error + Send + Sync>> {
     let dir = &flags.data_dir;
     let now = world::wall_clock();
     let options = StorageOptions { cache_bytes: flags.cache_size.0, ..StorageOptions::default() };
-    let storage = Storage::open(&RestoredData::staging_dir(dir), &options)?;
-    let mut identity = Identity::open(dir, false)?;
-    let node = identity.id();
+    remove_path_if_exists(&dir.join(LOADING))?;
+    let storage = Storage::open(&dir.join(LOADING), &options)?;
 
     // Clients may have seen an archive's later revisions, and its other clusters.
     let mut revision = first_revision_after_restore(head, now.as_secs());
@@ -388,7 +349,7 @@ fn load_into_staging_dir(
     // A wrong checksum explains any other error.
     let BackupSummary { description, checksum, is_secured } = source.verify_and_summarize(head, how.without_ring)?;
     let has_ring = loaded?;
-    restored::remove_path_if_exists(&archive::scratch_dir(dir))?;
+    remove_path_if_exists(&dir.join(REPLAY))?;
     let id = RestoreId { checksum, has_ring, time: now.as_secs() };
 
     // Make this node the only voter of the new cluster, and record which cluster the new one replaces.
@@ -406,15 +367,9 @@ fn load_into_staging_dir(
     )?;
 
     predecessors.extend(settings::replaced_clusters(&storage.state().subscribe_configuration().borrow()));
-    if how.isolated {
-        identity.set_isolated()?;
-    }
-    if is_secured {
-        muster_listener::mark_data_dir_secured(dir)?;
-    }
     // With `--isolated` there is no later bootstrap, so the cluster id is chosen now.
     let data = RestoredData { id, predecessors, cluster_id: how.isolated.then(world::uuid) };
-    Ok(StagedRestore { data, description, revision })
+    Ok(LoadedRestore { data, is_secured, description, revision })
 }
 
 /// Loads `/kv` and the ring, and returns whether the ring had any records.

@@ -36,7 +36,7 @@ fn bind<B: Default>(
     with(|world| {
         let number = world.current.unwrap_or_default();
         let here = world.here();
-        if !address.ip().is_unspecified() && address.ip() != here.ip {
+        if !address.ip().is_unspecified() && !address.ip().is_loopback() && address.ip() != here.ip {
             return Err(io::ErrorKind::AddrNotAvailable.into());
         }
         let port = if address.port() == 0 { here.free_port() } else { address.port() };

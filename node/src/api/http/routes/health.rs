@@ -20,8 +20,9 @@ use crate::api::http::error::ApiError;
 #[cfg(test)]
 use crate::api::http::openapi::{params, responses::*};
 use crate::api::http::query::Query;
-use crate::api::http::response;
+use crate::api::http::{response, unwrap_response};
 use crate::service::admin::AdminError;
+use crate::service::readiness::{WaitKind, Waiting};
 
 /// Checks by name.
 type Checks = BTreeMap<String, Check>;
@@ -118,19 +119,20 @@ fn check_accepting_requests(app: &AppState) -> Check {
     }
 }
 
-/// Handles a request on a node that has permanently left its cluster.
-pub(in crate::api::http) fn handle_request_after_leaving_cluster(
-    request: &HttpRequest,
-    why: &str,
-) -> Result<HttpResponse, ApiError> {
-    match Route::match_path(request.path()) {
+/// Handles a request while no node runs behind the port.
+pub(in crate::api::http) fn handle_standby_request(request: &HttpRequest, waiting: &Waiting) -> HttpResponse {
+    let result = match Route::match_path(request.path()) {
         Some((Route::Live | Route::LiveCheck, _)) => liveness_response(request),
-        Some((Route::Ready | Route::ReadyCheck, _)) => {
-            let health = Health::new(Checks::from([("cluster".to_owned(), Check::failed(why))]));
-            readiness_response(request, &health, &Check::failed(why))
+        // A single check gets the 503 below, because none of them can be run now.
+        Some((Route::Ready, _)) => {
+            let name = if waiting.kind == WaitKind::Left { "cluster" } else { "startup" };
+            let check = Check::failed(&waiting.message);
+            readiness_response(request, &Health::new(Checks::from([(name.to_owned(), check.clone())])), &check)
         }
-        _ => Err(AdminError::NotReady(why.to_owned()).into()),
-    }
+        Some((Route::Metrics, _)) => Ok(super::metrics::standby_metrics(waiting.kind)),
+        _ => Err(AdminError::NotReady(waiting.message.clone()).into()),
+    };
+    unwrap_response(request, result)
 }
 
 /// Responds to a liveness probe, which always passes. Orchestrators restart a process that fails this probe, so the

@@ -17,6 +17,7 @@ use crate::api::http::error::ApiError;
 #[cfg(test)]
 use crate::api::http::openapi::responses::*;
 use crate::api::http::query::Query;
+use crate::service::readiness::WaitKind;
 
 const METHODS: [&str; 6] = ["GET", "HEAD", "PUT", "POST", "DELETE", "other"];
 const CLASSES: [&str; 5] = ["1xx", "2xx", "3xx", "4xx", "5xx"];
@@ -122,7 +123,14 @@ pub(super) async fn get_metrics(app: &AppState, request: &HttpRequest) -> Result
     Ok(HttpResponse::Ok().content_type(CONTENT_TYPE).body(page))
 }
 
-async fn render_metrics_page(app: &AppState) -> Bytes {
+/// Returns the metrics of a node that is not running.
+pub(super) fn standby_metrics(reason: WaitKind) -> HttpResponse {
+    let mut page = describe_process();
+    WaitKind::collect_metrics(Some(reason), &mut page);
+    HttpResponse::Ok().content_type(CONTENT_TYPE).body(page.encode())
+}
+
+fn describe_process() -> MetricsPage {
     let mut page = MetricsPage::default();
     let version = [(env!("CARGO_PKG_VERSION"), 1)];
     page.add_labeled_gauges(
@@ -131,6 +139,12 @@ async fn render_metrics_page(app: &AppState) -> Bytes {
         "version",
         version,
     );
+    page.add_process_metrics();
+    page
+}
+
+async fn render_metrics_page(app: &AppState) -> Bytes {
+    let mut page = describe_process();
     app.metrics.collect_metrics(&mut page);
     let in_flight = app.load_limits.in_flight_count();
     page.add_gauge("muster_http_in_flight", "Requests in progress, including this one.", in_flight);
@@ -161,7 +175,6 @@ async fn render_metrics_page(app: &AppState) -> Bytes {
             left,
         );
     }
-    page.add_process_metrics();
     app.admin.collect_metrics(&mut page).await;
     layout::collect_metrics(app, &mut page).await;
     page.encode().into()

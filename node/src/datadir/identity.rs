@@ -9,10 +9,10 @@ use muster_listener::IoCause;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use super::IDENTITY;
 use crate::model::backup::RestoreId;
 use crate::storage::{KEEP_DATA_DIR, OpenError, json_file};
 
-const FILE: &str = "identity.json";
 /// The format version that this release writes. Files with a higher version are rejected.
 const VERSION: u32 = 1;
 
@@ -58,6 +58,9 @@ struct IdentityFile {
     /// Whether this node has stored ring records. If so, a missing `ring` directory means that data was lost.
     #[serde(default)]
     has_ring: bool,
+    /// Whether this node was the only voter when it last ran. This copy survives the corruption of the log.
+    #[serde(default)]
+    is_only_voter: bool,
     /// The addresses of members that were recently alive.
     #[serde(default)]
     peers: Vec<String>,
@@ -115,20 +118,14 @@ impl IdentityError {
 impl Identity {
     /// Whether a node has used this data directory.
     pub fn exists(dir: &Path) -> bool {
-        dir.join(FILE).exists()
+        dir.join(IDENTITY).exists()
     }
 
     /// Reads the identity in `dir`, or creates a new one. If the directory holds cluster data (`part_of_cluster`), a
     /// missing identity is an error.
     pub fn open(dir: &Path, part_of_cluster: bool) -> Result<Self, IdentityError> {
         match Self::read(dir) {
-            Err(IdentityError::Missing { path }) if !part_of_cluster => {
-                let content =
-                    IdentityFile { version: VERSION, id: world::uuid(), is_new: true, ..IdentityFile::default() };
-                let this = Self { path, content };
-                this.save()?;
-                Ok(this)
-            }
+            Err(IdentityError::Missing { .. }) if !part_of_cluster => Self::create(dir, world::uuid()),
             Err(error) => Err(error),
             Ok((this, has_checksum)) => {
                 if !has_checksum && let Err(why) = this.save() {
@@ -139,9 +136,16 @@ impl Identity {
         }
     }
 
+    /// Creates the identity of a new node in `dir`, which must not have one.
+    pub(crate) fn create(dir: &Path, id: Uuid) -> Result<Self, IdentityError> {
+        let content = IdentityFile { version: VERSION, id, is_new: true, ..IdentityFile::default() };
+        let this = Self { path: dir.join(IDENTITY), content };
+        this.save().map(|()| this)
+    }
+
     /// Reads the identity in `dir` without changing anything. Also returns whether the file has a checksum.
     pub(crate) fn read(dir: &Path) -> Result<(Self, bool), IdentityError> {
-        let path = dir.join(FILE);
+        let path = dir.join(IDENTITY);
         let text = match crate::storage::media::read_file(&path) {
             Ok(text) => text,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Err(IdentityError::Missing { path }),
@@ -180,7 +184,7 @@ impl Identity {
     /// Creates an identity in `dir` that replaces the quarantined identity in `former`. Does nothing if `dir` already
     /// has an identity. The new identity has a new id, but the same ports and peers if those can be read.
     pub fn create_replacement_identity(former: &Path, dir: &Path) -> Result<(), IdentityError> {
-        let path = dir.join(FILE);
+        let path = dir.join(IDENTITY);
         if path.try_exists().map_err(|cause| IdentityError::Io { path, cause })? {
             return Ok(());
         }
@@ -198,10 +202,13 @@ impl Identity {
             joins: true,
             left: false,
             is_new: true,
+            is_isolated: false,
+            is_only_voter: false,
+            restored_from: None,
             has_ring: false,
             ..content
         };
-        Self { path: dir.join(FILE), content }.save()
+        Self { path: dir.join(IDENTITY), content }.save()
     }
 
     /// The node's id.
@@ -342,6 +349,16 @@ impl Identity {
         self.update_and_save(|content| content.peers = peers)
     }
 
+    /// Whether the cluster had other voters when this node last ran, as far as this file can tell.
+    pub(crate) fn knows_other_voters(&self) -> bool {
+        !self.content.is_only_voter && !self.content.peers.is_empty()
+    }
+
+    /// Records whether this node is the only voter of its cluster.
+    pub(crate) fn set_only_voter(&mut self, is_only_voter: bool) -> Result<(), IdentityError> {
+        self.update_and_save(|content| content.is_only_voter = is_only_voter)
+    }
+
     /// Applies a change and makes it durable. If the write fails, the change is undone in memory.
     fn update_and_save(&mut self, change: impl FnOnce(&mut IdentityFile)) -> Result<(), IdentityError> {
         let before = self.content.clone();
@@ -416,7 +433,7 @@ mod tests {
     #[test]
     fn corruption_and_newer_formats_are_refused_and_left_alone() {
         let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join(FILE);
+        let path = dir.path().join(IDENTITY);
         for (text, why) in [("{", "corrupt"), ("{\"version\":2}", "format 2"), ("{\"version\":1}", "corrupt")] {
             std::fs::write(&path, text).unwrap();
             let error = Identity::open(dir.path(), false).unwrap_err().to_string();

@@ -11,12 +11,11 @@ use std::path::{Component, Path};
 
 use uuid::Uuid;
 
-use crate::members::identity::Identity;
-use crate::storage::log::create_dir_durably;
+use super::identity::Identity;
+use super::{IDENTITY, QUARANTINE_MARKER, RING, Role, entry_names};
+use crate::storage::log::{create_dir_durably, sync_dir};
 use crate::storage::ring::RingMember;
 
-/// The marker file, which exists until all data has been moved.
-const MARKER: &str = "setting-aside";
 /// The prefix of the quarantine directory's name.
 const PREFIX: &str = "set-aside-";
 /// The suffixes of that name for corrupt data, without and with the ring. As part of the marker, they tell the next
@@ -25,11 +24,6 @@ const CORRUPT: &str = "-corrupt";
 const CORRUPT_WITH_RING: &str = "-corrupt-with-ring";
 /// The suffix for data with committed writes that the cluster lacks.
 const DIVERGED: &str = "-diverged";
-/// The files and directories to quarantine (see docs/internals/storage.md). The lock file stays because other processes
-/// may be waiting for it, and `ring` stays so that the new node can hand its records to their owners. Temporary files
-/// left by a crash also stay, because the node overwrites them.
-pub(crate) const NODE_ENTRIES: [&str; 8] =
-    ["canary", "format", "identity.json", "log", "recovering", "stamp", "state", "witness"];
 
 /// Quarantines the node's data in `dir`, and creates the identity of a new node that joins the same cluster. The caller
 /// must hold the lock on `dir`.
@@ -51,19 +45,13 @@ pub(crate) fn quarantine_diverged_data(dir: &Path) -> io::Result<()> {
 }
 
 fn start_quarantine(dir: &Path, suffix: &str) -> io::Result<()> {
-    let temporary = dir.join(MARKER).with_extension("new");
+    let temporary = dir.join(QUARANTINE_MARKER).with_extension("new");
     let mut marker = File::create(&temporary)?;
     write!(marker, "{PREFIX}{}{suffix}", Uuid::new_v4())?;
     marker.sync_all()?;
-    fs::rename(&temporary, dir.join(MARKER))?;
-    fsync_dir(dir)?;
+    fs::rename(&temporary, dir.join(QUARANTINE_MARKER))?;
+    sync_dir(dir)?;
     finish_quarantine(dir)
-}
-
-/// Whether a crash interrupted [`quarantine_data_dir`]. Returns `true` on an I/O error, because a node must not start
-/// with half of its data.
-pub fn is_quarantine_unfinished(dir: &Path) -> bool {
-    dir.join(MARKER).try_exists().unwrap_or(true)
 }
 
 /// Moves the data into the directory named in the marker file. The caller must hold the lock on `dir`.
@@ -71,18 +59,38 @@ pub fn is_quarantine_unfinished(dir: &Path) -> bool {
 /// # Errors
 /// Fails if an entry cannot be moved, or if the marker does not name a quarantine directory.
 pub fn finish_quarantine(dir: &Path) -> io::Result<()> {
-    let name = fs::read_to_string(dir.join(MARKER))?;
+    let name = fs::read_to_string(dir.join(QUARANTINE_MARKER))?;
     let plain = matches!(Path::new(&name).components().collect::<Vec<_>>()[..], [Component::Normal(_)]);
     if !plain || !name.starts_with(PREFIX) {
         return Err(io::Error::new(
             io::ErrorKind::InvalidData,
-            format!("{MARKER} does not name a quarantine directory"),
+            format!("{QUARANTINE_MARKER} does not name a quarantine directory"),
         ));
     }
     let into = dir.join(&name);
     let includes_ring = name.ends_with(CORRUPT_WITH_RING);
-    fs::create_dir_all(&into)?;
-    for name in NODE_ENTRIES.into_iter().chain(includes_ring.then_some("ring")) {
+    move_entries(dir, &into, includes_ring)?;
+    // The ring's member number tells the cluster that the old member's records will never return, so that it need not
+    // keep tombstones for them.
+    if includes_ring && let Ok(Some(member)) = RingMember::read(&into.join(RING)) {
+        create_dir_durably(&dir.join(RING))?;
+        member.write(&dir.join(RING))?;
+    }
+    if name.contains(CORRUPT) || into.join(IDENTITY).try_exists()? {
+        Identity::create_replacement_identity(&into, dir).map_err(io::Error::other)?;
+    }
+    fs::remove_file(dir.join(QUARANTINE_MARKER))?;
+    sync_dir(dir)
+}
+
+/// Moves the node's data and the ring out of the way of a restore, which has its own marker file and identity.
+pub(super) fn quarantine_for_restore(dir: &Path) -> io::Result<()> {
+    move_entries(dir, &dir.join(format!("{PREFIX}{}", Uuid::new_v4())), true)
+}
+
+fn move_entries(dir: &Path, into: &Path, includes_ring: bool) -> io::Result<()> {
+    fs::create_dir_all(into)?;
+    for name in entry_names(Role::Replica).chain(includes_ring.then_some(RING)) {
         let here = dir.join(name);
         let there = into.join(name);
         // After a crash, the identity in `dir` may already be the new identity, which must stay in place.
@@ -90,19 +98,8 @@ pub fn finish_quarantine(dir: &Path) -> io::Result<()> {
             fs::rename(here, there)?;
         }
     }
-    fsync_dir(&into)?;
-    fsync_dir(dir)?;
-    // The ring's member number tells the cluster that the old member's records will never return, so that it need not
-    // keep tombstones for them.
-    if includes_ring && let Ok(Some(member)) = RingMember::read(&into.join("ring")) {
-        create_dir_durably(&dir.join("ring"))?;
-        member.write(&dir.join("ring"))?;
-    }
-    if name.contains(CORRUPT) || into.join("identity.json").try_exists()? {
-        Identity::create_replacement_identity(&into, dir).map_err(io::Error::other)?;
-    }
-    fs::remove_file(dir.join(MARKER))?;
-    fsync_dir(dir)?;
+    sync_dir(into)?;
+    sync_dir(dir)?;
     log::warn!(
         event = "quarantined", path:% = into.display();
         "quarantined the old data in {}; delete it when you are sure that you do not need it",
@@ -134,10 +131,6 @@ fn total_bytes(entry: fs::DirEntry) -> u64 {
     }
 }
 
-fn fsync_dir(dir: &Path) -> io::Result<()> {
-    File::open(dir)?.sync_all()
-}
-
 /// Fuzz target: whatever the marker contains, all data stays inside the data directory.
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) fn fuzz_marker_file(dir: &Path, marker: &[u8]) {
@@ -148,7 +141,7 @@ pub(crate) fn fuzz_marker_file(dir: &Path, marker: &[u8]) {
         fs::create_dir_all(dir).unwrap();
     }
     fs::write(data.join("format"), "kept").unwrap();
-    fs::write(data.join(MARKER), marker).unwrap();
+    fs::write(data.join(QUARANTINE_MARKER), marker).unwrap();
     let finished = finish_quarantine(&data);
     assert_eq!(fs::read_dir(dir).unwrap().count(), 2, "{marker:?}");
     assert_eq!(fs::read_dir(&outside).unwrap().count(), 0, "{marker:?}");
@@ -189,10 +182,12 @@ mod tests {
         dir
     }
 
+    const NODE_ENTRIES: [&str; 8] =
+        ["canary", "format", "identity.json", "log", "recovering", "stamp", "state", "witness"];
     const PEER: &str = "10.0.0.2:8051";
 
     fn check(dir: &Path) {
-        assert!(!is_quarantine_unfinished(dir));
+        assert!(!dir.join(QUARANTINE_MARKER).exists());
         let left = names(dir);
         let directory = left.iter().find(|name| name.starts_with(PREFIX) && *name != "set-aside-before").unwrap();
         assert_eq!(names(&dir.join(directory)), set(&NODE_ENTRIES));
@@ -216,7 +211,7 @@ mod tests {
         for moved in 0..=NODE_ENTRIES.len() + 1 {
             let dir = filled();
             let into = dir.path().join("set-aside-1");
-            fs::write(dir.path().join(MARKER), "set-aside-1").unwrap();
+            fs::write(dir.path().join(QUARANTINE_MARKER), "set-aside-1").unwrap();
             if moved > 0 {
                 fs::create_dir(&into).unwrap();
             }
@@ -226,7 +221,7 @@ mod tests {
             if moved > NODE_ENTRIES.len() {
                 Identity::create_replacement_identity(&into, dir.path()).unwrap();
             }
-            assert!(is_quarantine_unfinished(dir.path()));
+            assert!(dir.path().join(QUARANTINE_MARKER).exists());
             finish_quarantine(dir.path()).unwrap();
             check(dir.path());
         }
@@ -236,7 +231,7 @@ mod tests {
     fn a_note_that_leads_elsewhere_moves_nothing() {
         for marker in ["", "log", "/tmp/set-aside-1", "set-aside-1/../..", "../set-aside-1"] {
             let dir = filled();
-            fs::write(dir.path().join(MARKER), marker).unwrap();
+            fs::write(dir.path().join(QUARANTINE_MARKER), marker).unwrap();
             let before = names(dir.path());
             assert!(finish_quarantine(dir.path()).is_err(), "{marker}");
             assert_eq!(names(dir.path()), before);

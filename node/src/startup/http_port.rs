@@ -1,0 +1,123 @@
+//! The client port of a real node. Its socket stays open while the servers behind it come and go, so that no probe is
+//! refused during a restart.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use muster_listener::{SiteConfig, Tls};
+use tokio::runtime::Handle;
+use tokio::sync::watch;
+
+use super::StartError;
+use super::parts::NodeParts;
+use super::supervisor::{ClientPort, with_saved_port};
+use crate::api::AppState;
+use crate::api::http::server::{self, BoundSocket, RunningServer, StandbyServer};
+use crate::datadir::identity::Identity;
+use crate::flags::Flags;
+use crate::service::readiness::Waiting;
+
+/// Serves `--http` and `--metrics-http`.
+pub(super) struct HttpPort {
+    flags: Flags,
+    site: SiteConfig,
+    /// The runtime that outlives the node's restarts.
+    runtime: Handle,
+    /// Whether the port has a running node, or had one until it was closed.
+    has_node: watch::Sender<bool>,
+    socket: Option<BoundSocket>,
+    server: Option<Server>,
+}
+
+enum Server {
+    Standby(StandbyServer),
+    Node(RunningServer),
+}
+
+impl HttpPort {
+    pub(super) fn new(
+        flags: &Flags,
+        tls: Option<Tls>,
+        runtime: Handle,
+        has_node: watch::Sender<bool>,
+    ) -> Result<Self, StartError> {
+        let bind_metrics =
+            |at| muster_listener::bind_metrics_socket(at).map_err(StartError::from_bind(at, "--metrics-http"));
+        let site = SiteConfig {
+            allowed_origins: flags.allowed_origins.clone(),
+            metrics_socket: flags.metrics_http.map(bind_metrics).transpose()?,
+            host_names: flags.client_host_names(),
+            allowed_hosts: flags.allowed_hosts.clone(),
+            tls,
+            ..SiteConfig::default()
+        };
+        Ok(Self { flags: flags.clone(), site, runtime, has_node, socket: None, server: None })
+    }
+
+    /// Returns a new handle to the socket, which is bound on the first call.
+    fn socket(&mut self) -> Result<BoundSocket, StartError> {
+        if let Some(socket) = &self.socket {
+            return Ok(socket.try_clone()?);
+        }
+        let saved = || Identity::read(&self.flags.data_dir).ok().and_then(|(identity, _)| identity.ports().0);
+        let address = with_saved_port(self.flags.http.address, saved);
+        let socket = server::bind(address).map_err(StartError::from_bind(address, "--http"))?;
+        Ok(self.socket.insert(socket).try_clone()?)
+    }
+
+    async fn replace_server(&mut self, next: Option<Server>) {
+        match std::mem::replace(&mut self.server, next) {
+            Some(Server::Standby(standby)) => standby.stop().await,
+            Some(Server::Node(node)) => node.stop().await,
+            None => {}
+        }
+    }
+}
+
+impl ClientPort for HttpPort {
+    async fn stand_by(&mut self, waiting: Waiting) -> Result<SocketAddr, StartError> {
+        self.has_node.send_replace(false);
+        let socket = self.socket()?;
+        let address = socket.address;
+        if let Some(Server::Standby(standby)) = &self.server {
+            standby.set_reason(waiting);
+        } else {
+            let standby = socket.stand_by(self.site.clone(), waiting, &self.runtime)?;
+            self.replace_server(Some(Server::Standby(standby))).await;
+        }
+        Ok(address)
+    }
+
+    async fn serve(&mut self, parts: &Arc<NodeParts>) -> Result<(), StartError> {
+        // New connections wait in the socket's backlog until the next server accepts them.
+        self.replace_server(None).await;
+        let socket = self.socket()?;
+        let (address, tls) = (socket.address, &self.site.tls);
+        let app = AppState::new(parts.admin.clone(), tls.clone(), &self.flags);
+        self.server = Some(Server::Node(socket.serve(self.site.clone(), app)?));
+        self.has_node.send_replace(true);
+
+        let needs_credentials =
+            tls.as_ref().is_some_and(|tls| tls.requires_client_certificate() || tls.is_secret_enforced());
+        if !parts.keyspace.subscribe_users().borrow().enabled && !needs_credentials && !address.ip().is_loopback() {
+            log::warn!(
+                event = "insecure", address:%;
+                "clients are not authenticated: any host that can reach {address} can read and write all data (see \
+                 --secret)"
+            );
+        }
+        Ok(())
+    }
+
+    fn begin_draining(&mut self) {
+        if let Some(Server::Node(node)) = &self.server {
+            node.begin_draining();
+        }
+    }
+
+    async fn close(&mut self) {
+        self.socket = None;
+        self.site.metrics_socket = None;
+        self.replace_server(None).await;
+    }
+}

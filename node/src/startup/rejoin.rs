@@ -1,0 +1,44 @@
+//! `muster-node rejoin`: quarantines all data except the ring's, so that the node joins a cluster as a new member.
+
+use std::path::Path;
+
+use muster_listener::LockedDir;
+
+use super::StartError;
+use crate::datadir::identity::Identity;
+use crate::datadir::quarantine;
+use crate::datadir::state::{Action, Command, DirState};
+use crate::raft::offline;
+use crate::storage::{Storage, StorageOptions};
+
+/// Quarantines the data in `dir`, and returns the text for the operator.
+///
+/// # Errors
+/// Fails if the node is running, if its files cannot be moved, or if they may be the only copy of the data and
+/// `even_if_only_copy` is false.
+pub fn run_rejoin_command(dir: &Path, even_if_only_copy: bool) -> Result<String, StartError> {
+    if let (_, Action::Report) = Command::Rejoin.admit(dir)? {
+        return Ok(format!("{} belongs to no cluster; nothing was changed\n", dir.display()));
+    }
+    let (locked, state, action) = Command::Rejoin.lock(dir)?;
+    if action == Action::Proceed && !even_if_only_copy && !has_other_voters(&locked) {
+        return Err(StartError::OnlyCopy(dir.to_owned()));
+    }
+    let quarantined = match (action, state) {
+        (Action::FinishQuarantine, _) => quarantine::finish_quarantine(locked.path()),
+        (_, DirState::Corrupt) => quarantine::quarantine_corrupt_data(locked.path(), false),
+        _ => quarantine::quarantine_data_dir(locked.path()),
+    };
+    quarantined.map_err(|cause| StartError::Quarantine { dir: dir.to_owned(), cause })?;
+    Ok("Start the node with --join or a registry. It joins as a new member.\n".to_owned())
+}
+
+/// Whether the disk shows that another node has a copy of the data.
+fn has_other_voters(dir: &LockedDir) -> bool {
+    let Ok((identity, _)) = Identity::read(dir.path()) else { return false };
+    let storage = Storage::open_locked(dir, &StorageOptions::default());
+    match storage.ok().and_then(|storage| offline::read_disk_contents(&storage).ok()) {
+        Some(contents) => !contents.voters.keys().eq([&identity.id()]),
+        None => identity.knows_other_voters(),
+    }
+}

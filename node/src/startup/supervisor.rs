@@ -1,0 +1,407 @@
+//! Runs a node from the start of its process to the exit, through all restarts in between.
+//!
+//! ```text
+//!    ┌───────────────────────────── quarantine <── the leader permits a rebuild <──┐
+//!    v                                                     ^                       │
+//! Opening ──> Serving ──> corrupt or rolled back ──────────┘                       │
+//!  │ ^          │                                                                  │
+//!  │ └──────────┘ restored, left, or out of disk space                             │
+//!  └──> Waiting: for disk space, for a signal after leaving, or for a rebuild ─────┘
+//! ```
+//!
+//! - The supervisor keeps the lock on the data directory, the client port and the stop requests in every phase.
+//! - It uses neither HTTP nor signals itself, so the simulation runs it too.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use log::{error, info, warn};
+use muster_client::http::{Credentials, Source};
+use muster_common::logging;
+use muster_listener::LockedDir;
+use tokio::sync::mpsc;
+
+use super::parts::{DataDir, NodeParts, RebuildCause, StopReason};
+use super::rebuild::Applicant;
+use super::{StartError, recovery};
+use crate::datadir::quarantine;
+use crate::datadir::state::{Action, Command};
+use crate::flags::Flags;
+use crate::members::discovery::Discovery;
+use crate::members::peer_keys::PeerKeys;
+use crate::peers::port;
+use crate::service::readiness::{WaitKind, Waiting};
+use crate::storage::{Storage, StorageOptions};
+
+/// How long a stopping node waits for gossip to spread its leave message. Containers get one second to stop.
+const LEAVE_TIMEOUT: Duration = Duration::from_millis(400);
+
+/// The port on which clients and probes reach the node.
+pub trait ClientPort {
+    /// Responds to probes with `waiting`, and refuses all other requests. Binds the port if necessary, and returns its
+    /// address. Afterwards, no request uses the node that was served before.
+    fn stand_by(&mut self, waiting: Waiting) -> impl Future<Output = Result<SocketAddr, StartError>> + Send;
+
+    /// Passes all requests to a running node.
+    fn serve(&mut self, parts: &Arc<NodeParts>) -> impl Future<Output = Result<(), StartError>> + Send;
+
+    /// Keeps serving, but tells load balancers and clients to use other nodes.
+    fn begin_draining(&mut self);
+
+    /// Closes the port, because the process is about to exit.
+    fn close(&mut self) -> impl Future<Output = ()> + Send;
+}
+
+/// A request to stop the node.
+#[derive(Debug, Clone, Copy)]
+pub struct StopRequest {
+    /// The name of the signal.
+    pub signal: &'static str,
+    /// Whether the node leaves its cluster first.
+    pub leaves_cluster: bool,
+}
+
+/// The part of a node that lives as long as its process.
+#[derive(Debug)]
+pub struct Supervisor<P> {
+    flags: Flags,
+    options: StorageOptions,
+    peer_keys: Option<PeerKeys>,
+    port: P,
+    stop_requests: StopRequests,
+    /// The data directory, once it is locked. From then on, `flags.data_dir` can lead to no other directory.
+    dir: Option<LockedDir>,
+    next: NextStep,
+}
+
+/// What the next call of [`Supervisor::run_once`] begins with.
+#[derive(Debug)]
+enum NextStep {
+    Open,
+    /// The error is reported if no leader can permit the rebuild.
+    AskForRebuild(RebuildCause, StartError),
+    Quarantine(RebuildCause),
+}
+
+#[derive(Debug)]
+struct StopRequests {
+    receiver: mpsc::Receiver<StopRequest>,
+    has_received_one: bool,
+}
+
+impl<P: ClientPort> Supervisor<P> {
+    /// Creates a supervisor, which does nothing yet.
+    pub fn new(
+        flags: Flags,
+        options: StorageOptions,
+        peer_keys: Option<PeerKeys>,
+        port: P,
+        stop_requests: mpsc::Receiver<StopRequest>,
+    ) -> Self {
+        let stop_requests = StopRequests { receiver: stop_requests, has_received_one: false };
+        Self { flags, options, peer_keys, port, stop_requests, dir: None, next: NextStep::Open }
+    }
+
+    /// Runs the node until it stops. Unless the result is [`StopReason::Stopped`], the caller must drop the tokio
+    /// runtime, which ends all tasks of the node, and call this again on a new one.
+    ///
+    /// # Errors
+    /// If the node cannot go on without an operator. The process must exit.
+    pub async fn run_once(&mut self) -> Result<StopReason, StartError> {
+        // If the port cannot be bound, a later step reports that. An error of the data directory says more, because the
+        // usual cause is that the same node is already running.
+        let _: Result<_, _> = self.port.stand_by(WaitKind::Starting.because("opening the data directory")).await;
+        let dir = self.lock_data_dir()?;
+        let end = tokio::select! {
+            end = Box::pin(self.take_next_step(&dir)) => end?,
+            displaced = dir.wait_until_displaced() => return Err(displaced.into()),
+        };
+        match &end {
+            _ if self.stop_requests.has_received_one => return Ok(StopReason::Stopped),
+            StopReason::Rebuild(cause) => self.next = NextStep::Quarantine(cause.clone()),
+            StopReason::Reopen => {
+                info!(event = "disk_recovered"; "the disk has space again, reopening the data directory")
+            }
+            StopReason::Stopped | StopReason::Left | StopReason::Corrupt | StopReason::Restored => {}
+        }
+        Ok(end)
+    }
+
+    fn lock_data_dir(&mut self) -> Result<LockedDir, StartError> {
+        if let Some(dir) = &self.dir {
+            return Ok(dir.clone());
+        }
+        super::refuse_etcd_data_dir(&self.flags.data_dir)?;
+        muster_listener::warn_unless_private("--data-dir", &self.flags.data_dir);
+        let (dir, ..) = self.start_command().lock(&self.flags.data_dir)?;
+        self.flags.data_dir = dir.path().to_owned();
+        Ok(self.dir.insert(dir).clone())
+    }
+
+    fn start_command(&self) -> Command {
+        Command::Start { requires_data: self.flags.require_data, leaves_on_stop: self.flags.leave_on_stop }
+    }
+
+    async fn take_next_step(&mut self, dir: &LockedDir) -> Result<StopReason, StartError> {
+        let failed = |cause| StartError::Quarantine { dir: dir.path().to_owned(), cause };
+        match std::mem::replace(&mut self.next, NextStep::Open) {
+            NextStep::Open => {}
+            NextStep::AskForRebuild(cause, error) => return self.wait_for_rebuild(cause, error).await,
+            NextStep::Quarantine(cause) => cause.quarantine(dir.path()).map_err(failed)?,
+        }
+        match self.start_command().admit(dir.path())?.1 {
+            Action::Proceed => {}
+            Action::Report => return self.wait_after_leaving().await,
+            Action::Quarantine => {
+                info!("this node has left its cluster; rejoining as a new node");
+                quarantine::quarantine_data_dir(dir.path()).map_err(failed)?;
+            }
+            Action::FinishQuarantine => quarantine::finish_quarantine(dir.path()).map_err(failed)?,
+            Action::FinishRecovery => recovery::finish_interrupted_recovery(dir)?,
+        }
+        self.open_and_serve(dir).await.or_else(|error| {
+            let Some(cause) = error.rebuild_cause() else { return Err(error) };
+            self.next = NextStep::AskForRebuild(cause, error);
+            Ok(StopReason::Corrupt)
+        })
+    }
+
+    /// Opens the data and the peer port, starts the node's parts, and serves clients until the node stops.
+    async fn open_and_serve(&mut self, dir: &LockedDir) -> Result<StopReason, StartError> {
+        let mut data = DataDir::open(&self.flags, dir, &self.options)?;
+        logging::set_node_id(data.identity.id());
+        logging::set_cluster_id(data.storage.cluster_id());
+        self.refuse_security_downgrade()?;
+        if data.identity.is_isolated() {
+            info!(
+                "this node serves an isolated copy of a backup, and ignores --registry-address, --join and --archive"
+            );
+            self.flags.registry_address.clear();
+            self.flags.join.clear();
+            self.flags.archive.location = None;
+        }
+
+        let starting = WaitKind::Starting.because("finding this node's address, and replaying the log");
+        let http_at = self.port.stand_by(starting).await?;
+        let peer_at = with_saved_port(self.flags.peer, || data.identity.ports().1);
+        let sockets = port::bind(peer_at).await.map_err(StartError::from_bind(peer_at, "--peer"))?;
+        let peer_at = sockets.1.local_addr()?;
+        data.identity.set_ports(http_at.port(), peer_at.port())?;
+
+        let storage = data.storage.clone();
+        let discovery = self.start_discovery(&data, http_at, peer_at)?;
+        let starting = NodeParts::start(&self.flags, data, sockets, http_at, discovery, self.peer_keys.clone());
+        let parts = match self.stop_requests.unless_stopped(starting).await {
+            None => return Ok(StopReason::Stopped),
+            Some(Err(_)) if storage.state().ran_out_of_space() => return self.wait_for_disk_space(&storage).await,
+            Some(parts) => Arc::new(parts?),
+        };
+        self.port.serve(&parts).await?;
+        self.log_start(&parts, http_at, peer_at);
+
+        let end = tokio::select! {
+            end = parts.run() => end,
+            end = self.handle_stop_request(&parts) => end,
+        };
+        if matches!(end, Ok(StopReason::Left)) {
+            info!(event = "removed"; "this node was removed from its cluster");
+        }
+        self.shut_down(&parts, &end).await;
+        end
+    }
+
+    /// Waits for a stop request, and then drains the connections and leaves the cluster if the node should.
+    async fn handle_stop_request(&mut self, parts: &NodeParts) -> Result<StopReason, StartError> {
+        let StopRequest { signal, leaves_cluster } = self.stop_requests.next().await;
+        let delay = self.flags.shutdown_delay;
+        if !delay.0.is_zero() {
+            info!(event = "shutdown"; "received {signal}, draining connections for {delay} (send it again to skip that)");
+            self.port.begin_draining();
+            let _: Result<_, _> = tokio::time::timeout(delay.0, self.stop_requests.next()).await;
+        }
+        if !leaves_cluster {
+            info!(event = "shutdown"; "received {signal}, shutting down (send it again to exit immediately)");
+            return Ok(StopReason::Stopped);
+        }
+        info!(
+            event = "shutdown";
+            "received {signal}, leaving the cluster (send it again to shut down and remain a member)"
+        );
+        self.stop_requests.unless_stopped(parts.leave_cluster()).await.unwrap_or(Ok(StopReason::Stopped))
+    }
+
+    /// Shuts the node's parts down gracefully, unless a stop request arrives first.
+    async fn shut_down(&mut self, parts: &NodeParts, end: &Result<StopReason, StartError>) {
+        let exits = self.stop_requests.has_received_one || end.as_ref().is_err_and(|it| it.rebuild_cause().is_none());
+        let stopping = async {
+            if end.is_ok() {
+                parts.replication.prepare_shutdown().await;
+            }
+            parts.keyspace.begin_shutdown();
+            if exits {
+                self.port.close().await;
+            } else {
+                // The next run tries again, and reports the error.
+                let _: Result<_, _> = self.port.stand_by(WaitKind::Starting.because("the node is restarting")).await;
+            }
+            parts.keyspace.wait_for_lock_cleanups().await;
+            match (parts.discovery(), end) {
+                (Some(discovery), Ok(StopReason::Left)) => discovery.stop_and_deregister().await,
+                (Some(discovery), _) => discovery.stop().await,
+                (None, _) => {}
+            }
+            // If this node is only restarting to open its restored data, stop gossip without a leave message. The other
+            // nodes would otherwise conclude that their bootstrap node is gone.
+            if matches!(end, Ok(StopReason::Restored)) {
+                parts.gossip.stop().await;
+            } else {
+                let _: Result<_, _> = parts.gossip.leave(LEAVE_TIMEOUT).await;
+            }
+            parts.replication.shutdown().await;
+            // After any other end, this node's data may be wrong or outdated.
+            if matches!(end, Ok(StopReason::Stopped | StopReason::Left)) {
+                parts.flush_archive().await;
+            }
+        };
+        tokio::select! {
+            () = stopping => info!("stopped"),
+            _ = self.stop_requests.next() => warn!("stopped without waiting for requests in flight"),
+        }
+    }
+
+    async fn wait_for_disk_space(&mut self, storage: &Storage) -> Result<StopReason, StartError> {
+        let disk = *storage.subscribe_disk_state().borrow();
+        let why = format!(
+            "the disk is full: {} MiB are free, {} MiB are needed to apply the log. This node serves no requests until \
+             there is space, and then starts by itself",
+            disk.free_bytes >> 20,
+            disk.needed_bytes >> 20
+        );
+        error!(event = "disk_full", free_bytes = disk.free_bytes, needed_bytes = disk.needed_bytes; "{why}");
+        self.port.stand_by(WaitKind::DiskSpace.because(why)).await?;
+        let has_space = self.stop_requests.unless_stopped(storage.wait_for_space()).await;
+        Ok(has_space.map_or(StopReason::Stopped, |()| StopReason::Reopen))
+    }
+
+    /// Tells clients that this node has left its cluster. If the process exited instead, a restart policy would restart
+    /// it in a loop.
+    async fn wait_after_leaving(&mut self) -> Result<StopReason, StartError> {
+        self.refuse_security_downgrade()?;
+        let dir = self.flags.data_dir.display();
+        let why = format!(
+            "this node has permanently left its cluster, and its data is no longer used; to reuse the machine, start \
+             the node with another --data-dir or remove {dir} (for a container, its volume)"
+        );
+        self.port.stand_by(WaitKind::Left.because(&why)).await?;
+        warn!(event = "removed", path:% = dir; "{why}");
+        self.stop_requests.unless_stopped(std::future::pending::<()>()).await;
+        Ok(StopReason::Stopped)
+    }
+
+    /// Waits until the leader permits a rebuild. Fails with `error` if no leader ever can.
+    async fn wait_for_rebuild(&mut self, cause: RebuildCause, error: StartError) -> Result<StopReason, StartError> {
+        let credentials = self.registry_credentials();
+        let applicant = Applicant::new(&self.flags, self.peer_keys.as_ref(), &credentials, &cause)?;
+        let Some(applicant) = applicant else { return Err(error) };
+        self.refuse_security_downgrade()?;
+        error!(event = "corruption", error = cause.reason; "this node cannot run, and asks to be rebuilt: {}", cause.reason);
+        match self.stop_requests.unless_stopped(applicant.wait_for_permission(&mut self.port)).await.transpose()? {
+            Some(true) => Ok(StopReason::Rebuild(cause)),
+            Some(false) => Err(error),
+            None => Ok(StopReason::Stopped),
+        }
+    }
+
+    /// Fails if the data directory was previously served with `--secret` or `--keys-file`, but the node now has neither.
+    fn refuse_security_downgrade(&self) -> Result<(), StartError> {
+        let Flags { data_dir, allow_insecure, .. } = &self.flags;
+        let is_secured = self.peer_keys.as_ref().is_some_and(|keys| !keys.current().has_no_keys());
+        Ok(muster_listener::prevent_security_downgrade(
+            data_dir,
+            is_secured,
+            *allow_insecure,
+            "--secret or --keys-file",
+        )?)
+    }
+
+    fn start_discovery(
+        &self,
+        data: &DataDir,
+        http_at: SocketAddr,
+        peer_at: SocketAddr,
+    ) -> Result<Option<Discovery>, StartError> {
+        let urls = &self.flags.registry_address;
+        if urls.is_empty() {
+            return Ok(None);
+        }
+        let registration = data.build_registration(&self.flags, http_at, peer_at);
+        let discovery = Discovery::start(data.identity.id(), urls, &self.registry_credentials(), registration);
+        discovery.map(Some).map_err(StartError::Registry)
+    }
+
+    fn registry_credentials(&self) -> Credentials {
+        let Flags { registry_ca, registry_token, tls, .. } = &self.flags;
+        let mut credentials = Credentials::default();
+        credentials.ca = registry_ca.clone().map(Source::File);
+        credentials.registry_token = registry_token.clone().map(Source::File);
+        if let Some(PeerKeys::Secret(secret)) = &self.peer_keys {
+            credentials.issuer = Some(secret.clone().into_issuer());
+        } else if let (Some(cert), Some(key)) = (&tls.tls_cert, &tls.tls_key) {
+            credentials.identity = Some((Source::file(cert), Source::file(key)));
+        }
+        credentials
+    }
+
+    fn log_start(&self, parts: &NodeParts, http_at: SocketAddr, peer_at: SocketAddr) {
+        let keys = self.peer_keys.as_ref().map(PeerKeys::current).unwrap_or_default();
+        if keys.has_no_keys() && !peer_at.ip().is_loopback() {
+            warn!(
+                event = "insecure", address:% = peer_at;
+                "peer traffic is not encrypted or authenticated: any host that can reach {peer_at} can read and write \
+                 all data"
+            );
+        } else if keys.accepts_plaintext() && !keys.has_no_keys() {
+            info!(
+                event = "insecure", address:% = peer_at;
+                "peers without a key are accepted at {peer_at} until `plain` is removed from the keyring"
+            );
+        }
+        let has_cluster = parts.replication.view.cluster_id().is_some();
+        let state = if has_cluster { "" } else { " (but it has not joined a cluster yet)" };
+        info!(
+            event = "ready", address:% = http_at;
+            "ready: {} ({}) serves clients on {http_at} and peers on {peer_at}{state}",
+            self.flags.name,
+            parts.id
+        );
+    }
+}
+
+impl StopRequests {
+    async fn next(&mut self) -> StopRequest {
+        let Some(request) = self.receiver.recv().await else { return std::future::pending().await };
+        self.has_received_one = true;
+        request
+    }
+
+    /// Runs `work`, and returns `None` if a stop request arrives first.
+    async fn unless_stopped<T>(&mut self, work: impl Future<Output = T>) -> Option<T> {
+        tokio::select! {
+            biased;
+            StopRequest { signal, .. } = self.next() => {
+                info!(event = "shutdown"; "received {signal}, shutting down");
+                None
+            }
+            done = work => Some(done),
+        }
+    }
+}
+
+/// If `address` has port 0, replaces it with the port that the system chose at the last start.
+pub(super) fn with_saved_port(mut address: SocketAddr, saved: impl FnOnce() -> Option<u16>) -> SocketAddr {
+    if address.port() == 0 {
+        address.set_port(saved().unwrap_or(0));
+    }
+    address
+}
