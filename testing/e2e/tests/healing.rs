@@ -454,7 +454,8 @@ async fn wait_for_finding(cluster: &Cluster, text: &str, count: usize) -> String
 async fn two_of_five_nodes_with_intact_ring_files_rebuild_and_lose_no_write() {
     let mut cluster = Cluster::start(5).await;
     write_ring_keys(&cluster, "&w=all", "old").await;
-    // For some keys, only n4 and n5 have the new value.
+    // For some keys, only n4 and n5 have the new value. n3 must keep its vote meanwhile, however long that takes.
+    run(&cluster, "config min-voters 5").await.exits(0);
     cluster.nodes[2].kill();
     write_ring_keys(&cluster, "", "new").await;
     for node in [3, 4] {
@@ -469,23 +470,23 @@ async fn two_of_five_nodes_with_intact_ring_files_rebuild_and_lose_no_write() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "waits for two rebuilds"]
-async fn two_of_five_corrupt_nodes_with_old_disks_wait_until_the_advice_is_followed() {
+async fn owners_with_outdated_and_lost_ring_files_wait_until_the_advice_is_followed() {
     let mut cluster = Cluster::start(5).await;
     write_ring_keys(&cluster, "&w=all", "old").await;
-    for node in [3, 4] {
-        cluster.nodes[node].kill();
-        let copy = cluster.directory(&format!("copy-{node}"));
-        assert!(Command::new("cp").arg("-a").arg(cluster.nodes[node].dir()).arg(copy).status().unwrap().success());
-    }
+    let (dir, copy) = (cluster.nodes[3].dir().to_owned(), cluster.directory("copy"));
+    cluster.nodes[3].kill();
+    assert!(Command::new("cp").arg("-a").args([&dir, &copy]).status().unwrap().success());
     cluster.start_all().await;
     run(&cluster, "check").await.exits(0);
     write_ring_keys(&cluster, "&w=all", "new").await;
-    for node in [3, 4] {
-        cluster.nodes[node].kill();
-        fs::remove_dir_all(cluster.nodes[node].dir()).unwrap();
-        fs::rename(cluster.directory(&format!("copy-{node}")), cluster.nodes[node].dir()).unwrap();
-        fs::write(file(&cluster, node, "log/control"), "").unwrap();
-    }
+
+    // n4 is too corrupt to notice that its disk is an old copy, and n5 has lost a file of the ring.
+    cluster.nodes[3].kill();
+    cluster.nodes[4].kill();
+    fs::remove_dir_all(&dir).unwrap();
+    fs::rename(copy, &dir).unwrap();
+    fs::write(dir.join("log/control"), "").unwrap();
+    Fault::Deleted.strike(&file(&cluster, 4, "ring/log/control"));
     cluster.spawn_all();
     let report = wait_for_finding(&cluster, "n4 and n5 share slots", 2).await;
     assert!(report.contains("is waiting for a rebuild") && !report.contains("Start"), "{report}");

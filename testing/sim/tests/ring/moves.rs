@@ -117,6 +117,37 @@ fn a_replacement_that_catches_up_fails_no_request() {
     assert!(!violations.is_empty() && is_reported, "{violations:?}");
 }
 
+/// Two nodes of five lose a file of their logs, while they have the only copies of some writes to the ring. Returns
+/// whether the cluster is complete again after a while.
+fn rebuild_two_of_five() -> Result<(), String> {
+    const KEYS: usize = 50;
+    let cluster = &mut start_cluster(1, 5);
+    cluster.set_bootstrapped();
+    perform_all(cluster, 0, 0..KEYS, &put("old"));
+    cluster.stop(2, false);
+    perform_all(cluster, 0, 0..KEYS, &put("new"));
+    for node in [3, 4] {
+        cluster.stop(node, false);
+        cluster.destroy_file(node, "log/control");
+    }
+    repair(cluster);
+    for key in (0..KEYS).cycle().take(4 * KEYS) {
+        begin(cluster, 2, &key.to_string(), None);
+        run_for(cluster, 200);
+    }
+    cluster.is_complete()?;
+    settle(cluster);
+    assert_eq!(perform_all(cluster, 2, 0..KEYS, &None), ["new"; KEYS]);
+    assert_eq!(cluster.recorder.with(|record| [atomic::check(record), kept::check(record)].concat()), [""; 0]);
+    Ok(())
+}
+
+#[test]
+fn two_of_five_nodes_rebuild_with_their_ring_files() {
+    assert_eq!(rebuild_two_of_five(), Ok(()));
+    assert!(BrokenRule::IntactFilesCountAsLost.run_with_defect(rebuild_two_of_five).is_err());
+}
+
 #[test]
 fn a_replaced_node_hands_off_what_only_it_has() {
     let cluster = &mut start(4, 3);
