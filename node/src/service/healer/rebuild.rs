@@ -199,9 +199,22 @@ pub(super) struct RefusedRebuild {
 impl Healer {
     /// Asks the leader whether this node may rebuild itself.
     pub(super) async fn ask_for_rebuild(&self, cause: &RebuildCause) -> Result<(), RebuildRefusal> {
+        // Deleted files may have stopped Raft, and this node then never learns of a new leader.
+        if self.view.raft_metrics().stopped.is_some() {
+            for voter in self.view.voters().into_iter().filter(|id| *id != self.view.me()) {
+                match self.ask_node_for_rebuild(voter, cause).await {
+                    Err(RebuildRefusal::NoLeader) => {}
+                    decision => return decision,
+                }
+            }
+            return Err(RebuildRefusal::NoLeader);
+        }
         let reported_leader = self.replication.guard.eligibility().borrow().reported_leader;
         let leader = if cause.is_rollback() { reported_leader } else { self.view.leader() };
-        let leader = leader.ok_or(RebuildRefusal::NoLeader)?;
+        self.ask_node_for_rebuild(leader.ok_or(RebuildRefusal::NoLeader)?, cause).await
+    }
+
+    async fn ask_node_for_rebuild(&self, leader: Uuid, cause: &RebuildCause) -> Result<(), RebuildRefusal> {
         let free_bytes = self.storage.subscribe_disk_state().borrow().free_bytes;
         let mut request = RebuildRequest::new(&self.context.flags, Some(self.view.me()), true, cause, free_bytes);
         // A corrupt disk may also be an old copy, unless the rollback guard has confirmed it.
