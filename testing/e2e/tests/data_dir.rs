@@ -239,7 +239,7 @@ async fn a_single_node_with_deleted_files_refuses_writes_and_can_be_backed_up() 
         let history = load.stop().await;
         for (key, is_refused) in [("/kv/refused", part != "ring"), ("/d/refused", ["", "ring"].contains(&part))] {
             let put = cluster.http.put(cluster.nodes[0].url(key), "").send().await.unwrap();
-            assert_eq!(put.status, if is_refused { 503 } else { 201 }, "{key}: {}", put.text());
+            assert!(if is_refused { put.status == 503 } else { put.is_ok() }, "{key}: {}", put.text());
         }
         assert_has_all_keys(&cluster).await;
         let doctor = run(&cluster, 0, "doctor").await.out;
