@@ -471,14 +471,14 @@ mod tests {
     fn without_a_disk_registering_goes_on() {
         let (dir, registry) = opened();
         register(&registry, 1, None);
-        let away = dir.path().with_extension("away");
-        std::fs::rename(dir.path(), &away).unwrap();
+        let obstacle = dir.path().join("nodes.new");
+        std::fs::create_dir(&obstacle).unwrap();
         registry.run_periodic_work();
         assert!(registry.status_report().write_error.is_some());
         register(&registry, 2, None);
         assert_eq!(registry.list_nodes(None).nodes.len(), 2);
         registry.deregister(id(1));
-        std::fs::rename(&away, dir.path()).unwrap();
+        std::fs::remove_dir(&obstacle).unwrap();
         registry.run_periodic_work();
         assert_eq!(registry.status_report().write_error, None);
         drop(registry);
@@ -490,11 +490,11 @@ mod tests {
     fn a_bootstrap_that_cannot_be_written_is_not_confirmed() {
         let (dir, registry) = opened();
         let record = BootstrapRecord { cluster_id: id(100), bootstrap_node: id(1) };
-        let away = dir.path().with_extension("away");
-        std::fs::rename(dir.path(), &away).unwrap();
+        let obstacle = dir.path().join("foundings.new");
+        std::fs::create_dir(&obstacle).unwrap();
         assert!(matches!(registry.store_bootstrap_record("muster", record.clone()), Err(RecordError::Disk(_))));
         assert!(registry.list_clusters().clusters.is_empty());
-        std::fs::rename(&away, dir.path()).unwrap();
+        std::fs::remove_dir(&obstacle).unwrap();
         assert!(registry.store_bootstrap_record("muster", record.clone()).unwrap());
         assert!(!registry.store_bootstrap_record("muster", record).unwrap(), "it stands already");
     }
