@@ -224,7 +224,7 @@ fn check_and_repair_tail(
         || record::starts_like_record(bytes.get(at..).unwrap_or_default(), header.tag.reuse_count);
     // The checks above miss a partly written record whose header did not reach the disk. The log's very first segment
     // allows a stricter check: it started out zeroed, so any nonzero byte after its last record is a torn write.
-    torn |= header.tag.reuse_count == 1 && bytes.get(at..).is_some_and(|rest| rest.iter().any(|&byte| byte != 0));
+    torn |= header.tag.reuse_count == 1 && end_of_data(bytes) > at;
     repair_tail(candidate, bytes, unproven, torn).map_err(|error| OpenError::io("repair", path, error))
 }
 
@@ -274,7 +274,7 @@ pub(super) fn find_records_beyond_end(bytes: &[u8], at: usize, tag: SegmentTag, 
     const OVERLAP: usize = 4;
     let mut left = OVERLAP * bytes.len();
     let mut found = StrayRecords::Nothing;
-    for stray in (at + ALIGN..bytes.len()).step_by(ALIGN) {
+    for stray in (at + ALIGN..end_of_data(bytes)).step_by(ALIGN) {
         let Some((head, length)) = record::parse_header_unverified(&bytes[stray..], tag) else { continue };
         let synced = head.synced as usize;
         // Compute the highest plausible index at this offset: each record in between adds at most one entry. There is
@@ -295,6 +295,14 @@ pub(super) fn find_records_beyond_end(bytes: &[u8], at: usize, tag: SegmentTag, 
         }
     }
     found
+}
+
+/// Returns the offset after the last nonzero byte. Most of a new segment is zeros, so this skips them in blocks.
+fn end_of_data(mut bytes: &[u8]) -> usize {
+    while let Some(rest) = bytes.strip_suffix(&[0; 4096]) {
+        bytes = rest;
+    }
+    bytes.iter().rposition(|&byte| byte != 0).map_or(0, |last| last + 1)
 }
 
 /// Rewrites the segment header and the byte range `records`, so that the next fsync is certain to write them to disk.
