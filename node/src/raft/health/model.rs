@@ -211,7 +211,11 @@ impl ClusterHealth {
         let blocker = rest.unhealthy_nodes_blocker(unfit.collect());
         let blocker = blocker.unwrap_or(Blocker::UnderReplicatedSlots(slots.len())).with_waiting_nodes(waiting);
         let number = self.layout.node_number(id);
-        if slots.iter().any(|slot| self.is_slot_served(slot, None) && !self.is_slot_served(slot, number)) {
+        let loses_quorum =
+            slots.iter().any(|slot| self.is_slot_served(slot, None) && !self.is_slot_served(slot, number));
+        // A quorum that needs a corrupt or full owner fails some requests.
+        let loses_healthy_quorum = slots.iter().any(|slot| rest.spare_owner_count(slot, None).is_some());
+        if loses_quorum || loses_healthy_quorum {
             Some(RingDependence::Service(blocker))
         } else {
             Some(RingDependence::Data(blocker))
