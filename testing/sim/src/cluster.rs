@@ -226,6 +226,12 @@ impl Cluster {
             self.sim.kill(node);
         }
         states.iter().for_each(|state| disk::restore(state, power_fails).expect("the state is restored"));
+        // The next power failure may come before the ring's next flush, and must then return to this state.
+        let [_, ring] = &states;
+        if ring.exists() {
+            disk::keep(ring).expect("the state is copied");
+            std::fs::rename(ring.with_extension("kept"), ring.with_extension("synced")).expect("the copy is kept");
+        }
     }
 
     /// From now on, all disks only pretend to sync. A power failure restores their current content.
