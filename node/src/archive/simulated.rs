@@ -37,10 +37,15 @@ pub fn deliver_late_uploads() -> usize {
 
 /// Replays the newest timeline up to `index`, in `dir`, and returns the index and the digest of the resulting state.
 /// Starts from the oldest snapshot, or else from the one that a restore would use.
-pub async fn replay_digest(dir: PathBuf, index: u64, from_oldest: bool) -> Result<(u64, String), ArchiveError> {
+pub async fn replay_digest(
+    dir: PathBuf,
+    keys: Keyring,
+    index: u64,
+    from_oldest: bool,
+) -> Result<(u64, String), ArchiveError> {
     let bucket = Bucket::new(ArchiveLocation::Directory(dir.clone()));
     let target = Target::Index(index);
-    let contents = Catalog::read(&bucket, &Keyring::default()).await?.choose(target)?;
+    let contents = Catalog::read(&bucket, &keys).await?.choose(target)?;
     let snapshots = if from_oldest { &contents.manifest.snapshots[..1] } else { contents.snapshots_before(target) };
     let options = ReplayOptions { dir, cache_bytes: 1 << 20, shows_progress: false };
     let mut replay = Replay::start(&contents, snapshots, &options).await?;

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use muster_cluster::keyring::Keyring;
 use muster_node::archive::ArchiveError;
 use muster_node::archive::simulated::{self, FAILURE_PERCENT};
 use muster_sim_runtime::disk;
@@ -15,17 +16,19 @@ use crate::scene::{ask, put, run_for, spawn, until};
 pub(crate) struct ArchiveChecker {
     /// The digests of live states that no replay has reached yet, by log index.
     samples: BTreeMap<u64, String>,
+    /// The peer keys, which also encrypt the archive.
+    keys: Keyring,
     replays: usize,
     late_uploads: usize,
 }
 
 impl ArchiveChecker {
     /// Gives the nodes an archive, with periods so short that a run takes and deletes several snapshots.
-    pub(crate) fn new(cluster: &mut Cluster) -> Self {
+    pub(crate) fn new(cluster: &mut Cluster, keys: Keyring) -> Self {
         simulated::reset();
         let flags = ["--archive=bucket", "--archive-snapshot-interval=6s", "--archive-retention=10s"];
         cluster.more_flags.extend(flags.map(str::to_owned));
-        Self::default()
+        Self { keys, ..Self::default() }
     }
 
     /// Compares the samples that are archived by now, takes a new one, and changes the bucket's reliability.
@@ -75,7 +78,12 @@ impl ArchiveChecker {
 
     fn compare_samples(&mut self, cluster: &mut Cluster) -> Result<(), String> {
         for (index, live) in self.samples.clone() {
-            let replay = simulated::replay_digest(cluster.directory().into(), index, cluster.sim.draw(0..2) == 0);
+            let replay = simulated::replay_digest(
+                cluster.directory().into(),
+                self.keys.clone(),
+                index,
+                cluster.sim.draw(0..2) == 0,
+            );
             let replay = async {
                 match replay.await {
                     Ok(reached) => Ok(Some(reached)),

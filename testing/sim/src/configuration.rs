@@ -2,6 +2,8 @@
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 
+use muster_cluster::keyring::Keyring;
+
 use crate::cluster::Cluster;
 
 /// The sizes of the clusters. One and two nodes are rarer, because fewer faults apply to them.
@@ -43,6 +45,11 @@ impl Configuration {
     /// Returns the configuration of this many nodes with ring data, and without other features.
     pub fn plain(nodes: usize) -> Self {
         Self { nodes, ring: true, archive: false, peer_keys: false, held_version: false }
+    }
+
+    /// Returns the peer keys, of which there may be none.
+    pub(crate) fn keys(self) -> Keyring {
+        if self.peer_keys { Keyring::parse(PEER_KEY).expect("a valid key") } else { Keyring::default() }
     }
 
     /// Creates the machines, without starting them. The archive's checker adds its own flags.

@@ -157,7 +157,7 @@ impl Run {
         let configuration = plan.configuration.unwrap_or_else(|| Configuration::draw(plan.seed));
         let mut cluster = configuration.create_cluster(plan.seed);
         Self {
-            archive: configuration.archive.then(|| ArchiveChecker::new(&mut cluster)),
+            archive: configuration.archive.then(|| ArchiveChecker::new(&mut cluster, configuration.keys())),
             cluster,
             configuration,
             control: plan.control,
