@@ -118,7 +118,7 @@ impl Rollback {
     }
 
     fn heal(&mut self) -> Result<String, String> {
-        run_for(&mut self.cluster, 5_000);
+        (0..5_000).try_for_each(|_| self.cluster.step())?;
         self.wait_until(|cluster| if advises_recovery(cluster) { Ok(()) } else { cluster.is_complete() })?;
         self.stop_clients();
         if advises_recovery(&self.cluster) {
@@ -250,7 +250,7 @@ impl Rollback {
             if muster_sim_runtime::now() > deadline {
                 return Err(format!("no full strength: {why}; the nodes say {:#?}", complaints(&self.cluster)));
             }
-            run_for(&mut self.cluster, 500);
+            (0..500).try_for_each(|_| self.cluster.step())?;
         }
         Ok(())
     }
