@@ -24,6 +24,7 @@ struct Node {
     slept: Millis,
     clock: Duration,
     sectors: Sectors,
+    failed_reads: u64,
     identity: Option<Uuid>,
 }
 
@@ -35,6 +36,7 @@ impl Counters {
             slept: cluster.sim.slept(node),
             clock: cluster.sim.clock(node),
             sectors: cluster.sim.sectors(node),
+            failed_reads: cluster.sim.failed_reads(node),
             identity: cluster.identity(node),
         };
         let nodes = 0..cluster.count();
@@ -88,6 +90,10 @@ impl ActiveFault {
                 let before = before.identity?;
                 let now = now.identity?;
                 (before != now).then(|| format!("was {before}, is {now}"))
+            }),
+            Fault::BadBlocks => each(&|before, now| {
+                let failed = now.failed_reads - before.failed_reads;
+                (failed > 0).then(|| format!("had {failed} failed reads"))
             }),
             Fault::Pause | Fault::PauseAll | Fault::LostMajority => each(&|before, now| {
                 (now.slept > before.slept).then(|| format!("was paused for {} ms", now.slept - before.slept))

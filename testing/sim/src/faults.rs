@@ -2,6 +2,7 @@
 
 use muster_sim_runtime::{Link, Millis};
 
+use crate::bad_blocks::break_blocks;
 use crate::cluster::Cluster;
 use crate::evidence::Counters;
 
@@ -48,10 +49,12 @@ pub enum Fault {
     Transfer,
     /// Replaces the disk of a node by an empty one.
     WipedDisk,
+    /// Makes some blocks of a disk unreadable.
+    BadBlocks,
 }
 
 /// All kinds.
-pub const ALL: [Fault; 20] = [
+pub const ALL: [Fault; 21] = [
     Fault::Kill,
     Fault::KillAll,
     Fault::PowerOff,
@@ -72,6 +75,7 @@ pub const ALL: [Fault; 20] = [
     Fault::Clocks,
     Fault::Transfer,
     Fault::WipedDisk,
+    Fault::BadBlocks,
 ];
 
 /// A day in milliseconds.
@@ -100,7 +104,7 @@ impl Fault {
     pub fn suits(self, count: usize) -> bool {
         match self {
             Self::Kill | Self::KillAll | Self::PowerOff | Self::PowerOffAll => true,
-            Self::Pause | Self::PauseAll | Self::Clocks => true,
+            Self::Pause | Self::PauseAll | Self::Clocks | Self::BadBlocks => true,
             Self::WipedDisk => count > 2,
             // In a ring of three, all machines are neighbours.
             Self::Ring => count > 3,
@@ -111,7 +115,7 @@ impl Fault {
     /// Whether the fault needs a complete cluster without another fault. Acknowledged writes survive the loss of one
     /// disk, but not always of two. And a minority is certain only if all nodes vote.
     pub fn comes_alone(self) -> bool {
-        matches!(self, Self::WipedDisk | Self::LostMajority | Self::LeaderInMinority)
+        matches!(self, Self::WipedDisk | Self::BadBlocks | Self::LostMajority | Self::LeaderInMinority)
     }
 
     /// Begins the fault.
@@ -133,6 +137,10 @@ impl Fault {
             Self::WipedDisk => {
                 stop(cluster, &[one], false);
                 cluster.wipe(one);
+                vec![one]
+            }
+            Self::BadBlocks => {
+                break_blocks(cluster, one);
                 vec![one]
             }
             Self::Pause => {
@@ -242,10 +250,11 @@ pub fn isolate(cluster: &mut Cluster, one: usize) {
     change_links(cluster, &|from, to| (from == one) != (to == one), &|link| link.cut = true);
 }
 
-/// Repairs the network and restarts or resumes all nodes.
+/// Repairs the network and the disks, and restarts or resumes all nodes.
 pub fn repair(cluster: &mut Cluster) {
     change_links(cluster, &|_, _| true, &|link| *link = Link::default());
     for node in 0..cluster.count() {
+        cluster.sim.mend_blocks(node);
         if cluster.sim.runs(node) { cluster.sim.resume(node) } else { cluster.start(node) }
     }
 }

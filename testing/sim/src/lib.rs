@@ -15,6 +15,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "this is a test harness")]
 
 mod archive;
+mod bad_blocks;
 pub mod client;
 pub mod cluster;
 pub mod configuration;

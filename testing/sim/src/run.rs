@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use muster_node::model::{Author, settings};
 use muster_ring_core::Step;
 use muster_sim_runtime::Millis;
 use muster_test_support::checkers::minority::NOTICED_WITHIN;
@@ -16,13 +15,14 @@ use muster_test_support::history::record::{Copy, Injection, Minority, Record};
 use muster_test_support::history::script::{Executor, Script};
 
 use crate::archive::ArchiveChecker;
+use crate::bad_blocks::check_healed;
 use crate::client::Worker;
 use crate::cluster::Cluster;
 use crate::configuration::Configuration;
 use crate::faults::{ALL, ActiveFault, Fault, isolate, repair};
 use crate::ring::{RingClient, are_equal, copies, unserved};
 use crate::ring_faults::{RingFaults, Situation};
-use crate::scene::{spawn, spawn_on};
+use crate::scene::{set_check_interval, spawn};
 use crate::watchdog;
 
 /// After a fault, every node must accept writes within this time. The torture test has the same limit.
@@ -188,7 +188,8 @@ impl Run {
         let begin = Call::List { prefix: "nothing/".to_owned(), freshness: Freshness::Linearizable };
         self.perform(0, begin)?;
         if plan.control.is_none() {
-            self.check_often()?;
+            // Scrub and compare throughout the run, so that the checks meet every fault.
+            set_check_interval(&mut self.cluster, "10s")?;
         }
         for number in 0..self.client_count() {
             let control = match plan.control {
@@ -263,7 +264,9 @@ impl Run {
     fn inject_faults(&mut self, faults: &[Fault]) -> Result<(), String> {
         let count = self.cluster.count();
         let among = if faults.is_empty() { &ALL[..] } else { faults };
-        let faults: Vec<Fault> = among.iter().copied().filter(|fault| fault.suits(count)).collect();
+        let mut faults: Vec<Fault> = among.iter().copied().filter(|fault| fault.suits(count)).collect();
+        // Runs with a control have no scrubs, which find the bad blocks.
+        faults.retain(|fault| *fault != Fault::BadBlocks || self.control.is_none());
         if faults.is_empty() {
             return Err(format!("none of {among:?} has an effect on {count} nodes"));
         }
@@ -424,6 +427,10 @@ impl Run {
 
     /// Lets a fault last. A minority lasts until its nodes must have noticed it, and then they are asked.
     fn hold(&mut self, active: &ActiveFault) -> Result<(), String> {
+        if active.fault == Fault::BadBlocks {
+            let began = muster_sim_runtime::now();
+            return self.wait_until("the repair of bad blocks", |cluster| check_healed(cluster, active, began));
+        }
         let Some(minority) = active.minority(self.cluster.count()) else {
             for since in 0..self.cluster.sim.draw(100..3_000) {
                 active.step(&mut self.cluster, since);
@@ -503,17 +510,7 @@ impl Run {
         RingClient { reads_one_copy, ..RingClient::new(&self.cluster, number) }
     }
 
-    /// Makes the nodes scrub and compare their data throughout the run, so that the checks meet every fault.
-    fn check_often(&mut self) -> Result<(), String> {
-        let keyspace = self.cluster.look_at_parts(0, |parts| parts.keyspace.clone()).ok_or("n0 is not running")?;
-        let set = async move {
-            let timeout = std::time::Duration::from_secs(10);
-            keyspace.set_cluster_setting(settings::CHECK_INTERVAL, "10s", &Author::Node, timeout).await
-        };
-        spawn_on(&self.cluster, 0, set).try_wait(&mut self.cluster)?.map_err(|error| error.to_string())
-    }
-
-    /// Waits until every node has recently passed a scrub and a comparison, without ever having needed a repair.
+    /// Waits until every node has recently passed a scrub and a comparison, and has needed no repair without a bad block.
     fn wait_until_verified(&mut self) -> Result<(), String> {
         self.wait_until("verified replicas", |cluster| {
             for node in 0..cluster.count() {
@@ -527,7 +524,7 @@ impl Run {
                 let is_recent = [integrity.scrub_age_ms, integrity.comparison_age_ms]
                     .iter()
                     .all(|age| age.is_some_and(|ms| ms < 15_000));
-                if is_corrupt || !is_recent || !integrity.repairs.is_empty() {
+                if is_corrupt || !is_recent || (!integrity.repairs.is_empty() && cluster.sim.failed_reads(node) == 0) {
                     return Err(format!("n{node} reports {integrity:?} and {:?}", status.health));
                 }
             }

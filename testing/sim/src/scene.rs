@@ -2,6 +2,7 @@
 
 use std::sync::{Arc, Mutex, PoisonError};
 
+use muster_node::model::{Author, settings};
 use muster_sim_runtime::Millis;
 use muster_test_support::history::operation::{Call, Condition, Seen};
 
@@ -98,4 +99,17 @@ pub fn start_cluster(seed: u64, count: usize) -> Cluster {
     (0..count).for_each(|node| cluster.start(node));
     until(&mut cluster, "a complete cluster", |cluster| cluster.is_complete().ok());
     cluster
+}
+
+/// Sets how often the nodes scrub and compare their data.
+///
+/// # Errors
+/// If the first node does not accept the setting.
+pub fn set_check_interval(cluster: &mut Cluster, interval: &'static str) -> Result<(), String> {
+    let keyspace = cluster.look_at_parts(0, |parts| parts.keyspace.clone()).ok_or("n0 is not running")?;
+    let set = async move {
+        let timeout = std::time::Duration::from_secs(10);
+        keyspace.set_cluster_setting(settings::CHECK_INTERVAL, interval, &Author::Node, timeout).await
+    };
+    spawn_on(cluster, 0, set).try_wait(cluster)?.map_err(|error| error.to_string())
 }

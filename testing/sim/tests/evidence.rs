@@ -42,7 +42,8 @@ fn every_fault_has_a_measurable_effect() {
     (0..5).for_each(|node| cluster.start(node));
     wait_until_complete(&mut cluster);
     cluster.set_bootstrapped();
-    for fault in ALL {
+    // Only a scrub is certain to read a bad block, so that fault has a test of its own.
+    for fault in ALL.into_iter().filter(|fault| *fault != Fault::BadBlocks) {
         if NEED_TIME.contains(&fault) {
             let begun = fault.begin(&mut cluster);
             repair(&mut cluster);
