@@ -117,8 +117,9 @@ async fn an_archive_that_needs_the_corrupt_entry_continues_from_a_snapshot() {
     fs::remove_file(&archive).unwrap();
     fs::rename(&away, &archive).unwrap();
     wait_for_log(&cluster, 0, "by purging the entries").await;
+    let keys = cluster.everything(0, "").await.len();
     eventually("an archive with all keys", 3 * SOON, async || {
-        cli::muster(&["verify", location]).await.out.contains(&format!("{KEYS} keys")).then_some(())
+        cli::muster(&["verify", location]).await.out.contains(&format!("keys of /kv: {keys},")).then_some(())
     })
     .await;
 }
