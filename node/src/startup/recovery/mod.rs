@@ -34,7 +34,7 @@ use uuid::Uuid;
 
 use crate::datadir::identity::{Identity, IdentityError};
 use crate::datadir::state::{Action, Command, DirError, Refusal};
-use crate::datadir::{RECOVERY_MARKER, WITNESS};
+use crate::datadir::{RECOVERY_MARKER, WITNESS, remove_path_if_exists};
 use crate::flags::Recover;
 use crate::raft::offline::{self, DiskContents};
 use crate::storage::{OpenError, Storage, StorageOptions};
@@ -150,7 +150,7 @@ pub fn run_recover_command(dir: &Path, recover: &Recover) -> Result<String, Reco
         ));
     }
     let plan = make_recovery_plan(dir, &survivor, given, recover.even_if_reached)?;
-    plan.write(dir).map_err(|cause| RecoveryError::Io { path: dir.to_owned(), cause })?;
+    plan.write(dir).map_err(io_error(dir))?;
     execute_recovery_plan(dir, &storage, &plan)?;
     Ok(format!("{}\n{}", report::describe_disk(dir, &survivor), report::describe_recovery_result(&plan)))
 }
@@ -184,6 +184,10 @@ pub(super) fn finish_interrupted_recovery(dir: &LockedDir) -> Result<(), Recover
     Ok(())
 }
 
+fn io_error(path: &Path) -> impl Fn(io::Error) -> RecoveryError {
+    move |cause| RecoveryError::Io { path: path.to_owned(), cause }
+}
+
 fn open_storage(dir: &LockedDir) -> Result<Storage, RecoveryError> {
     Ok(Storage::open_locked(dir, &storage_options())?)
 }
@@ -198,12 +202,11 @@ fn storage_options() -> StorageOptions {
 }
 
 fn inspect_survivor(dir: &Path, storage: &Storage, written: Option<Duration>) -> Result<Survivor, RecoveryError> {
-    let failed = |cause| RecoveryError::Io { path: dir.to_owned(), cause };
     let identity = Identity::open(dir, true)?;
     if storage.state().is_dropped() {
         return Err(RecoveryError::StateDropped(dir.to_owned()));
     }
-    let found = offline::read_disk_contents(storage).map_err(failed)?;
+    let found = offline::read_disk_contents(storage).map_err(io_error(dir))?;
     let has_joined = found.last.is_some() && !found.voters.is_empty();
     let cluster_id = match storage.cluster_id() {
         Some(id) if has_joined => id,
@@ -214,7 +217,7 @@ fn inspect_survivor(dir: &Path, storage: &Storage, written: Option<Duration>) ->
         cluster_id,
         name: identity.cluster_name().unwrap_or_default().to_owned(),
         contents: found,
-        reachable_members: find_reachable_addresses(identity.peer_addresses()).map_err(failed)?,
+        reachable_members: find_reachable_addresses(identity.peer_addresses()).map_err(io_error(dir))?,
         time_since_last_write: written,
     })
 }
@@ -266,19 +269,16 @@ impl Survivor {
 
 /// Executes the plan. Every step is idempotent, so this can be repeated after a crash. The cluster id is changed last.
 fn execute_recovery_plan(dir: &Path, storage: &Storage, plan: &Plan) -> Result<(), RecoveryError> {
-    let failed = |path: PathBuf| move |cause| RecoveryError::Io { path, cause };
     if storage.cluster_id() != Some(plan.to) {
-        offline::force_single_voter(storage, &plan.to_recovery_entries()).map_err(failed(dir.join("log")))?;
+        offline::force_single_voter(storage, &plan.to_recovery_entries()).map_err(io_error(&dir.join("log")))?;
         Identity::open(dir, true)?.reset_for_recovery(plan.node)?;
         // Delete the `witness` file, in which this node recorded the state of the old cluster's nodes in order to
         // detect rolled-back disks.
-        match fs::remove_file(dir.join(WITNESS)) {
-            Err(cause) if cause.kind() != io::ErrorKind::NotFound => return Err(failed(dir.join(WITNESS))(cause)),
-            Ok(()) | Err(_) => {}
-        }
+        let witness = dir.join(WITNESS);
+        remove_path_if_exists(&witness).map_err(io_error(&witness))?;
         storage.replace_cluster_id(plan.from, plan.to)?;
     }
-    Plan::remove(dir).map_err(failed(dir.to_owned()))
+    Plan::remove(dir).map_err(io_error(dir))
 }
 
 /// Returns the addresses that accept a TCP connection.

@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::plan::{self, Plan};
-use super::{RecoveryError, find_reachable_addresses, report, resume_recovery, storage_options};
+use super::{RecoveryError, find_reachable_addresses, io_error, report, resume_recovery, storage_options};
 use crate::datadir;
 use crate::datadir::identity::Identity;
 use crate::flags::Recover;
@@ -111,10 +111,6 @@ pub(super) fn begin(
 
 fn originals_dir(dir: &Path, new_cluster: Uuid) -> PathBuf {
     dir.join(format!("set-aside-{new_cluster}-original"))
-}
-
-fn io_error(dir: &Path) -> impl Fn(std::io::Error) -> RecoveryError {
-    move |cause| RecoveryError::Io { path: dir.to_owned(), cause }
 }
 
 fn describe_losses(salvage: &Salvage, keep_later_entries: bool) -> String {
