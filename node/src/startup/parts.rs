@@ -331,17 +331,19 @@ impl NodeParts {
             std::future::pending().await
         };
         let healer = &self.admin.healer;
+        let ring_failure = healer.withhold_while_files_deleted(self.ring.ring.wait_for_storage_failure());
+        let raft_failure = healer.withhold_while_files_deleted(self.replication.wait_for_failure());
         tokio::select! {
             joined = healer.withhold_while_files_deleted(self.joining.run()) => joined.map(|()| StopReason::Restored),
             never = background => never,
             error = healer.watch_for_deleted_files() => Err(error.into()),
-            cause = self.admin.healer.run() => Ok(StopReason::Rebuild(cause)),
+            cause = healer.run() => Ok(StopReason::Rebuild(cause)),
             Ok(()) = until(|now| now.removed) => self.record_cluster_departure().await,
-            failure = healer.withhold_while_files_deleted(self.ring.ring.wait_for_storage_failure()) => match failure.is_full {
+            failure = ring_failure => match failure.is_full {
                 true => Ok(StopReason::Reopen),
                 false => Err(StartError::RingFailed(failure.error.clone())),
             },
-            error = healer.withhold_while_files_deleted(self.replication.wait_for_failure()) => match self.joining.storage.state().ran_out_of_space() {
+            error = raft_failure => match self.joining.storage.state().ran_out_of_space() {
                 true => Ok(StopReason::Reopen),
                 false => Err(StartError::RaftFailed(error).with_known_corruption(&self.joining.storage)),
             },

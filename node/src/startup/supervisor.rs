@@ -117,8 +117,10 @@ impl<P: ClientPort> Supervisor<P> {
             end = Box::pin(self.take_next_step(&dir)) => end?,
             displaced = dir.wait_until_displaced() => return Err(displaced.into()),
         };
+        if self.stop_requests.has_received_one {
+            return Ok(StopReason::Stopped);
+        }
         match &end {
-            _ if self.stop_requests.has_received_one => return Ok(StopReason::Stopped),
             StopReason::Rebuild(cause) => self.next = NextStep::Quarantine(cause.clone()),
             StopReason::Reopen => {
                 info!(event = "disk_recovered"; "the disk has space again, reopening the data directory")

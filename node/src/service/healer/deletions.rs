@@ -22,7 +22,7 @@ impl Healer {
         let mut was_failing = false;
         loop {
             let checked = self.check_for_deleted_files().await;
-            if let (false, Err(error)) = (was_failing, &checked) {
+            if !was_failing && let Err(error) = &checked {
                 log::warn!(error:%; "failed to find or restore deleted files, will retry: {error}");
             }
             was_failing = checked.is_err();

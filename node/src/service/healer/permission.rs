@@ -110,6 +110,7 @@ pub(super) fn decide_rebuild(applicant: &Applicant, seen: &Observations) -> Resu
     }
     let is_rollback = applicant.ring == RingFiles::Outdated;
     let keeps_slots = decide_about_slots(applicant, seen);
+    let ring_needs_applicant = matches!(keeps_slots, Ok(true) | Err(_));
     for (name, permit) in &seen.permits {
         // A node that is still asking has not used its permit.
         if permit.id == applicant.id || seen.waiting.contains_key(&permit.id) {
@@ -119,7 +120,7 @@ pub(super) fn decide_rebuild(applicant: &Applicant, seen: &Observations) -> Resu
         if *name == applicant.name && is_recent && !is_rollback && !permit.is_rollback {
             return Err(WaitReason::TooSoon);
         }
-        if *name != applicant.name && is_rebuilding(name, permit, keeps_slots != Ok(false), seen) {
+        if *name != applicant.name && is_rebuilding(name, permit, ring_needs_applicant, seen) {
             return Err(WaitReason::OtherRebuild(name.clone()));
         }
     }

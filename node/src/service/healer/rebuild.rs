@@ -133,7 +133,7 @@ impl RebuildRequest {
         let stamp = TimestampFile::new(flags.data_dir.join(INCARNATION)).load();
         let details = RequestDetails {
             reason: cause.reason.clone(),
-            is_outdated: cause.ring == RingFiles::Outdated,
+            is_outdated: cause.is_rollback(),
             incarnation: stamp.ok().map(|stamp| stamp.to_bits()).filter(|incarnation| *incarnation > 0),
         };
         let is_ring_lost = cause.ring == RingFiles::Lost;

@@ -200,9 +200,9 @@ impl Survey {
             }
             (at, chain) = (resume, None);
         }
-        if next
-            .zip(chain)
-            .is_some_and(|(next, chain)| (next.previous_end, next.previous_checksum) != (at as u64, chain))
+        // Records are missing if the next segment does not continue where this segment ends.
+        if let (Some(next), Some(chain)) = (next, chain)
+            && (next.previous_end != at as u64 || next.previous_checksum != chain)
         {
             self.add_gap();
         }

@@ -138,7 +138,8 @@ impl Log {
             CorruptData::LogEntries { reuse_count, .. } => match self.check_segment(reuse_count) {
                 // A new mark says more exactly where the corruption ends.
                 Err((Some(current), _)) if current != subject => RecheckResult::Clear,
-                checked => checked.map_or(RecheckResult::Keep, |_| RecheckResult::Clear),
+                Err(_) => RecheckResult::Keep,
+                Ok(_) => RecheckResult::Clear,
             },
             _ => RecheckResult::from_read(self.verify_control_file()),
         });
