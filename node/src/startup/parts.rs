@@ -23,6 +23,8 @@ use crate::members::discovery::Discovery;
 use crate::members::gossip::Gossip;
 use crate::members::member_list::NodeMetadata;
 use crate::members::peer_keys::PeerKeys;
+#[cfg(simulated)]
+pub use crate::model::BrokenRule;
 use crate::model::settings;
 use crate::peers::Peers;
 use crate::raft::{self, Compaction, Eligibility, Replication};
@@ -33,8 +35,6 @@ pub use crate::service::healer::rebuild::RebuildCause;
 use crate::service::inspector::Inspector;
 use crate::service::kv::Keyspace;
 use crate::service::lifecycle::Lifecycle;
-#[cfg(simulated)]
-pub use crate::service::ring::BrokenRule;
 #[cfg(simulated)]
 pub use crate::service::ring::SimulatedRing;
 use crate::service::ring::{Ring, RunningRing};

@@ -287,7 +287,7 @@ impl Healer {
         let can_keep_slots = self.view.cluster_version() >= ClusterVersion::V4_2
             || self.view.all_nodes_support_version(ClusterVersion::V4_2);
         #[cfg(simulated)]
-        let can_keep_slots = can_keep_slots && !crate::service::ring::BrokenRule::IntactFilesCountAsLost.is_active();
+        let can_keep_slots = can_keep_slots && !crate::model::BrokenRule::IntactFilesCountAsLost.is_active();
         Observations {
             is_turned_off,
             can_keep_slots,

@@ -29,8 +29,6 @@ mod wire;
 
 use std::time::Duration;
 
-#[cfg(simulated)]
-pub use crate::model::BrokenRule;
 pub(crate) use requests::list::KeyPage;
 pub(crate) use requests::scan::RingScan;
 pub(crate) use service::{Ring, RunningRing};

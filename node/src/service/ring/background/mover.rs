@@ -135,8 +135,7 @@ impl Mover {
                 copied += 1;
             }
             #[cfg(simulated)]
-            let copied =
-                crate::service::ring::BrokenRule::FillsFromOne.pick_right_or_wrong(copied, copied * slot.owners.len());
+            let copied = crate::model::BrokenRule::FillsFromOne.pick_right_or_wrong(copied, copied * slot.owners.len());
             if copied >= majority(slot.owners.len()) {
                 self.shared.replica.get_or_open_store().await?.wait_for_merges().await?;
                 self.copied_slots.lock().insert((at, slot.epoch));

@@ -303,7 +303,7 @@ impl Planner {
     /// Adds the nodes that cannot be relied on in a move to `input`, which must already have the reports.
     fn add_unready_nodes(&self, layout: &Layout, input: &mut PlannerInput) {
         #[cfg(simulated)]
-        if crate::service::ring::BrokenRule::MovesToLaggingNodes.is_active() {
+        if crate::model::BrokenRule::MovesToLaggingNodes.is_active() {
             input.down_nodes.clear();
             return;
         }

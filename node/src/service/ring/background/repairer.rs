@@ -103,7 +103,7 @@ impl Repairer {
         store.purge_tombstones(layout.horizon).await?;
         #[cfg(simulated)]
         store
-            .purge_tombstones(crate::service::ring::BrokenRule::NoHorizon.pick_right_or_wrong(layout.horizon, u64::MAX))
+            .purge_tombstones(crate::model::BrokenRule::NoHorizon.pick_right_or_wrong(layout.horizon, u64::MAX))
             .await?;
         // Compute all digests, which also counts the records after a restart.
         store

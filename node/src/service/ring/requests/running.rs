@@ -143,7 +143,7 @@ impl RunningOperation {
             match self.operation.poll_output() {
                 #[cfg(simulated)]
                 Some(Output::Store(_, record))
-                    if self.attempt.is_none() && crate::service::ring::BrokenRule::NoWriteBack.is_active() =>
+                    if self.attempt.is_none() && crate::model::BrokenRule::NoWriteBack.is_active() =>
                 {
                     return Ok(KeyState { record: Arc::unwrap_or_clone(record), copies: 1, owners: 1 });
                 }

@@ -278,8 +278,7 @@ impl Replica {
                 return Ok(RingResponse::Later);
             }
             #[cfg(simulated)]
-            let horizon =
-                crate::service::ring::BrokenRule::TakesLateCopies.pick_right_or_wrong(horizon, layout.horizon);
+            let horizon = crate::model::BrokenRule::TakesLateCopies.pick_right_or_wrong(horizon, layout.horizon);
             // Reject a record from before the tombstone horizon, which could resurrect a deleted key. Such a request
             // was delayed, or comes from a member that has since been forgotten.
             if record.may_resurrect_deleted_value(horizon, layout.horizon) {
