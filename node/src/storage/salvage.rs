@@ -1,4 +1,4 @@
-//! Deals with the corrupt log of a stopped node, in either keyspace.
+//! Repairs or salvages the corrupt log of a stopped node, in either keyspace.
 //!
 //! ```text
 //! the verified state contains every corrupt entry    the start purges the log, and loses nothing    open_log

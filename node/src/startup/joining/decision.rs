@@ -159,7 +159,7 @@ fn decide_by_archive(origin: Origin, archive: &ArchiveState) -> Option<Decision>
 }
 
 impl WaitReason {
-    /// Words the reason for the operator. `registry_flags` are the flags with which `muster` reaches this node's
+    /// Describes the reason for the operator. `registry_flags` are the flags with which `muster` reaches this node's
     /// registries, and `seeds` are the peer addresses that this node knows.
     pub(super) fn describe(&self, flags: &Flags, registry_flags: &str, seeds: &[String]) -> Waiting {
         use WaitKind::{Admission, Archive, Bootstrap, Conflict};

@@ -52,7 +52,7 @@ fn rename(path: &Path, name: &OsStr) -> Result<(), OpenError> {
         .map_err(|error| OpenError::io("rename the foreign file", path, error))
 }
 
-/// Deletes an engine's files, and those of its directories that are empty afterwards.
+/// Deletes an engine's files, and then its empty directories.
 pub(super) fn remove_engine_files(engine: &Path) -> Result<(), OpenError> {
     remove_own_files(&engine.join("tables"), is_table)?;
     remove_own_files(&engine.join("values"), is_value_file)?;
