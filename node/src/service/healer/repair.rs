@@ -58,19 +58,11 @@ enum ValueRepair {
 impl Healer {
     /// Repairs marked data as it appears. Returns once that is not enough, and the leader has permitted a rebuild.
     pub(super) async fn repair_until_rebuild(&self) -> RebuildCause {
+        let mut next_attempt = Instant::now();
         loop {
-            let began = Instant::now();
-            {
-                let status = &mut self.progress.lock().repair;
-                (status.is_wanted, status.is_running) = (false, true);
+            if self.progress.lock().repair.is_wanted || Instant::now() >= next_attempt {
+                next_attempt = self.attempt_repairs().await;
             }
-            self.repair_marked_data().await;
-            for keyspace in [KeyspaceKind::Kv, KeyspaceKind::Ring] {
-                if let Err(error) = self.repair_log(keyspace).await {
-                    self.progress.lock().repair.error = Some(error.to_string());
-                }
-            }
-            let retry_delay = (began.elapsed() * RETRY_DELAY_FACTOR).clamp(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
 
             let remaining = self.storage.corrupt_files();
             let mut rebuild_blocker = None;
@@ -93,9 +85,29 @@ impl Healer {
                 (status.rebuild_blocker, status.is_running) = (rebuild_blocker, false);
             }
 
-            let pause = if remaining.is_empty() { POLL_INTERVAL } else { retry_delay };
+            // Ask again soon even if repairs are rare, because the leader forgets a node that stops asking.
+            let pause = if remaining.is_empty() { POLL_INTERVAL } else { MIN_RETRY_DELAY };
             let _: Result<_, _> = timeout(pause, self.repair_wanted.notified()).await;
         }
+    }
+
+    /// Tries to repair all marked data, and returns the earliest time for the next attempt.
+    async fn attempt_repairs(&self) -> Instant {
+        let began = Instant::now();
+        {
+            let status = &mut self.progress.lock().repair;
+            (status.is_wanted, status.is_running) = (false, true);
+        }
+        self.repair_marked_data().await;
+        for keyspace in [KeyspaceKind::Kv, KeyspaceKind::Ring] {
+            if let Err(error) = self.repair_log(keyspace).await {
+                self.progress.lock().repair.error = Some(error.to_string());
+            }
+        }
+        if self.storage.corrupt_files().is_empty() {
+            return began;
+        }
+        Instant::now() + (began.elapsed() * RETRY_DELAY_FACTOR).clamp(MIN_RETRY_DELAY, MAX_RETRY_DELAY)
     }
 
     /// Starts the next attempt of [`Self::repair_until_rebuild`] without a pause.
