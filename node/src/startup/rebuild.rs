@@ -74,8 +74,8 @@ impl<'a> Applicant<'a> {
         .await?;
         let mut logged = None;
         loop {
-            let names = self.find_addresses().await;
-            if names.is_empty() {
+            let (names, is_complete) = self.find_addresses().await;
+            if names.is_empty() && is_complete {
                 return Ok(false);
             }
             let resolved = join_all(names.into_iter().map(lookup_host)).await;
@@ -99,15 +99,18 @@ impl<'a> Applicant<'a> {
         }
     }
 
-    /// Returns the peer addresses from the last run, from `--join` and from the registries.
-    async fn find_addresses(&self) -> Vec<String> {
+    /// Returns the peer addresses from the last run, from `--join` and from the registries, and whether all registries
+    /// have responded.
+    async fn find_addresses(&self) -> (Vec<String>, bool) {
         let mut names = self.flags.join.clone();
         names.extend(self.identity.iter().flat_map(Identity::peer_addresses).cloned());
+        let mut is_complete = true;
         for registry in &self.registries {
-            let nodes = registry.nodes(&self.flags.cluster).await.unwrap_or_default();
-            names.extend(nodes.into_iter().filter(|node| node.name != self.flags.name).map(|node| node.peer));
+            let nodes = registry.nodes(&self.flags.cluster).await;
+            is_complete &= nodes.is_ok();
+            names.extend(nodes.into_iter().flatten().filter(|node| node.name != self.flags.name).map(|node| node.peer));
         }
-        names
+        (names, is_complete)
     }
 
     /// Returns the decision of the node at `address`, or `None` if no member of this node's cluster responds there.
