@@ -7,7 +7,7 @@
 //! - [`raft`]: openraft over the storage, and the rules around it: elections, voters, rollback protection.
 //! - [`members`]: registries and gossip.
 //! - [`peers`]: connections between nodes, for every protocol between them.
-//! - [`datadir`]: the layout and the state of the data directory, and the node's identity.
+//! - [`datadir`]: the state of the data directory, and the node's identity.
 //! - [`storage`]: the data on disk: log, state, snapshots, and the records of the ring.
 //! - `trace`: records the key of a request and where it spends its time.
 //! - [`flags`]: command-line flags and configuration.

@@ -9,8 +9,8 @@ use muster_listener::IoCause;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::IDENTITY;
 use crate::model::backup::RestoreId;
+use crate::storage::layout::IDENTITY;
 use crate::storage::{KEEP_DATA_DIR, OpenError, json_file};
 
 /// The format version that this release writes. Files with a higher version are rejected.

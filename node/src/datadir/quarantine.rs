@@ -12,13 +12,11 @@ use std::path::{Component, Path};
 use uuid::Uuid;
 
 use super::identity::Identity;
-use super::{IDENTITY, QUARANTINE_MARKER, RING, Role, entry_names};
+use crate::storage::layout::{IDENTITY, QUARANTINE_MARKER, QUARANTINE_PREFIX, RING, Role, entry_names};
 use crate::storage::log::{create_dir_durably, sync_dir};
 use crate::storage::ring::RingMember;
 
-/// The prefix of the quarantine directory's name.
-const PREFIX: &str = "set-aside-";
-/// The suffixes of that name for corrupt data, without and with the ring. As part of the marker, they tell the next
+/// The suffixes of the quarantine directory's name for corrupt data, without and with the ring. As part of the marker, they tell the next
 /// start what to do after a crash.
 const CORRUPT: &str = "-corrupt";
 const CORRUPT_WITH_RING: &str = "-corrupt-with-ring";
@@ -47,7 +45,7 @@ pub(crate) fn quarantine_diverged_data(dir: &Path) -> io::Result<()> {
 fn start_quarantine(dir: &Path, suffix: &str) -> io::Result<()> {
     let temporary = dir.join(QUARANTINE_MARKER).with_extension("new");
     let mut marker = File::create(&temporary)?;
-    write!(marker, "{PREFIX}{}{suffix}", Uuid::new_v4())?;
+    write!(marker, "{QUARANTINE_PREFIX}{}{suffix}", Uuid::new_v4())?;
     marker.sync_all()?;
     fs::rename(&temporary, dir.join(QUARANTINE_MARKER))?;
     sync_dir(dir)?;
@@ -61,7 +59,7 @@ fn start_quarantine(dir: &Path, suffix: &str) -> io::Result<()> {
 pub fn finish_quarantine(dir: &Path) -> io::Result<()> {
     let name = fs::read_to_string(dir.join(QUARANTINE_MARKER))?;
     let plain = matches!(Path::new(&name).components().collect::<Vec<_>>()[..], [Component::Normal(_)]);
-    if !plain || !name.starts_with(PREFIX) {
+    if !plain || !name.starts_with(QUARANTINE_PREFIX) {
         return Err(io::Error::new(
             io::ErrorKind::InvalidData,
             format!("{QUARANTINE_MARKER} does not name a quarantine directory"),
@@ -85,7 +83,7 @@ pub fn finish_quarantine(dir: &Path) -> io::Result<()> {
 
 /// Moves the node's data and the ring out of the way of a restore, which has its own marker file and identity.
 pub(super) fn quarantine_for_restore(dir: &Path) -> io::Result<()> {
-    move_entries(dir, &dir.join(format!("{PREFIX}{}", Uuid::new_v4())), true)
+    move_entries(dir, &dir.join(format!("{QUARANTINE_PREFIX}{}", Uuid::new_v4())), true)
 }
 
 fn move_entries(dir: &Path, into: &Path, includes_ring: bool) -> io::Result<()> {
@@ -111,14 +109,14 @@ fn move_entries(dir: &Path, into: &Path, includes_ring: bool) -> io::Result<()> 
 /// Returns the size of all quarantined files in the data directory `dir`. Files that cannot be read are not counted.
 pub(crate) fn quarantined_bytes(dir: &Path) -> u64 {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-    entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(PREFIX)).map(total_bytes).sum()
+    entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(QUARANTINE_PREFIX)).map(total_bytes).sum()
 }
 
 /// Returns the names of the quarantine directories in `dir` that hold committed writes that the cluster lacks.
 pub(crate) fn diverged_quarantines(dir: &Path) -> Vec<String> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
-    names.filter(|name| name.starts_with(PREFIX) && name.ends_with(DIVERGED)).collect()
+    names.filter(|name| name.starts_with(QUARANTINE_PREFIX) && name.ends_with(DIVERGED)).collect()
 }
 
 fn total_bytes(entry: fs::DirEntry) -> u64 {
@@ -189,7 +187,8 @@ mod tests {
     fn check(dir: &Path) {
         assert!(!dir.join(QUARANTINE_MARKER).exists());
         let left = names(dir);
-        let directory = left.iter().find(|name| name.starts_with(PREFIX) && *name != "set-aside-before").unwrap();
+        let directory =
+            left.iter().find(|name| name.starts_with(QUARANTINE_PREFIX) && *name != "set-aside-before").unwrap();
         assert_eq!(names(&dir.join(directory)), set(&NODE_ENTRIES));
         let stays = ["lock", "keys", "muster.toml", "lost+found", "set-aside-before"];
         assert_eq!(left, set(&[&stays[..], &[directory, "identity.json"]].concat()));

@@ -21,8 +21,9 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::identity::Identity;
-use super::{FORMAT, LOADING, RESTORE_MARKER, RING, Role, STAGED, entry_names, quarantine, remove_path_if_exists};
+use super::{quarantine, remove_path_if_exists};
 use crate::model::backup::RestoreId;
+use crate::storage::layout::{FORMAT, LOADING, LOG, RESTORE_MARKER, RING, Role, STAGED, STATE, entry_names};
 use crate::storage::log::sync_dir;
 use crate::storage::{self, Storage, StorageOptions, json_file};
 
@@ -115,7 +116,7 @@ impl RestoredData {
 fn move_restored_files_into_place(dir: &Path) -> io::Result<()> {
     let staging = dir.join(STAGED);
     // The format file comes last, because its presence marks a complete data directory.
-    for name in ["log", "state", RING, FORMAT] {
+    for name in [LOG, STATE, RING, FORMAT] {
         if staging.join(name).try_exists()? {
             remove_path_if_exists(&dir.join(name))?;
             fs::rename(staging.join(name), dir.join(name))?;

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use muster_listener::LockedDir;
 
 use super::identity::{Identity, IdentityError};
-use super::{FORMAT, QUARANTINE_MARKER, RECOVERY_MARKER, RESTORE_MARKER};
+use crate::storage::layout::{FORMAT, LOCK, LOG, QUARANTINE_MARKER, RECOVERY_MARKER, RESTORE_MARKER, STATE};
 use crate::storage::{self, OpenError};
 
 /// What a data directory holds, judging by its small files. The log and the state may still turn out to be corrupt.
@@ -197,7 +197,7 @@ impl DirState {
             Err(error) => return Err(error.into()),
         };
         let has_format = file_size(dir, FORMAT)?.is_some();
-        let has_data = file_size(dir, "log")?.or(file_size(dir, "state")?).is_some();
+        let has_data = file_size(dir, LOG)?.or(file_size(dir, STATE)?).is_some();
         Ok(match (cluster_id, identity) {
             (Some(_), None) => Self::Corrupt,
             (Some(_), Some(_)) if restore_marker.is_some() => Self::Installing,
@@ -234,7 +234,7 @@ fn is_empty(dir: &Path) -> io::Result<bool> {
     };
     for entry in entries {
         let name = entry?.file_name();
-        if name != "lock" && name != "lost+found" && !name.to_string_lossy().starts_with('.') {
+        if name != LOCK && name != "lost+found" && !name.to_string_lossy().starts_with('.') {
             return Ok(false);
         }
     }

@@ -14,8 +14,8 @@ use uuid::Uuid;
 use super::address::{OwnAddress, ResolveError};
 use super::context::NodeContext;
 use super::member_list::{MemberList, NodeMetadata, Phase};
-use crate::datadir::INCARNATION;
 use crate::model::ClusterVersion;
+use crate::storage::layout::INCARNATION;
 
 /// Why gossip cannot start.
 #[derive(Debug, thiserror::Error)]

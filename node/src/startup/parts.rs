@@ -14,7 +14,6 @@ use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 use uuid::Uuid;
 
-use crate::datadir::INCARNATION;
 use crate::datadir::identity::Identity;
 use crate::datadir::restored::RestoredData;
 use crate::flags::Flags;
@@ -40,6 +39,7 @@ pub use crate::service::ring::SimulatedRing;
 use crate::service::ring::{Ring, RunningRing};
 use crate::startup::StartError;
 use crate::startup::joining::ClusterJoiner;
+use crate::storage::layout::INCARNATION;
 use crate::storage::{Storage, StorageOptions};
 
 /// Why the node stopped running.

@@ -19,6 +19,7 @@ use std::time::Instant;
 use parking_lot::{Condvar, Mutex};
 
 use super::disk::DiskMonitor;
+use super::layout::CANARY;
 
 /// The interval between canary writes. At 250 ms, the canary costs four single-sector fsyncs per second.
 #[cfg(any(test, not(simulated)))]
@@ -49,7 +50,7 @@ impl Canary {
     /// Starts writing to the file `canary` in `dir`.
     #[cfg(not(simulated))]
     pub(super) fn start(dir: &Path, disk: Arc<DiskMonitor>) -> io::Result<Self> {
-        let file = File::options().create(true).truncate(false).write(true).open(dir.join("canary"))?;
+        let file = File::options().create(true).truncate(false).write(true).open(dir.join(CANARY))?;
         let mut count: u64 = 0;
         Self::spawn_thread(disk, move || {
             count += 1;

@@ -15,16 +15,17 @@ use muster_api::users::KeyspaceKind;
 use parking_lot::Mutex;
 
 use super::integrity::KEYSPACES;
+use super::layout::{FORMAT, IDENTITY, INCARNATION, RING, WITNESS};
 use super::pin::{FilePin, is_missing};
 use super::state::StateError;
-use super::{CorruptFile, RING, Remedy, Storage};
+use super::{CorruptFile, Remedy, Storage};
 
 /// The advice to the operator of a node with deleted files.
 pub(crate) const DELETED_FILES_ADVICE: &str = "do not stop this node, because its open files may be the last copy. \
     Unless it rebuilds itself from its peers, save its data with `muster backup --stale`";
 
 /// The small files that no component can rewrite on request. Each is only ever replaced as a whole.
-const PINNED_METADATA: [&str; 3] = [muster_listener::SECURED_MARKER, "stamp", "witness"];
+const PINNED_METADATA: [&str; 3] = [muster_listener::SECURED_MARKER, INCARNATION, WITNESS];
 
 /// What the last check has found.
 #[derive(Debug)]
@@ -104,7 +105,7 @@ impl Storage {
 
     /// Returns whether a file is missing that the node can rewrite from memory. Blocks.
     pub(crate) fn is_metadata_missing(&self) -> bool {
-        let mut names = vec!["format", "identity.json", "state/current"];
+        let mut names = vec![FORMAT, IDENTITY, "state/current"];
         self.ring_space.with_files(|_, _| names.extend(["ring/member.json", "ring/state/current"]));
         names.iter().any(|name| is_missing(&self.dir.join(name))) && !self.lock.is_displaced()
     }

@@ -7,12 +7,10 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use super::layout::{FORMAT, LOG};
 use super::log::Log;
 use super::{OpenError, json_file, run_blocking_in_place};
 use crate::model::ClusterVersion;
-
-/// The name of the format file, which is created on a node's first start.
-pub(super) const FORMAT_FILE: &str = "format";
 
 /// The data directory's format version at cluster version 0. Each cluster version raises the format by one, so that
 /// older releases refuse data that they cannot read.
@@ -66,7 +64,7 @@ pub(super) fn read_format(dir: &Path) -> Result<Option<FormatFile>, OpenError> {
     struct Version {
         format: u16,
     }
-    let path = dir.join(FORMAT_FILE);
+    let path = dir.join(FORMAT);
     let bytes = match super::media::read_file(&path) {
         Ok(bytes) => bytes,
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
@@ -85,7 +83,7 @@ pub(super) fn read_format(dir: &Path) -> Result<Option<FormatFile>, OpenError> {
         // Earlier releases create directories in these formats, and raise the format only once they are in a cluster.
         (FIRST_FORMAT | FORMAT_3_8, None) => {}
         // The node was admitted to a cluster, but has not received anything from it.
-        (FORMAT_3_8, Some(_)) if Log::is_unused(&dir.join("log")) => {}
+        (FORMAT_3_8, Some(_)) if Log::is_unused(&dir.join(LOG)) => {}
         (FORMAT_3_8, Some(_)) => return Err(OpenError::NotFinalized(dir.to_owned())),
         (..FORMAT_3_8, _) => return Err(OpenError::Older { dir: dir.to_owned(), format }),
     }
@@ -93,7 +91,7 @@ pub(super) fn read_format(dir: &Path) -> Result<Option<FormatFile>, OpenError> {
 }
 
 pub(super) fn write_format(dir: &Path, format: u16, cluster_id: Option<Uuid>) -> Result<(), OpenError> {
-    let path = dir.join(FORMAT_FILE);
+    let path = dir.join(FORMAT);
     let file = FormatFile { format, cluster_id, lacks_checksum: false };
     json_file::write_atomically(&path, &file).map_err(|error| OpenError::io("write", &path, error))
 }

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use muster_api::users::KeyspaceKind;
 
-use super::format::FORMAT_FILE;
+use super::layout::{FORMAT, LOCK, LOG, RING, STATE};
 use super::log::Log;
 use super::ring::{RingKey, RingMember};
 use super::scrub::{Scrub, ScrubCursor};
@@ -13,7 +13,7 @@ use super::state::{
     CorruptValue, DROPPED, Engine, Generation, RepairQueue, RepairRequest, StateError, open_engine_read_only,
 };
 use super::{
-    CorruptFile, OpenError, Position, RING, Remedy, Storage, check_state_covers_purged_entries, json_file, read_format,
+    CorruptFile, OpenError, Position, Remedy, Storage, check_state_covers_purged_entries, json_file, read_format,
 };
 
 pub(super) const KEYSPACES: [KeyspaceKind; 2] = [KeyspaceKind::Kv, KeyspaceKind::Ring];
@@ -141,7 +141,7 @@ impl Storage {
     /// files. Blocks.
     pub(crate) fn repair_metadata(&self) -> Result<Vec<PathBuf>, StateError> {
         let mut repaired = Vec::new();
-        repaired.extend(json_file::rewrite_if_corrupt(&self.dir.join(FORMAT_FILE), &*self.format.file.lock())?);
+        repaired.extend(json_file::rewrite_if_corrupt(&self.dir.join(FORMAT), &*self.format.file.lock())?);
         repaired.extend(self.state.repair_current_file()?);
         for keyspace in KEYSPACES {
             repaired.extend(self.with_keyspace(keyspace, |log, _| Ok(log.repair_control_file()))?);
@@ -188,20 +188,20 @@ impl Storage {
 /// When the directory cannot be checked at all, for example because a node is using it.
 pub(crate) fn verify_offline(dir: &Path, has_ring: bool) -> Result<Vec<String>, OpenError> {
     // A copy of a data directory may lack the lock file.
-    let lock = File::open(dir.join("lock"));
+    let lock = File::open(dir.join(LOCK));
     if let Ok(Err(TryLockError::WouldBlock)) = lock.as_ref().map(File::try_lock_shared) {
         return Err(OpenError::locked(dir));
     }
     let mut problems = Vec::new();
     match read_format(dir) {
         Ok(Some(_)) => {}
-        Ok(None) => problems.push(format!("{}: the file is missing", dir.join(FORMAT_FILE).display())),
+        Ok(None) => problems.push(format!("{}: the file is missing", dir.join(FORMAT).display())),
         Err(OpenError::Corrupt(problem)) => problems.push(problem),
         Err(error) => return Err(error),
     }
     verify_keyspace_offline(dir, KeyspaceKind::Kv, &mut problems);
     let ring = dir.join(RING);
-    if has_ring || ring.join("log").exists() {
+    if has_ring || ring.join(LOG).exists() {
         match RingMember::read(&ring) {
             Ok(Some(_)) => {}
             Ok(None) => problems.push(format!("{}: member.json is missing", ring.display())),
@@ -213,7 +213,7 @@ pub(crate) fn verify_offline(dir: &Path, has_ring: bool) -> Result<Vec<String>, 
 }
 
 fn verify_keyspace_offline(dir: &Path, keyspace: KeyspaceKind, problems: &mut Vec<String>) {
-    let purged = Log::verify_offline(&dir.join("log")).unwrap_or_else(|error| {
+    let purged = Log::verify_offline(&dir.join(LOG)).unwrap_or_else(|error| {
         problems.push(error.to_string());
         None
     });
@@ -241,7 +241,7 @@ pub(super) fn verify_state_offline(dir: &Path, keyspace: KeyspaceKind) -> Result
     // In Muster's image, the temporary directory is on the data volume, which may be mounted read-only.
     let scratch = tempfile::tempdir().or_else(|_| tempfile::tempdir_in("/dev/shm"));
     let scratch = scratch.map_err(|error| OpenError::io("create a directory in", &std::env::temp_dir(), error))?;
-    let (engine, applied) = open_engine_read_only(&dir.join("state"), scratch.path())?;
+    let (engine, applied) = open_engine_read_only(&dir.join(STATE), scratch.path())?;
     let is_dropped = engine.get(DROPPED)?.is_some();
 
     let (mut problems, mut errors) = (Vec::new(), Vec::new());

@@ -35,6 +35,7 @@ pub(crate) mod disk_reads;
 mod format;
 mod integrity;
 pub(crate) mod json_file;
+pub(crate) mod layout;
 pub mod log;
 mod maintenance;
 pub(crate) mod media;
@@ -60,7 +61,8 @@ pub use position::Position;
 
 use self::canary::Canary;
 use self::deleted::DeletedFiles;
-use self::format::{FORMAT_FILE, Format, FormatFile, OLDEST_FORMAT, read_format, write_format};
+use self::format::{Format, FormatFile, OLDEST_FORMAT, read_format, write_format};
+use self::layout::{FORMAT, LOCK, LOG, QUARANTINE_PREFIX, RING, STATE};
 use self::log::{Log, LogOptions};
 use self::maintenance::Maintenance;
 use self::ring::{RingMember, RingSpace, RingStore, RingStoreFailure};
@@ -72,9 +74,6 @@ pub(crate) const DISK_RESERVE_BYTES: u64 = 64 << 20;
 
 /// The most reads that can wait for a repair, which is more than there are threads for reads.
 const REPAIR_QUEUE_CAPACITY: usize = 64;
-
-/// The name of the subdirectory that holds the ring keyspace.
-const RING: &str = "ring";
 
 /// Everything in a data directory except the node's identity. The directory stays locked until this is dropped.
 pub struct Storage {
@@ -237,12 +236,12 @@ impl Storage {
         let cluster_id = file.cluster_id;
         // A killed process may have left directory entries that are not durable yet. Fsync the directories, because the
         // node is about to rely on the new files and to delete the old files that they replaced.
-        for names in [dir.to_owned(), dir.join("log"), dir.join("state")].into_iter().filter(|names| names.is_dir()) {
+        for names in [dir.to_owned(), dir.join(LOG), dir.join(STATE)].into_iter().filter(|names| names.is_dir()) {
             log::sync_dir(&names).map_err(|error| OpenError::io("fsync", &names, error))?;
         }
         // A cluster member must never start with a fresh log, even if its state is up to date: the log holds its vote
         // and the entries that it has acknowledged.
-        let control = dir.join("log").join("control");
+        let control = dir.join(LOG).join("control");
         if cluster_id.is_some() && !path_exists(&control)? {
             return Err(OpenError::corrupt(&control, 0, "the file is missing, but the data is part of a cluster"));
         }
@@ -252,7 +251,7 @@ impl Storage {
         let log = salvage::open_log(dir, KeyspaceKind::Kv, |path| Log::open(path, &log_options))?;
         let format = Arc::new(Format { dir: dir.to_owned(), file: Mutex::new(file) });
         format.upgrade_to_version(ClusterVersion::OLDEST)?;
-        let mut state = State::open(&dir.join("state"), options.cache_bytes)?;
+        let mut state = State::open(&dir.join(STATE), options.cache_bytes)?;
         state.format = Some(format.clone());
         check_state_covers_purged_entries(dir, log.bounds().purged, state.applied())?;
         let state = Arc::new(state);
@@ -365,7 +364,7 @@ impl Storage {
     /// When the directory cannot be renamed.
     pub(crate) fn quarantine_ring(&self) -> Result<PathBuf, StateError> {
         self.ring_space.forget_store();
-        let quarantined = self.dir.join(format!("set-aside-{RING}-{}", muster_cluster::world::uuid()));
+        let quarantined = self.dir.join(format!("{QUARANTINE_PREFIX}{RING}-{}", muster_cluster::world::uuid()));
         std::fs::rename(self.dir.join(RING), &quarantined).map_err(StateError::io)?;
         Ok(quarantined)
     }
@@ -510,13 +509,9 @@ fn read_or_create_format(dir: &Path) -> Result<FormatFile, OpenError> {
         }
         return Ok(file);
     }
-    for part in ["log", "state"] {
+    for part in [LOG, STATE] {
         if path_exists(&dir.join(part))? {
-            return Err(OpenError::corrupt(
-                &dir.join(FORMAT_FILE),
-                0,
-                &format!("the file is missing, but {part}/ exists"),
-            ));
+            return Err(OpenError::corrupt(&dir.join(FORMAT), 0, &format!("the file is missing, but {part}/ exists")));
         }
     }
     write_format(dir, OLDEST_FORMAT, None)?;
@@ -552,7 +547,7 @@ fn create_and_lock(dir: &Path, lock: fn(&Path) -> std::io::Result<LockedDir>) ->
 
 /// Locks a directory until the file is dropped.
 pub(crate) fn lock_dir(dir: &Path) -> Result<File, OpenError> {
-    let path = dir.join("lock");
+    let path = dir.join(LOCK);
     let file = File::options().create(true).truncate(false).read(true).write(true).open(&path);
     let file = file.map_err(|error| OpenError::io("open", &path, error))?;
     match file.try_lock() {
@@ -580,5 +575,5 @@ fn check_state_covers_purged_entries(
     }
     let number = |index: Option<u64>| index.map_or_else(|| "nothing".to_owned(), |index| format!("entry {index}"));
     let what = format!("the state has applied up to {}, but the log begins after {}", number(applied), number(purged));
-    Err(OpenError::corrupt(&dir.join("state"), 0, &what))
+    Err(OpenError::corrupt(&dir.join(STATE), 0, &what))
 }

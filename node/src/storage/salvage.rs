@@ -17,8 +17,9 @@ use bytes::Bytes;
 use muster_api::users::KeyspaceKind;
 
 use super::integrity::verify_state_offline;
+use super::layout::{LOG, RING, STATE};
 use super::log::{Callback, Log, LogError, LogOptions, LogRepair, Record, Survey, create_dir_durably, sync_dir};
-use super::{OpenError, Position, RING, StorageOptions, media, path_exists};
+use super::{OpenError, Position, StorageOptions, media, path_exists};
 
 /// Opens the log of the keyspace in `dir` with `open`. First purges its corrupt entries, if that loses nothing. Blocks.
 pub(super) fn open_log(
@@ -26,7 +27,7 @@ pub(super) fn open_log(
     keyspace: KeyspaceKind,
     open: impl Fn(&Path) -> Result<Log, OpenError>,
 ) -> Result<Log, OpenError> {
-    let path = dir.join("log");
+    let path = dir.join(LOG);
     let problem = match open(&path) {
         Err(OpenError::Corrupt(problem)) => problem,
         opened => return opened,
@@ -42,7 +43,7 @@ pub(super) fn open_log(
         }
     };
     // A killed process may not have fsynced the names of its newest tables.
-    sync_dirs_below(&dir.join("state")).map_err(|error| OpenError::io("fsync", dir, error))?;
+    sync_dirs_below(&dir.join(STATE)).map_err(|error| OpenError::io("fsync", dir, error))?;
     salvage.survey.repair(&path, purge)?;
     let removed = match purge {
         Some(last) => format!("purged the entries up to {}, which its state contains", last.index),
@@ -78,7 +79,7 @@ impl Salvage {
             if !path_exists(&dir.join("state/current"))? {
                 continue;
             }
-            match Log::verify_offline(&dir.join("log")) {
+            match Log::verify_offline(&dir.join(LOG)) {
                 Ok(_) => {}
                 Err(error) if matches!(error, OpenError::Corrupt(_)) || !path_exists(&dir.join("log/control"))? => {
                     found.push(Self::read(&dir, keyspace)?);
@@ -96,7 +97,7 @@ impl Salvage {
         if let Some(error) = state.errors.into_iter().find(|error| !error.is_corruption()) {
             return Err(error.into());
         }
-        let survey = Survey::read(&dir.join("log"))?;
+        let survey = Survey::read(&dir.join(LOG))?;
         Ok(Self {
             keyspace,
             applied: state.applied,
@@ -146,7 +147,7 @@ impl Salvage {
         corrupt: &[Self],
         originals: &Path,
     ) -> io::Result<()> {
-        let logs = Vec::from_iter(corrupt.iter().map(|it| data_dir.join(subdirectory(it.keyspace)).join("log")));
+        let logs = Vec::from_iter(corrupt.iter().map(|it| data_dir.join(subdirectory(it.keyspace)).join(LOG)));
         let mut pending = Vec::from_iter(names.iter().map(|name| (data_dir.join(name), originals.join(name))));
         create_dir_durably(originals)?;
         while let Some((from, to)) = pending.pop() {
@@ -176,7 +177,7 @@ impl Salvage {
         options: &StorageOptions,
     ) -> Result<(), OpenError> {
         let [dir, originals] = [data_dir, originals].map(|dir| dir.join(subdirectory(keyspace)));
-        let (path, original, new) = (dir.join("log"), originals.join("log"), originals.join("log.new"));
+        let (path, original, new) = (dir.join(LOG), originals.join(LOG), originals.join("log.new"));
         let failed = |error| OpenError::io("replace", &path, error);
         let rename = |from, to| fs::rename(from, to).and_then(|()| sync_dir(&originals)).and_then(|()| sync_dir(&dir));
         if !path_exists(&original)? {

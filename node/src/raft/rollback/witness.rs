@@ -21,9 +21,9 @@ use muster_cluster::world::spawn_blocking;
 use parking_lot::Mutex;
 use uuid::Uuid;
 
-use crate::datadir::WITNESS;
 use crate::raft::wire::DurableState;
 use crate::storage::OpenError;
+use crate::storage::layout::WITNESS;
 
 const MAGIC: &[u8; 8] = b"MUSTRWIT";
 const VERSION: u16 = 1;

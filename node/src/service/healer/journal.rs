@@ -11,8 +11,8 @@ use muster_cluster::world;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use crate::datadir::JOURNAL;
 use crate::storage::json_file;
+use crate::storage::layout::JOURNAL;
 use crate::storage::scrub::ScrubCursor;
 
 /// The number of repairs to keep. The node's log has all of them.

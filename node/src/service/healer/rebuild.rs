@@ -20,7 +20,6 @@ use super::journal::Journal;
 use super::permission::{Applicant, Observations, decide_rebuild};
 use super::wire::{HealerCall, HealerResponse};
 use super::{CALL_TIMEOUT, Healer};
-use crate::datadir::INCARNATION;
 use crate::datadir::quarantine;
 use crate::flags::Flags;
 use crate::model::rebuild::{self, RebuildPermit};
@@ -28,6 +27,7 @@ use crate::model::{Author, ClusterOperation, ClusterVersion, settings};
 use crate::raft::Disqualification;
 use crate::raft::health::ClusterHealth;
 use crate::storage::CorruptFile;
+use crate::storage::layout::INCARNATION;
 
 /// The timeout for the leader's decision, for which the leader probes all members.
 pub(crate) const DECISION_TIMEOUT: Duration = Duration::from_secs(10);

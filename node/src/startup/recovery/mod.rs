@@ -33,10 +33,11 @@ use plan::Plan;
 use uuid::Uuid;
 
 use crate::datadir::identity::{Identity, IdentityError};
+use crate::datadir::remove_path_if_exists;
 use crate::datadir::state::{Action, Command, DirError, Refusal};
-use crate::datadir::{RECOVERY_MARKER, WITNESS, remove_path_if_exists};
 use crate::flags::Recover;
 use crate::raft::offline::{self, DiskContents};
+use crate::storage::layout::{LOG, RECOVERY_MARKER, WITNESS};
 use crate::storage::{OpenError, Storage, StorageOptions};
 
 /// The timeout for connecting to another member. A running machine accepts immediately.
@@ -131,7 +132,7 @@ pub fn run_recover_command(dir: &Path, recover: &Recover) -> Result<String, Reco
     if let Some(text) = salvage::run_if_needed(&locked, recover)? {
         return Ok(text);
     }
-    let written = time_since_last_write(&dir.join("log"));
+    let written = time_since_last_write(&dir.join(LOG));
     let storage = open_storage(&locked)?;
     let survivor = inspect_survivor(dir, &storage, written)?;
     let Some(given) = recover.confirm else {
@@ -270,7 +271,7 @@ impl Survivor {
 /// Executes the plan. Every step is idempotent, so this can be repeated after a crash. The cluster id is changed last.
 fn execute_recovery_plan(dir: &Path, storage: &Storage, plan: &Plan) -> Result<(), RecoveryError> {
     if storage.cluster_id() != Some(plan.to) {
-        offline::force_single_voter(storage, &plan.to_recovery_entries()).map_err(io_error(&dir.join("log")))?;
+        offline::force_single_voter(storage, &plan.to_recovery_entries()).map_err(io_error(&dir.join(LOG)))?;
         Identity::open(dir, true)?.reset_for_recovery(plan.node)?;
         // Delete the `witness` file, in which this node recorded the state of the old cluster's nodes in order to
         // detect rolled-back disks.

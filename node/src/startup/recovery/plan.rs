@@ -9,9 +9,9 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::salvage::SalvagePlan;
-use crate::datadir::RECOVERY_MARKER;
 use crate::model::settings;
 use crate::raft::offline::{RecoveryEntries, SKIPPED_REVISIONS};
+use crate::storage::layout::RECOVERY_MARKER;
 use crate::storage::{Position, json_file};
 
 /// The format version of a plan without a salvage.

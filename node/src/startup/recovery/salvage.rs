@@ -19,11 +19,11 @@ use uuid::Uuid;
 
 use super::plan::{self, Plan};
 use super::{RecoveryError, find_reachable_addresses, io_error, report, resume_recovery, storage_options};
-use crate::datadir;
 use crate::datadir::identity::Identity;
 use crate::flags::Recover;
 use crate::raft::offline;
 use crate::storage;
+use crate::storage::layout::{QUARANTINE_PREFIX, data_entries};
 use crate::storage::salvage::{GapPolicy, Salvage};
 
 /// The part of a [`Plan`] that says which logs to replace.
@@ -102,7 +102,7 @@ pub(super) fn begin(
     let salvage = Some(SalvagePlan { keyspaces, keep_later_entries });
     let plan = Plan { version: plan::SALVAGE_VERSION, from, to: world::uuid(), salvage, ..Plan::default() };
     let originals = originals_dir(dir, plan.to);
-    if let Err(cause) = Salvage::copy_originals(dir, &datadir::data_entries(), corrupt, &originals) {
+    if let Err(cause) = Salvage::copy_originals(dir, &data_entries(), corrupt, &originals) {
         let _: Result<_, _> = fs::remove_dir_all(&originals);
         return Err(RecoveryError::Io { path: originals, cause });
     }
@@ -110,7 +110,7 @@ pub(super) fn begin(
 }
 
 fn originals_dir(dir: &Path, new_cluster: Uuid) -> PathBuf {
-    dir.join(format!("set-aside-{new_cluster}-original"))
+    dir.join(format!("{QUARANTINE_PREFIX}{new_cluster}-original"))
 }
 
 fn describe_losses(salvage: &Salvage, keep_later_entries: bool) -> String {

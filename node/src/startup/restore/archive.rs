@@ -17,10 +17,11 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::{BackupSummary, Source};
 use crate::archive::{ArchiveError, Bucket, Catalog, Replay, ReplayOptions, Target, TimelineContents};
-use crate::datadir::{REPLAY, remove_path_if_exists};
+use crate::datadir::remove_path_if_exists;
 use crate::flags::{ArchiveLocation, Flags};
 use crate::model::backup::Item;
 use crate::service::backup::BackupHeader;
+use crate::storage::layout::REPLAY;
 
 /// The point of an archive that a restore has chosen.
 pub(super) struct ArchivePlan {

@@ -33,9 +33,9 @@ use self::archive::{ArchivePlan, ArchiveSource, OnCorruption};
 use self::bolt::Bolt;
 use crate::archive::ArchiveError;
 use crate::datadir::identity::Identity;
+use crate::datadir::remove_path_if_exists;
 use crate::datadir::restored::RestoredData;
 use crate::datadir::state::{Command, DirError, DirState};
-use crate::datadir::{LOADING, REPLAY, remove_path_if_exists};
 use crate::flags::{ArchiveLocation, Flags, Restore};
 use crate::members::peer_keys::PeerKeys;
 use crate::model::auth::users;
@@ -43,6 +43,7 @@ use crate::model::backup::{Item, RestoreId};
 use crate::model::settings;
 use crate::raft::offline::{self, RecoveryEntries, SKIPPED_REVISIONS};
 use crate::service::backup::{self, BackupHeader};
+use crate::storage::layout::{LOADING, REPLAY};
 use crate::storage::state::StateError;
 use crate::storage::{Position, Storage, StorageOptions};
 
