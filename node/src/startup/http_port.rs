@@ -67,7 +67,7 @@ impl HttpPort {
 
     async fn replace_server(&mut self, next: Option<Server>) {
         match std::mem::replace(&mut self.server, next) {
-            Some(Server::Standby(standby)) => standby.stop().await,
+            Some(Server::Standby(standby)) => standby.stop(&self.runtime).await,
             Some(Server::Node(node)) => node.stop().await,
             None => {}
         }

@@ -46,9 +46,10 @@ const LIMITS: Limits = Limits {
     shutdown_seconds: 2,
 };
 
-/// How long a starting node waits for its standby server to stop. That server stops accepting connections at once, but
-/// takes a second to close those that are open.
-const HANDOVER_TIMEOUT: Duration = Duration::from_millis(100);
+/// How long a standby server may take to stop accepting connections. actix does not report when it has done so.
+const STANDBY_PAUSE_TIME: Duration = Duration::from_millis(20);
+/// How long a standby server then waits for the requests on the connections that it has already accepted.
+const STANDBY_DRAIN_TIME: Duration = Duration::from_secs(1);
 
 /// A socket that is bound but not served yet, so that its address can already be announced.
 #[derive(Debug)]
@@ -175,9 +176,14 @@ impl StandbyServer {
         self.reason.send_replace(reason);
     }
 
-    /// Stops accepting connections. Requests in flight still get their response.
-    pub(crate) async fn stop(self) {
-        let _: Result<_, _> = tokio::time::timeout(HANDOVER_TIMEOUT, self.handle.stop(true)).await;
+    /// Stops accepting connections. Those that are open still get a response, on `runtime`.
+    pub(crate) async fn stop(self, runtime: &Handle) {
+        self.handle.pause().await;
+        runtime.spawn(async move {
+            tokio::time::sleep(STANDBY_DRAIN_TIME).await;
+            self.handle.stop(true).await;
+        });
+        tokio::time::sleep(STANDBY_PAUSE_TIME).await;
     }
 }
 
