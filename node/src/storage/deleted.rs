@@ -61,6 +61,7 @@ impl Storage {
         let mut lost = Vec::new();
         for keyspace in KEYSPACES {
             let path = self.with_keyspace(keyspace, |log, engine| {
+                log.verify_truncated_segments();
                 Ok(log
                     .find_deleted_file()
                     .or_else(|| engine.find_deleted_tree_file())

@@ -75,6 +75,23 @@ impl FilePin {
         was_seen && is_missing(path)
     }
 
+    /// Like [`Self::is_deleted`], for a file that only its owner may replace. Another file under its name, such as a copy
+    /// made by rsync, lacks whatever is written to the open file afterwards.
+    pub(super) fn is_deleted_or_replaced(&self, path: &Path) -> bool {
+        match self.pinned_file() {
+            Some(file) => matches!(leads_to_file(path, &file), Ok(false)),
+            None => self.is_deleted(path),
+        }
+    }
+
+    /// Like [`Self::restore`], but first renames any file that has taken the name.
+    pub(super) fn restore_over_replacement(&self, path: &Path) -> io::Result<()> {
+        if self.pinned_file().is_some() && path.try_exists()? {
+            rename_to_new_name(path, &path.with_extension(format!("replaced-{}", muster_cluster::world::uuid())))?;
+        }
+        self.restore(path)
+    }
+
     /// Durably copies a deleted file back to `path`. Nothing may be written to the deleted file any more.
     pub(super) fn restore(&self, path: &Path) -> io::Result<()> {
         let mut deleted = FileCursor::new(self.pinned_file().ok_or(ErrorKind::NotFound)?);

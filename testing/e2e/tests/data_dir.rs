@@ -290,3 +290,27 @@ async fn a_follower_acknowledges_nothing_until_its_log_is_back() {
     fs::rename(cluster.directory("moved"), follower.dir().join("log")).unwrap();
     eventually("writes resume", SOON, put).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
+async fn no_write_is_lost_to_a_replaced_value_file_or_an_emptied_log() {
+    let mut cluster = Cluster::start_without_registry().await;
+    let dir = cluster.nodes[0].dir().to_owned();
+    cluster.http.put(cluster.nodes[0].url("/kv/first"), vec![1; 100_000]).ok().await;
+    for file in ["state/1/values", "state/1/history"].iter().flat_map(|name| files(&dir.join(name))) {
+        fs::copy(&file, dir.join("copy")).unwrap();
+        fs::rename(dir.join("copy"), file).unwrap();
+    }
+    for (key, size) in KEYS {
+        cluster.http.put(cluster.nodes[0].url(key), vec![7; size]).query("timeout", "20s").ok().await;
+    }
+    let is_replaced = |file: &PathBuf| file.to_str().unwrap().contains(".replaced-");
+    eventually("the copy is renamed", SOON, async || files(&dir.join("state/1/values")).into_iter().find(is_replaced))
+        .await;
+
+    fs::write(dir.join("log/0000000001.seg"), "").unwrap();
+    wait_for_log(&cluster.nodes[0].process, "repaired log").await;
+    cluster.nodes[0].kill();
+    cluster.start_all().await;
+    assert_has_all_keys(&cluster).await;
+}

@@ -47,6 +47,23 @@ impl Log {
         deleted.map(|(_, file)| file.path.clone())
     }
 
+    /// Verifies the segments that have become shorter, which marks the entries that they have lost. Blocks.
+    pub(in crate::storage) fn verify_truncated_segments(&self) {
+        let segments: Vec<_> = self
+            .shared
+            .state
+            .lock()
+            .index
+            .segments()
+            .map(|it| (it.tag.reuse_count, it.size, it.file.clone()))
+            .collect();
+        for (id, size, file) in segments {
+            if !file.is_corrupt.load(Ordering::Relaxed) && file.length().is_ok_and(|length| length < size) {
+                let _: Result<_, _> = self.verify_segment(id);
+            }
+        }
+    }
+
     /// Returns the reuse counts of the segments in use.
     pub(in crate::storage) fn segment_ids(&self) -> Vec<u64> {
         self.shared.state.lock().index.segments().map(|segment| segment.tag.reuse_count).collect()

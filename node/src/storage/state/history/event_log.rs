@@ -225,8 +225,8 @@ impl EventLog {
         self.run_io_unless_poisoned(|| {
             if unsynced.last().is_none_or(|(address, _)| *address != segment.start.address) {
                 recreate_subdir(&self.dir)?;
-                if segment.pin.is_deleted(&segment.path) {
-                    segment.pin.restore(&segment.path)?;
+                if segment.pin.is_deleted_or_replaced(&segment.path) {
+                    segment.pin.restore_over_replacement(&segment.path)?;
                 }
                 let file = File::options().write(true).create_new(segment.start == *start).open(&segment.path)?;
                 segment.pin.pin(&segment.path);
@@ -268,13 +268,13 @@ impl EventLog {
     /// # Errors
     /// Returns the path of the first segment that cannot be restored.
     pub(in crate::storage) fn restore_deleted_files(&self, restored: &mut Vec<PathBuf>) -> Result<(), PathBuf> {
-        for segment in self.view().segments.iter().filter(|segment| segment.pin.is_deleted(&segment.path)) {
+        for segment in self.view().segments.iter().filter(|segment| segment.pin.is_deleted_or_replaced(&segment.path)) {
             let mut unsynced = self.writer.lock();
             // The writer may have restored the segment meanwhile.
-            if segment.pin.is_deleted(&segment.path) {
+            if segment.pin.is_deleted_or_replaced(&segment.path) {
                 // Make the writer reopen the segment, because its handle belongs to the deleted file.
                 unsynced.retain(|(address, _)| *address != segment.start.address);
-                segment.pin.restore(&segment.path).map_err(|_| segment.path.clone())?;
+                segment.pin.restore_over_replacement(&segment.path).map_err(|_| segment.path.clone())?;
             }
             restored.push(segment.path.clone());
         }

@@ -120,7 +120,7 @@ impl ValueFile {
     pub(super) fn has_intact_layout(&self) -> Result<bool, OpenError> {
         // Take the end first, because the file may grow.
         let end = self.end();
-        if !path_exists(&self.path)? {
+        if !path_exists(&self.path)? || self.pin.is_deleted_or_replaced(&self.path) {
             return Ok(false);
         }
         match Self::open(self.path.clone()) {
@@ -135,8 +135,8 @@ impl ValueFile {
     ///
     /// No value may be appended to the file any more, and the caller must fsync the directory.
     pub(super) fn restore_layout(&self) -> io::Result<()> {
-        if self.pin.is_deleted(&self.path) {
-            return self.pin.restore(&self.path);
+        if self.pin.is_deleted_or_replaced(&self.path) {
+            return self.pin.restore_over_replacement(&self.path);
         }
         let file = File::options().write(true).create(true).truncate(false).open(&self.path)?;
         let index = self.extents.as_deref().map(encode_extent_index).unwrap_or_default();

@@ -206,7 +206,7 @@ impl ValueLog {
     /// # Errors
     /// Returns the path of the first file that cannot be restored.
     pub(in crate::storage) fn restore_deleted_files(&self, restored: &mut Vec<PathBuf>) -> Result<(), PathBuf> {
-        for file in self.view().files.values().filter(|file| file.pin.is_deleted(&file.path)) {
+        for file in self.view().files.values().filter(|file| file.pin.is_deleted_or_replaced(&file.path)) {
             let _alone = self.restoring.lock();
             self.restore_layout(file).map_err(|_| file.path.clone())?;
             restored.push(file.path.clone());
@@ -220,7 +220,9 @@ impl ValueLog {
             return Ok(());
         }
         self.stop_appending_to(file);
-        media::replace_with_copy(&file.path).map_err(|error| OpenError::io("replace", &file.path, error))
+        let replaced = media::replace_with_copy(&file.path);
+        file.pin.pin(&file.path);
+        replaced.map_err(|error| OpenError::io("replace", &file.path, error))
     }
 
     fn stop_appending_to(&self, file: &ValueFile) {
