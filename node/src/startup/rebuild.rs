@@ -20,10 +20,10 @@ use crate::datadir::identity::Identity;
 use crate::flags::Flags;
 use crate::members::peer_keys::PeerKeys;
 use crate::peers::{Peers, ReportedCluster};
-use crate::service::healer::rebuild::{DECISION_TIMEOUT, RebuildCause, RebuildRefusal, RebuildRequest};
+use crate::service::healer::rebuild::{DECISION_TIMEOUT, RebuildCause, RebuildRefusal, RebuildRequest, RingFiles};
 use crate::service::healer::wire::{HEALER_STREAM, HealerCall, HealerResponse};
 use crate::service::readiness::WaitKind;
-use crate::storage;
+use crate::storage::{self, salvage};
 
 /// The pause after a refusal.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
@@ -36,15 +36,17 @@ pub(super) struct Applicant<'a> {
     cluster_id: Option<Uuid>,
     registries: Vec<Registry>,
     cause: &'a RebuildCause,
+    last_index: Option<u64>,
 }
 
 impl<'a> Applicant<'a> {
-    /// Returns `None` if no other node can have the data.
+    /// Returns `None` if no other node can have the data. Otherwise checks the ring's files, which the failed start may
+    /// not have reached, and updates `cause`. Blocks.
     pub(super) fn new(
         flags: &'a Flags,
         peer_keys: Option<&'a PeerKeys>,
         credentials: &Credentials,
-        cause: &'a RebuildCause,
+        cause: &'a mut RebuildCause,
     ) -> Result<Option<Self>, StartError> {
         let identity = Identity::read(&flags.data_dir).ok().map(|(identity, _)| identity);
         let cluster_id = storage::read_cluster_id(&flags.data_dir).ok().flatten();
@@ -52,9 +54,16 @@ impl<'a> Applicant<'a> {
             Some(identity) => identity.knows_other_voters() && !identity.has_left_cluster(),
             None => cluster_id.is_some() && !(flags.join.is_empty() && flags.registry_address.is_empty()),
         };
+        if !may_have_peers {
+            return Ok(None);
+        }
+        if identity.as_ref().is_some_and(Identity::has_ring_data) && salvage::is_ring_lost(&flags.data_dir) {
+            cause.ring = RingFiles::Lost;
+        }
+        let last_index = salvage::last_log_index(&flags.data_dir);
         let registries = flags.registry_address.iter().map(|url| Registry::with_credentials(url, credentials));
         let registries = registries.collect::<Result<_, _>>().map_err(StartError::Registry)?;
-        Ok(may_have_peers.then_some(Self { flags, peer_keys, identity, cluster_id, registries, cause }))
+        Ok(Some(Self { flags, peer_keys, identity, cluster_id, registries, cause, last_index }))
     }
 
     /// Asks until the leader permits the rebuild. Returns false if waiting is pointless.
@@ -122,7 +131,8 @@ impl<'a> Applicant<'a> {
         }
         let id = self.identity.as_ref().map(Identity::id);
         let free_bytes = storage::log::free_bytes(&self.flags.data_dir).unwrap_or(0);
-        let request = RebuildRequest::new(self.flags, id, self.cluster_id.is_some(), self.cause, free_bytes);
+        let request =
+            RebuildRequest::new(self.flags, id, self.cluster_id.is_some(), self.cause, free_bytes, self.last_index);
         match peers.call_address(address, cluster_id, HEALER_STREAM, HealerCall::Rebuild(request)).await? {
             HealerResponse::Rebuild(decision) => Some(decision),
             _ => None,

@@ -302,12 +302,13 @@ impl<P: ClientPort> Supervisor<P> {
     }
 
     /// Waits until the leader permits a rebuild. Fails with `error` if no leader ever can.
-    async fn wait_for_rebuild(&mut self, cause: RebuildCause, error: StartError) -> Result<StopReason, StartError> {
+    async fn wait_for_rebuild(&mut self, mut cause: RebuildCause, error: StartError) -> Result<StopReason, StartError> {
         let credentials = self.registry_credentials();
-        let applicant = Applicant::new(&self.flags, self.peer_keys.as_ref(), &credentials, &cause)?;
+        let reason = cause.reason.clone();
+        let applicant = Applicant::new(&self.flags, self.peer_keys.as_ref(), &credentials, &mut cause)?;
         let Some(applicant) = applicant else { return Err(error) };
         self.refuse_security_downgrade()?;
-        error!(event = "corruption", error = cause.reason; "this node cannot run, and asks to be rebuilt: {}", cause.reason);
+        error!(event = "corruption", error = reason; "this node cannot run, and asks to be rebuilt: {reason}");
         match self.stop_requests.unless_stopped(applicant.wait_for_permission(&mut self.port)).await.transpose()? {
             Some(true) => Ok(StopReason::Rebuild(cause)),
             Some(false) => Err(error),

@@ -19,6 +19,7 @@ use muster_api::users::KeyspaceKind;
 use super::integrity::verify_state_offline;
 use super::layout::{LOG, RING, STATE};
 use super::log::{Callback, Log, LogError, LogOptions, LogRepair, Record, Survey, create_dir_durably, sync_dir};
+use super::pin::is_missing;
 use super::{OpenError, Position, StorageOptions, media, path_exists};
 
 /// Opens the log of the keyspace in `dir` with `open`. First purges its corrupt entries, if that loses nothing. Blocks.
@@ -51,6 +52,26 @@ pub(super) fn open_log(
     };
     log::warn!(event = "repaired", path:% = path.display(); "this node repaired {}: {removed}", path.display());
     open(&path)
+}
+
+/// Returns whether the ring of a stopped node that has used it is proven too corrupt to open. Blocks.
+pub(crate) fn is_ring_lost(data_dir: &Path) -> bool {
+    let dir = data_dir.join(RING);
+    if ["member.json", "log/control"].iter().any(|name| is_missing(&dir.join(name))) {
+        return true;
+    }
+    match Salvage::read(&dir, KeyspaceKind::Ring) {
+        Ok(salvage) => {
+            matches!(Log::verify_offline(&dir.join(LOG)), Err(OpenError::Corrupt(_)))
+                && salvage.plan_repair() == LogRepair::Impossible
+        }
+        Err(error) => matches!(error, OpenError::Corrupt(_)),
+    }
+}
+
+/// Returns the highest index that the `/kv` log of a stopped node is known to have reached, if any of it is left. Blocks.
+pub(crate) fn last_log_index(data_dir: &Path) -> Option<u64> {
+    Survey::read(&data_dir.join(LOG)).ok()?.last_known_index()
 }
 
 /// What is intact in one keyspace of a stopped node.

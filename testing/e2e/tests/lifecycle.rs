@@ -127,3 +127,18 @@ async fn require_data_refuses_an_empty_directory_and_creates_nothing() {
     cluster.nodes[0].process.set_env("MUSTER_REQUIRE_DATA", "true");
     cluster.start_all().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
+async fn a_node_that_has_lost_both_logs_needs_only_one_rebuild() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.client().ring().put("k", "").await.unwrap();
+    let wait = ["-r", &cluster.registry.url(), "--timeout", "50s", "wait", "safe-to-stop"];
+    muster(&wait).await.exits(0);
+    cluster.nodes[0].kill();
+    corrupt_first_node(&cluster);
+    fs::write(cluster.nodes[0].dir().join("ring/log/control"), "").unwrap();
+    cluster.nodes[0].start().await;
+    assert!(cluster.nodes[0].process.has_logged("-corrupt-with-ring"));
+    muster(&wait).await.exits(0);
+}

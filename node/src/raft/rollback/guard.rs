@@ -188,9 +188,10 @@ impl RollbackGuard {
         }
     }
 
-    /// Returns the highest incarnation that node `id` has reported as fsynced, or 0.
-    pub(crate) fn witnessed_incarnation(&self, id: Uuid) -> u64 {
-        self.witness.reported_state(id).incarnation
+    /// Returns the highest incarnation and log index that node `id` has reported as fsynced, or zeros.
+    pub(crate) fn witnessed_progress(&self, id: Uuid) -> (u64, u64) {
+        let DurableState { incarnation, index, .. } = self.witness.reported_state(id);
+        (incarnation, index)
     }
 
     /// Writes the witness file before the node stops.

@@ -117,8 +117,10 @@ pub(crate) struct RebuildRequest {
 struct RequestDetails {
     reason: String,
     is_outdated: bool,
-    /// The gossip incarnation on the node's disk, if it can be read.
+    /// The gossip incarnation on the node's disk, if it can be read. It is 0 if the file is missing.
     incarnation: Option<u64>,
+    /// The end of the log of a node that cannot start, if any of the log can be read.
+    last_index: Option<u64>,
 }
 
 impl RebuildRequest {
@@ -129,23 +131,27 @@ impl RebuildRequest {
         knows_cluster: bool,
         cause: &RebuildCause,
         free_bytes: u64,
+        last_index: Option<u64>,
     ) -> Self {
         let stamp = TimestampFile::new(flags.data_dir.join(INCARNATION)).load();
         let details = RequestDetails {
             reason: cause.reason.clone(),
             is_outdated: cause.is_rollback(),
-            incarnation: stamp.ok().map(|stamp| stamp.to_bits()).filter(|incarnation| *incarnation > 0),
+            incarnation: stamp.ok().map(|stamp| stamp.to_bits()),
+            last_index,
         };
         let is_ring_lost = cause.ring == RingFiles::Lost;
         Self { id, name: flags.name.clone(), knows_cluster, is_ring_lost, free_bytes, details }
     }
 
     /// Returns the state of the node's ring files. A node that cannot start does not know whether its disk was rolled
-    /// back, so its incarnation is compared with the incarnation that the leader has `witnessed`.
-    fn ring_files(&self, witnessed: u64) -> RingFiles {
+    /// back, so its disk is compared with the incarnation and the log index that the leader has witnessed.
+    fn ring_files(&self, (incarnation, index): (u64, u64)) -> RingFiles {
+        let is_behind = self.details.incarnation.is_some_and(|on_disk| on_disk < incarnation)
+            || self.details.last_index.is_some_and(|on_disk| on_disk < index);
         if self.is_ring_lost {
             RingFiles::Lost
-        } else if self.details.is_outdated || self.details.incarnation.is_some_and(|on_disk| on_disk < witnessed) {
+        } else if self.details.is_outdated || is_behind {
             RingFiles::Outdated
         } else {
             RingFiles::Intact
@@ -216,9 +222,11 @@ impl Healer {
 
     async fn ask_node_for_rebuild(&self, leader: Uuid, cause: &RebuildCause) -> Result<(), RebuildRefusal> {
         let free_bytes = self.storage.subscribe_disk_state().borrow().free_bytes;
-        let mut request = RebuildRequest::new(&self.context.flags, Some(self.view.me()), true, cause, free_bytes);
+        let mut request = RebuildRequest::new(&self.context.flags, Some(self.view.me()), true, cause, free_bytes, None);
         // A corrupt disk may also be an old copy, unless the rollback guard has confirmed it.
         request.details.is_outdated |= !self.view.may_vote();
+        // The guard has already checked the incarnation, whose file may have been deleted since.
+        request.details.incarnation = None;
         match self.call(leader, HealerCall::Rebuild(request), DECISION_TIMEOUT).await {
             // The node was removed after the copy of its disk was made, so it needs no permission.
             HealerResponse::Rebuild(Err(RebuildRefusal::NotAMember)) if cause.is_rollback() => Ok(()),
@@ -239,7 +247,7 @@ impl Healer {
         }
         let seen = self.observe_cluster().await;
         let id = self.identify_requester(&request, &seen.health).ok_or(RebuildRefusal::NotAMember)?;
-        let ring = request.ring_files(self.replication.guard.witnessed_incarnation(id));
+        let ring = request.ring_files(self.replication.guard.witnessed_progress(id));
         let applicant = Applicant { id, name: request.name, ring, free_bytes: request.free_bytes };
         let decision = match decide_rebuild(&applicant, &seen) {
             Ok(permit) => self.issue_permit(&applicant.name, permit, term, &mut compared_for).await,
@@ -367,12 +375,14 @@ mod tests {
     fn a_request_is_compatible_with_release_4_1_and_reveals_an_old_disk() {
         let old = (Some(Uuid::max()), "n1".to_owned(), true, false, 7_u64);
         let mut request: RebuildRequest = postcard::from_bytes(&postcard::to_stdvec(&old).unwrap()).unwrap();
-        assert_eq!(request.ring_files(5), RingFiles::Intact);
+        assert_eq!(request.ring_files((5, 9)), RingFiles::Intact);
 
         request.details.incarnation = Some(4);
         let bytes = postcard::to_stdvec(&request).unwrap();
         assert_eq!(postcard::from_bytes(&bytes), Ok(old));
-        let request: RebuildRequest = postcard::from_bytes(&bytes).unwrap();
-        assert_eq!([4, 5].map(|witnessed| request.ring_files(witnessed)), [RingFiles::Intact, RingFiles::Outdated]);
+        let mut request: RebuildRequest = postcard::from_bytes(&bytes).unwrap();
+        request.details.last_index = Some(8);
+        let verdicts = [(4, 8), (5, 8), (4, 9)].map(|witnessed| request.ring_files(witnessed));
+        assert_eq!(verdicts, [RingFiles::Intact, RingFiles::Outdated, RingFiles::Outdated]);
     }
 }

@@ -113,6 +113,14 @@ impl Survey {
         Ok(Record { position: entry.position, payload: parsed.payload.to_vec().into() })
     }
 
+    /// Returns the highest index that an intact entry or the control file names.
+    pub(in crate::storage) fn last_known_index(&self) -> Option<u64> {
+        let saved = self.control.as_ref().and_then(|it| it.watermarks.committed.max(it.watermarks.purged));
+        let found = self.entries.last().map(|entry| entry.position);
+        let last = self.next_index.and_then(|next| next.checked_sub(1));
+        saved.into_iter().chain(found).map(|position| position.index).chain(last).max()
+    }
+
     /// Returns the saved vote, unless it is lost.
     pub(in crate::storage) fn vote(&self) -> Option<Vec<u8>> {
         self.control.as_ref()?.vote.clone()
