@@ -197,7 +197,7 @@ impl DirState {
             Err(error) => return Err(error.into()),
         };
         let has_format = file_size(dir, FORMAT)?.is_some();
-        let has_data = file_size(dir, LOG)?.or(file_size(dir, STATE)?).is_some();
+        let has_data = dir.join(LOG).join("control").exists() || dir.join(STATE).join("current").exists();
         Ok(match (cluster_id, identity) {
             (Some(_), None) => Self::Corrupt,
             (Some(_), Some(_)) if restore_marker.is_some() => Self::Installing,
@@ -206,7 +206,7 @@ impl DirState {
             (Some(_), Some(_)) => Self::Member,
             (None, _) if restore_marker.is_some() => Self::Staged,
             // Only the missing format file could tell whether the data belongs to a cluster.
-            (None, Some(_)) if has_data && !has_format => Self::Corrupt,
+            (None, _) if has_data && !has_format => Self::Corrupt,
             (None, Some(identity)) if identity.must_rejoin_cluster() => Self::Rejoining,
             (None, Some(_)) => Self::Unjoined,
             (None, None) if has_format => Self::Unjoined,

@@ -243,7 +243,8 @@ impl Storage {
         // and the entries that it has acknowledged.
         let control = dir.join(LOG).join("control");
         if cluster_id.is_some() && !path_exists(&control)? {
-            return Err(OpenError::corrupt(&control, 0, "the file is missing, but the data is part of a cluster"));
+            let missing = OpenError::corrupt(&control, 0, "the file is missing, but the data is part of a cluster");
+            return Err(salvage::with_salvage_advice(missing));
         }
 
         // Open the log and the state, and check that there is no gap between them.

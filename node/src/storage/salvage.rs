@@ -37,11 +37,7 @@ pub(super) fn open_log(
     let purge = match salvage.plan_repair() {
         LogRepair::KeepAllEntries => None,
         LogRepair::Purge(last) => Some(last),
-        LogRepair::Impossible => {
-            return Err(OpenError::Corrupt(format!(
-                "{problem}. If no other node has the data, `muster-node recover` shows what can be salvaged"
-            )));
-        }
+        LogRepair::Impossible => return Err(with_salvage_advice(problem)),
     };
     // A killed process may not have fsynced the names of its newest tables.
     sync_dirs_below(&dir.join(STATE)).map_err(|error| OpenError::io("fsync", dir, error))?;
@@ -52,6 +48,12 @@ pub(super) fn open_log(
     };
     log::warn!(event = "repaired", path:% = path.display(); "this node repaired {}: {removed}", path.display());
     open(&path)
+}
+
+pub(super) fn with_salvage_advice(problem: impl std::fmt::Display) -> OpenError {
+    OpenError::Corrupt(format!(
+        "{problem}. If no other node has the data, `muster-node recover` shows what can be salvaged"
+    ))
 }
 
 /// Returns whether the ring of a stopped node that has used it is proven too corrupt to open. Blocks.
