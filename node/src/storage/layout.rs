@@ -3,6 +3,8 @@
 //! [`ENTRIES`] lists every name that Muster uses at the top of the directory, apart from temporary files and quarantine
 //! directories. All other files belong to the operator, and are never moved or deleted.
 
+use std::path::Path;
+
 /// The start of the name of each quarantine directory.
 pub(crate) const QUARANTINE_PREFIX: &str = "set-aside-";
 
@@ -76,4 +78,10 @@ pub(crate) fn entry_names(role: Role) -> impl Iterator<Item = &'static str> {
 /// Returns the entries that a copy needs in order to serve as a data directory.
 pub(crate) fn data_entries() -> Vec<&'static str> {
     [Role::Replica, Role::Ring, Role::Record].into_iter().flat_map(entry_names).collect()
+}
+
+/// Whether `path` exists in one of Muster's own entries of the data directory `dir`.
+pub(crate) fn is_reserved_path(dir: &Path, path: &Path) -> bool {
+    let (Ok(dir), Ok(path)) = (dir.canonicalize(), path.canonicalize()) else { return false };
+    ENTRIES.iter().any(|(name, _)| path.starts_with(dir.join(name)))
 }

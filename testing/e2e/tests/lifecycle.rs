@@ -92,6 +92,9 @@ async fn rejoin_gives_up_the_only_copy_only_after_a_confirmation() {
     // A restore is one way out, and keeps the ring's old files.
     cluster.nodes[0].stop().await;
     run_in(dir, &["restore", &backup]).await.exits(0);
+    let inside = dir.join("restored/backup").display().to_string();
+    fs::copy(&backup, &inside).unwrap();
+    assert!(run_in(dir, &["restore", &inside]).await.exits(1).err.contains("the restore would delete it"));
     let kept = crate::healing::files(dir).into_iter().filter(|file| file.to_str().unwrap().contains("set-aside"));
     assert_eq!(kept.filter(|file| file.ends_with("ring/member.json")).count(), 1);
     cluster.start_all().await;

@@ -43,7 +43,7 @@ use crate::model::backup::{Item, RestoreId};
 use crate::model::settings;
 use crate::raft::offline::{self, RecoveryEntries, SKIPPED_REVISIONS};
 use crate::service::backup::{self, BackupHeader};
-use crate::storage::layout::{LOADING, REPLAY};
+use crate::storage::layout::{self, LOADING, REPLAY};
 use crate::storage::state::StateError;
 use crate::storage::{Position, Storage, StorageOptions};
 
@@ -184,6 +184,10 @@ fn restore_into_data_dir(
     let dir = locked.path();
     let flags = &Flags { data_dir: dir.to_owned(), ..flags.clone() };
     let failed = |source| RestoreError::DataDir { dir: dir.to_owned(), source };
+    if layout::is_reserved_path(dir, &how.file) {
+        let source = io::Error::other("the restore would delete it, so move it out of the data directory");
+        return Err(RestoreError::File { file: file.into(), source });
+    }
     RestoredData::begin_restore(dir).map_err(failed)?;
 
     let node = world::uuid();
