@@ -13,7 +13,7 @@ use crate::storage::StorageStatus;
 impl Admin {
     /// Adds the replication, health, keyspace, disk and gossip metrics to the `/metrics` page.
     pub(crate) async fn collect_metrics(&self, into: &mut MetricsPage) {
-        WaitKind::collect_metrics(self.waiting().map(|waiting| waiting.kind), into);
+        WaitKind::collect_metrics(self.wait_kind(), into);
         self.collect_replication_metrics(into);
         self.collect_health_metrics(into);
         self.healer.collect_metrics(into);

@@ -8,6 +8,7 @@ use muster_common::metrics::MetricsPage;
 use muster_common::paths::with_given_paths;
 
 use super::admin::Admin;
+use crate::raft::Disqualification;
 use crate::storage::{DiskSpace, StorageStatus};
 
 /// What a node waits for before it can serve. Anyone may read this in `/readyz`, so it says nothing about stored data.
@@ -26,7 +27,7 @@ pub enum WaitKind {
     Starting,
     /// The disk is too full to open the data.
     DiskSpace,
-    /// The node is too corrupt to run, and needs the leader's permission to rebuild itself.
+    /// The node is rolled back, diverged or too corrupt to run, and needs the leader's permission to rebuild itself.
     Rebuild,
     /// The node has left its cluster.
     Left,
@@ -36,7 +37,7 @@ pub enum WaitKind {
     Admission,
     /// The node is empty, but its archive may have data.
     Archive,
-    /// Another cluster or backup conflicts with the node's restored data.
+    /// Another cluster, backup or copy of the node conflicts with the node's data.
     Conflict,
 }
 
@@ -173,8 +174,17 @@ impl Admin {
         disqualification.or_else(|| Some(self.waiting()?.message))
     }
 
+    /// Returns the kind of [`Self::not_participating_reason`].
+    pub(super) fn wait_kind(&self) -> Option<WaitKind> {
+        match self.replication.guard.eligibility().borrow().disqualification {
+            Some(Disqualification::RolledBack(_) | Disqualification::Diverged(_)) => Some(WaitKind::Rebuild),
+            Some(Disqualification::Duplicate(_) | Disqualification::Replaced(_)) => Some(WaitKind::Conflict),
+            None => self.waiting().map(|waiting| waiting.kind),
+        }
+    }
+
     /// Returns what this node waits for before it has a usable cluster.
-    pub(super) fn waiting(&self) -> Option<Waiting> {
+    fn waiting(&self) -> Option<Waiting> {
         let waiting = self.join_wait_reason.borrow().clone()?;
         // A leader can admit this node at any time, which ends every wait except that for the node's own bootstrap.
         (self.view.cluster_id().is_none() || waiting.kind == WaitKind::Starting).then_some(waiting)
