@@ -62,7 +62,7 @@ async fn wait_until_doctor_says(cluster: &Cluster, text: &str) -> String {
         Vec::from_iter(output.split_whitespace()).join(" ").contains(text).then_some(output)
     });
     let output = output.await;
-    println!("{output}");
+    eprintln!("{output}");
     output
 }
 
