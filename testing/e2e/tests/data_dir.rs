@@ -297,6 +297,10 @@ async fn no_write_is_lost_to_a_replaced_value_file_or_an_emptied_log() {
     let mut cluster = Cluster::start_without_registry().await;
     let dir = cluster.nodes[0].dir().to_owned();
     cluster.http.put(cluster.nodes[0].url("/kv/first"), vec![1; 100_000]).ok().await;
+    // The stop creates the first file of the history, and the next write opens a value file again.
+    stop_all(&mut cluster).await;
+    cluster.start_all().await;
+    cluster.http.put(cluster.nodes[0].url("/kv/second"), vec![2; 100_000]).ok().await;
     for file in ["state/1/values", "state/1/history"].iter().flat_map(|name| files(&dir.join(name))) {
         fs::copy(&file, dir.join("copy")).unwrap();
         fs::rename(dir.join("copy"), file).unwrap();
