@@ -29,7 +29,7 @@ fn corrupt_first_node(cluster: &Cluster) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_waits_for_a_rebuild_says_so_and_stops_on_request() {
-    // The other node cannot lead alone, so nobody permits the rebuild.
+    // The other node cannot lead alone, so no leader permits the rebuild.
     let mut cluster = Cluster::start(2).await;
     cluster.nodes[0].stop().await;
     corrupt_first_node(&cluster);
