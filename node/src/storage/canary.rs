@@ -19,6 +19,7 @@ use std::time::Instant;
 use parking_lot::{Condvar, Mutex};
 
 use super::disk::DiskMonitor;
+#[cfg(not(simulated))]
 use super::layout::CANARY;
 
 /// The interval between canary writes. At 250 ms, the canary costs four single-sector fsyncs per second.
