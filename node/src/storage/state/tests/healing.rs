@@ -46,12 +46,12 @@ fn digest(state: &State) -> StateDigest {
 const FAULTS: [fn(&Path); 3] = [
     |path| flip(path, path.metadata().unwrap().len() as usize / 2),
     |path| fs::File::options().write(true).open(path).unwrap().set_len(10).unwrap(),
-    replace_with_empty_file,
+    empty_file,
 ];
 
-/// A file that is only deleted stays readable through its open handle.
-fn replace_with_empty_file(path: &Path) {
-    fs::remove_file(path).and_then(|()| fs::write(path, "")).unwrap();
+/// Truncates the file in place. A file that is deleted or replaced would stay readable through its open handle.
+fn empty_file(path: &Path) {
+    fs::write(path, "").unwrap();
 }
 
 #[test]
@@ -127,6 +127,16 @@ fn deleted_values_and_history_are_restored_with_the_writes_since_the_deletion() 
 }
 
 #[test]
+fn a_replaced_value_file_is_restored_without_a_peer() {
+    let (dir, state) = filled();
+    let file = first_file(&dir, "values");
+    let intact = fs::read(&file).unwrap();
+    fs::remove_file(&file).and_then(|()| fs::write(&file, "")).unwrap();
+    state.current_generation().engine().unwrap().value_log().restore_deleted_files(&mut Vec::new()).unwrap();
+    assert_eq!(fs::read(&file).unwrap(), intact);
+}
+
+#[test]
 fn foreign_files_outlast_their_generation_and_an_interrupted_start() {
     let dir = stored();
     fs::write(dir.path().join("1/tables/._muster-notes"), "").unwrap();
@@ -169,11 +179,11 @@ fn a_wrong_copy_is_rejected() {
 fn a_repair_of_the_newest_file_continues_after_a_crash() {
     let (_peer_dir, peer) = filled();
     let (dir, state) = filled();
-    replace_with_empty_file(files(&dir.path().join("1/values")).into_iter().max().unwrap().as_ref());
+    empty_file(files(&dir.path().join("1/values")).into_iter().max().unwrap().as_ref());
     scrub(&state);
     let values = corrupt_values(&state);
     repair_from(&state, &peer, &values[0]);
-    // This value must not go to the deleted file.
+    // This value must not take the place of a value that is still missing.
     fill(&state, 500..501);
     state.persist().unwrap();
 
@@ -192,7 +202,7 @@ fn a_replica_that_has_dropped_its_whole_history_keeps_working_and_matches_the_ot
     let (_peer_dir, peer) = filled();
     let (dir, state) = filled();
     state.persist().unwrap();
-    replace_with_empty_file(&first_file(&dir, "history"));
+    empty_file(&first_file(&dir, "history"));
     assert_eq!(scrub(&state).len(), 1);
     let first_kept = state.drop_history_through(u64::MAX).unwrap();
     assert!(marked_after_recheck(&state).is_empty() && scrub(&state).is_empty());
