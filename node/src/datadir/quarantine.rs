@@ -38,8 +38,8 @@ pub(crate) fn quarantine_corrupt_data(dir: &Path, includes_ring: bool) -> io::Re
 }
 
 /// Like [`quarantine_data_dir`], for data with committed writes that the cluster lacks.
-pub(crate) fn quarantine_diverged_data(dir: &Path) -> io::Result<()> {
-    start_quarantine(dir, DIVERGED)
+pub(crate) fn quarantine_diverged_data(dir: &Path, includes_ring: bool) -> io::Result<()> {
+    start_quarantine(dir, &format!("{}{DIVERGED}", if includes_ring { CORRUPT_WITH_RING } else { "" }))
 }
 
 fn start_quarantine(dir: &Path, suffix: &str) -> io::Result<()> {
@@ -66,7 +66,7 @@ pub fn finish_quarantine(dir: &Path) -> io::Result<()> {
         ));
     }
     let into = dir.join(&name);
-    let includes_ring = name.ends_with(CORRUPT_WITH_RING);
+    let includes_ring = name.contains(CORRUPT_WITH_RING);
     move_entries(dir, &into, includes_ring)?;
     // The ring's member number tells the cluster that the old member's records will never return, so that it need not
     // keep tombstones for them.

@@ -15,7 +15,7 @@ use crate::datadir::state::DirError;
 use crate::members::address::ResolveError;
 use crate::members::gossip::GossipError;
 use crate::raft;
-use crate::service::healer::rebuild::{RebuildCause, RingFiles};
+use crate::service::healer::rebuild::{DiskFault, RebuildCause};
 use crate::storage::state::StateError;
 use crate::storage::{KEEP_DATA_DIR, OpenError, Remedy, Storage};
 
@@ -190,7 +190,7 @@ impl StartError {
     /// Returns the cause for a rebuild if this error proves that a file is corrupt, truncated or missing. No other
     /// error may lead to a rebuild.
     pub(super) fn rebuild_cause(&self) -> Option<RebuildCause> {
-        let (message, includes_ring) = match self {
+        let (message, is_ring_lost) = match self {
             Self::Corrupt(_, cause) => return Some(cause.clone()),
             Self::Data(OpenError::Corrupt(_))
             | Self::Identity(IdentityError::Corrupt { .. } | IdentityError::Missing { .. }) => {
@@ -203,11 +203,7 @@ impl StartError {
         };
         // In all these messages, the advice for the operator follows the first semicolon.
         let reason = message.split("; ").next().unwrap_or_default().to_owned();
-        Some(RebuildCause {
-            reason,
-            ring: if includes_ring { RingFiles::Lost } else { RingFiles::Intact },
-            has_lost_writes: false,
-        })
+        Some(RebuildCause { fault: DiskFault::Corrupt, reason, is_ring_lost })
     }
 }
 

@@ -20,7 +20,7 @@ use crate::datadir::identity::Identity;
 use crate::flags::Flags;
 use crate::members::peer_keys::PeerKeys;
 use crate::peers::{Peers, ReportedCluster};
-use crate::service::healer::rebuild::{DECISION_TIMEOUT, RebuildCause, RebuildRefusal, RebuildRequest, RingFiles};
+use crate::service::healer::rebuild::{DECISION_TIMEOUT, RebuildCause, RebuildRefusal, RebuildRequest};
 use crate::service::healer::wire::{HEALER_STREAM, HealerCall, HealerResponse};
 use crate::service::readiness::WaitKind;
 use crate::storage::{self, salvage};
@@ -36,7 +36,7 @@ pub(super) struct Applicant<'a> {
     cluster_id: Option<Uuid>,
     registries: Vec<Registry>,
     cause: &'a RebuildCause,
-    last_index: Option<u64>,
+    last_index: u64,
 }
 
 impl<'a> Applicant<'a> {
@@ -58,7 +58,7 @@ impl<'a> Applicant<'a> {
             return Ok(None);
         }
         if identity.as_ref().is_some_and(Identity::has_ring_data) && salvage::is_ring_lost(&flags.data_dir) {
-            cause.ring = RingFiles::Lost;
+            cause.is_ring_lost = true;
         }
         let last_index = salvage::last_log_index(&flags.data_dir);
         let registries = flags.registry_address.iter().map(|url| Registry::with_credentials(url, credentials));
@@ -131,8 +131,14 @@ impl<'a> Applicant<'a> {
         }
         let id = self.identity.as_ref().map(Identity::id);
         let free_bytes = storage::log::free_bytes(&self.flags.data_dir).unwrap_or(0);
-        let request =
-            RebuildRequest::new(self.flags, id, self.cluster_id.is_some(), self.cause, free_bytes, self.last_index);
+        let request = RebuildRequest::new(
+            self.flags,
+            id,
+            self.cluster_id.is_some(),
+            self.cause,
+            free_bytes,
+            Some(self.last_index),
+        );
         match peers.call_address(address, cluster_id, HEALER_STREAM, HealerCall::Rebuild(request)).await? {
             HealerResponse::Rebuild(decision) => Some(decision),
             _ => None,

@@ -71,9 +71,12 @@ pub(crate) fn is_ring_lost(data_dir: &Path) -> bool {
     }
 }
 
-/// Returns the highest index that the `/kv` log of a stopped node is known to have reached, if any of it is left. Blocks.
-pub(crate) fn last_log_index(data_dir: &Path) -> Option<u64> {
-    Survey::read(&data_dir.join(LOG)).ok()?.last_known_index()
+/// Returns the highest index that the `/kv` log of a stopped node is known to have reached. If the whole log is gone,
+/// only the state can tell. Blocks.
+pub(crate) fn last_log_index(data_dir: &Path) -> u64 {
+    let in_log = Survey::read(&data_dir.join(LOG)).ok().and_then(|survey| survey.last_known_index());
+    let in_state = || Some(verify_state_offline(data_dir, KeyspaceKind::Kv).ok()?.applied?.index);
+    in_log.or_else(in_state).unwrap_or(0)
 }
 
 /// What is intact in one keyspace of a stopped node.

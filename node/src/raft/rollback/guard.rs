@@ -188,10 +188,11 @@ impl RollbackGuard {
         }
     }
 
-    /// Returns the highest incarnation and log index that node `id` has reported as fsynced, or zeros.
+    /// Returns the highest incarnation and log index that node `id` is known to have fsynced, or zeros. A learner sends no
+    /// reports, so the entries that it has acknowledged count too.
     pub(crate) fn witnessed_progress(&self, id: Uuid) -> (u64, u64) {
-        let DurableState { incarnation, index, .. } = self.witness.reported_state(id);
-        (incarnation, index)
+        let PeerRecord { mark, acknowledged, .. } = self.build_peer_record(id);
+        (mark.incarnation, mark.index.max(acknowledged))
     }
 
     /// Writes the witness file before the node stops.

@@ -38,7 +38,7 @@ const MAX_WAITING_NODES: usize = 256;
 
 /// The state of the ring files of a node that needs a rebuild.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum RingFiles {
+pub(super) enum RingFiles {
     /// The files hold every write that the node has acknowledged.
     Intact,
     /// The disk was rolled back. The new node hands the records to their owners, but no quorum may rely on them.
@@ -50,34 +50,51 @@ pub(crate) enum RingFiles {
 /// The fault that makes a node rebuild itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RebuildCause {
+    pub(crate) fault: DiskFault,
     pub(crate) reason: String,
-    pub(crate) ring: RingFiles,
-    /// Whether the data holds committed writes that the cluster lacks.
-    pub(crate) has_lost_writes: bool,
+    /// Whether the ring's files are corrupt or missing, so that they are quarantined too.
+    pub(crate) is_ring_lost: bool,
+}
+
+/// What is wrong with a node's data.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum DiskFault {
+    Corrupt,
+    /// The disk is an old copy.
+    RolledBack,
+    /// The data holds committed writes that the cluster lacks. Such a node was probably restored too, and may have used
+    /// ring layouts that the cluster has lost.
+    Diverged,
 }
 
 impl RebuildCause {
     /// Returns the cause for rebuilding a node with these corrupt files, or `None` if there are none.
     pub(crate) fn from_files<'a>(mut files: impl Iterator<Item = &'a CorruptFile>) -> Option<Self> {
         let first = files.next()?;
-        let ring = if first.in_ring || files.any(|file| file.in_ring) { RingFiles::Lost } else { RingFiles::Intact };
-        Some(Self { reason: format!("{}: {}", first.path, first.reason), ring, has_lost_writes: false })
+        let is_ring_lost = first.in_ring || files.any(|file| file.in_ring);
+        Some(Self { fault: DiskFault::Corrupt, reason: format!("{}: {}", first.path, first.reason), is_ring_lost })
     }
 
-    /// Returns the cause for rebuilding a node that must not vote, or `None` if a rebuild would not help.
-    pub(super) fn from_disqualification(disqualification: &Disqualification) -> Option<Self> {
-        let (reason, has_lost_writes) = match disqualification {
-            Disqualification::RolledBack(why) => (format!("its disk is an old copy: {why}"), false),
-            Disqualification::Diverged(why) => (format!("its disk holds writes that the cluster lacks: {why}"), true),
-            Disqualification::Duplicate(_) | Disqualification::Replaced(_) => return None,
+    /// Returns the cause for rebuilding a running node, which may both be corrupt and have lost its right to vote.
+    pub(super) fn of_running_node(
+        disqualification: Option<Disqualification>,
+        corruption: Option<Self>,
+    ) -> Option<Self> {
+        let (fault, reason) = match disqualification {
+            Some(Disqualification::RolledBack(why)) => {
+                (DiskFault::RolledBack, format!("its disk is an old copy: {why}"))
+            }
+            Some(Disqualification::Diverged(why)) => {
+                (DiskFault::Diverged, format!("its disk holds writes that the cluster lacks: {why}"))
+            }
+            Some(Disqualification::Duplicate(_) | Disqualification::Replaced(_)) | None => return corruption,
         };
-        // A diverged node was probably restored too, and may have used ring layouts that the cluster has lost.
-        Some(Self { reason, ring: RingFiles::Outdated, has_lost_writes })
+        Some(Self { fault, reason, is_ring_lost: corruption.is_some_and(|it| it.is_ring_lost) })
     }
 
     /// Whether the cause is a rollback of this node's disk or of other disks, rather than corruption.
     pub fn is_rollback(&self) -> bool {
-        self.ring == RingFiles::Outdated
+        self.fault != DiskFault::Corrupt
     }
 
     /// Quarantines the data in `dir`, so that the node starts as a new one. The caller must hold the lock on `dir`, and
@@ -86,15 +103,15 @@ impl RebuildCause {
     /// # Errors
     /// Fails if a file cannot be moved. The next start moves the remaining files.
     pub fn quarantine(&self, dir: &Path) -> io::Result<()> {
-        if self.has_lost_writes {
-            return quarantine::quarantine_diverged_data(dir);
+        match (self.fault, self.is_ring_lost) {
+            (DiskFault::Diverged, _) => quarantine::quarantine_diverged_data(dir, self.is_ring_lost),
+            (DiskFault::RolledBack, false) => quarantine::quarantine_data_dir(dir),
+            (DiskFault::RolledBack, true) | (DiskFault::Corrupt, _) => {
+                quarantine::quarantine_corrupt_data(dir, self.is_ring_lost)?;
+                Journal::open(dir).record_rebuild(&self.reason);
+                Ok(())
+            }
         }
-        if self.is_rollback() {
-            return quarantine::quarantine_data_dir(dir);
-        }
-        quarantine::quarantine_corrupt_data(dir, self.ring == RingFiles::Lost)?;
-        Journal::open(dir).record_rebuild(&self.reason);
-        Ok(())
     }
 }
 
@@ -119,7 +136,7 @@ struct RequestDetails {
     is_outdated: bool,
     /// The gossip incarnation on the node's disk, if it can be read. It is 0 if the file is missing.
     incarnation: Option<u64>,
-    /// The end of the log of a node that cannot start, if any of the log can be read.
+    /// The last entry that the disk of a node that cannot start is known to have held.
     last_index: Option<u64>,
 }
 
@@ -140,8 +157,7 @@ impl RebuildRequest {
             incarnation: stamp.ok().map(|stamp| stamp.to_bits()),
             last_index,
         };
-        let is_ring_lost = cause.ring == RingFiles::Lost;
-        Self { id, name: flags.name.clone(), knows_cluster, is_ring_lost, free_bytes, details }
+        Self { id, name: flags.name.clone(), knows_cluster, is_ring_lost: cause.is_ring_lost, free_bytes, details }
     }
 
     /// Returns the state of the node's ring files. A node that cannot start does not know whether its disk was rolled
@@ -370,6 +386,13 @@ impl Healer {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_rollback_does_not_hide_corrupt_ring_files() {
+        let corruption = RebuildCause { fault: DiskFault::Corrupt, reason: String::new(), is_ring_lost: true };
+        let cause = RebuildCause::of_running_node(Some(Disqualification::Diverged(String::new())), Some(corruption));
+        assert!(cause.is_some_and(|cause| cause.fault == DiskFault::Diverged && cause.is_ring_lost));
+    }
 
     #[test]
     fn a_request_is_compatible_with_release_4_1_and_reveals_an_old_disk() {

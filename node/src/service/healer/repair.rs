@@ -67,9 +67,8 @@ impl Healer {
             let remaining = self.storage.corrupt_files();
             let mut rebuild_blocker = None;
             let disqualification = self.replication.guard.eligibility().borrow().disqualification.clone();
-            let rollback = disqualification.as_ref().and_then(RebuildCause::from_disqualification);
             let corruption = RebuildCause::from_files(remaining.iter().filter(|file| file.remedy == Remedy::Rebuild));
-            if let Some(cause) = rollback.or(corruption) {
+            if let Some(cause) = RebuildCause::of_running_node(disqualification, corruption) {
                 match self.ask_for_rebuild(&cause).await {
                     Ok(()) => return cause,
                     Err(refusal) => rebuild_blocker = Some(refusal),
