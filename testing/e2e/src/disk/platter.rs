@@ -26,6 +26,8 @@ pub(super) struct Platter {
     last: u64,
     /// Unsynced changes by file or folder, with the newest last.
     unsynced: BTreeMap<u64, Vec<Undo>>,
+    /// The old and the new parent of each folder whose move is not synced.
+    moves: Vec<[u64; 2]>,
     /// Number of open handles. A deleted file exists as long as it is open.
     opened: BTreeMap<u64, usize>,
     /// Size of the disk in bytes.
@@ -60,7 +62,7 @@ pub struct Lost {
 impl Platter {
     pub(super) fn new(capacity: u64) -> Self {
         let nodes = BTreeMap::from([(TOP, Node::Folder(BTreeMap::new()))]);
-        Self { nodes, last: TOP, unsynced: BTreeMap::new(), opened: BTreeMap::new(), capacity }
+        Self { nodes, last: TOP, unsynced: BTreeMap::new(), moves: Vec::new(), opened: BTreeMap::new(), capacity }
     }
 
     pub(super) fn get(&self, number: u64) -> Result<&Node, Errno> {
@@ -110,6 +112,9 @@ impl Platter {
         let moved = self.find(from.0, from.1)?;
         if self.find(to.0, to.1).is_ok() {
             self.remove(to.0, to.1)?;
+        }
+        if from.0 != to.0 && matches!(self.get(moved)?, Node::Folder(_)) {
+            self.moves.push([from.0, to.0]);
         }
         self.name(from.0, from.1, None)?;
         self.name(to.0, to.1, Some(moved))
@@ -163,6 +168,10 @@ impl Platter {
 
     /// Makes all changes to a file or folder durable.
     pub(super) fn sync(&mut self, number: u64) {
+        // No file system lets a folder have two parents, so its move becomes durable in both at once.
+        for parent in Vec::from_iter(self.moves.extract_if(.., |parents| parents.contains(&number)).flatten()) {
+            self.unsynced.remove(&parent);
+        }
         if self.unsynced.remove(&number).is_some() && matches!(self.nodes.get(&number), Some(Node::Folder(_))) {
             self.collect();
         }
@@ -180,6 +189,7 @@ impl Platter {
     pub(super) fn power_off(&mut self, mut chance: Option<&mut StdRng>) -> Lost {
         let mut lost = Lost::default();
         self.opened.clear();
+        self.moves.clear();
         for (number, undos) in std::mem::take(&mut self.unsynced) {
             let mut done = Vec::new();
             for undo in undos.into_iter().rev() {
