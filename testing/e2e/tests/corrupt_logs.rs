@@ -64,7 +64,8 @@ async fn one_or_two_nodes_start_with_a_corrupt_entry_that_is_applied() {
             cluster.start_all().await;
             assert_lost_nothing(&mut cluster).await;
         }
-        run(&cluster, "check").await.exits(0);
+        // The registry lists the old cluster until the lease of its node expires.
+        cli::muster(&["-e", &cluster.endpoint(0), "--timeout", "50s", "check"]).await.exits(0);
     }
 }
 

@@ -163,7 +163,8 @@ async fn snapshots_that_are_far_apart_need_the_printed_procedure() {
         take_snapshots(&cluster, &[node]);
     }
     restore_snapshots(&mut cluster);
-    for node in &mut cluster.nodes {
+    // The newest disk remembers more of both others. If it came last, they might confirm each other and heal by themselves.
+    for node in cluster.nodes.iter_mut().rev() {
         node.start().await;
     }
     recover_as_advised(&mut cluster).await;
