@@ -122,7 +122,8 @@ fn move_restored_files_into_place(dir: &Path) -> io::Result<()> {
             fs::rename(staging.join(name), dir.join(name))?;
         }
     }
-    sync_dir(dir)
+    // Until its old name is durably gone, deleting the staging directory might delete a moved file.
+    sync_dir(dir).and_then(|()| sync_dir(&staging))
 }
 
 fn remove_entries(dir: &Path, role: Role) -> io::Result<()> {
