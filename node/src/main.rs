@@ -58,11 +58,11 @@ fn main() -> ExitCode {
         Some(NodeCommand::Restore(how)) => {
             to_exit_code(muster_node::startup::restore::run_restore_command(how, &flags).map(print_to_stdout))
         }
-        Some(NodeCommand::Verify { url, point }) => {
-            to_exit_code(muster_node::startup::restore::rehearse_restore(url, point, &flags).map(print_to_stdout))
+        Some(NodeCommand::Verify(how)) => {
+            to_exit_code(muster_node::startup::restore::rehearse_restore(how, &flags).map(print_to_stdout))
         }
-        Some(NodeCommand::Archive { json, command }) => {
-            to_exit_code(muster_node::startup::archive::run_archive_command(command, *json, &flags))
+        Some(NodeCommand::Archive { json, store, command }) => {
+            to_exit_code(muster_node::startup::archive::run_archive_command(command, *json, *store, &flags))
         }
         Some(NodeCommand::Check) => to_exit_code(run_check(&flags.data_dir)),
         None => to_exit_code(muster_node::startup::run_node(flags)),

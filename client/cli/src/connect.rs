@@ -181,6 +181,11 @@ impl ConnectOptions {
         self.timeout.map_or(default, |Span(timeout)| timeout)
     }
 
+    /// Returns `--timeout` as an argument for `muster-node`, if the flag is set.
+    pub(crate) fn timeout_arg(&self) -> Option<String> {
+        self.timeout.map(|timeout| format!("--timeout={timeout}"))
+    }
+
     pub(crate) fn cluster(&self) -> &str {
         &self.cluster
     }

@@ -176,7 +176,7 @@ async fn run_command(cli: Cli) -> Result<(), Failure> {
         Command::Backup(backup) => backup.run(&client()?, output).await,
         Command::Verify(verify) => verify.run(&connect, output),
         Command::Restore(restore) => restore.run(&connect),
-        Command::Archive(archive) => archive.run(&connect, output),
+        Command::Archive(archive) => archive.run(&connect, output).await,
         Command::Export(export) => export.run(&client()?).await,
         Command::Import(import) => import.run(&connect, output).await,
         Command::Secret(secret) => secret.run(connect).await,

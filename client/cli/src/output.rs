@@ -4,7 +4,7 @@
 
 use std::io::{self, IsTerminal, Write};
 
-pub(crate) use muster_doctor::words::{format_age, format_count};
+pub(crate) use muster_doctor::words::{format_age, format_count, format_size};
 use serde::Serialize;
 
 /// Limits the padding of a column, so that one long key does not widen every row.
@@ -180,18 +180,6 @@ fn escape_if_unprintable(c: char) -> Vec<char> {
 pub(crate) fn shell_quote(arg: &str) -> String {
     let safe = |c: char| c.is_ascii_alphanumeric() || "-_./:=@%+,".contains(c);
     if !arg.is_empty() && arg.chars().all(safe) { arg.to_owned() } else { format!("'{}'", arg.replace('\'', r"'\''")) }
-}
-
-/// Formats a number of bytes with a binary unit, such as `1.5 MiB`.
-pub(crate) fn format_size(bytes: u64) -> String {
-    let units = [("GiB", 1u64 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)];
-    match units.iter().find(|(_, worth)| bytes >= *worth) {
-        Some((unit, worth)) => {
-            let value = bytes as f64 / *worth as f64;
-            if value < 10.0 { format!("{value:.1} {unit}") } else { format!("{value:.0} {unit}") }
-        }
-        None => format!("{bytes} B"),
-    }
 }
 
 #[cfg(test)]

@@ -7,15 +7,37 @@ use serde::{Deserialize, Serialize};
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct ArchiveStatus {
-    /// The node's `--archive`.
+    /// The node's `--archive`; empty if the cluster has an archive, but this node runs without the flag.
     pub location: String,
     /// The age in milliseconds of the oldest write to `/kv` that cannot be restored yet, or 0 if there is none; `null`
     /// on a follower.
     pub lag_ms: Option<u64>,
     /// The age in milliseconds of the newest snapshot, which has the ring; `null` on a follower, or if there is none.
     pub snapshot_age_ms: Option<u64>,
+    /// The last log entry in the newest snapshot that this leader has taken and checked; `null` if there is none.
+    #[serde(default)]
+    pub snapshot_index: Option<u64>,
+    /// Whether the newest snapshot may lack keys of the ring, because some slots had no quorum.
+    #[serde(default)]
+    pub is_ring_incomplete: bool,
+    /// The node's `--archive-upload-interval` in milliseconds; `null` before release 4.2.
+    #[serde(default)]
+    pub upload_interval_ms: Option<u64>,
+    /// The timelines that anyone with access to the store can read, although the cluster has a secret; empty on a
+    /// follower.
+    #[serde(default)]
+    pub plain_timelines: Vec<String>,
     /// The names of the secrets that open the archive; empty on a follower.
     pub secrets: Vec<String>,
     /// What the node fails to do, worded to follow its name; `null` if the archive works.
     pub error: Option<String>,
+}
+
+/// The response to `POST /cluster/archive/snapshot`.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub struct SnapshotRequest {
+    /// The snapshot is complete once the leader's `archive.snapshot_index` is higher than this.
+    pub after_index: u64,
 }

@@ -3,12 +3,13 @@
 use std::str::FromStr;
 
 use clap::{Args, Subcommand};
+use muster_api::quantity::Span;
 use muster_api::time::Time;
 
 /// The subcommands of `archive`.
 #[derive(Debug, Clone, Subcommand)]
 pub enum ArchiveCommand {
-    /// List the revisions and times that can be restored, and any gaps
+    /// List the revisions and times that can be restored, any gaps or forks, and the stored size
     ///
     /// This finds missing objects, and exits with 1 if the newest writes cannot be restored. `muster verify` also finds
     /// corrupt objects.
@@ -16,11 +17,37 @@ pub enum ArchiveCommand {
         /// The archive: s3://BUCKET/PATH or a directory
         #[arg(env = "MUSTER_ARCHIVE")]
         url: String,
+        /// When the archive counts as dead.
+        #[command(flatten)]
+        age: AgeFlags,
     },
     /// Show who changed which key of /kv, and when
     ///
     /// This replays the archive in TMPDIR, which needs room for a copy of the data.
     Log(LogFlags),
+    /// Delete timelines, such as one side of a fork
+    ///
+    /// Without --yes, this only shows what would be deleted. It refuses a timeline that is still being written, and the
+    /// only one that can be restored.
+    Drop {
+        /// The archive: s3://BUCKET/PATH or a directory
+        #[arg(env = "MUSTER_ARCHIVE")]
+        url: String,
+        /// The number or name of a timeline, from `muster archive status`; repeatable
+        #[arg(long, required = true)]
+        timeline: Vec<String>,
+        /// Delete the timelines. This cannot be undone
+        #[arg(long)]
+        yes: bool,
+    },
+}
+
+/// Turns the warning about an archive that is no longer being written into a failure.
+#[derive(Debug, Clone, Copy, Default, Args)]
+pub struct AgeFlags {
+    /// For an archive: exit with 1 if it ends longer ago than this, such as 5m. A live cluster extends it every minute
+    #[arg(long, value_name = "DURATION")]
+    pub max_age: Option<Span>,
 }
 
 /// The arguments of `archive log`.
@@ -57,6 +84,10 @@ pub struct PointFlags {
     /// For an archive: the number or name of a timeline, from `muster archive status`
     #[arg(long)]
     pub timeline: Option<String>,
+
+    /// For an archive: use a snapshot even if the data of the node that took it was later proven wrong
+    #[arg(long)]
+    pub allow_suspect_snapshot: bool,
 }
 
 /// The value of `--to`.
@@ -69,18 +100,35 @@ pub enum RevisionOrTime {
 }
 
 impl ArchiveCommand {
+    /// Returns the archive that the command reads.
+    pub fn url(&self) -> &str {
+        let (Self::Status { url, .. } | Self::Log(LogFlags { url, .. }) | Self::Drop { url, .. }) = self;
+        url
+    }
+
     /// Returns the arguments that parse to this command.
     pub fn to_args(&self) -> Vec<String> {
-        match self {
-            Self::Status { url } => vec!["status".to_owned(), "--".to_owned(), url.clone()],
-            Self::Log(LogFlags { url, prefix, since, until, timeline }) => {
-                let flags =
-                    [flag("prefix", prefix), flag("since", since), flag("until", until), flag("timeline", timeline)];
-                let mut args = vec!["log".to_owned()];
-                args.extend(flags.into_iter().flatten().chain(["--".to_owned(), url.clone()]));
-                args
+        let (name, flags) = match self {
+            Self::Status { age, .. } => ("status", vec![age.to_arg()]),
+            Self::Log(LogFlags { prefix, since, until, timeline, .. }) => (
+                "log",
+                vec![flag("prefix", prefix), flag("since", since), flag("until", until), flag("timeline", timeline)],
+            ),
+            Self::Drop { timeline, yes, .. } => {
+                let timelines = timeline.iter().map(|name| flag("timeline", &Some(name)));
+                ("drop", timelines.chain([yes.then(|| "--yes".to_owned())]).collect())
             }
-        }
+        };
+        let mut args = vec![name.to_owned()];
+        args.extend(flags.into_iter().flatten().chain(["--".to_owned(), self.url().to_owned()]));
+        args
+    }
+}
+
+impl AgeFlags {
+    /// Returns the argument that parses to these flags.
+    pub fn to_arg(self) -> Option<String> {
+        flag("max-age", &self.max_age)
     }
 }
 
@@ -91,7 +139,8 @@ impl PointFlags {
             RevisionOrTime::Revision(revision) => revision.to_string(),
             RevisionOrTime::Time(time) => time.to_string(),
         });
-        [flag("to", &to), flag("timeline", &self.timeline)].into_iter().flatten().collect()
+        let suspect = self.allow_suspect_snapshot.then(|| "--allow-suspect-snapshot".to_owned());
+        [flag("to", &to), flag("timeline", &self.timeline), suspect].into_iter().flatten().collect()
     }
 }
 

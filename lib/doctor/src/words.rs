@@ -43,6 +43,18 @@ pub fn format_age(duration: Duration) -> String {
     }
 }
 
+/// Formats a number of bytes with a binary unit, such as `1.5 MiB`.
+pub fn format_size(bytes: u64) -> String {
+    let units = [("GiB", 1u64 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)];
+    match units.iter().find(|(_, worth)| bytes >= *worth) {
+        Some((unit, worth)) => {
+            let value = bytes as f64 / *worth as f64;
+            if value < 10.0 { format!("{value:.1} {unit}") } else { format!("{value:.0} {unit}") }
+        }
+        None => format!("{bytes} B"),
+    }
+}
+
 /// Describes how long the ring's oldest tombstone has existed, and why it cannot be removed yet.
 pub fn describe_tombstones(kept: &Tombstones) -> String {
     format!("deletes have been kept for {}, because {}", format_age(Duration::from_millis(kept.oldest_ms)), kept.reason)

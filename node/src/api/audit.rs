@@ -28,12 +28,15 @@ static DENIED_UNAUTHENTICATED: LogRateLimit = LogRateLimit::new();
 /// An administrative operation that a client requests through either API.
 #[derive(Debug)]
 pub(super) enum Action<'a> {
+    ArchiveSnapshot,
     Backup,
     /// Changes users or roles. The log fields `action` and `subject` describe only the first change.
     ChangeUsers(&'a [UserChange]),
     Compact(u64),
     FinalizeUpgrade,
     StartCheck,
+    ForgetArchive,
+    ResumeArchiving,
     ForgetRingData(Uuid),
     /// Pauses automatic compaction while `muster revert` restores the keys under this prefix to an earlier revision.
     PauseRetention(&'a Key),
@@ -51,6 +54,9 @@ impl Action<'_> {
     /// Returns the values of the audit log fields `action` and `subject`.
     fn name_and_subject(&self) -> (&'static str, Option<String>) {
         match self {
+            Self::ArchiveSnapshot => ("archive_snapshot", None),
+            Self::ForgetArchive => ("forget_archive", None),
+            Self::ResumeArchiving => ("resume_archiving", None),
             Self::Backup => ("backup", None),
             Self::ChangeUsers(changes) => match changes.first() {
                 Some(change) => user_change_name_and_subject(change),
@@ -72,6 +78,9 @@ impl Action<'_> {
 impl Display for Action<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
+            Self::ArchiveSnapshot => write!(f, "take a snapshot for the archive"),
+            Self::ForgetArchive => write!(f, "forget the archive"),
+            Self::ResumeArchiving => write!(f, "write to the archive of the previous cluster"),
             Self::Backup => write!(f, "start a backup"),
             Self::ChangeUsers(changes) => {
                 f.write_str(&changes.iter().map(UserChange::to_string).collect::<Vec<_>>().join(", and to "))

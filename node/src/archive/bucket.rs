@@ -1,72 +1,137 @@
 //! The store that holds an archive: an S3 bucket or a directory.
 //!
-//! Requests to S3 time out. Requests to a directory do not, because each abandoned request to a hung mount would keep a
-//! thread, until the node had none left.
+//! - A request to S3 fails when it stops making progress, and not because the link is slow.
+//! - Requests to a directory never time out, because each abandoned request to a hung mount would keep a thread, until
+//!   the node had none left.
+//! - A directory whose mount has gone is unavailable, and not empty.
 
-use std::error::Error;
-use std::future::ready;
+use std::fs;
+use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::stream::{self, FuturesUnordered};
 use futures_util::{StreamExt, TryStreamExt};
+use muster_api::quantity::Span;
 use muster_cluster::world;
-use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
-use object_store::prefix::PrefixStore;
-use object_store::{ClientConfigKey, ObjectStore, ObjectStoreExt, RetryConfig};
+use object_store::{GetOptions, GetRange, ObjectMeta, ObjectStore, ObjectStoreExt};
+use parking_lot::Mutex;
 use tokio::sync::OnceCell;
+use tokio::time::{Instant, sleep, timeout};
 
-use super::ArchiveError;
 use super::cipher::MAX_OBJECT_BYTES;
+use super::{ArchiveError, s3};
 use crate::flags::ArchiveLocation;
+use crate::model::archive::TimelineId;
 use crate::storage::DISK_RESERVE_BYTES;
 use crate::storage::log::free_bytes;
 
 /// The space that an archive leaves free in its directory, which may be on the same disk as a node's data.
 const MIN_FREE_BYTES: u64 = 4 * DISK_RESERVE_BYTES;
+/// How long a request may wait for the next bytes from the store.
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a restore waits for a store that is down, unless `--timeout` says otherwise.
+const DEFAULT_OUTAGE_TIMEOUT: Duration = Duration::from_secs(300);
+const FIRST_RETRY_DELAY: Duration = Duration::from_millis(200);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(5);
+/// The least time between two warnings about retries, of which many can be in progress at once.
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);
+/// An upload is sent again if it has taken this long, plus the time that it needs at [`EXPECTED_UPLOAD_RATE`].
+const RESEND_DELAY: Duration = Duration::from_millis(1_500);
+/// 1 Mbit/s, in bytes per second.
+const EXPECTED_UPLOAD_RATE: u64 = 125_000;
+/// 64 kbit/s, in bytes per second. A store that takes the bytes and never responds looks like a slower link than this.
+const MIN_UPLOAD_RATE: u64 = 8_000;
 
 /// A store of named objects. It connects on first use, so that a node starts whatever state the store is in.
 #[derive(Debug)]
 pub(crate) struct Bucket {
     pub(crate) location: ArchiveLocation,
     store: OnceCell<Arc<dyn ObjectStore>>,
+    /// How long requests are retried while none makes progress. `None` if the caller has its own retries.
+    outage_timeout: Option<Duration>,
+    last_progress: Mutex<Instant>,
+    last_warning: Mutex<Option<Instant>>,
+    /// The device and the inode of the directory, once it has held a timeline.
+    known_root: Mutex<Option<(u64, u64)>>,
+}
+
+/// Why one attempt of a request failed.
+#[derive(Debug)]
+pub(super) enum Failure {
+    NotFound(String),
+    /// Another attempt may succeed.
+    Transient(String),
+    /// Retrying cannot help, as with wrong credentials.
+    Permanent(String),
 }
 
 impl Bucket {
+    /// Returns a bucket that reports each failure at once.
     pub(crate) fn new(location: ArchiveLocation) -> Arc<Self> {
-        Arc::new(Self { location, store: OnceCell::new() })
+        Self::create(location, None)
     }
 
-    /// Stores an object durably. After an error, the object may still appear later.
-    pub(super) async fn put(&self, name: &str, content: Bytes) -> Result<(), ArchiveError> {
-        let store = self.store().await?.clone();
+    /// Returns a bucket that retries requests, until none has made progress for `timeout`.
+    pub(crate) fn with_retries(location: ArchiveLocation, timeout: Option<Span>) -> Arc<Self> {
+        Self::create(location, Some(timeout.map_or(DEFAULT_OUTAGE_TIMEOUT, |Span(timeout)| timeout)))
+    }
+
+    fn create(location: ArchiveLocation, outage_timeout: Option<Duration>) -> Arc<Self> {
+        Arc::new(Self {
+            location,
+            store: OnceCell::new(),
+            outage_timeout,
+            last_progress: Mutex::new(Instant::now()),
+            last_warning: Mutex::default(),
+            known_root: Mutex::default(),
+        })
+    }
+
+    /// Fails if the archive is a directory that has no room for more data. Manifests and keys skip this check, because
+    /// retention needs them to free space.
+    pub(super) async fn check_free_space(&self) -> Result<(), ArchiveError> {
         if let ArchiveLocation::Directory(dir) = self.location.clone()
             && let Ok(Some(free @ ..MIN_FREE_BYTES)) = world::spawn_blocking(move || free_bytes(&dir)).await
         {
             let [free, needed] = [free >> 20, MIN_FREE_BYTES >> 20];
-            return Err(ArchiveError::Unavailable(format!("its disk has {free} MiB free, and must keep {needed} MiB")));
+            return Err(ArchiveError::Unavailable(format!(
+                "its disk has {free} MiB free, and must keep {needed} MiB; add space, or lower --archive-retention"
+            )));
         }
-        let name = Path::from(name);
-        let put = async move { store.put(&name, content.into()).await.map(drop).map_err(unavailable) };
-        #[cfg(simulated)]
-        let put = super::simulated::put_unreliably(put);
-        put.await
+        Ok(())
+    }
+
+    /// Stores an object durably. After an error, the object may still appear later.
+    pub(super) async fn put(&self, name: &str, content: Bytes) -> Result<(), ArchiveError> {
+        self.request(|store| {
+            let (name, content) = (Path::from(name), content.clone());
+            let is_directory = matches!(self.location, ArchiveLocation::Directory(_));
+            let put = async move {
+                match is_directory {
+                    true => store.put(&name, content.into()).await.map(drop).map_err(Failure::from),
+                    false => put_with_resends(&*store, &name, content).await,
+                }
+            };
+            #[cfg(simulated)]
+            let put = super::simulated::put_unreliably(put);
+            put
+        })
+        .await
     }
 
     pub(super) async fn get(&self, name: &str) -> Result<Bytes, ArchiveError> {
-        match self.store().await?.get(&name.into()).await {
-            Ok(object) if object.meta.size > MAX_OBJECT_BYTES as u64 => Err(ArchiveError::Corrupt(name.to_owned())),
-            Ok(object) => object.bytes().await.map_err(unavailable),
-            Err(object_store::Error::NotFound { .. }) => Err(ArchiveError::Missing(name.to_owned())),
-            Err(error) => Err(unavailable(error)),
-        }
+        let received = Mutex::default();
+        self.request(|store| self.continue_download(store, name, &received)).await??;
+        Ok(received.into_inner().into())
     }
 
     /// Returns when an object was written, in seconds since 1970 by the store's own clock.
     pub(super) async fn modification_time(&self, name: &str) -> Result<u64, ArchiveError> {
-        let object = self.store().await?.head(&name.into()).await.map_err(unavailable)?;
+        let object = self.request(|store| async move { self.unless_stalled(store.head(&name.into())).await }).await?;
         Ok(object.last_modified.timestamp().try_into().unwrap_or(0))
     }
 
@@ -78,16 +143,12 @@ impl Bucket {
         after: &str,
         parse: fn(&str) -> Option<T>,
     ) -> Result<Vec<T>, ArchiveError> {
-        let store = self.store().await?;
-        let mut objects = match after {
-            "" => store.list(Some(&dir.into())),
-            _ => store.list_with_offset(Some(&dir.into()), &format!("{dir}/{after}").into()),
-        };
-        let mut names = Vec::new();
-        while let Some(object) = objects.try_next().await.map_err(unavailable)? {
-            names.extend(object.location.filename().and_then(parse));
-        }
-        Ok(names)
+        self.list_objects(dir, after, |object| parse(object.location.filename()?)).await
+    }
+
+    /// Returns the size of all objects below `dir`, in bytes.
+    pub(super) async fn stored_bytes(&self, dir: &str) -> Result<u64, ArchiveError> {
+        Ok(self.list_objects(dir, "", |object| Some(object.size)).await?.into_iter().sum())
     }
 
     /// Lists the subdirectories of `dir` in ascending order. Skips the names that `parse` rejects.
@@ -96,105 +157,241 @@ impl Bucket {
         dir: &str,
         parse: fn(&str) -> Option<T>,
     ) -> Result<Vec<T>, ArchiveError> {
-        let listing = self.store().await?.list_with_delimiter(Some(&dir.into())).await.map_err(unavailable)?;
+        let dir = &Path::from(dir);
+        let listing = self
+            .request(|store| async move { self.unless_stalled(store.list_with_delimiter(Some(dir))).await })
+            .await?;
         let mut names = Vec::from_iter(listing.common_prefixes.iter().filter_map(|dir| parse(dir.filename()?)));
         names.sort();
         Ok(names)
     }
 
     /// Deletes the objects below `dir` whose file names `is_obsolete` selects.
-    pub(super) async fn delete(
+    pub(super) async fn delete(&self, dir: &str, is_obsolete: impl Fn(&str) -> bool) -> Result<(), ArchiveError> {
+        let select = |object: ObjectMeta| is_obsolete(object.location.filename()?).then_some(object.location);
+        let obsolete = &self.list_objects(dir, "", select).await?;
+        self.request(|store| async move {
+            let mut results = store.delete_stream(stream::iter(obsolete.clone()).map(Ok).boxed());
+            loop {
+                match self.unless_stalled(results.try_next()).await {
+                    Ok(Some(_)) | Err(Failure::NotFound(_)) => {}
+                    Ok(None) => return Ok(()),
+                    Err(failure) => return Err(failure),
+                }
+            }
+        })
+        .await
+    }
+
+    async fn list_objects<T>(
         &self,
         dir: &str,
-        is_obsolete: impl Fn(&str) -> bool + Send + 'static,
-    ) -> Result<(), ArchiveError> {
-        let store = self.store().await?;
-        let names = store.list(Some(&dir.into())).map_ok(|object| object.location);
-        let obsolete = names.try_filter(move |name| ready(name.filename().is_some_and(&is_obsolete)));
-        let mut results = store.delete_stream(obsolete.boxed());
-        while let Some(result) = results.next().await {
-            match result {
-                Ok(_) | Err(object_store::Error::NotFound { .. }) => {}
-                Err(error) => return Err(unavailable(error)),
+        after: &str,
+        select: impl Fn(ObjectMeta) -> Option<T>,
+    ) -> Result<Vec<T>, ArchiveError> {
+        let select = &select;
+        self.request(|store| async move {
+            let mut objects = match after {
+                "" => store.list(Some(&dir.into())),
+                _ => store.list_with_offset(Some(&dir.into()), &format!("{dir}/{after}").into()),
+            };
+            let mut selected = Vec::new();
+            while let Some(object) = self.unless_stalled(objects.try_next()).await? {
+                selected.extend(select(object));
             }
+            Ok(selected)
+        })
+        .await
+    }
+
+    /// Appends the rest of an object to `received`. The inner error says that the object is missing or corrupt.
+    async fn continue_download(
+        &self,
+        store: Arc<dyn ObjectStore>,
+        name: &str,
+        received: &Mutex<Vec<u8>>,
+    ) -> Result<Result<(), ArchiveError>, Failure> {
+        let length = || received.lock().len() as u64;
+        let offset = length();
+        let options = GetOptions { range: (offset > 0).then_some(GetRange::Offset(offset)), ..GetOptions::default() };
+        let object = match self.unless_stalled(store.get_opts(&name.into(), options)).await {
+            Err(Failure::NotFound(_)) => return Ok(Err(ArchiveError::Missing(name.to_owned()))),
+            object => object?,
+        };
+        let size = object.meta.size;
+        if size > MAX_OBJECT_BYTES as u64 {
+            return Ok(Err(ArchiveError::Corrupt(name.to_owned())));
+        }
+        // As a stream, a file would be read in very small pieces.
+        let mut pieces = match self.location {
+            ArchiveLocation::Directory(_) => stream::once(object.bytes()).boxed(),
+            ArchiveLocation::S3 { .. } => object.into_stream(),
+        };
+        while length() < size
+            && let Some(piece) = self.unless_stalled(pieces.try_next()).await?
+        {
+            received.lock().extend_from_slice(&piece);
+            *self.last_progress.lock() = Instant::now();
+        }
+        Ok(Ok(()))
+    }
+
+    /// Runs `attempt`, and repeats it after transient failures if this bucket has retries.
+    async fn request<T, F: Future<Output = Result<T, Failure>>>(
+        &self,
+        attempt: impl Fn(Arc<dyn ObjectStore>) -> F,
+    ) -> Result<T, ArchiveError> {
+        let began = Instant::now();
+        let mut delay = FIRST_RETRY_DELAY;
+        loop {
+            let attempting = async {
+                self.check_root().await?;
+                let result = attempt(self.store().await?).await;
+                // If the mount has gone meanwhile, an empty listing or a missing object proves nothing.
+                self.check_root().await.and(result)
+            };
+            let (cause, timeout) = match (attempting.await, self.outage_timeout) {
+                (Ok(value), _) => {
+                    *self.last_progress.lock() = Instant::now();
+                    return Ok(value);
+                }
+                (Err(Failure::Transient(cause)), Some(timeout)) => (cause, timeout),
+                (Err(Failure::NotFound(cause) | Failure::Transient(cause) | Failure::Permanent(cause)), _) => {
+                    return Err(ArchiveError::Unavailable(cause));
+                }
+            };
+            let remaining = timeout.saturating_sub(began.max(*self.last_progress.lock()).elapsed());
+            if remaining.is_zero() {
+                return Err(ArchiveError::Unavailable(format!(
+                    "{cause}; gave up after {} without progress (see --timeout)",
+                    Span(timeout)
+                )));
+            }
+            self.warn_about_retry(&cause, timeout);
+            sleep(delay.min(remaining)).await;
+            delay = MAX_RETRY_DELAY.min(delay * 2);
+        }
+    }
+
+    fn warn_about_retry(&self, cause: &str, timeout: Duration) {
+        let mut last = self.last_warning.lock();
+        if last.is_none_or(|last| last.elapsed() >= WARNING_INTERVAL) {
+            *last = Some(Instant::now());
+            log::warn!(error = cause; "{}: {cause}; retrying for up to {}", self.location, Span(timeout));
+        }
+    }
+
+    /// Waits for the next step of a request.
+    async fn unless_stalled<T>(&self, step: impl Future<Output = object_store::Result<T>>) -> Result<T, Failure> {
+        if matches!(self.location, ArchiveLocation::Directory(_)) {
+            return Ok(step.await?);
+        }
+        let limit = self.outage_timeout.unwrap_or(STALL_TIMEOUT).min(STALL_TIMEOUT);
+        match timeout(limit, step).await {
+            Ok(result) => Ok(result?),
+            Err(_) => Err(Failure::Transient(format!("the store has sent nothing for {}", Span(limit)))),
+        }
+    }
+
+    /// Fails if the archive is a directory that is missing, or that an empty directory has replaced. The directory is
+    /// never created, because an empty archive would let empty nodes bootstrap.
+    async fn check_root(&self) -> Result<(), Failure> {
+        let ArchiveLocation::Directory(dir) = self.location.clone() else { return Ok(()) };
+        #[cfg(simulated)]
+        if super::simulated::store().is_some() {
+            return Ok(());
+        }
+        let known = *self.known_root.lock();
+        let inspect = move || {
+            let root = fs::metadata(&dir).ok().filter(fs::Metadata::is_dir).map(|it| (it.dev(), it.ino()))?;
+            let is_timeline = |entry: fs::DirEntry| entry.file_name().to_str().and_then(TimelineId::parse).is_some();
+            Some((root, Some(root) == known || fs::read_dir(&dir).into_iter().flatten().flatten().any(is_timeline)))
+        };
+        let missing = || "the directory does not exist; create or mount it".to_owned();
+        match (world::spawn_blocking(inspect).await.ok().flatten(), known) {
+            (Some((root, true)), _) => *self.known_root.lock() = Some(root),
+            (Some((_, false)), None) => {}
+            (Some((_, false)), Some(_)) => {
+                let cause = "an empty directory has taken its place; mount it again, or restart the node to start over";
+                return Err(Failure::Transient(cause.to_owned()));
+            }
+            (None, Some(_)) => return Err(Failure::Transient(missing())),
+            (None, None) => return Err(Failure::Permanent(missing())),
         }
         Ok(())
     }
 
-    async fn store(&self) -> Result<&Arc<dyn ObjectStore>, ArchiveError> {
+    async fn store(&self) -> Result<Arc<dyn ObjectStore>, Failure> {
         let opening = async {
             let location = self.location.clone();
-            world::spawn_blocking(move || open_store(&location)).await.map_err(ArchiveError::local)?
+            let opened = world::spawn_blocking(move || open_store(&location)).await;
+            opened.map_err(|error| Failure::Permanent(error.to_string()))?
         };
-        self.store.get_or_try_init(|| opening).await
+        self.store.get_or_try_init(|| opening).await.cloned()
     }
 }
 
-fn open_store(location: &ArchiveLocation) -> Result<Arc<dyn ObjectStore>, ArchiveError> {
+fn open_store(location: &ArchiveLocation) -> Result<Arc<dyn ObjectStore>, Failure> {
     #[cfg(simulated)]
     if let Some(store) = super::simulated::store() {
         return Ok(store);
     }
     match location {
-        // Never create the directory. If a volume is not mounted, an empty archive would let empty nodes bootstrap.
-        ArchiveLocation::Directory(dir) if !dir.is_dir() => {
-            Err(ArchiveError::Unavailable("the directory does not exist; create or mount it".to_owned()))
-        }
         ArchiveLocation::Directory(dir) => {
-            let store = LocalFileSystem::new_with_prefix(dir).map_err(unavailable)?;
-            Ok(Arc::new(store.with_fsync(true).with_automatic_cleanup(true)))
+            Ok(Arc::new(LocalFileSystem::new_with_prefix(dir)?.with_fsync(true).with_automatic_cleanup(true)))
         }
-        ArchiveLocation::S3 { bucket, path } => {
-            let store = configure_s3()?.with_bucket_name(bucket).build().map_err(unavailable)?;
-            Ok(Arc::new(PrefixStore::new(store, path.as_str())))
-        }
+        ArchiveLocation::S3 { bucket, path } => s3::connect(bucket, path),
     }
 }
 
-fn configure_s3() -> Result<AmazonS3Builder, ArchiveError> {
-    for name in ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN", "AWS_REGION"] {
-        if std::env::var(name).is_ok_and(|value| value.contains(char::is_control)) {
-            return Err(ArchiveError::Unavailable(format!("{name} contains a newline or another control character")));
+/// Uploads an object, and sends it again whenever the response is overdue. The first success counts.
+///
+/// Socket buffers and proxies hide how far an upload has got, so a slow attempt is never cancelled in favor of a new
+/// one. The kernel closes a connection on which no byte has been accepted for 30 s.
+async fn put_with_resends(store: &dyn ObjectStore, name: &Path, content: Bytes) -> Result<(), Failure> {
+    let time_at = |rate: u64| Duration::from_millis(content.len() as u64 * 1_000 / rate);
+    let mut delay = RESEND_DELAY + time_at(EXPECTED_UPLOAD_RATE);
+    let uploading = async {
+        let mut attempts = FuturesUnordered::from_iter([store.put(name, content.clone().into())]);
+        loop {
+            match timeout(delay, attempts.next()).await {
+                Ok(Some(Err(error))) if attempts.is_empty() => return Err(error.into()),
+                Ok(Some(Err(_))) => {}
+                Ok(Some(Ok(_))) => return Ok(()),
+                Ok(None) | Err(_) => {
+                    attempts.push(store.put(name, content.clone().into()));
+                    delay *= 2;
+                }
+            }
         }
-    }
-    // This fails only if the provider is already installed.
-    let _: Result<_, _> = muster_common::tls::crypto_provider().as_ref().clone().install_default();
-    // Give up early, so that errors are reported at once. The archiver has its own retries.
-    let retries = RetryConfig { max_retries: 3, retry_timeout: Duration::from_secs(3), ..RetryConfig::default() };
-    let builder = AmazonS3Builder::from_env().with_retry(retries);
-    let endpoints = [AmazonS3ConfigKey::S3Endpoint, AmazonS3ConfigKey::Endpoint];
-    let Some(endpoint) = endpoints.iter().find_map(|key| builder.get_config_value(key)) else { return Ok(builder) };
-    match endpoint.parse::<http::Uri>().as_ref().map(http::Uri::scheme_str) {
-        Ok(Some("https")) => Ok(builder),
-        // The client would otherwise refuse to start on a machine without CA certificates.
-        Ok(Some("http")) => Ok(builder
-            .with_allow_http(true)
-            .with_config(AmazonS3ConfigKey::Client(ClientConfigKey::NoSystemCertificates), "true")),
-        _ => Err(ArchiveError::Unavailable(format!("invalid AWS_ENDPOINT_URL `{endpoint}`; write https://HOST:PORT"))),
-    }
+    };
+    let uploaded = timeout(STALL_TIMEOUT + time_at(MIN_UPLOAD_RATE), uploading).await;
+    uploaded.unwrap_or_else(|_| Err(Failure::Transient("the store has not responded to an upload".to_owned())))
 }
 
-/// Reduces an error to its cause. The whole error has a page of XML, with details of the credentials.
-fn unavailable(error: object_store::Error) -> ArchiveError {
-    let text = error.to_string();
-    let mut cause: &dyn Error = &error;
-    while let Some(source) = cause.source() {
-        cause = source;
-    }
-    let cause = format!("{:.300}", cause.to_string().replace('\n', " "));
-    ArchiveError::Unavailable(match (xml_element(&text, "Code"), xml_element(&text, "Message")) {
-        (Some(code), Some(message)) => format!("{} ({code})", message.trim_end_matches('.')),
-        // Without other credentials, the client asks the metadata service of EC2.
-        _ if text.contains("/latest/api/token") => {
-            "found no credentials; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY".to_owned()
-        }
-        _ if let Some(host) = text.split_once("://").and_then(|(_, url)| url.split(['/', ' ']).next()) => {
-            format!("the request to {host} failed: {cause}")
-        }
-        _ => cause,
-    })
-}
+#[cfg(test)]
+mod tests {
+    use super::*;
 
-fn xml_element<'a>(text: &'a str, tag: &str) -> Option<&'a str> {
-    text.split_once(&format!("<{tag}>"))?.1.split('<').next()
+    #[tokio::test]
+    async fn a_directory_that_has_gone_is_not_empty() {
+        let parent = tempfile::tempdir().unwrap();
+        let [dir, moved] = ["archive", "moved"].map(|name| parent.path().join(name));
+        fs::create_dir(&dir).unwrap();
+        let bucket = Bucket::new(ArchiveLocation::Directory(dir.clone()));
+        let name = format!("{}/keys/plain", TimelineId { number: 1, cluster: uuid::Uuid::nil(), nonce: 0 });
+        bucket.put(&name, "key".into()).await.unwrap();
+
+        fs::rename(&dir, &moved).unwrap();
+        for has_mount_point in [false, true] {
+            if has_mount_point {
+                fs::create_dir(&dir).unwrap();
+            }
+            assert!(matches!(bucket.put(&name, "key".into()).await, Err(ArchiveError::Unavailable(_))));
+            assert!(matches!(bucket.get(&name).await, Err(ArchiveError::Unavailable(_))));
+            assert!(bucket.list_directories("", TimelineId::parse).await.is_err());
+        }
+        fs::rename(&moved, &dir).unwrap();
+        assert_eq!(bucket.get(&name).await.unwrap(), "key");
+    }
 }

@@ -1,192 +1,332 @@
-//! Finds out what an archive can restore, and chooses the timeline for a restore.
+//! Finds out what an archive can restore, and chooses the branch for a restore.
+//!
+//! Two branches have *forked* if one was still written after the other began. That needs no clock:
+//!
+//! | evidence | left by |
+//! |---|---|
+//! | two epochs of a timeline have different entries | both leaders' segments |
+//! | an older timeline has grown beyond what the newer one expected | the newer timeline, when it began |
+//! | an older timeline has outlived the newer one | the older timeline, at its next heartbeat |
+//! | a newer timeline did not know the older one | two clusters that began at the same time |
+//!
+//! Only timelines of release 4.1 are compared by their times. Once a catalog is read, all decisions are pure functions.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use muster_cluster::keyring::Keyring;
+use muster_common::archive::PointFlags;
 
-use super::objects::{SegmentName, chain_segments};
-use super::{
-    ArchiveError, Bucket, HEARTBEAT_INTERVAL, LogEnd, Manifest, RestorePoint, SnapshotInfo, Target, Timeline,
-    entry_checksum,
-};
-use crate::model::archive::TimelineId;
+use super::objects::chain_segments;
+use super::{ArchiveError, Branch, Bucket, Target, Timeline, UploadId};
+use crate::model::archive::{TimelineId, TimelinePosition};
+
+/// How many seconds a deposed leader of release 4.1 may keep uploading after its successor has begun a timeline.
+const LATE_UPLOAD_SECONDS: u64 = 30;
 
 /// All timelines of an archive.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Catalog {
-    /// The contents of each timeline, or why it cannot be used. Oldest first.
-    pub(crate) timelines: Vec<(TimelineId, Result<TimelineContents, ArchiveError>)>,
+    /// Oldest first.
+    pub(crate) branches: Vec<Branch>,
+    /// Oldest first.
+    pub(crate) unreadable: Vec<UnreadableTimeline>,
+    /// Whether the reader has a secret, and so does not trust a timeline without encryption.
+    pub(crate) expects_encryption: bool,
 }
 
-/// What a timeline contained when it was read.
-#[derive(Debug, Clone)]
-pub(crate) struct TimelineContents {
-    pub(crate) timeline: Timeline,
-    pub(crate) manifest: Manifest,
-    /// False if a newer manifest is corrupt. The loss of the last segments would then go unnoticed.
-    is_manifest_current: bool,
-    /// The last segment, if it was written after the manifest.
-    last_segment: Option<SegmentName>,
+/// A timeline that cannot be restored.
+#[derive(Debug)]
+pub(crate) struct UnreadableTimeline {
+    pub(crate) id: TimelineId,
+    /// [`ArchiveError::NoSnapshot`] if it has nothing but keys, because its creation or deletion was interrupted.
+    pub(crate) error: ArchiveError,
+    pub(crate) last_manifest: Option<UploadId>,
+}
+
+/// What has become of a leader's uploads.
+#[derive(Debug)]
+pub(crate) enum Verdict<'a> {
+    Intact(&'a Branch),
+    /// A recent segment is missing, so a restore would not reach the last upload.
+    Gap(&'a Branch),
+    /// The key or the manifests are missing or corrupt.
+    Unreadable(&'a ArchiveError),
+    Deleted,
+    /// Another writer has uploaded to the timeline.
+    Contested,
 }
 
 impl Catalog {
-    /// Reads the manifests of all timelines. Fails if there are none, or if the store is unavailable.
+    /// Reads the manifests of all timelines. Fails if the store is unavailable.
     pub(crate) async fn read(bucket: &Arc<Bucket>, secrets: &Keyring) -> Result<Self, ArchiveError> {
-        let mut timelines = Vec::new();
-        let ids = Timeline::list(bucket).await?;
-        for &id in &ids {
-            let contents = match TimelineContents::read(bucket.clone(), id, secrets).await {
-                Err(error @ ArchiveError::Unavailable(_)) => return Err(error),
-                Err(_) if ids.last() != Some(&id) && Timeline::is_abandoned(bucket, id).await? => continue,
-                Ok(it) if !it.timeline.is_encrypted && !secrets.accepts_plaintext() => {
-                    Err(ArchiveError::NotEncrypted(id))
-                }
-                contents => contents,
-            };
-            timelines.push((id, contents));
+        let mut this = Self::default();
+        for id in Timeline::list(bucket).await? {
+            this.read_timeline(bucket, id, secrets).await?;
         }
-        if timelines.is_empty() { Err(ArchiveError::Empty) } else { Ok(Self { timelines }) }
+        Ok(this)
     }
 
-    pub(crate) fn readable(&self) -> impl Iterator<Item = &TimelineContents> {
-        self.timelines.iter().filter_map(|(_, contents)| contents.as_ref().ok())
+    /// Reads one timeline, and replaces what was known about it.
+    pub(crate) async fn read_timeline(
+        &mut self,
+        bucket: &Arc<Bucket>,
+        id: TimelineId,
+        secrets: &Keyring,
+    ) -> Result<(), ArchiveError> {
+        let found = match Branch::read(bucket.clone(), id, secrets).await {
+            Ok(branches) => Ok(branches),
+            Err(error @ (ArchiveError::Unavailable(_) | ArchiveError::Local(_))) => return Err(error),
+            Err(error) => {
+                let error =
+                    if Timeline::is_abandoned(bucket, id).await? { ArchiveError::NoSnapshot(id) } else { error };
+                Err(UnreadableTimeline { id, error, last_manifest: Timeline::last_manifest(bucket, id).await? })
+            }
+        };
+        self.expects_encryption = secrets.encryption_key().is_some();
+        self.insert(id, found);
+        Ok(())
     }
 
-    /// Keeps only the timeline with this number or full name.
-    pub(crate) fn restrict_to(&mut self, name: &str) -> Result<(), ArchiveError> {
-        self.timelines.retain(|(id, _)| name.parse() == Ok(id.number) || name == id.to_string());
-        if self.timelines.is_empty() { Err(ArchiveError::UnknownTimeline(name.to_owned())) } else { Ok(()) }
+    pub(super) fn insert(&mut self, id: TimelineId, found: Result<Vec<Branch>, UnreadableTimeline>) {
+        self.branches.retain(|branch| branch.timeline.id != id);
+        self.unreadable.retain(|timeline| timeline.id != id);
+        match found {
+            Ok(branches) => self.branches.extend(branches),
+            Err(timeline) => self.unreadable.push(timeline),
+        }
+        self.branches.sort_by_key(|branch| branch.timeline.id);
+        self.unreadable.sort_by_key(|timeline| timeline.id);
+
+        // Only a cluster's newest timeline knows of all its divergences.
+        let mut divergences = BTreeSet::new();
+        for Branch { timeline, manifest, .. } in &self.branches {
+            divergences.extend(manifest.details.divergences.iter().map(|it| (timeline.id.cluster, *it)));
+        }
+        let ids = self.ids();
+        for branch in &mut self.branches {
+            let id = branch.timeline.id;
+            let own = divergences.iter().filter(|(cluster, _)| *cluster == id.cluster);
+            branch.manifest.details.divergences = own.map(|(_, divergence)| *divergence).collect();
+            branch.name = short_name(id, &ids) + &branch.epoch.map(|epoch| format!(".{epoch}")).unwrap_or_default();
+        }
     }
 
-    /// Returns the timeline from which to restore `target`. If there is any doubt, a person must choose.
-    pub(crate) fn choose(mut self, target: Target) -> Result<TimelineContents, ArchiveError> {
-        match Vec::from_iter(self.readable().filter(|contents| contents.covers(target)))[..] {
-            [only] => return Ok(only.clone()),
-            [.., one, other] => return Err(ArchiveError::Ambiguous(one.timeline.id, other.timeline.id)),
-            [] => {}
-        }
+    /// Returns the ids of all timelines, oldest first.
+    pub(crate) fn ids(&self) -> Vec<TimelineId> {
+        let ids = self.branches.iter().map(|it| it.timeline.id).chain(self.unreadable.iter().map(|it| it.id));
+        BTreeSet::from_iter(ids).into_iter().collect()
+    }
 
-        // The target is the end of the archive, or may be just before it. Never fall back to an older timeline, which
-        // would silently lose writes.
-        let (id, newest) = self.timelines.pop().ok_or(ArchiveError::Empty)?;
-        let newest = newest?;
-        if newest.manifest.snapshots.is_empty() {
-            return Err(ArchiveError::NoSnapshot(id));
+    /// Returns how far each timeline has got. A live cluster changes that at least once per heartbeat.
+    pub(crate) fn positions(&self) -> Vec<TimelinePosition> {
+        let unreadable = self.unreadable.iter().map(|it| {
+            let UploadId { epoch, serial } = it.last_manifest.unwrap_or_default();
+            TimelinePosition { timeline: it.id, manifest: (epoch, serial), index: 0 }
+        });
+        self.branches.iter().map(Branch::position).chain(unreadable).collect()
+    }
+
+    /// Whether the last cluster has stopped cleanly, and no other one is known to write.
+    pub(crate) fn has_ended(&self) -> bool {
+        self.forks().is_empty() && self.newest().is_ok_and(|newest| newest.manifest.details.has_ended)
+    }
+
+    /// Returns the pairs of branches that have forked, each with the older branch first.
+    pub(super) fn forks(&self) -> Vec<[&Branch; 2]> {
+        let mut forks = Vec::new();
+        for (at, newer) in self.branches.iter().enumerate() {
+            forks.extend(self.branches[..at].iter().filter(|it| have_forked(it, newer)).map(|older| [older, newer]));
         }
-        // An idle cluster confirms only with each heartbeat that nothing has changed.
-        let is_too_late =
-            matches!(target, Target::Time(time) if time > newest.end().time + HEARTBEAT_INTERVAL.as_secs());
-        if is_too_late || newest.snapshots_before(target).is_empty() {
-            let ends = self.readable().chain([&newest]).filter(|it| !it.snapshots_before(target).is_empty());
-            return Err(ArchiveError::NotCovered(target.to_string(), ends.last().map(TimelineContents::end)));
+        forks
+    }
+
+    /// Returns the names of the branches that have forked from `branch`.
+    pub(crate) fn forked_from(&self, branch: &Branch) -> Vec<&String> {
+        let forks = self.forks().into_iter().filter(|pair| pair.iter().any(|it| it.name == branch.name));
+        forks.flatten().map(|it| &it.name).filter(|name| **name != branch.name).collect()
+    }
+
+    pub(crate) fn check_has_no_fork(&self) -> Result<(), ArchiveError> {
+        let forked = self.forked_branches();
+        if forked.is_empty() { Ok(()) } else { Err(ArchiveError::Forked(describe(&forked))) }
+    }
+
+    /// Returns the branches of all forks, except `own` and the branches that led up to it.
+    pub(crate) fn rivals_of<'a>(&'a self, own: &'a Branch) -> Vec<&'a Branch> {
+        let mut lineage = vec![&own.name];
+        let mut child = own;
+        while let Some((id, epoch)) = child.manifest.details.parent
+            && let Some(parent) = self.branches_of(id).find(|it| !it.is_superseded || it.epoch == Some(epoch))
+            && id < child.timeline.id
+            && !have_forked(parent, child)
+        {
+            lineage.push(&parent.name);
+            child = parent;
         }
-        // Another cluster may have kept running, for example behind a partition, after this one was restored from it.
-        let (own, others): (Vec<_>, Vec<_>) = self.readable().partition(|it| it.timeline.id.cluster == id.cluster);
-        let began = own.first().map_or(newest.manifest.created, |first| first.manifest.created);
-        match others.iter().find(|other| other.last_sign_of_life() > began) {
-            Some(rival) => Err(ArchiveError::Ambiguous(rival.timeline.id, id)),
-            None => Ok(newest),
+        let mut rivals = self.forked_branches();
+        rivals.retain(|branch| !lineage.contains(&&branch.name));
+        rivals
+    }
+
+    /// Returns the branches of the timeline `id`.
+    pub(crate) fn branches_of(&self, id: TimelineId) -> impl Iterator<Item = &Branch> {
+        self.branches.iter().filter(move |branch| branch.timeline.id == id)
+    }
+
+    /// Returns the branch with this number or name.
+    pub(crate) fn find(&self, name: &str) -> Result<&Branch, ArchiveError> {
+        let (timeline, epoch) = name.split_once('.').map_or((name, None), |(name, epoch)| (name, Some(epoch)));
+        let has_epoch = |branch: &Branch| epoch.is_none_or(|epoch| epoch.parse().ok() == branch.epoch);
+        let found =
+            Vec::from_iter(self.branches.iter().filter(|it| it.timeline.id.is_named(timeline) && has_epoch(it)));
+        match (&found[..], self.unreadable.iter().find(|it| it.id.is_named(name))) {
+            ([only], _) => Ok(only),
+            ([], Some(unreadable)) => Err(unreadable.error.clone()),
+            ([], None) => Err(ArchiveError::UnknownTimeline(name.to_owned())),
+            (several, _) => Err(ArchiveError::Ambiguous(describe(several))),
+        }
+    }
+
+    /// Like [`Self::choose`], but also fails for a time that a jump of the clock has made ambiguous.
+    pub(crate) async fn choose_and_check_time(&self, target: Target, how: &PointFlags) -> Result<Branch, ArchiveError> {
+        let chosen = self.choose(target, how);
+        let concerned = match (&chosen, &how.timeline) {
+            (Ok(branch), _) => Some(branch),
+            // A snapshot with a false time can make it seem that the time is not covered.
+            (Err(ArchiveError::NotCovered(..)), Some(name)) => self.find(name).ok(),
+            (Err(ArchiveError::NotCovered(..)), None) => self.branches.last(),
+            (Err(_), _) => None,
+        };
+        if let (Some(branch), Target::Time(time)) = (concerned, target) {
+            branch.check_time(time).await?;
+        }
+        chosen
+    }
+
+    /// Returns the branch from which to restore `target`, without its suspect snapshots. If there is any doubt, a
+    /// person must choose.
+    pub(crate) fn choose(&self, target: Target, how: &PointFlags) -> Result<Branch, ArchiveError> {
+        let branch = match &how.timeline {
+            Some(name) => self.find(name)?,
+            None => self.choose_by_target(target)?,
+        };
+        if branch.manifest.snapshots.is_empty() {
+            return Err(ArchiveError::NoSnapshot(branch.timeline.id));
+        }
+        // A revision beyond the known end may still be in the last segments, so the replay decides about it.
+        if branch.snapshots_before(target).is_empty() || matches!(target, Target::Time(it) if it > branch.end().time) {
+            let candidates = self.branches.iter().filter(|it| how.timeline.is_none() || it.name == branch.name);
+            let last = candidates.rev().find(|it| !it.snapshots_before(target).is_empty());
+            return Err(ArchiveError::NotCovered(target.to_string(), last.map(Branch::end)));
+        }
+        let mut chosen = branch.clone();
+        if !how.allow_suspect_snapshot {
+            chosen.manifest.snapshots.retain(|snapshot| !branch.manifest.is_suspect(snapshot));
+        }
+        if chosen.snapshots_before(target).is_empty() {
+            return Err(ArchiveError::Suspect(chosen.name));
+        }
+        Ok(chosen)
+    }
+
+    /// Judges the uploads of the leader that writes `timeline`. Its last manifest has at most the id `last_manifest`,
+    /// and it had uploaded the log up to `end` before this catalog was read.
+    pub(crate) fn judge(&self, timeline: TimelineId, last_manifest: UploadId, end: u64) -> Verdict<'_> {
+        let unreadable = self.unreadable.iter().find(|it| it.id == timeline);
+        let own = match (&Vec::from_iter(self.branches_of(timeline))[..], unreadable) {
+            ([], None) => return Verdict::Deleted,
+            ([], Some(it)) if it.last_manifest <= Some(last_manifest) => return Verdict::Unreadable(&it.error),
+            ([own], _) if own.manifest.id <= last_manifest && own.newest_epoch() <= last_manifest.epoch => *own,
+            _ => return Verdict::Contested,
+        };
+        let Some(newest) = own.manifest.snapshots.last() else { return Verdict::Intact(own) };
+        let start = newest.index.max(own.manifest.fork_search_start().index);
+        let reached = chain_segments(start, own.recent_segments.clone()).last().map_or(start, |last| last.last);
+        if reached >= end { Verdict::Intact(own) } else { Verdict::Gap(own) }
+    }
+
+    /// Returns the only branch that `target` can mean.
+    fn choose_by_target(&self, target: Target) -> Result<&Branch, ArchiveError> {
+        let covering = Vec::from_iter(self.branches.iter().filter(|branch| branch.covers(target)));
+        // Never fall back to an older timeline if the newest is unusable, which would silently lose writes.
+        let chosen = covering.last().copied().map_or_else(|| self.newest(), Ok)?;
+        self.check_is_authentic(chosen)?;
+        // Even if only one branch covers a time, the other may be the real cluster, which has stopped earlier.
+        let is_after = |[older, newer]: &[&Branch; 2]| match target {
+            Target::Index(_) => true,
+            Target::Time(time) if older.timeline.id == newer.timeline.id => {
+                time > older.manifest.fork_search_start().point.time
+            }
+            Target::Time(time) => time > newer.manifest.created,
+            Target::Revision(_) => covering.is_empty(),
+        };
+        if self.forks().iter().any(is_after) {
+            self.check_has_no_fork()?;
+        }
+        if covering.len() > 1 { Err(ArchiveError::Ambiguous(describe(&covering))) } else { Ok(chosen) }
+    }
+
+    /// Returns the newest branch, or why the newest timeline cannot be read.
+    fn newest(&self) -> Result<&Branch, ArchiveError> {
+        let newest = self.branches.last();
+        // A timeline without data does not count once the cluster of an older timeline has proven to be alive.
+        let is_outlived = |id| self.branches.iter().any(|branch| branch.manifest.details.outlived.contains(&id));
+        let mut relevant = self.unreadable.iter().filter(|it| !(it.is_abandoned() && is_outlived(it.id)));
+        match relevant.next_back() {
+            Some(it) if newest.is_none_or(|newest| newest.timeline.id < it.id) => Err(it.error.clone()),
+            Some(_) | None => newest.ok_or(ArchiveError::Empty),
+        }
+    }
+
+    /// Fails for a branch without encryption if there is a sign that the cluster has a secret. Anyone who can write to
+    /// the store can create such a branch.
+    fn check_is_authentic(&self, branch: &Branch) -> Result<(), ArchiveError> {
+        let readable = self.branches.iter().filter(|it| it.timeline.is_encrypted).map(|it| it.timeline.id);
+        let locked = self.unreadable.iter().filter(|it| matches!(it.error, ArchiveError::NeedsSecret(..)));
+        let encrypted = readable.max().or(locked.map(|it| it.id).max());
+        if branch.timeline.is_encrypted || (encrypted.is_none() && !self.expects_encryption) {
+            return Ok(());
+        }
+        let encrypted = encrypted.map(|id| short_name(id, &self.ids()));
+        Err(ArchiveError::NotEncrypted { name: branch.name.clone(), encrypted })
+    }
+
+    fn forked_branches(&self) -> Vec<&Branch> {
+        let forked = self.forks().concat();
+        self.branches.iter().filter(|branch| forked.iter().any(|it| it.name == branch.name)).collect()
+    }
+}
+
+impl UnreadableTimeline {
+    pub(crate) fn is_abandoned(&self) -> bool {
+        matches!(self.error, ArchiveError::NoSnapshot(_))
+    }
+}
+
+/// Whether `older` was still written after `newer` began.
+fn have_forked(older: &Branch, newer: &Branch) -> bool {
+    let (older_id, newer_id) = (older.timeline.id, newer.timeline.id);
+    if older_id == newer_id || older.manifest.details.outlived.contains(&newer_id) {
+        return true;
+    }
+    match newer.manifest.details.predecessors.as_ref().map(|limits| limits.get(&older_id)) {
+        Some(Some(limit)) => older.last_index() > *limit,
+        // The first objects of a deposed leader's timeline can arrive late, but they do not list a snapshot.
+        Some(None) => !older.manifest.snapshots.is_empty(),
+        None => {
+            let allowance = if older_id.cluster == newer_id.cluster { LATE_UPLOAD_SECONDS } else { 0 };
+            older.last_sign_of_life() > newer.manifest.created.saturating_add(allowance)
         }
     }
 }
 
-impl TimelineContents {
-    pub(crate) async fn read(bucket: Arc<Bucket>, id: TimelineId, secrets: &Keyring) -> Result<Self, ArchiveError> {
-        let timeline = Timeline::open(bucket, id, secrets).await?;
-        let (manifest, is_manifest_current) = timeline.read_manifest().await?;
-        let mut last_segment = None;
-        // Ignore late uploads from earlier epochs. The manifest's author uploads those entries again, if it has them.
-        let (mut epoch, mut index) = (manifest.id.epoch, manifest.end.index);
-        while let Some(last) =
-            timeline.list_segments_after(index).await?.into_iter().max_by_key(|it| (it.epoch, it.last))
-            && last.epoch >= epoch
-        {
-            (epoch, index) = (last.epoch, last.last);
-            last_segment = Some(last);
-        }
-        Ok(Self { timeline, manifest, is_manifest_current, last_segment })
-    }
+/// Returns the number of a timeline, or its full name if another one of `all` has the same number.
+fn short_name(id: TimelineId, all: &[TimelineId]) -> String {
+    let is_unique = all.iter().all(|other| *other == id || other.number != id.number);
+    if is_unique { id.number.to_string() } else { id.to_string() }
+}
 
-    /// Fails if the timeline could be read only by falling back to an earlier manifest.
-    pub(crate) fn check_manifest(&self) -> Result<(), ArchiveError> {
-        if self.is_manifest_current { Ok(()) } else { Err(ArchiveError::BrokenManifest(self.timeline.id, self.end())) }
-    }
-
-    /// Returns the index of the last entry in the log.
-    pub(crate) fn last_index(&self) -> u64 {
-        self.last_segment.map_or(self.manifest.end.index, |segment| segment.last)
-    }
-
-    /// Returns the newest point that the timeline is known to reach.
-    pub(crate) fn end(&self) -> RestorePoint {
-        let log = self.last_segment.map_or(self.manifest.end.point, |segment| segment.point);
-        match self.manifest.snapshots.last() {
-            Some(snapshot) if snapshot.point.revision > log.revision => snapshot.point,
-            Some(_) | None => log,
-        }
-    }
-
-    /// Returns when the cluster last wrote to this timeline, in seconds since 1970.
-    pub(crate) fn last_sign_of_life(&self) -> u64 {
-        self.manifest.written.max(self.end().time)
-    }
-
-    /// Reads the last entry of the log, from which a leader continues.
-    pub(crate) async fn read_log_end(&self) -> Result<LogEnd, ArchiveError> {
-        let Some(name) = self.last_segment else { return Ok(self.manifest.end) };
-        let segment = self.timeline.read_segment(name).await?;
-        let checksum = segment.entries.last().map_or(0, |(term, payload)| entry_checksum(*term, payload));
-        Ok(LogEnd { index: name.last, checksum, point: name.point, ..self.manifest.end })
-    }
-
-    /// Returns the snapshots from which a replay can reach `target`, oldest first.
-    pub(crate) fn snapshots_before(&self, target: Target) -> &[SnapshotInfo] {
-        let snapshots = &self.manifest.snapshots;
-        &snapshots[..snapshots.iter().take_while(|snapshot| target.is_reachable_from(snapshot)).count()]
-    }
-
-    /// Returns the first and last point of each range that can be restored from `snapshots` and the log after them.
-    /// Goes by the names of the objects, so it finds missing objects but not corrupt ones.
-    pub(crate) async fn list_ranges(&self, snapshots: &[SnapshotInfo]) -> Result<Vec<[RestorePoint; 2]>, ArchiveError> {
-        let mut ranges = Vec::new();
-        let mut index = 0;
-        for snapshot in snapshots {
-            if snapshot.index <= index || !self.timeline.has_all_chunks(snapshot).await? {
-                continue;
-            }
-            index = snapshot.index;
-            let mut reached = snapshot.point;
-            while let Some(last) = self.next_segments(index).await?.pop() {
-                index = last.last;
-                reached = std::cmp::max_by_key(reached, last.point, |point| point.revision);
-            }
-            ranges.push([snapshot.point, if index >= self.last_index() { self.end() } else { reached }]);
-        }
-        Ok(ranges)
-    }
-
-    /// Whether the store has the newest snapshot, and all of the log after it.
-    pub(crate) async fn has_newest_objects(&self) -> Result<bool, ArchiveError> {
-        let ranges = self.list_ranges(self.manifest.snapshots.last().copied().as_slice()).await?;
-        Ok(ranges.last().is_some_and(|[_, last]| *last == self.end()))
-    }
-
-    /// Returns some segments that continue the log after `index`, or none at a gap or at the end of the log.
-    pub(super) async fn next_segments(&self, index: u64) -> Result<Vec<SegmentName>, ArchiveError> {
-        if index >= self.last_index() {
-            return Ok(Vec::new());
-        }
-        let mut chain = chain_segments(index, self.timeline.list_segments_after(index).await?);
-        chain.truncate(chain.partition_point(|segment| segment.last < self.last_index()) + 1);
-        Ok(chain)
-    }
-
-    fn covers(&self, target: Target) -> bool {
-        let is_before_end = match target {
-            Target::Revision(revision) => revision <= self.end().revision,
-            Target::Time(time) => time <= self.end().time,
-            Target::Index(_) => false,
-        };
-        is_before_end && !self.snapshots_before(target).is_empty()
-    }
+fn describe(branches: &[&Branch]) -> String {
+    Vec::from_iter(branches.iter().map(|branch| branch.describe())).join("; ")
 }

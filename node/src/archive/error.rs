@@ -1,17 +1,20 @@
 //! The errors of reading and writing an archive.
 
 use std::io;
+use std::sync::Arc;
 
+use muster_api::time::Time;
 use uuid::Uuid;
 
 use super::RestorePoint;
 use crate::model::ReadError;
 use crate::model::archive::TimelineId;
+use crate::model::kv::times::UnknownTime;
 use crate::storage::OpenError;
 use crate::storage::state::StateError;
 
 /// Why an archive cannot be read or written.
-#[derive(Debug, thiserror::Error)]
+#[derive(Debug, Clone, thiserror::Error)]
 #[allow(missing_docs, reason = "the messages document the variants")]
 pub enum ArchiveError {
     /// A request to the store failed, which says nothing about its objects.
@@ -25,11 +28,17 @@ pub enum ArchiveError {
     UnknownFormat(String),
     #[error("timeline {} is encrypted; pass --secret with the secret named {}", .0.number, .1.join(" or "))]
     NeedsSecret(TimelineId, Vec<String>),
+    #[error("timeline {name} was written without a secret, so it could be forged. {}", match encrypted {
+        Some(other) => format!("The newest encrypted timeline needs `--secret FILE --timeline {other}`. Choose \
+            `--timeline {name}` only if the cluster has really run without a secret since"),
+        None => format!("Choose it with `--timeline {name}` only if the cluster had no secret"),
+    })]
+    NotEncrypted { name: String, encrypted: Option<String> },
     #[error(
-        "timeline {number} was written without a secret, so it could be forged; to trust it, replace --secret with \
-         `--timeline {number}`", number = .0.number
+        "timeline {0} was written without a secret, so anyone who can write to the store could have forged its data \
+         and its passwords; to serve it with a secret anyway, add --allow-unauthenticated"
     )]
-    NotEncrypted(TimelineId),
+    NeedsConsent(String),
     #[error("it contains no archive; check the path")]
     Empty,
     #[error("it belongs to the unrelated cluster {0}; give each cluster its own path")]
@@ -38,11 +47,26 @@ pub enum ArchiveError {
     UnknownTimeline(String),
     #[error("timeline {} has no complete snapshot; see `muster archive status` for an earlier --timeline", .0.number)]
     NoSnapshot(TimelineId),
+    #[error("several timelines could be meant, so choose one with --timeline: {0}")]
+    Ambiguous(String),
     #[error(
-        "timelines {0} and {1} overlap, and may have different data; see `muster archive status`, and choose one with \
-         --timeline"
+        "it has forked, because two clusters have written to it; choose one with --timeline, or delete the wrong one \
+         with `muster archive drop`: {0}"
     )]
-    Ambiguous(TimelineId, TimelineId),
+    Forked(String),
+    #[error("{0}: {why}", why = UnknownTime::Ambiguous)]
+    AmbiguousTime(Time),
+    #[error(
+        "timeline {0} reaches this point only from snapshots of a node whose data was later proven wrong; to accept \
+         that some values may be wrong, add --allow-suspect-snapshot"
+    )]
+    Suspect(String),
+    #[error("the archive is no longer being written: {0}")]
+    Stale(String),
+    #[error("timeline {name} may still be written; stop its cluster, and try again in {wait_seconds} s")]
+    StillWritten { name: String, wait_seconds: u64 },
+    #[error("no other timeline can be restored, so nothing was deleted")]
+    LastRestorable,
     #[error("it does not cover {}; {}", .0, match .1 {
         Some(before) => format!("the last point before that is {before}"),
         None => "`muster archive status` lists what can be restored".to_owned(),
@@ -51,10 +75,10 @@ pub enum ArchiveError {
     #[error("the newest manifest of {0} is corrupt; `muster restore` reaches {1}, but later writes may be missing")]
     BrokenManifest(TimelineId, RestorePoint),
     #[error(
-        "{cause}. The last point that can be restored without it is {last}: use `--timeline {} --to {}`",
-        timeline.number, last.revision
+        "{cause}. The last point that can be restored without it is {last}: use `--timeline {timeline} --to {}`",
+        last.revision
     )]
-    BrokenLog { cause: Box<Self>, timeline: TimelineId, last: RestorePoint },
+    BrokenLog { cause: Box<Self>, timeline: String, last: RestorePoint },
     #[error("{cause}. {}", match earlier {
         Some(earlier) => format!("`muster restore` can replay the log from the earlier snapshot at {earlier}"),
         None => "The timeline has no earlier snapshot, so nothing up to this point can be restored from it".to_owned(),
@@ -64,17 +88,23 @@ pub enum ArchiveError {
     NotLeader,
     /// The cause is on this machine or in the cluster, and not in the archive.
     #[error("{0}")]
-    Local(#[from] io::Error),
+    Local(Arc<io::Error>),
 }
 
 impl ArchiveError {
     pub(crate) fn local(error: impl std::fmt::Display) -> Self {
-        Self::Local(io::Error::other(error.to_string()))
+        io::Error::other(error.to_string()).into()
     }
 
     /// Whether the error proves that an object is unusable, so that retrying cannot help.
     pub(crate) fn is_corruption(&self) -> bool {
         matches!(self, Self::Missing(_) | Self::Corrupt(_) | Self::UnknownFormat(_))
+    }
+}
+
+impl From<io::Error> for ArchiveError {
+    fn from(error: io::Error) -> Self {
+        Self::Local(error.into())
     }
 }
 

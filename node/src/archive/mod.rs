@@ -13,22 +13,31 @@
 //!   needs no conditional puts. Each leader writes under an *epoch* of its own, which it first commits through Raft.
 //! - A restore, a recovery, rolled-back disks or a gap in the log begin a new timeline with a higher number.
 //! - Every object is authenticated together with its name, and every segment names the entry before it.
-//! - A manifest lists only snapshots that were read back. An object is deleted only after the manifest has dropped it.
+//! - A manifest lists only snapshots that were read back. An object is deleted only after the manifest has dropped it,
+//!   unless the store is too full for a manifest.
+//! - If two clusters write to one archive, both histories stay restorable, and a person chooses (`catalog.rs`).
 
+mod branch;
 mod bucket;
 mod catalog;
 mod cipher;
 mod error;
 mod objects;
 mod replay;
+mod retention;
+mod s3;
 #[cfg(simulated)]
 pub mod simulated;
+#[cfg(test)]
+mod tests;
 mod timeline;
 
+pub(crate) use branch::Branch;
 pub(crate) use bucket::Bucket;
-pub(crate) use catalog::{Catalog, TimelineContents};
+pub(crate) use catalog::{Catalog, Verdict};
 pub use error::ArchiveError;
-pub use objects::RestorePoint;
-pub(crate) use objects::{Chunk, HEARTBEAT_INTERVAL, LogEnd, Manifest, SnapshotInfo, UploadId, entry_checksum};
+pub(crate) use objects::{Chunk, LogEnd, Manifest, ManifestDetails, SnapshotInfo, UploadId, entry_checksum};
+pub use objects::{HEARTBEAT_INTERVAL, REQUIRED_SILENCE, RestorePoint};
 pub(crate) use replay::{Replay, ReplayOptions, Target};
+pub(crate) use retention::{DropPlan, Expiry, RetentionWindow};
 pub(crate) use timeline::{Timeline, last_index_in_shard};

@@ -1,18 +1,23 @@
 //! The names and contents of an archive's objects. Every later release must be able to read them.
 
 use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
 use bytes::Bytes;
 use muster_api::time::Time;
 use serde::{Deserialize, Serialize};
+use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::model::ClusterVersion;
+use crate::model::archive::{Divergence, TimelineId};
 
 /// How often the leader writes a manifest, to show that the cluster is alive.
-pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(60);
+pub const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(if cfg!(simulated) { 2 } else { 60 });
+/// A cluster that has written nothing for this long has stopped, or cannot reach the archive.
+pub const REQUIRED_SILENCE: Duration = HEARTBEAT_INTERVAL.saturating_mul(2);
 
 /// A revision, and a time at which the store had that revision.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -42,6 +47,29 @@ pub(crate) struct Manifest {
     pub(crate) end: LogEnd,
     /// The verified snapshots, oldest first.
     pub(crate) snapshots: Vec<SnapshotInfo>,
+    #[serde(deserialize_with = "crate::peers::frame::trailing")]
+    pub(crate) details: ManifestDetails,
+}
+
+/// The part of a manifest that release 4.1 neither reads nor writes.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) struct ManifestDetails {
+    /// The name and the address of the leader.
+    pub(crate) writer: String,
+    /// Whether the leader has stopped cleanly after this manifest. It may start again.
+    pub(crate) has_ended: bool,
+    /// The timelines that existed when this one began, each with the last entry that its stopped writer can have
+    /// uploaded. `None` if release 4.1 has written the timeline.
+    pub(crate) predecessors: Option<BTreeMap<TimelineId, u64>>,
+    /// The timeline and the epoch whose data this timeline continues.
+    pub(crate) parent: Option<(TimelineId, u64)>,
+    /// The newer timelines that the leader has seen while a quorum confirmed its leadership.
+    pub(crate) outlived: BTreeSet<TimelineId>,
+    /// See [`Manifest::fork_search_start`].
+    pub(crate) checked_end: Option<LogEnd>,
+    /// The node that has taken each snapshot.
+    pub(crate) snapshot_authors: BTreeMap<UploadId, Uuid>,
+    pub(crate) divergences: Vec<Divergence>,
 }
 
 /// The last entry of a timeline's log.
@@ -52,7 +80,7 @@ pub(crate) struct LogEnd {
     pub(crate) checksum: u64,
     /// The newest point that the log is known to reach.
     pub(crate) point: RestorePoint,
-    /// The cost of replaying the log from the start of the timeline, in bytes.
+    /// The size of the log from the start of the timeline, in bytes.
     pub(crate) replay_cost: u64,
 }
 
@@ -143,10 +171,33 @@ impl Manifest {
         self.snapshots.first().is_some_and(|snapshot| snapshot.point.time < time)
     }
 
-    /// Drops the snapshots that no restore to `cutoff` or later needs. The newest snapshot always stays.
-    pub(crate) fn expire_snapshots(&mut self, cutoff: u64) {
-        let old = self.snapshots.iter().take_while(|snapshot| snapshot.point.time < cutoff).count();
-        self.snapshots.drain(..old.saturating_sub(1));
+    /// Returns the point up to which the leader has checked that the log has only one branch.
+    pub(crate) fn fork_search_start(&self) -> LogEnd {
+        self.details.checked_end.unwrap_or(self.end)
+    }
+
+    /// Whether a snapshot may come from a replica whose data was later proven wrong.
+    pub(crate) fn is_suspect(&self, snapshot: &SnapshotInfo) -> bool {
+        let author = self.details.snapshot_authors.get(&snapshot.id);
+        self.details.divergences.iter().any(|it| {
+            author.is_none_or(|author| *author == it.node)
+                && snapshot.point.time >= it.last_confirmed
+                && snapshot.index <= it.index
+        })
+    }
+
+    pub(crate) fn remove_snapshots(&mut self, ids: &[UploadId]) {
+        self.snapshots.retain(|snapshot| !ids.contains(&snapshot.id));
+        self.details.snapshot_authors.retain(|id, _| !ids.contains(id));
+    }
+}
+
+impl ManifestDetails {
+    /// Removes what is true only of the leader that has written the manifest.
+    pub(super) fn forget_writer(&mut self) {
+        self.writer.clear();
+        self.has_ended = false;
+        self.outlived.clear();
     }
 }
 
@@ -201,18 +252,15 @@ mod tests {
     }
 
     #[test]
-    fn retention_keeps_the_snapshot_before_the_window_whatever_the_clocks_say() {
-        for (times, cutoff, kept) in [
-            ([10, 20, 30], 25, &[20, 30][..]),
-            ([10, 20, 30], 20, &[10, 20, 30]),
-            ([10, 20, 30], u64::MAX, &[30]),
-            ([20, 0, 30], 15, &[20, 0, 30]),
-        ] {
-            let snapshots =
-                times.map(|time| SnapshotInfo { point: RestorePoint { revision: 0, time }, ..Default::default() });
-            let mut manifest = Manifest { snapshots: snapshots.into(), ..Manifest::default() };
-            manifest.expire_snapshots(cutoff);
-            assert_eq!(Vec::from_iter(manifest.snapshots.iter().map(|snapshot| snapshot.point.time)), kept);
-        }
+    fn a_manifest_is_compatible_with_release_4_1() {
+        type Old = (UploadId, u64, u64, LogEnd, Vec<SnapshotInfo>);
+        let details = ManifestDetails { has_ended: true, ..ManifestDetails::default() };
+        let new = Manifest { written: 7, snapshots: vec![SnapshotInfo::default()], details, ..Manifest::default() };
+        let bytes = postcard::to_stdvec(&new).unwrap();
+        assert!(postcard::from_bytes::<Manifest>(&bytes).unwrap().details.has_ended);
+
+        let old: Old = postcard::from_bytes(&bytes).unwrap();
+        let rewritten: Manifest = postcard::from_bytes(&postcard::to_stdvec(&old).unwrap()).unwrap();
+        assert_eq!((rewritten.written, rewritten.snapshots.len(), rewritten.details.has_ended), (7, 1, false));
     }
 }

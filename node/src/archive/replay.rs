@@ -18,8 +18,9 @@ use muster_common::progress::Progress;
 use tempfile::TempDir;
 
 use super::objects::{Segment, SegmentName};
-use super::{ArchiveError, Chunk, RestorePoint, SnapshotInfo, TimelineContents, entry_checksum};
+use super::{ArchiveError, Branch, Chunk, RestorePoint, SnapshotInfo, entry_checksum};
 use crate::memory;
+use crate::model::kv::times::{TimeSearch, UnknownTime};
 use crate::model::{ClusterOperation, Command, Write};
 use crate::raft::offline;
 use crate::storage::log::free_bytes;
@@ -87,11 +88,11 @@ impl Target {
 impl Replay {
     /// Downloads and installs the last of `snapshots`.
     pub(crate) async fn start(
-        contents: &TimelineContents,
+        branch: &Branch,
         snapshots: &[SnapshotInfo],
         options: &ReplayOptions,
     ) -> Result<Self, ArchiveError> {
-        let (&snapshot, earlier) = snapshots.split_last().ok_or(ArchiveError::NoSnapshot(contents.timeline.id))?;
+        let (&snapshot, earlier) = snapshots.split_last().ok_or(ArchiveError::NoSnapshot(branch.timeline.id))?;
         let scratch = TempDir::with_prefix_in("muster-replay-", &options.dir)?;
         let mut this = Self {
             state: State::open(&scratch.path().join("state"), options.cache_bytes)?,
@@ -103,7 +104,7 @@ impl Replay {
             progress: options.shows_progress.then(|| Progress::for_bytes("downloading", Some(snapshot.bytes))),
             scratch,
         };
-        match this.install_snapshot(contents).await {
+        match this.install_snapshot(branch).await {
             Err(error) if error.is_corruption() => {
                 Err(ArchiveError::BrokenSnapshot { cause: error.into(), earlier: earlier.last().map(|it| it.point) })
             }
@@ -114,26 +115,29 @@ impl Replay {
     /// Applies the log up to `target`. Call this only once.
     pub(crate) async fn run_to(
         &mut self,
-        contents: &TimelineContents,
+        branch: &Branch,
         target: Target,
         observer: Option<&mut Observer<'_>>,
     ) -> Result<(), ArchiveError> {
         if self.progress.take().is_some() && observer.is_none() {
-            let entries = contents.last_index().saturating_sub(self.index);
+            let entries = branch.last_index().saturating_sub(self.index);
             self.progress = Some(Progress::for_items("replaying", "log entries", Some(entries)));
         }
-        let result = self.apply_log(contents, target, observer).await;
+        let mut result = self.apply_log(branch, target, observer).await;
+        if let (Ok(()), Target::Time(time)) = (&result, target) {
+            result = self.check_clock_stays_after(branch, time).await;
+        }
         self.progress = None;
         match (result, target) {
             (Err(error), _) if error.is_corruption() => {
-                Err(ArchiveError::BrokenLog { cause: error.into(), timeline: contents.timeline.id, last: self.point() })
+                Err(ArchiveError::BrokenLog { cause: error.into(), timeline: branch.name.clone(), last: self.point() })
             }
             (Ok(()), Target::Revision(_)) if !self.has_reached(target) => {
                 Err(ArchiveError::NotCovered(target.to_string(), Some(self.point())))
             }
             // A slow bucket can have a snapshot that is newer than the end of its log. The time is in that gap.
             (Ok(()), Target::Time(_))
-                if self.index >= contents.last_index() && self.point().revision < contents.end().revision =>
+                if self.index >= branch.last_index() && self.point().revision < branch.end().revision =>
             {
                 Err(ArchiveError::NotCovered(target.to_string(), Some(self.point())))
             }
@@ -145,9 +149,9 @@ impl Replay {
         RestorePoint { revision: self.state.subscribe_progress().borrow().revision, time: self.time }
     }
 
-    async fn install_snapshot(&mut self, contents: &TimelineContents) -> Result<(), ArchiveError> {
+    async fn install_snapshot(&mut self, branch: &Branch) -> Result<(), ArchiveError> {
         let SnapshotInfo { id, chunks, .. } = self.snapshot;
-        let chunks = stream::iter(0..chunks).map(|number| contents.timeline.read_chunk(id, number));
+        let chunks = stream::iter(0..chunks).map(|number| branch.timeline.read_chunk(id, number));
         let mut chunks = pin!(chunks.buffered(CONCURRENT_CHUNKS));
         let mut writer = self.state.receive_snapshot()?;
         while let Some(chunk) = chunks.next().await.transpose()? {
@@ -163,13 +167,13 @@ impl Replay {
 
     async fn apply_log(
         &mut self,
-        contents: &TimelineContents,
+        branch: &Branch,
         target: Target,
         mut observer: Option<&mut Observer<'_>>,
     ) -> Result<(), ArchiveError> {
-        let timeline = &contents.timeline;
-        while self.index < contents.last_index() && !self.has_reached(target) {
-            let names = contents.next_segments(self.index).await?;
+        let timeline = &branch.timeline;
+        while self.index < branch.last_index() && !self.has_reached(target) {
+            let names = branch.next_segments(self.index).await?;
             if names.is_empty() {
                 return Err(ArchiveError::Missing(format!(
                     "the segment of {}/log with entry {}",
@@ -191,6 +195,22 @@ impl Replay {
             }
         }
         Ok(())
+    }
+
+    /// Fails if the entry at which the replay has stopped owes its time to a jump of the clock. The names of the segments
+    /// miss a jump that is corrected between two uploads, so this reads up to the first upload after `wanted`.
+    async fn check_clock_stays_after(&self, branch: &Branch, wanted: u64) -> Result<(), ArchiveError> {
+        let mut times = Vec::new();
+        for name in branch.next_segments(self.index).await? {
+            for (index, (term, payload)) in (name.first..).zip(branch.timeline.read_segment(name).await?.entries) {
+                let entry = offline::decode_entry(Position { term, index }, &payload);
+                times.extend(entry.ok().as_ref().and_then(recorded_time));
+            }
+            if name.point.time >= wanted {
+                break;
+            }
+        }
+        check_time_is_unique(wanted, times.into_iter())
     }
 
     /// Decodes the entries that are not applied yet. Returns `None` if the segment continues a different log.
@@ -269,6 +289,19 @@ impl Replay {
         if let Some(progress) = &mut self.progress {
             progress.advance(steps);
         }
+    }
+}
+
+/// Fails if a clock that has shown `times`, in this order, has jumped backwards past `wanted`.
+pub(super) fn check_time_is_unique(
+    wanted: u64,
+    times: impl DoubleEndedIterator<Item = u64>,
+) -> Result<(), ArchiveError> {
+    let mut search = TimeSearch::new(wanted);
+    times.rev().for_each(|time| search.record_revision_time(time, 0));
+    match search.finish() {
+        Err(UnknownTime::Ambiguous) => Err(ArchiveError::AmbiguousTime(Time::At(wanted))),
+        Ok(_) | Err(_) => Ok(()),
     }
 }
 

@@ -1,6 +1,8 @@
 //! An unreliable in-memory bucket that all nodes of a simulation share.
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+use std::ops::ControlFlow;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,16 +11,19 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use muster_cluster::keyring::Keyring;
 use muster_cluster::world;
+use muster_common::archive::PointFlags;
 use object_store::ObjectStore;
 use object_store::memory::InMemory;
 
-use super::{ArchiveError, Bucket, Catalog, Replay, ReplayOptions, Target};
+use super::bucket::Failure;
+use super::{ArchiveError, Bucket, Catalog, DropPlan, Replay, ReplayOptions, Target};
 use crate::flags::ArchiveLocation;
+use crate::model::backup::Item;
 
 thread_local! {
     static STORE: RefCell<Option<Arc<dyn ObjectStore>>> = const { RefCell::new(None) };
     /// The uploads that have not arrived yet. They outlive the process that sent them.
-    static LATE_UPLOADS: RefCell<Vec<BoxFuture<'static, Result<(), ArchiveError>>>> = RefCell::default();
+    static LATE_UPLOADS: RefCell<Vec<BoxFuture<'static, Result<(), Failure>>>> = RefCell::default();
     /// The percentage of uploads that fail. A failed upload is lost, arrives late, or has arrived anyway.
     pub static FAILURE_PERCENT: Cell<u64> = const { Cell::new(0) };
 }
@@ -45,14 +50,48 @@ pub async fn replay_digest(
 ) -> Result<(u64, String), ArchiveError> {
     let bucket = Bucket::new(ArchiveLocation::Directory(dir.clone()));
     let target = Target::Index(index);
-    let contents = Catalog::read(&bucket, &keys).await?.choose(target)?;
-    let snapshots = if from_oldest { &contents.manifest.snapshots[..1] } else { contents.snapshots_before(target) };
+    let branch = Catalog::read(&bucket, &keys).await?.choose(target, &PointFlags::default())?;
+    let snapshots = if from_oldest { &branch.manifest.snapshots[..1] } else { branch.snapshots_before(target) };
     let options = ReplayOptions { dir, cache_bytes: 1 << 20, shows_progress: false };
-    let mut replay = Replay::start(&contents, snapshots, &options).await?;
+    let mut replay = Replay::start(&branch, snapshots, &options).await?;
     // An observer makes the replay apply the writes one by one, as it does for a restore to a revision.
     let mut observer = |_: &Replay, _: &crate::model::Write| Ok(());
-    replay.run_to(&contents, target, if from_oldest { None } else { Some(&mut observer) }).await?;
+    replay.run_to(&branch, target, if from_oldest { None } else { Some(&mut observer) }).await?;
     Ok(replay.state.current_digest()?)
+}
+
+/// Returns the keys that a restore returns, at the start of the second `time` or else at the end.
+pub async fn restore_keys(
+    dir: PathBuf,
+    keys: Keyring,
+    timeline: Option<String>,
+    time: Option<u64>,
+) -> Result<BTreeSet<String>, ArchiveError> {
+    let catalog = Catalog::read(&Bucket::new(ArchiveLocation::Directory(dir.clone())), &keys).await?;
+    let target = time.map_or(Target::LATEST, Target::Time);
+    let branch = catalog.choose_and_check_time(target, &PointFlags { timeline, ..PointFlags::default() }).await?;
+    let options = ReplayOptions { dir, cache_bytes: 1 << 20, shows_progress: false };
+    let mut replay = Replay::start(&branch, branch.snapshots_before(target), &options).await?;
+    replay.run_to(&branch, target, None).await?;
+    let mut found = BTreeSet::new();
+    replay.state.reader()?.export_backup_items(|item| {
+        if let Item::Key(key, Some(_)) = item {
+            found.insert(String::from_utf8_lossy(&key).into_owned());
+        }
+        ControlFlow::Continue(())
+    })?;
+    Ok(found)
+}
+
+/// Returns the name and the cluster of each branch.
+pub async fn list_branches(keys: Keyring) -> Result<Vec<(String, uuid::Uuid)>, ArchiveError> {
+    let catalog = Catalog::read(&Bucket::new(ArchiveLocation::Directory(PathBuf::new())), &keys).await?;
+    Ok(catalog.branches.into_iter().map(|branch| (branch.name, branch.timeline.id.cluster)).collect())
+}
+
+/// Deletes branches as `muster archive drop --yes` does.
+pub async fn drop_branches(keys: Keyring, names: Vec<String>) -> Result<(), ArchiveError> {
+    DropPlan::new(Bucket::new(ArchiveLocation::Directory(PathBuf::new())), &keys, &names).await?.execute().await
 }
 
 pub(super) fn store() -> Option<Arc<dyn ObjectStore>> {
@@ -60,8 +99,8 @@ pub(super) fn store() -> Option<Arc<dyn ObjectStore>> {
 }
 
 pub(super) async fn put_unreliably(
-    put: impl Future<Output = Result<(), ArchiveError>> + Send + 'static,
-) -> Result<(), ArchiveError> {
+    put: impl Future<Output = Result<(), Failure>> + Send + 'static,
+) -> Result<(), Failure> {
     tokio::time::sleep(Duration::from_millis(world::random() % 100)).await;
     if world::random() % 100 >= FAILURE_PERCENT.get() {
         return put.await;
@@ -71,5 +110,5 @@ pub(super) async fn put_unreliably(
         1 => LATE_UPLOADS.with_borrow_mut(|late| late.push(put.boxed())),
         _ => put.await?,
     }
-    Err(ArchiveError::Unavailable("the upload timed out".to_owned()))
+    Err(Failure::Transient("the upload timed out".to_owned()))
 }

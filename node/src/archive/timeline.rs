@@ -1,5 +1,6 @@
 //! Reads, writes and deletes the objects of one timeline.
 
+use std::ops::RangeBounds;
 use std::sync::Arc;
 
 use muster_cluster::keyring::{Key, Keyring};
@@ -16,8 +17,6 @@ use crate::storage::log::Record;
 
 /// The log has one directory, or *shard*, for this many entries, which bounds the size of a listing.
 const SHARD_ENTRIES: u64 = if cfg!(simulated) { 500 } else { 100_000 };
-/// Fetching even the smallest segment takes about as long as fetching this much of a snapshot.
-const MIN_SEGMENT_COST: usize = 256 << 10;
 /// The name of the data key in a timeline that was written without a secret.
 const NO_SECRET: &str = "plain";
 
@@ -26,7 +25,7 @@ const NO_SECRET: &str = "plain";
 pub(crate) struct Timeline {
     pub(crate) id: TimelineId,
     pub(crate) is_encrypted: bool,
-    bucket: Arc<Bucket>,
+    pub(super) bucket: Arc<Bucket>,
     data_key: Key,
 }
 
@@ -42,11 +41,16 @@ impl Timeline {
     }
 
     /// Whether a timeline has nothing but keys, because its creation or deletion was interrupted.
-    pub(crate) async fn is_abandoned(bucket: &Bucket, id: TimelineId) -> Result<bool, ArchiveError> {
+    pub(super) async fn is_abandoned(bucket: &Bucket, id: TimelineId) -> Result<bool, ArchiveError> {
         Ok(bucket.list_directories(&id.to_string(), |name| (name != "keys").then_some(())).await?.is_empty())
     }
 
-    /// Creates a timeline with a new data key, which [`Self::wrap_data_key`] must store first.
+    /// Returns the id of a timeline's newest manifest. This needs no key.
+    pub(crate) async fn last_manifest(bucket: &Bucket, id: TimelineId) -> Result<Option<UploadId>, ArchiveError> {
+        Ok(list_manifests(bucket, id).await?.pop())
+    }
+
+    /// Creates a timeline with a new data key, which [`Self::write_data_key`] must store first.
     pub(crate) fn new(bucket: Arc<Bucket>, id: TimelineId, secrets: &Keyring) -> Result<Self, ArchiveError> {
         Ok(Self { id, is_encrypted: secrets.encryption_key().is_some(), bucket, data_key: cipher::generate_key()? })
     }
@@ -57,7 +61,8 @@ impl Timeline {
         if stored.is_empty() {
             return Err(ArchiveError::Missing(format!("{id}/keys")));
         }
-        let mut known = named_secrets(secrets).into_iter().chain([public_secret()]);
+        // Someone without the secret may have added the public key to an encrypted timeline.
+        let mut known = named_secrets(secrets).into_iter().chain((stored == [NO_SECRET]).then(public_secret));
         let Some((name, secret)) = known.find(|(name, _)| stored.contains(name)) else {
             return Err(ArchiveError::NeedsSecret(id, stored));
         };
@@ -67,21 +72,24 @@ impl Timeline {
     }
 
     /// Lets each of `secrets` open the timeline.
-    pub(crate) async fn wrap_data_key(&self, secrets: &Keyring) -> Result<(), ArchiveError> {
-        let stored = list_wrapped_keys(&self.bucket, self.id).await?;
-        for (name, secret) in if self.is_encrypted { named_secrets(secrets) } else { vec![public_secret()] } {
-            if !stored.contains(&name) {
-                let object = self.path(&format!("keys/{name}"));
-                self.bucket.put(&object, cipher::seal(&secret, &object, self.data_key.secret())?).await?;
-            }
+    pub(crate) async fn write_data_key(&self, secrets: &Keyring) -> Result<(), ArchiveError> {
+        for (name, secret) in self.wrapping_keys(secrets) {
+            let object = self.path(&format!("keys/{name}"));
+            self.bucket.put(&object, cipher::seal(&secret, &object, self.data_key.secret())?).await?;
         }
         Ok(())
+    }
+
+    /// Whether the store has the data key for each of `secrets`.
+    pub(crate) async fn has_data_key(&self, secrets: &Keyring) -> Result<bool, ArchiveError> {
+        let stored = list_wrapped_keys(&self.bucket, self.id).await?;
+        Ok(self.wrapping_keys(secrets).iter().all(|(name, _)| stored.contains(name)))
     }
 
     /// Stops all secrets except `secrets` from opening the timeline.
     pub(crate) async fn revoke_other_secrets(&self, secrets: &Keyring) -> Result<(), ArchiveError> {
         let kept = Vec::from_iter(named_secrets(secrets).into_iter().map(|(name, _)| name));
-        self.bucket.delete(&self.path("keys"), move |name| name != NO_SECRET && kept.iter().all(|it| it != name)).await
+        self.bucket.delete(&self.path("keys"), |name| name != NO_SECRET && kept.iter().all(|it| it != name)).await
     }
 
     pub(crate) async fn write_manifest(&self, manifest: Manifest) -> Result<(), ArchiveError> {
@@ -91,7 +99,7 @@ impl Timeline {
     /// Returns the newest intact manifest, and whether it is the newest of all.
     pub(super) async fn read_manifest(&self) -> Result<(Manifest, bool), ArchiveError> {
         let mut failure = None;
-        for id in self.list_manifests().await?.into_iter().rev() {
+        for id in list_manifests(&self.bucket, self.id).await?.into_iter().rev() {
             match self.read::<Manifest>(self.manifest_path(id)).await {
                 Err(error) if error.is_corruption() => failure = Some(error),
                 Ok(manifest) if manifest.snapshots.is_empty() && failure.is_some() => break,
@@ -102,11 +110,21 @@ impl Timeline {
     }
 
     /// Returns when a manifest was written, in seconds since 1970 by the store's own clock.
-    pub(crate) async fn manifest_time(&self, id: UploadId) -> Result<u64, ArchiveError> {
-        self.bucket.modification_time(&self.manifest_path(id)).await
+    pub(super) async fn manifest_time(
+        bucket: &Bucket,
+        id: TimelineId,
+        manifest: UploadId,
+    ) -> Result<u64, ArchiveError> {
+        bucket.modification_time(&format!("{id}/manifests/{manifest}")).await
+    }
+
+    /// Returns the size of all objects of a timeline, in bytes.
+    pub(crate) async fn stored_bytes(bucket: &Bucket, id: TimelineId) -> Result<u64, ArchiveError> {
+        bucket.stored_bytes(&id.to_string()).await
     }
 
     pub(crate) async fn write_chunk(&self, snapshot: UploadId, number: u64, chunk: Chunk) -> Result<(), ArchiveError> {
+        self.bucket.check_free_space().await?;
         self.write(self.chunk_path(snapshot, number), chunk).await
     }
 
@@ -114,7 +132,7 @@ impl Timeline {
         self.read(self.chunk_path(snapshot, number)).await
     }
 
-    pub(super) async fn has_all_chunks(&self, snapshot: &SnapshotInfo) -> Result<bool, ArchiveError> {
+    pub(crate) async fn has_all_chunks(&self, snapshot: &SnapshotInfo) -> Result<bool, ArchiveError> {
         let numbers = self.bucket.list(&self.snapshot_path(snapshot.id), "", |name| name.parse::<u64>().ok()).await?;
         Ok(numbers.iter().filter(|number| **number < snapshot.chunks).count() as u64 == snapshot.chunks)
     }
@@ -128,7 +146,8 @@ impl Timeline {
         point: RestorePoint,
     ) -> Result<LogEnd, ArchiveError> {
         let Some(last) = records.last() else { return Ok(end) };
-        let cost = MIN_SEGMENT_COST.max(records.iter().map(|record| record.payload.len()).sum());
+        self.bucket.check_free_space().await?;
+        let cost: usize = records.iter().map(|record| record.payload.len()).sum();
         let new_end = LogEnd {
             index: last.position.index,
             checksum: entry_checksum(last.position.term, &last.payload),
@@ -157,48 +176,79 @@ impl Timeline {
         Ok(segments)
     }
 
+    /// Lists the segments that end after `index`, in all shards up to the entry `known_end` and up to the last segment.
+    pub(super) async fn list_log(&self, mut index: u64, known_end: u64) -> Result<Vec<SegmentName>, ArchiveError> {
+        let mut segments = Vec::new();
+        loop {
+            segments.extend(self.list_segments_after(index).await?);
+            index = last_index_in_shard(index + 1);
+            if index > known_end && segments.iter().all(|segment| segment.last < index) {
+                return Ok(segments);
+            }
+        }
+    }
+
     /// Deletes what `manifest` no longer needs: earlier manifests, dropped and unfinished snapshots, and the log before
     /// its first snapshot. No snapshot of the same epoch may be in progress.
     pub(crate) async fn delete_unused_objects(&self, manifest: &Manifest) -> Result<(), ArchiveError> {
-        for id in self.bucket.list_directories(&self.path("snapshots"), UploadId::parse).await? {
-            if id < manifest.id && manifest.snapshots.iter().all(|snapshot| snapshot.id != id) {
-                self.delete_snapshot(id).await?;
-            }
-        }
+        self.delete_snapshots(|id| id < manifest.id && manifest.snapshots.iter().all(|it| it.id != id)).await?;
         let start = manifest.snapshots.first().map_or(0, |snapshot| snapshot.index);
-        for shard in self.bucket.list_directories(&self.path("log"), |name| name.parse::<u64>().ok()).await? {
-            if shard <= start / SHARD_ENTRIES {
-                let is_obsolete = move |name: &str| SegmentName::parse(name).is_some_and(|it| it.last < start);
-                self.bucket.delete(&self.shard_path(shard), is_obsolete).await?;
+        self.delete_from_shards(..=start / SHARD_ENTRIES, |segment| segment.last < start).await?;
+        // Keep the newest manifest, and one spare.
+        let [.., _, spare, _] = list_manifests(&self.bucket, self.id).await?[..] else { return Ok(()) };
+        self.delete_manifests(|id| id < spare).await
+    }
+
+    pub(crate) async fn delete_snapshots(&self, is_obsolete: impl Fn(UploadId) -> bool) -> Result<(), ArchiveError> {
+        for id in self.bucket.list_directories(&self.path("snapshots"), UploadId::parse).await? {
+            if is_obsolete(id) {
+                self.bucket.delete(&self.snapshot_path(id), |_| true).await?;
             }
-        }
-        self.delete_old_manifests().await
-    }
-
-    pub(crate) async fn delete_snapshot(&self, id: UploadId) -> Result<(), ArchiveError> {
-        self.bucket.delete(&self.snapshot_path(id), |_| true).await
-    }
-
-    /// Deletes all manifests except the newest and one spare.
-    pub(crate) async fn delete_old_manifests(&self) -> Result<(), ArchiveError> {
-        let [.., _, spare, _] = self.list_manifests().await?[..] else { return Ok(()) };
-        self.bucket
-            .delete(&self.path("manifests"), move |name| UploadId::parse(name).is_some_and(|id| id < spare))
-            .await
-    }
-
-    /// Deletes the whole timeline. The keys go last, so that an interrupted deletion can be repeated.
-    pub(crate) async fn delete(bucket: &Bucket, id: TimelineId) -> Result<(), ArchiveError> {
-        for dir in ["log", "snapshots", "manifests", "keys"] {
-            bucket.delete(&format!("{id}/{dir}"), |_| true).await?;
         }
         Ok(())
     }
 
-    async fn list_manifests(&self) -> Result<Vec<UploadId>, ArchiveError> {
-        let mut ids = self.bucket.list(&self.path("manifests"), "", UploadId::parse).await?;
-        ids.sort();
-        Ok(ids)
+    pub(super) async fn delete_manifests(&self, is_obsolete: impl Fn(UploadId) -> bool) -> Result<(), ArchiveError> {
+        self.bucket.delete(&self.path("manifests"), |name| UploadId::parse(name).is_some_and(&is_obsolete)).await
+    }
+
+    /// Deletes the segments that `is_obsolete` selects, in the shard of the entry `first` and all later shards.
+    pub(super) async fn delete_segments(
+        &self,
+        first: u64,
+        is_obsolete: impl Fn(SegmentName) -> bool,
+    ) -> Result<(), ArchiveError> {
+        self.delete_from_shards(first / SHARD_ENTRIES.., is_obsolete).await
+    }
+
+    /// Deletes the whole timeline. The keys go last, so that an interrupted deletion can be repeated.
+    pub(crate) async fn delete(bucket: &Bucket, id: TimelineId) -> Result<(), ArchiveError> {
+        for dir in ["log", "snapshots", "manifests", "keys"].map(|dir| format!("{id}/{dir}")) {
+            // One listing of the whole log could take too much memory.
+            for part in bucket.list_directories(&dir, |name| Some(name.to_owned())).await? {
+                bucket.delete(&format!("{dir}/{part}"), |_| true).await?;
+            }
+            bucket.delete(&dir, |_| true).await?;
+        }
+        bucket.delete(&id.to_string(), |_| true).await
+    }
+
+    async fn delete_from_shards(
+        &self,
+        shards: impl RangeBounds<u64>,
+        is_obsolete: impl Fn(SegmentName) -> bool,
+    ) -> Result<(), ArchiveError> {
+        for shard in self.bucket.list_directories(&self.path("log"), |name| name.parse::<u64>().ok()).await? {
+            if shards.contains(&shard) {
+                let is_obsolete = |name: &str| SegmentName::parse(name).is_some_and(&is_obsolete);
+                self.bucket.delete(&self.shard_path(shard), is_obsolete).await?;
+            }
+        }
+        Ok(())
+    }
+
+    fn wrapping_keys(&self, secrets: &Keyring) -> Vec<(String, Key)> {
+        if self.is_encrypted { named_secrets(secrets) } else { vec![public_secret()] }
     }
 
     async fn write(&self, name: String, content: impl Serialize + Send + 'static) -> Result<(), ArchiveError> {
@@ -216,7 +266,7 @@ impl Timeline {
         format!("{}/{name}", self.id)
     }
 
-    fn manifest_path(&self, id: UploadId) -> String {
+    pub(super) fn manifest_path(&self, id: UploadId) -> String {
         format!("{}/manifests/{id}", self.id)
     }
 
@@ -235,6 +285,12 @@ impl Timeline {
     pub(super) fn segment_path(&self, name: SegmentName) -> String {
         format!("{}/{name}", self.shard_path(name.first / SHARD_ENTRIES))
     }
+}
+
+async fn list_manifests(bucket: &Bucket, id: TimelineId) -> Result<Vec<UploadId>, ArchiveError> {
+    let mut ids = bucket.list(&format!("{id}/manifests"), "", UploadId::parse).await?;
+    ids.sort();
+    Ok(ids)
 }
 
 /// Returns the names of the secrets that open a timeline.

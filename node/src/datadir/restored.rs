@@ -36,6 +36,9 @@ pub struct RestoredData {
     pub predecessors: Vec<Uuid>,
     /// The cluster that this node bootstraps with the data, once that is decided.
     pub cluster_id: Option<Uuid>,
+    /// Whether the data comes from an archive without encryption, and no operator has vouched for it.
+    #[serde(default)]
+    pub is_unauthenticated: bool,
 }
 
 impl RestoredData {
@@ -74,6 +77,15 @@ impl RestoredData {
         json_file::write_atomically(&dir.join(RESTORE_MARKER), self)
     }
 
+    /// Returns `None` if `dir` holds no restored data.
+    pub(crate) fn read_marker_file(dir: &Path) -> io::Result<Option<Self>> {
+        let text = match fs::read(dir.join(RESTORE_MARKER)) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+            text => text?,
+        };
+        Ok(Some(serde_json::from_value(json_file::parse_and_verify(&text)?.0)?))
+    }
+
     /// Checks the directory for data from `muster restore`. Call this before opening the storage. If the data is still waiting
     /// for a cluster, returns its description. If this node has bootstrapped a cluster from the data, moves the data
     /// into place. If this node has joined a cluster instead, deletes the data. The last two cases return `None`.
@@ -82,11 +94,7 @@ impl RestoredData {
         options: &StorageOptions,
     ) -> io::Result<Option<Self>> {
         let dir = locked.path();
-        let text = match fs::read(dir.join(RESTORE_MARKER)) {
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-            text => text?,
-        };
-        let this: Self = serde_json::from_value(json_file::parse_and_verify(&text)?.0)?;
+        let Some(this) = Self::read_marker_file(dir)? else { return Ok(None) };
         let joined = storage::read_cluster_id(dir).map_err(io::Error::other)?;
         match (this.cluster_id, joined) {
             (None, None) => return Ok(Some(this)),

@@ -13,7 +13,7 @@ use muster_api::time::Time;
 pub struct ArchiveFlags {
     /// Back up continuously to s3://BUCKET/PATH, or to a directory that all nodes share.
     ///
-    /// The credentials, the region and the endpoint come from the usual AWS_* variables. None by default. See
+    /// The ring is only in snapshots. The credentials, the region and the endpoint come from the usual AWS_* variables. None by default. See
     /// docs/operations/backup.md.
     #[arg(long = "archive", id = "archive", env = "MUSTER_ARCHIVE", value_name = "URL")]
     pub location: Option<ArchiveLocation>,
@@ -33,6 +33,14 @@ pub struct ArchiveFlags {
           env = "MUSTER_ARCHIVE_SNAPSHOT_INTERVAL", value_name = "DURATION", default_value = "1d",
           value_parser = parse_period)]
     pub snapshot_interval: Span,
+
+    /// Time between two uploads of new writes, from 1s to 30s.
+    ///
+    /// A restore can lose this much of the writes to /kv, plus about a second. 1s by default. A longer interval saves
+    /// requests to the bucket.
+    #[arg(long = "archive-upload-interval", id = "archive_upload_interval", env = "MUSTER_ARCHIVE_UPLOAD_INTERVAL",
+          value_name = "DURATION", default_value = "1s", value_parser = parse_upload_interval)]
+    pub upload_interval: Span,
 
     /// Restore from the archive if all nodes are empty, and the old cluster has been silent for two minutes.
     ///
@@ -97,4 +105,9 @@ fn parse_period(text: &str) -> Result<Span, &'static str> {
         Ok(Time::Ago(period)) if period.0.as_secs() > 0 => Ok(period),
         _ => Err("write a duration of at least 1s, such as 30m, 12h or 7d"),
     }
+}
+
+/// The limit is half the lag at which the alert `MusterArchiveBehind` fires.
+fn parse_upload_interval(text: &str) -> Result<Span, &'static str> {
+    parse_period(text).ok().filter(|interval| interval.0.as_millis() <= 30_000).ok_or("write a duration from 1s to 30s")
 }

@@ -3,7 +3,8 @@
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-use muster_common::archive::{ArchiveCommand, PointFlags};
+use muster_api::quantity::Span;
+use muster_common::archive::{AgeFlags, ArchiveCommand, PointFlags};
 use uuid::Uuid;
 
 /// Commands for the data directory of a stopped node, and for archives.
@@ -33,19 +34,16 @@ pub enum NodeCommand {
     /// Reads all data of a stopped node and reports any corruption. Changes nothing
     Check,
     /// Rehearses a restore from an archive, in TMPDIR
-    Verify {
-        /// The archive: s3://BUCKET/PATH or a directory
-        url: String,
-        /// The point to restore.
-        #[command(flatten)]
-        point: PointFlags,
-    },
+    Verify(Verify),
     /// Inspects an archive
     Archive {
         /// Print lines of JSON
         #[arg(long)]
         json: bool,
-        /// What to show.
+        /// How long to wait for the store.
+        #[command(flatten)]
+        store: StoreFlags,
+        /// What to do.
         #[command(subcommand)]
         command: ArchiveCommand,
     },
@@ -62,6 +60,14 @@ pub struct Restore {
     #[command(flatten)]
     pub point: PointFlags,
 
+    /// How long to wait for an archive.
+    #[command(flatten)]
+    pub store: StoreFlags,
+
+    /// For an archive without encryption: let nodes with a secret serve its data, although it could be forged
+    #[arg(long)]
+    pub allow_unauthenticated: bool,
+
     /// Skip the ring's data if it is too large for one node. `muster import --ring FILE` adds it later
     #[arg(long)]
     pub without_ring: bool,
@@ -70,6 +76,33 @@ pub struct Restore {
     /// --join and --archive
     #[arg(long)]
     pub isolated: bool,
+}
+
+/// The arguments of `verify`.
+#[derive(Args, Debug, Clone)]
+pub struct Verify {
+    /// The archive: s3://BUCKET/PATH or a directory
+    pub url: String,
+
+    /// The point to restore.
+    #[command(flatten)]
+    pub point: PointFlags,
+
+    /// When the archive counts as dead.
+    #[command(flatten)]
+    pub age: AgeFlags,
+
+    /// How long to wait for the store.
+    #[command(flatten)]
+    pub store: StoreFlags,
+}
+
+/// The flag of all commands that read an archive.
+#[derive(Args, Debug, Clone, Copy, Default)]
+pub struct StoreFlags {
+    /// How long to keep retrying while the archive's bucket makes no progress [default: 5m]
+    #[arg(long, value_name = "DURATION")]
+    pub timeout: Option<Span>,
 }
 
 /// The arguments of `recover`.

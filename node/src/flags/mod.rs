@@ -16,7 +16,7 @@ use std::time::Duration;
 pub use archive::{ArchiveFlags, ArchiveLocation};
 use clap::error::ErrorKind;
 use clap::{CommandFactory, Parser};
-pub use commands::{NodeCommand, Recover, Restore};
+pub use commands::{NodeCommand, Recover, Restore, StoreFlags, Verify};
 use muster_api::quantity::{Size, Span};
 use muster_common::flags::parse_positive_count;
 use muster_common::logging::LogFormat;
@@ -502,6 +502,7 @@ mod tests {
             (&["--archive", "https://host/bucket"], "s3://BUCKET/PATH"),
             (&["--archive", "s3://host:9000/bucket"], "AWS_ENDPOINT_URL"),
             (&["--archive-retention", "0d"], "at least 1s"),
+            (&["--archive-upload-interval", "1m"], "from 1s to 30s"),
             (&["--archive", "muster-data/archive"], "lost together"),
             (&["--restore-if-empty"], "needs --archive"),
             (&["--voters", "0"], "a positive integer"),

@@ -35,6 +35,12 @@ pub const TERM_JUMPS: &str = "term_jumps";
 pub const ARCHIVE_CURSOR: &str = "archive_cursor";
 /// The time of the oldest write that is not archived, in seconds since 1970. It is empty unless there is an outage.
 pub const ARCHIVE_BEHIND_SINCE: &str = "archive_behind_since";
+/// Whether a restored or recovered cluster may write to the archive of the cluster before it, as JSON.
+pub const ARCHIVE_SUCCESSION: &str = "archive_succession";
+/// A log index. An operator has asked for a snapshot in the archive that is newer than this entry.
+pub const ARCHIVE_SNAPSHOT_AFTER: &str = "archive_snapshot_after";
+/// The prefix of the setting that records that a replica was proven wrong, as JSON. The node's id follows.
+pub const DIVERGED: &str = "diverged/";
 /// The setting that pauses automatic compaction. Its value is the log time at which the pause ends. Until then,
 /// `history_keep` is ignored and `history_size` is quadrupled.
 pub const RETENTION_PAUSED: &str = "retention_paused";
@@ -98,6 +104,11 @@ pub fn is_auto_rebuild_on(configuration: &BTreeMap<String, String>) -> bool {
 /// Returns when a node last asked for a comparison, as the time since 1970.
 pub fn comparison_request_time(configuration: &BTreeMap<String, String>) -> Option<Duration> {
     configuration.get(COMPARISON_REQUESTED)?.parse().ok().map(Duration::from_secs)
+}
+
+/// Returns the log index after which an operator has asked for a snapshot in the archive.
+pub fn archive_snapshot_request(configuration: &BTreeMap<String, String>) -> Option<u64> {
+    configuration.get(ARCHIVE_SNAPSHOT_AFTER)?.parse().ok()
 }
 
 /// Returns how long the history keeps a revision.

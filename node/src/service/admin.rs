@@ -238,7 +238,7 @@ impl Admin {
             network: self.peer_links(&member_list),
             security: None,
             integrity: Some(self.healer.status()),
-            archive: self.archiver.as_ref().map(Archiver::status),
+            archive: self.archive_status(),
             time_ms: Some(self.view.clock.now().as_millis() as u64),
             keys: self.storage.state().key_count(),
         }

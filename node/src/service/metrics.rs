@@ -17,8 +17,8 @@ impl Admin {
         self.collect_replication_metrics(into);
         self.collect_health_metrics(into);
         self.healer.collect_metrics(into);
-        if let Some(archiver) = &self.archiver {
-            archiver.collect_metrics(into);
+        if let Some(status) = self.archive_status() {
+            super::archiver::collect_metrics(&status, into);
         }
         self.collect_keyspace_metrics(into);
         self.collect_disk_metrics(into);

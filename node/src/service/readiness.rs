@@ -68,12 +68,12 @@ impl Admin {
     pub(crate) fn run_readiness_checks(&self) -> BTreeMap<String, Check> {
         let leader = match self.leader() {
             Some(leader) => Check { ok: true, message: format!("{} leads in term {}", leader.name, leader.term) },
-            None => Check { ok: false, message: self.no_leader_reason() },
+            None => Check { ok: false, message: self.public_no_leader_reason() },
         };
         let disk = self.check_disk_health();
         let cluster_id = self.view.cluster_id();
         let cluster = match (self.not_participating_reason(), self.other_cluster_warning()) {
-            (Some(trouble), _) => Check { ok: false, message: trouble },
+            (Some(_), _) => Check { ok: false, message: self.public_no_leader_reason() },
             // Report the other cluster without failing the check, because one stray node must not make load balancers
             // drop every member of a working cluster.
             (None, Some(trouble)) => Check { ok: cluster_id.is_some(), message: trouble },
@@ -132,7 +132,7 @@ impl Admin {
             return Check::failed("the ring does not exist yet, and only a leader can create it");
         }
         if !self.view.may_vote() {
-            return Check::failed(self.no_leader_reason());
+            return Check::failed(self.public_no_leader_reason());
         }
         match self.replication.health.cached_health().unavailable_slot_count() {
             0 => Check::passed("each slot has a live majority"),
@@ -166,6 +166,17 @@ impl Admin {
     /// Returns whether this node refuses new values for lack of space.
     pub(crate) fn is_disk_full(&self) -> bool {
         self.storage.subscribe_disk_state().borrow().is_full()
+    }
+
+    /// Like [`Self::no_leader_reason`], for clients without credentials. They must not learn where the archive of a
+    /// secured node is, or what its store responds.
+    pub(crate) fn public_no_leader_reason(&self) -> String {
+        if self.wait_kind() == Some(WaitKind::Archive)
+            && (self.peer_keys.is_some() || self.flags.tls.tls_cert.is_some())
+        {
+            return "this node is empty, and its archive may have data; see its log, or `muster doctor`".to_owned();
+        }
+        self.no_leader_reason()
     }
 
     /// Returns a human-readable reason why this node is not participating in the cluster, if that is the case.

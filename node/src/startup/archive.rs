@@ -1,63 +1,109 @@
-//! `muster archive status` and `muster archive log`, which read an archive without a cluster.
+//! `muster archive status`, `log` and `drop`, which work on an archive without a cluster.
 
 use std::io::{self, ErrorKind, Write as _};
+use std::sync::Arc;
+use std::time::Duration;
 
 use muster_api::Key;
 use muster_api::time::Time;
 use muster_cluster::world;
-use muster_common::archive::{ArchiveCommand, LogFlags};
+use muster_common::archive::{AgeFlags, ArchiveCommand, LogFlags, PointFlags};
+use muster_doctor::words::{format_age, format_size};
 use serde_json::json;
 
 use super::restore::{RestoreError, create_temp_dir, open_archive};
-use crate::archive::{ArchiveError, Bucket, Catalog, Replay, ReplayOptions, RestorePoint, Target, TimelineContents};
-use crate::flags::Flags;
+use crate::archive::{
+    ArchiveError, Branch, Bucket, Catalog, DropPlan, REQUIRED_SILENCE, Replay, ReplayOptions, RestorePoint, Target,
+    Timeline,
+};
+use crate::flags::{Flags, StoreFlags};
 use crate::model::{Author, ClusterOperation, Command, Cursor, Envelope, Event, Keys, Write};
 use crate::storage::state::HistoryPosition;
 
 /// Runs the command, and prints its results as text or as lines of JSON.
 ///
 /// # Errors
-/// Fails if the archive cannot be read. `status` also fails if the newest writes cannot be restored.
-pub fn run_archive_command(command: &ArchiveCommand, as_json: bool, flags: &Flags) -> Result<(), RestoreError> {
-    let (ArchiveCommand::Status { url } | ArchiveCommand::Log(LogFlags { url, .. })) = command;
-    let (location, secrets) = open_archive(url, flags)?;
+/// Fails if the archive cannot be read. `status` also fails if the newest writes cannot be restored, and `drop` unless it
+/// has deleted the timelines.
+pub fn run_archive_command(
+    command: &ArchiveCommand,
+    as_json: bool,
+    store: StoreFlags,
+    flags: &Flags,
+) -> Result<(), RestoreError> {
+    let (location, secrets) = open_archive(command.url(), flags)?;
+    let bucket = Bucket::with_retries(location, store.timeout);
     let running = async {
-        let catalog = Catalog::read(&Bucket::new(location), &secrets).await?;
+        let reading = Catalog::read(&bucket, &secrets);
         match command {
-            ArchiveCommand::Status { .. } => print_status(catalog, as_json).await,
-            ArchiveCommand::Log(filter) => print_log(catalog, filter, as_json, flags).await,
+            ArchiveCommand::Status { age, .. } => print_status(&bucket, &reading.await?, *age, as_json).await,
+            ArchiveCommand::Log(filter) => print_log(&reading.await?, filter, as_json, flags).await,
+            ArchiveCommand::Drop { timeline, yes, .. } => {
+                drop_branches(&DropPlan::new(bucket.clone(), &secrets, timeline).await?, *yes, as_json).await
+            }
         }
     };
     match tokio::runtime::Runtime::new().map_err(ArchiveError::from).and_then(|runtime| runtime.block_on(running)) {
         // The reader has seen enough, as `head` does.
         Err(ArchiveError::Local(error)) if error.kind() == ErrorKind::BrokenPipe => Ok(()),
-        result => result.map_err(|source| RestoreError::archive(url, source)),
+        result => result.map_err(|source| RestoreError::archive(&command.url(), source)),
     }
 }
 
-async fn print_status(catalog: Catalog, as_json: bool) -> Result<(), ArchiveError> {
-    let mut previous: Option<&TimelineContents> = None;
-    for (id, contents) in &catalog.timelines {
-        let mut json = json!({"timeline": id.number, "name": id.to_string(), "cluster": id.cluster});
-        let mut lines = vec![format!("timeline {} ({id})", id.number)];
-        match contents {
-            Ok(contents) => {
-                let snapshots = &contents.manifest.snapshots;
-                let ranges = contents.list_ranges(snapshots).await?;
-                json["encrypted"] = json!(contents.timeline.is_encrypted);
-                json["ranges"] = ranges.iter().map(|[first, last]| json!({"first": first, "last": last})).collect();
-                json["end"] = json!(contents.end());
-                json["snapshots"] = snapshots.iter().map(|snapshot| json!(snapshot.point)).collect();
-                lines.extend(describe_timeline(contents, &ranges, previous.replace(contents)));
-            }
-            Err(error) => {
-                json["error"] = json!(error.to_string());
-                lines.push(format!("UNREADABLE  {error}"));
-            }
-        }
-        writeln!(io::stdout(), "{}", if as_json { json.to_string() } else { lines.join("\n  ") })?;
+/// Warns about an archive that is no longer being written, or fails if it is older than `--max-age`.
+pub(super) fn check_age(catalog: &Catalog, AgeFlags { max_age }: AgeFlags) -> Result<(), ArchiveError> {
+    let now = world::wall_clock().as_secs();
+    // An end in the future proves nothing.
+    let age_of = |branch: &Branch| Duration::from_secs(now.abs_diff(branch.end().time));
+    let Some(newest) = catalog.branches.iter().min_by_key(|branch| age_of(branch)) else { return Ok(()) };
+    let age = age_of(newest);
+    let when = if newest.end().time > now { "in the future" } else { "ago" };
+    let stale = ArchiveError::Stale(format!("it ends at {}, {} {when}", newest.end(), format_age(age)));
+    match max_age {
+        Some(limit) if age > limit.0 => return Err(stale),
+        None if age > REQUIRED_SILENCE => log::warn!("{stale}"),
+        Some(_) | None => {}
     }
-    let newest = catalog.choose(Target::LATEST)?;
+    Ok(())
+}
+
+async fn print_status(
+    bucket: &Arc<Bucket>,
+    catalog: &Catalog,
+    age: AgeFlags,
+    as_json: bool,
+) -> Result<(), ArchiveError> {
+    let mut total_bytes = 0;
+    for id in catalog.ids() {
+        let bytes = Timeline::stored_bytes(bucket, id).await?;
+        total_bytes += bytes;
+        let mut json = json!({"timeline": id.number, "name": id.to_string(), "cluster": id.cluster, "bytes": bytes});
+        for unreadable in catalog.unreadable.iter().filter(|it| it.id == id) {
+            json["error"] = json!(unreadable.error.to_string());
+            let text = format!("timeline {} ({id})\n  UNREADABLE  {}", id.number, unreadable.error);
+            writeln!(io::stdout(), "{}", if as_json { json.to_string() } else { text })?;
+        }
+        for branch in catalog.branches_of(id) {
+            let Branch { name, manifest, .. } = branch;
+            let ranges = branch.list_ranges(&manifest.snapshots).await?;
+            let suspect = manifest.snapshots.iter().filter(|it| manifest.is_suspect(it));
+            json["branch"] = json!(name);
+            json["encrypted"] = json!(branch.timeline.is_encrypted);
+            json["ranges"] = ranges.iter().map(|[first, last]| json!({"first": first, "last": last})).collect();
+            json["end"] = json!(branch.end());
+            json["snapshots"] = manifest.snapshots.iter().map(|snapshot| json!(snapshot.point)).collect();
+            json["suspect_snapshots"] = suspect.map(|snapshot| json!(snapshot.point)).collect();
+            json["forked_from"] = json!(catalog.forked_from(branch));
+            json["writer"] = json!(manifest.details.writer);
+            let text = format!("timeline {name} ({id})\n  {}", describe_branch(catalog, branch, &ranges).join("\n  "));
+            writeln!(io::stdout(), "{}", if as_json { json.to_string() } else { text })?;
+        }
+    }
+    if !as_json && total_bytes > 0 {
+        writeln!(io::stdout(), "stored size   {}", format_size(total_bytes))?;
+    }
+    check_age(catalog, age)?;
+    let newest = catalog.choose(Target::LATEST, &PointFlags::default())?;
     newest.check_manifest()?;
     if newest.has_newest_objects().await? {
         Ok(())
@@ -66,39 +112,69 @@ async fn print_status(catalog: Catalog, as_json: bool) -> Result<(), ArchiveErro
     }
 }
 
-fn describe_timeline(
-    contents: &TimelineContents,
-    ranges: &[[RestorePoint; 2]],
-    previous: Option<&TimelineContents>,
-) -> Vec<String> {
+fn describe_branch(catalog: &Catalog, branch: &Branch, ranges: &[[RestorePoint; 2]]) -> Vec<String> {
+    let Branch { timeline, manifest, .. } = branch;
     let mut lines = Vec::new();
-    let same_cluster = previous.filter(|previous| previous.timeline.id.cluster == contents.timeline.id.cluster);
-    let mut reached = same_cluster.map(TimelineContents::end);
+    let forked_from = catalog.forked_from(branch);
+    let previous = catalog.branches.iter().rfind(|it| it.timeline.id < timeline.id && !forked_from.contains(&&it.name));
+    let mut reached = previous.filter(|it| it.timeline.id.cluster == timeline.id.cluster).map(Branch::end);
     for [first, last] in ranges {
         if let Some(reached) = reached.replace(*last).filter(|reached| reached.revision + 1 < first.revision) {
             lines.push(format!("GAP         after {reached}, before {first}"));
         }
         lines.push(format!("restorable  from {first} to {last}"));
     }
-    if ranges.is_empty() || reached != Some(contents.end()) {
-        lines.push(format!("GAP         up to the end at {}", contents.end()));
+    if ranges.is_empty() || reached != Some(branch.end()) {
+        lines.push(format!("GAP         up to the end at {}", branch.end()));
     }
-    let snapshots = &contents.manifest.snapshots;
-    lines.push(match snapshots.last() {
+    lines.push(match manifest.snapshots.last() {
         Some(newest) => {
-            format!("snapshots   {}; the newest has the ring as of {}", snapshots.len(), Time::At(newest.point.time))
+            let count = manifest.snapshots.len();
+            format!("snapshots   {count}; the newest has the ring as of {}", Time::At(newest.point.time))
         }
         None => "snapshots   none is complete".to_owned(),
     });
-    lines.push(format!("encrypted   {}", if contents.timeline.is_encrypted { "yes" } else { "no" }));
+    for snapshot in manifest.snapshots.iter().filter(|it| manifest.is_suspect(it)) {
+        lines.push(format!("SUSPECT     the snapshot at {}: its node was later proven wrong", snapshot.point));
+    }
+    lines.push(match (timeline.is_encrypted, catalog.expects_encryption) {
+        (true, _) => "encrypted   yes".to_owned(),
+        (false, false) => "encrypted   no".to_owned(),
+        (false, true) => "NOT ENCRYPTED, so anyone with access to the store can read it, or has written it".to_owned(),
+    });
+    if !manifest.details.writer.is_empty() {
+        let state = if manifest.details.has_ended { ", which has stopped" } else { "" };
+        lines.push(format!("written by  {}{state}", manifest.details.writer.escape_debug()));
+    }
+    lines.extend(forked_from.iter().map(|other| format!("FORKED      from timeline {other}")));
     lines
 }
 
-/// Prints the changes of keys. Only a replay can tell which writes took effect, and which keys they changed.
-async fn print_log(mut catalog: Catalog, filter: &LogFlags, as_json: bool, flags: &Flags) -> Result<(), ArchiveError> {
-    if let Some(timeline) = &filter.timeline {
-        catalog.restrict_to(timeline)?;
+async fn drop_branches(plan: &DropPlan, is_confirmed: bool, as_json: bool) -> Result<(), ArchiveError> {
+    let unreadable = plan.unreadable.iter().map(|it| format!("timeline {}, which is unreadable: {}", it.id, it.error));
+    let dropped = Vec::from_iter(plan.branches.iter().map(Branch::describe).chain(unreadable));
+    let afterwards = match plan.remaining.choose(Target::LATEST, &PointFlags::default()) {
+        Ok(chosen) => format!("returns {}", chosen.describe()),
+        Err(error) => format!("still fails: {error}"),
+    };
+    if is_confirmed {
+        plan.execute().await?;
     }
+    let (verb, later) = if is_confirmed { ("deleted", "now") } else { ("would delete", "then") };
+    let text = format!("{verb} {}\na plain restore {later} {afterwards}", dropped.join(&format!("\n{verb} ")));
+    let json = json!({"deleted": is_confirmed, "timelines": dropped, "restore": afterwards});
+    writeln!(io::stdout(), "{}", if as_json { json.to_string() } else { text })?;
+    if is_confirmed { Ok(()) } else { Err(ArchiveError::local("nothing was deleted; to confirm, add --yes")) }
+}
+
+/// Prints the changes of keys. Only a replay can tell which writes took effect, and which keys they changed.
+async fn print_log(catalog: &Catalog, filter: &LogFlags, as_json: bool, flags: &Flags) -> Result<(), ArchiveError> {
+    let (branches, unreadable) = match &filter.timeline {
+        Some(name) => (vec![catalog.find(name)?], &[][..]),
+        None if catalog.ids().is_empty() => return Err(ArchiveError::Empty),
+        // The changes of two clusters must not read as one history.
+        None => (catalog.check_has_no_fork().map(|()| catalog.branches.iter().collect())?, &catalog.unreadable[..]),
+    };
     let now = world::wall_clock();
     let since = filter.since.map_or(0, |time| time.second(now));
     let until = Target::Time(filter.until.map_or(u64::MAX, |time| time.second(now)));
@@ -110,16 +186,18 @@ async fn print_log(mut catalog: Catalog, filter: &LogFlags, as_json: bool, flags
     let options = ReplayOptions { dir: dir.path().into(), cache_bytes: flags.cache_size.0, shows_progress: true };
     let mut printer = ChangePrinter { keys, since, until, as_json, next: HistoryPosition::default(), reached: None };
     // An unreadable timeline does not matter if a later one covers the whole period.
-    let covering =
-        catalog.readable().filter(|it| it.manifest.has_snapshot_before(since)).map(|it| it.timeline.id).max();
+    let covering = branches.iter().filter(|it| it.manifest.has_snapshot_before(since)).map(|it| it.timeline.id).max();
+    let missed = unreadable.iter().find(|it| Some(it.id) > covering && !it.is_abandoned());
     // Show everything else before failing.
-    let mut result = Ok(());
-    for (id, contents) in catalog.timelines {
-        result = result.and(match contents {
-            Ok(contents) if contents.last_sign_of_life() >= since => printer.print_timeline(&contents, &options).await,
-            Err(error) if Some(id) > covering => Err(error),
-            Ok(_) | Err(_) => Ok(()),
-        });
+    let mut result = missed.map_or(Ok(()), |it| Err(it.error.clone()));
+    for branch in branches.into_iter().filter(|branch| branch.last_sign_of_life() >= since) {
+        for time in filter.since.iter().chain(&filter.until) {
+            branch.check_time(time.second(now)).await?;
+        }
+        if catalog.expects_encryption && !branch.timeline.is_encrypted {
+            log::warn!("timeline {} was written without a secret, so it could be forged", branch.name);
+        }
+        result = result.and(printer.print_timeline(branch, &options).await);
     }
     result
 }
@@ -137,22 +215,18 @@ struct ChangePrinter {
 
 impl ChangePrinter {
     /// Prints the changes in one timeline. After a bad segment, continues from the next snapshot, and fails at the end.
-    async fn print_timeline(
-        &mut self,
-        contents: &TimelineContents,
-        options: &ReplayOptions,
-    ) -> Result<(), ArchiveError> {
-        let snapshots = contents.snapshots_before(self.until);
-        let mut start = contents.snapshots_before(Target::Time(self.since)).len().saturating_sub(1);
+    async fn print_timeline(&mut self, branch: &Branch, options: &ReplayOptions) -> Result<(), ArchiveError> {
+        let snapshots = branch.snapshots_before(self.until);
+        let mut start = branch.snapshots_before(Target::Time(self.since)).len().saturating_sub(1);
         let mut result = Ok(());
         while start < snapshots.len() {
-            let mut replay = Replay::start(contents, &snapshots[..=start], options).await?;
+            let mut replay = Replay::start(branch, &snapshots[..=start], options).await?;
             if let Some(reached) = self.reached {
                 log::info!("the archive has no log between {reached} and {}", replay.point());
             }
             self.next = HistoryPosition::default();
             let replayed =
-                replay.run_to(contents, self.until, Some(&mut |it, write| self.print_changes(it, write))).await;
+                replay.run_to(branch, self.until, Some(&mut |it, write| self.print_changes(it, write))).await;
             self.reached = Some(replay.point());
             match replayed {
                 Ok(()) | Err(ArchiveError::NotCovered(..)) => break,

@@ -102,6 +102,13 @@ pub enum StartError {
         /// The error.
         cause: io::Error,
     },
+    /// The node has a secret, but its restored data comes from an archive without one.
+    #[error(
+        "{0} holds a restore from an archive without encryption, whose data and passwords anyone who can write to the \
+         store could have forged. Run `muster restore` again with --secret, or with --allow-unauthenticated if the \
+         archived cluster had no secret and you trust the store"
+    )]
+    UnauthenticatedRestore(PathBuf),
     /// The node must start over as a new node, but cannot move its old data into quarantine.
     #[error(
         "failed to quarantine the old data in {dir}: {cause}; {}, then start the node again",

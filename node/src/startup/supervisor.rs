@@ -26,6 +26,7 @@ use super::parts::{DataDir, NodeParts, RebuildCause, StopReason};
 use super::rebuild::Applicant;
 use super::{StartError, recovery};
 use crate::datadir::quarantine;
+use crate::datadir::restored::RestoredData;
 use crate::datadir::state::{Action, Command};
 use crate::flags::Flags;
 use crate::members::discovery::Discovery;
@@ -171,6 +172,7 @@ impl<P: ClientPort> Supervisor<P> {
 
     /// Opens the data and the peer port, starts the node's parts, and serves clients until the node stops.
     async fn open_and_serve(&mut self, dir: &LockedDir) -> Result<StopReason, StartError> {
+        self.refuse_unauthenticated_restore(dir)?;
         let mut data = DataDir::open(&self.flags, dir, &self.options)?;
         logging::set_node_id(data.identity.id());
         logging::set_cluster_id(data.storage.cluster_id());
@@ -326,6 +328,18 @@ impl<P: ClientPort> Supervisor<P> {
             *allow_insecure,
             "--secret or --keys-file",
         )?)
+    }
+
+    /// Fails if this node has a secret, but its restored data, with the passwords in it, could be forged.
+    fn refuse_unauthenticated_restore(&self, dir: &LockedDir) -> Result<(), StartError> {
+        let has_secret = self.peer_keys.as_ref().is_some_and(|keys| keys.current().encryption_key().is_some());
+        let failed = |cause| StartError::Restored { dir: self.flags.data_dir.clone(), cause };
+        match RestoredData::read_marker_file(dir.path()).map_err(failed)? {
+            Some(restored) if restored.is_unauthenticated && has_secret => {
+                Err(StartError::UnauthenticatedRestore(self.flags.data_dir.clone()))
+            }
+            Some(_) | None => Ok(()),
+        }
     }
 
     fn start_discovery(

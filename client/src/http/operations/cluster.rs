@@ -6,6 +6,7 @@ use uuid::Uuid;
 
 #[cfg(doc)]
 use crate::api::ErrorCode;
+use crate::api::archive::SnapshotRequest;
 use crate::api::cluster::{Config, ConfigValue, Leader, Members, Revision, State, Status, TransferRequest};
 use crate::api::health::{Check, ClusterHealth, Health};
 use crate::api::integrity::CheckReport;
@@ -166,6 +167,39 @@ impl Client {
     /// - [`ErrorCode::Forbidden`] without the role `root`, and the [common errors](Error#common-errors).
     pub async fn finalize_upgrade(&self) -> Result<(), Error> {
         self.post_admin_request("/cluster/upgrade/finalize".to_owned(), &serde_json::Map::new()).await
+    }
+
+    /// Asks the leader to upload a snapshot of both keyspaces to the archive. It is complete once the leader's
+    /// [`ArchiveStatus::snapshot_index`](crate::api::archive::ArchiveStatus::snapshot_index) is higher than the index in
+    /// the result.
+    ///
+    /// # Errors
+    /// - [`ErrorCode::Conflict`] if the cluster does not archive.
+    /// - [`ErrorCode::Forbidden`] without the role `root`, and the [common errors](Error#common-errors).
+    pub async fn request_archive_snapshot(&self) -> Result<SnapshotRequest, Error> {
+        let target = "/cluster/archive/snapshot".to_owned();
+        let request = Request::new_json_write(Method::POST, target, &serde_json::Map::new())?;
+        let request = Request { ignores_attempt_timeout: true, may_wait_on_node: true, ..request };
+        self.send_with_retries(&request, Destination::Leader, None).await?.into_json()
+    }
+
+    /// Lets a restored or recovered cluster write to the archive of the cluster before it. If that cluster is still
+    /// running, the archive forks.
+    ///
+    /// # Errors
+    /// - [`ErrorCode::Conflict`] if the cluster is not waiting for that.
+    /// - [`ErrorCode::Forbidden`] without the role `root`, and the [common errors](Error#common-errors).
+    pub async fn resume_archiving(&self) -> Result<(), Error> {
+        self.post_admin_request("/cluster/archive/resume".to_owned(), &serde_json::Map::new()).await
+    }
+
+    /// Records that the cluster has no archive any more, which ends the warnings about that.
+    ///
+    /// # Errors
+    /// - [`ErrorCode::Conflict`] if the leader runs with `--archive`.
+    /// - [`ErrorCode::Forbidden`] without the role `root`, and the [common errors](Error#common-errors).
+    pub async fn forget_archive(&self) -> Result<(), Error> {
+        self.post_admin_request("/cluster/archive/forget".to_owned(), &serde_json::Map::new()).await
     }
 
     /// Removes a running member permanently. Its data stays on its disk, but the node cannot rejoin with it.

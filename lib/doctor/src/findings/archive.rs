@@ -7,8 +7,8 @@ use muster_api::archive::ArchiveStatus;
 use super::{Evidence, Level, Report, node_statuses};
 use crate::words::format_age;
 
-/// A healthy archive lags by about a second, and by a few seconds after a failover.
-const MAX_LAG_MS: u64 = 10_000;
+/// A healthy archive lags by its upload interval, and by a few seconds more after a failover.
+const MAX_EXTRA_LAG_MS: u64 = 9_000;
 const ADVICE: &str = "Writes continue, but may be only on the nodes' disks. Check the store, --archive and the AWS_* \
     variables. See docs/operations/backup.md.";
 
@@ -25,14 +25,34 @@ impl Report<'_> {
                 continue;
             };
             if let Some(error) = &archive.error {
-                self.add_finding(Level::Warning, format!("{node} {error}"), ADVICE);
+                // The other errors say what to do.
+                let advice = if error.starts_with("failed to") { ADVICE } else { "See docs/operations/backup.md." };
+                self.add_finding(Level::Warning, format!("{node} {error}"), advice);
             }
+            self.check_plain_timelines(archive);
             self.check_archive_lag(archive);
         }
     }
 
+    fn check_plain_timelines(&mut self, ArchiveStatus { location, plain_timelines, .. }: &ArchiveStatus) {
+        if plain_timelines.is_empty() {
+            return;
+        }
+        let what = format!(
+            "the archive {location} has data without encryption, including any users of that time, in timeline {}",
+            plain_timelines.join(" and ")
+        );
+        let advice = format!(
+            "Delete it with `muster --secret FILE archive drop {location} --timeline {}`. Earlier points can then no \
+             longer be restored.",
+            plain_timelines.join(" --timeline ")
+        );
+        self.add_finding(Level::Warning, what, advice);
+    }
+
     fn check_archive_lag(&mut self, archive: &ArchiveStatus) {
-        let Some(lag_ms) = archive.lag_ms else { return };
+        // An archive with an error must not be described as complete.
+        let Some(lag_ms) = archive.lag_ms.filter(|lag_ms| *lag_ms > 0 || archive.error.is_none()) else { return };
         let location = &archive.location;
         let lag = format_age(Duration::from_millis(lag_ms.next_multiple_of(1_000)));
         let mut what = match lag_ms {
@@ -43,7 +63,7 @@ impl Report<'_> {
             Some(age) => what += &format!("; its last snapshot, with the ring, is {} old", format_age(age)),
             None => what += "; the leader knows of no complete snapshot",
         }
-        if lag_ms > MAX_LAG_MS {
+        if lag_ms > archive.upload_interval_ms.unwrap_or(1_000) + MAX_EXTRA_LAG_MS {
             self.add_finding(Level::Warning, what, ADVICE);
         } else {
             self.add_finding(Level::Note, what, "");

@@ -87,7 +87,7 @@ fn check_cluster_id_header(app: &AppState, request: &HttpRequest) -> Result<(), 
         }
         None => Err(ReadError::NotReady(format!(
             "this node has not joined a cluster yet: {}",
-            app.admin.no_leader_reason()
+            app.admin.public_no_leader_reason()
         ))
         .into()),
     }

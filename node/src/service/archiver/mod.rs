@@ -2,15 +2,21 @@
 //! could take over.
 //!
 //! ```text
-//! elected ──> `takeover`: continue the timeline, or begin a new one
-//!                 └──> `uploader`: a segment each second, a manifest each minute ──> `snapshots`, and retention
+//! elected ──> `succession`: wait if the archive may belong to another live cluster
+//!         ──> `takeover`: continue the timeline, or begin a new one
+//!         ──> `uploader`: a segment each second ─┬─ `audit`: each minute, check a restore, and write a manifest
+//!                                                └─ `snapshots`, and `retention`
 //! ```
 //!
 //! - Nothing waits for the archiver, except a shutdown for a few seconds.
 //! - It buffers nothing, but reads from the Raft log. If an outage outlasts that log, a new timeline begins.
 
+mod audit;
+mod commands;
+mod retention;
 mod snapshots;
 mod status;
+mod succession;
 mod takeover;
 mod uploader;
 
@@ -24,11 +30,12 @@ use muster_cluster::world;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
+pub(crate) use self::status::collect_metrics;
 use self::status::{Progress, Task};
-use crate::archive::{ArchiveError, Bucket, RestorePoint, Timeline, UploadId};
+use crate::archive::{ArchiveError, Bucket, HEARTBEAT_INTERVAL, RestorePoint, Timeline, UploadId};
 use crate::members::context::NodeContext;
 use crate::model::ClusterOperation;
-use crate::model::archive::ArchiveCursor;
+use crate::model::archive::{ArchiveCursor, Succession};
 use crate::raft::{ClusterView, Replication};
 use crate::service::kv::Keyspace;
 use crate::service::ring::Ring;
@@ -41,7 +48,7 @@ const RAFT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a stopping node tries to upload the last writes. Docker kills a container after ten seconds.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often some follower checks its access to the archive.
-const ACCESS_CHECK_INTERVAL: Duration = Duration::from_secs(600);
+const ACCESS_CHECK_INTERVAL: Duration = Duration::from_secs(1_200);
 /// How long the leader may take to create a timeline that it has announced.
 const CREATION_DELAY: Duration = Duration::from_secs(2);
 
@@ -121,13 +128,28 @@ impl Archiver {
     }
 
     async fn upload(&self) -> Infallible {
+        let elected = Instant::now();
         loop {
-            let uploader = self.retry(Task::Log, || self.take_over()).await;
+            let Some(uploader) = self.retry(Task::Log, || self.take_over(elected)).await else {
+                self.wait_for_succession().await;
+                continue;
+            };
+            self.report(Task::Succession, None);
             let reason = uploader.run().await;
             log::warn!(event = "archive_timeline", reason; "cannot continue the archive's timeline: {reason}");
-            *self.progress.lock() = Progress::of_new_leader(self.view.clock.now());
+            self.progress.lock().start_over(self.view.clock.now());
             sleep(POLL_INTERVAL).await;
         }
+    }
+
+    /// Waits until it is worth asking again whether this cluster may write to the archive.
+    async fn wait_for_succession(&self) {
+        // This cluster has written nothing that a rotation of the secret could lock away.
+        self.progress.lock().secrets = self.context.secrets().entry_names();
+        let before = self.succession();
+        let mut configuration = self.view.subscribe_configuration();
+        let changed = configuration.wait_for(|now| Succession::from_configuration(now) != before);
+        let _: Result<_, _> = timeout(HEARTBEAT_INTERVAL / 4, changed).await;
     }
 
     /// Checks that this node can read the leader's timeline, which proves that both use the same archive.
@@ -158,14 +180,12 @@ impl Archiver {
     async fn retry<T, F: Future<Output = Result<T, ArchiveError>>>(&self, task: Task, attempt: impl Fn() -> F) -> T {
         let mut delay = POLL_INTERVAL;
         loop {
-            let began = Instant::now();
             let result = attempt().await;
             self.report(task, result.as_ref().err());
             if let Ok(value) = result {
                 return value;
             }
-            // A snapshot that keeps failing near its end must not keep the node busy.
-            sleep(if task == Task::Snapshot { delay + began.elapsed() * 4 } else { delay }).await;
+            sleep(delay).await;
             delay = MAX_RETRY_DELAY.min(delay * 2);
         }
     }

@@ -1,4 +1,4 @@
-//! Uploads snapshots, and deletes the objects that they make obsolete.
+//! Decides when a snapshot is due, and uploads it.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -6,89 +6,124 @@ use std::time::Duration;
 use muster_api::backup::RingRecord;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::run_blocking;
+use super::audit::Scope;
+use super::retention::StoreClock;
 use super::status::Task;
-use super::uploader::{SEGMENT_INTERVAL, Uploader};
-use crate::archive::{ArchiveError, Chunk, HEARTBEAT_INTERVAL, RestorePoint, SnapshotInfo, Timeline, TimelineContents};
+use super::uploader::{MIN_SEGMENT_INTERVAL, Uploader};
+use super::{MAX_RETRY_DELAY, POLL_INTERVAL, run_blocking};
+use crate::archive::{ArchiveError, Chunk, HEARTBEAT_INTERVAL, REQUIRED_SILENCE, RestorePoint, SnapshotInfo};
 use crate::memory;
+use crate::model::settings;
 use crate::service::backup::{append_frame, to_backup_record};
 use crate::service::ring::{RingError, RingScan};
+use crate::storage::Remedy;
 use crate::storage::snapshot::SnapshotReader;
 
 const CHUNK_BYTES: usize = 8 << 20;
-/// A snapshot keeps old tables on the disk, so it is abandoned if one chunk takes longer than this.
-const CHUNK_TIMEOUT: Duration = Duration::from_secs(120);
-/// How often the leader checks whether the newest snapshot is still a good start for a restore.
-const REVIEW_INTERVAL: Duration = Duration::from_secs(3_600);
+/// A snapshot keeps old tables on the disk, so it is abandoned if the store is unavailable for this long.
+const OUTAGE_TIMEOUT: Duration = Duration::from_secs(120);
+/// A long log causes at most one snapshot in this time.
+const MIN_SNAPSHOT_INTERVAL: Duration = Duration::from_secs(3_600);
+/// The longest time between two runs of retention.
+const RETENTION_INTERVAL: Duration = Duration::from_secs(3_600);
 
 impl Uploader<'_> {
-    pub(super) async fn upload_snapshots(&self) -> Infallible {
-        let mut next_review = Instant::now();
+    /// Takes snapshots and applies retention in turn, because retention deletes the chunks of unfinished snapshots.
+    pub(super) async fn maintain_snapshots(&self, may_have_rival: bool) -> Infallible {
+        let started = Instant::now();
+        let mut store_clock = StoreClock::default();
+        let mut last_retention: Option<Instant> = None;
+        let mut next_attempt = started;
         loop {
-            let newest = self.manifest.lock().await.snapshots.last().copied();
-            let mut is_due = newest.is_none_or(|newest| self.is_outdated(&newest));
-            if Instant::now() >= next_review {
-                next_review = Instant::now() + REVIEW_INTERVAL;
-                if !is_due && !self.archiver.retry(Task::Snapshot, || self.has_newest_objects()).await {
-                    let error = ArchiveError::local("objects are missing, so a new snapshot is being uploaded");
-                    self.archiver.report(Task::Access, Some(&error));
-                    is_due = true;
+            if self.last_stored_manifest().is_some() && Instant::now() >= next_attempt && self.is_snapshot_due().await {
+                let began = Instant::now();
+                let result = self.upload_snapshot().await;
+                self.archiver.report(Task::Snapshot, result.as_ref().err());
+                match result {
+                    Ok(()) => last_retention = None,
+                    // A snapshot that keeps failing near its end must not keep the node busy.
+                    Err(_) => next_attempt = Instant::now() + MAX_RETRY_DELAY / 2 + began.elapsed() * 4,
                 }
             }
-            if is_due {
-                self.archiver.retry(Task::Snapshot, || self.upload_snapshot()).await;
-                self.archiver.report(Task::Access, None);
+
+            // Uploads may be failing because the store is full.
+            let is_failing = self.archiver.has_error(Task::Log) || self.archiver.has_error(Task::Snapshot);
+            let interval = if is_failing { HEARTBEAT_INTERVAL } else { RETENTION_INTERVAL }.min(self.retention() / 2);
+            let must_wait = may_have_rival && !is_failing && started.elapsed() < REQUIRED_SILENCE;
+            if !must_wait && last_retention.is_none_or(|last| last.elapsed() >= interval) {
                 // Don't retry, because a store that forbids deletions must still get its next snapshot.
-                self.archiver.report(Task::Retention, self.apply_retention().await.as_ref().err());
+                self.archiver.report(Task::Retention, self.apply_retention(&mut store_clock).await.as_ref().err());
+                last_retention = Some(Instant::now());
             }
-            sleep(SEGMENT_INTERVAL).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
-    fn is_outdated(&self, snapshot: &SnapshotInfo) -> bool {
-        let flags = &self.archiver.context.flags.archive;
-        let end = *self.end.borrow();
-        let age = self.archiver.view.clock.now().abs_diff(Duration::from_secs(snapshot.point.time));
-        // The leader does not see the writes to the ring.
-        let may_have_changed =
-            end.point.revision > snapshot.point.revision || !self.archiver.ring.layout().slots.is_empty();
-        let is_replay_slow = end.replay_cost.saturating_sub(snapshot.replay_cost) > snapshot.bytes;
-        snapshot.version != self.archiver.view.cluster_version()
-            || (age >= flags.snapshot_interval.0 && (may_have_changed || age >= flags.retention.0))
-            || (age >= REVIEW_INTERVAL && is_replay_slow)
-            || (age >= HEARTBEAT_INTERVAL
-                && snapshot.is_ring_stale
-                && self.archiver.replication.health.cached_health().unavailable_slot_count() == 0)
+    /// Makes a snapshot due, unless one has already followed `outdated`.
+    pub(super) fn request_snapshot_after(&self, outdated: Option<&SnapshotInfo>) {
+        *self.outdated_snapshot.lock() = outdated.map(|snapshot| snapshot.id);
     }
 
-    async fn has_newest_objects(&self) -> Result<bool, ArchiveError> {
-        let secrets = self.archiver.context.secrets();
-        TimelineContents::read(self.archiver.bucket.clone(), self.timeline.id, &secrets)
-            .await?
-            .has_newest_objects()
-            .await
+    /// Returns the newest snapshot, unless it is known to need a successor.
+    pub(super) async fn newest_usable_snapshot(&self) -> Option<SnapshotInfo> {
+        let newest = self.manifest.lock().await.snapshots.last().copied();
+        newest.filter(|newest| *self.outdated_snapshot.lock() != Some(newest.id))
+    }
+
+    async fn is_snapshot_due(&self) -> bool {
+        let Some(newest) = self.newest_usable_snapshot().await else { return true };
+        let archiver = self.archiver;
+        let flags = &archiver.context.flags.archive;
+        let end = *self.end.borrow();
+        let age = archiver.view.clock.now().abs_diff(Duration::from_secs(newest.point.time));
+        // The leader does not see the writes to the ring.
+        let may_have_changed = end.point.revision > newest.point.revision || !archiver.ring.layout().slots.is_empty();
+        // A snapshot then adds less to the archive than the log since the last one has.
+        let is_log_long = end.replay_cost.saturating_sub(newest.replay_cost) > newest.bytes;
+        let requested = settings::archive_snapshot_request(&archiver.view.subscribe_configuration().borrow());
+        let mut wanted_after = archiver.divergences().into_iter().map(|it| it.index).chain(requested);
+        wanted_after.any(|index| index >= newest.index)
+            || archiver.has_error(Task::Repair)
+            || newest.version != archiver.view.cluster_version()
+            || (age >= flags.snapshot_interval.0 && (may_have_changed || age >= flags.retention.0))
+            || (age >= MIN_SNAPSHOT_INTERVAL && is_log_long)
+            || (age >= HEARTBEAT_INTERVAL
+                && newest.is_ring_stale
+                && archiver.replication.health.cached_health().unavailable_slot_count() == 0)
     }
 
     async fn upload_snapshot(&self) -> Result<(), ArchiveError> {
-        let _snapshotting = self.snapshotting.lock().await;
+        // A snapshot is wasted on a timeline that another cluster has taken over.
+        drop(self.inspect_archive(Scope::Own).await?);
+        let snapshotting = self.snapshotting.lock().await;
         // A partial ring is better than nothing, but must not supersede a complete one.
         let allow_stale = self.manifest.lock().await.snapshots.iter().all(|snapshot| snapshot.is_ring_stale);
         let ring = self.archiver.ring.start_scan(allow_stale).await.map_err(ring_error)?;
-        // This provides a new id, and shows that the store works before the snapshot pins any tables.
-        let manifest = self.write_manifest(|_| {}).await?;
+        // This provides a new id, and shows that the store works before the snapshot pins any tables. It also renews the
+        // key, so that the snapshot survives a lifecycle rule that deletes old objects.
+        let manifest = self.announce().await?;
         let mut snapshot =
             SnapshotInfo { id: manifest.id, replay_cost: manifest.end.replay_cost, ..Default::default() };
         if let Err(error) = self.upload_and_verify_chunks(&mut snapshot, ring).await {
             // If this fails too, retention deletes the chunks later.
-            let _: Result<_, _> = self.timeline.delete_snapshot(snapshot.id).await;
+            let _: Result<_, _> = self.timeline.delete_snapshots(|id| id == snapshot.id).await;
             return Err(error);
         }
 
         // The next leader can continue the timeline only if its log reaches the snapshot.
         let mut end = self.end.subscribe();
-        let _: Result<_, _> = timeout(2 * SEGMENT_INTERVAL, end.wait_for(|end| end.index >= snapshot.index)).await;
-        self.manifest.lock().await.snapshots.push(snapshot);
-        self.archiver.retry(Task::Snapshot, || self.write_manifest(|_| {})).await;
+        let _: Result<_, _> = timeout(2 * MIN_SEGMENT_INTERVAL, end.wait_for(|end| end.index >= snapshot.index)).await;
+        {
+            let mut manifest = self.manifest.lock().await;
+            manifest.snapshots.push(snapshot);
+            manifest.details.snapshot_authors.insert(snapshot.id, self.archiver.view.me());
+        }
+        // If this fails, the next heartbeat lists the snapshot.
+        let listed = self.retry_through_outage(|| self.write_manifest(|_| {})).await;
+        drop(snapshotting);
+        self.archiver.report(Task::Repair, None);
+        listed?;
+        self.retry_through_outage(|| self.check_new_snapshot()).await?;
         log::info!(
             event = "archive_snapshot", bytes = snapshot.bytes;
             "archived a snapshot of {} MiB at revision {}", snapshot.bytes.div_ceil(1 << 20), snapshot.point.revision
@@ -99,8 +134,9 @@ impl Uploader<'_> {
     async fn upload_and_verify_chunks(&self, snapshot: &mut SnapshotInfo, ring: RingScan) -> Result<(), ArchiveError> {
         self.upload_state(snapshot).await?;
         self.upload_ring(snapshot, ring).await?;
+        let id = snapshot.id;
         for number in 0..snapshot.chunks {
-            self.timeline.read_chunk(snapshot.id, number).await?;
+            self.retry_through_outage(|| self.timeline.read_chunk(id, number)).await?;
         }
         Ok(())
     }
@@ -116,6 +152,11 @@ impl Uploader<'_> {
         snapshot.index = view.applied().unwrap_or_default().index;
         snapshot.point = RestorePoint { revision: view.revision(), time: self.archiver.view.clock.now().as_secs() };
         snapshot.version = view.version();
+
+        // Check this after taking the view. If the replica is proven wrong later, the record of that covers the view.
+        if self.archiver.storage.corrupt_files().iter().any(|file| file.remedy == Remedy::Rebuild && !file.in_ring) {
+            return Err(ArchiveError::local("this node's data is corrupt; run `muster leader transfer`"));
+        }
 
         let disk = self.archiver.storage.subscribe_disk_state();
         let was_full = disk.borrow().is_full();
@@ -149,41 +190,33 @@ impl Uploader<'_> {
 
     async fn upload_chunk(&self, snapshot: &mut SnapshotInfo, chunk: Chunk) -> Result<(), ArchiveError> {
         let (id, number) = (snapshot.id, snapshot.chunks);
-        let upload = self.archiver.retry(Task::Snapshot, || self.timeline.write_chunk(id, number, chunk.clone()));
-        timeout(CHUNK_TIMEOUT, upload)
-            .await
-            .map_err(|_| ArchiveError::Unavailable("the upload timed out".to_owned()))?;
+        self.retry_through_outage(|| self.timeline.write_chunk(id, number, chunk.clone())).await?;
         snapshot.chunks += 1;
         snapshot.bytes += chunk.size() as u64;
         Ok(())
     }
 
-    /// Deletes everything that no restore within the retention needs.
-    async fn apply_retention(&self) -> Result<(), ArchiveError> {
-        // Both the cluster's clock and the store's must agree that an object is old.
-        let latest = self.manifest.lock().await.clone();
-        let now = latest.written.min(self.timeline.manifest_time(latest.id).await?);
-        let cutoff = now.saturating_sub(self.archiver.context.flags.archive.retention.0.as_secs());
-        let manifest = self.write_manifest(|manifest| manifest.expire_snapshots(cutoff)).await?;
-        // A successor may have copied an earlier manifest, which still lists the expired snapshots.
-        self.archiver.confirm_leadership().await?;
-        self.timeline.delete_unused_objects(&manifest).await?;
-
-        // An older timeline is obsolete once a newer one reaches back before the cutoff.
-        let (bucket, secrets) = (&self.archiver.bucket, self.archiver.context.secrets());
-        let mut is_window_covered = manifest.has_snapshot_before(cutoff);
-        for id in Timeline::list(bucket).await?.into_iter().rev().skip_while(|id| *id >= self.timeline.id) {
-            let older = TimelineContents::read(bucket.clone(), id, &secrets).await.ok();
-            let is_expired = match &older {
-                Some(older) => older.last_sign_of_life() < cutoff,
-                None => Timeline::is_abandoned(bucket, id).await?,
-            };
-            if is_window_covered && is_expired {
-                Timeline::delete(bucket, id).await?;
+    /// Repeats a request while the store is unavailable, so that a short outage does not restart the snapshot. A slow
+    /// request is never cancelled.
+    async fn retry_through_outage<T, F>(&self, attempt: impl Fn() -> F) -> Result<T, ArchiveError>
+    where
+        F: Future<Output = Result<T, ArchiveError>>,
+    {
+        // Retention cannot run meanwhile, although it may be what ends the outage.
+        let limit = OUTAGE_TIMEOUT.min(self.retention() / 2);
+        let mut failing_since = None;
+        let mut delay = POLL_INTERVAL;
+        loop {
+            let result = attempt().await;
+            self.archiver.report(Task::Snapshot, result.as_ref().err());
+            if !matches!(result, Err(ArchiveError::Unavailable(_)))
+                || failing_since.get_or_insert_with(Instant::now).elapsed() >= limit
+            {
+                return result;
             }
-            is_window_covered |= older.is_some_and(|older| older.manifest.has_snapshot_before(cutoff));
+            sleep(delay).await;
+            delay = MAX_RETRY_DELAY.min(delay * 2);
         }
-        Ok(())
     }
 }
 

@@ -3,68 +3,93 @@
 //! Committed entries are the same on all nodes, so a leader can continue wherever the archived log ends, provided that
 //! its own log still has that entry. If it has a different entry there, all disks were rolled back.
 
-use muster_cluster::world;
+use std::collections::BTreeMap;
 
-use super::status::Task;
+use muster_cluster::world;
+use tokio::time::Instant;
+
 use super::uploader::Uploader;
 use super::{Archiver, has_matching_encryption, run_blocking};
-use crate::archive::{ArchiveError, LogEnd, Manifest, Timeline, TimelineContents, UploadId, entry_checksum};
+use crate::archive::{
+    ArchiveError, Branch, Catalog, LogEnd, Manifest, ManifestDetails, Timeline, UploadId, entry_checksum,
+};
 use crate::model::archive::{ArchiveCursor, TimelineId};
 use crate::model::settings;
 use crate::storage::log::Record;
 
+/// A takeover raises the epoch by up to this much.
+const MAX_EPOCH_STEP: u64 = 50_000;
+
+/// How this node's log relates to the last entry of a branch.
+#[derive(Debug, Clone, Copy)]
+enum LogMatch {
+    Continues(LogEnd),
+    Differs,
+    /// The entry is compacted here, or cannot be read there.
+    Unknown,
+}
+
 impl Archiver {
-    /// Claims a new epoch, and writes its first manifest.
-    pub(super) async fn take_over(&self) -> Result<Uploader<'_>, ArchiveError> {
+    /// Claims a new epoch. Returns `None` if this cluster must not write to the archive yet. This node has been the leader
+    /// since `elected`.
+    pub(super) async fn take_over(&self, elected: Instant) -> Result<Option<Uploader<'_>>, ArchiveError> {
         // Catch up first, so that this node has applied everything that earlier leaders can have uploaded.
         self.confirm_leadership().await?;
+        if !self.may_write(elected).await? {
+            return Ok(None);
+        }
         let cursor = self.cursor();
-        let epoch = cursor.map_or(1, |cursor| cursor.epoch + 1);
-        let timelines = Timeline::list(&self.bucket).await?;
-
-        // The cluster knows of every timeline that it has begun, unless it was rolled back.
-        let newest = timelines.iter().rfind(|id| Some(id.cluster) == self.view.cluster_id());
+        let epoch = cursor.map_or(0, |cursor| cursor.epoch) + 1 + world::random() % MAX_EPOCH_STEP;
+        let catalog = Catalog::read(&self.bucket, &self.context.secrets()).await?;
         let continued = match cursor {
-            Some(cursor) if newest == Some(&cursor.timeline) => self.read_if_continuable(cursor).await?,
-            Some(_) | None => None,
+            Some(cursor) => self.find_continuable(&catalog, cursor).await?,
+            None => None,
         };
         let (timeline, manifest) = match continued {
             Some((timeline, manifest)) => {
                 self.save_cursor(ArchiveCursor { timeline: timeline.id, epoch, index: manifest.end.index }).await?;
                 (timeline, manifest)
             }
-            None => self.begin_timeline(&timelines, epoch).await?,
+            None => self.begin_timeline(&catalog, epoch).await?,
         };
         self.progress.lock().snapshot = manifest.snapshots.last().copied();
-        let uploader = Uploader::new(self, timeline, Manifest { id: UploadId { epoch, serial: 0 }, ..manifest });
-        self.retry(Task::Log, || uploader.write_manifest(|_| {})).await;
-        Ok(uploader)
+        Ok(Some(Uploader::new(self, timeline, Manifest { id: UploadId { epoch, serial: 0 }, ..manifest })))
     }
 
     /// Uploads the entries that this node has applied and the archive lacks, under the epoch of the last leader.
     pub(super) async fn upload_remaining_log(&self) -> Result<(), ArchiveError> {
         let cursor = self.cursor().filter(|cursor| Some(cursor.timeline.cluster) == self.view.cluster_id());
         let cursor = cursor.ok_or_else(|| ArchiveError::local("this cluster has not uploaded anything yet"))?;
-        let contents = TimelineContents::read(self.bucket.clone(), cursor.timeline, &self.context.secrets()).await?;
-        if contents.manifest.snapshots.is_empty() {
+        let branches = Branch::read(self.bucket.clone(), cursor.timeline, &self.context.secrets()).await?;
+        let own = branches.into_iter().find(|branch| branch.epoch.is_none_or(|epoch| epoch == cursor.epoch));
+        let not_continued = || ArchiveError::local("this node's log does not continue the archived log");
+        let branch = own.ok_or_else(not_continued)?;
+        if branch.manifest.snapshots.is_empty() {
             return Err(ArchiveError::local("its first snapshot is not complete"));
         }
-        let end = contents.read_log_end().await?;
-        if end.index > self.applied().0 {
+        if branch.last_index() > self.applied().0 {
             return Ok(());
         }
+        let LogMatch::Continues(end) = self.match_log(&branch).await? else { return Err(not_continued()) };
         // The first manifest of the cursor's epoch may still arrive, and would hide segments of earlier epochs.
-        let id = UploadId { epoch: cursor.epoch.max(contents.manifest.id.epoch), serial: 0 };
-        let uploader = Uploader::new(self, contents.timeline, Manifest { id, end, ..contents.manifest });
-        if !self.has_entry(end).await? || uploader.upload_applied_entries().await?.is_break() {
-            return Err(ArchiveError::local("this node's log does not continue the archived log"));
+        let stored = branch.manifest.id;
+        let id = UploadId { epoch: branch.epoch.unwrap_or(cursor.epoch.max(stored.epoch)), serial: 0 };
+        let uploader = Uploader::new(self, branch.timeline, Manifest { id, end, ..branch.manifest });
+        if uploader.upload_applied_entries().await?.is_break() {
+            return Err(not_continued());
         }
-        // Record the end of the log, so that a restore notices if the last segments disappear.
+        // Record the end of the log, so that a restore notices if the last segments disappear, and a restored cluster
+        // need not wait for this one.
         let own = *self.last_manifest.lock();
-        if own.epoch == id.epoch {
-            uploader.write_manifest(|manifest| manifest.id = own).await?;
+        if own.epoch == stored.epoch {
+            uploader.write_manifest(|manifest| (manifest.id, manifest.details.has_ended) = (own, true)).await?;
         }
         Ok(())
+    }
+
+    /// Writes the cursor again, which appends an entry to the log.
+    pub(super) async fn confirm_cursor(&self) -> Result<(), ArchiveError> {
+        self.save_cursor(self.cursor().ok_or(ArchiveError::NotLeader)?).await
     }
 
     pub(super) async fn save_cursor(&self, cursor: ArchiveCursor) -> Result<(), ArchiveError> {
@@ -79,57 +104,87 @@ impl Archiver {
     }
 
     /// Returns the cursor's timeline with an up-to-date manifest, if this node's log continues it.
-    async fn read_if_continuable(&self, cursor: ArchiveCursor) -> Result<Option<(Timeline, Manifest)>, ArchiveError> {
-        let secrets = self.context.secrets();
-        let reading = async {
-            let contents = TimelineContents::read(self.bucket.clone(), cursor.timeline, &secrets).await?;
-            Ok((contents.read_log_end().await?, contents))
-        };
-        let (end, TimelineContents { timeline, manifest, .. }) = match reading.await {
-            Ok(found) => found,
-            Err(error @ (ArchiveError::Unavailable(_) | ArchiveError::Local(_))) => return Err(error),
-            Err(error) => {
-                log::warn!(
-                    event = "archive_timeline", reason:% = error;
-                    "cannot continue the archive's timeline: {error}"
-                );
-                return Ok(None);
-            }
-        };
-        // A later epoch proves a rollback. A snapshot beyond the end of the log could hide a rollback.
-        let is_continuable = manifest.id.epoch <= cursor.epoch
+    async fn find_continuable(
+        &self,
+        catalog: &Catalog,
+        cursor: ArchiveCursor,
+    ) -> Result<Option<(Timeline, Manifest)>, ArchiveError> {
+        if let Some(unreadable) = catalog.unreadable.iter().find(|it| it.id == cursor.timeline) {
+            let reason = &unreadable.error;
+            log::warn!(event = "archive_timeline", reason:%; "cannot continue the archive's timeline: {reason}");
+        }
+        let [branch] = Vec::from_iter(catalog.branches_of(cursor.timeline))[..] else { return Ok(None) };
+        let Branch { timeline, manifest, .. } = branch;
+        let LogMatch::Continues(end) = self.match_log(branch).await? else { return Ok(None) };
+        // An unknown newer timeline or a later epoch means that this cluster was rolled back, or that it was copied. A
+        // snapshot beyond the end of the log could hide a rollback.
+        let is_continuable = Some(timeline.id.cluster) == self.view.cluster_id()
+            && catalog.ids().iter().all(|id| *id <= timeline.id || manifest.details.outlived.contains(id))
+            && manifest.id.epoch <= cursor.epoch
             && manifest.snapshots.iter().all(|snapshot| snapshot.index <= end.index)
-            && has_matching_encryption(&timeline, &secrets)
-            && self.has_entry(end).await?;
-        Ok(is_continuable.then_some((timeline, Manifest { end, ..manifest })))
+            && has_matching_encryption(timeline, &self.context.secrets());
+        let details = ManifestDetails { checked_end: Some(manifest.fork_search_start()), ..manifest.details.clone() };
+        Ok(is_continuable.then(|| (timeline.clone(), Manifest { end, details, ..manifest.clone() })))
     }
 
-    async fn begin_timeline(&self, existing: &[TimelineId], epoch: u64) -> Result<(Timeline, Manifest), ArchiveError> {
+    async fn begin_timeline(&self, catalog: &Catalog, epoch: u64) -> Result<(Timeline, Manifest), ArchiveError> {
         let cluster = self.view.cluster_id().unwrap_or_default();
-        let predecessors = self.view.replaced_clusters();
-        if let Some(other) = existing.last()
-            && !existing.iter().any(|id| id.cluster == cluster || predecessors.contains(&id.cluster))
-        {
-            return Err(ArchiveError::OtherCluster(other.cluster));
-        }
-        let newest = existing.last().copied().max(self.cursor().map(|cursor| cursor.timeline));
+        let previous = self.cursor();
+        let newest = catalog.ids().pop().max(previous.map(|cursor| cursor.timeline));
         let number = newest.map_or(1, |id| id.number.saturating_add(1));
         let id = TimelineId { number, cluster, nonce: world::random() as u32 };
+        let own_branches = self.find_branches_with_own_log(catalog).await?;
         // Commit the name before using it, so that a deposed leader cannot begin a timeline that looks like the newest.
         self.save_cursor(ArchiveCursor { timeline: id, epoch, index: self.applied().0 }).await?;
 
-        let secrets = self.context.secrets();
-        let timeline = Timeline::new(self.bucket.clone(), id, &secrets)?;
-        self.retry(Task::Log, || timeline.wrap_data_key(&secrets)).await;
+        let timeline = Timeline::new(self.bucket.clone(), id, &self.context.secrets())?;
         log::info!(event = "archive_timeline"; "began timeline {number} in the archive {}", self.bucket.location);
         let (index, point) = self.applied();
         let checksum = self.read_checksum(index).await?.unwrap_or_default();
         let end = LogEnd { index, checksum, point, replay_cost: 0 };
-        Ok((timeline, Manifest { created: point.time, end, ..Manifest::default() }))
+
+        // A deposed leader may still upload this cluster's log up to here, even to a timeline that is not visible yet.
+        let announced = previous.map(|cursor| cursor.timeline).filter(|id| id.cluster == cluster);
+        let mut predecessors = BTreeMap::from_iter(announced.map(|id| (id, index)));
+        for id in catalog.ids() {
+            // Only its own writer can tell that an unreadable timeline is alive.
+            let found = catalog.branches_of(id).map(Branch::last_index).max().unwrap_or(u64::MAX);
+            let has_own_log = own_branches.iter().any(|branch| branch.timeline.id == id);
+            predecessors.insert(id, if has_own_log { found.max(index) } else { found });
+        }
+        let parent = own_branches.last().map(|it| it.id()).or(self.succession().and_then(|record| record.source));
+        let details = ManifestDetails { predecessors: Some(predecessors), parent, ..ManifestDetails::default() };
+        Ok((timeline, Manifest { created: point.time, end, details, ..Manifest::default() }))
     }
 
-    async fn has_entry(&self, end: LogEnd) -> Result<bool, ArchiveError> {
-        Ok(end.index <= self.applied().0 && self.read_checksum(end.index).await? == Some(end.checksum))
+    /// Returns the branches that this cluster has written, as opposed to a copy of it or its state before a rollback.
+    async fn find_branches_with_own_log<'a>(&self, catalog: &'a Catalog) -> Result<Vec<&'a Branch>, ArchiveError> {
+        let epoch = self.cursor().map(|cursor| cursor.epoch);
+        let mut own = Vec::new();
+        for branch in catalog.branches.iter().filter(|it| Some(it.timeline.id.cluster) == self.view.cluster_id()) {
+            let is_own = match self.match_log(branch).await? {
+                LogMatch::Continues(_) => true,
+                LogMatch::Differs => false,
+                LogMatch::Unknown => branch.epoch.is_none() || branch.epoch == epoch,
+            };
+            own.extend(is_own.then_some(branch));
+        }
+        Ok(own)
+    }
+
+    async fn match_log(&self, branch: &Branch) -> Result<LogMatch, ArchiveError> {
+        if branch.last_index() > self.applied().0 {
+            return Ok(LogMatch::Differs);
+        }
+        let end = match branch.read_log_end().await {
+            Err(error) if error.is_corruption() => return Ok(LogMatch::Unknown),
+            end => end?,
+        };
+        Ok(match self.read_checksum(end.index).await? {
+            Some(checksum) if checksum == end.checksum => LogMatch::Continues(end),
+            Some(_) => LogMatch::Differs,
+            None => LogMatch::Unknown,
+        })
     }
 
     async fn read_checksum(&self, index: u64) -> Result<Option<u64>, ArchiveError> {

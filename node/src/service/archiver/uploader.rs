@@ -1,23 +1,25 @@
-//! What a leader uploads during one epoch: the log, heartbeats, and the data key for each new secret.
+//! What a leader uploads during one epoch: the log, manifests, and the data key for each new secret.
 
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::time::Duration;
 
 use muster_cluster::keyring::Keyring;
-use tokio::sync::{Mutex, watch};
+use muster_cluster::world;
+use tokio::sync::{Mutex, SetOnce, watch};
 use tokio::time::{Instant, sleep};
 
+use super::audit::Audit;
 use super::status::Task;
 use super::{Archiver, POLL_INTERVAL, has_matching_encryption};
-use crate::archive::{ArchiveError, HEARTBEAT_INTERVAL, LogEnd, Manifest, RestorePoint, Timeline, last_index_in_shard};
-use crate::model::archive::ArchiveCursor;
+use crate::archive::{ArchiveError, LogEnd, Manifest, RestorePoint, Timeline, UploadId, last_index_in_shard};
+use crate::model::archive::{ArchiveCursor, Divergence};
 use crate::model::{ClusterOperation, Command};
 use crate::raft::offline;
 use crate::storage::log::Record;
 use crate::storage::state::StateChange;
 
-/// The least time between two segments that are not full. It bounds both the loss and the number of requests.
-pub(super) const SEGMENT_INTERVAL: Duration = Duration::from_secs(1);
+/// The time between two segments while a snapshot waits for the log, whatever `--archive-upload-interval` says.
+pub(super) const MIN_SEGMENT_INTERVAL: Duration = Duration::from_secs(1);
 const SEGMENT_BYTES: u64 = 4 << 20;
 /// A cluster counts as idle once no segment has been due for this long.
 const IDLE_AFTER: Duration = Duration::from_secs(5);
@@ -29,43 +31,101 @@ pub(super) struct Uploader<'a> {
     epoch: u64,
     /// The last manifest. It stays locked while the next one is written.
     pub(super) manifest: Mutex<Manifest>,
+    /// The last manifest that the store has acknowledged.
+    stored_manifest: parking_lot::Mutex<Option<UploadId>>,
     pub(super) end: watch::Sender<LogEnd>,
+    /// Held while the log is uploaded.
+    appending: Mutex<()>,
     /// Held while a snapshot is uploaded.
     pub(super) snapshotting: Mutex<()>,
+    /// A snapshot that must be followed by a new one.
+    pub(super) outdated_snapshot: parking_lot::Mutex<Option<UploadId>>,
+    /// Lock this before `manifest`.
+    pub(super) audit: Mutex<Audit>,
+    /// Why the timeline cannot be continued.
+    end_reason: SetOnce<&'static str>,
 }
 
 impl<'a> Uploader<'a> {
     pub(super) fn new(archiver: &'a Archiver, timeline: Timeline, manifest: Manifest) -> Self {
-        let (epoch, end) = (manifest.id.epoch, watch::Sender::new(manifest.end));
-        Self { archiver, timeline, epoch, manifest: Mutex::new(manifest), end, snapshotting: Mutex::default() }
+        Self {
+            archiver,
+            timeline,
+            epoch: manifest.id.epoch,
+            end: watch::Sender::new(manifest.end),
+            manifest: Mutex::new(manifest),
+            stored_manifest: parking_lot::Mutex::default(),
+            appending: Mutex::default(),
+            snapshotting: Mutex::default(),
+            outdated_snapshot: parking_lot::Mutex::default(),
+            audit: Mutex::default(),
+            end_reason: SetOnce::new(),
+        }
     }
 
     /// Uploads until the timeline cannot be continued, and returns the reason.
     pub(super) async fn run(&self) -> &'static str {
+        // If the previous writer is the original of this cluster, it needs a while to notice the takeover.
+        let may_have_rival = {
+            let manifest = self.manifest.lock().await;
+            !manifest.snapshots.is_empty() && !manifest.details.has_ended
+        };
+        self.manifest.lock().await.details.has_ended = false;
+        let uploading = async {
+            self.archiver.retry(Task::Log, || self.announce()).await;
+            self.archiver.retry(Task::Log, || self.archiver.finish_succession()).await;
+            tokio::select! {
+                () = self.upload_log() => "the log was compacted before it could be uploaded",
+                () = self.follow_secrets() => "encryption was turned on or off",
+                never = self.write_heartbeats() => match never {},
+            }
+        };
         tokio::select! {
-            () = self.upload_log() => "the log was compacted before it could be uploaded",
-            () = self.write_heartbeats() => "its key has disappeared from the archive",
-            () = self.follow_secrets() => "encryption was turned on or off",
-            never = self.upload_snapshots() => match never {},
+            reason = uploading => reason,
+            reason = self.end_reason.wait() => reason,
+            never = self.maintain_snapshots(may_have_rival) => match never {},
         }
+    }
+
+    /// Makes [`Self::run`] return, because the timeline no longer protects the data.
+    pub(super) async fn end_timeline<T>(&self, reason: &'static str) -> T {
+        self.archiver.report_loss(reason);
+        let _: Result<_, _> = self.end_reason.set(reason);
+        std::future::pending().await
+    }
+
+    /// Writes the data key and a manifest, which make the timeline readable.
+    pub(super) async fn announce(&self) -> Result<Manifest, ArchiveError> {
+        self.timeline.write_data_key(&self.archiver.context.secrets()).await?;
+        self.write_manifest(|_| {}).await
     }
 
     /// Applies `change` to the manifest, and writes the result under a new id. The change stays even if the write
     /// fails, because a failed write may still arrive.
     pub(super) async fn write_manifest(&self, change: impl FnOnce(&mut Manifest)) -> Result<Manifest, ArchiveError> {
+        let archiver = self.archiver;
         let mut manifest = self.manifest.lock().await;
         change(&mut manifest);
-        manifest.id.serial += 1;
-        *self.archiver.last_manifest.lock() = manifest.id;
-        manifest.written = self.archiver.view.clock.now().as_secs();
+        // A copy of this process, such as a resumed memory image, has the same epoch. Random steps let it be noticed.
+        manifest.id.serial += 1 + world::random() % 100;
+        *archiver.last_manifest.lock() = manifest.id;
+        manifest.written = archiver.view.clock.now().as_secs();
         manifest.end = *self.end.borrow();
+        manifest.details.writer = archiver.describe_self();
+        manifest.details.divergences = archiver.divergences();
         self.timeline.write_manifest(manifest.clone()).await?;
-        self.archiver.progress.lock().snapshot = manifest.snapshots.last().copied();
+        *self.stored_manifest.lock() = Some(manifest.id);
+        archiver.progress.lock().snapshot = manifest.snapshots.last().copied();
         Ok(manifest.clone())
+    }
+
+    pub(super) fn last_stored_manifest(&self) -> Option<UploadId> {
+        *self.stored_manifest.lock()
     }
 
     /// Uploads all entries that are applied by now. Breaks if the log no longer has some of them.
     pub(super) async fn upload_applied_entries(&self) -> Result<ControlFlow<()>, ArchiveError> {
+        let _alone = self.appending.lock().await;
         let began = self.archiver.view.clock.now();
         let (applied, point) = self.archiver.applied();
         let mut end = *self.end.borrow();
@@ -106,8 +166,9 @@ impl<'a> Uploader<'a> {
     fn record_archived(&self, index: u64, point: RestorePoint, time: Duration) {
         self.end.send_modify(|end| end.point = point);
         // Without a snapshot, the log restores nothing.
+        let is_broken = self.archiver.has_error(Task::Repair);
         let mut progress = self.archiver.progress.lock();
-        if progress.snapshot.is_some() {
+        if progress.snapshot.is_some() && !is_broken {
             progress.archived = Some((index, time));
         }
     }
@@ -115,9 +176,14 @@ impl<'a> Uploader<'a> {
     /// Uploads the log as it grows. Returns after a gap.
     async fn upload_log(&self) {
         let log = self.archiver.storage.log();
-        let mut due = Instant::now();
+        let (started, mut last_upload) = (Instant::now(), None);
         loop {
             let (began, before) = (Instant::now(), self.last_index());
+            let interval = match self.snapshotting.try_lock() {
+                Ok(_) => self.archiver.context.flags.archive.upload_interval.0,
+                Err(_) => MIN_SEGMENT_INTERVAL,
+            };
+            let due = last_upload.map_or(started, |last| last + interval);
             let may_wait = began < due || (began > due + IDLE_AFTER && self.defer_lease_timekeeping().await);
             if may_wait && log.bytes_after_index(before) < SEGMENT_BYTES {
                 sleep(POLL_INTERVAL).await;
@@ -131,7 +197,7 @@ impl<'a> Uploader<'a> {
             if self.last_index() == before {
                 sleep(POLL_INTERVAL).await;
             } else {
-                due = began + SEGMENT_INTERVAL;
+                last_upload = Some(began);
                 self.release_uploaded_log().await;
             }
         }
@@ -144,26 +210,6 @@ impl<'a> Uploader<'a> {
         if retained > self.archiver.context.flags.snapshot_every.0 / 8 {
             // After a failure, the nodes only keep more log until the next segment.
             let _: Result<_, _> = self.archiver.save_cursor(ArchiveCursor { index: self.last_index(), ..cursor }).await;
-        }
-    }
-
-    /// Writes a manifest every minute. Returns if someone has deleted the timeline.
-    async fn write_heartbeats(&self) {
-        for beat in 1_u64.. {
-            let before = self.last_index();
-            sleep(HEARTBEAT_INTERVAL).await;
-            self.archiver.retry(Task::Heartbeat, || self.write_manifest(|_| {})).await;
-            if beat.is_multiple_of(60) {
-                self.archiver.report(Task::Retention, self.timeline.delete_old_manifests().await.as_ref().err());
-            }
-            // An idle cluster checks less often, to save requests.
-            if self.last_index() != before || beat.is_multiple_of(15) {
-                let secrets = self.archiver.context.secrets();
-                let opened = Timeline::open(self.archiver.bucket.clone(), self.timeline.id, &secrets).await;
-                if opened.is_err_and(|error| error.is_corruption()) {
-                    return;
-                }
-            }
         }
     }
 
@@ -185,15 +231,17 @@ impl<'a> Uploader<'a> {
     }
 
     async fn rewrap_data_keys(&self, secrets: &Keyring) -> Result<(), ArchiveError> {
-        // The current data key is in memory, so it survives even if all secrets have changed during an outage.
-        self.timeline.wrap_data_key(secrets).await?;
-        for id in Timeline::list(&self.archiver.bucket).await? {
+        for id in Timeline::list(&self.archiver.bucket).await?.into_iter().rev() {
             let timeline = match Timeline::open(self.archiver.bucket.clone(), id, secrets).await {
-                Ok(timeline) => timeline,
                 Err(error @ ArchiveError::Unavailable(_)) => return Err(error),
+                // The current data key is in memory, so it survives even if all secrets have changed during an outage.
+                _ if id == self.timeline.id => self.timeline.clone(),
+                Ok(timeline) => timeline,
                 Err(_) => continue,
             };
-            timeline.wrap_data_key(secrets).await?;
+            if !timeline.has_data_key(secrets).await? {
+                timeline.write_data_key(secrets).await?;
+            }
             // Another cluster may still be running with the old secret.
             if id.cluster == self.timeline.id.cluster {
                 // A deposed leader may have an outdated secret file.
@@ -204,8 +252,20 @@ impl<'a> Uploader<'a> {
         Ok(())
     }
 
-    fn last_index(&self) -> u64 {
+    pub(super) fn last_index(&self) -> u64 {
         self.end.borrow().index
+    }
+}
+
+impl Archiver {
+    pub(super) fn divergences(&self) -> Vec<Divergence> {
+        Divergence::all_from_configuration(&self.view.subscribe_configuration().borrow())
+    }
+
+    /// Returns this node's name and address, by which a person can tell a copy of a cluster from its original.
+    fn describe_self(&self) -> String {
+        let name = &self.context.flags.name;
+        self.view.member_list().members.get(&self.view.me()).map_or(name.clone(), |it| format!("{name} at {}", it.peer))
     }
 }
 

@@ -19,6 +19,7 @@ use uuid::Uuid;
 
 use super::wire::{HealerCall, HealerResponse};
 use super::{CALL_TIMEOUT, Healer, POLL_INTERVAL};
+use crate::model::archive::Divergence;
 use crate::model::{Author, WriteError, settings};
 use crate::storage::Remedy;
 use crate::storage::state::{Agreement, Checkpoint, StateDigest, StateError};
@@ -140,10 +141,28 @@ impl Healer {
             self.journal.save().await;
             return Ok(None);
         }
+        if agreement == Agreement::Diverged {
+            self.record_divergence().await;
+        }
         let peer = self.view.name(other);
         let problem = format!("differs from {peer} in {}", own.describe_difference(&digests[&other]));
         log::error!(event = "replicas_differ", peer, index; "at log entry {index}, this node {problem}");
         Ok(Some(problem))
+    }
+
+    /// Tells the cluster that this replica was wrong, so that restores avoid the snapshots that it has archived.
+    async fn record_divergence(&self) {
+        let node = self.view.me();
+        let known = Divergence::all_from_configuration(&self.view.subscribe_configuration().borrow());
+        let earlier = known.iter().find(|it| it.node == node).map(|it| it.last_confirmed);
+        let last_confirmed = earlier.unwrap_or(self.journal.content.lock().compared.unwrap_or_default().as_secs());
+        let index = self.storage.state().applied().unwrap_or_default().index;
+        let value = serde_json::json!(Divergence { node, last_confirmed, index }).to_string();
+        let name = format!("{}{node}", settings::DIVERGED);
+        // A rebuild needs another comparison, which tries this again.
+        if let Err(error) = self.keyspace.set_cluster_setting(&name, &value, &Author::Node, CALL_TIMEOUT).await {
+            log::warn!(error:%; "failed to record that this replica differs from the others: {error}");
+        }
     }
 
     async fn compute_digest(&self, mut checkpoint: Checkpoint) -> Result<StateDigest, StateError> {

@@ -18,15 +18,13 @@ use tokio::time::{Instant, sleep};
 
 use super::ClusterJoiner;
 use super::decision::{ArchiveState, AutoRestore};
-use crate::archive::{ArchiveError, Bucket, Catalog, HEARTBEAT_INTERVAL, Target, UploadId};
+use crate::archive::{ArchiveError, Bucket, Catalog, HEARTBEAT_INTERVAL, REQUIRED_SILENCE, Target, UploadId};
 use crate::datadir::restored::RestoredData;
 use crate::model::archive::TimelineId;
 use crate::service::readiness::WaitKind;
-use crate::startup::restore::{self, RestoreError};
+use crate::startup::restore::{self, ArchivePlan, RestoreError};
 use crate::storage::run_blocking_in_place;
 
-/// How long the old cluster must be silent: two missed heartbeats.
-const REQUIRED_SILENCE: Duration = HEARTBEAT_INTERVAL.saturating_mul(2);
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
 /// The pause after a failed restore. It is long, because each attempt may download all data.
 const RETRY_DELAY: Duration = Duration::from_secs(600);
@@ -138,7 +136,9 @@ impl<'a> ArchiveWatcher<'a> {
         let failed = |source| RestoreError::DataDir { dir: dir.clone(), source };
         let node = self.joiner.gossip.cluster.id();
         let loading = world::spawn_blocking(move || {
-            restore::load_archive(&location, &context.secrets(), &PointFlags::default(), node, &context.flags)
+            let plan = ArchivePlan::after_silence(&location, &context.secrets());
+            let plan = plan.map_err(|error| RestoreError::archive(&location, error))?;
+            restore::load_archive(&location, plan, node, &context.flags)
         });
         let loaded = loading.await.map_err(|error| failed(error.into()))??;
         if self.read_contents().await != before
@@ -155,7 +155,7 @@ impl<'a> ArchiveWatcher<'a> {
 
     async fn read_contents(&self) -> Contents {
         let catalog = Catalog::read(&self.bucket, &self.joiner.context.secrets()).await;
-        match catalog.and_then(|catalog| catalog.choose(Target::LATEST)) {
+        match catalog.and_then(|catalog| catalog.choose(Target::LATEST, &PointFlags::default())) {
             Ok(newest) => Contents::Data(newest.timeline.id, newest.manifest.id, newest.last_index()),
             Err(ArchiveError::Empty) => Contents::Empty,
             Err(error) => Contents::Unusable(error.to_string()),

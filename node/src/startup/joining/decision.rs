@@ -164,6 +164,7 @@ impl WaitReason {
     pub(super) fn describe(&self, flags: &Flags, registry_flags: &str, seeds: &[String]) -> Waiting {
         use WaitKind::{Admission, Archive, Bootstrap, Conflict};
         let archive = flags.archive.location.as_ref().map(ToString::to_string).unwrap_or_default();
+        let secret = flags.tls.secret.as_ref().or(flags.keys_file.as_ref());
         match self {
             Self::Registry(why) | Self::Election(why) => Bootstrap.because(why),
             Self::Admission(cluster) => Admission.because(format!("waiting for cluster {cluster} to admit this node")),
@@ -191,9 +192,10 @@ impl WaitReason {
             )),
             Self::ManualRestore(cluster) => Archive.because(format!(
                 "this node is empty, but the archive has the data of cluster {cluster}. Start that cluster's nodes. If \
-                 their disks are lost, stop this node, run `muster restore {archive} --data-dir {}`, and start it \
-                 again. For a new, empty cluster, use another --archive",
-                flags.data_dir.display()
+                 their disks are lost, stop this node, run `muster restore {archive} --data-dir {}{}`, and start \
+                 it again. For a new, empty cluster, use another --archive",
+                flags.data_dir.display(),
+                secret.map(|file| format!(" --secret {}", file.display())).unwrap_or_default()
             )),
             Self::Silence => Archive.because(format!(
                 "the archive {archive} will be restored once its cluster has been silent for two minutes"

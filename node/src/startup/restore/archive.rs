@@ -9,29 +9,33 @@ use muster_api::backup::Summary;
 use muster_api::time::Time;
 use muster_cluster::keyring::Keyring;
 use muster_cluster::world;
-use muster_common::archive::{PointFlags, RevisionOrTime};
+use muster_common::archive::RevisionOrTime;
 use muster_common::progress::Progress;
-use tokio::runtime::Runtime;
+use tokio::runtime::{Builder, Runtime};
 use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{BackupSummary, Source};
-use crate::archive::{ArchiveError, Bucket, Catalog, Replay, ReplayOptions, Target, TimelineContents};
+use crate::archive::{ArchiveError, Branch, Bucket, Catalog, REQUIRED_SILENCE, Replay, ReplayOptions, Target};
 use crate::datadir::remove_path_if_exists;
-use crate::flags::{ArchiveLocation, Flags};
+use crate::flags::{ArchiveLocation, Flags, Restore};
+use crate::model::archive::{Succession, SuccessionState};
 use crate::model::backup::Item;
 use crate::service::backup::BackupHeader;
 use crate::storage::layout::REPLAY;
 
 /// The point of an archive that a restore has chosen.
-pub(super) struct ArchivePlan {
+pub(in crate::startup) struct ArchivePlan {
     runtime: Runtime,
-    contents: TimelineContents,
+    pub(super) catalog: Catalog,
+    pub(super) branch: Branch,
     target: Target,
     /// All clusters that have written to the archive. The restored cluster replaces them.
     pub(super) clusters: BTreeSet<Uuid>,
     /// The end of the timeline with the highest revision, which clients may have seen.
     pub(super) highest: BackupHeader,
+    /// What the restored cluster needs in order to tell whether the old cluster is still running.
+    pub(super) succession: Succession,
 }
 
 /// What to do if a manifest or a snapshot is corrupt, but an earlier one is intact.
@@ -51,22 +55,37 @@ pub(super) struct ArchiveSource {
 
 impl ArchivePlan {
     /// Reads the archive's manifests, and chooses the timeline. Blocks.
-    pub(super) fn new(location: &ArchiveLocation, secrets: &Keyring, point: &PointFlags) -> Result<Self, ArchiveError> {
+    pub(super) fn new(location: &ArchiveLocation, secrets: &Keyring, how: &Restore) -> Result<Self, ArchiveError> {
         let now = world::wall_clock();
-        let target = match point.to {
+        let target = match how.point.to {
             None => Target::LATEST,
             Some(RevisionOrTime::Revision(revision)) => Target::Revision(revision),
             Some(RevisionOrTime::Time(time)) => Target::Time(time.second(now)),
         };
-        let runtime = Runtime::new()?;
-        let mut catalog = runtime.block_on(Catalog::read(&Bucket::new(location.clone()), secrets))?;
-        let clusters = catalog.timelines.iter().map(|(id, _)| id.cluster).collect();
-        let end = catalog.readable().map(TimelineContents::end).max_by_key(|end| end.revision).unwrap_or_default();
+        // A simulation has only one thread.
+        let runtime =
+            if cfg!(simulated) { Builder::new_current_thread().enable_time().build() } else { Runtime::new() }?;
+        let bucket = Bucket::with_retries(location.clone(), how.store.timeout);
+        let mut catalog = runtime.block_on(Catalog::read(&bucket, secrets))?;
+        catalog.expects_encryption &= !how.allow_unauthenticated;
+        let seen_at = world::wall_clock().as_secs();
+        let branch = runtime.block_on(catalog.choose_and_check_time(target, &how.point))?;
+        let source = Some(branch.id());
+        let clusters = catalog.ids().iter().map(|id| id.cluster).collect();
+        let end = catalog.branches.iter().map(Branch::end).max_by_key(|end| end.revision).unwrap_or_default();
         let highest = BackupHeader { cluster: None, revision: end.revision, made: end.time };
-        if let Some(timeline) = &point.timeline {
-            catalog.restrict_to(timeline)?;
-        }
-        Ok(Self { runtime, contents: catalog.choose(target)?, target, clusters, highest })
+        let succession = Succession { state: SuccessionState::Waiting, seen: catalog.positions(), seen_at, source };
+        Ok(Self { runtime, catalog, branch, target, clusters, highest, succession })
+    }
+
+    /// Plans the restore of an archive that this node has already seen silent for long enough. Blocks.
+    pub(in crate::startup) fn after_silence(
+        location: &ArchiveLocation,
+        secrets: &Keyring,
+    ) -> Result<Self, ArchiveError> {
+        let mut this = Self::new(location, secrets, &Restore::default())?;
+        this.succession.seen_at = this.succession.seen_at.saturating_sub(REQUIRED_SILENCE.as_secs() + 2);
+        Ok(this)
     }
 
     /// Replays the archive up to the target. Blocks.
@@ -75,7 +94,7 @@ impl ArchivePlan {
         flags: &Flags,
         on_corruption: OnCorruption,
     ) -> Result<(BackupHeader, Source), ArchiveError> {
-        if let Err(error) = self.contents.check_manifest() {
+        if let Err(error) = self.branch.check_manifest() {
             match on_corruption {
                 OnCorruption::Fail => return Err(error),
                 OnCorruption::FallBack => log::warn!(error:%; "{error}"),
@@ -87,9 +106,9 @@ impl ArchivePlan {
             ReplayOptions { dir: flags.data_dir.join(REPLAY), cache_bytes: flags.cache_size.0, shows_progress };
         remove_path_if_exists(&options.dir)?;
         fs::create_dir(&options.dir)?;
-        let mut snapshots = self.contents.snapshots_before(self.target);
+        let mut snapshots = self.branch.snapshots_before(self.target);
         let mut replay = loop {
-            match self.runtime.block_on(Replay::start(&self.contents, snapshots, &options)) {
+            match self.runtime.block_on(Replay::start(&self.branch, snapshots, &options)) {
                 Err(ArchiveError::BrokenSnapshot { cause, earlier: Some(earlier) })
                     if on_corruption == OnCorruption::FallBack =>
                 {
@@ -104,16 +123,16 @@ impl ArchivePlan {
                 "its snapshot lacks a part of the ring; `muster restore` restores the rest",
             ));
         }
-        self.runtime.block_on(replay.run_to(&self.contents, self.target, None))?;
+        self.runtime.block_on(replay.run_to(&self.branch, self.target, None))?;
 
         let summary = Summary {
-            cluster: Some(self.contents.timeline.id.cluster),
+            cluster: Some(self.branch.timeline.id.cluster),
             made: replay.point().time,
             revision: replay.point().revision,
             ring_keys: Some(replay.snapshot.ring_keys),
             stale: replay.snapshot.is_ring_stale,
             missing_slots: replay.snapshot.missing_slots,
-            secured: self.contents.timeline.is_encrypted,
+            secured: self.branch.timeline.is_encrypted,
             ..Summary::default()
         };
         let header = BackupHeader { cluster: summary.cluster, revision: summary.revision, made: summary.made };
@@ -139,8 +158,11 @@ impl ArchiveSource {
 
     pub(super) fn summarize(mut self, without_ring: bool) -> BackupSummary {
         let Replay { snapshot, index, .. } = self.replay;
-        let timeline = self.plan.contents.timeline.id;
-        let mut ages = format!("/kv is as of {}, from timeline {}", Time::At(self.summary.made), timeline.number);
+        let timeline = self.plan.branch.timeline.id;
+        let mut ages = format!("/kv is as of {}, from timeline {}", Time::At(self.summary.made), self.plan.branch.name);
+        if self.plan.branch.manifest.is_suspect(&snapshot) {
+            ages += ".\nThe snapshot comes from a node whose data was later proven wrong, so some values MAY BE WRONG";
+        }
         if without_ring {
             self.summary.ring_keys = None;
         } else {

@@ -23,20 +23,21 @@ use muster_api::backup::{FORMAT, Summary, read_format};
 use muster_api::key::MAX_STORED_KEY;
 use muster_cluster::keyring::Keyring;
 use muster_cluster::world;
-use muster_common::archive::{PointFlags, is_archive};
+use muster_common::archive::is_archive;
 use muster_common::checksum::{CHUNK_BYTES, Verified, Verifier};
 use muster_common::progress::Progress;
 use muster_secret::SecretFile;
 use uuid::Uuid;
 
-use self::archive::{ArchivePlan, ArchiveSource, OnCorruption};
+pub(super) use self::archive::ArchivePlan;
+use self::archive::{ArchiveSource, OnCorruption};
 use self::bolt::Bolt;
 use crate::archive::ArchiveError;
 use crate::datadir::identity::Identity;
 use crate::datadir::remove_path_if_exists;
 use crate::datadir::restored::RestoredData;
 use crate::datadir::state::{Command, DirError, DirState};
-use crate::flags::{ArchiveLocation, Flags, Restore};
+use crate::flags::{ArchiveLocation, Flags, Restore, Verify};
 use crate::members::peer_keys::PeerKeys;
 use crate::model::auth::users;
 use crate::model::backup::{Item, RestoreId};
@@ -158,7 +159,10 @@ pub fn run_restore_command(how: &Restore, flags: &Flags) -> Result<String, Resto
         let url = how.file.to_string_lossy();
         let failed = |error| RestoreError::archive(&url, error);
         let (location, secrets) = open_archive(&url, flags)?;
-        let plan = ArchivePlan::new(&location, &secrets, &how.point).map_err(failed)?;
+        let plan = ArchivePlan::new(&location, &secrets, how).map_err(failed)?;
+        if plan.catalog.expects_encryption && !plan.branch.timeline.is_encrypted {
+            return Err(failed(ArchiveError::NeedsConsent(plan.branch.name)));
+        }
         restore_into_data_dir(how, flags, file, |flags| plan.replay(flags, OnCorruption::FallBack).map_err(failed))?
     } else {
         let opened = open_restore_source(how).map_err(|source| RestoreError::File { file: file.into(), source })?;
@@ -213,11 +217,15 @@ fn restore_into_data_dir(
 ///
 /// # Errors
 /// Fails if any object that the restore needs is missing or corrupt.
-pub fn rehearse_restore(url: &str, point: &PointFlags, flags: &Flags) -> Result<String, RestoreError> {
-    let (location, secrets) = open_archive(url, flags)?;
+pub fn rehearse_restore(how: &Verify, flags: &Flags) -> Result<String, RestoreError> {
+    let (location, secrets) = open_archive(&how.url, flags)?;
+    let failed = |error| RestoreError::archive(&location, error);
+    let restore = Restore { point: how.point.clone(), store: how.store, ..Restore::default() };
+    let plan = ArchivePlan::new(&location, &secrets, &restore).map_err(failed)?;
     let dir = create_temp_dir().map_err(|source| RestoreError::DataDir { dir: std::env::temp_dir(), source })?;
     let flags = Flags { data_dir: dir.path().into(), ..flags.clone() };
-    let loaded = load_archive(&location, &secrets, point, Uuid::new_v4(), &flags)?;
+    super::archive::check_age(&plan.catalog, how.age).map_err(failed)?;
+    let loaded = load_archive(&location, plan, Uuid::new_v4(), &flags)?;
     Ok(format!("The archive can be restored: {}.\n", loaded.description))
 }
 
@@ -242,14 +250,12 @@ pub(super) fn create_temp_dir() -> io::Result<tempfile::TempDir> {
 /// Loads an archive for the node `node`. Unlike `muster restore`, this tolerates no corruption. Blocks.
 pub(super) fn load_archive(
     location: &ArchiveLocation,
-    secrets: &Keyring,
-    point: &PointFlags,
+    plan: ArchivePlan,
     node: Uuid,
     flags: &Flags,
 ) -> Result<LoadedRestore, RestoreError> {
-    let (head, source) = ArchivePlan::new(location, secrets, point)
-        .and_then(|plan| plan.replay(flags, OnCorruption::Fail))
-        .map_err(|error| RestoreError::archive(location, error))?;
+    let (head, source) =
+        plan.replay(flags, OnCorruption::Fail).map_err(|error| RestoreError::archive(location, error))?;
     load_source(&head, source, node, &Restore::default(), flags)
         .map_err(|source| RestoreError::Load { file: location.to_string().into(), source })
 }
@@ -344,7 +350,11 @@ fn load_source(
     // Clients may have seen an archive's later revisions, and its other clusters.
     let mut revision = first_revision_after_restore(head, now.as_secs());
     let mut predecessors = Vec::from_iter(head.cluster);
+    let mut succession = None;
+    let mut is_unauthenticated = false;
     if let Source::Archive(archive) = &source {
+        succession = Some(serde_json::to_string(&archive.plan.succession)?);
+        is_unauthenticated = !archive.plan.branch.timeline.is_encrypted && !how.allow_unauthenticated;
         revision = revision.max(first_revision_after_restore(&archive.plan.highest, now.as_secs()));
         predecessors.extend(archive.plan.clusters.iter().filter(|id| Some(**id) != head.cluster));
     }
@@ -364,6 +374,7 @@ fn load_source(
     if !how.isolated {
         let note = format!("{} {} {}", now.as_secs(), head.revision, at.index);
         notes.extend(predecessors.iter().map(|id| (settings::replaced_cluster_setting_name(*id), note.clone())));
+        notes.extend(succession.map(|record| (settings::ARCHIVE_SUCCESSION.to_owned(), record)));
     }
     let skipped = revision - head.revision;
     offline::force_single_voter(
@@ -373,7 +384,7 @@ fn load_source(
 
     predecessors.extend(settings::replaced_clusters(&storage.state().subscribe_configuration().borrow()));
     // With `--isolated` there is no later bootstrap, so the cluster id is chosen now.
-    let data = RestoredData { id, predecessors, cluster_id: how.isolated.then(world::uuid) };
+    let data = RestoredData { id, predecessors, cluster_id: how.isolated.then(world::uuid), is_unauthenticated };
     Ok(LoadedRestore { data, is_secured, description, revision })
 }
 

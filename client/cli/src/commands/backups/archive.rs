@@ -1,29 +1,113 @@
 //! `muster archive`
 
-use clap::Args;
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use muster_client::Client;
+use muster_client::api::archive::ArchiveStatus;
 use muster_common::archive::ArchiveCommand;
+use tokio::time::{sleep, timeout};
 
 use crate::connect::ConnectOptions;
-use crate::failure::Failure;
+use crate::failure::{Failure, Status};
 use crate::offline;
-use crate::output::Format;
+use crate::output::{self, Format};
 
-/// Inspect the continuous backup that nodes write with --archive
+/// The default of `--timeout` for a snapshot, which uploads all data and reads it back.
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(3_600);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Inspect and manage the continuous backup that nodes write with --archive
 ///
-/// This needs no cluster, only the store's AWS_* variables, and --secret if the cluster had one. See
+/// `status`, `log` and `drop` need no cluster, only the store's AWS_* variables, and --secret if the cluster had one. They
+/// keep retrying until the store has made no progress for --timeout, which is 5m by default. See
 /// docs/operations/backup.md.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
-  muster archive status s3://backups/muster
-  muster archive log s3://backups/muster --prefix config/ --since 2h")]
+  muster archive status s3://backups/muster --max-age 5m
+  muster archive log s3://backups/muster --prefix config/ --since 2h
+  muster archive snapshot")]
 pub(crate) struct Archive {
     #[command(subcommand)]
-    command: ArchiveCommand,
+    command: Command,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    #[command(flatten)]
+    Offline(ArchiveCommand),
+    /// Take a snapshot of the running cluster now, and wait until it is in the archive
+    ///
+    /// Only snapshots contain the ring, so run this before a planned shutdown. It waits for up to an hour, or for
+    /// --timeout.
+    Snapshot,
+    /// Let a restored cluster write to the archive of the cluster that it replaces
+    ///
+    /// Run this only if that cluster is gone for good. If it still runs, the archive forks.
+    Resume,
+    /// End the warnings of a cluster that no longer runs with --archive
+    Forget,
 }
 
 impl Archive {
-    pub(crate) fn run(self, connect: &ConnectOptions, format: Format) -> Result<(), Failure> {
-        let json = (format == Format::Json).then_some("--json");
-        offline::exec(offline::node_command(connect)?.arg("archive").args(json).args(self.command.to_args()))
+    pub(crate) async fn run(self, connect: &ConnectOptions, format: Format) -> Result<(), Failure> {
+        match self.command {
+            Command::Offline(command) => {
+                let json = (format == Format::Json).then_some("--json");
+                let mut node = offline::node_command(connect)?;
+                offline::exec(node.arg("archive").args(json).args(connect.timeout_arg()).args(command.to_args()))
+            }
+            Command::Snapshot => take_snapshot(connect, format).await,
+            Command::Resume => {
+                connect.build_client()?.resume_archiving().await?;
+                output::print_to_stderr("the cluster begins to archive; `muster doctor` shows when it has a snapshot");
+                Ok(())
+            }
+            Command::Forget => {
+                connect.build_client()?.forget_archive().await?;
+                output::print_to_stderr("the cluster has no archive any more");
+                Ok(())
+            }
+        }
     }
+}
+
+async fn take_snapshot(connect: &ConnectOptions, format: Format) -> Result<(), Failure> {
+    let client = connect.build_client()?;
+    let after_index = client.request_archive_snapshot().await?.after_index;
+    let mut problem = None;
+    let waiting = async {
+        loop {
+            let status = leaders_archive_status(&client).await;
+            let error = status.as_ref().map_or_else(|error| Some(error.clone()), |status| status.error.clone());
+            if let Some(error) = error.as_ref().filter(|error| problem.as_ref() != Some(*error)) {
+                log::warn!("the leader {error}");
+            }
+            problem = error;
+            match status {
+                Ok(status) if status.snapshot_index > Some(after_index) => return status,
+                Ok(_) | Err(_) => sleep(POLL_INTERVAL).await,
+            }
+        }
+    };
+    let Ok(status) = timeout(connect.timeout_or(SNAPSHOT_TIMEOUT), waiting).await else {
+        return Err(Failure::new(Status::ConditionNotMet, "the snapshot is not complete yet; the leader keeps trying"));
+    };
+    if status.is_ring_incomplete {
+        let message = "the snapshot may lack keys of the ring, because some slots have no quorum; run `muster doctor`";
+        return Err(Failure::new(Status::ConditionNotMet, message));
+    }
+    Ok(match format {
+        Format::Json => output::print_json(&status),
+        Format::Plain | Format::Table => {
+            output::print_line(&format!("the archive {} has a new snapshot of /kv and the ring", status.location))
+        }
+    }?)
+}
+
+/// Asks any node for the leader's status, because this command may be able to reach only one forwarded port.
+async fn leaders_archive_status(client: &Client) -> Result<ArchiveStatus, String> {
+    let statuses = client.cluster_health().await.map_err(|error| format!("cannot be asked: {error}"))?.statuses;
+    let leader = statuses.into_iter().filter(|status| status.leader == Some(status.id)).max_by_key(|it| it.term);
+    leader.ok_or("is not known")?.archive.ok_or_else(|| "runs without --archive".to_owned())
 }

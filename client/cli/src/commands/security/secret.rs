@@ -109,7 +109,10 @@ async fn rotate_secret(file: &Path, force: bool, connect: &ConnectOptions) -> Re
     let (done, then) = match next.stage() {
         Stage::Added => ("1 of 3: servers accept the new secret", " Then recreate all profiles, and run this again."),
         Stage::Switched => ("2 of 3: servers use the new secret", " Then run this again."),
-        Stage::Settled | Stage::Unknown => ("3 of 3: servers accept only the new secret", ""),
+        Stage::Settled | Stage::Unknown => (
+            "3 of 3: servers accept only the new secret",
+            " Also replace the copy that you keep outside the cluster: the old secret no longer opens the archive.",
+        ),
     };
     Ok(output::print_line(&format!("step {done}. Copy the file to all nodes and registries.{then}"))?)
 }
@@ -147,7 +150,7 @@ async fn wait_until_nodes_have_secret(client: &Client, secrets: &Secrets, timeou
         };
         let behind: Vec<&str> = members.iter().filter(|node| !has_file(node.id)).map(|node| &*node.name).collect();
         let leaders = statuses.iter().filter(|status| status.leader == Some(status.id));
-        let mut archives = leaders.filter_map(|leader| leader.archive.as_ref());
+        let mut archives = leaders.filter_map(|leader| leader.archive.as_ref()).filter(|it| !it.location.is_empty());
         let what = if !behind.is_empty() {
             format!(
                 "these nodes are unreachable, have no leader, or lack the current secret file: {}",

@@ -1,4 +1,4 @@
-//! `/backup`, and the routes under `/cluster` except those for the ring.
+//! `/backup`, and the routes under `/cluster` except those for the ring and the archive.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,7 +33,7 @@ const MAX_REVISION: u64 = 1 << 52;
 #[derive(serde::Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
-struct Nothing {}
+pub(super) struct Nothing {}
 
 /// List the members.
 #[cfg_attr(test, utoipa::path(

@@ -7,6 +7,7 @@
 //! 2. Add a row to the table, and one to `docs/reference/http.md`.
 //! 3. Run `UPDATE=1 cargo test --lib openapi`, and review the change of `node/openapi.json`.
 
+mod archive;
 mod cluster;
 mod gateway;
 pub(super) mod health;
@@ -193,6 +194,11 @@ routes! {
         POST by Root as Write => cluster::start_check(app, request, payload),
     }
     Finalize "/cluster/upgrade/finalize" { POST by Root as Write => cluster::finalize_upgrade(app, request, payload), }
+    ArchiveSnapshot "/cluster/archive/snapshot" {
+        POST by Root as Write => archive::request_archive_snapshot(app, request, payload),
+    }
+    ArchiveResume "/cluster/archive/resume" { POST by Root as Write => archive::resume_archiving(app, request, payload), }
+    ArchiveForget "/cluster/archive/forget" { POST by Root as Write => archive::forget_archive(app, request, payload), }
     Ring "/cluster/ring" { GET | HEAD by User as Local => layout::get_ring_layout(app, request), }
     Forget "/cluster/ring/{id}/forget" with slashes {
         POST by Root as Write => layout::forget_ring_member(app, request, payload, part),

@@ -14,7 +14,7 @@ use muster_client::api::ErrorCode;
 use muster_client::api::backup::{FORMAT, Summary, read_format};
 use muster_client::api::time::Time;
 use muster_client::http::{BackupError, BackupOptions};
-use muster_common::archive::{PointFlags, is_archive};
+use muster_common::archive::{AgeFlags, PointFlags, is_archive};
 use muster_common::checksum::Verifier;
 use muster_common::flags;
 use muster_common::progress::Progress;
@@ -74,6 +74,9 @@ pub(crate) struct Verify {
 
     #[command(flatten)]
     point: PointFlags,
+
+    #[command(flatten)]
+    age: AgeFlags,
 }
 
 /// Restore a data directory from a backup, an archive or an etcd snapshot
@@ -92,6 +95,10 @@ pub(crate) struct Restore {
 
     #[command(flatten)]
     point: PointFlags,
+
+    /// For an archive without encryption: let nodes with a secret serve its data, although it could be forged
+    #[arg(long)]
+    allow_unauthenticated: bool,
 
     /// Skip the ring, if it is too large for one node. `muster import --ring FILE` can add it later
     #[arg(long)]
@@ -205,15 +212,17 @@ fn failure_from_backup_error(error: BackupError, place: &Path) -> Failure {
 
 impl Verify {
     pub(crate) fn run(self, connect: &ConnectOptions, format: Format) -> Result<(), Failure> {
-        let point = self.point.to_args();
-        if is_archive(&self.file) || !point.is_empty() {
+        let mut flags = self.point.to_args();
+        flags.extend(self.age.to_arg());
+        if is_archive(&self.file) || !flags.is_empty() {
             if format == Format::Json {
                 return Err(Failure::new(
                     Status::Usage,
                     "verifying an archive has no JSON output; use the exit status",
                 ));
             }
-            return offline::exec(offline::node_command(connect)?.arg("verify").args(point).arg("--").arg(self.file));
+            flags.extend(connect.timeout_arg());
+            return offline::exec(offline::node_command(connect)?.arg("verify").args(flags).arg("--").arg(self.file));
         }
         let summary = if self.file == Path::new("-") {
             verify_backup(io::stdin())
@@ -246,6 +255,7 @@ impl Restore {
         let mut command = offline::node_command(connect)?;
         command.arg("--data-dir").arg(self.data_dir).arg("restore").args(self.point.to_args());
         command.args(self.without_ring.then_some("--without-ring")).args(self.isolated.then_some("--isolated"));
+        command.args(self.allow_unauthenticated.then_some("--allow-unauthenticated")).args(connect.timeout_arg());
         offline::exec(command.arg("--").arg(self.file))
     }
 }

@@ -41,11 +41,14 @@ function renderSummary(health) {
   );
 }
 
-function archiveStat({ lag_ms: lag, error }) {
+function archiveStat({ lag_ms: lag, upload_interval_ms: interval, error }) {
   if (lag === null) {
     return null;
   }
-  const level = error || lag > 10_000 ? "warning" : "";
+  const level = error || lag > (interval ?? 1_000) + 9_000 ? "warning" : "";
+  if (lag === 0 && error) {
+    return stat("Check", "the archive", level);
+  }
   if (lag === 0) {
     return stat("All", "writes to /kv are archived", level);
   }

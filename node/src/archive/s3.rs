@@ -1,0 +1,160 @@
+//! Configures the S3 client from the `AWS_*` variables, and explains its errors.
+
+use std::collections::BTreeMap;
+use std::error::Error;
+use std::sync::Arc;
+use std::time::Duration;
+
+use http::StatusCode;
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey, Checksum};
+use object_store::prefix::PrefixStore;
+use object_store::{Certificate, ClientConfigKey, ClientOptions, ObjectStore, RetryConfig, RetryError};
+
+use super::bucket::Failure;
+
+/// What to do about a certificate error, by a part of its text. The HTTP client hides the error's type.
+const CERTIFICATE_ADVICE: [(&str, &str); 4] = [
+    ("UnknownIssuer", "the store's certificate was signed by an unknown CA; set AWS_CA_BUNDLE to a file with that CA"),
+    (
+        "CaUsedAsEndEntity",
+        "the store presents a CA certificate as its own; reissue it with `-addext basicConstraints=critical,CA:FALSE`, \
+         and set AWS_CA_BUNDLE to the new certificate",
+    ),
+    ("not valid for name", "use a host name in AWS_ENDPOINT_URL that the store's certificate lists"),
+    ("invalid peer certificate", "check the store's certificate, AWS_CA_BUNDLE and this machine's clock"),
+];
+
+/// Creates a client for the objects below `path`. Blocks.
+pub(super) fn connect(bucket: &str, path: &str) -> Result<Arc<dyn ObjectStore>, Failure> {
+    // This fails only if the provider is already installed.
+    let _: Result<_, _> = muster_common::tls::crypto_provider().as_ref().clone().install_default();
+    let variables =
+        std::env::vars_os().filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
+    let variables = variables.filter(|(name, value)| name.starts_with("AWS_") && !value.is_empty()).collect();
+    let store = configure(&variables).map_err(Failure::Permanent)?.with_bucket_name(bucket).build()?;
+    Ok(Arc::new(PrefixStore::new(store, path)))
+}
+
+fn configure(variables: &BTreeMap<String, String>) -> Result<AmazonS3Builder, String> {
+    for name in ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN", "AWS_REGION"] {
+        if variables.get(name).is_some_and(|value| value.contains(char::is_control)) {
+            return Err(format!("{name} contains a newline or another control character"));
+        }
+    }
+    // `Bucket` has the timeouts and the long retries.
+    let mut options = ClientOptions::new().with_timeout_disabled();
+    let retries = RetryConfig { max_retries: 3, retry_timeout: Duration::from_secs(3), ..RetryConfig::default() };
+    if let Some(path) = variables.get("AWS_CA_BUNDLE") {
+        let cas = read_ca_bundle(path).map_err(|error| format!("cannot use AWS_CA_BUNDLE {path}: {error}"))?;
+        options = cas.into_iter().fold(options, ClientOptions::with_root_certificate);
+    }
+    let mut builder = AmazonS3Builder::new().with_client_options(options).with_retry(retries);
+    // A bucket with Object Lock refuses uploads without a checksum. Amazon's own clients have the same switch.
+    if variables.get("AWS_REQUEST_CHECKSUM_CALCULATION").is_none_or(|it| !it.eq_ignore_ascii_case("when_required")) {
+        builder = builder.with_checksum_algorithm(Checksum::SHA256);
+    }
+    for (name, value) in variables {
+        if let Ok(key) = name.to_ascii_lowercase().parse() {
+            builder = builder.with_config(key, value);
+        }
+    }
+
+    let keys = [AmazonS3ConfigKey::S3Endpoint, AmazonS3ConfigKey::Endpoint];
+    let Some((key, endpoint)) = keys.into_iter().find_map(|key| Some((key, builder.get_config_value(&key)?))) else {
+        return Ok(builder);
+    };
+    let endpoint = without_user_info(&endpoint);
+    builder = builder.with_config(key, &endpoint);
+    match endpoint.parse::<http::Uri>().as_ref().map(http::Uri::scheme_str) {
+        Ok(Some("https")) => Ok(builder),
+        // The client would otherwise refuse to start on a machine without CA certificates.
+        Ok(Some("http")) => Ok(builder
+            .with_allow_http(true)
+            .with_config(AmazonS3ConfigKey::Client(ClientConfigKey::NoSystemCertificates), "true")),
+        _ => Err(format!("invalid AWS_ENDPOINT_URL `{endpoint}`; write https://HOST:PORT")),
+    }
+}
+
+fn read_ca_bundle(path: &str) -> Result<Vec<Certificate>, Box<dyn Error>> {
+    let cas = Certificate::from_pem_bundle(&std::fs::read(path)?)?;
+    if cas.is_empty() { Err("it contains no certificate in PEM".into()) } else { Ok(cas) }
+}
+
+/// Removes `USER:PASSWORD@` from a URL. S3 does not use it, and errors would show it.
+fn without_user_info(url: &str) -> String {
+    match (url.split_once("://"), url.rsplit_once('@')) {
+        (Some((scheme, _)), Some((_, rest))) => format!("{scheme}://{rest}"),
+        (None, Some((_, rest))) => rest.to_owned(),
+        (_, None) => url.to_owned(),
+    }
+}
+
+/// Reduces an error to its cause. The whole error has a page of XML, with details of the credentials.
+impl From<object_store::Error> for Failure {
+    fn from(error: object_store::Error) -> Self {
+        let text = error.to_string();
+        let chain = Vec::from_iter(std::iter::successors(Some(&error as &dyn Error), |error| (*error).source()));
+        let cause = format!("{:.300}", chain[chain.len() - 1].to_string().replace('\n', " "));
+        let status = chain.iter().find_map(|error| error.downcast_ref::<RetryError>()?.status());
+        let code = xml_element(&text, "Code");
+        let host = text.split_once("://").and_then(|(_, url)| url.split(['/', ' ']).next());
+
+        // Without other credentials, the client asks the metadata service of EC2.
+        if text.contains("/latest/api/token") {
+            return Self::Permanent("found no credentials; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY".to_owned());
+        }
+        if let Some((_, advice)) = CERTIFICATE_ADVICE.iter().find(|(sign, _)| cause.contains(sign)) {
+            return Self::Permanent(format!("{cause} ({advice})"));
+        }
+        let message = match (code, xml_element(&text, "Message"), host) {
+            (Some(code), Some(message), _) => format!("{} ({code})", message.trim_end_matches('.')),
+            (_, _, Some(host)) => format!("the request to {host} failed: {cause}"),
+            (_, _, None) => cause,
+        };
+        let is_transient = match status {
+            Some(StatusCode::REQUEST_TIMEOUT | StatusCode::TOO_MANY_REQUESTS) => true,
+            Some(status) => status.is_server_error() || code == Some("RequestTimeout"),
+            // The connection has failed. All other errors come from the settings or from a directory.
+            None => chain.iter().any(|error| error.is::<object_store::client::HttpError>()),
+        };
+        match error {
+            object_store::Error::NotFound { .. } => Self::NotFound(message),
+            _ if is_transient => Self::Transient(message),
+            _ => Self::Permanent(message),
+        }
+    }
+}
+
+fn xml_element<'a>(text: &'a str, tag: &str) -> Option<&'a str> {
+    text.split_once(&format!("<{tag}>"))?.1.split('<').next()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn configured(name: &str, value: &str) -> Result<AmazonS3Builder, String> {
+        configure(&BTreeMap::from([(name.to_owned(), value.to_owned())]))
+    }
+
+    #[test]
+    fn the_password_in_an_endpoint_is_never_shown() {
+        let builder = configured("AWS_ENDPOINT_URL", "http://ann:p/a@ss@host:9000").unwrap();
+        assert_eq!(builder.get_config_value(&AmazonS3ConfigKey::Endpoint).unwrap(), "http://host:9000");
+        assert!(!configured("AWS_ENDPOINT_URL", "ann:pass@host").unwrap_err().contains("pass"));
+    }
+
+    #[test]
+    fn uploads_have_a_checksum_unless_it_is_turned_off() {
+        let has_checksum = |value| {
+            let builder = configured("AWS_REQUEST_CHECKSUM_CALCULATION", value).unwrap();
+            builder.get_config_value(&AmazonS3ConfigKey::Checksum).is_some()
+        };
+        assert!(has_checksum("when_supported") && !has_checksum("when_required"));
+    }
+
+    #[test]
+    fn a_ca_bundle_without_certificates_is_refused() {
+        assert!(configured("AWS_CA_BUNDLE", "/dev/null").unwrap_err().contains("no certificate"));
+    }
+}

@@ -1,0 +1,227 @@
+//! Checks at each heartbeat that a restore would return what this leader has uploaded.
+//!
+//! | it finds | the leader |
+//! |---|---|
+//! | a missing key or manifest | writes it again |
+//! | a missing chunk or segment | takes a new snapshot |
+//! | another writer in its timeline, or no timeline | begins a new timeline |
+//! | a newer timeline | records that it has outlived that timeline, and takes one snapshot |
+//! | any other reason why a restore would refuse | reports it |
+//!
+//! A new timeline is written by nobody else, so two live writers begin at most one timeline each.
+//!
+//! An idle leader sends nine requests in two heartbeats, however large the archive is. It keeps the catalog, and
+//! reads a timeline again only if a listing shows a change.
+
+use std::convert::Infallible;
+
+use muster_common::archive::PointFlags;
+use tokio::sync::MutexGuard;
+use tokio::time::sleep;
+
+use super::status::Task;
+use super::uploader::Uploader;
+use crate::archive::{ArchiveError, Branch, Catalog, HEARTBEAT_INTERVAL, LogEnd, Target, Timeline, Verdict};
+
+/// For this many heartbeats after a takeover, an earlier writer may not have noticed it yet.
+const CONTESTED_BEATS: u64 = 3;
+/// The number of objects in one response to a listing.
+const PAGE_OBJECTS: u64 = 1_000;
+
+/// What the leader has last read from the archive.
+#[derive(Debug, Default)]
+pub(super) struct Audit {
+    pub(super) catalog: Catalog,
+    /// The end of the log before the leader's own timeline was read.
+    end: LogEnd,
+    /// The number of heartbeats since the takeover.
+    beat: u64,
+    /// The first heartbeat that may list the whole log after the newest snapshot again.
+    next_log_check: u64,
+}
+
+/// Which timelines to read again.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Scope {
+    Own,
+    All,
+}
+
+impl Uploader<'_> {
+    pub(super) async fn write_heartbeats(&self) -> Infallible {
+        loop {
+            self.archiver.retry(Task::Heartbeat, || self.write_heartbeat()).await;
+            self.audit.lock().await.beat += 1;
+            sleep(HEARTBEAT_INTERVAL).await;
+        }
+    }
+
+    /// Reads the archive, and deals with any damage to this leader's timeline. Never returns if the timeline has to end.
+    pub(super) async fn inspect_archive(&self, scope: Scope) -> Result<MutexGuard<'_, Audit>, ArchiveError> {
+        let mut audit = self.audit.lock().await;
+        let (bucket, secrets) = (&self.archiver.bucket, self.archiver.context.secrets());
+        let (end, was_announced) = (*self.end.borrow(), self.last_stored_manifest().is_some());
+        if scope == Scope::All || Timeline::list(bucket).await? != audit.catalog.ids() {
+            audit.catalog = Catalog::read(bucket, &secrets).await?;
+        } else if audit.catalog.ids().contains(&self.timeline.id) {
+            audit.catalog.read_timeline(bucket, self.timeline.id, &secrets).await?;
+        }
+        // Any other writer is a successor in this cluster, unless this node still leads after reading its uploads.
+        self.archiver.confirm_leadership().await?;
+
+        let last_manifest = self.manifest.lock().await.id;
+        match audit.catalog.judge(self.timeline.id, last_manifest, end.index) {
+            Verdict::Intact(own) => self.check_chunks(own).await?,
+            Verdict::Gap(own) => self.replace_snapshot(own, "a segment is missing"),
+            Verdict::Deleted | Verdict::Unreadable(_) if !was_announced => {}
+            Verdict::Unreadable(error) => {
+                self.announce().await?;
+                return Err(ArchiveError::local(format!("{error}, and was written again")));
+            }
+            Verdict::Deleted => return self.end_timeline("the timeline has disappeared").await,
+            Verdict::Contested => {
+                // Upload a fresh entry, so that readers see the fork even if this cluster has been idle.
+                self.archiver.confirm_cursor().await?;
+                let _: Result<_, _> = self.upload_applied_entries().await;
+                return self.end_timeline("another cluster has written to the timeline").await;
+            }
+        }
+        audit.end = end;
+        Ok(audit)
+    }
+
+    /// Checks all objects after a new snapshot, and then lets `muster archive snapshot` return.
+    pub(super) async fn check_new_snapshot(&self) -> Result<(), ArchiveError> {
+        let mut audit = self.inspect_archive(Scope::Own).await?;
+        self.check_log(&mut audit).await?;
+        self.archiver.progress.lock().checked_snapshot = self.newest_usable_snapshot().await;
+        Ok(())
+    }
+
+    async fn write_heartbeat(&self) -> Result<(), ArchiveError> {
+        let scope = self.find_changes().await?;
+        let mut audit = match scope {
+            Some(scope) => self.inspect_archive(scope).await?,
+            None => {
+                // The manifest will say that the archive has all writes up to now.
+                self.archiver.confirm_leadership().await?;
+                self.audit.lock().await
+            }
+        };
+        let newer = Vec::from_iter(audit.catalog.ids().into_iter().filter(|id| *id > self.timeline.id));
+        // An idle leader knows that its log still ends at the same entry, at a later time.
+        let checked_end = Some(*self.end.borrow()).filter(|end| end.index == audit.end.index).unwrap_or(audit.end);
+        let is_settled = audit.beat >= CONTESTED_BEATS;
+        let writing = self.write_manifest(|manifest| {
+            // The other writer may already have deleted objects that this leader relies on.
+            if manifest.details.outlived.is_empty() && !newer.is_empty() {
+                self.request_snapshot_after(manifest.snapshots.last());
+            }
+            manifest.details.outlived = newer.into_iter().collect();
+            if is_settled {
+                manifest.details.checked_end = Some(checked_end);
+            }
+        });
+        let manifest = writing.await?;
+        for own in audit.catalog.branches.iter_mut().filter(|branch| branch.timeline.id == self.timeline.id) {
+            own.manifest = manifest.clone();
+        }
+        self.report_restore_outcome(&audit.catalog);
+        Ok(())
+    }
+
+    /// Returns which timelines may have changed since they were read, other than by this leader's heartbeats.
+    async fn find_changes(&self) -> Result<Option<Scope>, ArchiveError> {
+        let mut audit = self.audit.lock().await;
+        if audit.beat < CONTESTED_BEATS || self.archiver.has_error(Task::Restore) {
+            return Ok(Some(Scope::All));
+        }
+        // Every second heartbeat looks at another timeline, or at the log.
+        let bucket = &self.archiver.bucket;
+        let mut others = audit.catalog.positions();
+        others.retain(|it| it.timeline != self.timeline.id);
+        if audit.beat % 4 == 3 && !others.is_empty() {
+            let other = others[(audit.beat / 4) as usize % others.len()];
+            let found = Timeline::last_manifest(bucket, other.timeline).await?.unwrap_or_default();
+            if (found.epoch, found.serial) != other.manifest {
+                return Ok(Some(Scope::All));
+            }
+        } else if audit.beat % 2 == 1 && audit.beat >= audit.next_log_check {
+            self.check_log(&mut audit).await?;
+        }
+
+        let Some(own) = audit.catalog.branches_of(self.timeline.id).last() else { return Ok(Some(Scope::Own)) };
+        if audit.end.index != self.last_index()
+            || Timeline::list(bucket).await? != audit.catalog.ids()
+            || Timeline::last_manifest(bucket, self.timeline.id).await? != self.last_stored_manifest()
+        {
+            return Ok(Some(Scope::Own));
+        }
+        let has_objects = match own.manifest.snapshots.last() {
+            Some(newest) if audit.beat % 2 == 1 => self.timeline.has_all_chunks(newest).await?,
+            Some(_) | None => self.timeline.has_data_key(&self.archiver.context.secrets()).await?,
+        };
+        Ok((!has_objects).then_some(Scope::Own))
+    }
+
+    async fn check_chunks(&self, own: &Branch) -> Result<(), ArchiveError> {
+        if let Some(newest) = own.manifest.snapshots.last()
+            && !self.timeline.has_all_chunks(newest).await?
+        {
+            // Until the next snapshot is complete, a restore can start from the previous one.
+            self.manifest.lock().await.remove_snapshots(&[newest.id]);
+            self.request_snapshot_after(self.manifest.lock().await.snapshots.last());
+            self.archiver.report_loss("a part of the newest snapshot is missing");
+        }
+        Ok(())
+    }
+
+    /// Checks the whole log after the newest snapshot. The longer that is, the later the next check comes.
+    async fn check_log(&self, audit: &mut Audit) -> Result<(), ArchiveError> {
+        let Some(own) = audit.catalog.branches_of(self.timeline.id).last() else { return Ok(()) };
+        let Some(newest) = own.manifest.snapshots.last() else { return Ok(()) };
+        match own.count_segments_after(newest).await? {
+            Some(count) => audit.next_log_check = audit.beat + 4 * (count as u64 / PAGE_OBJECTS),
+            None => self.replace_snapshot(own, "a segment is missing"),
+        }
+        Ok(())
+    }
+
+    fn replace_snapshot(&self, own: &Branch, reason: &str) {
+        let newest = own.manifest.snapshots.last();
+        // The catalog may be older than the snapshot that has already closed the gap.
+        if newest.map(|it| it.id) == self.archiver.progress.lock().snapshot.map(|it| it.id) {
+            self.request_snapshot_after(newest);
+            self.archiver.report_loss(reason);
+        }
+    }
+
+    /// Asks the selection code of a restore which branch it would choose, and reports if that is not this leader's.
+    fn report_restore_outcome(&self, catalog: &Catalog) {
+        let Some(own) = catalog.branches_of(self.timeline.id).last() else { return };
+        let location = &self.archiver.bucket.location;
+        let rivals = Vec::from_iter(catalog.rivals_of(own).iter().map(|it| format!("--timeline {}", it.name)));
+        let problem = match catalog.choose(Target::LATEST, &PointFlags::default()) {
+            _ if !rivals.is_empty() => Some(format!(
+                "another cluster has written to it too. If this cluster is a copy, give it another --archive. \
+                 Otherwise stop the other cluster, and delete its history with `muster archive drop {location} {}`",
+                rivals.join(" ")
+            )),
+            Ok(chosen) if chosen.name == own.name => None,
+            Ok(chosen) => Some(format!("it would choose {}", chosen.describe())),
+            // The lag already shows that the first snapshot is not complete.
+            Err(ArchiveError::NoSnapshot(id)) if id == self.timeline.id => None,
+            Err(error) => Some(error.to_string()),
+        };
+        let describe = |why| {
+            format!(
+                "writes timeline {} of the archive {location}, which a plain restore would not return: {why}",
+                own.name
+            )
+        };
+        self.archiver.report_message(Task::Restore, problem.map(describe));
+
+        let plain = catalog.branches.iter().filter(|it| self.timeline.is_encrypted && !it.timeline.is_encrypted);
+        self.archiver.progress.lock().plain_timelines = plain.map(|branch| branch.name.clone()).collect();
+    }
+}

@@ -1,0 +1,63 @@
+//! The operator's commands for the archive. Any node accepts them, and the leader acts on the replicated result.
+
+use std::time::Duration;
+
+use muster_api::archive::ArchiveStatus;
+use tokio::time::Instant;
+
+use super::status::Task;
+use crate::model::archive::{ArchiveCursor, Succession, SuccessionState};
+use crate::model::{Author, WriteError, settings};
+use crate::service::admin::{Admin, AdminError};
+
+impl Admin {
+    /// Returns `None` if neither this node nor its cluster has an archive.
+    pub(crate) fn archive_status(&self) -> Option<ArchiveStatus> {
+        if let Some(archiver) = &self.archiver {
+            return Some(archiver.status());
+        }
+        let cursor = ArchiveCursor::from_configuration(&self.view.subscribe_configuration().borrow())?;
+        let error = "runs without --archive, so nothing is archived while it is the leader. Add the flag, or run \
+            `muster archive forget` if the cluster no longer needs its archive";
+        let status = ArchiveStatus { error: Some(error.to_owned()), ..ArchiveStatus::default() };
+        (Some(cursor.timeline.cluster) == self.view.cluster_id()).then_some(status)
+    }
+
+    /// Asks the leader for a snapshot. Returns a log index: any later snapshot has all writes from before this call.
+    pub(crate) async fn request_archive_snapshot(&self, author: &Author, timeout: Duration) -> Result<u64, AdminError> {
+        self.catch_up(timeout).await?;
+        let Some(archiver) = &self.archiver else {
+            return Err(AdminError::Conflict("this node runs without --archive".to_owned()));
+        };
+        if archiver.has_error(Task::Succession) {
+            return Err(AdminError::Conflict(format!("this cluster {}", archiver.status().error.unwrap_or_default())));
+        }
+        let index = archiver.applied().0;
+        self.keyspace
+            .set_cluster_setting(settings::ARCHIVE_SNAPSHOT_AFTER, &index.to_string(), author, timeout)
+            .await?;
+        Ok(index)
+    }
+
+    /// Lets a restored or recovered cluster write to the archive of the cluster before it.
+    pub(crate) async fn resume_archiving(&self, author: &Author, timeout: Duration) -> Result<(), AdminError> {
+        self.catch_up(timeout).await?;
+        let Some(record) = Succession::from_configuration(&self.view.subscribe_configuration().borrow()) else {
+            return Err(AdminError::Conflict("this cluster is not waiting for another cluster's archive".to_owned()));
+        };
+        let permitted = serde_json::json!(Succession { state: SuccessionState::Permitted, ..record }).to_string();
+        Ok(self.keyspace.set_cluster_setting(settings::ARCHIVE_SUCCESSION, &permitted, author, timeout).await?)
+    }
+
+    /// Records that the cluster has no archive any more. The archive itself is not changed.
+    pub(crate) async fn forget_archive(&self, author: &Author, timeout: Duration) -> Result<(), AdminError> {
+        if self.archiver.is_some() {
+            return Err(AdminError::Conflict("restart all nodes without --archive first".to_owned()));
+        }
+        Ok(self.keyspace.set_cluster_setting(settings::ARCHIVE_CURSOR, "", author, timeout).await?)
+    }
+
+    async fn catch_up(&self, timeout: Duration) -> Result<(), WriteError> {
+        self.keyspace.ensure_linearizable(Instant::now() + timeout).await.map(drop).map_err(WriteError::from)
+    }
+}

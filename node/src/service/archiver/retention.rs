@@ -1,0 +1,85 @@
+//! Deletes the objects that no restore within the retention needs. [`Catalog::plan_retention`] decides which.
+//!
+//! Deleting must work when the store is full, so it depends on no upload.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::audit::Scope;
+use super::uploader::Uploader;
+use crate::archive::{ArchiveError, Branch, Catalog, Expiry, RetentionWindow, Timeline, UploadId};
+use crate::model::archive::TimelineId;
+
+/// The store's time, as shown by its newest object.
+#[derive(Debug, Default)]
+pub(super) struct StoreClock(Option<(u64, Instant)>);
+
+impl StoreClock {
+    /// Returns a lower bound of the store's time. It advances even while the store accepts no new objects.
+    fn now(&mut self, last_upload: u64) -> u64 {
+        self.0.take_if(|(known, _)| *known != last_upload);
+        last_upload + self.0.get_or_insert((last_upload, Instant::now())).1.elapsed().as_secs()
+    }
+}
+
+impl Uploader<'_> {
+    pub(super) async fn apply_retention(&self, store_clock: &mut StoreClock) -> Result<(), ArchiveError> {
+        let mut audit = self.inspect_archive(Scope::Own).await?;
+        let mut plan = self.plan_retention(&audit.catalog, store_clock).await?;
+        // What is known about the other timelines may be minutes old.
+        if plan.iter().any(|(id, _)| *id != self.timeline.id) {
+            drop(audit);
+            audit = self.inspect_archive(Scope::All).await?;
+            plan = self.plan_retention(&audit.catalog, store_clock).await?;
+        }
+
+        // Even if nothing has expired, this leader's timeline has old manifests, and may have unfinished snapshots.
+        if plan.iter().all(|(id, _)| *id != self.timeline.id) {
+            plan.push((self.timeline.id, Expiry::Snapshots(Vec::new())));
+        }
+        for (id, expiry) in plan {
+            match (expiry, audit.catalog.branches_of(id).last()) {
+                (Expiry::Timeline, _) => Timeline::delete(&self.archiver.bucket, id).await?,
+                (Expiry::Snapshots(expired), Some(branch)) => self.expire_snapshots(branch, &expired).await?,
+                (Expiry::Snapshots(_), None) => {}
+            }
+        }
+        Ok(())
+    }
+
+    async fn plan_retention(
+        &self,
+        catalog: &Catalog,
+        store_clock: &mut StoreClock,
+    ) -> Result<Vec<(TimelineId, Expiry)>, ArchiveError> {
+        let Some(newest) = catalog.branches.iter().rfind(|it| it.timeline.id <= self.timeline.id) else {
+            return Ok(Vec::new());
+        };
+        let clocks = [self.archiver.view.clock.now().as_secs(), store_clock.now(newest.last_upload_time().await?)];
+        Ok(catalog.plan_retention(self.timeline.id, RetentionWindow { clocks, length: self.retention() }))
+    }
+
+    async fn expire_snapshots(&self, branch: &Branch, expired: &[UploadId]) -> Result<(), ArchiveError> {
+        let mut kept = branch.manifest.clone();
+        kept.remove_snapshots(expired);
+        // If the store is too full for a manifest, it keeps listing the expired snapshots until there is room.
+        if branch.timeline.id != self.timeline.id {
+            kept.id.serial += 1;
+            let _: Result<_, _> = branch.timeline.write_manifest(kept.clone()).await;
+        } else if !expired.is_empty() {
+            let _: Result<_, _> = self.write_manifest(|manifest| manifest.remove_snapshots(expired)).await;
+        }
+        // The newest snapshot may not be in a stored manifest yet.
+        if branch.timeline.id == self.timeline.id {
+            kept.snapshots.extend(&self.manifest.lock().await.snapshots);
+        }
+        // A successor may have copied an earlier manifest, which still lists the expired snapshots.
+        self.archiver.confirm_leadership().await?;
+        branch.timeline.delete_unused_objects(&kept).await
+    }
+
+    pub(super) fn retention(&self) -> Duration {
+        self.archiver.context.flags.archive.retention.0
+    }
+}

@@ -1,0 +1,155 @@
+//! Decides whether a restored or recovered cluster may write to the archive of the cluster before it.
+//!
+//! Such a cluster may be a drill or a staging copy that runs with the flags of production.
+//!
+//! ```text
+//! Waiting ── the old cluster has stopped cleanly, or stays silent ──> archive
+//!    └── it writes again ──> Refused ── `muster archive resume` ──> Permitted ──> archive
+//! ```
+//!
+//! The state is replicated, so a refusal outlasts failovers, restarts, and the old cluster itself.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::Archiver;
+use super::status::Task;
+use crate::archive::{ArchiveError, Catalog, REQUIRED_SILENCE, Timeline};
+use crate::model::archive::{Succession, SuccessionState, TimelinePosition};
+use crate::model::settings;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Decision {
+    Archive,
+    Wait,
+    Refuse,
+}
+
+impl Archiver {
+    /// Returns whether this cluster may write to the archive now, and otherwise reports why not. `waiting_since` is
+    /// when this node first asked.
+    pub(super) async fn may_write(&self, waiting_since: Instant) -> Result<bool, ArchiveError> {
+        let ids = Timeline::list(&self.bucket).await?;
+        let Some(newest) = ids.last() else { return Ok(true) };
+        if ids.iter().any(|id| Some(id.cluster) == self.view.cluster_id()) {
+            return Ok(true);
+        }
+        let predecessors = self.view.replaced_clusters();
+        if !ids.iter().any(|id| predecessors.contains(&id.cluster)) {
+            return Err(ArchiveError::OtherCluster(newest.cluster));
+        }
+
+        // A record may be about another archive.
+        let is_here = |seen: &TimelinePosition| ids.iter().any(|id| id.cluster == seen.timeline.cluster);
+        let decision = match self.succession().filter(|record| record.seen.iter().any(is_here)) {
+            Some(Succession { state: SuccessionState::Permitted, .. }) => Decision::Archive,
+            Some(Succession { state: SuccessionState::Refused, .. }) => Decision::Refuse,
+            waiting => self.watch_predecessor(waiting, waiting_since).await?,
+        };
+        let why = match decision {
+            Decision::Archive => return Ok(true),
+            Decision::Wait => {
+                "it first waits until the cluster that has written there before has been silent for two \
+                minutes. If that cluster is gone for good, `muster archive resume` ends the wait"
+            }
+            Decision::Refuse => {
+                "the cluster that it was copied from has written there since. If this cluster is a \
+                copy, give it another --archive, or none. If it has replaced that cluster for good, run `muster \
+                archive resume`"
+            }
+        };
+        self.report_message(Task::Succession, Some(format!("does not archive to {}: {why}", self.bucket.location)));
+        Ok(false)
+    }
+
+    /// Forgets that this cluster was waiting or permitted, once it has a timeline. A cluster that is later recovered from
+    /// this one must decide anew.
+    pub(super) async fn finish_succession(&self) -> Result<(), ArchiveError> {
+        match self.succession() {
+            Some(record) if record.state != SuccessionState::Refused => {
+                self.configure(settings::ARCHIVE_SUCCESSION, String::new()).await
+            }
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    pub(super) fn succession(&self) -> Option<Succession> {
+        Succession::from_configuration(&self.view.subscribe_configuration().borrow())
+    }
+
+    /// Compares the archive with `waiting`, which is the record from the restore or from an earlier call.
+    async fn watch_predecessor(
+        &self,
+        waiting: Option<Succession>,
+        waiting_since: Instant,
+    ) -> Result<Decision, ArchiveError> {
+        let before = self.succession();
+        let now = self.view.clock.now();
+        let catalog = Catalog::read(&self.bucket, &self.context.secrets()).await?;
+        let positions = catalog.positions();
+        let mut record = waiting.unwrap_or_else(|| Succession {
+            state: SuccessionState::Waiting,
+            seen: positions.clone(),
+            seen_at: now.as_secs(),
+            source: None,
+        });
+        let silence = now.saturating_sub(Duration::from_secs(record.seen_at + 1)).max(waiting_since.elapsed());
+        let decision = decide(&record.seen, &positions, catalog.has_ended(), silence);
+        if decision == Decision::Refuse {
+            (record.state, record.seen) = (SuccessionState::Refused, positions);
+        }
+        // Don't overwrite what an operator has decided meanwhile.
+        if before.as_ref() != Some(&record) && self.succession() == before {
+            self.configure(settings::ARCHIVE_SUCCESSION, serde_json::json!(record).to_string()).await?;
+        }
+        Ok(decision)
+    }
+}
+
+/// Decides from the positions of the timelines at the restore and now, which are `silence` apart.
+fn decide(seen: &[TimelinePosition], now: &[TimelinePosition], has_ended: bool, silence: Duration) -> Decision {
+    // The index is 0 for a reader that lacks the timeline's secret.
+    let is_known = |now: &TimelinePosition| {
+        let mut same_manifest = seen.iter().filter(|it| it.timeline == now.timeline && it.manifest == now.manifest);
+        same_manifest.any(|it| it.index == 0 || it.index >= now.index)
+    };
+    if !now.iter().all(is_known) {
+        Decision::Refuse
+    } else if has_ended || silence > REQUIRED_SILENCE {
+        Decision::Archive
+    } else {
+        Decision::Wait
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Decision::{Archive, Refuse, Wait};
+    use super::*;
+    use crate::model::archive::TimelineId;
+
+    #[test]
+    fn a_restored_cluster_archives_only_after_the_old_one_has_stopped() {
+        let at = |&(number, serial, index): &(u32, u64, u64)| TimelinePosition {
+            timeline: TimelineId { number, cluster: uuid::Uuid::nil(), nonce: 0 },
+            manifest: (1, serial),
+            index,
+        };
+        let seen = [(1, 5, 50), (2, 7, 70)].each_ref().map(at);
+        for (case, now, has_ended, seconds, expected) in [
+            ("it has stopped cleanly", &[(1, 5, 50), (2, 7, 70)][..], true, 0, Archive),
+            ("it may be idle", &[(1, 5, 50), (2, 7, 70)], false, 120, Wait),
+            ("it has missed two heartbeats", &[(1, 5, 50), (2, 7, 70)], false, 121, Archive),
+            ("an operator has dropped a timeline", &[(2, 7, 70)], false, 121, Archive),
+            ("this cluster lacks its secret", &[(1, 5, 0), (2, 7, 0)], false, 121, Archive),
+            ("it has written a heartbeat", &[(1, 5, 50), (2, 8, 70)], false, 0, Refuse),
+            ("it has written a segment", &[(1, 5, 50), (2, 7, 71)], false, 9_999, Refuse),
+            ("it has stopped only after the restore", &[(1, 5, 50), (2, 8, 71)], true, 9_999, Refuse),
+            ("another restored cluster was faster", &[(1, 5, 50), (2, 7, 70), (3, 1, 9)], false, 121, Refuse),
+        ] {
+            let now = Vec::from_iter(now.iter().map(at));
+            assert_eq!(decide(&seen, &now, has_ended, Duration::from_secs(seconds)), expected, "{case}");
+        }
+    }
+}
