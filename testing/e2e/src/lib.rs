@@ -40,6 +40,7 @@ pub mod ready;
 pub mod registry;
 pub mod s3;
 pub mod tap;
+pub mod throttle;
 pub mod torture;
 pub mod wait;
 pub mod wire;

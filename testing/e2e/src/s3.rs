@@ -1,7 +1,7 @@
 //! Real S3 servers, which `testing/e2e/programs/install s3` installs.
 
 use std::fs;
-use std::net::{SocketAddr, TcpStream};
+use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::path::PathBuf;
 
 use tempfile::TempDir;
@@ -23,15 +23,43 @@ pub struct S3Server {
     pub process: Process,
     /// Where clients connect.
     pub address: SocketAddr,
-    _dir: TempDir,
+    /// Holds the server's data, and `ca.pem` if it uses TLS.
+    dir: TempDir,
 }
 
 impl S3Server {
     /// Starts MinIO.
     pub async fn minio() -> Self {
-        let (dir, address) = (TempDir::new().unwrap(), SocketAddr::from((own_loopback(), 9000)));
-        fs::create_dir(dir.path().join("backups")).unwrap();
-        let args = ["server".to_owned(), format!("--address={address}"), dir.path().display().to_string()];
+        Self::start_minio(TempDir::new().unwrap(), own_loopback()).await
+    }
+
+    /// Starts MinIO with a certificate from a private CA.
+    pub async fn minio_with_tls() -> Self {
+        let (dir, ip) = (TempDir::new().unwrap(), own_loopback());
+        let root = dir.path().display();
+        fs::create_dir(dir.path().join("certs")).unwrap();
+        for flags in [
+            format!("-subj /CN=ca -keyout {root}/ca.key -out {root}/ca.pem"),
+            format!(
+                "-subj /CN=minio -keyout {root}/certs/private.key -out {root}/certs/public.crt -CA {root}/ca.pem \
+                 -CAkey {root}/ca.key -addext basicConstraints=critical,CA:FALSE -addext subjectAltName=IP:{ip}"
+            ),
+        ] {
+            let command = format!("req -x509 -nodes -newkey ec -pkeyopt ec_paramgen_curve:P-256 {flags}");
+            system("openssl", &Vec::from_iter(command.split(' '))).await.exits(0);
+        }
+        Self::start_minio(dir, ip).await
+    }
+
+    async fn start_minio(dir: TempDir, ip: Ipv4Addr) -> Self {
+        let (root, address) = (dir.path().display(), SocketAddr::from((ip, 9000)));
+        fs::create_dir_all(dir.path().join("data/backups")).unwrap();
+        let args = [
+            "server".to_owned(),
+            format!("--address={address}"),
+            format!("--certs-dir={root}/certs"),
+            format!("{root}/data"),
+        ];
         let process = Process::new("minio", program("minio"), args)
             .with_env("MINIO_ROOT_USER", KEY_ID)
             .with_env("MINIO_ROOT_PASSWORD", SECRET)
@@ -68,8 +96,10 @@ impl S3Server {
 
     /// The environment variables with which a program uses this server.
     pub fn variables(&self) -> Vec<(&'static str, String)> {
+        let ca = Some(self.dir.path().join("ca.pem")).filter(|path| path.exists());
         vec![
-            ("AWS_ENDPOINT_URL", format!("http://{}", self.address)),
+            ("AWS_ENDPOINT_URL", format!("{}://{}", if ca.is_some() { "https" } else { "http" }, self.address)),
+            ("AWS_CA_BUNDLE", ca.unwrap_or_default().display().to_string()),
             ("AWS_ACCESS_KEY_ID", KEY_ID.to_owned()),
             ("AWS_SECRET_ACCESS_KEY", SECRET.to_owned()),
         ]
@@ -78,7 +108,7 @@ impl S3Server {
     async fn start(mut process: Process, address: SocketAddr, dir: TempDir) -> Self {
         process.spawn();
         eventually("the S3 server listens", SOON, async || TcpStream::connect(address).ok()).await;
-        Self { process, address, _dir: dir }
+        Self { process, address, dir }
     }
 }
 

@@ -337,22 +337,27 @@ async fn a_starting_node_heals_any_file_of_the_ring() {
     heals_after_a_fault_in(&RING_FILES, true).await;
 }
 
+/// Changes a recent value on the first node in a way that no checksum reveals.
+pub(crate) async fn alter_without_changing_checksum(cluster: &mut Cluster, value: &[u8]) {
+    /// Adding the generator polynomial of CRC-32 to a message leaves its checksum unchanged.
+    const CRC_POLYNOMIAL: [u8; 5] = [0x41, 0x06, 0x71, 0xdb, 0x01];
+    // The node loses its memtable, and applies the altered log entry when it starts again.
+    cluster.nodes[0].kill();
+    let segment = file(cluster, 0, "log/0");
+    let offset = fs::read(&segment).unwrap().windows(value.len()).position(|bytes| bytes == value).unwrap();
+    xor(&segment, offset, &CRC_POLYNOMIAL);
+    cluster.start_all().await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "runs before a release"]
 async fn a_leader_with_a_wrong_row_is_rebuilt_once_a_majority_proves_it() {
-    /// Adding the generator polynomial of CRC-32 to a message leaves its checksum unchanged.
-    const CRC_POLYNOMIAL: [u8; 5] = [0x41, 0x06, 0x71, 0xdb, 0x01];
     let mut cluster = Cluster::start(3).await;
     for command in ["put a 1", "put b original", "put c 3"] {
         run(&cluster, command).await.exits(0);
     }
     let expected = cluster.same_everywhere("b").await;
-    // The node loses its memtable, and applies the altered log entry when it starts again.
-    cluster.nodes[0].kill();
-    let segment = file(&cluster, 0, "log/0");
-    let offset = fs::read(&segment).unwrap().windows(8).position(|bytes| bytes == b"original").unwrap();
-    xor(&segment, offset, &CRC_POLYNOMIAL);
-    cluster.start_all().await;
+    alter_without_changing_checksum(&mut cluster, b"original").await;
     assert_ne!(cluster.everything(0, "b").await, expected);
     run(&cluster, "leader transfer n1").await.exits(0);
 

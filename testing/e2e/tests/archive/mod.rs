@@ -1,6 +1,10 @@
 //! The continuous backup, in a directory and in real S3 servers.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a panic is the verdict of a test")]
 
+mod copies;
+mod network;
+mod upkeep;
+
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, UNIX_EPOCH};
@@ -62,6 +66,14 @@ impl Archived {
         this
     }
 
+    /// Lays out a single node with the same archive and variables, as for a clone or a drill.
+    fn lay_copy(&self) -> Self {
+        let mut copy = Self::new(Plan::new(1).without_registry(), None);
+        copy.url.clone_from(&self.url);
+        self.variables.iter().for_each(|(name, value)| copy.set(name, value));
+        copy
+    }
+
     fn set(&mut self, name: &'static str, value: &str) {
         self.variables.push((name, value.to_owned()));
         self.cluster.nodes.iter_mut().for_each(|node| node.process.set_env(name, value));
@@ -84,7 +96,8 @@ impl Archived {
     }
 
     async fn wait_for_status(&self, what: &str, holds: impl Fn(&ArchiveStatus) -> bool) {
-        eventually(what, 3 * SOON, async || {
+        // The leader checks the archive once a minute.
+        eventually(what, 8 * SOON, async || {
             for node in &self.cluster.nodes {
                 if node.status(&self.cluster.http).await.and_then(|status| status.archive).is_some_and(|it| holds(&it))
                 {
@@ -271,6 +284,7 @@ async fn a_bad_object_never_causes_a_wrong_restore() {
     it.cluster.start_all().await;
     assert_eq!(it.run("get key").await.exits(0).out, "1");
 
+    it.run("archive resume").await.exits(0);
     it.wait_until_archived().await;
     it.put("later", "value").await;
     it.cluster.nodes[0].stop().await;
@@ -324,6 +338,7 @@ async fn retention_deletes_only_what_is_outside_the_window() {
     for server in [None, Some(S3Server::minio().await), Some(S3Server::garage().await)] {
         let plan = Plan::new(1).args(&["--archive-snapshot-interval", "2s", "--archive-retention", "8s"]);
         let mut it = Archived::start(plan, server.as_ref()).await;
+        it.cluster.nodes[0].stop().await;
         it.lose_all_disks();
         it.restore("").await.exits(0);
         it.cluster.start_all().await;
@@ -467,6 +482,9 @@ async fn empty_nodes_restore_by_themselves_only_if_nothing_speaks_against_it() {
     lost.wait_for_log("with the restored data").await;
     lost.cluster.settled().await;
     assert_eq!(lost.run("get key").await.exits(0).out, "value");
+    // It has already seen the old cluster silent, so it does not wait again.
+    lost.wait_for_log("archived a snapshot").await;
+    assert!(!lost.has_logged("does not archive"));
     corrupt.wait_for_log("the automatic restore failed").await;
     sleep(Duration::from_secs(10)).await;
     assert!(!corrupt.has_logged("bootstrapping cluster"));
@@ -474,36 +492,19 @@ async fn empty_nodes_restore_by_themselves_only_if_nothing_speaks_against_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
-async fn a_restored_cluster_and_a_live_one_keep_separate_timelines() {
-    let old = Archived::start(Plan::new(1), None).await;
-    let mut new = Archived::new(Plan::new(1).without_registry(), None);
-    new.url.clone_from(&old.url);
-    new.set("MUSTER_ARCHIVE", &old.url);
-    new.restore("").await.exits(0);
-    new.cluster.start_all().await;
-    for (it, timeline) in [(&new, 2), (&old, 1)] {
-        next_second().await;
-        let revision = it.put("key", "value").await;
-        it.wait_until_archived().await;
-        assert_eq!(it.verified_revision(&format!("--timeline {timeline}")).await, revision);
-    }
-    assert!(new.offline("verify URL").await.exits(1).err.contains("choose one with --timeline"));
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs MinIO, and takes two minutes"]
-async fn an_idle_cluster_sends_only_heartbeats() {
+#[ignore = "needs MinIO, and takes seven minutes"]
+async fn an_idle_cluster_sends_few_requests() {
     let mut server = S3Server::minio().await;
     let address = (own_loopback(), 9000).into();
     let tap = Tap::new(address, std::mem::replace(&mut server.address, address)).await;
     let it = Archived::start(Plan::new(3), Some(&server)).await;
     // While there is a lease, the leader appends an entry every ten seconds.
     it.run("put leased value --ttl 1h").await.exits(0);
-    sleep(Duration::from_secs(15)).await;
+    // The first three heartbeats read more.
+    sleep(Duration::from_secs(150)).await;
     tap.take();
-    sleep(Duration::from_secs(120)).await;
+    sleep(Duration::from_secs(240)).await;
     let requests = String::from_utf8_lossy(&tap.take()).matches(" HTTP/1.1\r\n").count();
-    // The first heartbeat follows writes, so the leader also checks its key with two requests.
-    assert!((2..=4).contains(&requests), "{requests}");
+    figure("requests of an idle cluster in four minutes", &requests.to_string());
+    assert!((16..=19).contains(&requests), "{requests}");
 }
