@@ -208,6 +208,23 @@ impl Cluster {
         });
     }
 
+    /// Starts a node without seeds. A running process is killed first.
+    pub fn start_alone(&mut self, node: usize) {
+        let was_alone = std::mem::replace(&mut self.nodes[node].alone, true);
+        self.stop(node, false);
+        self.start(node);
+        self.nodes[node].alone = was_alone;
+    }
+
+    /// Cuts the first half of the nodes off from the second. Call this before the first start.
+    pub fn separate_halves(&mut self) {
+        let half = self.count() / 2;
+        for (one, other) in (0..half).flat_map(|one| (half..2 * half).map(move |other| (one, other))) {
+            self.sim.link(one, other, |link| link.cut = true);
+            self.sim.link(other, one, |link| link.cut = true);
+        }
+    }
+
     /// Kills the process of a node, or turns its machine off.
     pub fn stop(&mut self, node: usize, power_fails: bool) {
         self.requests.set(node, None);

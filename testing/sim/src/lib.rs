@@ -14,7 +14,7 @@
 #![cfg(simulated)]
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "this is a test harness")]
 
-mod archive;
+pub mod archive;
 mod bad_blocks;
 pub mod client;
 pub mod cluster;

@@ -20,6 +20,7 @@ mod simulated {
     use std::time::Instant;
 
     use clap::Parser;
+    use muster_sim::archive::copies;
     use muster_sim::configuration::Configuration;
     use muster_sim::course;
     use muster_sim::operator::{self, Signals};
@@ -56,6 +57,9 @@ mod simulated {
         /// Give every seed an archive, instead of half of them
         #[arg(long, conflicts_with = "operator")]
         archive: bool,
+        /// Run only the part of a seed in which clones and drills share the archive
+        #[arg(long, conflicts_with_all = ["operator", "twice"])]
+        copies: bool,
         /// Run this many nodes, instead of the number that the seed draws
         #[arg(long, conflicts_with = "operator", value_parser = clap::value_parser!(u8).range(1..=5))]
         nodes: Option<u8>,
@@ -93,6 +97,7 @@ mod simulated {
                         Arguments { restoring: true, .. } => " --operator --restoring",
                         Arguments { rolling_back: true, .. } => " --operator --rolling-back",
                         Arguments { operator: true, .. } => " --operator",
+                        Arguments { copies: true, .. } => " --copies",
                         Arguments { archive: true, .. } => " --archive",
                         _ => "",
                     };
@@ -111,6 +116,11 @@ mod simulated {
         let mut configuration = Configuration::draw(seed);
         configuration.archive |= arguments.archive;
         configuration.nodes = arguments.nodes.map_or(configuration.nodes, usize::from);
+        if arguments.copies {
+            let result = copies::run(seed, configuration);
+            println!("seed {seed}: {result:?}");
+            return result.is_ok();
+        }
         let plan = Plan { seed, configuration: Some(configuration), ..Plan::default() };
         let report = run(&plan);
         if arguments.story {

@@ -14,7 +14,7 @@ use muster_test_support::history::operation::{Call, Condition, Freshness, Seen};
 use muster_test_support::history::record::{Copy, Injection, Minority, Record};
 use muster_test_support::history::script::{Executor, Script};
 
-use crate::archive::ArchiveChecker;
+use crate::archive::{self, ArchiveChecker};
 use crate::bad_blocks::check_healed;
 use crate::client::Worker;
 use crate::cluster::Cluster;
@@ -136,8 +136,17 @@ pub fn run(plan: &Plan) -> Report {
     run.cluster.sim.note(format!("{:?} {:?} {:?}", record.operations, record.ring, record.coordination));
     let trace = run.cluster.sim.trace();
     let traces = run.cluster.sim.traces().to_vec();
-    let situations = run.ring.situations;
-    Report { violations, situations, trace, traces, log: run.log, length: muster_sim_runtime::now(), record }
+    let length = muster_sim_runtime::now();
+    let Run { cluster, configuration, ring, mut log, .. } = run;
+    // A thread has only one simulated world at a time.
+    drop(cluster);
+    if configuration.archive && violations.is_empty() {
+        match archive::copies::run(plan.seed, configuration) {
+            Ok(story) => log.push(story),
+            Err(what) => violations.push(Violation { checker: "copies", what }),
+        }
+    }
+    Report { violations, situations: ring.situations, trace, traces, log, length, record }
 }
 
 struct Run {

@@ -1,15 +1,19 @@
 //! Checks the archive, whose uploads get lost, arrive late, and are repeated: a replay up to any index must have the
 //! digest that the live state had at that index.
 
+pub mod copies;
+
 use std::collections::BTreeMap;
 
 use muster_cluster::keyring::Keyring;
-use muster_node::archive::ArchiveError;
 use muster_node::archive::simulated::{self, FAILURE_PERCENT};
-use muster_sim_runtime::disk;
+use muster_node::archive::{ArchiveError, HEARTBEAT_INTERVAL};
+use muster_sim_runtime::{Millis, disk};
 
 use crate::cluster::Cluster;
 use crate::scene::{ask, put, run_for, spawn, until};
+
+const HEARTBEAT: Millis = HEARTBEAT_INTERVAL.as_millis() as Millis;
 
 /// Compares replays of the archive with the live state.
 #[derive(Debug, Default)]
@@ -49,6 +53,13 @@ impl ArchiveChecker {
         write_for_a_while(cluster, "rolled back");
         restart_all(cluster, |dir| disk::restore(dir, false));
         write_for_a_while(cluster, "kept");
+        // An upload from before the rollback that arrives only now looks like that of a live copy.
+        FAILURE_PERCENT.set(0);
+        let late_uploads = simulated::deliver_late_uploads();
+        if late_uploads > 0 {
+            self.late_uploads += late_uploads;
+            drop_rivals(cluster, &self.keys, |cluster| cluster.leader())?;
+        }
         self.catch_up(cluster)?;
         Ok(format!("{} replays matched, {} uploads were late", self.replays, self.late_uploads))
     }
@@ -103,6 +114,30 @@ impl ArchiveChecker {
         }
         Ok(())
     }
+}
+
+/// Waits until the leader must have noticed any fork, and then follows its advice. Returns whether there was a fork.
+fn drop_rivals(
+    cluster: &mut Cluster,
+    keys: &Keyring,
+    leader: impl Fn(&Cluster) -> Option<usize>,
+) -> Result<bool, String> {
+    run_for(cluster, 2 * HEARTBEAT);
+    let advice = until(cluster, "a healthy archive, or advice", |cluster| {
+        let archive = cluster.look_at_parts(leader(cluster)?, |parts| parts.status().archive)??;
+        let advice = archive.error.as_ref().map_or(Some(""), |error| Some(error.split_once("archive drop")?.1))?;
+        archive.snapshot_age_ms.map(|_| advice.trim_end_matches('`').to_owned())
+    });
+    let names = Vec::from_iter(advice.split(" --timeline ").skip(1).map(str::to_owned));
+    if names.is_empty() {
+        return Ok(false);
+    }
+    // The simulated store has the real time, so the operator waits for a century until the rivals count as silent.
+    let century = 100 * 365 * 86_400_000;
+    cluster.sim.move_clock(cluster.clients(), century);
+    let dropped = spawn(cluster, simulated::drop_branches(keys.clone(), names.clone())).try_wait(cluster)?;
+    cluster.sim.move_clock(cluster.clients(), -century);
+    dropped.map(|()| true).map_err(|error| format!("cannot drop {names:?}: {error}"))
 }
 
 fn restart_all(cluster: &mut Cluster, change_disk: fn(&std::path::Path) -> std::io::Result<()>) {
