@@ -25,7 +25,8 @@ auth:
   extraHosts: []
 
 persistence:
-  # Without volumes, the data survives a restart of all pods only in the archive.
+  # Without volumes, the data survives a restart of all pods only in the archive. The ring (/d) then loses all writes
+  # since the archive's last snapshot, which may be a day old. Run `muster archive snapshot` before a planned stop.
   enabled: true
   # In Gi or Ti. A node needs at least 1Gi.
   size: 10Gi
@@ -35,13 +36,16 @@ persistence:
   directory: node
 
 archive:
-  # Backs up continuously to s3://BUCKET/PATH.
+  # Backs up to s3://BUCKET/PATH: /kv continuously, and the ring (/d) only with the daily snapshot.
   url: ""
   # A Secret with AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, and if needed AWS_REGION and AWS_ENDPOINT_URL.
   existingSecret: ""
+  # For a store with a private CA: a Secret with the CA's certificate in `ca.crt`.
+  existingCaSecret: ""
   # Instead of a bucket: a PersistentVolumeClaim that all pods can mount (ReadWriteMany).
   existingClaim: ""
-  # Restores the archive if all volumes are empty. docs/operations/backup.md explains the risk.
+  # Restores the archive if all volumes are empty. The ring returns to the last snapshot, and
+  # docs/operations/backup.md explains the other risk.
   restoreIfEmpty: false
 
 # There is no CPU limit, because a throttled leader misses heartbeats.

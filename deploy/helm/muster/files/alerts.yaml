@@ -89,8 +89,8 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} cannot use the archive."
-          description: Check the bucket and the credentials. `muster doctor` shows the error.
+          summary: "{{ $labels.instance }} cannot use the archive, or a restore would not return its data."
+          description: "`muster doctor` shows the error, and what to do."
 
       - alert: MusterClockOffset
         expr: muster_fault{job="muster", kind="clock"} == 1

@@ -11,6 +11,9 @@
   {{- $_ := set $env "MUSTER_ARCHIVE" ($archive.url | default "/archive") }}
   {{- $_ := set $env "MUSTER_RESTORE_IF_EMPTY" (toString $archive.restoreIfEmpty) }}
 {{- end }}
+{{- if $archive.existingCaSecret }}
+  {{- $_ := set $env "AWS_CA_BUNDLE" "/archive-ca/ca.crt" }}
+{{- end }}
 {{- $overridden := list }}
 {{- range .Values.extraEnv }}
   {{- $overridden = append $overridden .name }}
@@ -136,11 +139,18 @@ spec:
           volumeMounts:
             - {name: data, mountPath: /data}
             - {name: keys, mountPath: /keys, readOnly: true}
+            {{- if $archive.existingCaSecret }}
+            - {name: archive-ca, mountPath: /archive-ca, readOnly: true}
+            {{- end }}
             {{- if $archive.existingClaim }}
             - {name: archive, mountPath: /archive}
             {{- end }}
       volumes:
         {{- include "muster.keysVolume" . | nindent 8 }}
+        {{- with $archive.existingCaSecret }}
+        - name: archive-ca
+          secret: {secretName: {{ quote . }}, items: [{key: ca.crt, path: ca.crt}]}
+        {{- end }}
         {{- with $archive.existingClaim }}
         - name: archive
           persistentVolumeClaim: {claimName: {{ quote . }}}

@@ -18,11 +18,11 @@
 {{- if and $archive.url $archive.existingClaim }}
   {{- fail "set either archive.url or archive.existingClaim, but not both" }}
 {{- end }}
-{{- if and (or $archive.restoreIfEmpty $archive.existingSecret) (not (or $archive.url $archive.existingClaim)) }}
+{{- if and (or $archive.restoreIfEmpty $archive.existingSecret $archive.existingCaSecret) (not (or $archive.url $archive.existingClaim)) }}
   {{- fail "the archive needs archive.url or archive.existingClaim" }}
 {{- end }}
 {{- if not (or .Values.persistence.enabled $archive.restoreIfEmpty) }}
-  {{- fail "with persistence.enabled=false, a restart of all pods would lose the data; configure an archive, and set archive.restoreIfEmpty=true" }}
+  {{- fail "with persistence.enabled=false, a restart of all pods would lose the data; configure an archive, and set archive.restoreIfEmpty=true. Even then, the ring loses all writes since the last snapshot" }}
 {{- end }}
 {{- if and .Values.stopped (not .Values.persistence.enabled) }}
   {{- fail "with persistence.enabled=false, stopped=true would delete the data" }}
