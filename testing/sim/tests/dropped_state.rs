@@ -2,7 +2,7 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use muster_sim::scene::{ask, put, start_cluster, until};
-use muster_test_support::history::operation::{Call, Freshness};
+use muster_test_support::history::operation::{Call, Freshness, Seen};
 
 #[test]
 fn a_leader_with_a_complete_log_restores_a_dropped_state() {
@@ -17,6 +17,6 @@ fn a_leader_with_a_complete_log_restores_a_dropped_state() {
         cluster.look(follower, |replication| replication.view.has_dropped_state()).filter(|is_dropped| !is_dropped)
     });
     let get = || Call::Get { key: "key".to_owned(), freshness: Freshness::Linearizable };
-    let [restored, original] = [follower, leader].map(|node| ask(&cluster, node, get()).wait(&mut cluster));
-    assert_eq!(restored, original);
+    let restored = ask(&cluster, follower, get()).wait(&mut cluster);
+    assert!(matches!(&restored, Seen::Read { found: Some(found), .. } if found.value == "value"), "{restored:?}");
 }
