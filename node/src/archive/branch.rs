@@ -34,8 +34,8 @@ pub(crate) struct Branch {
     /// Whether a later epoch has replaced this branch in its timeline.
     pub(super) is_superseded: bool,
     pub(crate) manifest: Manifest,
-    /// False if a newer manifest is corrupt. The loss of the last segments would then go unnoticed.
-    pub(super) is_manifest_current: bool,
+    /// The newest manifest, if it is corrupt. The loss of the last segments would then go unnoticed.
+    pub(super) corrupt_manifest: Option<UploadId>,
     /// The segments of all epochs after [`Manifest::fork_search_start`].
     pub(super) recent_segments: Vec<SegmentName>,
     /// The last segment, if the manifest does not include it.
@@ -50,9 +50,9 @@ impl Branch {
         secrets: &Keyring,
     ) -> Result<Vec<Self>, ArchiveError> {
         let timeline = Timeline::open(bucket, id, secrets).await?;
-        let (manifest, is_manifest_current) = timeline.read_manifest().await?;
+        let (manifest, corrupt_manifest) = timeline.read_manifest().await?;
         let segments = timeline.list_log(manifest.fork_search_start().index, manifest.end.index).await?;
-        let mut main = Self { is_manifest_current, ..Self::new(timeline, manifest, segments) };
+        let mut main = Self { corrupt_manifest, ..Self::new(timeline, manifest, segments) };
 
         let mut branches = Vec::new();
         for (epoch, last) in last_segment_of_each_epoch(&main.recent_segments) {
@@ -74,7 +74,7 @@ impl Branch {
             last_segment: last.filter(|it| it.epoch >= manifest.id.epoch && it.last > manifest.end.index),
             epoch: None,
             is_superseded: false,
-            is_manifest_current: true,
+            corrupt_manifest: None,
             recent_segments: segments,
             timeline,
             manifest,
@@ -128,6 +128,11 @@ impl Branch {
         side
     }
 
+    /// Returns the id of the timeline's newest manifest, even if that is corrupt.
+    pub(super) fn newest_manifest(&self) -> UploadId {
+        self.corrupt_manifest.unwrap_or(self.manifest.id)
+    }
+
     /// Returns the highest epoch that has written to the timeline.
     pub(super) fn newest_epoch(&self) -> u64 {
         self.recent_segments.iter().map(|it| it.epoch).fold(self.manifest.id.epoch, u64::max)
@@ -141,7 +146,7 @@ impl Branch {
 
     /// Fails if the timeline could be read only by falling back to an earlier manifest.
     pub(crate) fn check_manifest(&self) -> Result<(), ArchiveError> {
-        if self.is_manifest_current { Ok(()) } else { Err(ArchiveError::BrokenManifest(self.timeline.id, self.end())) }
+        self.corrupt_manifest.map_or(Ok(()), |_| Err(ArchiveError::BrokenManifest(self.timeline.id, self.end())))
     }
 
     /// Returns the index of the last entry in the log.
@@ -176,7 +181,7 @@ impl Branch {
     }
 
     pub(super) fn position(&self) -> TimelinePosition {
-        let UploadId { epoch, serial } = self.manifest.id;
+        let UploadId { epoch, serial } = self.newest_manifest();
         TimelinePosition { timeline: self.timeline.id, manifest: (epoch, serial), index: self.last_index() }
     }
 

@@ -1,8 +1,8 @@
 //! The store that holds an archive: an S3 bucket or a directory.
 //!
 //! - A request to S3 fails when it stops making progress, and not because the link is slow.
-//! - Requests to a directory never time out, because each abandoned request to a hung mount would keep a thread, until
-//!   the node had none left.
+//! - The archiver's requests to a directory never time out, because each abandoned request to a hung mount would keep a
+//!   thread, until the node had none left.
 //! - A directory whose mount has gone is unavailable, and not empty.
 
 use std::fs;
@@ -135,6 +135,18 @@ impl Bucket {
         Ok(object.last_modified.timestamp().try_into().unwrap_or(0))
     }
 
+    /// Returns the store's time in seconds since 1970, by writing an object and deleting it again.
+    pub(crate) async fn read_clock(&self) -> Result<u64, ArchiveError> {
+        // A full store must not delay the deletion that makes room.
+        let impatient = Self::new(self.location.clone());
+        let reading = async {
+            impatient.put("clock/now", Bytes::new()).await?;
+            let time = impatient.modification_time("clock/now").await;
+            impatient.delete("clock", |_| true).await.and(time)
+        };
+        timeout(self.stall_timeout(), reading).await.map_err(ArchiveError::local)?
+    }
+
     /// Lists the objects in `dir` whose names sort behind `after`, in no particular order. Skips the names that `parse`
     /// rejects.
     pub(super) async fn list<T>(
@@ -245,10 +257,10 @@ impl Bucket {
         let mut delay = FIRST_RETRY_DELAY;
         loop {
             let attempting = async {
-                self.check_root().await?;
+                self.unless_stalled(self.check_root()).await?;
                 let result = attempt(self.store().await?).await;
                 // If the mount has gone meanwhile, an empty listing or a missing object proves nothing.
-                self.check_root().await.and(result)
+                self.unless_stalled(self.check_root()).await.and(result)
             };
             let (cause, timeout) = match (attempting.await, self.outage_timeout) {
                 (Ok(value), _) => {
@@ -282,15 +294,20 @@ impl Bucket {
     }
 
     /// Waits for the next step of a request.
-    async fn unless_stalled<T>(&self, step: impl Future<Output = object_store::Result<T>>) -> Result<T, Failure> {
-        if matches!(self.location, ArchiveLocation::Directory(_)) {
-            return Ok(step.await?);
-        }
-        let limit = self.outage_timeout.unwrap_or(STALL_TIMEOUT).min(STALL_TIMEOUT);
+    async fn unless_stalled<T, E: Into<Failure>>(
+        &self,
+        step: impl Future<Output = Result<T, E>>,
+    ) -> Result<T, Failure> {
+        let limit = self.stall_timeout();
         match timeout(limit, step).await {
-            Ok(result) => Ok(result?),
+            Ok(result) => result.map_err(Into::into),
             Err(_) => Err(Failure::Transient(format!("the store has sent nothing for {}", Span(limit)))),
         }
+    }
+
+    fn stall_timeout(&self) -> Duration {
+        let longest = self.outage_timeout.unwrap_or(Duration::MAX);
+        if matches!(self.location, ArchiveLocation::Directory(_)) { longest } else { longest.min(STALL_TIMEOUT) }
     }
 
     /// Fails if the archive is a directory that is missing, or that an empty directory has replaced. The directory is

@@ -237,7 +237,7 @@ impl Catalog {
         let own = match (&Vec::from_iter(self.branches_of(timeline))[..], unreadable) {
             ([], None) => return Verdict::Deleted,
             ([], Some(it)) if it.last_manifest <= Some(last_manifest) => return Verdict::Unreadable(&it.error),
-            ([own], _) if own.manifest.id <= last_manifest && own.newest_epoch() <= last_manifest.epoch => *own,
+            ([own], _) if own.newest_manifest() <= last_manifest && own.newest_epoch() <= last_manifest.epoch => *own,
             _ => return Verdict::Contested,
         };
         let Some(newest) = own.manifest.snapshots.last() else { return Verdict::Intact(own) };

@@ -65,7 +65,7 @@ pub enum ArchiveError {
     Stale(String),
     #[error("timeline {name} may still be written; stop its cluster, and try again in {wait_seconds} s")]
     StillWritten { name: String, wait_seconds: u64 },
-    #[error("no other timeline can be restored, so nothing was deleted")]
+    #[error("no other timeline can be restored and trusted, so nothing was deleted")]
     LastRestorable,
     #[error("it does not cover {}; {}", .0, match .1 {
         Some(before) => format!("the last point before that is {before}"),

@@ -171,6 +171,12 @@ impl Manifest {
         self.snapshots.first().is_some_and(|snapshot| snapshot.point.time < time)
     }
 
+    /// Whether all indexes are below 2^63, as in the names of objects.
+    pub(super) fn has_valid_indexes(&self) -> bool {
+        let ends = [self.end.index, self.fork_search_start().index];
+        self.snapshots.iter().map(|it| it.index).chain(ends).all(|index| i64::try_from(index).is_ok())
+    }
+
     /// Returns the point up to which the leader has checked that the log has only one branch.
     pub(crate) fn fork_search_start(&self) -> LogEnd {
         self.details.checked_end.unwrap_or(self.end)

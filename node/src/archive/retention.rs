@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use muster_cluster::keyring::Keyring;
-use muster_cluster::world;
 use muster_common::archive::PointFlags;
 
 use super::catalog::UnreadableTimeline;
@@ -87,11 +86,17 @@ impl Catalog {
 }
 
 impl DropPlan {
-    /// Reads the archive, and checks that the branches with these names may be deleted.
+    /// Reads the archive, and checks that the branches with these names may be deleted. `now` is the store's time,
+    /// in seconds since 1970.
     ///
     /// # Errors
     /// If a branch is still being written, or if no other branch can be restored.
-    pub(crate) async fn new(bucket: Arc<Bucket>, secrets: &Keyring, names: &[String]) -> Result<Self, ArchiveError> {
+    pub(crate) async fn new(
+        bucket: Arc<Bucket>,
+        secrets: &Keyring,
+        names: &[String],
+        now: u64,
+    ) -> Result<Self, ArchiveError> {
         let mut remaining = Catalog::read(&bucket, secrets).await?;
         let mut dropped = Vec::new();
         let mut unreadable = Vec::new();
@@ -107,7 +112,7 @@ impl DropPlan {
         }
         let branches = remaining.branches.extract_if(.., |branch| dropped.contains(&branch.name)).collect();
         let this = Self { bucket, branches, unreadable, remaining };
-        this.check_are_silent().await?;
+        this.check_are_silent(now).await?;
         this.check_another_branch_is_restorable().await?;
         Ok(this)
     }
@@ -131,7 +136,7 @@ impl DropPlan {
         Ok(())
     }
 
-    async fn check_are_silent(&self) -> Result<(), ArchiveError> {
+    async fn check_are_silent(&self, now: u64) -> Result<(), ArchiveError> {
         let mut uploads = Vec::new();
         for branch in self.branches.iter().filter(|branch| !branch.manifest.details.has_ended) {
             uploads.push((branch.name.clone(), branch.last_upload_time().await?));
@@ -141,7 +146,7 @@ impl DropPlan {
                 uploads.push((id.to_string(), Timeline::manifest_time(&self.bucket, *id, *manifest).await?));
             }
         }
-        let silent_since = world::wall_clock().saturating_sub(REQUIRED_SILENCE).as_secs();
+        let silent_since = now.saturating_sub(REQUIRED_SILENCE.as_secs());
         match uploads.into_iter().find(|(_, time)| *time >= silent_since) {
             Some((name, time)) => Err(ArchiveError::StillWritten { name, wait_seconds: time - silent_since + 1 }),
             None => Ok(()),
@@ -152,7 +157,7 @@ impl DropPlan {
         let drops_encrypted = self.branches.iter().any(|it| it.timeline.is_encrypted)
             || self.unreadable.iter().any(|it| matches!(it.error, ArchiveError::NeedsSecret(..)));
         for branch in self.remaining.branches.iter().rev() {
-            // A branch that may be forged replaces an encrypted branch only if no secret says otherwise.
+            // With a secret, a plain branch does not count as a replacement for an encrypted branch.
             let is_trusted = branch.timeline.is_encrypted || !(drops_encrypted && self.remaining.expects_encryption);
             let how = PointFlags { timeline: Some(branch.name.clone()), ..PointFlags::default() };
             if let Ok(chosen) = self.remaining.choose(Target::LATEST, &how)

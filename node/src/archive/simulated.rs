@@ -89,9 +89,10 @@ pub async fn list_branches(keys: Keyring) -> Result<Vec<(String, uuid::Uuid)>, A
     Ok(catalog.branches.into_iter().map(|branch| (branch.name, branch.timeline.id.cluster)).collect())
 }
 
-/// Deletes branches as `muster archive drop --yes` does.
+/// Deletes branches as `muster archive drop --yes` does. The store has the real time, so all of them count as silent.
 pub async fn drop_branches(keys: Keyring, names: Vec<String>) -> Result<(), ArchiveError> {
-    DropPlan::new(Bucket::new(ArchiveLocation::Directory(PathBuf::new())), &keys, &names).await?.execute().await
+    let bucket = Bucket::new(ArchiveLocation::Directory(PathBuf::new()));
+    DropPlan::new(bucket, &keys, &names, u64::MAX).await?.execute().await
 }
 
 pub(super) fn store() -> Option<Arc<dyn ObjectStore>> {

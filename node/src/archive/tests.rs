@@ -278,3 +278,27 @@ async fn only_different_entries_fork_a_timeline() {
         assert_eq!(found.join(", "), expected, "{case}");
     }
 }
+
+#[tokio::test]
+async fn forged_names_and_indexes_neither_stall_nor_fool_a_reader() {
+    let dir = tempfile::tempdir().unwrap();
+    let bucket = Bucket::new(ArchiveLocation::Directory(dir.path().into()));
+    let secrets = Keyring::default();
+    let writer = Timeline::new(bucket.clone(), id(1), &secrets).unwrap();
+    writer.write_data_key(&secrets).await.unwrap();
+    let manifest = timeline(1, &[10], 10).manifest;
+    writer.write_manifest(manifest.clone()).await.unwrap();
+    let read = async || Catalog::read(&bucket, &secrets).await.unwrap();
+
+    let segment = SegmentName { first: 1, last: 1 << 62, epoch: 1, ..SegmentName::default() };
+    bucket.put(&writer.segment_path(segment), "".into()).await.unwrap();
+    assert!(matches!(read().await.judge(id(1), manifest.id, 10), Verdict::Intact(own) if own.last_index() == 10));
+
+    for (serial, index, readable_end) in [(11, u64::MAX, 10), (12, 1 << 62, 1 << 62)] {
+        let details = ManifestDetails { checked_end: Some(end(10)), ..ManifestDetails::default() };
+        let forged = Manifest { id: UploadId { epoch: 1, serial }, end: end(index), details, ..manifest.clone() };
+        writer.write_manifest(forged).await.unwrap();
+        assert_eq!(read().await.branches[0].last_index(), readable_end);
+        assert!(matches!(read().await.judge(id(1), manifest.id, 10), Verdict::Contested));
+    }
+}

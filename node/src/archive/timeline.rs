@@ -96,14 +96,18 @@ impl Timeline {
         self.write(self.manifest_path(manifest.id), manifest).await
     }
 
-    /// Returns the newest intact manifest, and whether it is the newest of all.
-    pub(super) async fn read_manifest(&self) -> Result<(Manifest, bool), ArchiveError> {
+    /// Returns the newest intact manifest, and the id of the newest manifest if that is corrupt.
+    pub(super) async fn read_manifest(&self) -> Result<(Manifest, Option<UploadId>), ArchiveError> {
         let mut failure = None;
-        for id in list_manifests(&self.bucket, self.id).await?.into_iter().rev() {
+        let ids = list_manifests(&self.bucket, self.id).await?;
+        for &id in ids.iter().rev() {
             match self.read::<Manifest>(self.manifest_path(id)).await {
                 Err(error) if error.is_corruption() => failure = Some(error),
+                Ok(manifest) if !manifest.has_valid_indexes() => {
+                    failure = Some(ArchiveError::Corrupt(self.manifest_path(id)));
+                }
                 Ok(manifest) if manifest.snapshots.is_empty() && failure.is_some() => break,
-                result => return Ok((result?, failure.is_none())),
+                result => return Ok((result?, failure.and(ids.last().copied()))),
             }
         }
         Err(failure.unwrap_or_else(|| ArchiveError::Missing(self.path("manifests"))))
@@ -172,7 +176,7 @@ impl Timeline {
     pub(super) async fn list_segments_after(&self, index: u64) -> Result<Vec<SegmentName>, ArchiveError> {
         let shard = self.shard_path((index + 1) / SHARD_ENTRIES);
         let mut segments = self.bucket.list(&shard, &format!("{:020}", index + 1), SegmentName::parse).await?;
-        segments.retain(|segment| segment.last > index);
+        segments.retain(|segment| (index + 1..=last_index_in_shard(index + 1)).contains(&segment.last));
         Ok(segments)
     }
 
@@ -182,9 +186,14 @@ impl Timeline {
         loop {
             segments.extend(self.list_segments_after(index).await?);
             index = last_index_in_shard(index + 1);
-            if index > known_end && segments.iter().all(|segment| segment.last < index) {
-                return Ok(segments);
+            if segments.iter().any(|segment| segment.last == index) {
+                continue;
             }
+            // After a gap, skip the shards that do not exist. A forged manifest can name any end.
+            let shards = if index < known_end { self.list_shards().await? } else { Vec::new() };
+            let mut starts = shards.into_iter().filter_map(|shard| shard.checked_mul(SHARD_ENTRIES));
+            let Some(next) = starts.find(|start| (index + 1..=known_end).contains(start)) else { return Ok(segments) };
+            index = next - 1;
         }
     }
 
@@ -196,7 +205,7 @@ impl Timeline {
         self.delete_from_shards(..=start / SHARD_ENTRIES, |segment| segment.last < start).await?;
         // Keep the newest manifest, and one spare.
         let [.., _, spare, _] = list_manifests(&self.bucket, self.id).await?[..] else { return Ok(()) };
-        self.delete_manifests(|id| id < spare).await
+        self.delete_manifests(|id| id < spare.min(manifest.id)).await
     }
 
     pub(crate) async fn delete_snapshots(&self, is_obsolete: impl Fn(UploadId) -> bool) -> Result<(), ArchiveError> {
@@ -233,12 +242,16 @@ impl Timeline {
         bucket.delete(&id.to_string(), |_| true).await
     }
 
+    async fn list_shards(&self) -> Result<Vec<u64>, ArchiveError> {
+        self.bucket.list_directories(&self.path("log"), |name| name.parse().ok()).await
+    }
+
     async fn delete_from_shards(
         &self,
         shards: impl RangeBounds<u64>,
         is_obsolete: impl Fn(SegmentName) -> bool,
     ) -> Result<(), ArchiveError> {
-        for shard in self.bucket.list_directories(&self.path("log"), |name| name.parse::<u64>().ok()).await? {
+        for shard in self.list_shards().await? {
             if shards.contains(&shard) {
                 let is_obsolete = |name: &str| SegmentName::parse(name).is_some_and(&is_obsolete);
                 self.bucket.delete(&self.shard_path(shard), is_obsolete).await?;

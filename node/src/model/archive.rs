@@ -45,8 +45,8 @@ pub(crate) struct TimelinePosition {
 pub(crate) struct Succession {
     pub(crate) state: SuccessionState,
     pub(crate) seen: Vec<TimelinePosition>,
-    /// When `seen` was read, in seconds since 1970.
-    pub(crate) seen_at: u64,
+    /// Whether the archive had already been silent for long enough when `seen` was read.
+    pub(crate) was_silent: bool,
     /// The timeline and the epoch that were restored.
     pub(crate) source: Option<(TimelineId, u64)>,
 }

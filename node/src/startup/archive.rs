@@ -10,6 +10,7 @@ use muster_cluster::world;
 use muster_common::archive::{AgeFlags, ArchiveCommand, LogFlags, PointFlags};
 use muster_doctor::words::{format_age, format_size};
 use serde_json::json;
+use tokio::runtime::{Builder, Runtime};
 
 use super::restore::{RestoreError, create_temp_dir, open_archive};
 use crate::archive::{
@@ -19,6 +20,29 @@ use crate::archive::{
 use crate::flags::{Flags, StoreFlags};
 use crate::model::{Author, ClusterOperation, Command, Cursor, Envelope, Event, Keys, Write};
 use crate::storage::state::HistoryPosition;
+
+/// A runtime that does not wait for its threads when it is dropped, because a hung mount can block them forever.
+pub(super) struct CommandRuntime(Option<Runtime>);
+
+impl CommandRuntime {
+    pub(super) fn new() -> io::Result<Self> {
+        // A simulation has only one thread.
+        let runtime =
+            if cfg!(simulated) { Builder::new_current_thread().enable_time().build() } else { Runtime::new() };
+        Ok(Self(Some(runtime?)))
+    }
+
+    pub(super) fn block_on<T>(&self, future: impl Future<Output = T>) -> T {
+        let Some(runtime) = &self.0 else { unreachable!("only `drop` takes the runtime") };
+        runtime.block_on(future)
+    }
+}
+
+impl Drop for CommandRuntime {
+    fn drop(&mut self) {
+        self.0.take().into_iter().for_each(Runtime::shutdown_background);
+    }
+}
 
 /// Runs the command, and prints its results as text or as lines of JSON.
 ///
@@ -39,23 +63,26 @@ pub fn run_archive_command(
             ArchiveCommand::Status { age, .. } => print_status(&bucket, &reading.await?, *age, as_json).await,
             ArchiveCommand::Log(filter) => print_log(&reading.await?, filter, as_json, flags).await,
             ArchiveCommand::Drop { timeline, yes, .. } => {
-                drop_branches(&DropPlan::new(bucket.clone(), &secrets, timeline).await?, *yes, as_json).await
+                // A preview writes nothing, and a full store accepts nothing. Both rely on this machine's clock.
+                let store_time = if *yes { bucket.read_clock().await.ok() } else { None };
+                let now = store_time.unwrap_or(world::wall_clock().as_secs());
+                drop_branches(&DropPlan::new(bucket.clone(), &secrets, timeline, now).await?, *yes, as_json).await
             }
         }
     };
-    match tokio::runtime::Runtime::new().map_err(ArchiveError::from).and_then(|runtime| runtime.block_on(running)) {
+    match CommandRuntime::new().map_err(ArchiveError::from).and_then(|runtime| runtime.block_on(running)) {
         // The reader has seen enough, as `head` does.
         Err(ArchiveError::Local(error)) if error.kind() == ErrorKind::BrokenPipe => Ok(()),
         result => result.map_err(|source| RestoreError::archive(&command.url(), source)),
     }
 }
 
-/// Warns about an archive that is no longer being written, or fails if it is older than `--max-age`.
-pub(super) fn check_age(catalog: &Catalog, AgeFlags { max_age }: AgeFlags) -> Result<(), ArchiveError> {
+/// Warns if none of `branches` is still being written, or fails if all are older than `--max-age`.
+pub(super) fn check_age(branches: &[Branch], AgeFlags { max_age }: AgeFlags) -> Result<(), ArchiveError> {
     let now = world::wall_clock().as_secs();
     // An end in the future proves nothing.
     let age_of = |branch: &Branch| Duration::from_secs(now.abs_diff(branch.end().time));
-    let Some(newest) = catalog.branches.iter().min_by_key(|branch| age_of(branch)) else { return Ok(()) };
+    let Some(newest) = branches.iter().min_by_key(|branch| age_of(branch)) else { return Ok(()) };
     let age = age_of(newest);
     let when = if newest.end().time > now { "in the future" } else { "ago" };
     let stale = ArchiveError::Stale(format!("it ends at {}, {} {when}", newest.end(), format_age(age)));
@@ -102,7 +129,7 @@ async fn print_status(
     if !as_json && total_bytes > 0 {
         writeln!(io::stdout(), "stored size   {}", format_size(total_bytes))?;
     }
-    check_age(catalog, age)?;
+    check_age(&catalog.branches, age)?;
     let newest = catalog.choose(Target::LATEST, &PointFlags::default())?;
     newest.check_manifest()?;
     if newest.has_newest_objects().await? {

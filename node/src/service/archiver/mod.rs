@@ -128,9 +128,8 @@ impl Archiver {
     }
 
     async fn upload(&self) -> Infallible {
-        let elected = Instant::now();
         loop {
-            let Some(uploader) = self.retry(Task::Log, || self.take_over(elected)).await else {
+            let Some(uploader) = self.retry(Task::Log, || self.take_over()).await else {
                 self.wait_for_succession().await;
                 continue;
             };

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use super::audit::Scope;
 use super::uploader::Uploader;
-use crate::archive::{ArchiveError, Branch, Catalog, Expiry, RetentionWindow, Timeline, UploadId};
+use crate::archive::{ArchiveError, Branch, Catalog, Expiry, Manifest, RetentionWindow, Timeline, UploadId};
 use crate::model::archive::TimelineId;
 
 /// The store's time, as shown by its newest object.
@@ -65,8 +65,8 @@ impl Uploader<'_> {
         kept.remove_snapshots(expired);
         // If the store is too full for a manifest, it keeps listing the expired snapshots until there is room.
         if branch.timeline.id != self.timeline.id {
-            kept.id.serial += 1;
-            let _: Result<_, _> = branch.timeline.write_manifest(kept.clone()).await;
+            let id = UploadId { serial: kept.id.serial + 1, ..kept.id };
+            let _: Result<_, _> = branch.timeline.write_manifest(Manifest { id, ..kept.clone() }).await;
         } else if !expired.is_empty() {
             let _: Result<_, _> = self.write_manifest(|manifest| manifest.remove_snapshots(expired)).await;
         }

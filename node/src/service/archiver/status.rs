@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use muster_api::archive::ArchiveStatus;
 use muster_common::metrics::MetricsPage;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::Archiver;
 use crate::archive::{ArchiveError, SnapshotInfo};
@@ -38,6 +38,8 @@ pub(super) struct Progress {
     errors: BTreeMap<Task, String>,
     /// The wall-clock time at which this node began to upload. `None` on a follower.
     leading_since: Option<Duration>,
+    /// When this leader first read the timelines of the cluster that it has replaced.
+    pub(super) predecessor_read_at: Option<Instant>,
     /// The last log index that is known to be restorable, and the last wall-clock time at which it was the newest.
     pub(super) archived: Option<(u64, Duration)>,
     pub(super) snapshot: Option<SnapshotInfo>,

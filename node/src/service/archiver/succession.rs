@@ -27,9 +27,8 @@ enum Decision {
 }
 
 impl Archiver {
-    /// Returns whether this cluster may write to the archive now, and otherwise reports why not. `waiting_since` is
-    /// when this node first asked.
-    pub(super) async fn may_write(&self, waiting_since: Instant) -> Result<bool, ArchiveError> {
+    /// Returns whether this cluster may write to the archive now, and otherwise reports why not.
+    pub(super) async fn may_write(&self) -> Result<bool, ArchiveError> {
         let ids = Timeline::list(&self.bucket).await?;
         let Some(newest) = ids.last() else { return Ok(true) };
         if ids.iter().any(|id| Some(id.cluster) == self.view.cluster_id()) {
@@ -45,7 +44,7 @@ impl Archiver {
         let decision = match self.succession().filter(|record| record.seen.iter().any(is_here)) {
             Some(Succession { state: SuccessionState::Permitted, .. }) => Decision::Archive,
             Some(Succession { state: SuccessionState::Refused, .. }) => Decision::Refuse,
-            waiting => self.watch_predecessor(waiting, waiting_since).await?,
+            waiting => self.watch_predecessor(waiting).await?,
         };
         let why = match decision {
             Decision::Archive => return Ok(true),
@@ -79,22 +78,20 @@ impl Archiver {
     }
 
     /// Compares the archive with `waiting`, which is the record from the restore or from an earlier call.
-    async fn watch_predecessor(
-        &self,
-        waiting: Option<Succession>,
-        waiting_since: Instant,
-    ) -> Result<Decision, ArchiveError> {
+    async fn watch_predecessor(&self, waiting: Option<Succession>) -> Result<Decision, ArchiveError> {
         let before = self.succession();
-        let now = self.view.clock.now();
+        let began = Instant::now();
         let catalog = Catalog::read(&self.bucket, &self.context.secrets()).await?;
         let positions = catalog.positions();
         let mut record = waiting.unwrap_or_else(|| Succession {
             state: SuccessionState::Waiting,
             seen: positions.clone(),
-            seen_at: now.as_secs(),
+            was_silent: false,
             source: None,
         });
-        let silence = now.saturating_sub(Duration::from_secs(record.seen_at + 1)).max(waiting_since.elapsed());
+        // Only the time between two successful reads counts. Neither an outage nor a jump of the clock is silence.
+        let first_read = *self.progress.lock().predecessor_read_at.get_or_insert_with(Instant::now);
+        let silence = if record.was_silent { Duration::MAX } else { began.duration_since(first_read) };
         let decision = decide(&record.seen, &positions, catalog.has_ended(), silence);
         if decision == Decision::Refuse {
             (record.state, record.seen) = (SuccessionState::Refused, positions);
@@ -107,7 +104,7 @@ impl Archiver {
     }
 }
 
-/// Decides from the positions of the timelines at the restore and now, which are `silence` apart.
+/// Decides from the positions of the timelines at the restore and now, which are at least `silence` apart.
 fn decide(seen: &[TimelinePosition], now: &[TimelinePosition], has_ended: bool, silence: Duration) -> Decision {
     // The index is 0 for a reader that lacks the timeline's secret.
     let is_known = |now: &TimelinePosition| {

@@ -6,7 +6,6 @@
 use std::collections::BTreeMap;
 
 use muster_cluster::world;
-use tokio::time::Instant;
 
 use super::uploader::Uploader;
 use super::{Archiver, has_matching_encryption, run_blocking};
@@ -30,12 +29,11 @@ enum LogMatch {
 }
 
 impl Archiver {
-    /// Claims a new epoch. Returns `None` if this cluster must not write to the archive yet. This node has been the leader
-    /// since `elected`.
-    pub(super) async fn take_over(&self, elected: Instant) -> Result<Option<Uploader<'_>>, ArchiveError> {
+    /// Claims a new epoch. Returns `None` if this cluster must not write to the archive yet.
+    pub(super) async fn take_over(&self) -> Result<Option<Uploader<'_>>, ArchiveError> {
         // Catch up first, so that this node has applied everything that earlier leaders can have uploaded.
         self.confirm_leadership().await?;
-        if !self.may_write(elected).await? {
+        if !self.may_write().await? {
             return Ok(None);
         }
         let cursor = self.cursor();
@@ -147,7 +145,7 @@ impl Archiver {
         let announced = previous.map(|cursor| cursor.timeline).filter(|id| id.cluster == cluster);
         let mut predecessors = BTreeMap::from_iter(announced.map(|id| (id, index)));
         for id in catalog.ids() {
-            // Only its own writer can tell that an unreadable timeline is alive.
+            // The end of an unreadable timeline is unknown, so it must never suggest a fork.
             let found = catalog.branches_of(id).map(Branch::last_index).max().unwrap_or(u64::MAX);
             let has_own_log = own_branches.iter().any(|branch| branch.timeline.id == id);
             predecessors.insert(id, if has_own_log { found.max(index) } else { found });

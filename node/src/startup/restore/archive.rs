@@ -11,22 +11,22 @@ use muster_cluster::keyring::Keyring;
 use muster_cluster::world;
 use muster_common::archive::RevisionOrTime;
 use muster_common::progress::Progress;
-use tokio::runtime::{Builder, Runtime};
 use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{BackupSummary, Source};
-use crate::archive::{ArchiveError, Branch, Bucket, Catalog, REQUIRED_SILENCE, Replay, ReplayOptions, Target};
+use crate::archive::{ArchiveError, Branch, Bucket, Catalog, Replay, ReplayOptions, Target};
 use crate::datadir::remove_path_if_exists;
 use crate::flags::{ArchiveLocation, Flags, Restore};
 use crate::model::archive::{Succession, SuccessionState};
 use crate::model::backup::Item;
 use crate::service::backup::BackupHeader;
+use crate::startup::archive::CommandRuntime;
 use crate::storage::layout::REPLAY;
 
 /// The point of an archive that a restore has chosen.
 pub(in crate::startup) struct ArchivePlan {
-    runtime: Runtime,
+    runtime: CommandRuntime,
     pub(super) catalog: Catalog,
     pub(super) branch: Branch,
     target: Target,
@@ -62,19 +62,17 @@ impl ArchivePlan {
             Some(RevisionOrTime::Revision(revision)) => Target::Revision(revision),
             Some(RevisionOrTime::Time(time)) => Target::Time(time.second(now)),
         };
-        // A simulation has only one thread.
-        let runtime =
-            if cfg!(simulated) { Builder::new_current_thread().enable_time().build() } else { Runtime::new() }?;
+        let runtime = CommandRuntime::new()?;
         let bucket = Bucket::with_retries(location.clone(), how.store.timeout);
         let mut catalog = runtime.block_on(Catalog::read(&bucket, secrets))?;
         catalog.expects_encryption &= !how.allow_unauthenticated;
-        let seen_at = world::wall_clock().as_secs();
         let branch = runtime.block_on(catalog.choose_and_check_time(target, &how.point))?;
         let source = Some(branch.id());
         let clusters = catalog.ids().iter().map(|id| id.cluster).collect();
         let end = catalog.branches.iter().map(Branch::end).max_by_key(|end| end.revision).unwrap_or_default();
         let highest = BackupHeader { cluster: None, revision: end.revision, made: end.time };
-        let succession = Succession { state: SuccessionState::Waiting, seen: catalog.positions(), seen_at, source };
+        let succession =
+            Succession { state: SuccessionState::Waiting, seen: catalog.positions(), was_silent: false, source };
         Ok(Self { runtime, catalog, branch, target, clusters, highest, succession })
     }
 
@@ -84,7 +82,7 @@ impl ArchivePlan {
         secrets: &Keyring,
     ) -> Result<Self, ArchiveError> {
         let mut this = Self::new(location, secrets, &Restore::default())?;
-        this.succession.seen_at = this.succession.seen_at.saturating_sub(REQUIRED_SILENCE.as_secs() + 2);
+        this.succession.was_silent = true;
         Ok(this)
     }
 

@@ -224,7 +224,8 @@ pub fn rehearse_restore(how: &Verify, flags: &Flags) -> Result<String, RestoreEr
     let plan = ArchivePlan::new(&location, &secrets, &restore).map_err(failed)?;
     let dir = create_temp_dir().map_err(|source| RestoreError::DataDir { dir: std::env::temp_dir(), source })?;
     let flags = Flags { data_dir: dir.path().into(), ..flags.clone() };
-    super::archive::check_age(&plan.catalog, how.age).map_err(failed)?;
+    let meant = if how.point.timeline.is_some() { std::slice::from_ref(&plan.branch) } else { &plan.catalog.branches };
+    super::archive::check_age(meant, how.age).map_err(failed)?;
     let loaded = load_archive(&location, plan, Uuid::new_v4(), &flags)?;
     Ok(format!("The archive can be restored: {}.\n", loaded.description))
 }

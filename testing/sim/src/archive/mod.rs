@@ -132,11 +132,7 @@ fn drop_rivals(
     if names.is_empty() {
         return Ok(false);
     }
-    // The simulated store has the real time, so the operator waits for a century until the rivals count as silent.
-    let century = 100 * 365 * 86_400_000;
-    cluster.sim.move_clock(cluster.clients(), century);
     let dropped = spawn(cluster, simulated::drop_branches(keys.clone(), names.clone())).try_wait(cluster)?;
-    cluster.sim.move_clock(cluster.clients(), -century);
     dropped.map(|()| true).map_err(|error| format!("cannot drop {names:?}: {error}"))
 }
 
