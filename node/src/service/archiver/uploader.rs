@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep};
 use super::audit::Audit;
 use super::status::Task;
 use super::{Archiver, POLL_INTERVAL, has_matching_encryption};
-use crate::archive::{ArchiveError, LogEnd, Manifest, RestorePoint, Timeline, UploadId, last_index_in_shard};
+use crate::archive::{ArchiveError, Catalog, LogEnd, Manifest, RestorePoint, Timeline, UploadId, last_index_in_shard};
 use crate::model::archive::{ArchiveCursor, Divergence};
 use crate::model::{ClusterOperation, Command};
 use crate::raft::offline;
@@ -220,30 +220,29 @@ impl<'a> Uploader<'a> {
             if !has_matching_encryption(&self.timeline, &secrets) {
                 return;
             }
+            let may_have_fork = self.archiver.has_error(Task::Restore);
             if self.timeline.is_encrypted {
                 self.archiver.retry(Task::Secrets, || self.rewrap_data_keys(&secrets)).await;
             }
             self.archiver.progress.lock().secrets = secrets.entry_names();
-            while self.archiver.context.secrets() == secrets {
+            while self.archiver.context.secrets() == secrets && self.archiver.has_error(Task::Restore) == may_have_fork
+            {
                 sleep(POLL_INTERVAL).await;
             }
         }
     }
 
     async fn rewrap_data_keys(&self, secrets: &Keyring) -> Result<(), ArchiveError> {
-        for id in Timeline::list(&self.archiver.bucket).await?.into_iter().rev() {
-            let timeline = match Timeline::open(self.archiver.bucket.clone(), id, secrets).await {
-                Err(error @ ArchiveError::Unavailable(_)) => return Err(error),
-                // The current data key is in memory, so it survives even if all secrets have changed during an outage.
-                _ if id == self.timeline.id => self.timeline.clone(),
-                Ok(timeline) => timeline,
-                Err(_) => continue,
-            };
+        let catalog = Catalog::read(&self.archiver.bucket, secrets).await?;
+        let has_fork = catalog.check_has_no_fork().is_err();
+        // The current data key is in memory, so it survives even if all secrets have changed during an outage.
+        let others = catalog.branches.iter().rev().map(|it| &it.timeline).filter(|it| it.id != self.timeline.id);
+        for timeline in [&self.timeline].into_iter().chain(others) {
             if !timeline.has_data_key(secrets).await? {
                 timeline.write_data_key(secrets).await?;
             }
-            // Another cluster may still be running with the old secret.
-            if id.cluster == self.timeline.id.cluster {
+            // Another cluster, or the original of this one, may still be running with the old secret.
+            if timeline.id.cluster == self.timeline.id.cluster && !has_fork {
                 // A deposed leader may have an outdated secret file.
                 self.archiver.confirm_leadership().await?;
                 self.archiver.report(Task::Retention, timeline.revoke_other_secrets(secrets).await.as_ref().err());
