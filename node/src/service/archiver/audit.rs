@@ -25,8 +25,10 @@ use crate::archive::{ArchiveError, Branch, Catalog, HEARTBEAT_INTERVAL, LogEnd, 
 
 /// For this many heartbeats after a takeover, an earlier writer may not have noticed it yet.
 const CONTESTED_BEATS: u64 = 3;
-/// The number of objects in one response to a listing.
-const PAGE_OBJECTS: u64 = 1_000;
+/// How many segments an idle leader may list per heartbeat, on average. One request lists up to 1,000.
+const IDLE_LISTING_RATE: usize = 250;
+/// The same for a leader that uploads segments anyway.
+const BUSY_LISTING_RATE: usize = 10_000;
 
 /// What the leader has last read from the archive.
 #[derive(Debug, Default)]
@@ -36,8 +38,8 @@ pub(super) struct Audit {
     end: LogEnd,
     /// The number of heartbeats since the takeover.
     beat: u64,
-    /// The first heartbeat that may list the whole log after the newest snapshot again.
-    next_log_check: u64,
+    /// The number of listed segments that the listing rate has yet to make up for.
+    listing_debt: usize,
 }
 
 /// Which timelines to read again.
@@ -76,7 +78,8 @@ impl Uploader<'_> {
             Verdict::Deleted | Verdict::Unreadable(_) if !was_announced => {}
             Verdict::Unreadable(error) => {
                 self.announce().await?;
-                return Err(ArchiveError::local(format!("{error}, and was written again")));
+                // The retry reads the timeline again.
+                return Err(ArchiveError::local(format!("{error}; this node has replaced it, and checks again")));
             }
             Verdict::Deleted => return self.end_timeline("the timeline has disappeared").await,
             Verdict::Contested => {
@@ -94,7 +97,9 @@ impl Uploader<'_> {
     pub(super) async fn check_new_snapshot(&self) -> Result<(), ArchiveError> {
         let mut audit = self.inspect_archive(Scope::Own).await?;
         self.check_log(&mut audit).await?;
-        self.archiver.progress.lock().checked_snapshot = self.newest_usable_snapshot().await;
+        let snapshot = self.newest_usable_snapshot().await;
+        let lost = || ArchiveError::Missing("an object that was just uploaded".to_owned());
+        self.archiver.progress.lock().checked_snapshot = Some(snapshot.ok_or_else(lost)?);
         Ok(())
     }
 
@@ -133,32 +138,40 @@ impl Uploader<'_> {
     /// Returns which timelines may have changed since they were read, other than by this leader's heartbeats.
     async fn find_changes(&self) -> Result<Option<Scope>, ArchiveError> {
         let mut audit = self.audit.lock().await;
-        if audit.beat < CONTESTED_BEATS || self.archiver.has_error(Task::Restore) {
-            return Ok(Some(Scope::All));
-        }
-        // Every second heartbeat looks at another timeline, or at the log.
         let bucket = &self.archiver.bucket;
         let mut others = audit.catalog.positions();
         others.retain(|it| it.timeline != self.timeline.id);
-        if audit.beat % 4 == 3 && !others.is_empty() {
+        let is_idle = audit.end.index == self.last_index();
+        let rate = if is_idle { IDLE_LISTING_RATE } else { BUSY_LISTING_RATE };
+        audit.listing_debt = audit.listing_debt.saturating_sub(rate);
+
+        // An idle leader cannot afford all checks at each heartbeat, so they take turns.
+        let is_turn_of_chunks = audit.beat % 2 == 1;
+        let is_turn_of_others = audit.beat % 4 == 3 && !others.is_empty();
+        let is_turn_of_log = !is_idle || (is_turn_of_chunks && !is_turn_of_others);
+        if is_turn_of_log && audit.listing_debt == 0 {
+            self.check_log(&mut audit).await?;
+        }
+        if audit.beat < CONTESTED_BEATS || self.archiver.has_error(Task::Restore) {
+            return Ok(Some(Scope::All));
+        }
+        if is_turn_of_others {
             let other = others[(audit.beat / 4) as usize % others.len()];
             let found = Timeline::last_manifest(bucket, other.timeline).await?.unwrap_or_default();
             if (found.epoch, found.serial) != other.manifest {
                 return Ok(Some(Scope::All));
             }
-        } else if audit.beat % 2 == 1 && audit.beat >= audit.next_log_check {
-            self.check_log(&mut audit).await?;
         }
 
         let Some(own) = audit.catalog.branches_of(self.timeline.id).last() else { return Ok(Some(Scope::Own)) };
-        if audit.end.index != self.last_index()
+        if !is_idle
             || Timeline::list(bucket).await? != audit.catalog.ids()
             || Timeline::last_manifest(bucket, self.timeline.id).await? != self.last_stored_manifest()
         {
             return Ok(Some(Scope::Own));
         }
         let has_objects = match own.manifest.snapshots.last() {
-            Some(newest) if audit.beat % 2 == 1 => self.timeline.has_all_chunks(newest).await?,
+            Some(newest) if is_turn_of_chunks => self.timeline.has_all_chunks(newest).await?,
             Some(_) | None => self.timeline.has_data_key(&self.archiver.context.secrets()).await?,
         };
         Ok((!has_objects).then_some(Scope::Own))
@@ -181,7 +194,7 @@ impl Uploader<'_> {
         let Some(own) = audit.catalog.branches_of(self.timeline.id).last() else { return Ok(()) };
         let Some(newest) = own.manifest.snapshots.last() else { return Ok(()) };
         match own.count_segments_after(newest).await? {
-            Some(count) => audit.next_log_check = audit.beat + 4 * (count as u64 / PAGE_OBJECTS),
+            Some(count) => audit.listing_debt = count,
             None => self.replace_snapshot(own, "a segment is missing"),
         }
         Ok(())

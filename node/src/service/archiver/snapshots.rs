@@ -35,9 +35,12 @@ impl Uploader<'_> {
         let mut last_retention: Option<Instant> = None;
         let mut next_attempt = started;
         loop {
-            if self.last_stored_manifest().is_some() && Instant::now() >= next_attempt && self.is_snapshot_due().await {
-                let began = Instant::now();
-                let result = self.upload_snapshot().await;
+            let began = Instant::now();
+            let may_begin = self.last_stored_manifest().is_some() && began >= next_attempt;
+            let is_due = may_begin && self.is_snapshot_due().await;
+            // If none is due after a failure, the last snapshot has failed only in its last step.
+            if is_due || (may_begin && self.archiver.has_error(Task::Snapshot)) {
+                let result = if is_due { self.upload_snapshot().await } else { self.publish_snapshot().await };
                 self.archiver.report(Task::Snapshot, result.as_ref().err());
                 match result {
                     Ok(()) => last_retention = None,
@@ -118,17 +121,20 @@ impl Uploader<'_> {
             manifest.snapshots.push(snapshot);
             manifest.details.snapshot_authors.insert(snapshot.id, self.archiver.view.me());
         }
-        // If this fails, the next heartbeat lists the snapshot.
-        let listed = self.retry_through_outage(|| self.write_manifest(|_| {})).await;
+        self.publish_snapshot().await?;
         drop(snapshotting);
-        self.archiver.report(Task::Repair, None);
-        listed?;
-        self.retry_through_outage(|| self.check_new_snapshot()).await?;
         log::info!(
             event = "archive_snapshot", bytes = snapshot.bytes;
             "archived a snapshot of {} MiB at revision {}", snapshot.bytes.div_ceil(1 << 20), snapshot.point.revision
         );
         Ok(())
+    }
+
+    /// Lists the newest snapshot in a manifest, and checks that a restore finds all that it needs.
+    async fn publish_snapshot(&self) -> Result<(), ArchiveError> {
+        self.retry_through_outage(|| self.write_manifest(|_| {})).await?;
+        self.archiver.report(Task::Repair, None);
+        self.retry_through_outage(|| self.check_new_snapshot()).await
     }
 
     async fn upload_and_verify_chunks(&self, snapshot: &mut SnapshotInfo, ring: RingScan) -> Result<(), ArchiveError> {
