@@ -529,3 +529,12 @@ async fn a_listing_has_several_pages() {
     assert_eq!(keys, ["a", "b/1", "c"]);
     assert!(node.kv()[1].target.contains("min_revision=5"), "a later page must not show an earlier state");
 }
+
+#[tokio::test]
+async fn a_redirect_is_not_followed() {
+    let elsewhere = StandIn::start(|_| value("forged", 3)).await;
+    let location = format!("http://{}/kv/k", elsewhere.address);
+    let node = StandIn::start(move |_| Action::Answer(307, vec![("Location", location.clone())], String::new())).await;
+    let error = client([&node]).get("k").timeout(Duration::from_millis(300)).await.unwrap_err();
+    assert!(matches!(error, Error::InvalidResponse { .. }) && elsewhere.all().is_empty(), "{error}");
+}

@@ -61,7 +61,7 @@ impl Default for Builder {
 
 impl Builder {
     /// Adds a node's client address: `http://host:port`, `https://host:port` or `host:port`. One node is enough,
-    /// because the client discovers the others through it. An address without a scheme uses [`Credentials::scheme`].
+    /// because the client discovers the others through it. With a CA or a certificate, the client always uses TLS.
     pub fn endpoint(mut self, url: impl Into<String>) -> Self {
         self.endpoints.push(url.into());
         self
@@ -156,10 +156,10 @@ impl Builder {
         let first = self.endpoints.first().or(secure).map(String::as_str);
         let Settings { connect_timeout, attempt_timeout, .. } = self.settings;
         let transport = Transport::new(connect_timeout, attempt_timeout, &self.credentials, first)?;
-        let checked =
-            |urls: &[String]| urls.iter().map(|url| transport.parse_endpoint(url)).collect::<Result<Vec<_>, _>>();
-        let endpoints = checked(&self.endpoints)?;
-        let registries = checked(&self.registries)?;
+        let endpoints =
+            self.endpoints.iter().map(|url| transport.parse_endpoint(url)).collect::<Result<Vec<_>, _>>()?;
+        let registries =
+            self.registries.iter().map(|url| transport.parse_registry(url)).collect::<Result<Vec<_>, _>>()?;
         if endpoints.is_empty() && registries.is_empty() {
             let nothing = "no endpoints configured; specify the address of at least one node or registry";
             return Err(Error::Invalid(nothing.to_owned()));
@@ -183,6 +183,7 @@ impl Builder {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::http::Source;
 
     fn endpoint(url: &str) -> Result<std::sync::Arc<str>, Error> {
         Transport::new(CONNECT_TIMEOUT, ATTEMPT_TIMEOUT, &Credentials::default(), None)?.parse_endpoint(url)
@@ -198,6 +199,19 @@ mod tests {
         for wrong in wrong {
             assert!(matches!(endpoint(wrong), Err(Error::Invalid(_))), "{wrong}");
         }
+    }
+
+    #[test]
+    fn certificates_keep_nodes_on_tls_whatever_their_address_says() {
+        let ca = Source::memory(include_str!("../../testdata/ca.pem"));
+        let builder = Builder::default().credentials(Credentials::default().with_ca(ca));
+        let client = builder.endpoint("http://node:1").registry("http://registry:1").build().unwrap();
+        assert_eq!([client.endpoints(), client.registries()].concat(), ["https://node:1", "http://registry:1"]);
+        assert_eq!(client.at("http://node:2").unwrap().endpoints(), ["https://node:2"]);
+
+        let transport = Builder::default().endpoint("https://node:1").build().unwrap().shared.transport.clone();
+        assert_eq!(transport.parse_discovered_endpoint("node:2").as_deref(), Some("https://node:2"));
+        assert_eq!(transport.parse_discovered_endpoint("http://node:2"), None);
     }
 
     #[test]

@@ -118,16 +118,16 @@ impl Credentials {
         Ok(config)
     }
 
-    /// Returns the scheme for addresses that have none. With the cluster's secret it is always `https`. Otherwise it is
-    /// the scheme of `first`, the first configured address. If that address has no scheme either, the result is `https`
-    /// only if a CA or a client certificate is set.
+    /// Returns the scheme for the addresses of nodes. It is `https` if a CA, a client certificate or the cluster's secret
+    /// is set, and otherwise the scheme of `first`, the first configured address.
     pub fn scheme(&self, first: Option<&str>) -> &'static str {
-        match first.and_then(|url| url.split_once("://")) {
-            _ if self.issuer.is_some() => "https",
-            Some((scheme, _)) if scheme.eq_ignore_ascii_case("https") => "https",
-            None if self.ca.is_some() || self.identity.is_some() => "https",
-            _ => "http",
-        }
+        let is_https = first.and_then(|url| url.split_once("://")).is_some_and(|it| it.0.eq_ignore_ascii_case("https"));
+        if is_https || self.requires_tls() { "https" } else { "http" }
+    }
+
+    /// Whether nodes are never contacted in plain text, whatever their addresses say.
+    pub(crate) fn requires_tls(&self) -> bool {
+        self.issuer.is_some() || self.ca.is_some() || self.identity.is_some()
     }
 }
 

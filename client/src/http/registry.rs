@@ -66,7 +66,7 @@ impl Registry {
     /// [`Error::Invalid`] if the address is malformed, or the credentials cannot be used.
     pub fn with_credentials(url: &str, credentials: &Credentials) -> Result<Self, Error> {
         let transport = Transport::new(Self::TIMEOUT, Self::TIMEOUT, credentials, Some(url))?;
-        Ok(Self::with_transport(transport.parse_endpoint(url)?, transport))
+        Ok(Self::with_transport(transport.parse_registry(url)?, transport))
     }
 
     /// Creates a registry client that shares the connections of a [`Client`](super::Client).

@@ -95,7 +95,7 @@ impl Client {
                         .filter_map(|node| {
                             Some((
                                 node.id,
-                                self.shared.transport.parse_endpoint(&address_of_registered_node(node)?).ok()?,
+                                self.shared.transport.parse_discovered_endpoint(&address_of_registered_node(node)?)?,
                             ))
                         })
                         .collect();
@@ -181,7 +181,7 @@ impl Client {
             .members
             .iter()
             .filter(|member| may_be_up(member.state) && !has_unspecified_ip(&member.http))
-            .filter_map(|member| Some((member.id, self.shared.transport.parse_endpoint(&member.http).ok()?)))
+            .filter_map(|member| Some((member.id, self.shared.transport.parse_discovered_endpoint(&member.http)?)))
             .collect();
         // Trust the list to be complete only if it includes a leader. A partitioned node considers healthy nodes dead,
         // and a node that has just started knows no others yet.

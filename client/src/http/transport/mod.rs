@@ -33,8 +33,10 @@ pub(crate) struct Transport {
     http: reqwest::Client,
     /// The scheme to use for addresses that are given without one.
     scheme: &'static str,
-    /// Whether `http://` addresses are upgraded to `https://`.
-    needs_tls: bool,
+    /// Whether the `http://` addresses of nodes are upgraded to `https://`.
+    nodes_need_tls: bool,
+    /// The same for registries, which may lack TLS unless the cluster has a secret.
+    registries_need_tls: bool,
     /// The value of the `Authorization` header.
     authorization: Option<HeaderValue>,
     registry_token: Option<Arc<Reloading<String>>>,
@@ -174,6 +176,7 @@ impl Transport {
         let http = builder_with_tcp_timeout(attempt_timeout)
             .connect_timeout(connect_timeout)
             .no_proxy()
+            .redirect(reqwest::redirect::Policy::none())
             .tls_backend_preconfigured(credentials.tls()?)
             .build()
             .map_err(|error| Error::Invalid(format!("failed to create the HTTP client: {error}")))?;
@@ -182,7 +185,8 @@ impl Transport {
         Ok(Self {
             http,
             scheme: credentials.scheme(first),
-            needs_tls: credentials.issuer.is_some(),
+            nodes_need_tls: credentials.requires_tls(),
+            registries_need_tls: credentials.issuer.is_some(),
             authorization: credentials.login.as_ref().map(Login::to_header_value).transpose()?,
             registry_token: token.transpose().map_err(Error::from_file_error)?.map(Arc::new),
         })
@@ -195,8 +199,22 @@ impl Transport {
         Self { authorization: token.and_then(|token| token.to_header_value().ok()), ..self.clone() }
     }
 
-    /// Parses `host:port`, with or without a scheme, into the form `scheme://host:port`.
+    /// Parses a node's address that the user has configured.
     pub(crate) fn parse_endpoint(&self, url: &str) -> Result<Endpoint, Error> {
+        self.parse_address(url, self.nodes_need_tls)
+    }
+
+    /// Parses a node's address that a registry or another node has listed. They do not get to choose the scheme.
+    pub(crate) fn parse_discovered_endpoint(&self, address: &str) -> Option<Endpoint> {
+        if address.contains("://") { None } else { self.parse_endpoint(address).ok() }
+    }
+
+    pub(crate) fn parse_registry(&self, url: &str) -> Result<Endpoint, Error> {
+        self.parse_address(url, self.registries_need_tls)
+    }
+
+    /// Parses `host:port`, with or without a scheme, into the form `scheme://host:port`.
+    fn parse_address(&self, url: &str, needs_tls: bool) -> Result<Endpoint, Error> {
         let whole = if url.contains("://") { url.to_owned() } else { format!("{}://{url}", self.scheme) };
         let refuse = |why: &str| Error::Invalid(format!("invalid address `{url}`: {why}; expected http://HOST:PORT"));
         let parsed = reqwest::Url::parse(&whole).map_err(|error| refuse(&error.to_string()))?;
@@ -206,7 +224,7 @@ impl Transport {
         if !matches!(parsed.path(), "" | "/") || parsed.query().is_some() || !parsed.username().is_empty() {
             return Err(refuse("must consist of a host and a port"));
         }
-        let scheme = if self.needs_tls { "https" } else { scheme };
+        let scheme = if needs_tls { "https" } else { scheme };
         match (parsed.host_str(), parsed.port_or_known_default()) {
             (Some(host), Some(port)) if !host.is_empty() && port != 0 => Ok(format!("{scheme}://{host}:{port}").into()),
             _ => Err(refuse("must consist of a host and a port")),
