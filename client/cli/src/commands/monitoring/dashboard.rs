@@ -6,9 +6,12 @@
 //!   do not know the token, and browsers do not send the cookie with requests from other sites.
 //! - Browsers send cookies to all ports of a host, so the address has a random name under `localhost`, and a request
 //!   must come from the same origin.
+//! - That name resolves to both loopback addresses, so the proxy holds its port on both. Otherwise another user could
+//!   listen there, and receive the token.
 //! - The listener refuses foreign host names, which defeats DNS rebinding.
 
-use std::net::{SocketAddr, TcpListener};
+use std::io::{self, ErrorKind};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,6 +20,7 @@ use actix_web::http::header::{COOKIE, LOCATION, SET_COOKIE};
 use actix_web::web::{self, Bytes, PayloadConfig, ServiceConfig};
 use actix_web::{HttpRequest, HttpResponse};
 use clap::Args;
+use futures_util::future::try_join_all;
 use muster_client::Client;
 use muster_listener::{Limits, SiteConfig};
 use subtle::ConstantTimeEq;
@@ -79,9 +83,9 @@ impl Dashboard {
         // Report wrong credentials or addresses now, rather than in the browser.
         client.members().await?;
         let mut signals = TerminationSignals::install_handlers()?;
-        let listener = TcpListener::bind(self.listen)
+        let listeners = bind_with_loopback(self.listen)
             .map_err(|error| Failure::new(Status::Failed, format!("failed to listen on {}: {error}", self.listen)))?;
-        let address = listener.local_addr()?;
+        let address = listeners[0].local_addr()?;
         let token = Uuid::new_v4().simple().to_string();
         let host = format!("{}.localhost", &Uuid::new_v4().simple().to_string()[..12]);
         let url = format!("http://{host}:{}/?token={token}", address.port());
@@ -93,21 +97,47 @@ impl Dashboard {
                 async move { proxy.handle_request(request, body).await }
             }));
         };
-        let server = muster_listener::serve(
-            listener,
-            LIMITS,
-            SiteConfig { host_names: vec![host], ..SiteConfig::default() },
-            routes,
-        )?;
+        let serve = |listener| {
+            let site = SiteConfig { host_names: vec![host.clone()], ..SiteConfig::default() };
+            muster_listener::serve(listener, LIMITS, site, routes.clone())
+        };
+        let servers = listeners.into_iter().map(serve).collect::<Result<Vec<_>, _>>()?;
         output::print_line(&url)?;
         output::print_to_stderr(&format!(
             "Open this address in a browser. If it cannot find the host, use {address} instead. Ctrl-C stops the \
              dashboard."
         ));
         tokio::select! {
-            ended = server => Ok(ended?),
+            ended = try_join_all(servers) => Ok(ended.map(drop)?),
             _ = signals.recv() => Ok(()),
         }
+    }
+}
+
+/// Listens on `address`, and then on the same port of each loopback address that this machine has.
+fn bind_with_loopback(address: SocketAddr) -> io::Result<Vec<TcpListener>> {
+    // A listener on `[::]` also accepts IPv4.
+    let is_covered = |ip: IpAddr| match address.ip() {
+        own if own.is_unspecified() => own.is_ipv6() || ip.is_ipv4(),
+        own => own == ip,
+    };
+    let mut attempts = if address.port() == 0 { 20 } else { 1 };
+    'attempts: loop {
+        attempts -= 1;
+        let mut listeners = vec![TcpListener::bind(address)?];
+        let port = listeners[0].local_addr()?.port();
+        for ip in [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()].into_iter().filter(|ip| !is_covered(*ip)) {
+            match TcpListener::bind((ip, port)) {
+                Ok(listener) => listeners.push(listener),
+                Err(error) if error.kind() == ErrorKind::AddrInUse && attempts > 0 => continue 'attempts,
+                Err(error) if error.kind() == ErrorKind::AddrInUse => {
+                    return Err(io::Error::other(format!("another program listens on this port of {ip}")));
+                }
+                // The machine lacks this address, so nobody else can listen on it either.
+                Err(_) => {}
+            }
+        }
+        return Ok(listeners);
     }
 }
 
@@ -150,5 +180,24 @@ impl Proxy {
 
     fn is_valid_token(&self, given: &str) -> bool {
         given.as_bytes().ct_eq(self.token.as_bytes()).into()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_port_is_held_on_every_loopback_address() {
+        let listeners = bind_with_loopback("127.0.0.2:0".parse().unwrap());
+        // macOS has only one loopback address for IPv4.
+        let mut listeners = listeners.or_else(|_| bind_with_loopback("127.0.0.1:0".parse().unwrap())).unwrap();
+        let address = listeners[0].local_addr().unwrap();
+        for host in ["127.0.0.1", "::1"] {
+            assert!(TcpListener::bind((host, address.port())).is_err(), "{host}");
+        }
+        // Another user has got one of the addresses first.
+        listeners.drain(..listeners.len() - 1);
+        assert!(bind_with_loopback(address).is_err());
     }
 }
