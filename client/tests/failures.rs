@@ -538,3 +538,48 @@ async fn a_redirect_is_not_followed() {
     let error = client([&node]).get("k").timeout(Duration::from_millis(300)).await.unwrap_err();
     assert!(matches!(error, Error::InvalidResponse { .. }) && elsewhere.all().is_empty(), "{error}");
 }
+
+#[tokio::test]
+async fn the_error_page_of_a_proxy_is_an_outage() {
+    for status in [502, 503, 504] {
+        let proxy = StandIn::start(move |_| Action::Answer(status, Vec::new(), "<html>".to_owned())).await;
+        let error = client([&proxy]).put("k", "v").timeout(Duration::from_millis(500)).await.unwrap_err();
+        assert!(matches!(error, Error::NoResponse { outcome: Outcome::Unknown, .. }), "{error}");
+
+        let proxy = StandIn::start(first(Action::Answer(status, Vec::new(), "<html>".to_owned()), put(7))).await;
+        assert_eq!(client([&proxy]).put("k", "v").await.unwrap().revision, 7);
+    }
+}
+
+#[tokio::test]
+async fn a_silent_node_behind_a_load_balancer_costs_one_attempt() {
+    const CONNECTIONS: usize = 8;
+    let short = Duration::from_millis(500);
+    for (attempt_timeout, hedge_after) in [(short, Duration::MAX), (Duration::MAX, short)] {
+        // The node that has the first connections freezes after a burst of reads.
+        let balancer = StandIn::start(|request| match request.path() {
+            "/kv/burst" => Action::Late(Duration::from_millis(50), Box::new(value("v", 3))),
+            _ if request.connection < CONNECTIONS => Action::Hang,
+            _ => put(7),
+        });
+        let balancer = balancer.await;
+        let builder = builder().endpoint(&balancer.address).attempt_timeout(attempt_timeout).hedge_after(hedge_after);
+        let client = builder.timeout(Duration::from_secs(60)).build().unwrap();
+        let burst = (0..CONNECTIONS).map(|_| client.get("burst").into_future());
+        futures_util::future::try_join_all(burst).await.unwrap();
+
+        client.put("k", "v").await.unwrap();
+        let silent = balancer.kv().into_iter().filter(|it| it.path() == "/kv/k" && it.connection < CONNECTIONS);
+        assert!(silent.count() <= 1);
+    }
+}
+
+#[tokio::test]
+async fn a_client_can_wait_for_a_cluster_that_is_starting() {
+    let address = nobody().await;
+    for builder in [builder().endpoint(&address), builder().registry(&address)] {
+        assert!(builder.clone().timeout(Duration::MAX).build().unwrap().get("k").await.is_err());
+        let patient = builder.timeout(Duration::MAX).wait_for_ready(true).build().unwrap();
+        assert!(tokio::time::timeout(Duration::from_millis(400), patient.get("k")).await.is_err());
+    }
+}

@@ -47,6 +47,7 @@ impl Default for Builder {
             dedup_window: DEDUP_WINDOW,
             discovery: true,
             read_your_writes: true,
+            waits_for_ready: false,
             inspects_one_node: false,
         };
         Self {
@@ -123,7 +124,8 @@ impl Builder {
     /// adds a second.
     ///
     /// Both reads and writes are hedged, since the cluster deduplicates writes. A request is in flight at no more than
-    /// three nodes, and on average at most one request in ten is hedged. [`Duration::MAX`] disables hedging.
+    /// three nodes, and on average at most one request in ten is hedged. A client with only one address, which may be a
+    /// load balancer, hedges on a new connection. [`Duration::MAX`] disables hedging.
     pub fn hedge_after(mut self, silence: Duration) -> Self {
         self.settings.hedge_after = silence;
         self
@@ -140,6 +142,13 @@ impl Builder {
     /// This is on by default. If it is off, a read from another node may miss the client's own last write.
     pub fn read_your_writes(mut self, on: bool) -> Self {
         self.settings.read_your_writes = on;
+        self
+    }
+
+    /// Sets whether calls wait, within their timeout, for a cluster that is still starting. By default, a call fails at
+    /// once if the client has never reached a node, because the address is probably wrong.
+    pub fn wait_for_ready(mut self, on: bool) -> Self {
+        self.settings.waits_for_ready = on;
         self
     }
 

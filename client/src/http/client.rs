@@ -25,6 +25,9 @@ use crate::api::{ErrorCode, Outcome, header};
 /// Stands in for "no timeout". A year is longer than any caller waits, and cannot overflow an `Instant`.
 pub(crate) const FOREVER: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
+/// How often a call that waits for a starting cluster asks the registries.
+const DISCOVERY_PAUSE: Duration = Duration::from_millis(250);
+
 /// A client of one Muster cluster.
 ///
 /// Cloning is cheap. Clones share their connections, the known nodes, and the highest revision that any of them has
@@ -66,6 +69,7 @@ pub(crate) struct Settings {
     pub(crate) dedup_window: Duration,
     pub(crate) discovery: bool,
     pub(crate) read_your_writes: bool,
+    pub(crate) waits_for_ready: bool,
     /// Whether [`Client::at`] created this client. Such a client accepts responses from a node of any cluster.
     pub(crate) inspects_one_node: bool,
 }
@@ -185,8 +189,13 @@ impl Client {
 
             // Pick a node, unless the cluster has been replaced during this call.
             let now = Instant::now();
-            if self.lock_routes().has_no_endpoints() {
-                self.discover_nodes(deadline).await?;
+            while self.lock_routes().has_no_endpoints()
+                && let Err(error) = self.discover_nodes(deadline).await
+            {
+                if !self.shared.settings.waits_for_ready || Instant::now() + 2 * DISCOVERY_PAUSE >= deadline {
+                    return Err(error);
+                }
+                sleep(DISCOVERY_PAUSE).await;
             }
             if let Err(replaced) = self.check_cluster_not_replaced(&mut cluster) {
                 return Err(attempts.into_error(Some(replaced)));
@@ -214,8 +223,9 @@ impl Client {
             // Record the failure. If no attempt so far can have been applied, restart the deduplication window.
             let pause = self.handle_failed_attempt(&node, request, destination, &failed, &mut attempts);
             destination = self.lock_routes().exclude_owner(destination, &node);
-            let is_wrong_address =
-                attempts.all_unreachable && !self.shared.has_any_node_responded.load(Ordering::Relaxed);
+            let is_wrong_address = attempts.all_unreachable
+                && !self.shared.settings.waits_for_ready
+                && !self.shared.has_any_node_responded.load(Ordering::Relaxed);
             let refusal = attempts.record_failure(&node, request, failed);
             if !attempts.is_outcome_unknown {
                 attempts.dedup_window_start = None;
@@ -296,12 +306,13 @@ impl Client {
                 if response.status.is_success() || absent {
                     return Ok(response);
                 }
+                let is_client_error = response.status.is_client_error();
                 let error = response.into_error(request.is_write, ServerKind::Node);
                 if error.code() == Some(ErrorCode::TooStale) {
                     self.spawn_revision_reset_check(node);
                 }
-                // `NoResponse` here means that the address belongs to a registry, so no node has seen the request.
-                let unsent = matches!(error, Error::NoResponse { .. });
+                // Such an error means that the address belongs to a registry, so no node has seen the request.
+                let unsent = is_client_error && matches!(error, Error::NoResponse { .. });
                 Err(AttemptError { unsent, error })
             }
             Err(lost) => Err(AttemptError { unsent: lost.unsent, error: lost.into_error(node, request.is_write) }),

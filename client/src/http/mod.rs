@@ -20,7 +20,7 @@
 //! **Retries.** The client retries a call until it succeeds or its deadline passes. Each write carries a sequence
 //! number in the client's session, which lets the cluster deduplicate retries. A write is retried for at most eight
 //! minutes, because the cluster might not recognize it after that. If no node has ever responded, a call fails
-//! immediately.
+//! immediately, unless you set [`Builder::wait_for_ready`].
 //!
 //! **Hedging.** If a node does not respond within 300 ms ([`Builder::hedge_after`]), the client also sends the request
 //! to another node and takes the first response.

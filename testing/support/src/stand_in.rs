@@ -12,6 +12,8 @@ use tokio::net::{TcpListener, TcpStream};
 /// A request that the stand-in received.
 #[derive(Debug, Clone)]
 pub struct Request {
+    /// How many connections the server had accepted before the one that carried this request.
+    pub connection: usize,
     /// Such as `GET`.
     pub method: String,
     /// Path and query.
@@ -116,7 +118,7 @@ impl StandIn {
         let task = tokio::spawn(async move {
             let mut connections = tokio::task::JoinSet::new();
             while let Ok((stream, _)) = listener.accept().await {
-                connections.spawn(serve(stream, behaviour.clone(), log.clone()));
+                connections.spawn(serve(stream, connections.len(), behaviour.clone(), log.clone()));
             }
         });
         Self { address, seen, task }
@@ -141,11 +143,12 @@ pub async fn nobody() -> String {
 
 async fn serve(
     mut stream: TcpStream,
+    connection: usize,
     behaviour: Arc<impl Fn(&Request) -> Action>,
     log: Arc<Mutex<Vec<Request>>>,
 ) -> Option<()> {
     loop {
-        let request = read(&mut stream).await?;
+        let request = Request { connection, ..read(&mut stream).await? };
         log.lock().unwrap().push(request.clone());
         let mut action = behaviour(&request);
         while let Action::Late(wait, then) = action {
@@ -185,7 +188,7 @@ async fn read(stream: &mut TcpStream) -> Option<Request> {
         .filter_map(|line| line.split_once(": "))
         .map(|(name, value)| (name.to_lowercase(), value.to_owned()))
         .collect();
-    let mut request = Request { method, target, headers, body: Vec::new() };
+    let mut request = Request { connection: 0, method, target, headers, body: Vec::new() };
     let length = request.header("content-length").and_then(|length| length.parse().ok()).unwrap_or(0);
     while bytes.len() < head + length {
         if stream.read_buf(&mut bytes).await.ok()? == 0 {

@@ -70,6 +70,7 @@ impl Client {
             (node, response)
         };
         let hedge_delay = self.shared.settings.hedge_after.saturating_add(request.extra_time_for_upload());
+        let connections = self.shared.transport.pool.current();
         let mut asked = vec![node.clone()];
         let mut running = FuturesUnordered::from_iter([ask(node)]);
         let may_hedge = request.is_idempotent && !request.ignores_attempt_timeout && !request.sends_age_on_retry;
@@ -107,12 +108,15 @@ impl Client {
                 }
                 // The hedge delay has passed, so ask another node if the budget allows.
                 () = sleep_until(hedge_at.unwrap_or(deadline)), if hedge_at.is_some() => {
-                    let another = self.lock_routes().pick_hedge_endpoint(destination, Instant::now(), &asked);
+                    let another = self.pick_hedge_endpoint(destination, &asked);
                     hedge_at = None;
                     let is_in_time = attempts.may_send(request, self.shared.settings.dedup_window)
                         && attempts.latest_attempt_start.is_none_or(|latest| Instant::now() < latest);
                     if let Some(another) = another && is_in_time && self.shared.hedge_budget.try_spend_on_hedge() {
                         log::debug!("no response from {} in {hedge_delay:?}, also trying {another}", asked.join(", "));
+                        if asked.contains(&another) {
+                            self.shared.transport.pool.replace(&connections);
+                        }
                         asked.push(another.clone());
                         running.push(ask(another));
                         if running.len() < MAX_IN_FLIGHT {
@@ -121,6 +125,15 @@ impl Client {
                     }
                 }
             }
+        }
+    }
+
+    fn pick_hedge_endpoint(&self, destination: Destination, asked: &[Endpoint]) -> Option<Endpoint> {
+        let routes = self.lock_routes();
+        match asked {
+            // The address may be a load balancer, which sends a new connection to another node.
+            [only] if routes.endpoints().len() == 1 && !self.shared.settings.inspects_one_node => Some(only.clone()),
+            _ => routes.pick_hedge_endpoint(destination, Instant::now(), asked),
         }
     }
 

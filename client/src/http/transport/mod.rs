@@ -1,6 +1,7 @@
 //! Sends one request to one endpoint, without retries.
 
 mod outgoing;
+mod pool;
 pub(crate) mod target;
 
 use std::sync::Arc;
@@ -15,6 +16,7 @@ use tokio::time::{Instant, timeout_at};
 use uuid::Uuid;
 
 use self::outgoing::SendState;
+use self::pool::Pool;
 use self::target::append_query_param;
 use crate::api::{ErrorBody, ErrorCode, Outcome, header};
 use crate::http::credentials::{Credentials, Login};
@@ -30,7 +32,7 @@ const MAX_RESPONSE: usize = 64 << 20;
 /// The HTTP connection pool and the credentials for sending requests.
 #[derive(Debug, Clone)]
 pub(crate) struct Transport {
-    http: reqwest::Client,
+    pub(crate) pool: Arc<Pool>,
     /// The scheme to use for addresses that are given without one.
     scheme: &'static str,
     /// Whether the `http://` addresses of nodes are upgraded to `https://`.
@@ -150,20 +152,6 @@ impl SendError {
     }
 }
 
-/// Returns a builder whose connections are closed once sent data stays unacknowledged for `time`. Otherwise the kernel
-/// keeps retransmitting an abandoned request, which could arrive long after its retry, when the ring no longer
-/// deduplicates the write.
-#[cfg(target_os = "linux")]
-fn builder_with_tcp_timeout(time: Duration) -> reqwest::ClientBuilder {
-    reqwest::Client::builder().tcp_user_timeout(time.min(MAX_WAIT))
-}
-
-/// Returns a default builder, because reqwest supports `TCP_USER_TIMEOUT` only on Linux.
-#[cfg(not(target_os = "linux"))]
-fn builder_with_tcp_timeout(_: Duration) -> reqwest::ClientBuilder {
-    reqwest::Client::builder()
-}
-
 impl Transport {
     /// Creates a transport. `first` is the first configured address, whose scheme becomes the default.
     pub(crate) fn new(
@@ -172,18 +160,10 @@ impl Transport {
         credentials: &Credentials,
         first: Option<&str>,
     ) -> Result<Self, Error> {
-        // Ignore web proxies: they cannot reach the nodes, and would respond on behalf of a dead node.
-        let http = builder_with_tcp_timeout(attempt_timeout)
-            .connect_timeout(connect_timeout)
-            .no_proxy()
-            .redirect(reqwest::redirect::Policy::none())
-            .tls_backend_preconfigured(credentials.tls()?)
-            .build()
-            .map_err(|error| Error::Invalid(format!("failed to create the HTTP client: {error}")))?;
         let token = credentials.registry_token.clone();
         let token = token.map(|source| Reloading::new(source.paths(), move || tls::load_registry_token(&source)));
         Ok(Self {
-            http,
+            pool: Arc::new(Pool::new(credentials.tls()?, connect_timeout, attempt_timeout)?),
             scheme: credentials.scheme(first),
             nodes_need_tls: credentials.requires_tls(),
             registries_need_tls: credentials.issuer.is_some(),
@@ -249,7 +229,8 @@ impl Transport {
             let wait = (limits.first_byte - time_reserved_for_response(limits.first_byte)).min(MAX_WAIT);
             append_query_param(&mut url, "timeout", format_args!("{}ms", wait.as_millis().max(1)));
         }
-        let mut call = self.http.request(request.method.clone(), url).headers(request.headers.clone());
+        let http = self.pool.current();
+        let mut call = http.request(request.method.clone(), url).headers(request.headers.clone());
         if let Some(authorization) = &self.authorization {
             call = call.header(AUTHORIZATION, authorization);
         }
@@ -269,7 +250,10 @@ impl Transport {
             Err(_) if send_state.cancel_if_unsent() => {
                 return Err(SendError { unsent: true, reason: "connection timed out".to_owned() });
             }
-            Err(_) => return Err(SendError { unsent: false, reason: "no response before the timeout".to_owned() }),
+            Err(_) => {
+                self.pool.replace(&http);
+                return Err(SendError { unsent: false, reason: "no response before the timeout".to_owned() });
+            }
         };
         let status = raw.status();
         let headers = raw.headers().clone();
@@ -348,7 +332,7 @@ impl Response {
     }
 
     /// Converts a non-2xx response into an error. A 404 or 405 from the wrong kind of server, such as a registry
-    /// instead of a node, counts as no response.
+    /// instead of a node, counts as no response, and so does a proxy's 502, 503 or 504.
     pub(crate) fn into_error(self, writes: bool, wanted: ServerKind) -> Error {
         // Trust a 412 only from a node. A proxy may send one for its own reasons, without knowing whether a node
         // applied the write.
@@ -356,6 +340,10 @@ impl Response {
             return Error::ConditionFailed { current: self.etag_revision() };
         }
         let Ok(ErrorBody { error }) = serde_json::from_slice(&self.body) else {
+            if matches!(self.status.as_u16(), 502..=504) {
+                let reason = format!("a proxy responded with {}", self.status);
+                return SendError { unsent: false, reason }.into_error(&self.endpoint, writes);
+            }
             let reason = format!("HTTP status {} without a Muster error body", self.status.as_u16());
             return self.invalid_response_error(writes, reason);
         };
