@@ -62,7 +62,9 @@ async fn a_leader_keeps_its_office_when_a_node_dies_and_loses_it_when_it_stops_r
     let election = client.election("scheduler");
     let mut leaders = pin!(election.observe().map(|leader| Ok(leader?.map(|leader| leader.value.0.to_vec()))));
     assert_eq!(next(&mut leaders).await, None);
-    let alice = election.campaign("alice").ttl(TTL).await.unwrap();
+    let alices_runtime = tokio::runtime::Runtime::new().unwrap();
+    let campaign = cluster.client().election("scheduler").campaign("alice").ttl(TTL);
+    let alice = alices_runtime.spawn(campaign.into_future()).await.unwrap().unwrap();
     client.put("address", "alice").lease(alice.lease().id()).await.unwrap();
     assert_eq!(next(&mut leaders).await.unwrap(), b"alice");
     let mut address = client.watch_key("address").await.unwrap();
@@ -78,7 +80,7 @@ async fn a_leader_keeps_its_office_when_a_node_dies_and_loses_it_when_it_stops_r
     let fence = alice.fencing_condition();
     let lease = alice.lease().id();
     let earliest = Instant::now() + alice.lease().remaining();
-    drop(alice);
+    alices_runtime.shutdown_background();
     let bob = timeout(SOON, bob).await.unwrap().unwrap().unwrap();
     assert!(Instant::now() >= earliest && bob.token() > token);
     assert_eq!(next(&mut leaders).await.unwrap(), b"bob");
@@ -88,6 +90,19 @@ async fn a_leader_keeps_its_office_when_a_node_dies_and_loses_it_when_it_stops_r
 
     bob.release().await.unwrap();
     assert_eq!(next(&mut leaders).await, None);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn dropping_frees_a_lock_but_not_a_lease() {
+    const LONG: Duration = Duration::from_secs(3_600);
+    let cluster = Cluster::start(1).await;
+    let client = cluster.client();
+    let lease = client.lease(LONG).await.unwrap().id();
+    let lock = client.lock("job").ttl(LONG).await.unwrap();
+    // This thread has no runtime.
+    std::thread::spawn(|| drop(lock)).join().unwrap();
+    client.lock("job").wait(SOON).await.unwrap().release().await.unwrap();
+    assert!(client.renew(lease).await.unwrap().is_some());
 }
 
 /// Runs `muster ARGS -- sh -c SCRIPT`.

@@ -32,6 +32,7 @@ const MIN_RENEWAL_INTERVAL: Duration = Duration::from_millis(100);
 /// Dropping this value stops the renewals, so the lease expires after its TTL. [`Self::revoke`] ends the lease
 /// immediately.
 #[derive(Debug)]
+#[must_use = "the lease is renewed only while this value exists"]
 pub struct Lease {
     client: Client,
     id: LeaseId,
@@ -39,9 +40,13 @@ pub struct Lease {
     /// When the client sent the last successful grant or renewal; `None` once the lease has ended.
     confirmed: Arc<watch::Sender<Option<ClockReading>>>,
     renewal_task: AbortHandle,
-    /// Whether dropping the lease revokes it. This is set while waiting for a lock, because an abandoned key in the
-    /// lock's queue would block other clients until the lease expires.
+    /// Whether dropping the lease revokes it. This is set for a lock, because an abandoned key in the lock's queue would
+    /// block other clients until the lease expires.
     pub(crate) revokes_on_drop: bool,
+    /// The runtime that renews the lease.
+    runtime: Handle,
+    /// The process that was granted the lease. A forked child has a copy of this value, but does not own the lease.
+    process_id: u32,
 }
 
 impl Client {
@@ -65,7 +70,17 @@ impl Client {
         let confirmed = Arc::new(watch::Sender::new(Some(asked)));
         let renewal_task =
             tokio::spawn(keep_lease_alive(self.for_background_task(), id, ttl, confirmed.clone())).abort_handle();
-        Ok(Lease { client: self.clone(), id, ttl, confirmed, renewal_task, revokes_on_drop: false })
+        let (runtime, process_id) = (Handle::current(), std::process::id());
+        Ok(Lease {
+            client: self.clone(),
+            id,
+            ttl,
+            confirmed,
+            renewal_task,
+            revokes_on_drop: false,
+            runtime,
+            process_id,
+        })
     }
 
     /// Grants a lease without renewing it automatically. The caller must call [`Self::renew`].
@@ -181,8 +196,12 @@ impl Lease {
     /// Ends the lease and deletes its keys.
     ///
     /// # Errors
-    /// As for [`Client::revoke`]. The renewals stop in any case, so the lease expires.
+    /// As for [`Client::revoke`]. The renewals stop in any case, so the lease expires. In a forked child of the process
+    /// that owns the lease, this fails with [`Error::Invalid`] and changes nothing.
     pub async fn revoke(mut self) -> Result<RevokeResponse, Error> {
+        if self.is_inherited() {
+            return Err(Error::Invalid(format!("lease {} belongs to the parent of this process", self.id)));
+        }
         let revoked = self.client.revoke(self.id).await;
         self.revokes_on_drop = false;
         revoked
@@ -193,17 +212,22 @@ impl Lease {
         self.client = self.client.for_background_task();
         let _: Result<_, _> = self.revoke().await;
     }
+
+    fn is_inherited(&self) -> bool {
+        self.process_id != std::process::id()
+    }
 }
 
 impl Drop for Lease {
     fn drop(&mut self) {
+        if self.is_inherited() {
+            return;
+        }
         self.renewal_task.abort();
-        if self.revokes_on_drop
-            && let Ok(runtime) = Handle::try_current()
-        {
+        if self.revokes_on_drop {
             let client = self.client.for_background_task();
             let id = self.id;
-            runtime.spawn(async move { client.revoke(id).await });
+            self.runtime.spawn(async move { client.revoke(id).await });
         }
     }
 }

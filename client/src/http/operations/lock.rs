@@ -48,9 +48,10 @@ pub struct LockBuilder {
 
 /// A lock that this client holds. Its lease renews itself.
 ///
-/// If this value is dropped, the lock is released when its TTL expires. [`Self::release`] releases the lock
-/// immediately.
+/// If this value is dropped, a background task releases the lock. A program that exits does not wait for that task, so
+/// the lock would then last until its TTL expires. [`Self::release`] waits until the lock is free.
 #[derive(Debug)]
+#[must_use = "the lock is released when this value is dropped"]
 pub struct Lock {
     client: Client,
     holder: Holder,
@@ -144,10 +145,7 @@ impl LockBuilder {
         lease.revokes_on_drop = true;
         let failed = tokio::select! {
             holder = self.poll_until_acquired(&path, until, &mut lease) => match holder {
-                Ok(holder) => {
-                    lease.revokes_on_drop = false;
-                    return Ok(Ok(Lock { holder, client: self.client, lease }));
-                }
+                Ok(holder) => return Ok(Ok(Lock { holder, client: self.client, lease })),
                 Err(error) => Err(error),
             },
             cancelled = cancel => Ok(Err(cancelled)),
@@ -303,26 +301,37 @@ impl Election {
     /// immediately.
     ///
     /// # Errors
-    /// The stream ends after an error of [`Client::watch`] or of the running [`Watch`], or a permanent error of
-    /// [`Client::holder`].
+    /// The stream continues through a compaction or a restore. It ends after any other error of [`Client::watch`] or of
+    /// the running [`Watch`], or a permanent error of [`Client::holder`].
     pub fn observe(&self) -> impl Stream<Item = Result<Option<Holder>, Error>> + Send + use<> {
-        try_unfold((self.clone(), None::<Watch>, None), async |(election, changes, known)| {
-            let mut changes = match changes {
-                Some(changes) => changes,
-                None => election.client.watch(lock_prefix(&election.name)).await?,
-            };
+        try_unfold((self.clone(), None, None), async |(election, mut changes, known)| {
             loop {
-                match election.leader().await {
-                    Ok(leader) if known.as_ref() != Some(&leader) => {
-                        return Ok(Some((leader.clone(), (election, Some(changes), Some(leader)))));
-                    }
-                    Ok(_) => {
-                        changes.try_next().await?;
-                    }
-                    Err(error) if error.is_temporary() => sleep(RETRY_DELAY).await,
+                match election.next_leader(&mut changes, known.as_ref()).await {
+                    Ok(leader) => return Ok(Some((leader.clone(), (election, changes, Some(leader))))),
+                    Err(Error::Compacted { .. } | Error::ClusterReplaced { .. }) => changes = None,
                     Err(error) => return Err(error),
                 }
             }
         })
+    }
+
+    /// Waits until the leader differs from `known`. Starts the watch `changes` if there is none.
+    async fn next_leader(
+        &self,
+        changes: &mut Option<Watch>,
+        known: Option<&Option<Holder>>,
+    ) -> Result<Option<Holder>, Error> {
+        let changes = match changes {
+            Some(changes) => changes,
+            None => changes.insert(self.client.watch(lock_prefix(&self.name)).await?),
+        };
+        loop {
+            match self.leader().await {
+                Ok(leader) if known != Some(&leader) => return Ok(leader),
+                Ok(_) => drop(changes.try_next().await?),
+                Err(error) if error.is_temporary() => sleep(RETRY_DELAY).await,
+                Err(error) => return Err(error),
+            }
+        }
     }
 }
