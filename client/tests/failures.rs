@@ -583,3 +583,15 @@ async fn a_client_can_wait_for_a_cluster_that_is_starting() {
         assert!(tokio::time::timeout(Duration::from_millis(400), patient.get("k")).await.is_err());
     }
 }
+
+#[tokio::test]
+async fn an_update_with_an_unknown_outcome_is_not_started_over() {
+    let node = StandIn::start(|request| match request.path() {
+        "/txn" => answer(200, 1, r#"{"succeeded":true,"revision":3,"results":[{"get":null}]}"#),
+        _ => Action::BreakOff,
+    });
+    let node = node.await;
+    let client = builder().endpoint(&node.address).timeout(Duration::from_secs(1)).build().unwrap();
+    assert_eq!(client.increment("k", 1).await.unwrap_err().outcome(), Outcome::Unknown);
+    assert_eq!(node.all().iter().filter(|request| request.path() == "/txn").count(), 1);
+}

@@ -44,6 +44,9 @@ pub enum Error {
     /// An argument is invalid. Nothing was sent.
     #[error("{0}")]
     Invalid(String),
+    /// A stored value does not have the expected form. Nothing was written.
+    #[error("{0}")]
+    InvalidValue(String),
     /// The condition set by `if_revision`, `if_absent` or `if_exists` was false, so nothing was written. Read the key
     /// again before retrying.
     #[error("{}; nothing was written", match current {
@@ -167,7 +170,9 @@ impl Error {
     /// Whether a write may have been applied. For reads it is always [`Outcome::NotApplied`].
     pub fn outcome(&self) -> Outcome {
         match self {
-            Self::Invalid(_) | Self::ConditionFailed { .. } | Self::Compacted { .. } => Outcome::NotApplied,
+            Self::Invalid(_) | Self::InvalidValue(_) | Self::ConditionFailed { .. } | Self::Compacted { .. } => {
+                Outcome::NotApplied
+            }
             Self::Refused { outcome, .. }
             | Self::NoResponse { outcome, .. }
             | Self::InvalidResponse { outcome, .. }
@@ -182,7 +187,7 @@ impl Error {
             Self::ConditionFailed { .. } => Some(ErrorCode::ConditionFailed),
             Self::Compacted { .. } => Some(ErrorCode::Compacted),
             Self::ClusterReplaced { .. } => Some(ErrorCode::ClusterReplaced),
-            Self::Invalid(_) | Self::NoResponse { .. } | Self::InvalidResponse { .. } => None,
+            Self::Invalid(_) | Self::InvalidValue(_) | Self::NoResponse { .. } | Self::InvalidResponse { .. } => None,
         }
     }
 
@@ -206,7 +211,7 @@ impl Error {
     /// proves that no attempt was applied.
     pub(crate) fn with_unknown_outcome(mut self) -> Self {
         match &mut self {
-            Self::Invalid(_) | Self::ConditionFailed { .. } | Self::Compacted { .. } => {}
+            Self::Invalid(_) | Self::InvalidValue(_) | Self::ConditionFailed { .. } | Self::Compacted { .. } => {}
             Self::Refused { outcome, message, .. } => {
                 // The node's message says that nothing was applied, which is true only of the last attempt. So wrap it
                 // in a message about the whole call.

@@ -55,6 +55,9 @@
 //! # }
 //! ```
 //!
+//! **Values.** [`Client::update`] and [`Client::increment`] change a value atomically. [`Client::put_json`] and
+//! [`Entry::json`] convert values with serde.
+//!
 //! **Beyond single keys.** See [`Client::txn`], [`Client::watch`], [`Client::lease`], [`Client::lock`] and
 //! [`Client::election`]. [`Client::cache`] keeps a prefix in memory, and [`Client::register`] keeps a service's address
 //! in the store.

@@ -105,6 +105,31 @@ async fn dropping_frees_a_lock_but_not_a_lease() {
     assert!(client.renew(lease).await.unwrap().is_some());
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn updates_are_atomic_and_keep_the_lifetime_and_the_type_of_a_key() {
+    const LONG: Duration = Duration::from_secs(3_600);
+    let cluster = Cluster::start(1).await;
+    let client = muster_client::Client::builder().endpoint(cluster.endpoint(0)).timeout(SOON).build().unwrap();
+    let increments = (0..8).map(|_| client.increment("count", 2));
+    let mut sums = futures_util::future::try_join_all(increments).await.unwrap();
+    sums.sort();
+    assert_eq!(sums, [2, 4, 6, 8, 10, 12, 14, 16]);
+    assert!(matches!(client.increment("count", i64::MAX).await, Err(Error::InvalidValue(_))));
+
+    let lease = client.lease(LONG).await.unwrap();
+    client.put_json("leased", &[1]).lease(lease.id()).await.unwrap();
+    client.put_json("expiring", &[1]).ttl(LONG).await.unwrap();
+    for key in ["leased", "expiring"] {
+        client.update(key, |entry| Ok(entry.unwrap().text()?.replace(']', ",2]"))).await.unwrap();
+        let entry = client.get(key).await.unwrap().unwrap();
+        assert_eq!((entry.json(), entry.content_type.as_deref()), (Ok([1, 2]), Some("application/json")));
+        assert_eq!(entry.lease == Some(lease.id()), key == "leased");
+        let left = client.lease_info(entry.lease.unwrap(), None).await.unwrap().unwrap().remaining_ms;
+        assert!((LONG / 2..=LONG).contains(&Duration::from_millis(left)));
+        assert!(matches!(client.increment(key, 1).await, Err(Error::InvalidValue(_))));
+    }
+}
+
 /// Runs `muster ARGS -- sh -c SCRIPT`.
 async fn with_script(cluster: &Cluster, args: &[&str], script: &str) -> CommandOutput {
     muster(&[&["--endpoint", &cluster.endpoint(0)], args, &["--", "sh", "-c", script]].concat()).await

@@ -11,6 +11,8 @@ pub(crate) mod overviews;
 pub(crate) mod read;
 pub(crate) mod registration;
 pub(crate) mod ring;
+pub(crate) mod update;
 pub(crate) mod users;
+pub(crate) mod values;
 pub(crate) mod watch;
 pub(crate) mod write;

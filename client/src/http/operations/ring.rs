@@ -166,7 +166,7 @@ pub struct RingGet {
 #[derive(Debug, Clone)]
 #[must_use = "nothing is sent until it is awaited"]
 pub struct RingWrite {
-    write: WriteBuilder,
+    pub(super) write: WriteBuilder,
     key: String,
     consistency: Consistency,
 }

@@ -72,6 +72,13 @@ impl WriteBuilder {
         }
     }
 
+    pub(super) fn set_body(&mut self, body: Result<Bytes, Error>) {
+        match body {
+            Ok(body) => self.body = body,
+            Err(error) => self.mark_invalid(error.to_string()),
+        }
+    }
+
     /// Makes the write fail with [`Error::Invalid`] when it is awaited. The first reason is kept.
     pub(crate) fn mark_invalid(&mut self, why: impl Into<String>) {
         if self.target.is_ok() {
@@ -166,7 +173,7 @@ macro_rules! write_options {
 #[derive(Debug, Clone)]
 #[must_use = "nothing is sent until it is awaited"]
 pub struct Put {
-    write: WriteBuilder,
+    pub(super) write: WriteBuilder,
 }
 
 /// A delete of a key; await it. See [`Client::delete`].

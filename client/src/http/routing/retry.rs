@@ -33,9 +33,11 @@ pub(crate) fn decide_retry(error: &Error, repeatable: bool, attempt: u32) -> Ret
         return RetryDecision::GiveUp;
     }
     match error {
-        Error::Invalid(_) | Error::ConditionFailed { .. } | Error::Compacted { .. } | Error::ClusterReplaced { .. } => {
-            RetryDecision::GiveUp
-        }
+        Error::Invalid(_)
+        | Error::InvalidValue(_)
+        | Error::ConditionFailed { .. }
+        | Error::Compacted { .. }
+        | Error::ClusterReplaced { .. } => RetryDecision::GiveUp,
         Error::NoResponse { .. } | Error::InvalidResponse { .. } => RetryDecision::TryAnotherNode,
         Error::Refused { code, .. } => match code {
             ErrorCode::NotReady | ErrorCode::WrongCluster | ErrorCode::ClusterReplaced => RetryDecision::TryAnotherNode,
