@@ -13,9 +13,9 @@
 //! # }
 //! ```
 //!
-//! **Discovery.** Configure endpoints, registries or both ([`Builder`]). The client learns the other nodes from any
-//! node it reaches, and sends writes to the leader once it knows the leader. It avoids an unresponsive node with
-//! exponential backoff.
+//! **Discovery.** Configure endpoints, registries or both ([`Builder`], [`Builder::from_env`]). The client
+//! learns the other nodes from any node it reaches, and sends writes to the leader once it knows the leader. It avoids an
+//! unresponsive node with exponential backoff.
 //!
 //! **Retries.** The client retries a call until it succeeds or its deadline passes. Each write carries a sequence
 //! number in the client's session, which lets the cluster deduplicate retries. A write is retried for at most eight
@@ -76,6 +76,7 @@ mod builder;
 mod client;
 mod clock;
 mod credentials;
+mod environment;
 mod error;
 mod operations;
 mod registry;
