@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// A duration, written as a whole number and `ms`, `s`, `m` or `h`.
+/// A duration, written as a whole number and `ms`, `s`, `m`, `h` or `d`. Days are formatted as hours, which every
+/// release reads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(value_type = String, pattern = "^[0-9]+(ms|s|m|h)$"))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(value_type = String, pattern = "^[0-9]+(ms|s|m|h|d)$"))]
 pub struct Span(pub Duration);
 
 /// A number of bytes, written as a whole number and `B`, `KiB`, `MiB`, `GiB` or nothing.
@@ -20,7 +21,7 @@ pub struct Size(pub u64);
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub enum QuantityError {
     /// Not a duration.
-    #[error("invalid duration `{0:.64}`: write a whole number and ms, s, m or h, such as 200ms, 5s or 1m")]
+    #[error("invalid duration `{0:.64}`: write a whole number and ms, s, m, h or d, such as 200ms, 5s or 1m")]
     Span(String),
     /// Not a size.
     #[error("invalid size `{0}`: write a whole number and B, KiB, MiB or GiB, such as 64KiB or 1MiB")]
@@ -40,7 +41,7 @@ impl FromStr for Span {
     type Err = QuantityError;
 
     fn from_str(text: &str) -> Result<Self, QuantityError> {
-        parse_with_unit(text, &[("ms", 1), ("s", 1_000), ("m", 60_000), ("h", 3_600_000)])
+        parse_with_unit(text, &[("ms", 1), ("s", 1_000), ("m", 60_000), ("h", 3_600_000), ("d", 86_400_000)])
             .map(|ms| Self(Duration::from_millis(ms)))
             .ok_or_else(|| QuantityError::Span(text.to_owned()))
     }
@@ -100,6 +101,7 @@ mod tests {
         for text in ["0s", "200ms", "5s", "1m", "90s", "2h", "1500ms"] {
             assert_eq!(text.parse::<Span>().unwrap().to_string(), text);
         }
+        assert_eq!("2d".parse::<Span>().unwrap().to_string(), "48h");
         for text in ["0B", "17B", "64KiB", "1MiB", "3GiB"] {
             assert_eq!(text.parse::<Size>().unwrap().to_string(), text);
         }

@@ -47,9 +47,6 @@ impl FromStr for Time {
         if let Ok(age) = text.parse() {
             return Ok(Self::Ago(age));
         }
-        if let Some(Ok(days)) = text.strip_suffix('d').map(str::parse::<u32>) {
-            return Ok(Self::Ago(Span(Duration::from_hours(24) * days)));
-        }
         match text.parse::<Timestamp>() {
             Ok(time) if time.subsec_nanosecond() != 0 => Err(TimeError::Fraction),
             Ok(time) => time.as_second().try_into().map(Self::At).map_err(|_| TimeError::Invalid),

@@ -6,7 +6,6 @@ use std::str::FromStr;
 
 use clap::Args;
 use muster_api::quantity::Span;
-use muster_api::time::Time;
 
 /// The flags that configure the archive.
 #[derive(Args, Debug, Clone)]
@@ -101,10 +100,8 @@ impl fmt::Display for ArchiveLocation {
 }
 
 fn parse_period(text: &str) -> Result<Span, &'static str> {
-    match text.parse() {
-        Ok(Time::Ago(period)) if period.0.as_secs() > 0 => Ok(period),
-        _ => Err("write a duration of at least 1s, such as 30m, 12h or 7d"),
-    }
+    let period = text.parse::<Span>().ok().filter(|period| period.0.as_secs() > 0);
+    period.ok_or("write a duration of at least 1s, such as 30m, 12h or 7d")
 }
 
 /// The limit is half the lag at which the alert `MusterArchiveBehind` fires.

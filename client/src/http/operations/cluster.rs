@@ -10,6 +10,7 @@ use crate::api::archive::SnapshotRequest;
 use crate::api::cluster::{Config, ConfigValue, Leader, Members, Revision, State, Status, TransferRequest};
 use crate::api::health::{Check, ClusterHealth, Health};
 use crate::api::integrity::CheckReport;
+use crate::api::quantity::Span;
 use crate::http::client::Client;
 use crate::http::error::Error;
 use crate::http::routing::routes::Destination;
@@ -107,7 +108,9 @@ impl Client {
     /// - [`ErrorCode::Forbidden`] without the role `root`, and the [common errors](Error#common-errors).
     pub async fn set_config(&self, name: &str, value: impl Into<String>) -> Result<(), Error> {
         let target = RequestTarget::new("/cluster/config").with_path_segment(name);
-        let value = ConfigValue::new(value);
+        let value = value.into();
+        // Release 4.1 does not read days.
+        let value = ConfigValue::new(value.parse::<Span>().map_or(value, |duration| duration.to_string()));
         let request = Request::new_json_write(Method::PUT, target.into_string(), &value)?;
         // Setting a value is idempotent, so the request can be retried.
         self.send_with_retries(

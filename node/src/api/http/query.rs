@@ -119,7 +119,7 @@ impl<'a> Query<'a> {
         match Span::from_str(&text) {
             Ok(span) => Ok(Some(span.0)),
             Err(_) => {
-                Err(invalid_parameter(name, &text, "expected a whole number and ms, s, m or h, such as 200ms or 5s"))
+                Err(invalid_parameter(name, &text, "expected a whole number and ms, s, m, h or d, such as 200ms or 5s"))
             }
         }
     }

@@ -75,7 +75,7 @@ pub(crate) struct Freshness {
     #[param(inline, default = "local")]
     consistency: Option<Consistency>,
     /// The maximum age of the returned data. If the node cannot guarantee this bound, it performs a linearizable read.
-    #[param(pattern = "^[0-9]{1,9}(ms|s|m|h)$")]
+    #[param(pattern = "^[0-9]{1,9}(ms|s|m|h|d)$")]
     max_staleness: Option<String>,
     /// Wait until this node has applied this revision. This lets a client read its own writes on any node.
     min_revision: Option<u64>,
@@ -189,7 +189,7 @@ pub(crate) struct RingWriteHeaders {
 pub(crate) struct RingWrite {
     /// Set this on a retry to how long ago the write was first sent, rounded up. The key's owners then check whether
     /// they have already applied the write. Requires the `Idempotency-Key` of the first attempt.
-    #[param(pattern = "^[0-9]+(ms|s|m|h)$", example = "2s")]
+    #[param(pattern = "^[0-9]+(ms|s|m|h|d)$", example = "2s")]
     sent_before: Option<String>,
     /// An alias for `consistency` in a write. Do not send both.
     #[param(pattern = "^(one|quorum|all|[123])$")]
