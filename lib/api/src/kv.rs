@@ -8,6 +8,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use crate::Key;
 use crate::lease::LeaseId;
 
+const NOT_BASE64: &str = "`value` is not base64; to send plain text, use `text` instead of `value`";
+
 /// The bytes of a value. In JSON they are base64 (standard alphabet, with padding).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Value(pub Bytes);
@@ -21,7 +23,7 @@ impl Serialize for Value {
 impl<'de> Deserialize<'de> for Value {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let bytes = STANDARD.decode(String::deserialize(deserializer)?);
-        bytes.map(|bytes| Self(bytes.into())).map_err(|_| serde::de::Error::custom("invalid base64"))
+        bytes.map(|bytes| Self(bytes.into())).map_err(|_| serde::de::Error::custom(NOT_BASE64))
     }
 }
 
@@ -106,10 +108,14 @@ pub struct Page {
 pub struct Item {
     /// The key.
     pub key: Key,
-    /// The value; absent with `keys_only=true`.
+    /// The value; absent with `keys_only=true`, and if there is `text`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<crate::openapi::Base64>, nullable = false))]
     pub value: Option<Value>,
+    /// With `text=true`, the value if it is UTF-8 and has no control characters other than tabs and line breaks.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(nullable = false))]
+    pub text: Option<String>,
     /// The `Content-Type` that the value was written with.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(nullable = false))]

@@ -7,6 +7,7 @@ use actix_web::HttpResponse;
 use actix_web::http::StatusCode;
 use actix_web::http::header::{self, HeaderValue};
 use log::error;
+use muster_api::Key;
 use muster_api::error::{ErrorBody, ErrorCode, ErrorDetail, Outcome};
 use muster_api::key::KeyError;
 use muster_api::quantity::Size;
@@ -67,8 +68,12 @@ impl ApiError {
     }
 
     /// Creates the error for a key that does not exist.
-    pub(super) fn no_such_key() -> Self {
-        Self::new(ErrorCode::NotFound, "key not found")
+    pub(super) fn no_such_key(keyspace: &str, key: &Key) -> Self {
+        if !key.as_bytes().ends_with(b"/") {
+            return Self::new(ErrorCode::NotFound, "key not found");
+        }
+        let hint = format!("key not found; to list the keys below it, use {keyspace}?prefix={}", key.to_path());
+        Self::new(ErrorCode::NotFound, hint)
     }
 
     /// The path does not support this method. `allow` is the value of the `Allow` header.

@@ -13,6 +13,7 @@ use muster_api::time::Time;
 use percent_encoding::percent_decode;
 
 use super::error::ApiError;
+use super::response::Encoding;
 use crate::model::Freshness;
 
 /// The timeout for a request without a `timeout` parameter. It is long enough to outlast an election.
@@ -27,6 +28,8 @@ const MAX_PARAMETERS: usize = 32;
 #[derive(Debug, Default)]
 pub(super) struct Query<'a> {
     remaining: Vec<(Cow<'a, str>, Cow<'a, [u8]>)>,
+    /// The names that the handler has asked for, in case a parameter turns out to be unknown.
+    known: Vec<&'static str>,
 }
 
 impl<'a> Query<'a> {
@@ -48,32 +51,35 @@ impl<'a> Query<'a> {
             }
             left.push((name, decode_query_component(value)?));
         }
-        Ok(Self { remaining: left })
+        Ok(Self { remaining: left, known: Vec::new() })
     }
 
-    fn take_bytes(&mut self, name: &str) -> Option<Cow<'a, [u8]>> {
+    fn take_bytes(&mut self, name: &'static str) -> Option<Cow<'a, [u8]>> {
+        if !self.remaining.is_empty() {
+            self.known.push(name);
+        }
         let at = self.remaining.iter().position(|(known, _)| known == name)?;
         Some(self.remaining.swap_remove(at).1)
     }
 
     /// Removes the parameter `name` and returns it as text. Invalid UTF-8 becomes U+FFFD, which the caller's parser
     /// then rejects.
-    pub(super) fn take_text(&mut self, name: &str) -> Option<Cow<'a, str>> {
+    pub(super) fn take_text(&mut self, name: &'static str) -> Option<Cow<'a, str>> {
         self.take_bytes(name).map(decode_utf8_lossy)
     }
 
     /// Removes the parameter `name` and parses it as a key, prefix or range bound, which may be empty.
-    pub(super) fn take_key(&mut self, name: &str) -> Result<Option<Key>, ApiError> {
+    pub(super) fn take_key(&mut self, name: &'static str) -> Result<Option<Key>, ApiError> {
         self.take_bytes(name).map(|bytes| validate_key_bound(name, bytes.into_owned().into())).transpose()
     }
 
     /// Like [`Self::take_key`], for the ring, whose keys are UTF-8.
-    pub(super) fn take_ring_key(&mut self, name: &str) -> Result<Option<String>, ApiError> {
+    pub(super) fn take_ring_key(&mut self, name: &'static str) -> Result<Option<String>, ApiError> {
         self.take_key(name)?.map(|key| Ok(key.to_str()?.to_owned())).transpose()
     }
 
     /// Removes the parameter `name` and parses it as `true` or `false`. A missing parameter means `false`.
-    pub(super) fn take_bool(&mut self, name: &str) -> Result<bool, ApiError> {
+    pub(super) fn take_bool(&mut self, name: &'static str) -> Result<bool, ApiError> {
         match self.take_text(name).as_deref() {
             None | Some("false") => Ok(false),
             Some("true") => Ok(true),
@@ -81,15 +87,20 @@ impl<'a> Query<'a> {
         }
     }
 
+    /// Removes and parses the `text` parameter.
+    pub(super) fn take_encoding(&mut self) -> Result<Encoding, ApiError> {
+        Ok(if self.take_bool("text")? { Encoding::Text } else { Encoding::Base64 })
+    }
+
     /// Removes the parameter `name` and parses it as a node id.
-    pub(super) fn take_node_id(&mut self, name: &str) -> Result<Option<uuid::Uuid>, ApiError> {
+    pub(super) fn take_node_id(&mut self, name: &'static str) -> Result<Option<uuid::Uuid>, ApiError> {
         self.take_text(name)
             .map(|text| text.parse().map_err(|_| invalid_parameter(name, &text, "expected a member id")))
             .transpose()
     }
 
     /// Removes the parameter `name` and parses it as an unsigned integer.
-    pub(super) fn take_number(&mut self, name: &str) -> Result<Option<u64>, ApiError> {
+    pub(super) fn take_number(&mut self, name: &'static str) -> Result<Option<u64>, ApiError> {
         let Some(text) = self.take_text(name) else { return Ok(None) };
         let digits = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
         match text.parse() {
@@ -114,7 +125,7 @@ impl<'a> Query<'a> {
     }
 
     /// Removes the parameter `name` and parses it as a duration, such as `200ms`.
-    pub(super) fn take_duration(&mut self, name: &str) -> Result<Option<Duration>, ApiError> {
+    pub(super) fn take_duration(&mut self, name: &'static str) -> Result<Option<Duration>, ApiError> {
         let Some(text) = self.take_text(name) else { return Ok(None) };
         match Span::from_str(&text) {
             Ok(span) => Ok(Some(span.0)),
@@ -146,7 +157,7 @@ impl<'a> Query<'a> {
     }
 
     /// Removes the parameter `name` and parses it as a duration of at most [`MAX_TIMEOUT`].
-    pub(super) fn take_wait_duration(&mut self, name: &str) -> Result<Option<Duration>, ApiError> {
+    pub(super) fn take_wait_duration(&mut self, name: &'static str) -> Result<Option<Duration>, ApiError> {
         self.take_duration(name)?.map(|wanted| validate_wait_duration(name, wanted)).transpose()
     }
 
@@ -182,12 +193,10 @@ impl<'a> Query<'a> {
 
     /// Fails if any parameter is left that the handler has not consumed.
     pub(super) fn reject_unknown_parameters(self) -> Result<(), ApiError> {
-        match self.remaining.first() {
-            None => Ok(()),
-            Some((name, _)) => {
-                Err(ApiError::bad_request(format!("unknown query parameter `{}`", truncate_for_error(name))))
-            }
-        }
+        let Some((name, _)) = self.remaining.first() else { return Ok(()) };
+        let known = if self.known.is_empty() { "no parameters".to_owned() } else { self.known.join(", ") };
+        let name = truncate_for_error(name);
+        Err(ApiError::bad_request(format!("unknown query parameter `{name}`; this call takes {known}")))
     }
 }
 

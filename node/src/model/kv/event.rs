@@ -38,9 +38,9 @@ pub struct Event {
     pub current: Option<Versioned>,
     /// The key before the change, or `None` if it was created.
     pub previous: Option<Versioned>,
-    /// The cached text encodings of the event for `/watch`: one without and one with `previous`. The first watch
-    /// encodes the event, and the other watches reuse the result.
-    pub as_text: [OnceLock<Bytes>; 2],
+    /// The cached encodings of the event for `/watch`: with values in base64 and as text, each without and with
+    /// `previous`. The first watch encodes the event, and the other watches reuse the result.
+    pub as_text: [[OnceLock<Bytes>; 2]; 2],
     /// The cached protobuf encodings for gRPC, without and with `previous`.
     pub as_protobuf: [OnceLock<Bytes>; 2],
     /// The cached encodings for etcd's JSON gateway, without and with `previous`.

@@ -49,15 +49,6 @@ pub(crate) struct List {
     linearizable: bool,
 }
 
-/// A key as JSON. `text` is present if the value is UTF-8.
-#[derive(serde::Serialize)]
-struct ItemJson<'a> {
-    #[serde(flatten)]
-    item: Item,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    text: Option<&'a str>,
-}
-
 impl List {
     pub(crate) async fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
         let mut left = self.limit.map_or(usize::MAX, NonZeroUsize::get);
@@ -96,14 +87,14 @@ fn print_page(page: &[Entry], keys: bool, format: Format, first: bool) -> std::i
             let item = Item {
                 key: entry.key.clone(),
                 value: (!keys).then(|| Value(entry.value.clone())),
+                text: entry.text().ok().filter(|_| !keys).map(str::to_owned),
                 content_type: entry.content_type.clone(),
                 version: entry.version,
                 lease: entry.lease,
                 create_revision: entry.create_revision,
                 modify_revision: entry.modify_revision,
             };
-            let text = if keys { None } else { str::from_utf8(&entry.value).ok() };
-            output::print_json(&ItemJson { item, text })
+            output::print_json(&item)
         }),
         Format::Plain if keys => page.iter().try_for_each(|entry| output::print_line(&key(entry))),
         Format::Plain => page.iter().try_for_each(|entry| {

@@ -121,6 +121,14 @@ pub(crate) struct Listing {
 
 #[derive(IntoParams)]
 #[into_params(parameter_in = Query)]
+pub(crate) struct Text {
+    /// Return each value that is readable text as `text`, instead of in base64 as `value`.
+    #[param(default = false)]
+    text: Option<bool>,
+}
+
+#[derive(IntoParams)]
+#[into_params(parameter_in = Query)]
 pub(crate) struct PrefixDelete {
     /// An empty prefix is refused without `all=true`.
     #[param(default = "")]

@@ -24,7 +24,7 @@ use crate::model::{Keys, Rejection, WriteError};
     method(get, head), path = "/history/{key}", tag = "kv", operation_id = "getHistory",
     params(
         ("limit" = Option<u64>, Query, minimum = 1, maximum = 1000, description = "1 to 1,000 changes."),
-        params::KeyPath, params::Freshness, params::Timeout, params::Revision,
+        params::KeyPath, params::Freshness, params::Timeout, params::Revision, params::Text,
     ),
     responses(
         (status = 200, body = History, description = "The changes, newest first."),
@@ -40,6 +40,7 @@ pub(super) async fn get_key_history(
     let mut query = Query::parse(request.query_string())?;
     let revision = query.take_number("revision")?;
     let limit = query.take_page_limit()?;
+    let encoding = query.take_encoding()?;
     let freshness = query.take_freshness()?;
     let timeout = query.take_timeout()?;
     query.reject_unknown_parameters()?;
@@ -52,7 +53,7 @@ pub(super) async fn get_key_history(
     let (versions, more) = &reading.data;
     let events = versions.iter().map(|((revision, found), time)| Event {
         time: time.map(|time| time.to_string()),
-        ..response::to_api_event(&key, *revision, found.as_ref(), None)
+        ..response::to_api_event(&key, *revision, found.as_ref(), None, encoding)
     });
     let next = match versions.last() {
         Some(((revision, _), _)) if *more => Some(revision - 1),

@@ -91,7 +91,9 @@ pub(in crate::api::http) async fn get_key(
     let current = reading.data.as_ref().map(|found| found.modify_revision);
     let mut response = match (conditions.evaluate(current), &reading.data) {
         (PreconditionResult::Failed, _) => ApiError::condition_failed(current).into_response(),
-        (PreconditionResult::Passed | PreconditionResult::NotModified, None) => ApiError::no_such_key().into_response(),
+        (PreconditionResult::Passed | PreconditionResult::NotModified, None) => {
+            ApiError::no_such_key("/kv", &key).into_response()
+        }
         (PreconditionResult::NotModified, Some(found)) => {
             with_version_headers(HttpResponse::NotModified().finish(), found)
         }
@@ -134,8 +136,21 @@ async fn long_poll_key(
 fn value_response(app: &AppState, request: &HttpRequest, found: &Versioned) -> Result<HttpResponse, ApiError> {
     let mut response =
         HttpResponse::Ok().body(app.response_budget.try_build_body(request.peer_addr(), found.value.clone())?);
-    set_value_headers(response.headers_mut(), found.content_type.as_deref());
+    set_value_headers(response.headers_mut(), display_type(request, &found.value, found.content_type.as_deref()));
     Ok(with_version_headers(response, found))
+}
+
+/// Returns the content type for a response with `value`, which was written with the type `stored`. A browser that
+/// navigates to a text value gets a type that it shows, instead of one that it would download.
+pub(super) fn display_type<'a>(request: &HttpRequest, value: &[u8], stored: Option<&'a [u8]>) -> Option<&'a [u8]> {
+    // Browsers send the second header only to secure origins.
+    let is_navigation = request.headers().contains_key(header::UPGRADE_INSECURE_REQUESTS)
+        || request.headers().get("sec-fetch-dest").is_some_and(|destination| destination == "document");
+    let is_shown = |stored: &[u8]| stored.starts_with(b"application/json") || stored.starts_with(b"image/");
+    if is_navigation && !stored.is_some_and(is_shown) && response::as_readable_text(value).is_some() {
+        return Some(b"text/plain; charset=utf-8");
+    }
+    stored
 }
 
 /// Sets the headers for a value, including the `Content-Type` that it was written with.
@@ -235,7 +250,7 @@ pub(super) async fn delete_key(app: &AppState, request: &HttpRequest, raw_key: &
 /// List keys.
 #[cfg_attr(test, utoipa::path(
     method(get, head), path = "/kv", tag = "kv", operation_id = "listKeys",
-    params(params::Freshness, params::Timeout, params::Revision, params::Time, params::Listing),
+    params(params::Freshness, params::Timeout, params::Revision, params::Time, params::Listing, params::Text),
     responses(
         (status = 200, body = muster_api::kv::Page,
             description = "One page of keys in byte order, all read at one revision.",
@@ -246,6 +261,7 @@ pub(super) async fn delete_key(app: &AppState, request: &HttpRequest, raw_key: &
 pub(super) async fn list_keys(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     let mut query = Query::parse(request.query_string())?;
     let keys_only = query.take_bool("keys_only")?;
+    let encoding = query.take_encoding()?;
     let (revision, time) = query.take_revision_or_time()?;
     let mut wanted = PageQuery {
         keys: Keys::Prefix(query.take_key("prefix")?.unwrap_or_default().into()),
@@ -273,7 +289,7 @@ pub(super) async fn list_keys(app: &AppState, request: &HttpRequest) -> Result<H
     allow()?;
     // Check the memory budget before encoding the page as JSON, because encoding is much more expensive than reading.
     app.response_budget.check_capacity(request.peer_addr(), reading.data.size() / 3 * 4)?;
-    let mut response = response::ok_json(&response::to_api_page(&reading.data, keys_only));
+    let mut response = response::ok_json(&response::to_api_page(&reading.data, keys_only, encoding));
     response::set_freshness_headers(response.headers_mut(), &reading);
     if let Some(history) = history {
         response.headers_mut().insert(response::OLDEST_REVISION, history.oldest_readable_revision().into());
@@ -342,7 +358,7 @@ pub(super) struct WriteOptions {
 }
 
 impl WriteOptions {
-    fn take_from_query(query: &mut Query<'_>) -> Result<Self, ApiError> {
+    pub(super) fn take_from_query(query: &mut Query<'_>) -> Result<Self, ApiError> {
         Ok(Self { timeout: query.take_timeout()?, session: idempotency::take_session_write_id(query)? })
     }
 

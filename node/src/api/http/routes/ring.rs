@@ -20,7 +20,7 @@ use muster_ring_core::{CausalContext, Metadata, Version};
 use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::kv::{parse_content_type_header, set_value_headers};
+use super::kv::{display_type, parse_content_type_header, set_value_headers};
 use super::lease;
 use crate::api::AppState;
 use crate::api::http::error::ApiError;
@@ -86,11 +86,12 @@ pub(super) async fn get_ring_key(
             // A key's concurrent values (siblings) share one buffer. Copy the value, so that a slow client does not
             // keep that whole buffer alive.
             let value = if siblings.is_empty() { value.clone() } else { Bytes::copy_from_slice(value) };
+            let content_type = display_type(request, &value, content_type.as_deref().map(str::as_bytes));
             let mut response = HttpResponse::Ok().body(app.response_budget.try_build_body(request.peer_addr(), value)?);
-            set_value_headers(response.headers_mut(), content_type.as_deref().map(str::as_bytes));
+            set_value_headers(response.headers_mut(), content_type);
             response
         }
-        _ => ApiError::no_such_key().into_response(),
+        _ => ApiError::no_such_key("/d", &key.into()).into_response(),
     };
     set_ring_headers(app, response.headers_mut(), &found, &context);
     Ok(response)
@@ -315,7 +316,10 @@ fn parse_write_options(
 
 /// Removes and parses the `consistency` and `timeout` parameters. `short` is the accepted alias for `consistency`: `r`
 /// in a read, `w` in a write.
-fn take_consistency_and_timeout(query: &mut Query<'_>, short: &str) -> Result<(Consistency, Duration), ApiError> {
+fn take_consistency_and_timeout(
+    query: &mut Query<'_>,
+    short: &'static str,
+) -> Result<(Consistency, Duration), ApiError> {
     let consistency = match (query.take_text("consistency"), query.take_text(short)) {
         (None, None) => Consistency::Quorum,
         (Some(text), None) => parse_consistency("consistency", &text)?,

@@ -16,7 +16,8 @@ use super::lease;
 use crate::api::http::error::ApiError;
 #[cfg(test)]
 use crate::api::http::openapi::{params, responses::*};
-use crate::api::http::{body, caller, query, response};
+use crate::api::http::query::{self, Query};
+use crate::api::http::{body, caller, response};
 use crate::api::state::WriteLimits;
 use crate::api::{AppState, complexity};
 use crate::model::kv::transaction::TxnError;
@@ -25,7 +26,7 @@ use crate::model::{Compare, Field, Keys, Operation, PageQuery, Put, ReadError, S
 /// Run a transaction.
 #[cfg_attr(test, utoipa::path(
     post, path = "/txn", tag = "kv", operation_id = "txn",
-    params(params::IdempotencyKey, params::Session, params::Timeout),
+    params(params::IdempotencyKey, params::Session, params::Timeout, params::Text),
     request_body = muster_api::txn::Txn,
     responses(
         (status = 200, body = TxnResponse, description = "One of the branches ran."),
@@ -37,7 +38,10 @@ pub(super) async fn handle_txn(
     request: &HttpRequest,
     payload: Payload,
 ) -> Result<HttpResponse, ApiError> {
-    let options = WriteOptions::from_request(request)?;
+    let mut query = Query::parse(request.query_string())?;
+    let options = WriteOptions::take_from_query(&mut query)?;
+    let encoding = query.take_encoding()?;
+    query.reject_unknown_parameters()?;
     let longest = app.gate.request_size_limit(&caller(request), app.max_request_size() / 3 * 4);
     let (body, _share) = body::read_request_body(app, request, payload, longest).await?;
     if complexity::count_json_elements(&body) > app.etcd_limits.max_json_elements() {
@@ -62,10 +66,11 @@ pub(super) async fn handle_txn(
             (Step::Delete(Keys::One(_)), StepResult::Existed(count)) => OperationResult::Delete { existed: *count > 0 },
             (_, StepResult::Existed(count)) => OperationResult::DeletePrefix { deleted: *count },
             (Step::Read(PageQuery { keys: Keys::One(_), .. }), StepResult::Read(page)) => {
-                OperationResult::Get(page.items.first().map(|(key, found)| response::to_api_item(key, found)))
+                OperationResult::Get(page.items.first().map(|(key, found)| response::to_api_item(key, found, encoding)))
             }
             (step, StepResult::Read(page)) => {
-                OperationResult::List(response::to_api_page(page, matches!(step, Step::Read(query) if query.keys_only)))
+                let keys_only = matches!(step, Step::Read(query) if query.keys_only);
+                OperationResult::List(response::to_api_page(page, keys_only, encoding))
             }
         });
     let succeeded = done.path.first() == Some(&true);

@@ -35,6 +35,7 @@ use crate::api::http::error::ApiError;
 #[cfg(test)]
 use crate::api::http::openapi::{params, responses::*};
 use crate::api::http::query::{self, Query};
+use crate::api::http::response::Encoding;
 use crate::api::http::{caller, response};
 use crate::model::{Event, Keys, ReadError, Rejection};
 use crate::service::watch::Watcher;
@@ -75,7 +76,7 @@ const LAST_EVENT_ID: &str = "last-event-id";
             description = "The time between two `progress` events, 100ms to 1m. Default: 10s."),
         ("wait" = Option<String>, Query,
             description = "A long poll: return JSON after the first events, or after this time (1m at most)."),
-        params::Freshness, params::Timeout,
+        params::Freshness, params::Timeout, params::Text,
     ),
     responses(
         (status = 200, description = "A stream of events. With `wait`, the first events as JSON.",
@@ -101,7 +102,7 @@ fn should_send_as_sse_event(error: &ApiError) -> bool {
 async fn start_watch(app: &Arc<AppState>, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     let mut query = Query::parse(request.query_string())?;
     let keys = take_watched_keys(&mut query)?;
-    let previous = query.take_bool("previous")?;
+    let format = EventFormat { previous: query.take_bool("previous")?, encoding: query.take_encoding()? };
     let wait = query.take_wait_duration("wait")?;
     let from = revision_after_last_event_id(request)?.or(query.take_number("from")?);
     let every = query.take_wait_duration("progress")?.unwrap_or(DEFAULT_PROGRESS);
@@ -122,7 +123,7 @@ async fn start_watch(app: &Arc<AppState>, request: &HttpRequest) -> Result<HttpR
     }
     if let Some(wait) = wait {
         let keys = watcher.keys().clone();
-        let polled = long_poll_events(app, request, watcher, previous, began + wait).await;
+        let polled = long_poll_events(app, request, watcher, format, began + wait).await;
         app.gate.check_read_access(&caller, &keys)?;
         return polled;
     }
@@ -130,7 +131,7 @@ async fn start_watch(app: &Arc<AppState>, request: &HttpRequest) -> Result<HttpR
         app: app.clone(),
         caller,
         watcher,
-        previous,
+        format,
         progress_interval: every,
         progress_at: began,
         client: request.peer_addr(),
@@ -202,7 +203,7 @@ async fn long_poll_events(
     app: &AppState,
     request: &HttpRequest,
     mut watcher: Watcher,
-    previous: bool,
+    format: EventFormat,
     until: Instant,
 ) -> Result<HttpResponse, ApiError> {
     let _permit = app.load_limits.begin_long_wait(request.peer_addr())?;
@@ -232,8 +233,8 @@ async fn long_poll_events(
             {
                 return long_poll_response(app, request, Events { next: event.at.revision, events });
             }
-            bytes += encode_event_cached(app, request.peer_addr(), &event, previous).len();
-            events.push(to_api_watch_event(&event, previous));
+            bytes += encode_event_cached(app, request.peer_addr(), &event, format).len();
+            events.push(to_api_watch_event(&event, format));
         }
         // If the last revision is too large, return the earlier ones, or fail if there are none.
         if bytes > MAX_POLL_BYTES
@@ -258,7 +259,7 @@ struct SseStream {
     app: Arc<AppState>,
     caller: Caller,
     watcher: Watcher,
-    previous: bool,
+    format: EventFormat,
     /// The time between two `progress` events.
     progress_interval: Duration,
     progress_at: Instant,
@@ -296,24 +297,31 @@ impl SseStream {
         for (at, event) in events.iter().enumerate() {
             let revision = event.at.revision;
             let is_last = events.get(at + 1).map_or(revision <= progress, |next| next.at.revision > revision);
-            parts.push(encode_event_cached(&self.app, self.client, event, self.previous).clone());
+            parts.push(encode_event_cached(&self.app, self.client, event, self.format).clone());
             parts.push(end(is_last.then_some(revision)));
         }
         Ok(self.app.event_budget.assemble_message(self.client, &parts))
     }
 }
 
-fn to_api_watch_event(event: &Event, previous: bool) -> json::Event {
-    let previous = if previous { event.previous.as_ref() } else { None };
-    response::to_api_event(&event.key, event.at.revision, event.current.as_ref(), previous)
+/// What a client wants its events to contain.
+#[derive(Debug, Clone, Copy)]
+struct EventFormat {
+    previous: bool,
+    encoding: Encoding,
+}
+
+fn to_api_watch_event(event: &Event, format: EventFormat) -> json::Event {
+    let previous = if format.previous { event.previous.as_ref() } else { None };
+    response::to_api_event(&event.key, event.at.revision, event.current.as_ref(), previous, format.encoding)
 }
 
 /// Encodes the `event` and `data` lines of an event. The result is cached and shared by all watches.
-fn encode_event_cached<'a>(app: &AppState, client: RemoteAddr, event: &'a Event, previous: bool) -> &'a Bytes {
-    event.as_text[usize::from(previous)].get_or_init(|| {
+fn encode_event_cached<'a>(app: &AppState, client: RemoteAddr, event: &'a Event, format: EventFormat) -> &'a Bytes {
+    event.as_text[format.encoding as usize][usize::from(format.previous)].get_or_init(|| {
         let name = if event.current.is_some() { "put" } else { "delete" };
         app.event_budget
-            .charge_shared_buffer_once(client, encode_sse_lines(name, &to_api_watch_event(event, previous)).into())
+            .charge_shared_buffer_once(client, encode_sse_lines(name, &to_api_watch_event(event, format)).into())
     })
 }
 
