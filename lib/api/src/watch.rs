@@ -51,7 +51,7 @@ pub enum EventKind {
     Delete,
 }
 
-/// The `data` of the Server-Sent Event `progress`.
+/// The `data` of the Server-Sent Events `progress`, `reset` and `synced`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]

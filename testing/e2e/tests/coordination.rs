@@ -130,6 +130,36 @@ async fn updates_are_atomic_and_keep_the_lifetime_and_the_type_of_a_key() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_mirror_gets_whole_pages_resumes_and_starts_over_after_a_compaction() {
+    let cluster = Cluster::start(1).await;
+    let client = cluster.client();
+    for hundred in 0..3 {
+        let puts = (0..100).map(|key| Operation::put(format!("k/{hundred}{key:02}"), "v"));
+        puts.fold(client.txn(), |txn, put| txn.then(put)).await.unwrap();
+    }
+    // Returns the names of the events up to `last`, and the id of that event.
+    let read = async |id: &str, last: &str| {
+        let headers = vec![("Last-Event-ID".to_owned(), id.into())];
+        let watch = client.forward("GET", "/watch?prefix=k/&initial=true", headers, Default::default());
+        let mut body = watch.await.unwrap().body;
+        let mut text = String::new();
+        while !(text.contains(&format!("event: {last}")) && text.ends_with("\n\n")) {
+            text += str::from_utf8(&timeout(SOON, body.next()).await.unwrap().unwrap().unwrap()).unwrap();
+        }
+        let names = Vec::from_iter(text.lines().filter_map(|line| line.strip_prefix("event: ")));
+        (names.join(" "), text.trim_end().rsplit_once("id: ").unwrap().1.to_owned())
+    };
+    let (names, id) = read("", "synced").await;
+    assert_eq!(names, format!("reset {}synced", "put ".repeat(300)));
+
+    client.delete("k/000").await.unwrap();
+    assert_eq!(read(&id, "delete").await.0, "progress delete");
+
+    client.compact(client.delete("k/001").await.unwrap().revision).await.unwrap();
+    assert_eq!(read(&id, "synced").await.0, format!("reset {}synced", "put ".repeat(298)));
+}
+
 /// Runs `muster ARGS -- sh -c SCRIPT`.
 async fn with_script(cluster: &Cluster, args: &[&str], script: &str) -> CommandOutput {
     muster(&[&["--endpoint", &cluster.endpoint(0)], args, &["--", "sh", "-c", script]].concat()).await

@@ -30,6 +30,7 @@ mod half_open;
 mod healing;
 mod health;
 mod hostile;
+mod javascript;
 mod keys;
 mod lifecycle;
 mod limits;

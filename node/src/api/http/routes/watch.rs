@@ -12,6 +12,15 @@
 //! data: {"type":"put","key":"b",...}
 //! id: 7
 //! ```
+//!
+//! With `initial=true`, the stream keeps a client's mirror of the keys correct. It reads the values a page at a time, at
+//! one revision, and its ids name the cluster, because the revisions of different clusters are unrelated.
+//!
+//! ```text
+//! reset ──> a `put` for each key ──> synced ──> events and progress
+//!   ▲                                              │
+//!   └── a compaction, or an id that is unusable ───┘
+//! ```
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,6 +29,7 @@ use actix_web::http::{StatusCode, header};
 use actix_web::{HttpRequest, HttpResponse};
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
+use muster_api::kv::DEFAULT_PAGE;
 use muster_api::watch::{
     Events, Progress, {self as json},
 };
@@ -37,7 +47,7 @@ use crate::api::http::openapi::{params, responses::*};
 use crate::api::http::query::{self, Query};
 use crate::api::http::response::Encoding;
 use crate::api::http::{caller, response};
-use crate::model::{Event, Keys, ReadError, Rejection};
+use crate::model::{Event, Freshness, Keys, PageQuery, ReadError, Rejection};
 use crate::service::watch::Watcher;
 
 /// The default interval between `progress` events. It is short enough to stop proxies from closing the connection as
@@ -54,12 +64,17 @@ const MAX_POLL_BYTES: usize = 32 << 20;
 const TYPICAL_EVENT_BYTES: usize = 512;
 const EVENT_STREAM: (header::HeaderName, &str) = (header::CONTENT_TYPE, "text/event-stream");
 const LAST_EVENT_ID: &str = "last-event-id";
+/// The id of a `reset` event. It replaces the client's last id, so that an incomplete mirror is never resumed.
+const RESET_ID: &str = "reset";
 
 /// Watch a key, a prefix or a range.
 ///
 /// Server-Sent Events: `put` and `delete` carry an Event, and `progress` carries `revision`, `leader` and `cluster_id`.
 /// An `id` line carries a revision, and means that all events up to that revision have been sent. The stream ends after
 /// `compacted` or `error`, which carry an ErrorBody.
+///
+/// With `initial=true`, the stream begins with `reset`, a `put` for each current key, and `synced`. It repeats those
+/// instead of sending `compacted`, and if it cannot resume after `Last-Event-ID`. Its ids are opaque.
 #[cfg_attr(test, utoipa::path(
     get, path = "/watch", tag = "kv", operation_id = "watch",
     params(
@@ -69,8 +84,9 @@ const LAST_EVENT_ID: &str = "last-event-id";
         ("end" = Option<String>, Query, description = "The keys before this one."),
         ("from" = Option<u64>, Query,
             description = "The first revision, at most the latest plus one. Default: the next write."),
-        ("Last-Event-ID" = Option<u64>, Header, nullable = false,
-            description = "Resume after this revision. It overrides `from`."),
+        ("initial" = Option<bool>, Query, description = "Begin with the current values. Excludes `from` and `wait`."),
+        ("Last-Event-ID" = Option<String>, Header, nullable = false,
+            description = "Resume after the event with this `id`. It overrides `from`."),
         ("previous" = Option<bool>, Query, description = "Include the key before each change."),
         ("progress" = Option<String>, Query,
             description = "The time between two `progress` events, 100ms to 1m. Default: 10s."),
@@ -104,7 +120,8 @@ async fn start_watch(app: &Arc<AppState>, request: &HttpRequest) -> Result<HttpR
     let keys = take_watched_keys(&mut query)?;
     let format = EventFormat { previous: query.take_bool("previous")?, encoding: query.take_encoding()? };
     let wait = query.take_wait_duration("wait")?;
-    let from = revision_after_last_event_id(request)?.or(query.take_number("from")?);
+    let is_mirror = query.take_bool("initial")?;
+    let from = query.take_number("from")?;
     let every = query.take_wait_duration("progress")?.unwrap_or(DEFAULT_PROGRESS);
     let freshness = query.take_freshness()?;
     let timeout = query.take_timeout()?;
@@ -112,11 +129,18 @@ async fn start_watch(app: &Arc<AppState>, request: &HttpRequest) -> Result<HttpR
     if every < MIN_PROGRESS {
         return Err(query::invalid_parameter("progress", &format!("{every:?}"), "the minimum is 100ms"));
     }
+    let from = match is_mirror {
+        true if from.is_some() || wait.is_some() => {
+            return Err(ApiError::bad_request("`initial` cannot be combined with `from` or `wait`"));
+        }
+        true => None,
+        false => revision_after_last_event_id(request)?.or(from),
+    };
     let began = Instant::now();
     let permit = kv::acquire_revision_wait_permit(app, request, freshness)?;
     let caller = caller(request);
     app.gate.check_read_access(&caller, &keys)?;
-    let watcher = app.keyspace.watch(keys, from, freshness, timeout).await?;
+    let mut watcher = app.keyspace.watch(keys, from, freshness, timeout).await?;
     drop(permit);
     if let Some(from) = from.filter(|from| from.saturating_sub(1) > app.keyspace.revision()) {
         reject_future_revision(app, request, from - 1, began + timeout).await?;
@@ -127,7 +151,14 @@ async fn start_watch(app: &Arc<AppState>, request: &HttpRequest) -> Result<HttpR
         app.gate.check_read_access(&caller, &keys)?;
         return polled;
     }
+    let mut phase = if is_mirror { Phase::Reset } else { Phase::Events };
+    if is_mirror && let Some(seen) = find_resumable_revision(app, request, began + timeout).await? {
+        (watcher, phase) = (watcher.new_watcher_from_revision(seen + 1), Phase::Events);
+    }
     let watch = SseStream {
+        is_mirror,
+        phase,
+        timeout,
         app: app.clone(),
         caller,
         watcher,
@@ -173,6 +204,23 @@ async fn reject_future_revision(
              revision, you are connected to a different cluster"
         ))),
     }
+}
+
+/// Returns the revision that a reconnecting mirror has reached, if the history of this cluster continues from there.
+async fn find_resumable_revision(
+    app: &AppState,
+    request: &HttpRequest,
+    deadline: Instant,
+) -> Result<Option<u64>, ApiError> {
+    let id = request.headers().get(LAST_EVENT_ID).and_then(|id| id.to_str().ok()?.split_once('@'));
+    let own_id = id.filter(|(_, cluster)| cluster.parse().ok() == app.admin.view.cluster_id());
+    let Some(seen) = own_id.and_then(|(revision, _)| revision.parse::<u64>().ok()) else { return Ok(None) };
+    if seen > app.keyspace.revision() {
+        let _permit = app.load_limits.begin_long_wait(request.peer_addr())?;
+        app.keyspace.catch_up_to_revision(seen, deadline).await?;
+    }
+    let oldest = app.keyspace.history_range().unwrap_or_default().oldest_watchable_revision();
+    Ok((oldest.saturating_sub(1)..=app.keyspace.revision()).contains(&seen).then_some(seen))
 }
 
 fn take_watched_keys(query: &mut Query<'_>) -> Result<Keys, ApiError> {
@@ -264,11 +312,77 @@ struct SseStream {
     progress_interval: Duration,
     progress_at: Instant,
     client: RemoteAddr,
+    /// Whether the client has asked for `initial` values.
+    is_mirror: bool,
+    phase: Phase,
+    /// The timeout of each read of initial values.
+    timeout: Duration,
+}
+
+/// What a stream sends next.
+enum Phase {
+    Reset,
+    /// The page of initial values at `revision` that follows the key `after`.
+    Values {
+        revision: u64,
+        after: Option<Bytes>,
+    },
+    Events,
 }
 
 impl SseStream {
-    /// Returns the next message: either events or a progress report.
     async fn next_message(&mut self) -> Result<MessageParts, ApiError> {
+        let message = match &self.phase {
+            Phase::Reset => return self.reset().await,
+            Phase::Values { revision, after } => self.next_values(*revision, after.clone()).await,
+            Phase::Events => self.next_events_or_progress().await,
+        };
+        match message {
+            Err(error) if self.is_mirror && error.status() == StatusCode::GONE => self.reset().await,
+            message => message,
+        }
+    }
+
+    /// Starts over at the latest revision, and tells the client to empty its mirror.
+    async fn reset(&mut self) -> Result<MessageParts, ApiError> {
+        let keys = self.watcher.keys().clone();
+        self.watcher = self.app.keyspace.watch(keys, None, Freshness::default(), self.timeout).await?;
+        let revision = self.watcher.delivered_revision();
+        self.phase = Phase::Values { revision, after: None };
+        let parts = [self.encode_progress("reset", revision), format!("id: {RESET_ID}\n\n").into()];
+        Ok(self.app.event_budget.assemble_message(self.client, &parts))
+    }
+
+    async fn next_values(&mut self, revision: u64, after: Option<Bytes>) -> Result<MessageParts, ApiError> {
+        let app = &self.app;
+        let keys = self.watcher.keys();
+        let query =
+            PageQuery { start_after: after, limit: DEFAULT_PAGE, revision: Some(revision), ..keys.clone().into() };
+        let read = async || app.keyspace.list(query.clone(), Freshness::default(), self.timeout).await;
+        let page = tokio::select! {
+            biased;
+            stopping = app.keyspace.wait_for_shutdown() => return Err(stopping.into()),
+            page = app.event_budget.run_when_capacity_allows(self.client, read) => page?.data,
+        };
+        app.gate.check_read_access(&self.caller, keys)?;
+
+        let mut parts = Vec::with_capacity(2 * page.items.len() + 2);
+        for (key, found) in &page.items {
+            let event = response::to_api_event(key, found.modify_revision, Some(found), None, self.format.encoding);
+            let lines = app.event_budget.charge_shared_buffer_once(self.client, encode_sse_lines("put", &event).into());
+            parts.extend([lines, self.end_event(None)]);
+        }
+        if let Some(after) = page.next_start_after() {
+            self.phase = Phase::Values { revision, after: Some(after) };
+        } else {
+            parts.extend([self.encode_progress("synced", revision), self.end_event(Some(revision))]);
+            self.phase = Phase::Events;
+            self.progress_at = Instant::now() + self.progress_interval;
+        }
+        Ok(app.event_budget.assemble_message(self.client, &parts))
+    }
+
+    async fn next_events_or_progress(&mut self) -> Result<MessageParts, ApiError> {
         let keyspace = &self.app.keyspace;
         // Check first whether a progress event is due. On a busy watch, the biased `select!` below would always pick
         // the events and never reach the timer.
@@ -285,22 +399,35 @@ impl SseStream {
         };
         self.app.gate.check_read_access(&self.caller, self.watcher.keys())?;
         let progress = self.watcher.delivered_revision();
-        let end = |id: Option<u64>| id.map_or(Bytes::from_static(b"\n"), |id| format!("id: {id}\n\n").into());
         let Some(events) = events else {
             self.progress_at = Instant::now() + self.progress_interval;
-            let cluster_id = self.app.admin.view.cluster_id();
-            let lines =
-                encode_sse_lines("progress", &Progress { revision: progress, leader: keyspace.leader(), cluster_id });
-            return Ok(self.app.event_budget.assemble_message(self.client, &[lines.into(), end(Some(progress))]));
+            let parts = [self.encode_progress("progress", progress), self.end_event(Some(progress))];
+            return Ok(self.app.event_budget.assemble_message(self.client, &parts));
         };
         let mut parts = Vec::with_capacity(2 * events.len());
         for (at, event) in events.iter().enumerate() {
             let revision = event.at.revision;
             let is_last = events.get(at + 1).map_or(revision <= progress, |next| next.at.revision > revision);
             parts.push(encode_event_cached(&self.app, self.client, event, self.format).clone());
-            parts.push(end(is_last.then_some(revision)));
+            parts.push(self.end_event(is_last.then_some(revision)));
         }
         Ok(self.app.event_budget.assemble_message(self.client, &parts))
+    }
+
+    fn encode_progress(&self, name: &str, revision: u64) -> Bytes {
+        let (leader, cluster_id) = (self.app.keyspace.leader(), self.app.admin.view.cluster_id());
+        encode_sse_lines(name, &Progress { revision, leader, cluster_id }).into()
+    }
+
+    /// Encodes the end of an event, with an id if the event completes a revision.
+    fn end_event(&self, completed: Option<u64>) -> Bytes {
+        match completed {
+            None => Bytes::from_static(b"\n"),
+            Some(revision) if self.is_mirror => {
+                format!("id: {revision}@{}\n\n", self.app.admin.view.cluster_id().unwrap_or_default()).into()
+            }
+            Some(revision) => format!("id: {revision}\n\n").into(),
+        }
     }
 }
 
