@@ -1,12 +1,15 @@
-//! A workaround for programs built with etcd's Go client 3.5.0, such as CoreDNS 1.8.4.
+//! Workarounds for gRPC clients that send an invalid `:authority`. h2 resets such a stream, and has no option to allow
+//! it. gRPC does not need the field, so the server changes it in place before h2 reads it.
 //!
-//! That client sends `:authority: #initially=[...]`. The value is invalid, so h2 resets the stream and has no option to
-//! allow it. gRPC does not need the field, so the server renames it to `host` before h2 reads it.
+//! gRPC's C core, which serves C++, Python, Ruby and PHP, sends its whole target, such as `10.0.0.1:8050,10.0.0.2:8050`.
+//! It spells out the name and the value, so the server overwrites the offending characters. A valid value is never
+//! changed, so a web page cannot use this to pass for an allowed host.
 //!
-//! In the HPACK encoding (RFC 7541), the renaming changes a single byte. A regular header must not precede a
-//! pseudo-header, so the field is renamed only if the headers are in Go's order, where `:authority` is the last
-//! pseudo-header. Because `host` is a shorter name, the server's dynamic table evicts old entries later than the
-//! client's does. That is harmless, since every entry keeps the same index on both sides.
+//! etcd's Go client 3.5.0, as in CoreDNS 1.8.4, sends `#initially=[...]`, which may be Huffman-coded. So the server
+//! renames the field to `host`. In the HPACK encoding (RFC 7541), the renaming changes a single byte. A regular header
+//! must not precede a pseudo-header, so the field is renamed only if the headers are in Go's order, where `:authority`
+//! is the last pseudo-header. Because `host` is a shorter name, the server's dynamic table evicts old entries later
+//! than the client's does. That is harmless, since every entry keeps the same index on both sides.
 
 use crate::connection::untrusted;
 
@@ -25,28 +28,69 @@ const PADDED_OR_PRIORITY: u8 = 0x28;
 /// the scheme and the path.
 const MAX_SEARCH_BYTES: usize = 131;
 
-/// Scans the bytes that an HTTP/2 client sends, and renames the `:authority` header to `host` in place.
+/// The name `:authority` as an HPACK literal.
+const LITERAL_NAME: &[u8] = b"\x0a:authority";
+
+/// Scans the bytes that an HTTP/2 client sends, and makes the `:authority` header acceptable in place.
 #[derive(Debug)]
 pub(crate) struct AuthorityRenamer {
     /// How many bytes of the current frame remain to be skipped without inspection.
     skip: usize,
     /// The bytes of the current frame that have been inspected so far.
     frame: Vec<u8>,
+    /// The literal value at the start of the skipped bytes.
+    value: LiteralValue,
+}
+
+/// The unread part of an `:authority` value.
+#[derive(Debug, Default)]
+struct LiteralValue {
+    left: usize,
+    part: Part,
+}
+
+#[derive(Debug, Clone, Copy, Default)]
+enum Part {
+    #[default]
+    Start,
+    Ipv6Address,
+    Host,
+    Port,
+}
+
+impl LiteralValue {
+    /// Replaces each character of the value in `bytes` that cannot be where it is.
+    fn repair(&mut self, bytes: &mut [u8]) {
+        for byte in bytes.iter_mut().take(self.left) {
+            self.left -= 1;
+            (*byte, self.part) = match (self.part, *byte) {
+                (Part::Start, b'[') => (b'[', Part::Ipv6Address),
+                (Part::Ipv6Address, b']') => (b']', Part::Host),
+                (Part::Ipv6Address, b':' | b'%') => (*byte, Part::Ipv6Address),
+                (Part::Start | Part::Host, b':') => (b':', Part::Port),
+                (part, byte) => {
+                    let is_valid = byte.is_ascii_alphanumeric() || b"-._~!$&'()*+,;=".contains(&byte);
+                    (if is_valid { byte } else { b'!' }, if matches!(part, Part::Start) { Part::Host } else { part })
+                }
+            };
+        }
+    }
 }
 
 impl AuthorityRenamer {
     /// Creates a renamer for a connection whose first frame starts after `skip` more bytes.
     pub(crate) fn with_first_frame_at(skip: usize) -> Self {
-        Self { skip, frame: Vec::new() }
+        Self { skip, frame: Vec::new(), value: LiteralValue::default() }
     }
 
-    /// Renames `:authority` within `bytes`, the next bytes read from the connection. Returns an estimate of the memory
+    /// Changes `:authority` within `bytes`, the next bytes read from the connection. Returns an estimate of the memory
     /// that h2 will need for the header frames that begin in these bytes.
     pub(crate) fn rename_authority(&mut self, mut bytes: &mut [u8]) -> u64 {
         let mut cost = 0;
         loop {
             let skipped = self.skip.min(bytes.len());
             self.skip -= skipped;
+            self.value.repair(&mut bytes[..skipped]);
             let Some((byte, rest)) = bytes[skipped..].split_first_mut() else { return cost };
             bytes = rest;
             if *byte == AUTHORITY && is_authority_field_next(&self.frame) {
@@ -58,7 +102,10 @@ impl AuthorityRenamer {
                 if payload.is_empty() && matches!(kind, HEADERS | CONTINUATION) {
                     cost += untrusted::STREAM_COST + untrusted::HEADER_BYTE_COST * (left as u64).min(MAX_FIELDS);
                 }
-                if left == 0 || kind != HEADERS || flags & PADDED_OR_PRIORITY != 0 || payload.len() > MAX_SEARCH_BYTES {
+                let value = literal_value_length(payload);
+                let is_searchable = kind == HEADERS && flags & PADDED_OR_PRIORITY == 0;
+                if left == 0 || !is_searchable || value.is_some() || payload.len() > MAX_SEARCH_BYTES {
+                    self.value = LiteralValue { left: value.unwrap_or(0).min(left), part: Part::Start };
                     self.skip = left;
                     self.frame.clear();
                 }
@@ -78,6 +125,19 @@ fn is_authority_field_next(frame: &[u8]) -> bool {
     }
 }
 
+/// If `payload` ends just before the value of a literal `:authority` without Huffman coding, returns that value's length.
+fn literal_value_length(payload: &[u8]) -> Option<usize> {
+    let follows_name = |before: &[u8]| before.ends_with(LITERAL_NAME);
+    match payload {
+        [before @ .., length @ 0..0x7f] if follows_name(before) => Some(usize::from(*length)),
+        [before @ .., 0x7f, low @ 0..0x80] if follows_name(before) => Some(0x7f + usize::from(*low)),
+        [before @ .., 0x7f, low @ 0x80..=0xff, high @ 0..0x80] if follows_name(before) => {
+            Some(0x7f + usize::from(low & 0x7f) + (usize::from(*high) << 7))
+        }
+        _ => None,
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use tokio::io::AsyncWriteExt;
@@ -85,7 +145,7 @@ mod tests {
     use super::*;
 
     fn frame(kind: u8, flags: u8, stream: u8, payload: &[u8]) -> Vec<u8> {
-        [&[0, 0, payload.len() as u8, kind, flags, 0, 0, 0, stream], payload].concat()
+        [&[0, (payload.len() >> 8) as u8, payload.len() as u8, kind, flags, 0, 0, 0, stream], payload].concat()
     }
 
     const FIRST: &[u8] = b"\x83\x86\x45\x02/A\x41\x0e#initially=[a]";
@@ -140,6 +200,35 @@ mod tests {
         let longest_path = [b"\x83\x87\x44\x7e", &[b'/'; 126][..], b"\x41\x01#", &[0x41; 20]].concat();
         let samples = vec![calls(), [frame(HEADERS, 4, 1, &longest_path), calls()].concat()];
         muster_test_support::fuzz::run_all(&[("frames", target)], |_| samples.clone(), |_| 10_000);
+    }
+
+    #[tokio::test]
+    async fn a_list_of_addresses_is_accepted_and_a_valid_authority_is_unchanged() {
+        let long = "10.0.0.1:8050,".repeat(20);
+        for (authority, length, expected) in [
+            ("evil.example:80", &[15][..], "evil.example:80"),
+            ("[fe80::1%25a]:80", &[16], "[fe80::1%25a]:80"),
+            ("a:1,b:2", &[7], "a:1,b!2"),
+            ("a:1%2Cb:2", &[9], "a:1!2Cb!2"),
+            ("[::1]:1,[::1]:2", &[15], "[::1]:1,!!!1!!2"),
+            (&long[..140], &[0x7f, 13], &long[..140].replace(':', "!").replacen('!', ":", 1)),
+            (&long, &[0x7f, 0x99, 1], &long.replace(':', "!").replacen('!', ":", 1)),
+        ] {
+            let head = [b"\x40\x05:path\x02/A\x40", LITERAL_NAME, length, authority.as_bytes(), b"\x83\x86"].concat();
+            let frames = [frame(4, 0, 0, b""), frame(HEADERS, 5, 1, &head)].concat();
+            for piece in [1, usize::MAX] {
+                let mut bytes = [b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", &frames[..]].concat();
+                let mut renamer = AuthorityRenamer::with_first_frame_at(24);
+                for piece in bytes.chunks_mut(piece) {
+                    renamer.rename_authority(piece);
+                }
+                let (mut client, server) = tokio::io::duplex(1024);
+                client.write_all(&bytes).await.unwrap();
+                client.shutdown().await.unwrap();
+                let (request, _) = h2::server::handshake(server).await.unwrap().accept().await.unwrap().unwrap();
+                assert_eq!(request.uri().authority().unwrap(), expected);
+            }
+        }
     }
 
     #[tokio::test]
