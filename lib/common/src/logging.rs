@@ -24,7 +24,7 @@ use serde_json::Value;
 use crate::paths::with_given_paths;
 
 /// The default log levels of libraries that are too verbose for operators. `RUST_LOG` can override these levels.
-const NOISY_LIBRARIES: [(&str, LevelFilter); 6] = [
+const NOISY_LIBRARIES: [(&str, LevelFilter); 7] = [
     // actix_http logs a warning for every malformed request.
     ("actix_http", LevelFilter::Off),
     ("actix_server", LevelFilter::Warn),
@@ -34,6 +34,8 @@ const NOISY_LIBRARIES: [(&str, LevelFilter); 6] = [
     ("object_store", LevelFilter::Off),
     // openraft warns several times a second while a node is dead.
     ("openraft", LevelFilter::Off),
+    // It logs each rejected certificate, and the archiver reports that with its cure.
+    ("rustls_platform_verifier", LevelFilter::Off),
     ("tracing", LevelFilter::Off),
 ];
 
