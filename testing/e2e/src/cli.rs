@@ -53,7 +53,22 @@ pub async fn system(program: &str, args: &[&str]) -> CommandOutput {
     finish(Command::new(program), program, args, b"").await
 }
 
-pub(crate) async fn finish(mut command: Command, program: &str, args: &[&str], input: &[u8]) -> CommandOutput {
+/// Like [`system`], for a program that may take minutes.
+pub async fn slow_system(program: &str, args: &[&str]) -> CommandOutput {
+    finish_within(5 * WITHIN, Command::new(program), program, args, b"").await
+}
+
+pub(crate) async fn finish(command: Command, program: &str, args: &[&str], input: &[u8]) -> CommandOutput {
+    finish_within(WITHIN, command, program, args, input).await
+}
+
+async fn finish_within(
+    limit: Duration,
+    mut command: Command,
+    program: &str,
+    args: &[&str],
+    input: &[u8],
+) -> CommandOutput {
     for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("MUSTER_")) {
         command.env_remove(name);
     }
@@ -64,8 +79,8 @@ pub(crate) async fn finish(mut command: Command, program: &str, args: &[&str], i
     // A command that ignores its input may have closed it already.
     let _ = stdin.write_all(input).await;
     drop(stdin);
-    let Ok(ended) = tokio::time::timeout(WITHIN, child.wait_with_output()).await else {
-        panic!("`{shown}` did not end within {WITHIN:?}");
+    let Ok(ended) = tokio::time::timeout(limit, child.wait_with_output()).await else {
+        panic!("`{shown}` did not end within {limit:?}");
     };
     let Output { status, stdout, stderr } = ended.expect("wait for a child");
     let text = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).into_owned();

@@ -124,6 +124,8 @@ async fn a_drill_is_harmless(server: &S3Server) {
 
     // If production comes back after all, neither cluster wins by itself, whichever of them covers the time.
     it.cluster.start_all().await;
+    it.wait_until_archived().await;
+    next_second().await;
     let time = next_second().await;
     next_second().await;
     it.put("production", "2").await;

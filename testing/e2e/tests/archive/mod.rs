@@ -11,7 +11,7 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use muster_api::archive::ArchiveStatus;
 use muster_api::time::Time;
-use muster_e2e::cli::{CommandOutput, system};
+use muster_e2e::cli::{CommandOutput, slow_system};
 use muster_e2e::cluster::{SOON, own_loopback};
 use muster_e2e::figures::figure;
 use muster_e2e::s3::{self, S3Server};
@@ -84,7 +84,7 @@ impl Archived {
         let mut args = Vec::from_iter(self.variables.iter().map(|(name, value)| format!("{name}={value}")));
         args.push(binaries::program("muster").display().to_string());
         args.extend(command.split_whitespace().map(|word| if word == "URL" { &self.url } else { word }.to_owned()));
-        system("env", &Vec::from_iter(args.iter().map(String::as_str))).await
+        slow_system("env", &Vec::from_iter(args.iter().map(String::as_str))).await
     }
 
     async fn run(&self, command: &str) -> CommandOutput {

@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use muster_e2e::cli::system;
 use muster_e2e::clock::{Clock, Shift};
@@ -59,15 +59,16 @@ async fn a_snapshot_on_request_saves_the_ring() {
 async fn the_leader_makes_up_for_deleted_objects() {
     let lose = async |part: &str| {
         let it = Archived::start(Plan::new(1).without_registry(), None).await;
+        let mut last = 0;
         for value in ["1", "2", "3"] {
-            it.put("key", value).await;
+            last = it.put("key", value).await;
             it.wait_until_archived().await;
         }
         let objects = it.objects(part);
         fs::remove_file(&objects[objects.len().saturating_sub(2)]).unwrap();
         it.offline("verify URL").await.exits(1);
         it.wait_for_log("works again").await;
-        assert_eq!(it.verified_revision("").await, 4);
+        assert_eq!(it.verified_revision("").await, last);
         assert_eq!(it.offline("archive status").await.exits(0).out.matches("timeline ").count(), 1);
     };
     tokio::join!(lose("/keys/"), lose("/snapshots/"), lose("/log/"));
@@ -129,6 +130,7 @@ async fn a_full_archive_frees_itself() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs libfaketime"]
 async fn a_time_that_the_clock_has_passed_twice_is_refused() {
+    const HOUR: Duration = Duration::from_secs(3_600);
     let mut it = Archived::new(Plan::new(1).without_registry(), None);
     let clock = Clock::new(&it.cluster.directory("clock")).unwrap();
     let process = &mut it.cluster.nodes[0].process;
@@ -137,11 +139,17 @@ async fn a_time_that_the_clock_has_passed_twice_is_refused() {
     it.wait_until_archived().await;
     let first = it.put("key", "before").await;
     let before = next_second().await;
-    for shift in [Shift::NONE, Shift::Ahead(Duration::from_secs(3_600)), Shift::NONE] {
+    for shift in [Shift::NONE, Shift::Ahead(HOUR), Shift::NONE] {
         clock.set(shift);
-        it.put("key", "during").await;
-        next_second().await;
-        it.wait_until_archived().await;
+        // A node follows a jump of its clock only after its next round of probes.
+        eventually("a write at the shifted time", SOON, async || {
+            it.put("key", "during").await;
+            it.wait_until_archived().await;
+            let end = it.offline("archive status -o json").await.json()["end"]["time"].as_u64()?;
+            let is_ahead = UNIX_EPOCH + Duration::from_secs(end) > SystemTime::now() + HOUR / 2;
+            (is_ahead == (shift != Shift::NONE)).then_some(())
+        })
+        .await;
     }
     let after = next_second().await;
     it.put("key", "after").await;
@@ -160,6 +168,8 @@ async fn a_restore_avoids_the_snapshots_of_a_wrong_replica() {
     it.run("leader transfer n2").await.exits(0);
     it.run("archive snapshot").await.exits(0);
     it.put("key", "original").await;
+    // A node would notice at once that its last entry differs from the leader's.
+    it.put("later", "value").await;
     it.cluster.same_everywhere("key").await;
     it.wait_until_archived().await;
     alter_without_changing_checksum(&mut it.cluster, b"original").await;
@@ -171,7 +181,8 @@ async fn a_restore_avoids_the_snapshots_of_a_wrong_replica() {
     it.run("--timeout 50s check").await.exits(0);
     assert!(has_quarantine(&it.cluster, 0));
     it.wait_for_status("a new snapshot", |status| status.snapshot_index.is_some()).await;
-    assert!(it.offline("archive status").await.exits(0).out.contains("SUSPECT"));
+    let status = it.offline("archive status").await.exits(0).out;
+    assert!(status.contains("SUSPECT"), "{status}");
     let to = format!("--to {revision}");
     for (flags, is_right) in [("", true), (&to, true), (&format!("{to} --allow-suspect-snapshot"), false)] {
         let mut copy = it.lay_copy();
