@@ -66,7 +66,7 @@ pub(crate) struct ConnectOptions {
 
     /// CA certificates that verify the servers, in PEM [default: the system's CAs]
     ///
-    /// With --ca or --cert, addresses without a scheme use https.
+    /// With --ca, --cert or --profile, nodes are always contacted over https.
     #[arg(long, global = true, value_name = "FILE", env = "MUSTER_CA")]
     ca: Option<PathBuf>,
 
