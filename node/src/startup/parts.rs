@@ -304,6 +304,13 @@ impl NodeParts {
         self.joining.context.discovery.as_ref()
     }
 
+    /// Lets a leader look for a copy of its cluster in the archive. [`Self::run`] must keep being polled meanwhile.
+    pub(super) async fn check_archive(&self) {
+        if let Some(archiver) = &self.admin.archiver {
+            archiver.check_before_stop().await;
+        }
+    }
+
     /// Uploads the last writes to the archive, if there is one. Call this once the node accepts no more writes.
     pub async fn flush_archive(&self) {
         if let Some(archiver) = &self.admin.archiver {

@@ -226,6 +226,7 @@ impl<P: ClientPort> Supervisor<P> {
         }
         if !leaves_cluster {
             info!(event = "shutdown"; "received {signal}, shutting down (send it again to exit immediately)");
+            parts.check_archive().await;
             return Ok(StopReason::Stopped);
         }
         info!(

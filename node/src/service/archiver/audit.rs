@@ -17,7 +17,7 @@ use std::convert::Infallible;
 
 use muster_common::archive::PointFlags;
 use tokio::sync::MutexGuard;
-use tokio::time::sleep;
+use tokio::time::timeout;
 
 use super::status::Task;
 use super::uploader::Uploader;
@@ -51,10 +51,14 @@ pub(super) enum Scope {
 
 impl Uploader<'_> {
     pub(super) async fn write_heartbeats(&self) -> Infallible {
+        let mut is_requested = false;
         loop {
             self.archiver.retry(Task::Heartbeat, || self.write_heartbeat()).await;
             self.audit.lock().await.beat += 1;
-            sleep(HEARTBEAT_INTERVAL).await;
+            if is_requested {
+                self.archiver.heartbeat_finished.notify_waiters();
+            }
+            is_requested = timeout(HEARTBEAT_INTERVAL, self.archiver.heartbeat_requested.notified()).await.is_ok();
         }
     }
 

@@ -28,6 +28,7 @@ use std::time::Duration;
 use muster_cluster::keyring::Keyring;
 use muster_cluster::world;
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
 pub(crate) use self::status::collect_metrics;
@@ -47,6 +48,8 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(5);
 const RAFT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a stopping node tries to upload the last writes. Docker kills a container after ten seconds.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a stopping leader waits for its last heartbeat.
+const LAST_HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often some follower checks its access to the archive.
 const ACCESS_CHECK_INTERVAL: Duration = Duration::from_secs(1_200);
 /// How long the leader may take to create a timeline that it has announced.
@@ -67,6 +70,10 @@ pub(crate) struct Archiver {
     has_led: AtomicBool,
     /// The last manifest that this node has tried to write.
     last_manifest: Mutex<UploadId>,
+    /// Asks for a heartbeat now.
+    heartbeat_requested: Notify,
+    /// Signals that a requested heartbeat is written, or that the timeline has ended.
+    heartbeat_finished: Notify,
 }
 
 impl Archiver {
@@ -89,6 +96,8 @@ impl Archiver {
             progress: Mutex::default(),
             has_led: AtomicBool::new(false),
             last_manifest: Mutex::default(),
+            heartbeat_requested: Notify::new(),
+            heartbeat_finished: Notify::new(),
         })
     }
 
@@ -110,6 +119,16 @@ impl Archiver {
                 never = self.record_outages() => return never,
             }
             *self.progress.lock() = Progress::default();
+        }
+    }
+
+    /// Writes one more heartbeat while this node still leads. Otherwise a copy of the cluster that has written to the
+    /// archive since the last heartbeat would pass for this cluster's successor.
+    pub(crate) async fn check_before_stop(&self) {
+        if self.progress.lock().snapshot.is_some() && !self.has_error(Task::Log) && !self.has_error(Task::Heartbeat) {
+            let finished = self.heartbeat_finished.notified();
+            self.heartbeat_requested.notify_one();
+            let _: Result<_, _> = timeout(LAST_HEARTBEAT_TIMEOUT, finished).await;
         }
     }
 
@@ -137,6 +156,7 @@ impl Archiver {
             let reason = uploader.run().await;
             log::warn!(event = "archive_timeline", reason; "cannot continue the archive's timeline: {reason}");
             self.progress.lock().start_over(self.view.clock.now());
+            self.heartbeat_finished.notify_waiters();
             sleep(POLL_INTERVAL).await;
         }
     }

@@ -63,6 +63,17 @@ async fn a_restore_does_not_guess_between_a_cluster_and_its_clone() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
+async fn an_idle_cluster_notices_its_clone_when_it_stops() {
+    for writes_first in [false, true] {
+        let mut it = Archived::start(Plan::new(1), None).await;
+        run_clone(&it, writes_first).await;
+        it.cluster.nodes[0].stop().await;
+        assert!(it.offline("verify URL").await.exits(1).err.contains("it has forked"));
+    }
+}
+
 async fn a_cluster_notices_its_clone(server: Option<&S3Server>, writes_first: bool) {
     let mut it = Archived::start(Plan::new(1), server).await;
     run_clone(&it, writes_first).await;
