@@ -47,6 +47,8 @@ pub(crate) struct Succession {
     pub(crate) seen: Vec<TimelinePosition>,
     /// Whether the archive had already been silent for long enough when `seen` was read.
     pub(crate) was_silent: bool,
+    /// The archive that this cluster has been watching, once it runs.
+    pub(crate) location: Option<String>,
     /// The timeline and the epoch that were restored.
     pub(crate) source: Option<(TimelineId, u64)>,
 }

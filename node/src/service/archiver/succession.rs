@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use super::Archiver;
 use super::status::Task;
 use crate::archive::{ArchiveError, Catalog, REQUIRED_SILENCE, Timeline};
-use crate::model::archive::{Succession, SuccessionState, TimelinePosition};
+use crate::model::archive::{Succession, SuccessionState, TimelineId, TimelinePosition};
 use crate::model::settings;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -30,21 +30,27 @@ impl Archiver {
     /// Returns whether this cluster may write to the archive now, and otherwise reports why not.
     pub(super) async fn may_write(&self) -> Result<bool, ArchiveError> {
         let ids = Timeline::list(&self.bucket).await?;
-        let Some(newest) = ids.last() else { return Ok(true) };
-        if ids.iter().any(|id| Some(id.cluster) == self.view.cluster_id()) {
-            return Ok(true);
-        }
         let predecessors = self.view.replaced_clusters();
-        if !ids.iter().any(|id| predecessors.contains(&id.cluster)) {
+        let own = ids.iter().rfind(|id| Some(id.cluster) == self.view.cluster_id());
+        let inherited = ids.iter().rfind(|id| predecessors.contains(&id.cluster));
+        if let (None, None, Some(newest)) = (own, inherited, ids.last()) {
             return Err(ArchiveError::OtherCluster(newest.cluster));
         }
 
-        // A record may be about another archive.
-        let is_here = |seen: &TimelinePosition| ids.iter().any(|id| id.cluster == seen.timeline.cluster);
-        let decision = match self.succession().filter(|record| record.seen.iter().any(is_here)) {
-            Some(Succession { state: SuccessionState::Permitted, .. }) => Decision::Archive,
-            Some(Succession { state: SuccessionState::Refused, .. }) => Decision::Refuse,
-            waiting => self.watch_predecessor(waiting).await?,
+        // A record may be about another archive. The location also identifies an archive that was emptied.
+        let is_here = |record: &Succession| {
+            record.location == Some(self.bucket.location.to_string())
+                || record.seen.iter().any(|seen| ids.iter().any(|id| id.cluster == seen.timeline.cluster))
+        };
+        let decision = match (self.succession().filter(is_here), own) {
+            (Some(Succession { state: SuccessionState::Permitted, .. }), _) => Decision::Archive,
+            (Some(Succession { state: SuccessionState::Refused, .. }), _) => Decision::Refuse,
+            (_, Some(own)) if let Some(newer) = inherited.filter(|id| *id > own) => {
+                self.judge_return_of_predecessor(*own, *newer).await?
+            }
+            (_, Some(_)) => Decision::Archive,
+            (None, None) if ids.is_empty() => Decision::Archive,
+            (waiting, None) => self.watch_predecessor(waiting).await?,
         };
         let why = match decision {
             Decision::Archive => return Ok(true),
@@ -77,6 +83,19 @@ impl Archiver {
         Succession::from_configuration(&self.view.subscribe_configuration().borrow())
     }
 
+    /// Decides after the old cluster has begun the timeline `newer`, later than this cluster's timeline `own`.
+    async fn judge_return_of_predecessor(&self, own: TimelineId, newer: TimelineId) -> Result<Decision, ArchiveError> {
+        let catalog = Catalog::read(&self.bucket, &self.context.secrets()).await?;
+        // A fork that is on record already protects both histories.
+        if catalog.branches_of(own).any(|branch| branch.manifest.details.outlived.contains(&newer)) {
+            return Ok(Decision::Archive);
+        }
+        let (seen, location) = (catalog.positions(), Some(self.bucket.location.to_string()));
+        let record = Succession { state: SuccessionState::Refused, seen, was_silent: false, location, source: None };
+        self.configure(settings::ARCHIVE_SUCCESSION, serde_json::json!(record).to_string()).await?;
+        Ok(Decision::Refuse)
+    }
+
     /// Compares the archive with `waiting`, which is the record from the restore or from an earlier call.
     async fn watch_predecessor(&self, waiting: Option<Succession>) -> Result<Decision, ArchiveError> {
         let before = self.succession();
@@ -87,8 +106,10 @@ impl Archiver {
             state: SuccessionState::Waiting,
             seen: positions.clone(),
             was_silent: false,
+            location: None,
             source: None,
         });
+        record.location = Some(self.bucket.location.to_string());
         // Only the time between two successful reads counts. Neither an outage nor a jump of the clock is silence.
         let first_read = *self.progress.lock().predecessor_read_at.get_or_insert_with(Instant::now);
         let silence = if record.was_silent { Duration::MAX } else { began.duration_since(first_read) };
@@ -124,7 +145,6 @@ fn decide(seen: &[TimelinePosition], now: &[TimelinePosition], has_ended: bool, 
 mod tests {
     use super::Decision::{Archive, Refuse, Wait};
     use super::*;
-    use crate::model::archive::TimelineId;
 
     #[test]
     fn a_restored_cluster_archives_only_after_the_old_one_has_stopped() {

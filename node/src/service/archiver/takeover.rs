@@ -12,7 +12,7 @@ use super::{Archiver, has_matching_encryption, run_blocking};
 use crate::archive::{
     ArchiveError, Branch, Catalog, LogEnd, Manifest, ManifestDetails, Timeline, UploadId, entry_checksum,
 };
-use crate::model::archive::{ArchiveCursor, TimelineId};
+use crate::model::archive::{ArchiveCursor, SuccessionState, TimelineId};
 use crate::model::settings;
 use crate::storage::log::Record;
 
@@ -56,6 +56,10 @@ impl Archiver {
 
     /// Uploads the entries that this node has applied and the archive lacks, under the epoch of the last leader.
     pub(super) async fn upload_remaining_log(&self) -> Result<(), ArchiveError> {
+        let location = Some(self.bucket.location.to_string());
+        if self.succession().is_some_and(|it| it.state == SuccessionState::Refused && it.location == location) {
+            return Err(ArchiveError::local("it belongs to the cluster that this one was copied from"));
+        }
         let cursor = self.cursor().filter(|cursor| Some(cursor.timeline.cluster) == self.view.cluster_id());
         let cursor = cursor.ok_or_else(|| ArchiveError::local("this cluster has not uploaded anything yet"))?;
         let branches = Branch::read(self.bucket.clone(), cursor.timeline, &self.context.secrets()).await?;

@@ -71,8 +71,13 @@ impl ArchivePlan {
         let clusters = catalog.ids().iter().map(|id| id.cluster).collect();
         let end = catalog.branches.iter().map(Branch::end).max_by_key(|end| end.revision).unwrap_or_default();
         let highest = BackupHeader { cluster: None, revision: end.revision, made: end.time };
-        let succession =
-            Succession { state: SuccessionState::Waiting, seen: catalog.positions(), was_silent: false, source };
+        let succession = Succession {
+            state: SuccessionState::Waiting,
+            seen: catalog.positions(),
+            was_silent: false,
+            location: None,
+            source,
+        };
         Ok(Self { runtime, catalog, branch, target, clusters, highest, succession })
     }
 

@@ -156,6 +156,30 @@ async fn a_drill_never_writes_to_the_archive_of_production() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
+async fn a_drill_yields_to_production_that_has_returned_even_if_the_archive_is_emptied() {
+    let mut it = Archived::start(Plan::new(1).without_registry(), None).await;
+    it.cluster.nodes[0].stop().await;
+    let mut drill = it.lay_copy();
+    drill.restore("").await.exits(0);
+    for side in [&mut drill, &mut it] {
+        side.cluster.start_all().await;
+        side.wait_for_log("archived a snapshot").await;
+        side.cluster.nodes[0].stop().await;
+    }
+    for is_emptied in [false, true] {
+        if is_emptied {
+            std::fs::remove_dir_all(&it.url).and_then(|()| std::fs::create_dir(&it.url)).unwrap();
+        }
+        let before = it.objects("");
+        drill.cluster.start_all().await;
+        drill.wait_for_log("has written there since").await;
+        drill.cluster.nodes[0].stop().await;
+        assert_eq!(it.objects(""), before);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 #[ignore = "waits for two heartbeats"]
 async fn a_restored_cluster_archives_once_the_crashed_one_has_stayed_silent() {
     let mut it = Archived::start(Plan::new(1).without_registry(), None).await;
