@@ -3,12 +3,15 @@
 use std::time::Duration;
 
 use muster_api::archive::ArchiveStatus;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use super::status::Task;
 use crate::model::archive::{ArchiveCursor, Succession, SuccessionState};
 use crate::model::{Author, WriteError, settings};
 use crate::service::admin::{Admin, AdminError};
+
+/// How long `forget` gives the leader to show that it still archives.
+const OBJECTION_TIME: Duration = Duration::from_millis(500);
 
 impl Admin {
     /// Returns `None` if neither this node nor its cluster has an archive.
@@ -51,10 +54,15 @@ impl Admin {
 
     /// Records that the cluster has no archive any more. The archive itself is not changed.
     pub(crate) async fn forget_archive(&self, author: &Author, timeout: Duration) -> Result<(), AdminError> {
+        let still_archiving = || AdminError::Conflict("restart all nodes without --archive first".to_owned());
         if self.archiver.is_some() {
-            return Err(AdminError::Conflict("restart all nodes without --archive first".to_owned()));
+            return Err(still_archiving());
         }
-        Ok(self.keyspace.set_cluster_setting(settings::ARCHIVE_CURSOR, "", author, timeout).await?)
+        self.keyspace.set_cluster_setting(settings::ARCHIVE_CURSOR, "", author, timeout).await?;
+        // A leader that still archives writes its cursor again at once.
+        sleep(OBJECTION_TIME).await;
+        self.catch_up(timeout).await?;
+        if self.archive_status().is_some() { Err(still_archiving()) } else { Ok(()) }
     }
 
     async fn catch_up(&self, timeout: Duration) -> Result<(), WriteError> {

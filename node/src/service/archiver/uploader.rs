@@ -179,6 +179,11 @@ impl<'a> Uploader<'a> {
         let (started, mut last_upload) = (Instant::now(), None);
         loop {
             let (began, before) = (Instant::now(), self.last_index());
+            // Undo `muster archive forget`, which was sent to a node without an archive.
+            if self.archiver.cursor().is_none() {
+                let cursor = ArchiveCursor { timeline: self.timeline.id, epoch: self.epoch, index: before };
+                self.archiver.retry(Task::Log, || self.archiver.save_cursor(cursor)).await;
+            }
             let interval = match self.snapshotting.try_lock() {
                 Ok(_) => self.archiver.context.flags.archive.upload_interval.0,
                 Err(_) => MIN_SEGMENT_INTERVAL,
