@@ -6,6 +6,7 @@
 //! - A directory whose mount has gone is unavailable, and not empty.
 
 use std::fs;
+use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -193,6 +194,18 @@ impl Bucket {
             }
         })
         .await
+    }
+
+    /// Removes what is left of `dir` once it has no objects. A file system lists even empty directories.
+    pub(super) async fn remove_directory(&self, dir: &str) -> Result<(), ArchiveError> {
+        let path = match &self.location {
+            ArchiveLocation::Directory(root) if !cfg!(simulated) => root.join(dir),
+            _ => return Ok(()),
+        };
+        match world::spawn_blocking(move || fs::remove_dir_all(path)).await.map_err(ArchiveError::local)? {
+            Err(error) if error.kind() != ErrorKind::NotFound => Err(error.into()),
+            Ok(()) | Err(_) => Ok(()),
+        }
     }
 
     async fn list_objects<T>(

@@ -177,7 +177,8 @@ impl Catalog {
     /// Returns the branch with this number or name.
     pub(crate) fn find(&self, name: &str) -> Result<&Branch, ArchiveError> {
         let (timeline, epoch) = name.split_once('.').map_or((name, None), |(name, epoch)| (name, Some(epoch)));
-        let has_epoch = |branch: &Branch| epoch.is_none_or(|epoch| epoch.parse().ok() == branch.epoch);
+        let has_epoch =
+            |branch: &Branch| epoch.is_none_or(|epoch| branch.epoch.is_some_and(|own| epoch.parse() == Ok(own)));
         let found =
             Vec::from_iter(self.branches.iter().filter(|it| it.timeline.id.is_named(timeline) && has_epoch(it)));
         match (&found[..], self.unreadable.iter().find(|it| it.id.is_named(name))) {

@@ -65,6 +65,10 @@ pub enum ArchiveError {
     Stale(String),
     #[error("timeline {name} may still be written; stop its cluster, and try again in {wait_seconds} s")]
     StillWritten { name: String, wait_seconds: u64 },
+    #[error("the list is incomplete, because the archive has no log {0}")]
+    Incomplete(String),
+    #[error("nothing was deleted; to confirm, add --yes")]
+    Unconfirmed,
     #[error("no other timeline can be restored and trusted, so nothing was deleted")]
     LastRestorable,
     #[error("it does not cover {}; {}", .0, match .1 {

@@ -302,3 +302,15 @@ async fn forged_names_and_indexes_neither_stall_nor_fool_a_reader() {
         assert!(matches!(read().await.judge(id(1), manifest.id, 10), Verdict::Contested));
     }
 }
+
+#[tokio::test]
+async fn a_drop_deletes_exactly_what_it_names() {
+    for name in ["1.", "1.x", "1.1"] {
+        assert!(catalog([timeline(1, &[10], 10)]).find(name).is_err(), "{name}");
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let bucket = Bucket::new(ArchiveLocation::Directory(dir.path().into()));
+    std::fs::create_dir_all(dir.path().join(format!("{}/log/000000", id(1)))).unwrap();
+    Timeline::delete(&bucket, id(1)).await.unwrap();
+    assert_eq!(Timeline::list(&bucket).await.unwrap(), []);
+}

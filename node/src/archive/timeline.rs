@@ -239,7 +239,8 @@ impl Timeline {
             }
             bucket.delete(&dir, |_| true).await?;
         }
-        bucket.delete(&id.to_string(), |_| true).await
+        bucket.delete(&id.to_string(), |_| true).await?;
+        bucket.remove_directory(&id.to_string()).await
     }
 
     async fn list_shards(&self) -> Result<Vec<u64>, ArchiveError> {

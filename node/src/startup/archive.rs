@@ -11,6 +11,7 @@ use muster_common::archive::{AgeFlags, ArchiveCommand, LogFlags, PointFlags};
 use muster_doctor::words::{format_age, format_size};
 use serde_json::json;
 use tokio::runtime::{Builder, Runtime};
+use uuid::Uuid;
 
 use super::restore::{RestoreError, create_temp_dir, open_archive};
 use crate::archive::{
@@ -191,7 +192,7 @@ async fn drop_branches(plan: &DropPlan, is_confirmed: bool, as_json: bool) -> Re
     let text = format!("{verb} {}\na plain restore {later} {afterwards}", dropped.join(&format!("\n{verb} ")));
     let json = json!({"deleted": is_confirmed, "timelines": dropped, "restore": afterwards});
     writeln!(io::stdout(), "{}", if as_json { json.to_string() } else { text })?;
-    if is_confirmed { Ok(()) } else { Err(ArchiveError::local("nothing was deleted; to confirm, add --yes")) }
+    if is_confirmed { Ok(()) } else { Err(ArchiveError::Unconfirmed) }
 }
 
 /// Prints the changes of keys. Only a replay can tell which writes took effect, and which keys they changed.
@@ -211,12 +212,29 @@ async fn print_log(catalog: &Catalog, filter: &LogFlags, as_json: bool, flags: &
     let keys = Keys::Prefix(filter.prefix.clone().unwrap_or_default().into());
     let dir = create_temp_dir()?;
     let options = ReplayOptions { dir: dir.path().into(), cache_bytes: flags.cache_size.0, shows_progress: true };
-    let mut printer = ChangePrinter { keys, since, until, as_json, next: HistoryPosition::default(), reached: None };
+    let mut printer = ChangePrinter {
+        keys,
+        since,
+        until,
+        as_json,
+        next: HistoryPosition::default(),
+        reached: None,
+        gaps: Vec::new(),
+    };
     // An unreadable timeline does not matter if a later one covers the whole period.
     let covering = branches.iter().filter(|it| it.manifest.has_snapshot_before(since)).map(|it| it.timeline.id).max();
     let missed = unreadable.iter().find(|it| Some(it.id) > covering && !it.is_abandoned());
     // Show everything else before failing.
     let mut result = missed.map_or(Ok(()), |it| Err(it.error.clone()));
+    let first = branches.iter().find_map(|branch| branch.manifest.snapshots.first()).map(|it| it.point);
+    // A cluster begins at revision 1, so nothing can be missing before that.
+    if let Some(first) = first.filter(|first| first.revision > 1 && filter.since.is_some() && since < first.time) {
+        printer.gaps.push(format!("before {first}"));
+    }
+    let last = branches.iter().map(|branch| branch.end()).max_by_key(|end| end.time).unwrap_or_default();
+    if filter.since.iter().chain(&filter.until).any(|time| time.second(now) > last.time) {
+        printer.gaps.push(format!("after {last}"));
+    }
     for branch in branches.into_iter().filter(|branch| branch.last_sign_of_life() >= since) {
         for time in filter.since.iter().chain(&filter.until) {
             branch.check_time(time.second(now)).await?;
@@ -226,7 +244,8 @@ async fn print_log(catalog: &Catalog, filter: &LogFlags, as_json: bool, flags: &
         }
         result = result.and(printer.print_timeline(branch, &options).await);
     }
-    result
+    result?;
+    if printer.gaps.is_empty() { Ok(()) } else { Err(ArchiveError::Incomplete(printer.gaps.join(", or "))) }
 }
 
 struct ChangePrinter {
@@ -236,8 +255,10 @@ struct ChangePrinter {
     as_json: bool,
     /// The position after the last event that was read.
     next: HistoryPosition,
-    /// Where the previous replay has ended.
-    reached: Option<RestorePoint>,
+    /// Where the previous replay has ended, and in which cluster.
+    reached: Option<(Uuid, RestorePoint)>,
+    /// The parts of the period that the archive does not cover.
+    gaps: Vec<String>,
 }
 
 impl ChangePrinter {
@@ -248,13 +269,20 @@ impl ChangePrinter {
         let mut result = Ok(());
         while start < snapshots.len() {
             let mut replay = Replay::start(branch, &snapshots[..=start], options).await?;
-            if let Some(reached) = self.reached {
-                log::info!("the archive has no log between {reached} and {}", replay.point());
+            let cluster = branch.timeline.id.cluster;
+            if let Some((previous, reached)) = self.reached {
+                let gap = format!("between {reached} and {}", replay.point());
+                // A restored cluster skips revisions.
+                if previous == cluster && reached.revision < replay.point().revision {
+                    self.gaps.push(gap);
+                } else if previous != cluster {
+                    log::info!("the archive has no log {gap}, where the cluster was replaced");
+                }
             }
             self.next = HistoryPosition::default();
             let replayed =
                 replay.run_to(branch, self.until, Some(&mut |it, write| self.print_changes(it, write))).await;
-            self.reached = Some(replay.point());
+            self.reached = Some((cluster, replay.point()));
             match replayed {
                 Ok(()) | Err(ArchiveError::NotCovered(..)) => break,
                 Err(ArchiveError::BrokenLog { cause, .. }) => result = Err(*cause),

@@ -73,7 +73,10 @@ pub enum RestoreError {
         source: io::Error,
     },
     /// The archive cannot be read, or does not have the requested data.
-    #[error("cannot use the archive {url}: {source}")]
+    #[error("{}{source}", match source {
+        ArchiveError::Unconfirmed | ArchiveError::Stale(_) | ArchiveError::Incomplete(_) => String::new(),
+        _ => format!("cannot use the archive {url}: "),
+    })]
     Archive {
         /// The archive's URL or directory.
         url: String,

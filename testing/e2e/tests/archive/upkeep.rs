@@ -42,6 +42,7 @@ async fn a_snapshot_on_request_saves_the_ring() {
     // Nothing shows that the cluster took no writes after its last upload.
     let error = it.offline(&format!("verify URL --to {time}")).await.exits(1).err;
     assert!(error.contains("the last point before that is revision"), "{error}");
+    assert!(it.offline(&format!("archive log --until {time}")).await.exits(1).err.contains("no log after revision"));
     for command in ["verify URL", "archive status"] {
         assert!(it.offline(&format!("{command} --max-age 0s")).await.exits(1).err.contains("no longer being written"));
     }
