@@ -44,6 +44,8 @@ impl Uploader<'_> {
                 self.archiver.report(Task::Snapshot, result.as_ref().err());
                 match result {
                     Ok(()) => last_retention = None,
+                    // The attempt has mostly waited for the store.
+                    Err(ArchiveError::Unavailable(_)) => next_attempt = Instant::now() + MAX_RETRY_DELAY / 2,
                     // A snapshot that keeps failing near its end must not keep the node busy.
                     Err(_) => next_attempt = Instant::now() + MAX_RETRY_DELAY / 2 + began.elapsed() * 4,
                 }
