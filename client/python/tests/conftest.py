@@ -6,7 +6,7 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from harness import TIMEOUT, Proxy, Server, Servers
+from harness import TIMEOUT, Proxy, Server, Servers, run_muster
 
 from muster_client import Client
 
@@ -29,6 +29,18 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
     """A cluster of one node, for all tests that leave it running."""
     with closing(Servers(tmp_path_factory.mktemp("shared"))) as servers:
         yield servers.start_node()
+
+
+@pytest.fixture(scope="session")
+def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Server, Path]]:
+    """A node with a secret, and the profile of a user who may do everything."""
+    directory = tmp_path_factory.mktemp("secured")
+    secret = directory / "secret"
+    run_muster("secret", "new", secret)
+    with closing(Servers(directory)) as servers:
+        node = servers.start_node("--secret", secret)
+        run_muster("-e", node.address, "--secret", secret, "user", "profile", "root", directory / "profile")
+        yield node, directory / "profile"
 
 
 @pytest.fixture

@@ -219,6 +219,35 @@ class Proxy:
         _disconnect(client, node)
 
 
+class FakeServer:
+    """Sends the same bytes in response to every request, and then closes the connection.
+
+    Attributes:
+        requests: The first bytes that each connection has received.
+    """
+
+    def __init__(self, response: bytes) -> None:
+        self.response = response
+        self.requests: list[bytes] = []
+        self._listener = socket.create_server(("127.0.0.1", 0))
+        self.address = f"127.0.0.1:{self._listener.getsockname()[1]}"
+        threading.Thread(target=self._serve, daemon=True).start()
+
+    def close(self) -> None:
+        _disconnect(self._listener)
+
+    def _serve(self) -> None:
+        while self._listener.fileno() >= 0:
+            with contextlib.suppress(OSError), self._listener.accept()[0] as connection:
+                self.requests.append(connection.recv(65536))
+                connection.sendall(self.response)
+
+
+def http_response(status: int, body: str = "", *headers: str) -> bytes:
+    lines = [f"HTTP/1.1 {status} Status", "connection: close", f"content-length: {len(body)}", *headers, "", body]
+    return "\r\n".join(lines).encode()
+
+
 def _disconnect(*sockets: socket.socket) -> None:
     for connection in sockets:
         with contextlib.suppress(OSError):

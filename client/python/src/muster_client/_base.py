@@ -77,7 +77,7 @@ class BaseClient(EngineUser):
             token: A token from `muster login` (`MUSTER_TOKEN`).
             profile: A directory written by `muster user profile` (`MUSTER_PROFILE_DIR`).
             ca: A PEM file with the CAs that verify the servers (`MUSTER_CA`). Default: the system's CAs. With
-                `profile`, `ca` or `cert`, addresses without a scheme use https.
+                `profile`, `ca` or `cert`, every connection to a node uses TLS, even to an `http://` address.
             cert: A PEM file with a client certificate (`MUSTER_CERT`).
             key: A PEM file with the private key of `cert` (`MUSTER_KEY`).
             registry_token: A file with the token that the registries require (`MUSTER_REGISTRY_TOKEN`).

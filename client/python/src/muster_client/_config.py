@@ -71,7 +71,10 @@ def resolve_settings(
     registries = _split_addresses(registries)
     if not endpoints and not registries:
         raise InvalidArgumentError("the list of addresses is empty; name a node's client port or a registry")
-    scheme = _default_scheme(endpoints, registries, has_certificates=bool(ca or cert))
+    if ca or cert:
+        # An address from before the cluster was secured must not turn TLS off. Only a registry may lack it.
+        endpoints = [parse_endpoint(address, "https").replace("http://", "https://") for address in endpoints]
+    scheme = "https" if ca or cert or (endpoints or registries)[0].lower().startswith("https://") else "http"
 
     if timeout is None:
         timeout = arguments.parse_duration(environment.get("timeout") or "10s")
@@ -149,16 +152,6 @@ def _split_addresses(addresses: Addresses | None) -> list[str]:
     if not all(isinstance(item, str) for item in items):
         raise TypeError("an address must be a str, such as 'HOST:PORT'")
     return [item.strip() for item in items if item.strip()]
-
-
-def _default_scheme(endpoints: list[str], registries: list[str], *, has_certificates: bool) -> str:
-    # A registry without TLS does not imply that the nodes lack it too.
-    first = endpoints[0] if endpoints else registries[0]
-    if first.lower().startswith("https://"):
-        return "https"
-    if endpoints and "://" in first:
-        return "http"
-    return "https" if has_certificates else "http"
 
 
 def _parse_switch(name: str, text: str) -> bool:

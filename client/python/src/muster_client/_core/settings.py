@@ -32,6 +32,13 @@ class Settings:
     registry_token: Path | None = None
 
 
+def parse_discovered_endpoint(address: str, scheme: str) -> str:
+    """Parses a `host:port` that a registry or a node has sent. A scheme in it could turn TLS off."""
+    if "://" in address:
+        raise InvalidArgumentError(f"the discovered address {address!r} must not have a scheme")
+    return parse_endpoint(address, scheme)
+
+
 def parse_endpoint(address: str, default_scheme: str) -> str:
     """Brings `host:port`, with or without a scheme, into the form `scheme://host:port`."""
     if "@" in address:

@@ -16,7 +16,7 @@ from .._core.call import Attempt
 from .._core.cluster import BootstrapRecord, Cluster
 from .._core.codec import MALFORMED, Json
 from .._core.messages import Request, Response
-from .._core.settings import parse_endpoint
+from .._core.settings import parse_discovered_endpoint
 from ..errors import MusterError, UnavailableError
 from .tasks import now, spawn
 from .transport import Transport
@@ -126,7 +126,7 @@ class Discovery:
         if _is_unspecified(address):
             host = f"[{node['observed_ip']}]" if ":" in node["observed_ip"] else node["observed_ip"]
             address = f"{host}:{address.rpartition(':')[2]}"
-        return parse_endpoint(address, self._settings.scheme)
+        return parse_discovered_endpoint(address, self._settings.scheme)
 
     async def _find_published_node(self, registry: str, listed: dict[str, str]) -> dict[str, str]:
         """Looks for a listed node behind a published Docker port, which is all that Docker Desktop's host reaches."""
@@ -154,7 +154,7 @@ class Discovery:
             leader_id = view["leader"]
             # A node without a leader may be partitioned from members that this client can reach.
             listed = {
-                parse_endpoint(member["http"], self._settings.scheme): member["id"]
+                parse_discovered_endpoint(member["http"], self._settings.scheme): member["id"]
                 for member in view["members"]
                 if (member["state"] in ("alive", "suspect") or not leader_id) and not _is_unspecified(member["http"])
             }
