@@ -1,6 +1,7 @@
 """Real servers on loopback, a faulty proxy in front of a node, and waiting for conditions."""
 
 import contextlib
+import json
 import os
 import signal
 import socket
@@ -9,10 +10,9 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
+from http.client import HTTPConnection
 from pathlib import Path
-from typing import TypeVar
-
-import httpx
+from typing import Any, TypeVar
 
 T = TypeVar("T")
 
@@ -34,6 +34,17 @@ def wait_until(condition: Callable[[], T | None]) -> T:
 def free_address() -> str:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         return f"127.0.0.1:{listener.getsockname()[1]}"
+
+
+def http_get(address: str, target: str) -> tuple[int, bytes]:
+    with contextlib.closing(HTTPConnection(address, timeout=TIMEOUT)) as connection:
+        connection.request("GET", target)
+        with connection.getresponse() as response:
+            return response.status, response.read()
+
+
+def get_json(address: str, target: str) -> Any:
+    return json.loads(http_get(address, target)[1])
 
 
 def run_muster(*arguments: str | Path, stdin: str = "") -> str:
@@ -70,18 +81,16 @@ class Server:
         with self.data_dir.with_suffix(".log").open("ab") as log:
             self._process = subprocess.Popen(command, stdout=log, stderr=log)
 
-    def probe(self) -> httpx.Response | None:
-        """Returns the response of `/readyz` if the server is ready."""
+    def is_ready(self) -> bool:
         assert self._process
         assert self._process.poll() is None, self.data_dir.with_suffix(".log").read_text()
         try:
-            response = httpx.get(f"http://{self.address}/readyz", trust_env=False, verify=False)
-        except httpx.HTTPError:
-            return None
-        return response if response.is_success else None
+            return http_get(self.address, "/readyz")[0] == 200
+        except OSError:
+            return False
 
     def wait_until_ready(self) -> None:
-        wait_until(self.probe)
+        wait_until(self.is_ready)
 
     def kill(self) -> None:
         if self._process:
@@ -135,7 +144,7 @@ class Servers:
 def find_leader(nodes: Sequence[Server]) -> Server:
     def find_self_declared_leader() -> Server | None:
         for node in nodes:
-            view = httpx.get(f"http://{node.address}/cluster/members", trust_env=False, verify=False).json()
+            view = get_json(node.address, "/cluster/members")
             if view["leader"] == view["local"]:
                 return node
         return None

@@ -5,9 +5,8 @@ import math
 import stat
 from pathlib import Path
 
-import httpx
 import pytest
-from harness import TIMEOUT, Proxy, Server, Servers, free_address, replace_cluster, run_muster, wait_until
+from harness import TIMEOUT, Proxy, Server, Servers, free_address, get_json, replace_cluster, run_muster, wait_until
 
 from muster_client import Client, DataLossError, NotReadyError, Operation
 
@@ -96,7 +95,7 @@ def test_the_file_lets_a_cache_start_without_the_cluster(
     assert stat.S_IMODE(file.stat().st_mode) == 0o600
     assert list(tmp_path.iterdir()) == [file]
     contents = json.loads(file.read_text())
-    listing = httpx.get(f"http://{node.address}/kv", params={"prefix": key}, trust_env=False).json()
+    listing = get_json(node.address, f"/kv?prefix={key}")
     assert contents.pop("saved_at_ms") > 0
     assert contents == {
         "format": 1,

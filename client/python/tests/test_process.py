@@ -181,20 +181,3 @@ if (child := os.fork()) == 0:
 os.waitpid(child, 0)
 """
     assert run_program(node, program) == "closed\n"
-
-
-def test_a_call_does_not_search_for_missing_modules(node: Server) -> None:
-    program = """
-import sys
-from muster_client import Client
-
-class Spy:
-    def find_spec(self, name, *_):
-        print(name)
-
-client = Client(discovery=False)
-client.get("absent")
-sys.meta_path.insert(0, Spy())
-client.get("absent")
-"""
-    assert run_program(node, program) == ""

@@ -3,8 +3,6 @@
 import asyncio
 import contextlib
 import logging
-import math
-from collections.abc import AsyncIterator
 from dataclasses import replace
 from random import SystemRandom
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -18,7 +16,7 @@ from ..errors import ClosedError, MusterError, UnavailableError
 from .connection import Connection
 from .credentials import Credentials
 from .discovery import Discovery
-from .tasks import TimeLimitError, abandon, now, race, spawn
+from .tasks import Signal, TimeLimitError, abandon, acquire_permit, now, race, spawn
 from .thread import current_thread
 from .transport import Transport
 
@@ -97,53 +95,50 @@ class Engine:
         await asyncio.gather(*[resource.close_quietly() for resource in self.resources])
         self._is_disconnected = True
         self.discovery.close()
-        await self.transport.close()
+        self.transport.close()
 
     async def _execute(self, request: Request[Any]) -> tuple[Response, Connection | None]:
         started = now()
         if not request.in_background:
             self.check_open()
-        async with self._permit(request):
+        needs_permit = not request.in_background and request.kind is not Kind.LONG_POLL
+        if needs_permit and not await acquire_permit(self._permits, request.timeout or self.cluster.settings.timeout):
+            raise UnavailableError(f"timed out waiting for one of {MAX_CONCURRENT_CALLS} concurrent calls to end")
+        try:
             with Call(request, self.cluster, started) as call:
                 return await self._run_attempts(call)
-
-    @contextlib.asynccontextmanager
-    async def _permit(self, request: Request[Any]) -> AsyncIterator[None]:
-        if request.in_background or request.kind is Kind.LONG_POLL:
-            yield
-            return
-        acquiring = spawn(self._permits.acquire())
-        try:
-            await asyncio.wait([acquiring], timeout=request.timeout or self.cluster.settings.timeout)
-            if not acquiring.done():
-                raise UnavailableError(f"timed out waiting for one of {MAX_CONCURRENT_CALLS} concurrent calls to end")
-            yield
         finally:
-            if not acquiring.cancel():
+            if needs_permit:
                 self._permits.release()
 
     async def _run_attempts(self, call: Call) -> tuple[Response, Connection | None]:
         running: dict[asyncio.Task[tuple[Response, Connection | None]], Attempt] = {}
+        attempt_ended = Signal()
+
+        async def send(attempt: Attempt) -> tuple[Response, Connection | None]:
+            try:
+                return await self._send_attempt(attempt)
+            finally:
+                attempt_ended.notify()
+
+        def find_ended() -> asyncio.Task[tuple[Response, Connection | None]] | None:
+            return next(filter(asyncio.Task.done, running), None)
+
         try:
             await self.discovery.prepare_call(call.deadline - now())
             while True:
                 if self._is_disconnected:
                     raise ClosedError("the client was closed during the call", maybe_applied=call.maybe_applied)
                 if attempt := call.poll_attempt(now()):
-                    running[spawn(self._send_attempt(attempt))] = attempt
-
-                pause = call.next_attempt_at - now()
+                    running[spawn(send(attempt))] = attempt
                 if not running:
                     self.discovery.search_registries_when_due()
-                    await asyncio.sleep(pause)
-                    continue
-                timeout = None if pause == math.inf else pause
-                done, _ = await asyncio.wait(running, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
-                # Closing the client breaks the attempts in arbitrary ways, which say nothing about the nodes.
-                if not done or self._is_disconnected:
-                    continue
 
-                task = done.pop()
+                await attempt_ended.wait_until(find_ended, call.next_attempt_at - now())
+                task = find_ended()
+                # Closing the client breaks the attempts in arbitrary ways, which say nothing about the nodes.
+                if task is None or self._is_disconnected:
+                    continue
                 attempt = running.pop(task)
                 error = task.exception()
                 if isinstance(error, NoResponseError):

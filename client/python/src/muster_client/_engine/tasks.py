@@ -10,9 +10,6 @@ from typing import Any, TypeVar
 
 T = TypeVar("T")
 
-CLOCK_CHECK_INTERVAL = 0.5
-"""How often a wait looks at `now`, because asyncio's timers stand still while the machine is suspended."""
-
 # asyncio holds its tasks only weakly.
 _running: set[asyncio.Task[Any]] = set()
 
@@ -82,6 +79,20 @@ async def run_in_thread(function: Callable[[], T]) -> T:
     return outcome[0]
 
 
+async def acquire_permit(semaphore: asyncio.Semaphore, timeout: float) -> bool:
+    """Acquires a semaphore, and returns false if `timeout` seconds pass first."""
+    if not semaphore.locked():
+        return await semaphore.acquire()
+    acquiring = spawn(semaphore.acquire())
+    try:
+        await asyncio.wait([acquiring], timeout=timeout)
+    except asyncio.CancelledError:
+        if not acquiring.cancel():
+            semaphore.release()
+        raise
+    return not acquiring.cancel()
+
+
 class Signal:
     """Lets tasks wait for a condition on state that another task changes."""
 
@@ -91,8 +102,8 @@ class Signal:
     def notify(self) -> None:
         """Makes all waiting tasks check their conditions."""
         for waiter in self._waiters:
-            waiter.set_result(None)
-        self._waiters.clear()
+            if not waiter.done():
+                waiter.set_result(None)
 
     async def wait_until(self, condition: Callable[[], object], timeout: float = math.inf) -> bool:
         """Waits until `condition` is true, and returns false if `timeout` seconds pass first."""
@@ -100,10 +111,13 @@ class Signal:
         while not condition():
             if now() >= deadline:
                 return False
-            waiter = asyncio.get_running_loop().create_future()
+            loop = asyncio.get_running_loop()
+            waiter = loop.create_future()
             self._waiters.add(waiter)
+            timer = loop.call_at(deadline, self.notify)
             try:
-                await asyncio.wait([waiter], timeout=min(deadline - now(), CLOCK_CHECK_INTERVAL))
+                await waiter
             finally:
+                timer.cancel()
                 self._waiters.discard(waiter)
         return True

@@ -17,12 +17,14 @@ from functools import partial
 from queue import SimpleQueue
 from typing import Any, Generic, TypeVar
 
-from .tasks import abandon, run_in_thread, spawn
+from .tasks import abandon, now, run_in_thread, spawn
 
 T = TypeVar("T")
 
 FORK_PAUSE_TIMEOUT = 2.0
 """How long `fork()` waits for the I/O thread, which may itself be waiting for a lock that another fork hook holds."""
+CLOCK_CHECK_INTERVAL = 0.5
+"""How often the thread checks its timers, because the timeout of `poll()` stands still in a suspended machine."""
 
 # The state of epoll and kqueue lives in the kernel, where a forked child would change it for its parent too.
 if sys.platform == "win32":
@@ -157,12 +159,16 @@ class _PausingSelector(_StatelessSelector):
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
         self._busy.release()
         try:
-            return super().select(timeout)
+            return super().select(timeout and min(timeout, CLOCK_CHECK_INTERVAL))
         finally:
             self._busy.acquire()
 
 
 class _EventLoop(asyncio.SelectorEventLoop):
+    def time(self) -> float:
+        # The default clock stops while the machine is suspended, and while a test uses freezegun.
+        return now()
+
     async def getaddrinfo(self, host: Any, port: Any, **options: Any) -> Any:
         return await run_in_thread(partial(socket.getaddrinfo, host, port, **options))
 

@@ -1,24 +1,21 @@
 """Sends one request to one endpoint, without retries, over a pool of connections."""
 
-import asyncio
 import ssl
 import weakref
-
-import httpx
 
 from .._core.call import Attempt
 from .._core.messages import NoResponseError, Response
 from .._core.settings import Settings
 from .._version import __version__
-from .connection import KEEP_ALIVE, Connection
+from .connection import Connection
 from .credentials import ANY_SERVER, Credentials
-from .tasks import TimeLimitError, now, race
+from .tasks import TimeLimitError, now
 
-MAX_RESPONSE = 64 << 20
-"""Four times the largest value that a node can be configured to accept."""
+KEEP_ALIVE = 30.0
+"""How long an idle connection is kept. A firewall may silently forget an older one."""
 MAX_IDLE_CONNECTIONS = 64
 
-_NETWORK_ERRORS = (httpx.HTTPError, OSError, TimeLimitError)
+_HEADERS = {"user-agent": f"muster-client-python/{__version__}", "accept-encoding": "identity"}
 _X509_NAME_MISMATCHES = (62, 64)
 
 
@@ -39,7 +36,7 @@ class Transport:
         Raises:
             NoResponseError: There was no complete response in time.
         """
-        headers = {"user-agent": f"muster-client-python/{__version__}", **attempt.request.headers}
+        headers = {**_HEADERS, **attempt.request.headers}
         if authorization := self._credentials.registry_authorization if to_registry else self._settings.authorization:
             headers["authorization"] = authorization
         if attempt.request.cluster_id:
@@ -48,13 +45,11 @@ class Transport:
         connection = self._take_connection(attempt.endpoint)
         try:
             return await self._exchange(connection, attempt, headers)
-        except _NETWORK_ERRORS as error:
+        except (OSError, TimeLimitError) as error:
             connection.close()
-            cause = _find_root_cause(error)
-            if not self._learn_unnamed_endpoint(connection, cause):
-                reason = _describe_failure(cause, was_sent=connection.has_sent)
-                raise NoResponseError(attempt.endpoint, reason, was_sent=connection.has_sent) from error
-        except (asyncio.CancelledError, Exception):
+            if not self._learn_unnamed_endpoint(connection, error):
+                raise _no_response(connection, error) from error
+        except BaseException:
             connection.close()
             raise
         return await self.send(attempt, to_registry=to_registry)
@@ -66,31 +61,28 @@ class Transport:
             NoResponseError: The stream has ended, or was silent for `timeout` seconds.
         """
         try:
-            if data := await race(connection.read_chunk(), timeout=timeout):
-                return data
-            reason = "the connection was closed"
-        except _NETWORK_ERRORS as error:
-            reason = _describe_failure(_find_root_cause(error), was_sent=True)
-        raise NoResponseError(connection.endpoint, reason, was_sent=True)
+            return await connection.read_chunk(now() + timeout)
+        except (OSError, TimeLimitError) as error:
+            raise _no_response(connection, error) from error
 
-    async def close(self) -> None:
+    def close(self) -> None:
         """Closes all connections, including those in use."""
-        await asyncio.gather(*[connection.close() for connection in self._connections])
+        for connection in self._connections:
+            connection.close()
         self._idle.clear()
 
     async def _exchange(
         self, connection: Connection, attempt: Attempt, headers: dict[str, str]
     ) -> tuple[Response, Connection | None]:
-        # The timeouts of httpx apply to each read, so a server that sends slowly could exceed any deadline.
-        deadline = now() + attempt.timeout
+        started = now()
         request = attempt.request
-        sending = connection.send(request.method, request.target, headers, request.body)
-        head = await race(sending, timeout=attempt.head_timeout)
-        if request.streams and head.is_success:
-            return Response(attempt.endpoint, head.status_code, dict(head.headers), b""), connection
-        body = await race(_read_body(connection), timeout=deadline - now())
+        await connection.open(self._settings, started + attempt.head_timeout)
+        await connection.send(request.method, request.target, headers, request.body, started + attempt.head_timeout)
+        if request.streams and connection.status < 300:
+            return Response(attempt.endpoint, connection.status, connection.headers, b""), connection
+        body = await connection.read_body(started + attempt.timeout)
         self._return_connection(connection)
-        return Response(attempt.endpoint, head.status_code, dict(head.headers), body), None
+        return Response(attempt.endpoint, connection.status, connection.headers, body), None
 
     def _take_connection(self, endpoint: str) -> Connection:
         context = None
@@ -102,11 +94,12 @@ class Transport:
             context = self._credentials.context
 
         for connection in reversed(self._idle):
-            if connection.endpoint == endpoint and connection.context is context:
+            is_alive = not connection.is_closed and now() - connection.idle_since < KEEP_ALIVE
+            if is_alive and connection.endpoint == endpoint and connection.context is context:
                 self._idle.remove(connection)
                 connection.has_sent = False
                 return connection
-        connection = Connection(endpoint, context, server_name, self._settings)
+        connection = Connection(endpoint, context, server_name)
         self._connections.add(connection)
         return connection
 
@@ -126,31 +119,12 @@ class Transport:
         return True
 
 
-async def _read_body(connection: Connection) -> bytes:
-    body = bytearray()
-    while chunk := await connection.read_chunk():
-        body += chunk
-        if len(body) > MAX_RESPONSE:
-            raise httpx.ReadError(f"the response is longer than {MAX_RESPONSE >> 20} MiB")
-    return bytes(body)
-
-
-def _find_root_cause(error: BaseException) -> BaseException:
-    """Returns the innermost network error, which has the useful message, such as "connection refused"."""
-    root = error
-    link: BaseException | None = error
-    while link:
-        if isinstance(link, OSError) and not isinstance(link, ssl.SSLWantReadError):
-            root = link
-        link = link.__cause__ or link.__context__
-    return root
-
-
-def _describe_failure(cause: BaseException, *, was_sent: bool) -> str:
-    if isinstance(cause, TimeLimitError | TimeoutError | httpx.TimeoutException):
-        return "timed out waiting for a response" if was_sent else "timed out connecting"
-    if isinstance(cause, ssl.SSLCertVerificationError):
-        return f"the server's certificate is not trusted ({cause.verify_message}); check the profile or the CA"
-    if isinstance(cause, ConnectionRefusedError):
-        return "connection refused"
-    return str(cause) or "the connection was closed"
+def _no_response(connection: Connection, cause: Exception) -> NoResponseError:
+    reason = str(cause) or "the connection was closed"
+    if isinstance(cause, TimeLimitError | TimeoutError):
+        reason = "timed out waiting for a response" if connection.has_sent else "timed out connecting"
+    elif isinstance(cause, ssl.SSLCertVerificationError):
+        reason = f"the server's certificate is not trusted ({cause.verify_message}); check the profile or the CA"
+    elif isinstance(cause, ConnectionRefusedError):
+        reason = "connection refused"
+    return NoResponseError(connection.endpoint, reason, was_sent=connection.has_sent)
