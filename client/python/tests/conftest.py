@@ -51,7 +51,7 @@ def servers(tmp_path: Path) -> Iterator[Servers]:
 
 @pytest.fixture
 def client(node: Server) -> Iterator[Client]:
-    with Client(node.address, timeout=TIMEOUT) as client:
+    with Client(node.address, timeout=TIMEOUT, attempt_timeout=TIMEOUT) as client:
         yield client
 
 

@@ -6,23 +6,21 @@ from contextlib import AbstractAsyncContextManager
 from functools import partial
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, TypeVar
 
-from . import _base
+from . import _base, _handles
 from ._base import EngineUser, document_as
-from ._core import arguments, kv, leases, paging, ring
+from ._core import kv, leases, paging, ring
 from ._core import watch as watches
-from ._core.cache import Change, Snapshot
+from ._core.cache import Change
 from ._core.messages import Request
 from ._core.txn import txn as transaction
 from ._engine.cache import CacheFeeder, open_cache
 from ._engine.engine import Engine
-from ._engine.lease import open_lease
-from ._engine.lock import open_lock
+from ._engine.lease import LeaseKeeper, open_lease
+from ._engine.lock import LockKeeper, open_lock
 from ._engine.registration import Registrar, open_registration
 from ._engine.resource import Resource
-from ._engine.tasks import now
-from ._engine.thread import call_in_loop
 from ._engine.watch import WatchBuffer
-from .errors import ClosedError
+from ._steps import Steps, call, call_in_loop, run_async, start
 from .types import Duration, Event, Holder, Key, Value
 
 if TYPE_CHECKING:
@@ -31,7 +29,24 @@ if TYPE_CHECKING:
 P = ParamSpec("P")
 T = TypeVar("T")
 R = TypeVar("R", bound=Resource)
+S = TypeVar("S")
 Handle = TypeVar("Handle", bound=AbstractAsyncContextManager[Any, None])
+
+
+def _awaitable(operation: Callable[Concatenate[S, P], Steps[T]]) -> Callable[Concatenate[S, P], Coroutine[Any, Any, T]]:
+    @document_as(operation, skip=1)
+    async def method(self: S, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        return await run_async(operation(self, *args, **kwargs))
+
+    return method
+
+
+class _Context(_handles.Handle[R]):
+    async def __aenter__(self) -> "Self":
+        return self
+
+    async def __aexit__(self, error_type: type[BaseException] | None, *_: object) -> None:
+        await run_async(self._exit(is_failing=error_type is not None))
 
 
 class Opening(Generic[Handle]):
@@ -50,12 +65,7 @@ class Opening(Generic[Handle]):
             raise RuntimeError("this object was already awaited or entered; call the client's method again")
         self._resource = None
         resource.run_callback = partial(call_in_loop, asyncio.get_running_loop())
-        try:
-            await _run(resource, resource.start())
-        except BaseException:
-            # A cancellation may come just as the start succeeds, so only the caller's side knows when to clean up.
-            await _close_quietly(resource)
-            raise
+        await run_async(start(resource))
         self._handle = self._wrap()
         return self._handle
 
@@ -70,25 +80,20 @@ class AsyncListing(_base.BaseListing[T]):
         return self
 
     async def __anext__(self) -> T:
-        while not self._items and self._next_request:
-            self._add_page(await self._engine.thread.run_async(self._engine.call(self._next_request)))
-        if not self._items:
-            raise StopAsyncIteration
-        return self._items.popleft()
+        if item := await run_async(self._next_item()):
+            return item
+        raise StopAsyncIteration
 
 
-class AsyncWatch(_base.BaseWatch):
+class AsyncWatch(_handles.BaseWatch, _Context[WatchBuffer]):
     """An async iterator of events, which ends when the watch is closed. Leaving its `async with` block closes it.
 
     The iteration raises `CompactedError` if the watch has fallen behind the history, `ClusterReplacedError` if the
     cluster was replaced, and `RefusedError` if the user may no longer read the keys.
     """
 
-    async def __aenter__(self) -> "Self":
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
-        await self.close()
+    poll = _awaitable(_handles.BaseWatch._poll)
+    close = _awaitable(_handles.BaseWatch._close)
 
     def __aiter__(self) -> "Self":
         return self
@@ -98,87 +103,45 @@ class AsyncWatch(_base.BaseWatch):
             return event
         raise StopAsyncIteration
 
-    async def poll(self, timeout: Duration | None) -> Event | None:
-        """Returns the next event, or `None` if `timeout` seconds pass first or the watch is closed."""
-        deadline = now() + arguments.check_wait(timeout)
-        while not (event := self._resource.take_event()):
-            if not await _run(self._resource, self._resource.wait_for_message(deadline)):
-                return None
-        return event
 
-    async def close(self) -> None:
-        """Ends the watch. Another task may call it to end the iteration."""
-        await _close(self._resource)
-
-
-class AsyncLossEvent(_base.BaseLossEvent):
+class AsyncLossEvent(_handles.BaseLossEvent):
     """Like an `asyncio.Event` that is set once a lease or a lock is no longer held."""
 
-    async def wait(self, timeout: Duration | None = None) -> bool:
-        """Waits until the event is set, and returns false if `timeout` seconds pass first."""
-        seconds = arguments.check_wait(timeout)
-        return self.is_set() or await _run(self._resource, self._resource.wait_until_lost(seconds))
+    wait = _awaitable(_handles.BaseLossEvent._wait)
 
 
-class _AsyncHeld(_base.BaseLease):
-    async def __aenter__(self) -> "Self":
-        return self
-
-    async def __aexit__(self, error_type: type[BaseException] | None, *_: object) -> None:
-        await _close_quietly(self._resource)
-        if error_type is None and not self._resource.engine.thread.is_inherited:
-            self._resource.check_not_lost()
-
+class _Held(_handles.BaseLease[_handles.Keeper], _Context[_handles.Keeper]):
     @property
     def lost(self) -> AsyncLossEvent:
         """Set once it is no longer held. If renewals fail, that is a tenth of the TTL before it can expire."""
         return AsyncLossEvent(self._resource)
 
 
-class AsyncLease(_AsyncHeld):
+class AsyncLease(_Held[LeaseKeeper]):
     """A lease that renews itself. Leaving its block revokes it, and raises `LeaseLostError` if it was lost."""
 
-    async def revoke(self) -> None:
-        """Ends the lease and deletes its keys. It is not an error if the lease has already ended.
-
-        Raises:
-            UnavailableError: The cluster did not confirm it in time. The lease then expires after its TTL.
-        """
-        await _close(self._resource)
+    revoke = _awaitable(_handles.BaseLease[LeaseKeeper]._close)
 
 
-class AsyncLock(_AsyncHeld, _base.BaseLock):
+class AsyncLock(_handles.BaseLock, _Held[LockKeeper]):
     """A held lock. Leaving its `async with` block releases it, and raises `LockLostError` if it was lost meanwhile.
 
     A paused process can lose a lock between a `check` and its next step. So pass `token` to the resource that the lock
     protects, or add `fencing_condition` to transactions. `put(lease=lock)` writes a key that ends with the lock.
     """
 
-    async def release(self) -> None:
-        """Frees the lock. It is not an error if the lock was lost.
-
-        Raises:
-            UnavailableError: The cluster did not confirm it in time. The lock is then free after its TTL.
-        """
-        await _close(self._resource)
+    release = _awaitable(_handles.BaseLock._close)
 
 
-class AsyncCache(_base.BaseCache):
-    """An in-memory copy of the keys with a prefix, which a watch keeps current. Leaving its block closes it."""
+class AsyncCache(_handles.BaseCache, _Context[CacheFeeder]):
+    """An in-memory copy of the keys with a prefix, which a watch keeps current.
 
-    async def __aenter__(self) -> "Self":
-        return self
+    Closing it saves its file. The last contents stay available, marked as stale.
+    """
 
-    async def __aexit__(self, *_: object) -> None:
-        await self.close()
-
-    @document_as(CacheFeeder.ready, skip=1)
-    async def ready(self, timeout: Duration | None = None) -> Snapshot:
-        return await _run(self._resource, self._resource.ready(timeout))
-
-    @document_as(CacheFeeder.wait_for, skip=1)
-    async def wait_for(self, revision: int, timeout: Duration | None = None) -> Snapshot:
-        return await _run(self._resource, self._resource.wait_for(revision, timeout))
+    ready = _awaitable(_handles.BaseCache._ready)
+    wait_for = _awaitable(_handles.BaseCache._wait_for)
+    close = _awaitable(_handles.BaseCache._close)
 
     async def changes(self) -> AsyncGenerator[Change, None]:
         """Yields the current contents and then each change, until the cache is closed.
@@ -189,34 +152,15 @@ class AsyncCache(_base.BaseCache):
             MusterError: The cache has no contents, and cannot get any until someone intervenes.
         """
         change = None
-        while change := await _run(self._resource, self._resource.next_change(change)):
+        while change := await run_async(self._next_change(change)):
             yield change
 
-    async def close(self) -> None:
-        """Stops the cache, and saves its file. The last contents stay available, marked as stale."""
-        await _close(self._resource)
 
+class AsyncRegistration(_handles.BaseRegistration, _Context[Registrar]):
+    """Keeps keys registered. Closing it removes them, except those that another client has overwritten."""
 
-class AsyncRegistration(_base.BaseRegistration):
-    """Keeps keys registered until it is closed, which leaving its `async with` block does."""
-
-    async def __aenter__(self) -> "Self":
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
-        await _close_quietly(self._resource)
-
-    @document_as(Registrar.wait, skip=1)
-    async def wait(self, timeout: Duration | None = None) -> None:
-        await _run(self._resource, self._resource.wait(timeout))
-
-    async def close(self) -> None:
-        """Removes the keys, except those that another client has overwritten.
-
-        Raises:
-            UnavailableError: The cluster did not confirm it in time. The keys then expire after their TTL.
-        """
-        await _close(self._resource)
+    wait = _awaitable(_handles.BaseRegistration._wait)
+    close = _awaitable(_handles.BaseRegistration._close)
 
 
 class AsyncElection:
@@ -253,27 +197,10 @@ class AsyncElection:
                     yield leases.first_in_queue(change.snapshot.values())
 
 
-async def _run(resource: Resource, coroutine: Coroutine[Any, Any, T]) -> T:
-    if resource.engine.thread.is_inherited:
-        coroutine.close()
-        raise ClosedError("the object belongs to the parent of this forked process")
-    return await resource.engine.thread.run_async(coroutine)
-
-
-async def _close(resource: Resource) -> None:
-    if not resource.is_closed:
-        await resource.engine.thread.run_async(resource.close(), is_cancellable=False)
-
-
-async def _close_quietly(resource: Resource) -> None:
-    if not resource.is_closed:
-        await resource.engine.thread.run_async(resource.close_quietly(), is_cancellable=False)
-
-
 def _calling(build: Callable[P, Request[T]]) -> Callable[Concatenate[EngineUser, P], Coroutine[Any, Any, T]]:
     @document_as(build)
     async def method(self: EngineUser, /, *args: P.args, **kwargs: P.kwargs) -> T:
-        return await self._engine.thread.run_async(self._engine.call(build(*args, **kwargs)))
+        return await run_async(call(self._engine, build(*args, **kwargs)))
 
     return method
 
@@ -338,6 +265,7 @@ class AsyncClient(_base.BaseClient):
     holder = _calling(leases.holder)
     cache = _opening(open_cache, AsyncCache)
     register = _opening(open_registration, AsyncRegistration)
+    close = _awaitable(_base.BaseClient._close)
 
     async def __aenter__(self) -> "Self":
         return self
@@ -353,7 +281,3 @@ class AsyncClient(_base.BaseClient):
     def election(self, name: Key) -> AsyncElection:
         """Returns the election of this name, without sending anything."""
         return AsyncElection(self, name)
-
-    async def close(self) -> None:
-        """Releases the client's locks, leases and registrations, ends its watches and caches, and disconnects."""
-        await self._engine.thread.run_async(self._engine.close(), is_cancellable=False)

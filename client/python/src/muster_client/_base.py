@@ -1,4 +1,4 @@
-"""What the blocking and the asyncio classes share, which is everything that does not wait."""
+"""What the blocking and the asyncio client share."""
 
 import inspect
 import os
@@ -7,19 +7,11 @@ from collections.abc import Callable
 from typing import Any, Generic, TypeVar, get_args
 
 from ._config import Addresses, Environment, FilePath, resolve_settings
-from ._core.cache import Snapshot
 from ._core.messages import Request
 from ._core.paging import Chunk
-from ._core.txn import Condition
-from ._engine.cache import CacheFeeder
 from ._engine.credentials import Credentials
 from ._engine.engine import Engine
-from ._engine.lease import LeaseKeeper
-from ._engine.lock import LockKeeper
-from ._engine.registration import Registrar, Status
-from ._engine.tasks import now
-from ._engine.watch import WatchBuffer
-from .errors import MusterError
+from ._steps import Steps, call, clean_up
 from .types import Duration
 
 T = TypeVar("T")
@@ -124,6 +116,10 @@ class BaseClient(EngineUser):
         """The known addresses of nodes, beginning with the one that serves reads."""
         return tuple(self._engine.cluster.routes.endpoints)
 
+    def _close(self) -> Steps[None]:
+        """Releases the client's locks, leases and registrations, ends its watches and caches, and disconnects."""
+        yield from clean_up(self._engine, self._engine.close())
+
 
 class BaseListing(EngineUser, Generic[T]):
     """The position in a result that comes in pages. After an error, the iteration can continue."""
@@ -141,162 +137,29 @@ class BaseListing(EngineUser, Generic[T]):
             raise RuntimeError("a listing has no revision until its iteration has begun")
         return self._revision
 
-    def _add_page(self, page: Chunk[T]) -> None:
-        self._items.extend(page.items)
-        self._next_request = page.next
-        self._revision = self._revision or page.revision
-
-
-class BaseWatch:
-    """The state of a watch."""
-
-    def __init__(self, resource: WatchBuffer) -> None:
-        self._resource = resource
-
-    def __del__(self) -> None:
-        self._resource.close_soon()
-
-    @property
-    def revision(self) -> int:
-        """The revision up to which the watch has delivered all events. A new watch can resume after it."""
-        return self._resource.revision
-
-
-class BaseLease:
-    """The state of a lease."""
-
-    def __init__(self, resource: LeaseKeeper) -> None:
-        self._resource = resource
-
-    @property
-    def id(self) -> str:
-        """The id of the lease."""
-        return self._resource.grant.id
-
-    @property
-    def remaining(self) -> float:
-        """The seconds until it counts as lost unless a renewal succeeds, or 0 once it is lost or released."""
-        return self._resource.remaining
-
-    def check(self) -> None:
-        """Checks that it is still held, from the clock alone and without a request.
-
-        Raises:
-            LeaseLostError: It is lost or was released. A lock raises the subclass `LockLostError`.
-        """
-        self._resource.check()
-
-
-class BaseLock(BaseLease):
-    """The state of a lock."""
-
-    _resource: LockKeeper
-
-    @property
-    def token(self) -> int:
-        """The fencing token. It is higher than those of all earlier holders, so a resource can reject their writes."""
-        return self._resource.holder.token
-
-    @property
-    def key(self) -> str:
-        """The holder's key. Its create revision is the token."""
-        return self._resource.holder.key
-
-    @property
-    def fencing_condition(self) -> Condition:
-        """A condition for transactions that is true only while this lock is held."""
-        return Condition.create_revision(self.key, "==", self.token)
-
-
-class BaseLossEvent:
-    """The state of a loss event."""
-
-    def __init__(self, resource: LeaseKeeper) -> None:
-        self._resource = resource
-
-    def __bool__(self) -> bool:
-        return self.is_set()
-
-    def is_set(self) -> bool:
-        """Returns whether the lease or lock is lost or was released."""
-        return self._resource.remaining == 0
-
-
-class BaseCache:
-    """The state of a cache."""
-
-    def __init__(self, resource: CacheFeeder) -> None:
-        self._first_feeder = resource
-
-    def __del__(self) -> None:
-        self._first_feeder.close_soon()
-
-    @property
-    def _resource(self) -> CacheFeeder:
-        return self._first_feeder.in_this_process()
-
-    def snapshot(self) -> Snapshot:
-        """Returns the current contents, without waiting and without copying them.
-
-        Raises:
-            NotReadyError: Nothing is known yet, neither from the cluster nor from the file.
-        """
-        return self._resource.snapshot()
-
-    @property
-    def age(self) -> float:
-        """The cache has every write that was acknowledged more than this many seconds ago.
-
-        It stays below 5 while all is well, and is infinite while nothing is known.
-        """
-        return now() - self._resource.state.confirmed_at
-
-    @property
-    def error(self) -> MusterError | None:
-        """Why the cache cannot follow its cluster until someone intervenes, such as a `PermissionDeniedError`.
-
-        The cache keeps its contents and keeps trying. An outage is not an error: it shows in `age` and `is_stale`.
-        """
-        return self._resource.state.error
-
-
-class BaseRegistration:
-    """The state of a registration."""
-
-    def __init__(self, resource: Registrar) -> None:
-        self._resource = resource
-
-    @property
-    def status(self) -> Status:
-        """The current state. Until it is `closed`, the registration keeps trying.
-
-        - `registered`: all keys are attached to this registration's lease.
-        - `pending`: the cluster is unavailable, or the keys are about to be registered again.
-        - `superseded`: another client has overwritten a key, which is registered again once it is deleted.
-        - `failed`: the cluster refuses the registration until someone intervenes. `wait` raises the reason.
-        """
-        return self._resource.status
-
-    @property
-    def is_registered(self) -> bool:
-        """Whether the status is `registered`."""
-        return self.status == "registered"
+    def _next_item(self) -> Steps[T | None]:
+        while not self._items and self._next_request:
+            page = yield from call(self._engine, self._next_request)
+            self._items.extend(page.items)
+            self._next_request = page.next
+            self._revision = self._revision or page.revision
+        return self._items.popleft() if self._items else None
 
 
 def document_as(source: Callable[..., Any], returns: object = None, *, skip: int = 0) -> Callable[[Method], Method]:
     """Gives a method the docstring and the parameters of `source`, except the first `skip`, for `help()`.
 
-    By default, the method is shown to return the type that the request of `source` yields.
+    By default, the method is shown to return the result of the request or the steps that `source` returns.
     """
 
     def decorate(method: Method) -> Method:
         signature = inspect.signature(source)
         parameters = [inspect.Parameter("self", inspect.Parameter.POSITIONAL_ONLY), *signature.parameters.values()]
         del parameters[1 : 1 + skip]
-        result = returns or next(iter(get_args(signature.return_annotation)), signature.return_annotation)
+        result = returns or get_args(signature.return_annotation)[-1]
         method.__dict__["__signature__"] = signature.replace(parameters=parameters, return_annotation=result)
         method.__doc__ = source.__doc__
-        method.__name__ = method.__qualname__ = source.__name__
+        method.__name__ = method.__qualname__ = source.__name__.lstrip("_")
         return method
 
     return decorate

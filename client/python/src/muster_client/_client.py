@@ -4,25 +4,24 @@
 in `Client` and `Ring` name, so that both clients share them.
 """
 
-from collections.abc import Callable, Coroutine, Iterator
-from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar
+from collections.abc import Callable, Iterator
+from typing import TYPE_CHECKING, Concatenate, ParamSpec, TypeVar
 
-from . import _base
+from . import _base, _handles
 from ._base import EngineUser, document_as
-from ._core import arguments, kv, leases, paging, ring
+from ._core import kv, leases, paging, ring
 from ._core import watch as watches
-from ._core.cache import Change, Snapshot
+from ._core.cache import Change
 from ._core.messages import Request
 from ._core.txn import txn as transaction
 from ._engine.cache import CacheFeeder, open_cache
 from ._engine.engine import Engine
-from ._engine.lease import open_lease
-from ._engine.lock import open_lock
+from ._engine.lease import LeaseKeeper, open_lease
+from ._engine.lock import LockKeeper, open_lock
 from ._engine.registration import Registrar, open_registration
 from ._engine.resource import Resource
-from ._engine.tasks import now
 from ._engine.watch import WatchBuffer
-from .errors import ClosedError
+from ._steps import Steps, call, run, start
 from .types import Duration, Event, Holder, Key, Value
 
 if TYPE_CHECKING:
@@ -31,6 +30,23 @@ if TYPE_CHECKING:
 P = ParamSpec("P")
 T = TypeVar("T")
 R = TypeVar("R", bound=Resource)
+S = TypeVar("S")
+
+
+def _blocking(operation: Callable[Concatenate[S, P], Steps[T]]) -> Callable[Concatenate[S, P], T]:
+    @document_as(operation, skip=1)
+    def method(self: S, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        return run(operation(self, *args, **kwargs))
+
+    return method
+
+
+class _Context(_handles.Handle[R]):
+    def __enter__(self) -> "Self":
+        return self
+
+    def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
+        run(self._exit(is_failing=error_type is not None))
 
 
 class Listing(_base.BaseListing[T]):
@@ -40,25 +56,20 @@ class Listing(_base.BaseListing[T]):
         return self
 
     def __next__(self) -> T:
-        while not self._items and self._next_request:
-            self._add_page(self._engine.thread.run(self._engine.call(self._next_request)))
-        if not self._items:
-            raise StopIteration
-        return self._items.popleft()
+        if item := run(self._next_item()):
+            return item
+        raise StopIteration
 
 
-class Watch(_base.BaseWatch):
+class Watch(_handles.BaseWatch, _Context[WatchBuffer]):
     """An iterator of events, which ends when the watch is closed. Leaving its `with` block closes it.
 
     The iteration raises `CompactedError` if the watch has fallen behind the history, `ClusterReplacedError` if the
     cluster was replaced, and `RefusedError` if the user may no longer read the keys.
     """
 
-    def __enter__(self) -> "Self":
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
+    poll = _blocking(_handles.BaseWatch._poll)
+    close = _blocking(_handles.BaseWatch._close)
 
     def __iter__(self) -> "Self":
         return self
@@ -68,87 +79,45 @@ class Watch(_base.BaseWatch):
             return event
         raise StopIteration
 
-    def poll(self, timeout: Duration | None) -> Event | None:
-        """Returns the next event, or `None` if `timeout` seconds pass first or the watch is closed."""
-        deadline = now() + arguments.check_wait(timeout)
-        while not (event := self._resource.take_event()):
-            if not _run(self._resource, self._resource.wait_for_message(deadline)):
-                return None
-        return event
 
-    def close(self) -> None:
-        """Ends the watch. Another thread may call it to end the iteration."""
-        _close(self._resource)
-
-
-class LossEvent(_base.BaseLossEvent):
+class LossEvent(_handles.BaseLossEvent):
     """Like a `threading.Event` that is set once a lease or a lock is no longer held."""
 
-    def wait(self, timeout: Duration | None = None) -> bool:
-        """Waits until the event is set, and returns false if `timeout` seconds pass first."""
-        seconds = arguments.check_wait(timeout)
-        return self.is_set() or _run(self._resource, self._resource.wait_until_lost(seconds))
+    wait = _blocking(_handles.BaseLossEvent._wait)
 
 
-class _Held(_base.BaseLease):
-    def __enter__(self) -> "Self":
-        return self
-
-    def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
-        _close_quietly(self._resource)
-        if error_type is None and not self._resource.engine.thread.is_inherited:
-            self._resource.check_not_lost()
-
+class _Held(_handles.BaseLease[_handles.Keeper], _Context[_handles.Keeper]):
     @property
     def lost(self) -> LossEvent:
         """Set once it is no longer held. If renewals fail, that is a tenth of the TTL before it can expire."""
         return LossEvent(self._resource)
 
 
-class Lease(_Held):
+class Lease(_Held[LeaseKeeper]):
     """A lease that renews itself. Leaving its `with` block revokes it, and raises `LeaseLostError` if it was lost."""
 
-    def revoke(self) -> None:
-        """Ends the lease and deletes its keys. It is not an error if the lease has already ended.
-
-        Raises:
-            UnavailableError: The cluster did not confirm it in time. The lease then expires after its TTL.
-        """
-        _close(self._resource)
+    revoke = _blocking(_handles.BaseLease[LeaseKeeper]._close)
 
 
-class Lock(_Held, _base.BaseLock):
+class Lock(_handles.BaseLock, _Held[LockKeeper]):
     """A held lock. Leaving its `with` block releases it, and raises `LockLostError` if it was lost meanwhile.
 
     A paused process can lose a lock between a `check` and its next step. So pass `token` to the resource that the lock
     protects, or add `fencing_condition` to transactions. `put(lease=lock)` writes a key that ends with the lock.
     """
 
-    def release(self) -> None:
-        """Frees the lock. It is not an error if the lock was lost.
-
-        Raises:
-            UnavailableError: The cluster did not confirm it in time. The lock is then free after its TTL.
-        """
-        _close(self._resource)
+    release = _blocking(_handles.BaseLock._close)
 
 
-class Cache(_base.BaseCache):
-    """An in-memory copy of the keys with a prefix, which a watch keeps current. Leaving its `with` block closes it."""
+class Cache(_handles.BaseCache, _Context[CacheFeeder]):
+    """An in-memory copy of the keys with a prefix, which a watch keeps current.
 
-    def __enter__(self) -> "Self":
-        return self
+    Closing it saves its file. The last contents stay available, marked as stale.
+    """
 
-    def __exit__(self, *_: object) -> None:
-        self.close()
-
-    @document_as(CacheFeeder.ready, skip=1)
-    def ready(self, timeout: Duration | None = None) -> Snapshot:
-        return _run(self._resource, self._resource.ready(timeout))
-
-    @document_as(CacheFeeder.wait_for, skip=1)
-    def wait_for(self, revision: int, timeout: Duration | None = None) -> Snapshot:
-        return _run(self._resource, self._resource.wait_for(revision, timeout))
+    ready = _blocking(_handles.BaseCache._ready)
+    wait_for = _blocking(_handles.BaseCache._wait_for)
+    close = _blocking(_handles.BaseCache._close)
 
     def changes(self) -> Iterator[Change]:
         """Yields the current contents and then each change, until the cache is closed.
@@ -159,34 +128,15 @@ class Cache(_base.BaseCache):
             MusterError: The cache has no contents, and cannot get any until someone intervenes.
         """
         change = None
-        while change := _run(self._resource, self._resource.next_change(change)):
+        while change := run(self._next_change(change)):
             yield change
 
-    def close(self) -> None:
-        """Stops the cache, and saves its file. The last contents stay available, marked as stale."""
-        _close(self._resource)
 
+class Registration(_handles.BaseRegistration, _Context[Registrar]):
+    """Keeps keys registered. Closing it removes them, except those that another client has overwritten."""
 
-class Registration(_base.BaseRegistration):
-    """Keeps keys registered until it is closed, which leaving its `with` block does."""
-
-    def __enter__(self) -> "Self":
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        _close_quietly(self._resource)
-
-    @document_as(Registrar.wait, skip=1)
-    def wait(self, timeout: Duration | None = None) -> None:
-        _run(self._resource, self._resource.wait(timeout))
-
-    def close(self) -> None:
-        """Removes the keys, except those that another client has overwritten.
-
-        Raises:
-            UnavailableError: The cluster did not confirm it in time. The keys then expire after their TTL.
-        """
-        _close(self._resource)
+    wait = _blocking(_handles.BaseRegistration._wait)
+    close = _blocking(_handles.BaseRegistration._close)
 
 
 class Election:
@@ -223,37 +173,10 @@ class Election:
                     yield leases.first_in_queue(change.snapshot.values())
 
 
-def _run(resource: Resource, coroutine: Coroutine[Any, Any, T]) -> T:
-    if resource.engine.thread.is_inherited:
-        coroutine.close()
-        raise ClosedError("the object belongs to the parent of this forked process")
-    return resource.engine.thread.run(coroutine)
-
-
-def _close(resource: Resource) -> None:
-    if not resource.is_closed:
-        resource.engine.thread.run_cleanup(resource.close())
-
-
-def _close_quietly(resource: Resource) -> None:
-    if not resource.is_closed:
-        resource.engine.thread.run_cleanup(resource.close_quietly())
-
-
-def _start(resource: R) -> R:
-    try:
-        resource.engine.thread.run(resource.start())
-    except BaseException:
-        # An interrupt may come just as the start succeeds, so only the caller's side knows when to clean up.
-        _close_quietly(resource)
-        raise
-    return resource
-
-
 def _calling(build: Callable[P, Request[T]]) -> Callable[Concatenate[EngineUser, P], T]:
     @document_as(build)
     def method(self: EngineUser, /, *args: P.args, **kwargs: P.kwargs) -> T:
-        return self._engine.thread.run(self._engine.call(build(*args, **kwargs)))
+        return run(call(self._engine, build(*args, **kwargs)))
 
     return method
 
@@ -269,7 +192,7 @@ def _listing(build: Callable[P, Request[paging.Chunk[T]]]) -> Callable[Concatena
 def _watching(build: Callable[P, watches.WatchCursor]) -> Callable[Concatenate[EngineUser, P], Watch]:
     @document_as(build, Watch)
     def method(self: EngineUser, /, *args: P.args, **kwargs: P.kwargs) -> Watch:
-        return Watch(_start(WatchBuffer(self._engine, build(*args, **kwargs))))
+        return Watch(run(start(WatchBuffer(self._engine, build(*args, **kwargs)))))
 
     return method
 
@@ -279,7 +202,7 @@ def _opening(
 ) -> Callable[Concatenate[EngineUser, P], T]:
     @document_as(build, handle, skip=1)
     def method(self: EngineUser, /, *args: P.args, **kwargs: P.kwargs) -> T:
-        return handle(_start(build(self._engine, *args, **kwargs)))
+        return handle(run(start(build(self._engine, *args, **kwargs))))
 
     return method
 
@@ -319,6 +242,7 @@ class Client(_base.BaseClient):
     holder = _calling(leases.holder)
     cache = _opening(open_cache, Cache)
     register = _opening(open_registration, Registration)
+    close = _blocking(_base.BaseClient._close)
 
     def __enter__(self) -> "Self":
         return self
@@ -334,7 +258,3 @@ class Client(_base.BaseClient):
     def election(self, name: Key) -> Election:
         """Returns the election of this name, without sending anything."""
         return Election(self, name)
-
-    def close(self) -> None:
-        """Releases the client's locks, leases and registrations, ends its watches and caches, and disconnects."""
-        self._engine.thread.run_cleanup(self._engine.close())

@@ -11,6 +11,7 @@ import inspect
 import json
 import logging
 import sys
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 import muster_client
@@ -23,7 +24,10 @@ from muster_client import (
     MusterError,
     NotReadyError,
     Operation,
+    UnavailableError,
 )
+
+DEFAULT_TIMEOUT = 10
 
 
 class Worker:
@@ -110,12 +114,19 @@ class Worker:
             return {"Failed": str(error)}
 
     async def lock(self, name, ttl, wait):
-        try:
-            lock = await self.call(self.client.lock, name, ttl=ttl, timeout=wait)
-        except LockTimeoutError as error:
-            return {"Failed": str(error)}
-        self.locks[lock.token] = lock
-        return {"Locked": [lock.token, lock.id]}
+        # The short wait limits the whole call, but a failover gets as much time here as in all other calls.
+        deadline = time.monotonic() + DEFAULT_TIMEOUT
+        while True:
+            try:
+                lock = await self.call(self.client.lock, name, ttl=ttl, timeout=wait)
+            except LockTimeoutError as error:
+                return {"Failed": str(error)}
+            except UnavailableError:
+                if time.monotonic() >= deadline:
+                    raise
+            else:
+                self.locks[lock.token] = lock
+                return {"Locked": [lock.token, lock.id]}
 
     async def check_lock(self, lease):
         [lock] = [lock for lock in self.locks.values() if lock.id == lease]

@@ -4,18 +4,16 @@ import asyncio
 import logging
 import math
 import os
-from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
 from .._core import arguments, paging
-from .._core.cache import CacheState, Change, Snapshot, apply_events, changed_keys
-from .._core.cluster import check_same_cluster
+from .._core.cache import CacheState, Snapshot, apply_events, changed_keys
 from .._core.retry import is_temporary
 from .._core.watch import watch_prefix
 from ..errors import ClosedError, InvalidArgumentError, MusterError, NotReadyError
-from ..types import Duration, Event, Key
+from ..types import Event, Key
 from .cache_file import CacheFile
 from .engine import Engine
 from .resource import Resource
@@ -46,7 +44,7 @@ class CacheFeeder(Resource):
     def __init__(self, engine: Engine, prefix: str, file: CacheFile | None) -> None:
         super().__init__(engine)
         self.state = CacheState()
-        self._prefix = prefix
+        self.prefix = prefix
         self._file = file
         self._saving: asyncio.Task[None] | None = None
         self._successors: dict[Engine, CacheFeeder] = {}
@@ -58,7 +56,7 @@ class CacheFeeder(Resource):
             return self
         if engine not in self._successors:
             latest = [self, *self._successors.values()][-1]
-            successor = CacheFeeder(engine, self._prefix, self._file)
+            successor = CacheFeeder(engine, self.prefix, self._file)
             successor.state = replace(latest.state.with_failure(None), has_listed=False)
             if self._successors.setdefault(engine, successor) is successor:
                 engine.thread.call_soon(lambda: spawn(successor._start_after_fork()))
@@ -74,78 +72,16 @@ class CacheFeeder(Resource):
         """Returns the current contents. Any thread may call it."""
         snapshot = self.state.snapshot_at(now())
         if snapshot is None:
-            raise NotReadyError(f"the cache of {self._prefix!r} has no contents yet; wait for them with ready()")
+            raise NotReadyError(f"the cache of {self.prefix!r} has no contents yet; wait for them with ready()")
         return snapshot
 
-    async def ready(self, timeout: Duration | None = None) -> Snapshot:
-        """Waits for the first complete listing, and returns the current contents. A file's contents do not count.
-
-        Args:
-            timeout: How many seconds to wait. By default, it waits through an outage of any length.
-
-        Raises:
-            NotReadyError: The timeout has passed.
-            MusterError: The cache cannot list its keys until someone intervenes. See `error`.
-        """
-        return await self._wait_for_snapshot(lambda _: self.state.has_listed, timeout, "listed its keys")
-
-    async def wait_for(self, revision: int, timeout: Duration | None = None) -> Snapshot:
-        """Waits until the cache has reached a revision, such as that of a write, and returns the contents.
-
-        If that revision changed no key under the prefix, this can take a second.
-
-        Args:
-            revision: The revision.
-            timeout: How many seconds to wait. By default, it waits through an outage of any length.
-
-        Raises:
-            NotReadyError: The timeout has passed.
-            ClusterReplacedError: The cluster was replaced meanwhile, so the revision has lost its meaning.
-            MusterError: The cache cannot follow its cluster until someone intervenes. See `error`.
-        """
-        arguments.check_integer("revision", revision)
-        cluster = self.engine.cluster
-        cluster_id = cluster.id
-
-        def has_reached(snapshot: Snapshot) -> bool:
-            check_same_cluster(cluster_id, cluster.id)
-            return snapshot.revision >= revision and not snapshot.is_stale and snapshot.cluster_id == cluster.id
-
-        return await self._wait_for_snapshot(has_reached, timeout, f"reached revision {revision}")
-
-    async def next_change(self, last: Change | None) -> Change | None:
-        """Waits for the notification that follows `last`, and returns `None` once the cache is closed."""
-        while not self.is_closed:
-            state = self.state
-            if change := state.change_since(last, now()):
-                return change
-            if state.snapshot is None and state.error:
-                raise state.error.with_traceback(None)
-            await self._changed.wait_until(partial(self._has_moved_on_from, state))
-        return None
-
-    def _has_moved_on_from(self, state: CacheState) -> bool:
+    def has_moved_on_from(self, state: CacheState) -> bool:
+        """Returns whether there is a newer state, or the cache is closed. Any thread may call it."""
         return self.state is not state or self.is_closed
-
-    async def _wait_for_snapshot(
-        self, is_wanted: Callable[[Snapshot], bool], timeout: Duration | None, goal: str
-    ) -> Snapshot:
-        def is_done() -> bool:
-            if self.state.snapshot is not None and is_wanted(self.state.snapshot):
-                return True
-            if self.is_closed:
-                raise ClosedError("the cache is closed")
-            if self.state.error:
-                raise self.state.error.with_traceback(None)
-            return False
-
-        if not await self._changed.wait_until(is_done, arguments.check_wait(timeout)):
-            raise NotReadyError(f"the cache of {self._prefix!r} has not {goal} in time")
-        return self.snapshot()
 
     def _publish(self, state: CacheState) -> None:
         self.state = state
-        self._changed.notify()
+        self.changed.notify()
 
     async def _start_after_fork(self) -> None:
         try:
@@ -169,7 +105,7 @@ class CacheFeeder(Resource):
                 await self._list_and_follow()
             except MusterError as error:
                 if self.state.confirmed_at >= started_at or logged is not type(error):
-                    logger.warning("the cache of %r is stale, listing its keys again: %s", self._prefix, error)
+                    logger.warning("the cache of %r is stale, listing its keys again: %s", self.prefix, error)
                     logged = type(error)
                 self._publish(self.state.with_failure(error))
             pause = MIN_PAUSE if now() - started_at > MAX_PAUSE else min(pause * 2, MAX_PAUSE)
@@ -183,7 +119,7 @@ class CacheFeeder(Resource):
 
     async def _list_keys(self) -> Snapshot:
         # The first page is linearizable, so that a node that is behind cannot take the cache back in time.
-        first = page = await self.engine.call_in_background(paging.list_prefix(self._prefix, linearizable=True))
+        first = page = await self.engine.call_in_background(paging.list_prefix(self.prefix, linearizable=True))
         entries = {entry.key: entry for entry in page.items}
         while page.next:
             # Insist on one revision, even while a new cluster has not yet begun its history.
@@ -194,7 +130,7 @@ class CacheFeeder(Resource):
 
     async def _apply_events(self, snapshot: Snapshot) -> None:
         """Publishes each revision after that of `snapshot` once it is complete."""
-        cursor = watch_prefix(self._prefix, start_revision=snapshot.revision + 1)
+        cursor = watch_prefix(self.prefix, start_revision=snapshot.revision + 1)
         cursor.cluster_id = snapshot.cluster_id
         pending: list[Event] = []
         with EventStream(self.engine, cursor) as stream:
@@ -214,7 +150,7 @@ class CacheFeeder(Resource):
         The watch's progress messages cannot do this, because they also come from a node that is far behind, and may
         have waited in a socket buffer.
         """
-        request = paging.list_prefix(self._prefix, keys_only=True, page_size=1, max_staleness=CONFIRM_STALENESS)
+        request = paging.list_prefix(self.prefix, keys_only=True, page_size=1, max_staleness=CONFIRM_STALENESS)
         while True:
             await asyncio.sleep(CONFIRM_INTERVAL)
             requested_at = now()
@@ -224,7 +160,7 @@ class CacheFeeder(Resource):
                 if is_temporary(error):
                     continue
                 raise
-            await self._changed.wait_until(partial(self._has_reached, latest.revision))
+            await self.changed.wait_until(partial(self._has_reached, latest.revision))
             self._publish(replace(self.state, confirmed_at=requested_at - CONFIRM_STALENESS))
 
     def _has_reached(self, revision: int) -> bool:
@@ -232,7 +168,7 @@ class CacheFeeder(Resource):
 
     async def _keep_saved(self, file: CacheFile) -> None:
         """Saves the contents whenever they have changed, and a last time when the cache is closed."""
-        await self._changed.wait_until(lambda: self.state.has_listed or self.is_closed)
+        await self.changed.wait_until(lambda: self.state.has_listed or self.is_closed)
         saved = None
         saved_at = -math.inf
         is_failing = False
@@ -244,7 +180,7 @@ class CacheFeeder(Resource):
                     await run_in_thread(partial(file.save, snapshot, self.state.confirmed_at))
                 except OSError as error:
                     if not is_failing:
-                        logger.warning("failed to save the cache of %r to %s: %s", self._prefix, file.path, error)
+                        logger.warning("failed to save the cache of %r to %s: %s", self.prefix, file.path, error)
                     is_failing = True
                 else:
                     saved = snapshot
@@ -252,7 +188,7 @@ class CacheFeeder(Resource):
                     is_failing = False
             if is_last_round:
                 return
-            await self._changed.wait_until(lambda: self.is_closed, SAVE_INTERVAL)
+            await self.changed.wait_until(lambda: self.is_closed, SAVE_INTERVAL)
 
     async def _clean_up(self, timeout: float | None) -> None:
         self._publish(self.state.with_failure(None))

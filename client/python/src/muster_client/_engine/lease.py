@@ -70,7 +70,7 @@ class LeaseKeeper(Resource):
 
     async def wait_until_lost(self, timeout: float = math.inf) -> bool:
         """Waits until the lease is lost or closed, and returns false if `timeout` seconds pass first."""
-        return await self._changed.wait_until(lambda: self.remaining == 0, timeout)
+        return await self.changed.wait_until(lambda: self.remaining == 0, timeout)
 
     async def close(self, timeout: float | None = None) -> None:
         """Stops the renewals and revokes the lease."""
@@ -122,7 +122,7 @@ class LeaseKeeper(Resource):
 
     def _mark_lost(self, reason: str) -> None:
         self._loss_reason = self._loss_reason or reason
-        self._changed.notify()
+        self.changed.notify()
 
     def _loss_error(self, reason: str) -> LeaseLostError:
         return LeaseLostError(f"lease {self.grant.id} was lost: {reason}")

@@ -18,7 +18,7 @@ from .._core.registration import Claim, plan_writes
 from .._core.retry import needs_intervention
 from .._core.txn import Operation, txn
 from .._core.watch import watch_key
-from ..errors import ClosedError, ClusterReplacedError, InvalidArgumentError, MusterError, NotFoundError, NotReadyError
+from ..errors import ClusterReplacedError, InvalidArgumentError, MusterError, NotFoundError
 from ..types import Duration, Entry, Key, Value
 from .engine import Engine
 from .resource import Resource
@@ -42,6 +42,7 @@ class Registrar(Resource):
 
     def __init__(self, engine: Engine, values: dict[str, bytes], ttl: float) -> None:
         super().__init__(engine)
+        self.name = ", ".join(values)
         self._values = values
         self._ttl = ttl
         self._claims = dict.fromkeys(values, Claim.UNWRITTEN)
@@ -54,27 +55,9 @@ class Registrar(Resource):
         """The current state."""
         return "closed" if self.is_closed else self._status or "pending"
 
-    async def wait(self, timeout: Duration | None = None) -> None:
-        """Waits until this registration holds all its keys.
-
-        Args:
-            timeout: How many seconds to wait. By default, it waits through an outage of any length.
-
-        Raises:
-            NotReadyError: The timeout has passed.
-            RefusedError: The cluster refuses the registration, for example for lack of a permission.
-        """
-        seconds = arguments.check_wait(timeout)
-        if not await self._changed.wait_until(lambda: self.status not in ("pending", "superseded"), seconds):
-            raise NotReadyError(f"the registration of {self._describe_keys()} is still {self.status}")
-        if self.is_closed:
-            raise ClosedError("the registration is closed")
-        if self.error:
-            raise self.error
-
     async def _start(self) -> None:
         self._spawn(self._keep_registered())
-        await self._changed.wait_until(lambda: self._status)
+        await self.changed.wait_until(lambda: self._status, self.start_timeout)
         if self.error:
             raise self.error
 
@@ -91,7 +74,7 @@ class Registrar(Resource):
                 await race(self._keep_renewing(grant), *changes)
             except MusterError as error:
                 if not is_failing:
-                    logger.warning("failed to register %s: %s", self._describe_keys(), error)
+                    logger.warning("failed to register %s: %s", self.name, error)
                 is_failing = True
                 # `NotFoundError` means that the lease has just expired, and the next round replaces it.
                 if needs_intervention(error) and not isinstance(error, NotFoundError):
@@ -150,10 +133,7 @@ class Registrar(Resource):
     def _publish(self, status: Status, error: MusterError | None = None) -> None:
         self.error = error
         self._status = status
-        self._changed.notify()
-
-    def _describe_keys(self) -> str:
-        return ", ".join(self._values)
+        self.changed.notify()
 
     async def _clean_up(self, timeout: float | None) -> None:
         if self._grant:

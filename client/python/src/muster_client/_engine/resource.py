@@ -2,13 +2,17 @@
 
 import asyncio
 import logging
+import sys
 import threading
 from collections.abc import Callable, Coroutine
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from ..errors import ClosedError, MusterError
 from .engine import Engine
 from .tasks import Signal, abandon, spawn
+
+if TYPE_CHECKING:
+    from typing_extensions import Self
 
 logger = logging.getLogger("muster_client")
 
@@ -21,12 +25,15 @@ class Resource:
 
     Attributes:
         run_callback: Runs a callback of the application, away from the I/O thread.
+        start_timeout: How long the caller waits for `start`.
+        changed: Is notified whenever the object's state changes.
     """
 
     def __init__(self, engine: Engine) -> None:
         self.engine = engine
         self.run_callback: Callable[[Callable[[], object]], None] = _run_in_new_thread
-        self._changed = Signal()
+        self.start_timeout = engine.cluster.settings.timeout
+        self.changed = Signal()
         self._tasks: list[asyncio.Task[None]] = []
         self._closing: asyncio.Task[None] | None = None
 
@@ -34,6 +41,10 @@ class Resource:
     def is_closed(self) -> bool:
         """Whether the object was closed, or belongs to the parent of this forked process."""
         return self._closing is not None or self.engine.thread.is_inherited
+
+    def in_this_process(self) -> "Self":
+        """Returns the object that serves this process after `fork()`. Any thread may call it."""
+        return self
 
     async def start(self) -> None:
         """Does the part for which the caller waits. If it fails or is cancelled, the caller must close the object."""
@@ -52,7 +63,7 @@ class Resource:
                 abandon(task)
             self._closing = spawn(self._clean_up(timeout))
             self._closing.add_done_callback(lambda _: self.engine.resources.discard(self))
-            self._changed.notify()
+            self.changed.notify()
         if not self._closing.done():
             await self._closing
 
@@ -65,7 +76,7 @@ class Resource:
 
     def close_soon(self) -> None:
         """Closes the object without waiting. Any thread may call it."""
-        if not self.is_closed:
+        if not self.is_closed and not sys.is_finalizing():
             self.engine.thread.call_soon(lambda: spawn(self.close_quietly()))
 
     async def _start(self) -> None:

@@ -1,4 +1,4 @@
-"""The I/O thread, and how other threads and event loops run coroutines on it.
+"""The I/O thread.
 
 `fork()` copies only the calling thread. So the I/O thread pauses for the fork, at a point where it holds no lock and
 its state is consistent, and the child starts a thread of its own when it first needs one.
@@ -12,14 +12,11 @@ import selectors
 import socket
 import sys
 import threading
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from functools import partial
-from queue import SimpleQueue
-from typing import Any, Generic, TypeVar
+from typing import Any
 
-from .tasks import abandon, now, run_in_thread, spawn
-
-T = TypeVar("T")
+from .tasks import now, run_in_thread
 
 FORK_PAUSE_TIMEOUT = 2.0
 """How long `fork()` waits for the I/O thread, which may itself be waiting for a lock that another fork hook holds."""
@@ -47,48 +44,10 @@ class IoThread:
         self._starting = threading.Lock()
         self._busy = threading.RLock()
 
-    def run(self, coroutine: Coroutine[Any, Any, T], *, is_cancellable: bool = True) -> T:
-        """Runs a coroutine, and blocks until it ends. An interrupt such as Ctrl-C cancels it, if that is allowed."""
-        if sys.is_finalizing() or threading.get_ident() == self._thread_id:
-            coroutine.close()
-            raise RuntimeError("cannot call the client from its own I/O thread or during interpreter shutdown")
-        # This queue is implemented in C, so an interrupt cannot leave its lock held.
-        finished: SimpleQueue[asyncio.Task[T]] = SimpleQueue()
-        job = _Job(coroutine, finished.put)
-        try:
-            self.call_soon(job.start)
-            task = finished.get()
-        except BaseException:
-            if is_cancellable:
-                self.call_soon(job.cancel)
-            raise
-        return task.result()
-
-    def run_cleanup(self, coroutine: Coroutine[Any, Any, None]) -> None:
-        """Runs a coroutine that closes something, and waits for it unless that would deadlock.
-
-        Finalizers close things too, such as that of a generator that is suspended in a `with` block. They can run on
-        the I/O thread, or during interpreter shutdown, when that thread has already stopped.
-        """
-        if sys.is_finalizing():
-            coroutine.close()
-        elif threading.get_ident() == self._thread_id:
-            self.call_soon(_Job(coroutine, on_done=abandon).start)
-        else:
-            self.run(coroutine, is_cancellable=False)
-
-    async def run_async(self, coroutine: Coroutine[Any, Any, T], *, is_cancellable: bool = True) -> T:
-        """Like `run`, but waits in the caller's event loop, whose cancellation takes the place of the interrupt."""
-        finished: asyncio.Queue[asyncio.Task[T]] = asyncio.Queue()
-        job = _Job(coroutine, partial(call_in_loop, asyncio.get_running_loop(), finished.put_nowait))
-        try:
-            self.call_soon(job.start)
-            task = await finished.get()
-        except BaseException:
-            if is_cancellable:
-                self.call_soon(job.cancel)
-            raise
-        return task.result()
+    @property
+    def is_current(self) -> bool:
+        """Whether the caller runs on this thread."""
+        return threading.get_ident() == self._thread_id
 
     def call_soon(self, callback: Callable[[], object]) -> None:
         """Schedules a callback from any thread. It does not see the caller's context variables."""
@@ -122,31 +81,6 @@ class IoThread:
 def current_thread() -> IoThread:
     """Returns the I/O thread of this process."""
     return _threads[-1]
-
-
-def call_in_loop(loop: asyncio.AbstractEventLoop, callback: Callable[..., object], *arguments: object) -> None:
-    """Schedules a callback in an event loop of the application, unless that loop is closed."""
-    with contextlib.suppress(RuntimeError):
-        loop.call_soon_threadsafe(callback, *arguments)
-
-
-class _Job(Generic[T]):
-    """A coroutine on its way to the I/O thread."""
-
-    def __init__(self, coroutine: Coroutine[Any, Any, T], on_done: Callable[[asyncio.Task[T]], object]) -> None:
-        self._coroutine = coroutine
-        self._on_done = on_done
-        self._task: asyncio.Task[T] | None = None
-
-    def start(self) -> None:
-        self._task = spawn(self._coroutine)
-        self._task.add_done_callback(self._on_done)
-
-    def cancel(self) -> None:
-        if self._task:
-            abandon(self._task)
-        else:
-            self._coroutine.close()
 
 
 class _PausingSelector(_StatelessSelector):

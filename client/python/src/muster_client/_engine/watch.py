@@ -104,31 +104,29 @@ class WatchBuffer(Resource):
         self._error: Exception | None = None
 
     def take_event(self) -> Event | None:
-        """Returns the next buffered event, if there is one. Any thread may call it."""
+        """Returns the next buffered event, or else raises the error that has ended the watch."""
         if self.engine.thread.is_inherited:
             raise ClosedError("the watch belongs to the parent of this forked process; start a new watch")
         while not self.is_closed:
+            # The error is read first, because it counts only once the messages before it are taken.
+            error = self._error
             try:
                 message = self._messages.popleft()
             except IndexError:
+                if isinstance(error, ClusterReplacedError):
+                    self.engine.cluster.mark_replacement_reported()
+                if error:
+                    raise error from error.__cause__
+                # The task that fills the buffer may be waiting for room.
+                self.engine.thread.call_soon(self.changed.notify)
                 break
             self.revision = max(self.revision, message.completed or 0)
             if message.event:
                 return message.event
         return None
 
-    async def wait_for_message(self, deadline: float) -> bool:
-        """Waits until the buffer has a message. Returns false after the deadline, or if the watch is closed."""
-        self._changed.notify()
-        has_news = await self._changed.wait_until(self._has_news, deadline - now())
-        if self._error and not self._messages and not self.is_closed:
-            if isinstance(self._error, ClusterReplacedError):
-                self.engine.cluster.mark_replacement_reported()
-            raise self._error
-        # Another thread may already have taken the message, which must not end this thread's iteration.
-        return has_news and not self.is_closed
-
-    def _has_news(self) -> bool:
+    def has_news(self) -> bool:
+        """Returns whether the application has a reason to stop waiting."""
         return bool(self._messages or self._error or self.is_closed)
 
     async def _start(self) -> None:
@@ -141,13 +139,13 @@ class WatchBuffer(Resource):
     async def _fill_buffer(self) -> None:
         try:
             while True:
-                await self._changed.wait_until(lambda: len(self._messages) < MAX_BUFFERED)
+                await self.changed.wait_until(lambda: len(self._messages) < MAX_BUFFERED)
                 self._messages.extend(await self._stream.receive())
-                self._changed.notify()
+                self.changed.notify()
         except Exception as error:
             self._error = error
             self._stream.disconnect()
-            self._changed.notify()
+            self.changed.notify()
 
     async def _clean_up(self, timeout: float | None) -> None:
         self._stream.disconnect()

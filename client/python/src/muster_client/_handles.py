@@ -1,0 +1,275 @@
+"""What the blocking and the asyncio forms of watches, leases, locks, caches and registrations share.
+
+All of it runs in the caller's thread. The subclasses turn the methods that return `Steps` into public methods.
+"""
+
+import math
+import weakref
+from collections.abc import Callable
+from functools import partial
+from typing import Generic, TypeVar
+
+from ._core import arguments
+from ._core.cache import CacheState, Change, Snapshot
+from ._core.cluster import check_same_cluster
+from ._core.txn import Condition
+from ._engine.cache import CacheFeeder
+from ._engine.lease import LeaseKeeper
+from ._engine.lock import LockKeeper
+from ._engine.registration import Registrar, Status
+from ._engine.resource import Resource
+from ._engine.tasks import now
+from ._engine.watch import WatchBuffer
+from ._steps import Steps, clean_up, wait_until
+from .errors import ClosedError, MusterError, NotReadyError
+from .types import Duration, Event
+
+R = TypeVar("R", bound=Resource)
+Keeper = TypeVar("Keeper", bound=LeaseKeeper)
+
+
+class Handle(Generic[R]):
+    """The application's reference to a resource."""
+
+    _closes_when_dropped = False
+
+    def __init__(self, resource: R) -> None:
+        self._first_resource = resource
+        if self._closes_when_dropped:
+            weakref.finalize(self, resource.close_soon).atexit = False
+
+    @property
+    def _resource(self) -> R:
+        return self._first_resource.in_this_process()
+
+    def _exit(self, *, is_failing: bool) -> Steps[None]:
+        if not self._resource.is_closed:
+            yield from clean_up(self._resource.engine, self._resource.close_quietly())
+
+    def _close(self) -> Steps[None]:
+        """Closes the object, as leaving its `with` block does, but raises if that fails. Any thread may call it.
+
+        Raises:
+            UnavailableError: The cluster did not confirm the end of a lease, a lock or a registration in time. It then
+                expires after its TTL. It is not an error if it has already ended.
+        """
+        if not self._resource.is_closed:
+            job = yield from clean_up(self._resource.engine, self._resource.close())
+            job.check()
+
+
+class BaseWatch(Handle[WatchBuffer]):
+    """The state of a watch."""
+
+    _closes_when_dropped = True
+
+    @property
+    def revision(self) -> int:
+        """The revision up to which the watch has delivered all events. A new watch can resume after it."""
+        return self._resource.revision
+
+    def _poll(self, timeout: Duration | None) -> Steps[Event | None]:
+        """Returns the next event, or `None` if `timeout` seconds pass first or the watch is closed."""
+        watch = self._resource
+        deadline = now() + arguments.check_wait(timeout)
+        while not (event := watch.take_event()):
+            if watch.is_closed or not (yield from wait_until(watch, watch.has_news, deadline - now())):
+                return None
+        return event
+
+
+class BaseLease(Handle[Keeper]):
+    """The state of a lease."""
+
+    @property
+    def id(self) -> str:
+        """The id of the lease."""
+        return self._resource.grant.id
+
+    @property
+    def remaining(self) -> float:
+        """The seconds until it counts as lost unless a renewal succeeds, or 0 once it is lost or released."""
+        return self._resource.remaining
+
+    def check(self) -> None:
+        """Checks that it is still held, from the clock alone and without a request.
+
+        Raises:
+            LeaseLostError: It is lost or was released. A lock raises the subclass `LockLostError`.
+        """
+        self._resource.check()
+
+    def _exit(self, *, is_failing: bool) -> Steps[None]:
+        yield from super()._exit(is_failing=is_failing)
+        if not is_failing and not self._resource.engine.thread.is_inherited:
+            self._resource.check_not_lost()
+
+
+class BaseLock(BaseLease[LockKeeper]):
+    """The state of a lock."""
+
+    @property
+    def token(self) -> int:
+        """The fencing token. It is higher than those of all earlier holders, so a resource can reject their writes."""
+        return self._resource.holder.token
+
+    @property
+    def key(self) -> str:
+        """The holder's key. Its create revision is the token."""
+        return self._resource.holder.key
+
+    @property
+    def fencing_condition(self) -> Condition:
+        """A condition for transactions that is true only while this lock is held."""
+        return Condition.create_revision(self.key, "==", self.token)
+
+
+class BaseLossEvent:
+    """The state of a loss event."""
+
+    def __init__(self, resource: LeaseKeeper) -> None:
+        self._resource = resource
+
+    def __bool__(self) -> bool:
+        return self.is_set()
+
+    def is_set(self) -> bool:
+        """Returns whether the lease or lock is lost or was released."""
+        return self._resource.remaining == 0
+
+    def _wait(self, timeout: Duration | None = None) -> Steps[bool]:
+        """Waits until the event is set, and returns false if `timeout` seconds pass first."""
+        deadline = now() + arguments.check_wait(timeout)
+        while not self.is_set() and now() < deadline:
+            yield from wait_until(self._resource, self.is_set, min(deadline - now(), self._resource.remaining))
+        return self.is_set()
+
+
+class BaseCache(Handle[CacheFeeder]):
+    """The state of a cache."""
+
+    _closes_when_dropped = True
+
+    def snapshot(self) -> Snapshot:
+        """Returns the current contents, without waiting and without copying them.
+
+        Raises:
+            NotReadyError: Nothing is known yet, neither from the cluster nor from the file.
+        """
+        return self._resource.snapshot()
+
+    @property
+    def age(self) -> float:
+        """The cache has every write that was acknowledged more than this many seconds ago.
+
+        It stays below 5 while all is well, and is infinite while nothing is known.
+        """
+        return now() - self._resource.state.confirmed_at
+
+    @property
+    def error(self) -> MusterError | None:
+        """Why the cache cannot follow its cluster until someone intervenes, such as a `PermissionDeniedError`.
+
+        The cache keeps its contents and keeps trying. An outage is not an error: it shows in `age` and `is_stale`.
+        """
+        return self._resource.state.error
+
+    def _ready(self, timeout: Duration | None = None) -> Steps[Snapshot]:
+        """Waits for the first complete listing, and returns the current contents. A file's contents do not count.
+
+        Args:
+            timeout: How many seconds to wait. By default, it waits through an outage of any length.
+
+        Raises:
+            NotReadyError: The timeout has passed.
+            MusterError: The cache cannot list its keys until someone intervenes. See `error`.
+        """
+        return self._wait_for_state(lambda state: state.has_listed, timeout, "listed its keys")
+
+    def _wait_for(self, revision: int, timeout: Duration | None = None) -> Steps[Snapshot]:
+        """Waits until the cache has reached a revision, such as that of a write, and returns the contents.
+
+        If that revision changed no key under the prefix, this can take a second. The timeout and the errors are those
+        of `ready`. It raises `ClusterReplacedError` if the revision has lost its meaning meanwhile.
+        """
+        arguments.check_integer("revision", revision)
+        cluster = self._resource.engine.cluster
+        cluster_id = cluster.id
+
+        def has_reached(state: CacheState) -> bool:
+            check_same_cluster(cluster_id, cluster.id)
+            snapshot = state.snapshot
+            is_current = snapshot is not None and not snapshot.is_stale and snapshot.cluster_id == cluster.id
+            return is_current and snapshot is not None and snapshot.revision >= revision
+
+        return self._wait_for_state(has_reached, timeout, f"reached revision {revision}")
+
+    def _wait_for_state(
+        self, is_wanted: Callable[[CacheState], bool], timeout: Duration | None, goal: str
+    ) -> Steps[Snapshot]:
+        cache = self._resource
+
+        def is_done() -> bool:
+            state = cache.state
+            if is_wanted(state):
+                return True
+            if cache.is_closed:
+                raise ClosedError("the cache is closed")
+            if state.error:
+                raise state.error.with_traceback(None)
+            return False
+
+        if not (yield from wait_until(cache, is_done, arguments.check_wait(timeout))):
+            raise NotReadyError(f"the cache of {cache.prefix!r} has not {goal} in time")
+        return cache.snapshot()
+
+    def _next_change(self, last: Change | None) -> Steps[Change | None]:
+        """Waits for the notification that follows `last`, and returns `None` once the cache is closed."""
+        cache = self._resource
+        while not cache.is_closed:
+            state = cache.state
+            if change := state.change_since(last, now()):
+                return change
+            if state.snapshot is None and state.error:
+                raise state.error.with_traceback(None)
+            yield from wait_until(cache, partial(cache.has_moved_on_from, state), math.inf)
+        return None
+
+
+class BaseRegistration(Handle[Registrar]):
+    """The state of a registration."""
+
+    @property
+    def status(self) -> Status:
+        """The current state. Until it is `closed`, the registration keeps trying.
+
+        - `registered`: all keys are attached to this registration's lease.
+        - `pending`: the cluster is unavailable, or the keys are about to be registered again.
+        - `superseded`: another client has overwritten a key, which is registered again once it is deleted.
+        - `failed`: the cluster refuses the registration until someone intervenes. `wait` raises the reason.
+        """
+        return self._resource.status
+
+    @property
+    def is_registered(self) -> bool:
+        """Whether the status is `registered`."""
+        return self.status == "registered"
+
+    def _wait(self, timeout: Duration | None = None) -> Steps[None]:
+        """Waits until this registration holds all its keys.
+
+        Args:
+            timeout: How many seconds to wait. By default, it waits through an outage of any length.
+
+        Raises:
+            NotReadyError: The timeout has passed.
+            RefusedError: The cluster refuses the registration, for example for lack of a permission.
+        """
+        registrar = self._resource
+        seconds = arguments.check_wait(timeout)
+        if not (yield from wait_until(registrar, lambda: registrar.status not in ("pending", "superseded"), seconds)):
+            raise NotReadyError(f"the registration of {registrar.name} is still {registrar.status}")
+        if registrar.is_closed:
+            raise ClosedError("the registration is closed")
+        if error := registrar.error:
+            raise error

@@ -1,0 +1,50 @@
+"""A timeout bounds the whole call, whatever the cluster or the client's own thread does."""
+
+import asyncio
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import pytest
+from harness import TIMEOUT, Proxy, Server
+
+from muster_client import AsyncClient, Client, NotReadyError, UnavailableError
+from muster_client._engine.thread import current_thread
+
+
+@contextmanager
+def blocked_io_thread() -> Iterator[None]:
+    """Blocks the thread, as a log handler may."""
+    is_done = threading.Event()
+    current_thread().call_soon(is_done.wait)
+    try:
+        yield
+    finally:
+        is_done.set()
+
+
+def test_calls_end_although_the_io_thread_is_blocked(client: Client, node: Server, key: str) -> None:
+    with client.cache(key) as cache, client.watch(key) as events, blocked_io_thread():
+        with pytest.raises(UnavailableError, match="background thread") as write:
+            client.put(key, "a", timeout=0.01)
+        assert write.value.maybe_applied
+        with pytest.raises(UnavailableError, match="background thread") as read:
+            asyncio.run(AsyncClient(node.address).get(key, timeout=0.01))
+        assert not read.value.maybe_applied
+        with pytest.raises(NotReadyError):
+            cache.wait_for(2**60, timeout=0)
+        assert events.poll(0) is None
+    assert client.get(key, linearizable=True) is None, "the write was sent after its call had ended"
+
+
+def test_the_timeout_of_a_lock_includes_the_grant_of_its_lease(proxy: Proxy, key: str) -> None:
+    proxy.is_dropping_requests = True
+    with Client(proxy.address, timeout=3600, attempt_timeout=0.1) as client, pytest.raises(UnavailableError):
+        client.lock(key, timeout=0.1)
+
+
+@pytest.mark.slow
+def test_a_loss_is_reported_although_the_io_thread_is_blocked(client: Client, key: str) -> None:
+    lock = client.lock(key, ttl=2)
+    with blocked_io_thread():
+        assert lock.lost.wait(TIMEOUT * 100)
