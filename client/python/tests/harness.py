@@ -66,6 +66,14 @@ def python_process(endpoint: str, *arguments: str | Path) -> Iterator["subproces
             process.kill()
 
 
+def run_program(node: "Server", program: str) -> str:
+    """Returns the output of a program, which must not print any error."""
+    with python_process(node.address, "-W", "ignore::DeprecationWarning", "-c", program) as process:
+        output, errors = process.communicate()
+    assert (errors, process.returncode) == ("", 0)
+    return output
+
+
 class Server:
     """A node or a registry. Its log is beside its data directory."""
 

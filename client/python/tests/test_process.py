@@ -2,16 +2,9 @@
 
 import signal
 
-from harness import Server, python_process, wait_until
+from harness import Server, python_process, run_program, wait_until
 
 from muster_client import Client
-
-
-def run_program(node: Server, program: str) -> str:
-    with python_process(node.address, "-W", "ignore::DeprecationWarning", "-c", program) as process:
-        output, errors = process.communicate()
-    assert (errors, process.returncode) == ("", 0)
-    return output
 
 
 def test_a_forked_child_has_its_own_session_and_leaves_the_parent_alone(node: Server, key: str) -> None:
@@ -181,3 +174,32 @@ if (child := os.fork()) == 0:
 os.waitpid(child, 0)
 """
     assert run_program(node, program) == "closed\n"
+
+
+def test_a_fork_without_hooks(node: Server, key: str) -> None:
+    program = f"""
+import ctypes, os, sys, threading
+from muster_client import Client
+from muster_client._engine.thread import current_thread
+
+key = {key!r}
+client = Client(attempt_timeout=60)
+cache = client.cache(key)
+cache.wait_for(client.put(key, "old").revision)
+with client.lock(key, ttl=60) as lock:
+    # Python itself does not survive such a fork while another thread is waiting for the GIL.
+    sys.setswitchinterval(60)
+    is_parked, has_forked = threading.Event(), threading.Event()
+    current_thread().call_soon(lambda: is_parked.set() or has_forked.wait())
+    is_parked.wait()
+    if (child := ctypes.PyDLL(None).fork()) == 0:
+        client.put(key, "new")
+        print(cache.snapshot()[key].text, lock.lost.is_set())
+        lock.release()
+        client.close()
+        os._exit(0)
+    has_forked.set()
+    os.waitpid(child, 0)
+    assert client.holder(key).token == lock.token
+"""
+    assert run_program(node, program) == "new True\n"

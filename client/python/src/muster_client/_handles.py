@@ -3,6 +3,7 @@
 All of it runs in the caller's thread. The subclasses turn the methods that return `Steps` into public methods.
 """
 
+import contextlib
 import math
 import weakref
 from collections.abc import Callable
@@ -20,7 +21,7 @@ from ._engine.registration import Registrar, Status
 from ._engine.resource import Resource
 from ._engine.tasks import now
 from ._engine.watch import WatchBuffer
-from ._steps import Steps, clean_up, wait_until
+from ._steps import Steps, clean_up, run, wait_until
 from .errors import ClosedError, MusterError, NotReadyError
 from .types import Duration, Event
 
@@ -153,10 +154,16 @@ class BaseCache(Handle[CacheFeeder]):
     def snapshot(self) -> Snapshot:
         """Returns the current contents, without waiting and without copying them.
 
+        Only after `fork()` does it wait, for at most `attempt_timeout`, because the parent's contents may be very old.
+
         Raises:
             NotReadyError: Nothing is known yet, neither from the cluster nor from the file.
         """
-        return self._resource.snapshot()
+        cache = self._resource
+        if not cache.state.has_listed and now() < cache.catching_up_until:
+            with contextlib.suppress(MusterError):
+                run(self._ready(max(cache.catching_up_until - now(), 0)))
+        return cache.snapshot()
 
     @property
     def age(self) -> float:

@@ -15,11 +15,11 @@ import contextlib
 import sys
 from collections.abc import Callable, Coroutine, Generator
 from functools import partial
-from queue import Empty, SimpleQueue
 from typing import Any, TypeAlias, TypeVar, cast
 
 from ._core.messages import Request
 from ._engine.engine import Engine
+from ._engine.host import new_waiter
 from ._engine.resource import CLEANUP_TIMEOUT, Resource
 from ._engine.tasks import abandon, now, spawn
 from .errors import UnavailableError
@@ -56,11 +56,9 @@ class Job:
             if not self._is_cleanup:
                 raise RuntimeError("cannot call the client from its own I/O thread or during interpreter shutdown")
         else:
-            # This queue is implemented in C, so an interrupt cannot leave its lock held.
-            finished: SimpleQueue[None] = SimpleQueue()
-            self._thread.call_soon(partial(self._start, partial(finished.put, None)))
-            with contextlib.suppress(Empty):
-                finished.get(timeout=self._timeout)
+            block, wake = new_waiter()
+            self._thread.call_soon(partial(self._start, wake))
+            block(self._timeout)
 
     async def wait_async(self) -> None:
         """Like `wait`, but in the caller's event loop."""

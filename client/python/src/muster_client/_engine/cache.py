@@ -39,11 +39,13 @@ class CacheFeeder(Resource):
 
     Attributes:
         state: What the cache knows. Any thread may read it.
+        catching_up_until: After `fork()`, until when it is better to wait than to return the parent's contents.
     """
 
     def __init__(self, engine: Engine, prefix: str, file: CacheFile | None) -> None:
         super().__init__(engine)
         self.state = CacheState()
+        self.catching_up_until = -math.inf
         self.prefix = prefix
         self._file = file
         self._saving: asyncio.Task[None] | None = None
@@ -58,6 +60,7 @@ class CacheFeeder(Resource):
             latest = [self, *self._successors.values()][-1]
             successor = CacheFeeder(engine, self.prefix, self._file)
             successor.state = replace(latest.state.with_failure(None), has_listed=False)
+            successor.catching_up_until = now() + engine.cluster.settings.attempt_timeout
             if self._successors.setdefault(engine, successor) is successor:
                 engine.thread.call_soon(lambda: spawn(successor._start_after_fork()))
         return self._successors[engine]

@@ -16,6 +16,7 @@ from ..errors import ClosedError, MusterError, UnavailableError
 from .connection import Connection
 from .credentials import Credentials
 from .discovery import Discovery
+from .host import check_threads_can_run
 from .tasks import Signal, TimeLimitError, abandon, acquire_permit, now, race, spawn
 from .thread import current_thread
 from .transport import Transport
@@ -39,6 +40,7 @@ class Engine:
     """
 
     def __init__(self, settings: Settings, credentials: Credentials) -> None:
+        check_threads_can_run()
         self.thread = current_thread()
         self.cluster = Cluster(settings, SystemRandom())
         self.transport = Transport(settings, credentials)

@@ -3,12 +3,12 @@
 import asyncio
 import logging
 import sys
-import threading
-from collections.abc import Callable, Coroutine
+from collections.abc import Coroutine
 from typing import TYPE_CHECKING, Any
 
 from ..errors import ClosedError, MusterError
 from .engine import Engine
+from .host import callback_runner
 from .tasks import Signal, abandon, spawn
 
 if TYPE_CHECKING:
@@ -31,7 +31,7 @@ class Resource:
 
     def __init__(self, engine: Engine) -> None:
         self.engine = engine
-        self.run_callback: Callable[[Callable[[], object]], None] = _run_in_new_thread
+        self.run_callback = callback_runner()
         self.start_timeout = engine.cluster.settings.timeout
         self.changed = Signal()
         self._tasks: list[asyncio.Task[None]] = []
@@ -98,7 +98,3 @@ class Resource:
 def _log_crash(task: asyncio.Task[None]) -> None:
     if not task.cancelled() and (error := task.exception()) and not isinstance(error, MusterError):
         logger.error("a background task has crashed", exc_info=error)
-
-
-def _run_in_new_thread(callback: Callable[[], object]) -> None:
-    threading.Thread(target=callback, name="muster-callback", daemon=True).start()

@@ -3,10 +3,11 @@
 import asyncio
 import math
 import sys
-import threading
 import time
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
+
+from .host import start_thread
 
 T = TypeVar("T")
 
@@ -72,7 +73,7 @@ async def run_in_thread(function: Callable[[], T]) -> T:
         except Exception as error:
             loop.call_soon_threadsafe(outcomes.put_nowait, error)
 
-    threading.Thread(target=run_and_report, name="muster-worker", daemon=True).start()
+    start_thread(run_and_report)
     outcome = await outcomes.get()
     if isinstance(outcome, Exception):
         raise outcome

@@ -1,7 +1,8 @@
 """The I/O thread.
 
-`fork()` copies only the calling thread. So the I/O thread pauses for the fork, at a point where it holds no lock and
-its state is consistent, and the child starts a thread of its own when it first needs one.
+`fork()` copies only the calling thread, so the child starts a thread of its own when it first needs one. The child is
+recognized by its process id, because uWSGI forks without running Python's hooks. Where the hooks do run, the I/O thread
+pauses for the fork, at a point where it holds no lock and its state is consistent.
 """
 
 import asyncio
@@ -9,19 +10,22 @@ import contextlib
 import contextvars
 import os
 import selectors
-import socket
 import sys
-import threading
 from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+from .host import check_threads_can_run, new_lock, start_thread, thread_id, unpatched
 from .tasks import now, run_in_thread
 
 FORK_PAUSE_TIMEOUT = 2.0
 """How long `fork()` waits for the I/O thread, which may itself be waiting for a lock that another fork hook holds."""
 CLOCK_CHECK_INTERVAL = 0.5
 """How often the thread checks its timers, because the timeout of `poll()` stands still in a suspended machine."""
+
+# eventlet removes `poll()`, which would make this import fail with an obscure error.
+if not hasattr(selectors, "PollSelector"):
+    check_threads_can_run()
 
 # The state of epoll and kqueue lives in the kernel, where a forked child would change it for its parent too.
 if sys.platform == "win32":
@@ -31,23 +35,27 @@ else:
 
 
 class IoThread:
-    """A daemon thread with an event loop, which starts on first use.
-
-    Attributes:
-        is_inherited: Whether the thread ran in the parent of this forked process, and so does not exist here.
-    """
+    """A daemon thread with an event loop, which starts on first use."""
 
     def __init__(self) -> None:
-        self.is_inherited = False
+        self._pid: int | None = os.getpid()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread_id: int | None = None
-        self._starting = threading.Lock()
-        self._busy = threading.RLock()
+        self._starting = new_lock()
+        self._busy = unpatched("_thread", "RLock")()
+
+    @property
+    def is_inherited(self) -> bool:
+        """Whether the thread ran in an ancestor of this forked process, and so does not exist here."""
+        if self._pid != os.getpid():
+            # A descendant may get the same id, once the ancestor has ended.
+            self._pid = None
+        return self._pid is None
 
     @property
     def is_current(self) -> bool:
         """Whether the caller runs on this thread."""
-        return threading.get_ident() == self._thread_id
+        return thread_id() == self._thread_id
 
     def call_soon(self, callback: Callable[[], object]) -> None:
         """Schedules a callback from any thread. It does not see the caller's context variables."""
@@ -68,25 +76,31 @@ class IoThread:
         with self._starting:
             if self._loop is None:
                 loop = _EventLoop(_PausingSelector(self._busy))
-                threading.Thread(target=self._run_loop, args=[loop], name="muster-io", daemon=True).start()
+                start_thread(partial(self._run_loop, loop))
                 self._loop = loop
             return self._loop
 
     def _run_loop(self, loop: asyncio.AbstractEventLoop) -> None:
-        self._thread_id = threading.get_ident()
+        self._thread_id = thread_id()
         with self._busy:
             loop.run_forever()
 
 
 def current_thread() -> IoThread:
     """Returns the I/O thread of this process."""
-    return _threads[-1]
+    generation = len(_threads) - 1
+    if _threads[generation].is_inherited:
+        return _threads.setdefault(generation + 1, IoThread())
+    return _threads[generation]
 
 
 class _PausingSelector(_StatelessSelector):
     """Releases a lock while the event loop waits for its sockets."""
 
-    def __init__(self, busy: "threading.RLock") -> None:
+    # gevent replaces this attribute of the base class. Windows has no `poll()`, and ignores it.
+    _selector_cls = None if sys.platform == "win32" else unpatched("select", "poll")
+
+    def __init__(self, busy: Any) -> None:
         super().__init__()
         self._busy = busy
 
@@ -104,20 +118,11 @@ class _EventLoop(asyncio.SelectorEventLoop):
         return now()
 
     async def getaddrinfo(self, host: Any, port: Any, **options: Any) -> Any:
-        return await run_in_thread(partial(socket.getaddrinfo, host, port, **options))
+        return await run_in_thread(partial(unpatched("socket", "getaddrinfo"), host, port, **options))
 
 
-def _replace_thread_in_child() -> None:
-    current_thread().is_inherited = True
-    _threads.append(IoThread())
-
-
-# Inherited threads stay in this list, because the finalizers of their loops and tasks must not run in the child.
-_threads = [IoThread()]
+# Inherited threads stay in this table, because the finalizers of their loops and tasks must not run in the child.
+_threads = {0: IoThread()}
 
 if sys.platform != "win32":
-    os.register_at_fork(
-        before=lambda: current_thread().pause(),
-        after_in_parent=lambda: current_thread().resume(),
-        after_in_child=_replace_thread_in_child,
-    )
+    os.register_at_fork(before=lambda: current_thread().pause(), after_in_parent=lambda: current_thread().resume())
