@@ -35,6 +35,36 @@ def test_the_whole_api(node: Server, key: str) -> None:
     asyncio.run(main())
 
 
+def test_tasks_share_a_mutex_although_some_are_cancelled(node: Server, key: str) -> None:
+    async def main() -> None:
+        async with AsyncClient(node.address, timeout=TIMEOUT) as client:
+            mutex = client.mutex(key, ttl=600)
+
+            async def increment() -> None:
+                async with mutex:
+                    entry = await client.get(key)
+                    await client.put(key, str(int(entry.value) + 1 if entry else 1))
+
+            async with mutex:
+                tasks = [asyncio.create_task(increment()) for _ in range(6)]
+                await client.get(key)
+                tasks[1].cancel()
+            await asyncio.wait(tasks)
+            assert [entry.text async for entry in client.list(key)] == ["5"]
+
+            lock = await client.lock(key, ttl=60)
+            await lock.release()
+            with pytest.raises(ClosedError, match="mutex"):
+                await lock.__aenter__()
+
+    asyncio.run(main())
+
+
+def test_a_missing_await_is_reported() -> None:
+    with pytest.warns(RuntimeWarning, match="never awaited"):
+        AsyncClient().register("k", "a")
+
+
 def test_many_concurrent_writes_are_each_applied_once(node: Server, key: str) -> None:
     async def main() -> None:
         async with AsyncClient(node.address, timeout=TIMEOUT) as client:

@@ -47,7 +47,7 @@ def test_put_get_and_delete(client: Client, key: str) -> None:
     assert client.revision >= written.revision
     assert client.get(key, linearizable=True) == client.get(key, max_staleness=timedelta(seconds=1)) == entry
     assert client.delete(key).deleted == 1
-    assert client.delete(key).deleted == 0
+    assert not client.delete(key)
     assert client.get(key, revision=written.revision) == entry
 
 
@@ -155,13 +155,14 @@ def test_transactions(client: Client, key: str) -> None:
         Page(revision=revision, entries=tuple(client.list(key)), next=None),
     )
     failed = client.txn(when=[Condition.exists(key + "a")], otherwise=[Operation.delete_prefix(key)])
-    assert not failed.succeeded
+    assert not failed
     assert failed.results == (DeleteResult(revision=failed.revision, deleted=1),)
 
 
 def test_the_ring_keeps_concurrent_writes_as_siblings(client: Client, key: str) -> None:
     absent = client.ring.get(key)
     assert absent.value is None
+    assert not absent
     client.ring.put(key, "a", context=absent.context, ttl=600)
     assert client.ring.put(key, b"\xff", context=absent.context).siblings == 2
     siblings = client.ring.siblings(key, consistency="all")

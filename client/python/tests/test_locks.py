@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from harness import TIMEOUT, Proxy, Server, Servers, find_leader, python_process, run_muster, wait_until
 
-from muster_client import Client, LeaseLostError, LockLostError, LockTimeoutError, Operation
+from muster_client import Client, ClosedError, LeaseLostError, LockLostError, LockTimeoutError, Operation
 
 
 def test_threads_exclude_each_other_with_rising_tokens(client: Client, key: str) -> None:
@@ -24,6 +24,48 @@ def test_threads_exclude_each_other_with_rising_tokens(client: Client, key: str)
         list(pool.map(increment, range(12)))
     assert [entry.text for entry in client.list(key)] == ["12"]
     assert tokens == sorted(set(tokens))
+
+
+def test_a_stored_lock_cannot_be_entered_twice(client: Client, key: str) -> None:
+    lock = client.lock(key, ttl=60)
+    with lock:
+        with pytest.raises(RuntimeError, match="mutex"), lock:
+            pass
+        assert client.holder(key)
+    with pytest.raises(ClosedError, match="mutex"), lock:
+        pass
+
+
+def test_threads_share_a_mutex(client: Client, key: str) -> None:
+    mutex = client.mutex(key, ttl=60)
+    assert client.holder(key) is None
+
+    def increment(_: int) -> None:
+        with mutex as lock:
+            entry = client.get(key)
+            count = str(int(entry.value) + 1 if entry else 1)
+            assert client.txn(when=[lock.fencing_condition], then=[Operation.put(key, count)])
+
+    with ThreadPoolExecutor(4) as pool:
+        list(pool.map(increment, range(12)))
+    assert [entry.text for entry in client.list(key)] == ["12"]
+
+
+def test_a_mutex_is_acquired_like_a_threading_lock(client: Client, key: str) -> None:
+    mutex = client.mutex(key, ttl=60, timeout=0)
+    with client.lock(key, ttl=60):
+        assert not mutex.acquire(blocking=False)
+        with pytest.raises(LockTimeoutError), mutex:
+            pass
+    with mutex as lock:
+        # Others stay out even without the lock, because this thread is still in its critical section.
+        lock.release()
+        assert not mutex.acquire(timeout=0.01)
+    assert mutex.acquire()
+    assert client.holder(key)
+    mutex.release()
+    with pytest.raises(RuntimeError, match="not held"):
+        mutex.release()
 
 
 def test_a_timeout_leaves_the_queue(client: Client, key: str) -> None:
@@ -48,7 +90,7 @@ def test_a_deleted_key_is_a_lost_lock(client: Client, key: str) -> None:
     with pytest.raises(LockLostError):
         lock.check()
     with pytest.raises(LockLostError), lock:
-        pass
+        pytest.fail("the block was entered without the lock")
 
 
 @pytest.mark.slow

@@ -36,6 +36,28 @@ with Client() as client, client.lock(key, ttl=60) as lock, client.register(key +
     assert run_program(node, program) == "[1, 2, 3, 4]\n"
 
 
+def test_a_forked_child_cannot_enter_or_release_the_parents_lock(node: Server, key: str) -> None:
+    program = f"""
+import os, sys
+from muster_client import Client, ClosedError
+
+client = Client(attempt_timeout=60)
+lock = client.lock({key!r}, ttl=60)
+mutex = client.mutex({key!r} + "mutex", ttl=60)
+with mutex as held:
+    if (child := os.fork()) == 0:
+        assert not mutex.acquire(blocking=False)
+        try:
+            with lock:
+                print("entered")
+        except ClosedError:
+            sys.exit(0)
+    assert os.waitpid(child, 0)[1] == 0
+    assert client.txn(when=[lock.fencing_condition, held.fencing_condition])
+"""
+    assert run_program(node, program) == ""
+
+
 def test_forks_in_the_middle_of_other_threads_calls(node: Server, key: str) -> None:
     program = f"""
 import os, threading
@@ -96,15 +118,30 @@ except KeyboardInterrupt:
         wait_until(lambda: len(list(client.list("_locks/interrupted/"))) == 1)
 
 
-def test_a_process_ends_quietly_without_closing_anything(node: Server, key: str) -> None:
+def test_the_end_of_a_process_frees_its_locks_and_registrations(client: Client, node: Server, key: str) -> None:
     program = f"""
+import threading
 from muster_client import Client
 
+key = {key!r}
 client = Client()
-held = [client.lock({key!r}), client.watch({key!r}), client.register({key!r}, "a"), client.cache({key!r})]
+held = [client.lock(key, ttl=600), client.watch(key), client.register(key, "a", ttl=600), client.cache(key)]
 held[-1].ready()
+client.put(key + "leased", "a", lease=client.lease(600))
+
+is_held = threading.Event()
+def work():
+    with client.lock(key + "daemon", ttl=600):
+        is_held.set()
+        threading.Event().wait()
+
+threading.Thread(target=work, daemon=True).start()
+is_held.wait()
 """
     run_program(node, program)
+    wait_until(lambda: client.holder(key) is None and client.get(key) is None)
+    assert client.get(key + "leased")
+    assert client.holder(key + "daemon"), "the lock was released while its thread was still working"
 
 
 def test_a_thread_can_connect_after_the_main_thread_has_ended(node: Server) -> None:

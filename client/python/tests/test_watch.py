@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from harness import TIMEOUT, Proxy, Server, Servers, replace_cluster, run_muster
 
-from muster_client import Client, ClusterReplacedError, CompactedError, Operation
+from muster_client import Client, ClosedError, ClusterReplacedError, CompactedError, Operation
 
 
 def test_a_watch_delivers_the_changes_of_its_keys(client: Client, key: str) -> None:
@@ -20,6 +20,8 @@ def test_a_watch_delivers_the_changes_of_its_keys(client: Client, key: str) -> N
         assert (delete.type, delete.entry, delete.previous) == ("delete", None, put.entry)
         assert events.revision == deleted.revision
     assert list(events) == []
+    with pytest.raises(ClosedError), events:
+        pass
 
 
 def test_each_event_arrives_once_although_connections_break_within_revisions(

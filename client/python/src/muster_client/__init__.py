@@ -18,12 +18,13 @@ from ._async_client import (
     AsyncListing,
     AsyncLock,
     AsyncLossEvent,
+    AsyncMutex,
     AsyncRegistration,
     AsyncRing,
     AsyncWatch,
     Opening,
 )
-from ._client import Cache, Client, Election, Lease, Listing, Lock, LossEvent, Registration, Ring, Watch
+from ._client import Cache, Client, Election, Lease, Listing, Lock, LossEvent, Mutex, Registration, Ring, Watch
 from ._core.cache import Change, Snapshot
 from ._core.txn import Condition, Operation
 from ._version import __version__
@@ -57,6 +58,7 @@ __all__ = [
     "AsyncListing",
     "AsyncLock",
     "AsyncLossEvent",
+    "AsyncMutex",
     "AsyncRegistration",
     "AsyncRing",
     "AsyncWatch",
@@ -85,6 +87,7 @@ __all__ = [
     "LockTimeoutError",
     "LossEvent",
     "MusterError",
+    "Mutex",
     "NotFoundError",
     "NotReadyError",
     "Opening",

@@ -1,8 +1,8 @@
 """The asyncio API, which mirrors `_client.py`. Each call runs on the I/O thread while the caller's task waits."""
 
 import asyncio
+import warnings
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator
-from contextlib import AbstractAsyncContextManager
 from functools import partial
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, TypeVar
 
@@ -20,7 +20,7 @@ from ._engine.lock import LockKeeper, open_lock
 from ._engine.registration import Registrar, open_registration
 from ._engine.resource import Resource
 from ._engine.watch import WatchBuffer
-from ._steps import Steps, call, call_in_loop, run_async, start
+from ._steps import Steps, call, call_in_loop, run_async
 from .types import Duration, Event, Holder, Key, Value
 
 if TYPE_CHECKING:
@@ -30,7 +30,7 @@ P = ParamSpec("P")
 T = TypeVar("T")
 R = TypeVar("R", bound=Resource)
 S = TypeVar("S")
-Handle = TypeVar("Handle", bound=AbstractAsyncContextManager[Any, None])
+Handle = TypeVar("Handle", bound="_Context[Any]")
 
 
 def _awaitable(operation: Callable[Concatenate[S, P], Steps[T]]) -> Callable[Concatenate[S, P], Coroutine[Any, Any, T]]:
@@ -42,7 +42,13 @@ def _awaitable(operation: Callable[Concatenate[S, P], Steps[T]]) -> Callable[Con
 
 
 class _Context(_handles.Handle[R]):
+    @classmethod
+    def _open(cls, resource: R) -> "Steps[Self]":
+        resource.run_callback = partial(call_in_loop, asyncio.get_running_loop())
+        return super()._open(resource)
+
     async def __aenter__(self) -> "Self":
+        self._check_can_enter()
         return self
 
     async def __aexit__(self, error_type: type[BaseException] | None, *_: object) -> None:
@@ -52,21 +58,22 @@ class _Context(_handles.Handle[R]):
 class Opening(Generic[Handle]):
     """A watch, lease, lock, cache or registration that has not yet started. Use it with `async with`, or await it."""
 
-    def __init__(self, resource: R, wrap: Callable[[R], Handle]) -> None:
+    def __init__(self, resource: Resource, handle: type[Handle]) -> None:
         self._resource: Resource | None = resource
-        self._wrap = partial(wrap, resource)
+        self._handle_class = handle
+
+    def __del__(self) -> None:
+        if self._resource:
+            warnings.warn(f"an {self._handle_class.__name__} was never awaited", RuntimeWarning, stacklevel=2)
 
     def __await__(self) -> Generator[Any, None, Handle]:
-        return self.__aenter__().__await__()
+        resource, self._resource = self._resource, None
+        if resource is None:
+            raise RuntimeError("this object was already awaited or entered; call the client's method again, or `mutex`")
+        return (yield from run_async(self._handle_class._open(resource)).__await__())
 
     async def __aenter__(self) -> Handle:
-        resource = self._resource
-        if resource is None:
-            raise RuntimeError("this object was already awaited or entered; call the client's method again")
-        self._resource = None
-        resource.run_callback = partial(call_in_loop, asyncio.get_running_loop())
-        await run_async(start(resource))
-        self._handle = self._wrap()
+        self._handle = await (await self).__aenter__()
         return self._handle
 
     async def __aexit__(self, *exception: Any) -> None:
@@ -131,6 +138,19 @@ class AsyncLock(_handles.BaseLock, _Held[LockKeeper]):
     """
 
     release = _awaitable(_handles.BaseLock._close)
+
+
+class AsyncMutex(_handles.BaseMutex[AsyncLock]):
+    """A lock that tasks can share and reuse, like `asyncio.Lock`. Each `async with` block gets a new `AsyncLock`."""
+
+    acquire = _awaitable(_handles.BaseMutex[AsyncLock]._acquire)
+    release = _awaitable(_handles.BaseMutex[AsyncLock]._release)
+
+    async def __aenter__(self) -> AsyncLock:
+        return await run_async(self._enter())
+
+    async def __aexit__(self, error_type: type[BaseException] | None, *_: object) -> None:
+        await run_async(self._leave(lambda held: held._exit(is_failing=error_type is not None)))
 
 
 class AsyncCache(_handles.BaseCache, _Context[CacheFeeder]):
@@ -222,7 +242,7 @@ def _watching(build: Callable[P, watches.WatchCursor]) -> Callable[Concatenate[E
 
 
 def _opening(
-    build: Callable[Concatenate[Engine, P], R], handle: Callable[[R], Handle]
+    build: Callable[Concatenate[Engine, P], Resource], handle: type[Handle]
 ) -> Callable[Concatenate[EngineUser, P], Opening[Handle]]:
     @document_as(build, Opening, skip=1)
     def method(self: EngineUser, /, *args: P.args, **kwargs: P.kwargs) -> Opening[Handle]:
@@ -277,6 +297,20 @@ class AsyncClient(_base.BaseClient):
     def ring(self) -> AsyncRing:
         """The ring keyspace, which suits large numbers of independent keys. All other calls use `/kv`."""
         return AsyncRing(self._engine)
+
+    def mutex(
+        self,
+        name: Key,
+        *,
+        ttl: Duration = 10,
+        timeout: Duration | None = None,
+        value: Value = b"",
+        on_lost: Callable[[], object] | None = None,
+    ) -> AsyncMutex:
+        """Returns a lock that is not yet acquired. Each `async with` block calls `lock` with these arguments."""
+        return AsyncMutex(
+            self._engine, name, {"ttl": ttl, "timeout": timeout, "value": value, "on_lost": on_lost}, AsyncLock
+        )
 
     def election(self, name: Key) -> AsyncElection:
         """Returns the election of this name, without sending anything."""

@@ -5,7 +5,7 @@ in `Client` and `Ring` name, so that both clients share them.
 """
 
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Concatenate, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar
 
 from . import _base, _handles
 from ._base import EngineUser, document_as
@@ -21,7 +21,7 @@ from ._engine.lock import LockKeeper, open_lock
 from ._engine.registration import Registrar, open_registration
 from ._engine.resource import Resource
 from ._engine.watch import WatchBuffer
-from ._steps import Steps, call, run, start
+from ._steps import Steps, call, run
 from .types import Duration, Event, Holder, Key, Value
 
 if TYPE_CHECKING:
@@ -31,6 +31,7 @@ P = ParamSpec("P")
 T = TypeVar("T")
 R = TypeVar("R", bound=Resource)
 S = TypeVar("S")
+Handle = TypeVar("Handle", bound="_Context[Any]")
 
 
 def _blocking(operation: Callable[Concatenate[S, P], Steps[T]]) -> Callable[Concatenate[S, P], T]:
@@ -43,6 +44,7 @@ def _blocking(operation: Callable[Concatenate[S, P], Steps[T]]) -> Callable[Conc
 
 class _Context(_handles.Handle[R]):
     def __enter__(self) -> "Self":
+        self._check_can_enter()
         return self
 
     def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
@@ -107,6 +109,19 @@ class Lock(_handles.BaseLock, _Held[LockKeeper]):
     """
 
     release = _blocking(_handles.BaseLock._close)
+
+
+class Mutex(_handles.BaseMutex[Lock]):
+    """A lock that threads can share and reuse, like `threading.Lock`. Each `with` block gets a new `Lock`."""
+
+    acquire = _blocking(_handles.BaseMutex[Lock]._acquire)
+    release = _blocking(_handles.BaseMutex[Lock]._release)
+
+    def __enter__(self) -> Lock:
+        return run(self._enter())
+
+    def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
+        run(self._leave(lambda held: held._exit(is_failing=error_type is not None)))
 
 
 class Cache(_handles.BaseCache, _Context[CacheFeeder]):
@@ -192,17 +207,17 @@ def _listing(build: Callable[P, Request[paging.Chunk[T]]]) -> Callable[Concatena
 def _watching(build: Callable[P, watches.WatchCursor]) -> Callable[Concatenate[EngineUser, P], Watch]:
     @document_as(build, Watch)
     def method(self: EngineUser, /, *args: P.args, **kwargs: P.kwargs) -> Watch:
-        return Watch(run(start(WatchBuffer(self._engine, build(*args, **kwargs)))))
+        return run(Watch._open(WatchBuffer(self._engine, build(*args, **kwargs))))
 
     return method
 
 
 def _opening(
-    build: Callable[Concatenate[Engine, P], R], handle: Callable[[R], T]
-) -> Callable[Concatenate[EngineUser, P], T]:
+    build: Callable[Concatenate[Engine, P], Resource], handle: type[Handle]
+) -> Callable[Concatenate[EngineUser, P], Handle]:
     @document_as(build, handle, skip=1)
-    def method(self: EngineUser, /, *args: P.args, **kwargs: P.kwargs) -> T:
-        return handle(run(start(build(self._engine, *args, **kwargs))))
+    def method(self: EngineUser, /, *args: P.args, **kwargs: P.kwargs) -> Handle:
+        return run(handle._open(build(self._engine, *args, **kwargs)))
 
     return method
 
@@ -254,6 +269,18 @@ class Client(_base.BaseClient):
     def ring(self) -> Ring:
         """The ring keyspace, which suits large numbers of independent keys. All other calls use `/kv`."""
         return Ring(self._engine)
+
+    def mutex(
+        self,
+        name: Key,
+        *,
+        ttl: Duration = 10,
+        timeout: Duration | None = None,
+        value: Value = b"",
+        on_lost: Callable[[], object] | None = None,
+    ) -> Mutex:
+        """Returns a lock that is not yet acquired. Each `with` block on it calls `lock` with these arguments."""
+        return Mutex(self._engine, name, {"ttl": ttl, "timeout": timeout, "value": value, "on_lost": on_lost}, Lock)
 
     def election(self, name: Key) -> Election:
         """Returns the election of this name, without sending anything."""

@@ -3,30 +3,37 @@
 All of it runs in the caller's thread. The subclasses turn the methods that return `Steps` into public methods.
 """
 
+import asyncio
 import contextlib
+import itertools
 import math
 import weakref
 from collections.abc import Callable
 from functools import partial
-from typing import Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from ._core import arguments
 from ._core.cache import CacheState, Change, Snapshot
 from ._core.cluster import check_same_cluster
 from ._core.txn import Condition
 from ._engine.cache import CacheFeeder
+from ._engine.engine import Engine
 from ._engine.lease import LeaseKeeper
-from ._engine.lock import LockKeeper
+from ._engine.lock import LockKeeper, open_lock
 from ._engine.registration import Registrar, Status
 from ._engine.resource import Resource
 from ._engine.tasks import now
 from ._engine.watch import WatchBuffer
-from ._steps import Steps, clean_up, run, wait_until
-from .errors import ClosedError, MusterError, NotReadyError
-from .types import Duration, Event
+from ._steps import Steps, clean_up, run, start, wait_until
+from .errors import ClosedError, LockTimeoutError, MusterError, NotReadyError
+from .types import Duration, Event, Key
+
+if TYPE_CHECKING:
+    from typing_extensions import Self
 
 R = TypeVar("R", bound=Resource)
 Keeper = TypeVar("Keeper", bound=LeaseKeeper)
+Held = TypeVar("Held", bound="BaseLock")
 
 
 class Handle(Generic[R]):
@@ -39,9 +46,18 @@ class Handle(Generic[R]):
         if self._closes_when_dropped:
             weakref.finalize(self, resource.close_soon).atexit = False
 
+    @classmethod
+    def _open(cls, resource: R) -> "Steps[Self]":
+        yield from start(resource)
+        return cls(resource)
+
     @property
     def _resource(self) -> R:
         return self._first_resource.in_this_process()
+
+    def _check_can_enter(self) -> None:
+        if self._resource.is_closed:
+            raise ClosedError(f"this {type(self).__name__} is closed, or belongs to the parent of this forked process")
 
     def _exit(self, *, is_failing: bool) -> Steps[None]:
         if not self._resource.is_closed:
@@ -82,6 +98,12 @@ class BaseWatch(Handle[WatchBuffer]):
 class BaseLease(Handle[Keeper]):
     """The state of a lease."""
 
+    _advice = "get a new lease for each `with` block"
+
+    def __init__(self, resource: Keeper) -> None:
+        super().__init__(resource)
+        self._entries = itertools.count()
+
     @property
     def id(self) -> str:
         """The id of the lease."""
@@ -100,6 +122,16 @@ class BaseLease(Handle[Keeper]):
         """
         self._resource.check()
 
+    def _check_can_enter(self) -> None:
+        name = type(self).__name__
+        if self._resource.is_closed:
+            raise ClosedError(f"this {name} was released, or belongs to the parent process; {self._advice}")
+        if next(self._entries) > 0:
+            raise RuntimeError(f"this {name} is already in use by a `with` block; {self._advice}")
+        if self.remaining == 0:
+            self._resource.close_soon()
+            self._resource.check_not_lost()
+
     def _exit(self, *, is_failing: bool) -> Steps[None]:
         yield from super()._exit(is_failing=is_failing)
         if not is_failing and not self._resource.engine.thread.is_inherited:
@@ -108,6 +140,8 @@ class BaseLease(Handle[Keeper]):
 
 class BaseLock(BaseLease[LockKeeper]):
     """The state of a lock."""
+
+    _advice = "for a lock that can be stored, shared and used repeatedly, call client.mutex(name)"
 
     @property
     def token(self) -> int:
@@ -123,6 +157,52 @@ class BaseLock(BaseLease[LockKeeper]):
     def fencing_condition(self) -> Condition:
         """A condition for transactions that is true only while this lock is held."""
         return Condition.create_revision(self.key, "==", self.token)
+
+
+class BaseMutex(Generic[Held]):
+    """Acquires a new lock for each use. A gate admits one local user at a time, even if that user's lock is lost."""
+
+    def __init__(self, engine: Engine, name: Key, options: dict[str, Any], handle: type[Held]) -> None:
+        open_lock(engine, name, **options)  # Only checks the arguments.
+        self._engine = engine
+        self._name = name
+        self._options = options
+        self._handle = handle
+        # Each forked process has its own engine, and its own gate.
+        self._gates: dict[Engine, asyncio.Semaphore] = {}
+        self._held: Held | None = None
+
+    def _enter(self, **options: Any) -> Steps[Held]:
+        engine = self._engine.in_this_process()
+        keeper = open_lock(engine, self._name, **self._options | options)
+        keeper.gate = self._gates.setdefault(engine, asyncio.Semaphore())
+        held = self._held = yield from self._handle._open(keeper)
+        # Only the mutex opens the gate again, so that an early `release` of the lock itself admits nobody.
+        keeper.gate = None
+        return held
+
+    def _leave(self, release: Callable[[Held], Steps[None]]) -> Steps[None]:
+        held, self._held = self._held, None
+        if held is None:
+            raise RuntimeError(f"mutex {self._name!r} is not held")
+        try:
+            yield from release(held)
+        finally:
+            engine = held._resource.engine
+            if not engine.thread.is_inherited:
+                engine.thread.call_soon(self._gates[engine].release)
+
+    def _acquire(self, blocking: bool = True, timeout: Duration | None = None) -> Steps[bool]:
+        """Acquires the lock. Returns false if it is not free within `timeout`, or at once without `blocking`."""
+        try:
+            yield from self._enter(timeout=timeout if blocking else 0)
+        except LockTimeoutError:
+            return False
+        return True
+
+    def _release(self) -> Steps[None]:
+        """Releases the lock, like `Lock.release`. Any thread may call it. If nobody holds it, that is an error."""
+        return self._leave(BaseLock._close)
 
 
 class BaseLossEvent:

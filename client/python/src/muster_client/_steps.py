@@ -11,6 +11,7 @@ the I/O thread cannot run.
 """
 
 import asyncio
+import atexit
 import contextlib
 import sys
 from collections.abc import Callable, Coroutine, Generator
@@ -20,12 +21,11 @@ from typing import Any, TypeAlias, TypeVar, cast
 from ._core.messages import Request
 from ._engine.engine import Engine
 from ._engine.host import new_waiter
-from ._engine.resource import CLEANUP_TIMEOUT, Resource
+from ._engine.resource import CLEANUP_TIMEOUT, Resource, to_close_at_exit
 from ._engine.tasks import abandon, now, spawn
 from .errors import UnavailableError
 
 T = TypeVar("T")
-R = TypeVar("R", bound=Resource)
 
 GRACE = 0.5
 """How long the caller waits beyond a timeout, because the I/O thread's own error says more about the cause."""
@@ -139,7 +139,7 @@ def call(engine: Engine, request: Request[T]) -> Steps[T]:
     return cast(T, job.result(writes=request.writes))
 
 
-def start(resource: R) -> Steps[R]:
+def start(resource: Resource) -> Steps[None]:
     """Starts a watch, a lease, a lock, a cache or a registration."""
     deadline = now() + resource.start_timeout
     job = Job(resource.engine, resource.start(), resource.start_timeout)
@@ -153,7 +153,6 @@ def start(resource: R) -> Steps[R]:
         # An interrupt may come just as the start succeeds, so only the caller's side knows when to clean up.
         yield Job(resource.engine, resource.close_quietly(), deadline - now(), is_cleanup=True)
         raise
-    return resource
 
 
 def wait_until(resource: Resource, condition: Callable[[], object], timeout: float) -> Steps[bool]:
@@ -177,3 +176,15 @@ def call_in_loop(loop: asyncio.AbstractEventLoop, callback: Callable[[], object]
     """Schedules a callback in an event loop of the application, unless that loop is closed."""
     with contextlib.suppress(RuntimeError):
         loop.call_soon_threadsafe(callback)
+
+
+@atexit.register
+def _close_at_exit() -> None:
+    """Frees this process's locks and registrations, so that others need not wait for their TTL."""
+    deadline = now() + CLEANUP_TIMEOUT
+    resources = [resource for resource in to_close_at_exit.copy() if not resource.is_closed]
+    for resource in resources:
+        resource.close_soon()
+    for resource in resources:
+        if now() < deadline:
+            Job(resource.engine, resource.close_quietly(), deadline - now(), is_cleanup=True).wait()

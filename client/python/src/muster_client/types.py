@@ -91,7 +91,7 @@ class PutResult:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DeleteResult:
-    """The result of deleting a key or a prefix.
+    """The result of deleting a key or a prefix. It is false if nothing was deleted.
 
     Attributes:
         revision: The revision of the write, or the store's current revision if there was nothing to delete.
@@ -100,6 +100,9 @@ class DeleteResult:
 
     revision: int
     deleted: int
+
+    def __bool__(self) -> bool:
+        return self.deleted > 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -119,7 +122,7 @@ class Page:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TxnResult:
-    """The result of a transaction.
+    """The result of a transaction. It is false if a condition did not hold.
 
     Attributes:
         succeeded: Whether all conditions held, so that `then` ran instead of `otherwise`.
@@ -130,6 +133,9 @@ class TxnResult:
     succeeded: bool
     revision: int
     results: tuple[PutResult | DeleteResult | Entry | Page | None, ...]
+
+    def __bool__(self) -> bool:
+        return self.succeeded
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -151,7 +157,7 @@ class Holder:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RingEntry:
-    """A value of a ring key.
+    """A value of a ring key. It is false if `value` is `None`.
 
     Attributes:
         key: The key.
@@ -168,6 +174,9 @@ class RingEntry:
     ttl: float | None
     siblings: int
     context: str
+
+    def __bool__(self) -> bool:
+        return self.value is not None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import threading
 from collections.abc import Callable
 
 from .._core import arguments, leases
@@ -13,7 +14,7 @@ from ..types import Duration, Holder, Key, Value
 from .engine import Engine
 from .lease import RETRY_PAUSE, LeaseKeeper
 from .resource import CLEANUP_TIMEOUT
-from .tasks import now
+from .tasks import acquire_permit, now
 from .watch import EventStream
 
 
@@ -21,6 +22,8 @@ class LockKeeper(LeaseKeeper):
     """Waits for a lock with a lease of its own. Revoking that lease leaves the queue or releases the lock."""
 
     holder: Holder
+    gate: asyncio.Semaphore | None = None
+    """If the lock belongs to a mutex, what its users pass first. The mutex takes it back once the lock is held."""
 
     def __init__(
         self, engine: Engine, name: Key, ttl: Duration, wait: float, value: bytes, on_lost: Callable[[], object] | None
@@ -30,11 +33,18 @@ class LockKeeper(LeaseKeeper):
         self._name = name
         self._wait = wait
         self._value = value
+        self._has_passed_gate = False
+        # A daemon thread is still working while the process exits.
+        self.closes_at_exit = not threading.current_thread().daemon
         # Even a lock that is free takes a few requests, so a short wait alone would be too short.
         self.start_timeout = wait + engine.cluster.settings.attempt_timeout
 
     async def _start(self) -> None:
         deadline = now() + self._wait
+        if self.gate:
+            self._has_passed_gate = await acquire_permit(self.gate, self._wait)
+            if not self._has_passed_gate:
+                raise self._timeout_error()
         await self._grant_lease()
         self.holder = await self._poll_until_acquired(deadline)
         self._spawn(self._report_loss())
@@ -55,9 +65,7 @@ class LockKeeper(LeaseKeeper):
                 self._mark_lost("its lease has ended")
             except ConflictError:
                 if now() >= deadline:
-                    raise LockTimeoutError(
-                        f"timed out after {self._wait:g} s waiting for lock {self._name!r}"
-                    ) from None
+                    raise self._timeout_error() from None
             except MusterError as error:
                 if not is_temporary(error) or now() >= deadline:
                     raise
@@ -90,12 +98,19 @@ class LockKeeper(LeaseKeeper):
         check = txn(when=[Condition.create_revision(holder.key, "==", holder.token)])
         return (await self.engine.call_in_background(check)).succeeded
 
+    def _timeout_error(self) -> LockTimeoutError:
+        return LockTimeoutError(f"timed out after {self._wait:g} s waiting for lock {self._name!r}")
+
     def _loss_error(self, reason: str) -> LockLostError:
         return LockLostError(f"lock {self._name!r} was lost: {reason}")
 
     async def _clean_up(self, timeout: float | None) -> None:
-        if await self._revoke_lease(timeout) == 0:
-            self._mark_lost("its key was deleted")
+        try:
+            if await self._revoke_lease(timeout) == 0:
+                self._mark_lost("its key was deleted")
+        finally:
+            if self.gate and self._has_passed_gate:
+                self.gate.release()
 
 
 def open_lock(
@@ -110,7 +125,8 @@ def open_lock(
     """Waits for a lock, and holds it until it is released. Clients get the lock in the order in which they asked.
 
     The holder's reads include the writes of all earlier holders. The lock is not reentrant. If the wait is cancelled or
-    interrupted, the client leaves the lock's queue.
+    interrupted, the client leaves the lock's queue. The result serves one `with` block; to keep a lock for repeated
+    use, call `mutex`.
 
     Args:
         name: The name of the lock, 1 to 256 bytes.

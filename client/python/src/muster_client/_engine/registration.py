@@ -40,6 +40,8 @@ class Registrar(Resource):
     outage, so the same lease usually continues afterwards, and the keys need no new write.
     """
 
+    closes_at_exit = True
+
     def __init__(self, engine: Engine, values: dict[str, bytes], ttl: float) -> None:
         super().__init__(engine)
         self.name = ", ".join(values)

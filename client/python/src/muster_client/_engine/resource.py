@@ -19,6 +19,8 @@ logger = logging.getLogger("muster_client")
 CLEANUP_TIMEOUT = 2.0
 """How long an implicit close tries to revoke a lease. If that fails, the lease expires by itself."""
 
+to_close_at_exit: "set[Resource]" = set()
+
 
 class Resource:
     """An object with background tasks, which runs from `start` until it or its client is closed.
@@ -28,6 +30,8 @@ class Resource:
         start_timeout: How long the caller waits for `start`.
         changed: Is notified whenever the object's state changes.
     """
+
+    closes_at_exit = False
 
     def __init__(self, engine: Engine) -> None:
         self.engine = engine
@@ -50,6 +54,8 @@ class Resource:
         """Does the part for which the caller waits. If it fails or is cancelled, the caller must close the object."""
         self.engine.check_open()
         self.engine.resources.add(self)
+        if self.closes_at_exit:
+            to_close_at_exit.add(self)
         starting = self._spawn(self._start())
         await asyncio.wait([starting])
         if starting.cancelled():
@@ -63,6 +69,7 @@ class Resource:
                 abandon(task)
             self._closing = spawn(self._clean_up(timeout))
             self._closing.add_done_callback(lambda _: self.engine.resources.discard(self))
+            self._closing.add_done_callback(lambda _: to_close_at_exit.discard(self))
             self.changed.notify()
         if not self._closing.done():
             await self._closing
