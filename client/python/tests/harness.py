@@ -14,6 +14,8 @@ from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any, TypeVar
 
+from muster_client._engine.thread import current_thread
+
 T = TypeVar("T")
 
 PACKAGE_DIR = Path(__file__).parents[1]
@@ -72,6 +74,17 @@ def run_program(node: "Server", program: str) -> str:
         output, errors = process.communicate()
     assert (errors, process.returncode) == ("", 0)
     return output
+
+
+@contextlib.contextmanager
+def blocked_io_thread() -> Iterator[None]:
+    """Blocks the client's I/O thread, as a log handler may."""
+    is_done = threading.Event()
+    current_thread().call_soon(is_done.wait)
+    try:
+        yield
+    finally:
+        is_done.set()
 
 
 class Server:

@@ -1,26 +1,11 @@
 """A timeout bounds the whole call, whatever the cluster or the client's own thread does."""
 
 import asyncio
-import threading
-from collections.abc import Iterator
-from contextlib import contextmanager
 
 import pytest
-from harness import TIMEOUT, Proxy, Server
+from harness import TIMEOUT, Proxy, Server, blocked_io_thread
 
 from muster_client import AsyncClient, Client, NotReadyError, UnavailableError
-from muster_client._engine.thread import current_thread
-
-
-@contextmanager
-def blocked_io_thread() -> Iterator[None]:
-    """Blocks the thread, as a log handler may."""
-    is_done = threading.Event()
-    current_thread().call_soon(is_done.wait)
-    try:
-        yield
-    finally:
-        is_done.set()
 
 
 def test_calls_end_although_the_io_thread_is_blocked(client: Client, node: Server, key: str) -> None:

@@ -97,7 +97,10 @@ class CacheFeeder(Resource):
             if self.state.snapshot is None:
                 self._publish(await run_in_thread(self._file.load))
             self._saving = spawn(self._keep_saved(self._file))
-        self._spawn(self._keep_current())
+        self._supervise(self._keep_current)
+
+    def _handle_crash(self) -> None:
+        self._publish(self.state.with_failure(None))
 
     async def _keep_current(self) -> None:
         pause = MIN_PAUSE
@@ -181,7 +184,7 @@ class CacheFeeder(Resource):
             if saved is None or _differ(saved, snapshot) or now() - saved_at > REFRESH_FILE_INTERVAL:
                 try:
                     await run_in_thread(partial(file.save, snapshot, self.state.confirmed_at))
-                except OSError as error:
+                except Exception as error:
                     if not is_failing:
                         logger.warning("failed to save the cache of %r to %s: %s", self.prefix, file.path, error)
                     is_failing = True

@@ -91,7 +91,7 @@ class LeaseKeeper(Resource):
                 requested_at = renewal_requested_at
         self._validity = Validity(self._grant.ttl, requested_at)
         self._loss_reason = None
-        self._renewing = self._spawn(self._keep_renewing())
+        self._renewing = self._supervise(self._keep_renewing)
 
     async def _keep_renewing(self) -> None:
         while not await self.wait_until_lost(self._validity.renew_at - now()):

@@ -48,7 +48,7 @@ class LockKeeper(LeaseKeeper):
         await self._grant_lease()
         self.holder = await self._poll_until_acquired(deadline)
         self._spawn(self._report_loss())
-        self._spawn(self._notice_deleted_key())
+        self._supervise(self._notice_deleted_key)
 
     async def _poll_until_acquired(self, deadline: float) -> Holder:
         while True:

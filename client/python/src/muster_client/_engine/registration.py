@@ -8,6 +8,7 @@ revoking its own lease, so it never deletes a key that another process has taken
 import asyncio
 import contextlib
 import logging
+import math
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Literal, TypeAlias
@@ -49,19 +50,28 @@ class Registrar(Resource):
         self._ttl = ttl
         self._claims = dict.fromkeys(values, Claim.UNWRITTEN)
         self._grant: Grant | None = None
+        self._renewed_at = -math.inf
         self._status: Status | None = None
         self.error: MusterError | None = None
 
     @property
     def status(self) -> Status:
         """The current state."""
-        return "closed" if self.is_closed else self._status or "pending"
+        if self.is_closed:
+            return "closed"
+        # The task cannot report an overdue renewal while it is blocked, or just after the process was paused.
+        if self._status == "registered" and now() >= self._renewed_at + self._ttl:
+            return "pending"
+        return self._status or "pending"
 
     async def _start(self) -> None:
-        self._spawn(self._keep_registered())
+        self._supervise(self._keep_registered)
         await self.changed.wait_until(lambda: self._status, self.start_timeout)
         if self.error:
             raise self.error
+
+    def _handle_crash(self) -> None:
+        self._publish("pending")
 
     async def _keep_registered(self) -> None:
         is_failing = False
@@ -87,14 +97,24 @@ class Registrar(Resource):
 
     async def _renew_or_grant_lease(self) -> Grant:
         try:
-            if self._grant is not None and await self.engine.call(leases.renew(self._grant)):
+            if self._grant is not None and await self._renew(self._grant):
                 return self._grant
         except ClusterReplacedError:
             # A restore may have brought back outdated values, which must be overwritten.
             self._claims |= {key: Claim.UNWRITTEN for key, claim in self._claims.items() if claim is Claim.HELD}
         self._grant = None
+        if self._status == "registered":
+            self._publish("pending")
+        self._renewed_at = now()
         self._grant = await self.engine.call_in_background(leases.grant(self._ttl))
         return self._grant
+
+    async def _renew(self, grant: Grant) -> bool:
+        requested_at = now()
+        if exists := await self.engine.call(leases.renew(grant)):
+            self._renewed_at = requested_at
+            self.changed.notify()
+        return exists
 
     async def _register_keys(self, grant: Grant) -> int:
         """Writes the keys that are absent or unwritten, and returns the revision at which it read them."""
@@ -129,7 +149,7 @@ class Registrar(Resource):
             exists = True
             while exists:
                 await asyncio.sleep(interval)
-                exists = await race(self.engine.call(leases.renew(grant)), timeout=interval)
+                exists = await race(self._renew(grant), timeout=interval)
         self._publish("pending")
 
     def _publish(self, status: Status, error: MusterError | None = None) -> None:

@@ -1,9 +1,10 @@
 """The base class of everything that keeps running after its call: watches, leases, locks, caches, registrations."""
 
 import asyncio
+import contextlib
 import logging
 import sys
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any
 
 from ..errors import ClosedError, MusterError
@@ -18,6 +19,8 @@ logger = logging.getLogger("muster_client")
 
 CLEANUP_TIMEOUT = 2.0
 """How long an implicit close tries to revoke a lease. If that fails, the lease expires by itself."""
+RESTART_PAUSE = 1.0
+"""The pause before a crashed task starts again. It limits the log if the cause persists."""
 
 to_close_at_exit: "set[Resource]" = set()
 
@@ -95,13 +98,25 @@ class Resource:
     def _spawn(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Starts a task that ends when the object is closed."""
         task = spawn(coroutine)
-        task.add_done_callback(_log_crash)
         self._tasks = [*(running for running in self._tasks if not running.done()), task]
         if self.is_closed:
             task.cancel()
         return task
 
+    def _supervise(self, work: Callable[[], Coroutine[Any, Any, None]]) -> asyncio.Task[None]:
+        """Like `_spawn`, but starts the work again after an unexpected exception."""
+        return self._spawn(self._restart_after_crashes(work))
 
-def _log_crash(task: asyncio.Task[None]) -> None:
-    if not task.cancelled() and (error := task.exception()) and not isinstance(error, MusterError):
-        logger.error("a background task has crashed", exc_info=error)
+    async def _restart_after_crashes(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        while True:
+            try:
+                return await work()
+            except Exception:
+                self._handle_crash()
+                # The exception may have come from a log handler.
+                with contextlib.suppress(Exception):
+                    logger.exception("a background task has crashed, restarting it")
+            await asyncio.sleep(RESTART_PAUSE)
+
+    def _handle_crash(self) -> None:
+        """Makes the object's status show that its background work is interrupted."""
