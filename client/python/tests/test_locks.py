@@ -4,9 +4,20 @@ import signal
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
-from harness import TIMEOUT, Proxy, Server, Servers, find_leader, python_process, run_muster, wait_until
+from harness import (
+    TIMEOUT,
+    Proxy,
+    Server,
+    Servers,
+    find_leader,
+    python_process,
+    replace_cluster,
+    run_muster,
+    wait_until,
+)
 
 from muster_client import Client, ClosedError, LeaseLostError, LockLostError, LockTimeoutError, Operation
 
@@ -197,3 +208,17 @@ def test_a_new_holder_sees_the_writes_of_the_previous_holder(client: Client, pro
         with waiter.result(TIMEOUT):
             # Its next read waits for this revision on any node.
             assert proxied.revision >= written.revision
+
+
+@pytest.mark.slow
+def test_an_observer_sees_that_a_restored_cluster_has_no_leader(servers: Servers, tmp_path: Path) -> None:
+    node = servers.start_node()
+    with Client(node.address, timeout=TIMEOUT) as client:
+        client.put("k", "a")
+        run_muster("-e", node.address, "backup", tmp_path / "backup")
+        election = client.election("e")
+        election.campaign("me", ttl=60)
+        leaders = election.observe()
+        assert next(leaders)
+        replace_cluster(node, tmp_path / "backup")
+        assert next(leaders) is None

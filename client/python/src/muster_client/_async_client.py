@@ -13,7 +13,7 @@ from ._core import watch as watches
 from ._core.cache import Change
 from ._core.messages import Request
 from ._core.txn import txn as transaction
-from ._engine.cache import CacheFeeder, open_cache
+from ._engine.cache import CacheFeeder, open_cache, open_lock_queue
 from ._engine.engine import Engine
 from ._engine.lease import LeaseKeeper, open_lease
 from ._engine.lock import LockKeeper, open_lock
@@ -189,7 +189,7 @@ class AsyncElection:
     def __init__(self, client: "AsyncClient", name: Key) -> None:
         self._client = client
         self._name = name
-        self._prefix = leases.lock_prefix(name)
+        leases.quote_lock_name(name)  # Raises for an invalid name.
 
     def campaign(
         self,
@@ -211,7 +211,7 @@ class AsyncElection:
 
     async def observe(self) -> AsyncGenerator[Holder | None, None]:
         """Yields the current leader and each later one, or `None` if there is none. It may skip a brief leader."""
-        async with self._client.cache(self._prefix) as queue:
+        async with Opening(open_lock_queue(self._client._engine, self._name), AsyncCache) as queue:
             async for change in queue.changes():
                 if leases.is_leader_change(change):
                     yield leases.first_in_queue(change.snapshot.values())

@@ -14,7 +14,7 @@ from ._core import watch as watches
 from ._core.cache import Change
 from ._core.messages import Request
 from ._core.txn import txn as transaction
-from ._engine.cache import CacheFeeder, open_cache
+from ._engine.cache import CacheFeeder, open_cache, open_lock_queue
 from ._engine.engine import Engine
 from ._engine.lease import LeaseKeeper, open_lease
 from ._engine.lock import LockKeeper, open_lock
@@ -160,7 +160,7 @@ class Election:
     def __init__(self, client: "Client", name: Key) -> None:
         self._client = client
         self._name = name
-        self._prefix = leases.lock_prefix(name)
+        leases.quote_lock_name(name)  # Raises for an invalid name.
 
     def campaign(
         self,
@@ -182,7 +182,7 @@ class Election:
 
     def observe(self) -> Iterator[Holder | None]:
         """Yields the current leader and each later one, or `None` if there is none. It may skip a brief leader."""
-        with self._client.cache(self._prefix) as queue:
+        with run(Cache._open(open_lock_queue(self._client._engine, self._name))) as queue:
             for change in queue.changes():
                 if leases.is_leader_change(change):
                     yield leases.first_in_queue(change.snapshot.values())

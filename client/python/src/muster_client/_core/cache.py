@@ -90,12 +90,12 @@ class CacheState:
             return replace(self.snapshot, is_stale=True)
         return self.snapshot
 
-    def with_listing(self, listed: Snapshot, started_at: float) -> "CacheState":
+    def with_listing(self, listed: Snapshot, started_at: float, *, may_be_emptied: bool = False) -> "CacheState":
         """Returns the state after a linearizable listing, or raises `DataLossError` if the listing would lose data."""
         cached = self.snapshot
         if cached is not None and _is_from_replacement(listed, cached):
             # An application could not tell this from a delete of all keys, and the file may be their last copy.
-            if len(listed) == 0 and len(cached) > 0:
+            if len(listed) == 0 and len(cached) > 0 and not may_be_emptied:
                 raise DataLossError(
                     "the cluster was replaced by one that has no keys with this prefix; the cache keeps its old "
                     "contents until such a key is written or restored"

@@ -8,7 +8,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from .._core import arguments, paging
+from .._core import arguments, leases, paging
 from .._core.cache import CacheState, Snapshot, apply_events, changed_keys
 from .._core.retry import is_temporary
 from .._core.watch import watch_prefix
@@ -42,12 +42,13 @@ class CacheFeeder(Resource):
         catching_up_until: After `fork()`, until when it is better to wait than to return the parent's contents.
     """
 
-    def __init__(self, engine: Engine, prefix: str, file: CacheFile | None) -> None:
+    def __init__(self, engine: Engine, prefix: str, file: CacheFile | None, *, may_be_emptied: bool = False) -> None:
         super().__init__(engine)
         self.state = CacheState()
         self.catching_up_until = -math.inf
         self.prefix = prefix
         self._file = file
+        self._may_be_emptied = may_be_emptied
         self._saving: asyncio.Task[None] | None = None
         self._successors: dict[Engine, CacheFeeder] = {}
 
@@ -58,7 +59,7 @@ class CacheFeeder(Resource):
             return self
         if engine not in self._successors:
             latest = [self, *self._successors.values()][-1]
-            successor = CacheFeeder(engine, self.prefix, self._file)
+            successor = CacheFeeder(engine, self.prefix, self._file, may_be_emptied=self._may_be_emptied)
             successor.state = replace(latest.state.with_failure(None), has_listed=False)
             successor.catching_up_until = now() + engine.cluster.settings.attempt_timeout
             if self._successors.setdefault(engine, successor) is successor:
@@ -120,7 +121,7 @@ class CacheFeeder(Resource):
     async def _list_and_follow(self) -> None:
         started_at = now()
         listed = await self._list_keys()
-        self._publish(self.state.with_listing(listed, started_at))
+        self._publish(self.state.with_listing(listed, started_at, may_be_emptied=self._may_be_emptied))
         await race(self._apply_events(listed), self._keep_confirming(listed.cluster_id))
 
     async def _list_keys(self) -> Snapshot:
@@ -218,6 +219,11 @@ def open_cache(engine: Engine, prefix: Key, *, file: str | os.PathLike[str] | No
     if path.is_dir() or not path.parent.is_dir():
         raise InvalidArgumentError(f"the cache file {path} must be a file in an existing directory")
     return CacheFeeder(engine, prefix, CacheFile(path, prefix))
+
+
+def open_lock_queue(engine: Engine, name: Key) -> CacheFeeder:
+    """Returns a cache of a lock's queue. If a restore empties the queue, the lock is simply free."""
+    return CacheFeeder(engine, leases.lock_prefix(name), None, may_be_emptied=True)
 
 
 def _differ(saved: Snapshot, current: Snapshot) -> bool:
