@@ -6,7 +6,7 @@ from collections.abc import AsyncGenerator, Callable, Coroutine, Generator
 from functools import partial
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, TypeVar
 
-from . import _base, _handles
+from . import _base, _handles, _update
 from ._base import EngineUser, document_as
 from ._core import kv, leases, paging, ring
 from ._core import watch as watches
@@ -276,6 +276,8 @@ class AsyncClient(_base.BaseClient):
     delete_prefix = _calling(kv.delete_prefix)
     list = _listing(paging.list_prefix)
     history = _listing(paging.history)
+    update = _awaitable(_update.update)
+    increment = _awaitable(_update.increment)
     txn = _calling(transaction)
     watch = _watching(watches.watch_prefix)
     watch_key = _watching(watches.watch_key)

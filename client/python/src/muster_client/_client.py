@@ -7,7 +7,7 @@ in `Client` and `Ring` name, so that both clients share them.
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar
 
-from . import _base, _handles
+from . import _base, _handles, _update
 from ._base import EngineUser, document_as
 from ._core import kv, leases, paging, ring
 from ._core import watch as watches
@@ -248,6 +248,8 @@ class Client(_base.BaseClient):
     delete_prefix = _calling(kv.delete_prefix)
     list = _listing(paging.list_prefix)
     history = _listing(paging.history)
+    update = _blocking(_update.update)
+    increment = _blocking(_update.increment)
     txn = _calling(transaction)
     watch = _watching(watches.watch_prefix)
     watch_key = _watching(watches.watch_key)

@@ -178,6 +178,15 @@ class RingEntry:
     def __bool__(self) -> bool:
         return self.value is not None
 
+    @property
+    def text(self) -> str | None:
+        """The value, if there is one, decoded as UTF-8."""
+        return None if self.value is None else self.value.decode()
+
+    def json(self) -> Any:
+        """Parses the value, if there is one, as JSON."""
+        return None if self.value is None else json.loads(self.value)
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RingWriteResult:

@@ -1,5 +1,6 @@
 """Checks the application's arguments before anything is sent, and converts them to the forms of the HTTP API."""
 
+import json
 import math
 import re
 import sys
@@ -66,11 +67,24 @@ def encode_value(value: Value) -> bytes:
     if isinstance(value, bytes | bytearray | memoryview):
         return bytes(value)
     if not isinstance(value, str):
-        raise TypeError(f"a value must be str or bytes, not {type(value).__name__}; use str() or json.dumps()")
+        raise TypeError(f"a value must be str or bytes, not {type(value).__name__}; use str(), or pass json=")
     try:
         return value.encode()
     except UnicodeEncodeError as error:
         raise InvalidArgumentError("the value is not valid Unicode; pass bytes instead") from error
+
+
+def encode_content(value: Value | None, document: object, content_type: str | None) -> tuple[bytes, str | None]:
+    """Returns the bytes and the media type of a put, which has either a value or a JSON document."""
+    if (value is None) == (document is ...):
+        raise TypeError("pass either a value or json=")
+    if value is None:
+        try:
+            value = json.dumps(document, allow_nan=False, separators=(",", ":"))
+        except ValueError as error:
+            raise InvalidArgumentError(f"the value cannot be written as JSON: {error}") from error
+        content_type = content_type or "application/json"
+    return encode_value(value), None if content_type is None else check_header("content_type", content_type, 256)
 
 
 def to_seconds(name: str, duration: Duration) -> float:
@@ -120,11 +134,6 @@ def check_header(name: str, text: str, max_length: int) -> str:
     if not (0 < len(text) <= max_length and text.isascii() and text.isprintable() and text == text.strip()):
         raise InvalidArgumentError(f"{name} must be 1 to {max_length} printable ASCII characters, without outer spaces")
     return text
-
-
-def check_content_type(content_type: str) -> str:
-    """Returns the media type of a value."""
-    return check_header("content_type", content_type, 256)
 
 
 def check_lease(lease: HasLeaseId | str) -> str:

@@ -63,8 +63,9 @@ def get(
 
 def put(
     key: Key,
-    value: Value,
+    value: Value | None = None,
     *,
+    json: object = ...,
     if_revision: int | None = None,
     if_absent: bool = False,
     if_exists: bool = False,
@@ -79,6 +80,7 @@ def put(
     Args:
         key: The key, 1 to 1,024 bytes.
         value: Any bytes, or text to store as UTF-8.
+        json: An object to store as JSON, instead of `value`. The default content type is then `application/json`.
         if_revision: Writes only if the key was last modified at this revision. As in a transaction, 0 means absent.
         if_absent: Writes only if the key is absent.
         if_exists: Writes only if the key exists.
@@ -95,14 +97,15 @@ def put(
         UnavailableError: The write was not acknowledged in time. See its `maybe_applied`.
     """
     headers = _condition_headers(if_revision, if_absent, if_exists) | idempotency_headers(idempotency_key)
-    if content_type is not None:
-        headers["content-type"] = arguments.check_content_type(content_type)
+    body, content_type = arguments.encode_content(value, json, content_type)
+    if content_type:
+        headers["content-type"] = content_type
     return Request(
         method="PUT",
         path=f"/kv/{arguments.quote_key(key)}",
         query=arguments.format_expiry(ttl, lease),
         headers=headers,
-        body=arguments.encode_value(value),
+        body=body,
         kind=Kind.WRITE,
         to_leader=True,
         timeout=optional_timeout(timeout),

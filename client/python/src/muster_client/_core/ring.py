@@ -50,8 +50,9 @@ def siblings(
 
 def put(
     key: str,
-    value: Value,
+    value: Value | None = None,
     *,
+    json: object = ...,
     context: str | None = None,
     ttl: Duration | None = None,
     content_type: str | None = None,
@@ -63,6 +64,7 @@ def put(
     Args:
         key: The key, 1 to 1,024 bytes of UTF-8.
         value: Any bytes, or text to store as UTF-8.
+        json: An object to store as JSON, instead of `value`.
         context: Replaces only the values that this context of a read or a write identifies, and keeps the others as
             siblings. By default, the write replaces all current values.
         ttl: Lets the value expire this many seconds after the write, at least 1.
@@ -75,11 +77,10 @@ def put(
         UnavailableError: Too few owners acknowledged the write in time. See its `maybe_applied`.
     """
     request = delete(key, context=context, consistency=consistency, timeout=timeout)
-    headers = dict(request.headers)
-    if content_type is not None:
-        headers["content-type"] = arguments.check_content_type(content_type)
+    body, content_type = arguments.encode_content(value, json, content_type)
+    headers = {**request.headers, "content-type": content_type} if content_type else request.headers
     query = {**request.query, **arguments.format_expiry(ttl, None)}
-    return replace(request, method="PUT", query=query, headers=headers, body=arguments.encode_value(value))
+    return replace(request, method="PUT", query=query, headers=headers, body=body)
 
 
 def delete(

@@ -74,16 +74,18 @@ class Operation:
     @staticmethod
     def put(
         key: Key,
-        value: Value,
+        value: Value | None = None,
         *,
+        json: object = ...,
         ttl: Duration | None = None,
         lease: HasLeaseId | str | None = None,
         content_type: str | None = None,
     ) -> "Operation":
         """Writes a key, and gives a `PutResult`. No other operation of the branch may write or delete that key."""
-        fields = {"key": _key_to_json(key), "value": codec.value_to_json(arguments.encode_value(value))}
-        if content_type is not None:
-            fields["content_type"] = arguments.check_content_type(content_type)
+        body, content_type = arguments.encode_content(value, json, content_type)
+        fields = {"key": _key_to_json(key), "value": codec.value_to_json(body)}
+        if content_type:
+            fields["content_type"] = content_type
         return Operation({"put": {**fields, **arguments.format_expiry(ttl, lease)}})
 
     @staticmethod

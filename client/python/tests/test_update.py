@@ -1,0 +1,98 @@
+"""`update`, `increment` and JSON values."""
+
+import asyncio
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from harness import TIMEOUT, Proxy, Server, get_json, wait_until
+
+from muster_client import AsyncClient, Client, ConditionFailedError, ConflictError, Entry, Operation, UnavailableError
+
+
+def test_json_values(client: Client, key: str) -> None:
+    client.put(key + "a", json={"a": ["ü", 1]})
+    client.txn(then=[Operation.put(key + "b", json=None, content_type="a/b+json")])
+    assert [(entry.json(), entry.content_type) for entry in client.list(key)] == [
+        ({"a": ["ü", 1]}, "application/json"),
+        (None, "a/b+json"),
+    ]
+    client.ring.put(key, json=[1])
+    assert client.ring.get(key).json() == [1]
+
+
+def test_concurrent_increments_are_all_counted(client: Client, node: Server, key: str) -> None:
+    with ThreadPoolExecutor(4) as pool:
+        assert sorted(pool.map(client.increment, [key] * 20)) == list(range(1, 21))
+    assert asyncio.run(AsyncClient(node.address, timeout=TIMEOUT).increment(key, -25)) == -5
+    assert [(entry.text, entry.content_type) for entry in client.list(key)] == [("-5", None)]
+
+
+@pytest.mark.parametrize("value", ["", "1.5", "1_0", str(2**63 - 1)])
+def test_increment_leaves_other_values_alone(client: Client, key: str, value: str) -> None:
+    client.put(key, value)
+    with pytest.raises(ConflictError, match="64-bit integer"):
+        client.increment(key)
+
+
+def test_the_lease_and_the_content_type_are_kept(client: Client, key: str) -> None:
+    with client.lease(60) as lease:
+        client.put(key, "a", lease=lease, content_type="text/plain")
+        written = client.update(key, lambda entry: entry.text + "b" if entry else "absent")
+        [updated] = client.list(key)
+        assert updated.modify_revision == written.revision
+        assert (updated.text, updated.lease, updated.content_type) == ("ab", lease.id, "text/plain")
+
+
+def test_a_key_whose_lease_ends_meanwhile_is_absent(client: Client, key: str) -> None:
+    lease = client.lease(60)
+    client.put(key, "a", lease=lease)
+
+    def revoke(entry: Entry | None) -> str:
+        lease.revoke()
+        return "present" if entry else "absent"
+
+    client.update(key, revoke)
+    [updated] = client.list(key)
+    assert (updated.text, updated.lease, updated.version) == ("absent", None, 1)
+
+
+def test_a_ttl_keeps_counting_down(client: Client, node: Server, key: str) -> None:
+    client.put(key, "1", ttl=600)
+    assert client.increment(key) == 2
+    [updated] = client.list(key)
+    assert 0 < get_json(node.address, f"/leases/{updated.lease}")["remaining_ms"] < 600_000
+
+
+@pytest.mark.slow
+def test_a_busy_counter_still_expires(client: Client, key: str) -> None:
+    client.put(key, "1", ttl=2)
+    wait_until(lambda: client.increment(key) == 1)
+
+
+def test_a_lost_response_is_not_counted_twice(proxied: Client, proxy: Proxy, key: str) -> None:
+    def lose_the_response(entry: Entry | None) -> str:
+        proxy.lose_responses = 2
+        return "second" if entry else "first"
+
+    proxied.update(key, lose_the_response)
+    [updated] = proxied.list(key)
+    assert (updated.text, updated.version) == ("first", 1)
+    assert proxy.faults >= 2
+
+
+@pytest.mark.slow
+def test_an_unknown_outcome_ends_the_update(proxied: Client, client: Client, proxy: Proxy, key: str) -> None:
+    def lose_all_responses(entry: Entry | None) -> str:
+        proxy.cut_after = 0
+        return "a"
+
+    with pytest.raises(UnavailableError) as failure:
+        proxied.update(key, lose_all_responses, timeout=3)
+    assert failure.value.maybe_applied
+    assert wait_until(lambda: client.get(key)).version == 1
+
+
+@pytest.mark.slow
+def test_endless_contention_ends_at_the_timeout(client: Client, key: str) -> None:
+    with pytest.raises(ConditionFailedError):
+        client.update(key, lambda _: str(client.put(key, "other")), timeout=3)
