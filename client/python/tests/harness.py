@@ -201,7 +201,9 @@ class Proxy:
         self.flowing.set()
         self.is_dropping_requests = False
         self.faults = 0
+        self._silenced: list[socket.socket] = []
         self.requests = bytearray()
+        self.dropped = bytearray()
         target_host, _, port = target.partition(":")
         self._target = (target_host, int(port))
         self._listener = socket.create_server((host, 0))
@@ -212,6 +214,10 @@ class Proxy:
     def close(self) -> None:
         self.flowing.set()
         _disconnect(*self._sockets)
+
+    def silence_open_connections(self) -> None:
+        """Drops all further requests on the connections that are open now, like a balancer whose node has frozen."""
+        self._silenced = list(self._sockets)
 
     def _accept_connections(self) -> None:
         with contextlib.suppress(OSError):
@@ -227,7 +233,9 @@ class Proxy:
         with contextlib.suppress(OSError):
             while data := client.recv(65536):
                 self.requests += data
-                if not self.is_dropping_requests:
+                if self.is_dropping_requests or client in self._silenced:
+                    self.dropped += data
+                else:
                     node.sendall(data)
         _disconnect(client, node)
 

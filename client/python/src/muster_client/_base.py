@@ -39,6 +39,7 @@ class BaseClient(EngineUser):
         registries: Addresses | None = None,
         cluster: str | None = None,
         discovery: bool | None = None,
+        wait_for_ready: bool = False,
         timeout: Duration | None = None,
         attempt_timeout: Duration = 2,
         user: str | None = None,
@@ -62,6 +63,8 @@ class BaseClient(EngineUser):
             registries: Registries to ask for nodes (`MUSTER_REGISTRY_ADDRESS`).
             cluster: The cluster's name in the registries (`MUSTER_CLUSTER`). Default: `muster`.
             discovery: Whether to also use the nodes that the known nodes list (`MUSTER_NO_DISCOVERY`). Default: yes.
+            wait_for_ready: Whether calls wait, within their timeout, for a cluster that is still starting. By default
+                they fail at once while no node has ever been reached, because the address is probably wrong.
             timeout: The seconds for each call, including retries (`MUSTER_TIMEOUT`). Default: 10.
             attempt_timeout: How many seconds a node may take to begin its response. Connecting may take half of that.
             user: The user to log in as (`MUSTER_USER`).
@@ -84,6 +87,7 @@ class BaseClient(EngineUser):
             registries=registries,
             cluster=cluster,
             discovery=discovery,
+            wait_for_ready=wait_for_ready,
             timeout=timeout,
             attempt_timeout=attempt_timeout,
             user=user,

@@ -35,12 +35,18 @@ MAX_NODE_WAIT = 60.0
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Attempt:
-    """A request to one node, whose response must begin within `head_timeout` and end within `timeout` seconds."""
+    """A request to one node, whose response must begin within `head_timeout` and end within `timeout` seconds.
+
+    Attributes:
+        needs_new_connection: Whether the call is still waiting for the same address. If that is a load balancer's,
+            only a new connection reaches another node.
+    """
 
     endpoint: str
     request: Request[Any]
     head_timeout: float
     timeout: float
+    needs_new_connection: bool = False
 
 
 class Call:
@@ -100,7 +106,8 @@ class Call:
         head_timeout = time_left
         if self._request.kind is not Kind.LONG_POLL:
             head_timeout = min(time_left, self._cluster.settings.attempt_timeout + upload_time)
-        attempt = Attempt(endpoint, self._prepare_request(now, head_timeout), head_timeout, time_left)
+        is_busy = any(other.endpoint == endpoint for other in self._in_flight)
+        attempt = Attempt(endpoint, self._prepare_request(now, head_timeout), head_timeout, time_left, is_busy)
         self._in_flight.append(attempt)
         if self._request.kind in (Kind.READ, Kind.WRITE) and len(self._in_flight) < MAX_IN_FLIGHT:
             self.next_attempt_at = now + self._cluster.settings.hedge_after + upload_time
@@ -117,7 +124,8 @@ class Call:
         if response.is_from_node and (response.is_success or (response.status == 404 and not writes)):
             # Avoid the nodes that were asked earlier. Those asked later had less time to respond.
             for slower in self._in_flight[: self._in_flight.index(attempt)]:
-                self._cluster.routes.record_failure(slower.endpoint, now)
+                if slower.endpoint != attempt.endpoint:
+                    self._cluster.routes.record_failure(slower.endpoint, now)
             if not self._was_hedged:
                 self._cluster.earn_hedge_token()
             return True
@@ -157,7 +165,7 @@ class Call:
         # With less time than this, the next attempt would time out, and the timeout would hide the real error.
         least_time = min(self._timeout / 10, 0.5)
         is_unreachable = isinstance(error, NoResponseError) and not error.was_sent and pause > 0
-        is_wrong_address = is_unreachable and not self._cluster.has_responded
+        is_wrong_address = is_unreachable and not (self._cluster.has_responded or self._cluster.settings.wait_for_ready)
         if is_wrong_address or self.next_attempt_at + least_time >= self._latest_start():
             raise self._final_error(self._last_refusal)
 
@@ -176,6 +184,9 @@ class Call:
     def _pick_hedge_endpoint(self, now: float) -> str | None:
         asked = [attempt.endpoint for attempt in self._in_flight]
         endpoint = self._cluster.routes.pick_usable(now, to_leader=self._request.to_leader, excluded=asked)
+        if self._cluster.routes.endpoints == asked:
+            # The only address may be a load balancer's.
+            endpoint = asked[0]
         is_in_time = now < self._latest_start() and self._is_deduplicated(now)
         if endpoint is None or not is_in_time or not self._cluster.try_spend_on_hedge():
             return None

@@ -1,5 +1,6 @@
 """Requests and responses, and how a response becomes an error."""
 
+import contextlib
 import json
 import re
 from collections.abc import Callable, Mapping
@@ -137,13 +138,18 @@ class Response:
             state = "absent" if self.etag is None else f"at revision {self.etag}"
             message = f"the condition does not hold: the key is {state}; nothing was written"
             return errors.ConditionFailedError(message, current_revision=self.etag)
-        try:
+        is_outage = self.status in (502, 503, 504) and not self.is_from_node
+        with contextlib.suppress(*MALFORMED):
             detail = json.loads(self.body)["error"]
             if detail["code"] in ("not_found", "method_not_allowed") and not self.is_from_node:
                 return NoResponseError(self.endpoint, "this is a registry, not a node", was_sent=False)
-            return error_from_json(detail, self.endpoint, writes=writes)
-        except MALFORMED:
-            return self.to_protocol_error(f"status {self.status} without a Muster error", writes=writes)
+            # A proxy may have JSON errors of its own. But a node that is still starting has no id to send.
+            if not is_outage or detail["code"] == "not_ready":
+                return error_from_json(detail, self.endpoint, writes=writes)
+        if is_outage:
+            message = f"the proxy at {self.endpoint} got no response from a node (status {self.status})"
+            return errors.UnavailableError(message, maybe_applied=writes)
+        return self.to_protocol_error(f"status {self.status} without a Muster error", writes=writes)
 
     def to_protocol_error(self, reason: str, *, writes: bool) -> errors.ProtocolError:
         """Returns the error for a response that no Muster server would send."""

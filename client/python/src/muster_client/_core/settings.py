@@ -21,6 +21,7 @@ class Settings:
     cluster: str = "muster"
     scheme: str = "http"
     discovery: bool = True
+    wait_for_ready: bool = False
     timeout: float = 10.0
     attempt_timeout: float = 2.0
     connect_timeout: float = 1.0

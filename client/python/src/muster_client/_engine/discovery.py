@@ -30,6 +30,8 @@ URGENT_REFRESH_INTERVAL = 1.0
 """The interval between searches while the leader's address is unknown or requests keep failing."""
 TIMEOUT = 1.0
 """The timeout of each request. Registries and nodes respond to these requests from memory."""
+START_PAUSE = 0.25
+"""The pause between searches while a call waits for the first node to register."""
 CONCURRENT_PROBES = 32
 
 _LOOPBACK_HOSTS = ("localhost", "127.0.0.1", "::1")
@@ -55,11 +57,16 @@ class Discovery:
         """
         if not self._settings.registries:
             return
+        deadline = now() + timeout
         has_nodes = bool(self._cluster.routes.endpoints)
-        if self._first_lookup is None or (self._first_lookup.done() and not has_nodes):
-            self._first_lookup = spawn(self._search_registries())
-        if not self._first_lookup.done():
-            await asyncio.wait([self._first_lookup], timeout=timeout / 2 if has_nodes else timeout)
+        while True:
+            if self._first_lookup is None or (self._first_lookup.done() and not self._cluster.routes.endpoints):
+                self._first_lookup = spawn(self._search_registries())
+            if not self._first_lookup.done():
+                await asyncio.wait([self._first_lookup], timeout=timeout / 2 if has_nodes else deadline - now())
+            if self._cluster.routes.endpoints or not self._settings.wait_for_ready or now() + START_PAUSE >= deadline:
+                break
+            await asyncio.sleep(START_PAUSE)
         if not self._cluster.routes.endpoints:
             raise UnavailableError(f"no node is known: {self._registry_failures}")
 

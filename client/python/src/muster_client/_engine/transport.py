@@ -42,13 +42,15 @@ class Transport:
         if attempt.request.cluster_id:
             headers["muster-cluster"] = attempt.request.cluster_id
 
+        if attempt.needs_new_connection:
+            self._close_idle_connections(attempt.endpoint)
         connection = self._take_connection(attempt.endpoint)
         try:
             return await self._exchange(connection, attempt, headers)
         except (OSError, TimeLimitError) as error:
             connection.close()
             if not self._learn_unnamed_endpoint(connection, error):
-                raise _no_response(connection, error) from error
+                raise self._handle_failure(connection, error) from error
         except BaseException:
             connection.close()
             raise
@@ -63,7 +65,7 @@ class Transport:
         try:
             return await connection.read_chunk(now() + timeout)
         except (OSError, TimeLimitError) as error:
-            raise _no_response(connection, error) from error
+            raise self._handle_failure(connection, error) from error
 
     def close(self) -> None:
         """Closes all connections, including those in use."""
@@ -109,6 +111,11 @@ class Transport:
         while len(self._idle) > MAX_IDLE_CONNECTIONS or self._idle[0].idle_since < connection.idle_since - KEEP_ALIVE:
             self._idle.pop(0).close()
 
+    def _close_idle_connections(self, endpoint: str) -> None:
+        for connection in self._idle:
+            if connection.endpoint == endpoint:
+                connection.close()
+
     def _learn_unnamed_endpoint(self, connection: Connection, cause: BaseException) -> bool:
         """Returns whether the certificate lacked the endpoint's name, so that `ANY_SERVER` is worth a try."""
         fallback = self._credentials.any_server_context
@@ -118,13 +125,14 @@ class Transport:
         self._unnamed_endpoints.add(connection.endpoint)
         return True
 
-
-def _no_response(connection: Connection, cause: Exception) -> NoResponseError:
-    reason = str(cause) or "the connection was closed"
-    if isinstance(cause, TimeLimitError | TimeoutError):
-        reason = "timed out waiting for a response" if connection.has_sent else "timed out connecting"
-    elif isinstance(cause, ssl.SSLCertVerificationError):
-        reason = f"the server's certificate is not trusted ({cause.verify_message}); check the profile or the CA"
-    elif isinstance(cause, ConnectionRefusedError):
-        reason = "connection refused"
-    return NoResponseError(connection.endpoint, reason, was_sent=connection.has_sent)
+    def _handle_failure(self, connection: Connection, cause: Exception) -> NoResponseError:
+        reason = str(cause) or "the connection was closed"
+        if isinstance(cause, TimeLimitError | TimeoutError):
+            reason = "timed out waiting for a response" if connection.has_sent else "timed out connecting"
+            # Behind a load balancer, the idle connections may all lead to the same silent node.
+            self._close_idle_connections(connection.endpoint)
+        elif isinstance(cause, ssl.SSLCertVerificationError):
+            reason = f"the server's certificate is not trusted ({cause.verify_message}); check the profile or the CA"
+        elif isinstance(cause, ConnectionRefusedError):
+            reason = "connection refused"
+        return NoResponseError(connection.endpoint, reason, was_sent=connection.has_sent)
