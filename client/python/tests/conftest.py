@@ -10,6 +10,8 @@ from harness import TIMEOUT, Proxy, Server, Servers, run_muster
 
 from muster_client import Client
 
+pytest_plugins = ["pytester"]
+
 
 def pytest_configure() -> None:
     # Neither the client nor the servers may pick up the developer's own settings.
