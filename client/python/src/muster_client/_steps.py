@@ -20,7 +20,7 @@ from typing import Any, TypeAlias, TypeVar, cast
 
 from ._core.messages import Request
 from ._engine.engine import Engine
-from ._engine.host import new_waiter
+from ._engine.host import check_has_thread
 from ._engine.resource import CLEANUP_TIMEOUT, Resource, to_close_at_exit
 from ._engine.tasks import abandon, now, spawn
 from .errors import UnavailableError
@@ -56,12 +56,11 @@ class Job:
             if not self._is_cleanup:
                 raise RuntimeError("cannot call the client from its own I/O thread or during interpreter shutdown")
         else:
-            block, wake = new_waiter()
-            self._thread.call_soon(partial(self._start, wake))
-            block(self._timeout)
+            self._thread.block(self._start, self._timeout)
 
     async def wait_async(self) -> None:
         """Like `wait`, but in the caller's event loop."""
+        check_has_thread("AsyncClient")
         loop = asyncio.get_running_loop()
         finished = asyncio.Event()
         self._thread.call_soon(partial(self._start, partial(call_in_loop, loop, finished.set)))

@@ -3,9 +3,13 @@
 gevent replaces threads with greenlets. The I/O thread must be a real thread nevertheless: as a greenlet it would stop
 while the application computes, and its event loop would seem to run in the application's thread. So it is built from
 the original functions, whether gevent patches them before or after this import.
+
+uWSGI loads the application and then forks, by default without holding the GIL. If another thread holds the GIL at that
+moment, the worker hangs before it runs any Python. So the client starts no thread in that process.
 """
 
 import importlib
+import os
 import sys
 from collections.abc import Callable
 from functools import partial
@@ -34,6 +38,23 @@ def check_threads_can_run() -> None:
     eventlet = sys.modules.get("eventlet.patcher")
     if eventlet and eventlet.already_patched:
         raise MusterError("the client's background thread cannot run under eventlet; use gevent or threads")
+
+
+def forks_unsafely() -> bool:
+    """Returns whether uWSGI is going to fork this process without Python's hooks."""
+    uwsgi = sys.modules.get("uwsgi")
+    if not uwsgi or uwsgi.worker_id() or uwsgi.opt.get("py-call-uwsgi-fork-hooks") in (True, b"true", b"1"):
+        return False
+    return bool(uwsgi.masterpid() == os.getpid() if uwsgi.masterpid() else uwsgi.numproc > 1)
+
+
+def check_has_thread(purpose: str) -> None:
+    """Raises if this process must not start a thread."""
+    if forks_unsafely():
+        raise MusterError(
+            f"{purpose} needs a background thread, which is unsafe until uWSGI has forked its workers; start uWSGI "
+            "with --py-call-uwsgi-fork-hooks or --lazy-apps"
+        )
 
 
 def start_thread(function: Callable[[], object]) -> None:

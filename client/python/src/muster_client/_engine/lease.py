@@ -11,6 +11,7 @@ from .._core.leases import Grant, Validity
 from ..errors import ClusterReplacedError, LeaseLostError, MusterError, NotFoundError
 from ..types import Duration
 from .engine import Engine
+from .host import check_has_thread
 from .resource import Resource
 from .tasks import now
 
@@ -82,6 +83,7 @@ class LeaseKeeper(Resource):
         self._spawn(self._report_loss())
 
     async def _grant_lease(self) -> None:
+        check_has_thread("a lease or a lock")
         requested_at = now()
         self._grant = await self.engine.call(leases.grant(self._ttl))
         if now() >= Validity(self._grant.ttl, requested_at).renew_at:

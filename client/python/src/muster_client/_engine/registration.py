@@ -22,6 +22,7 @@ from .._core.watch import watch_key
 from ..errors import ClusterReplacedError, InvalidArgumentError, MusterError, NotFoundError
 from ..types import Duration, Entry, Key, Value
 from .engine import Engine
+from .host import check_has_thread
 from .resource import Resource
 from .tasks import TimeLimitError, now, race
 from .watch import EventStream
@@ -65,6 +66,7 @@ class Registrar(Resource):
         return self._status or "pending"
 
     async def _start(self) -> None:
+        check_has_thread("a registration")
         self._supervise(self._keep_registered)
         await self.changed.wait_until(lambda: self._status, self.start_timeout)
         if self.error:

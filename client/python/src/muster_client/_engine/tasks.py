@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
-from .host import start_thread
+from .host import forks_unsafely, start_thread
 
 T = TypeVar("T")
 
@@ -64,6 +64,8 @@ async def race(*coroutines: Coroutine[Any, Any, T], timeout: float | None = None
 
 async def run_in_thread(function: Callable[[], T]) -> T:
     """Runs a blocking function. Unlike asyncio's executor, this still works after the main thread has ended."""
+    if forks_unsafely():
+        return function()
     loop = asyncio.get_running_loop()
     outcomes: asyncio.Queue[tuple[T] | Exception] = asyncio.Queue()
 

@@ -11,11 +11,21 @@ import contextvars
 import os
 import selectors
 import sys
+import threading
 from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from .host import check_threads_can_run, new_lock, start_thread, thread_id, unpatched
+from .host import (
+    check_has_thread,
+    check_threads_can_run,
+    forks_unsafely,
+    new_lock,
+    new_waiter,
+    start_thread,
+    thread_id,
+    unpatched,
+)
 from .tasks import now, run_in_thread
 
 FORK_PAUSE_TIMEOUT = 2.0
@@ -35,10 +45,14 @@ else:
 
 
 class IoThread:
-    """A daemon thread with an event loop, which starts on first use."""
+    """A daemon thread with an event loop, which starts on first use.
+
+    Until uWSGI has forked, there is no thread. The loop then runs only while the main thread waits for a call.
+    """
 
     def __init__(self) -> None:
         self._pid: int | None = os.getpid()
+        self._is_threadless = forks_unsafely()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread_id: int | None = None
         self._starting = new_lock()
@@ -47,7 +61,8 @@ class IoThread:
     @property
     def is_inherited(self) -> bool:
         """Whether the thread ran in an ancestor of this forked process, and so does not exist here."""
-        if self._pid != os.getpid():
+        # Without a master process, uWSGI turns the process that has forked into a worker too.
+        if self._pid != os.getpid() or (self._is_threadless and not forks_unsafely()):
             # A descendant may get the same id, once the ancestor has ended.
             self._pid = None
         return self._pid is None
@@ -61,6 +76,20 @@ class IoThread:
         """Schedules a callback from any thread. It does not see the caller's context variables."""
         loop = self._loop or self._start()
         loop.call_soon_threadsafe(callback, context=contextvars.Context())
+
+    def block(self, start: Callable[[Callable[[], object]], None], timeout: float) -> None:
+        """Runs `start` on this thread, and blocks until it calls its argument or `timeout` seconds have passed."""
+        if not self._is_threadless:
+            wait, wake = new_waiter()
+            self.call_soon(partial(start, wake))
+            wait(timeout)
+            return
+        if threading.current_thread() is not threading.main_thread():
+            check_has_thread("a call from another thread")
+        loop = self._loop or self._start()
+        is_done = loop.create_future()
+        self.call_soon(partial(start, partial(is_done.set_result, None)))
+        self._run_loop(lambda: loop.run_until_complete(asyncio.wait([is_done], timeout=timeout)))
 
     def pause(self) -> None:
         """Waits until the thread is idle, and blocks it until `resume`."""
@@ -76,14 +105,18 @@ class IoThread:
         with self._starting:
             if self._loop is None:
                 loop = _EventLoop(_PausingSelector(self._busy))
-                start_thread(partial(self._run_loop, loop))
+                if not self._is_threadless:
+                    start_thread(partial(self._run_loop, loop.run_forever))
                 self._loop = loop
             return self._loop
 
-    def _run_loop(self, loop: asyncio.AbstractEventLoop) -> None:
+    def _run_loop(self, run: Callable[[], object]) -> None:
         self._thread_id = thread_id()
-        with self._busy:
-            loop.run_forever()
+        try:
+            with self._busy:
+                run()
+        finally:
+            self._thread_id = None
 
 
 def current_thread() -> IoThread:
