@@ -6,9 +6,12 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, Generic, TypeVar, get_args
 
-from ._config import Addresses, Environment, FilePath, resolve_settings
+from . import _config
+from ._config import Addresses, FilePath
+from ._core import arguments
 from ._core.messages import Request
 from ._core.paging import Chunk
+from ._core.settings import Settings
 from ._engine.credentials import Credentials
 from ._engine.engine import Engine
 from ._steps import Steps, call, clean_up
@@ -81,23 +84,29 @@ class BaseClient(EngineUser):
         Raises:
             InvalidArgumentError: A setting is invalid, a file is unusable, or `MUSTER_SECRET` is set without a profile.
         """
-        settings = resolve_settings(
-            Environment(os.environ if trust_env else {}),
-            endpoints=endpoints,
+        environment = _config.Environment(os.environ if trust_env else {})
+        ca, cert, key = _config.resolve_certificates(environment, profile, ca, cert, key)
+        nodes, registries, scheme = _config.resolve_addresses(
+            environment, endpoints, registries, needs_tls=bool(ca or cert)
+        )
+        if timeout is None:
+            timeout = arguments.parse_duration(environment.get("timeout") or "10s")
+        if discovery is None:
+            discovery = not _config.parse_switch("MUSTER_NO_DISCOVERY", environment.get("no_discovery") or "false")
+        settings = Settings(
+            endpoints=nodes,
             registries=registries,
-            cluster=cluster,
+            cluster=_config.check_cluster_name(environment.get("cluster") or "muster" if cluster is None else cluster),
+            scheme=scheme,
             discovery=discovery,
             wait_for_ready=wait_for_ready,
-            timeout=timeout,
-            attempt_timeout=attempt_timeout,
-            user=user,
-            password=password,
-            token=token,
-            profile=profile,
-            ca=ca,
-            cert=cert,
-            key=key,
-            registry_token=registry_token,
+            timeout=arguments.check_timeout(timeout),
+            attempt_timeout=arguments.check_timeout(attempt_timeout, "attempt_timeout"),
+            authorization=_config.resolve_authorization(environment, user, password, token),
+            ca=_config.to_path(ca),
+            cert=_config.to_path(cert),
+            key=_config.to_path(key),
+            registry_token=_config.to_path(registry_token or environment.get("registry_token")),
         )
         super().__init__(Engine(settings, Credentials(settings)))
 

@@ -237,7 +237,9 @@ class Client(_base.BaseClient):
         with Client("127.0.0.1:8050") as client:
             client.put("greeting", "hello")
 
-    Besides the errors that it lists, any call can raise `InvalidArgumentError` or `TypeError` before it sends anything,
+    The `timeout` of a request is in seconds, includes its retries, and defaults to the client's timeout. When it ends,
+    the call raises `UnavailableError`, whose `maybe_applied` says whether a write may have happened. Besides the errors
+    that it lists, any call can also raise `InvalidArgumentError` or `TypeError` before it sends anything,
     `AuthenticationError`, `PermissionDeniedError`, `ClusterReplacedError` and `ClosedError`. If Ctrl-C interrupts a
     write, the write may still be applied.
     """

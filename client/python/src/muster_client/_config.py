@@ -12,9 +12,8 @@ from pathlib import Path
 from typing import Any, TypeAlias
 
 from ._core import arguments
-from ._core.settings import Settings, parse_endpoint
+from ._core.settings import parse_endpoint
 from .errors import InvalidArgumentError
-from .types import Duration
 
 if sys.version_info >= (3, 11):
     import tomllib
@@ -44,27 +43,10 @@ class Environment:
         return None if value is None else str(value)
 
 
-def resolve_settings(
-    environment: Environment,
-    *,
-    endpoints: Addresses | None,
-    registries: Addresses | None,
-    cluster: str | None,
-    discovery: bool | None,
-    wait_for_ready: bool,
-    timeout: Duration | None,
-    attempt_timeout: Duration,
-    user: str | None,
-    password: str | None,
-    token: str | None,
-    profile: FilePath | None,
-    ca: FilePath | None,
-    cert: FilePath | None,
-    key: FilePath | None,
-    registry_token: FilePath | None,
-) -> Settings:
-    """Returns the checked settings for the arguments of `Client`."""
-    ca, cert, key = _resolve_certificates(environment, profile, ca, cert, key)
+def resolve_addresses(
+    environment: Environment, endpoints: Addresses | None, registries: Addresses | None, *, needs_tls: bool
+) -> tuple[tuple[str, ...], tuple[str, ...], str]:
+    """Returns the addresses of nodes and registries, and the scheme for discovered addresses."""
     if endpoints is None and registries is None:
         registries = environment.get("registry_address")
         endpoints = environment.get("endpoint") or (None if registries else DEFAULT_ENDPOINT)
@@ -72,32 +54,12 @@ def resolve_settings(
     registries = _split_addresses(registries)
     if not endpoints and not registries:
         raise InvalidArgumentError("the list of addresses is empty; name a node's client port or a registry")
-    if ca or cert:
+    scheme = "https" if needs_tls or (endpoints or registries)[0].lower().startswith("https://") else "http"
+    endpoints = [parse_endpoint(address, scheme) for address in endpoints]
+    if needs_tls:
         # An address from before the cluster was secured must not turn TLS off. Only a registry may lack it.
-        endpoints = [parse_endpoint(address, "https").replace("http://", "https://") for address in endpoints]
-    scheme = "https" if ca or cert or (endpoints or registries)[0].lower().startswith("https://") else "http"
-
-    if timeout is None:
-        timeout = arguments.parse_duration(environment.get("timeout") or "10s")
-    if discovery is None:
-        discovery = not _parse_switch("MUSTER_NO_DISCOVERY", environment.get("no_discovery") or "false")
-    attempt_timeout = arguments.check_timeout(attempt_timeout, "attempt_timeout")
-    return Settings(
-        endpoints=tuple(parse_endpoint(address, scheme) for address in endpoints),
-        registries=tuple(parse_endpoint(address, scheme) for address in registries),
-        cluster=_check_cluster_name(environment.get("cluster") or "muster" if cluster is None else cluster),
-        scheme=scheme,
-        discovery=discovery,
-        wait_for_ready=wait_for_ready,
-        timeout=arguments.check_timeout(timeout),
-        attempt_timeout=attempt_timeout,
-        connect_timeout=attempt_timeout / 2,
-        authorization=_resolve_authorization(environment, user, password, token),
-        ca=_to_path(ca),
-        cert=_to_path(cert),
-        key=_to_path(key),
-        registry_token=_to_path(registry_token or environment.get("registry_token")),
-    )
+        endpoints = [endpoint.replace("http://", "https://") for endpoint in endpoints]
+    return tuple(endpoints), tuple(parse_endpoint(address, scheme) for address in registries), scheme
 
 
 def _read_config_file(path: str) -> dict[str, Any]:
@@ -108,7 +70,7 @@ def _read_config_file(path: str) -> dict[str, Any]:
     return {flag.replace("-", "_"): value for flag, value in values.items()}
 
 
-def _resolve_certificates(
+def resolve_certificates(
     environment: Environment, profile: FilePath | None, ca: FilePath | None, cert: FilePath | None, key: FilePath | None
 ) -> tuple[FilePath | None, FilePath | None, FilePath | None]:
     """Returns the files of the CA, the client certificate and its key."""
@@ -128,9 +90,10 @@ def _resolve_certificates(
     return ca, cert, key
 
 
-def _resolve_authorization(
+def resolve_authorization(
     environment: Environment, user: str | None, password: str | None, token: str | None
 ) -> str | None:
+    """Returns the `Authorization` header for nodes."""
     if user is not None and token is not None:
         raise InvalidArgumentError("pass either a user or a token")
     if user is None and token is None:
@@ -156,7 +119,8 @@ def _split_addresses(addresses: Addresses | None) -> list[str]:
     return [item.strip() for item in items if item.strip()]
 
 
-def _parse_switch(name: str, text: str) -> bool:
+def parse_switch(name: str, text: str) -> bool:
+    """Parses the value of a boolean variable."""
     if text.lower() in ("true", "1", "yes", "on", "y", "t"):
         return True
     if text.lower() in ("false", "0", "no", "off", "n", "f"):
@@ -164,7 +128,8 @@ def _parse_switch(name: str, text: str) -> bool:
     raise InvalidArgumentError(f"invalid value {text!r} for {name}; write true or false")
 
 
-def _check_cluster_name(name: str) -> str:
+def check_cluster_name(name: str) -> str:
+    """Returns `name` if a cluster can have it."""
     if not 0 < len(name.encode()) <= 128 or name in (".", "..") or "/" in name or not name.isprintable():
         raise InvalidArgumentError(
             f"invalid cluster name {name!r}; it must be 1 to 128 printable bytes, without a slash"
@@ -172,5 +137,6 @@ def _check_cluster_name(name: str) -> str:
     return name
 
 
-def _to_path(path: FilePath | None) -> Path | None:
+def to_path(path: FilePath | None) -> Path | None:
+    """Returns a path that stays valid if the process changes its directory."""
     return Path(path).absolute() if path else None

@@ -28,11 +28,9 @@ def get(
         linearizable: Makes a quorum confirm that there is no newer state.
         max_staleness: How many seconds the result may lag behind the leader.
         min_revision: Waits until the node has applied this revision, such as another client's `revision`.
-        timeout: The seconds for the call, including retries. By default, the client's timeout.
 
     Raises:
         CompactedError: The history no longer has `revision`.
-        UnavailableError: No node could serve the read in time.
     """
     name = arguments.normalize_key(key)
 
@@ -89,12 +87,10 @@ def put(
         content_type: The media type that readers receive, such as `application/json`.
         idempotency_key: For ten minutes, the same write with the same key returns the first outcome and changes
             nothing, even if another process sends it. Up to 128 printable ASCII characters.
-        timeout: The seconds for the call, including retries. By default, the client's timeout.
 
     Raises:
         ConditionFailedError: The condition was false.
         NotFoundError: The lease has ended.
-        UnavailableError: The write was not acknowledged in time. See its `maybe_applied`.
     """
     headers = _condition_headers(if_revision, if_absent, if_exists) | idempotency_headers(idempotency_key)
     body, content_type = arguments.encode_content(value, json, content_type)
@@ -128,11 +124,9 @@ def delete(
         if_revision: Deletes only if the key was last modified at this revision.
         if_exists: Raises `ConditionFailedError` if the key is absent.
         idempotency_key: As for `put`.
-        timeout: The seconds for the call, including retries. By default, the client's timeout.
 
     Raises:
         ConditionFailedError: The condition was false.
-        UnavailableError: The write was not acknowledged in time. See its `maybe_applied`.
     """
     return Request(
         method="DELETE",
@@ -154,10 +148,6 @@ def delete_prefix(
         prefix: The prefix.
         everything: Confirms an empty prefix, which matches every key.
         idempotency_key: As for `put`.
-        timeout: The seconds for the call, including retries. By default, the client's timeout.
-
-    Raises:
-        UnavailableError: The write was not acknowledged in time. See its `maybe_applied`.
     """
     encoded = check_prefix_to_delete(prefix, everything)
     return Request(

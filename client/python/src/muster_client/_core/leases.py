@@ -112,15 +112,7 @@ def acquire(name: Key, lease: Grant, value: bytes, wait: float) -> Request[Holde
 
 
 def holder(name: Key, *, timeout: Duration | None = None) -> Request[Holder | None]:
-    """Returns the holder of a lock, or `None` if the lock is free.
-
-    Args:
-        name: The name of the lock.
-        timeout: The seconds for the call, including retries. By default, the client's timeout.
-
-    Raises:
-        UnavailableError: No node could serve the read in time.
-    """
+    """Returns the holder of the lock `name`, or `None` if the lock is free."""
     return Request(
         path=f"/locks/{quote_lock_name(name)}",
         to_leader=True,

@@ -19,10 +19,6 @@ def get(key: str, *, consistency: Consistency = "quorum", timeout: Duration | No
     Args:
         key: The key, 1 to 1,024 bytes of UTF-8.
         consistency: How many owners must respond. A quorum read sees every acknowledged quorum write.
-        timeout: The seconds for the call, including retries. By default, the client's timeout.
-
-    Raises:
-        UnavailableError: Too few owners responded in time.
     """
     return Request(
         path=_key_path(key),
@@ -70,11 +66,9 @@ def put(
         ttl: Lets the value expire this many seconds after the write, at least 1.
         content_type: The media type that readers receive.
         consistency: How many owners must have the write on disk.
-        timeout: The seconds for the call, including retries. By default, the client's timeout.
 
     Raises:
         ConflictError: The key has too many siblings.
-        UnavailableError: Too few owners acknowledged the write in time. See its `maybe_applied`.
     """
     request = delete(key, context=context, consistency=consistency, timeout=timeout)
     body, content_type = arguments.encode_content(value, json, content_type)

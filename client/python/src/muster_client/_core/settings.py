@@ -24,7 +24,6 @@ class Settings:
     wait_for_ready: bool = False
     timeout: float = 10.0
     attempt_timeout: float = 2.0
-    connect_timeout: float = 1.0
     hedge_after: float = 0.3
     authorization: str | None = field(default=None, repr=False)
     ca: Path | None = None

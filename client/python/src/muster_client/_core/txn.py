@@ -132,11 +132,9 @@ def txn(
         then: The operations to run if all conditions hold. Each one sees the writes before it.
         otherwise: The operations to run if a condition does not hold.
         idempotency_key: As for `put`.
-        timeout: The seconds for the call, including retries. By default, the client's timeout.
 
     Raises:
         NotFoundError: The lease of a put has ended.
-        UnavailableError: The transaction was not acknowledged in time. See its `maybe_applied`.
     """
     body = {
         "if": _collect_json("when", when, Condition),

@@ -71,8 +71,8 @@ class Connection(asyncio.Protocol):
             server_hostname=self._server_name,
             happy_eyeballs_delay=None if host.replace(".", "").isdigit() else 0.25,
         )
-        # The TLS handshake may take as long as the TCP handshake.
-        timeout = settings.connect_timeout * (2 if self.context else 1)
+        # The TCP handshake and the TLS handshake get half of an attempt each.
+        timeout = settings.attempt_timeout * (1 if self.context else 0.5)
         transport, _ = await race(connecting, timeout=min(timeout, deadline - now()))
         # Without this limit, the kernel keeps retransmitting an abandoned request. It could arrive long after its
         # retry, when the ring no longer deduplicates the write.
