@@ -94,6 +94,9 @@ class Job:
     def _start(self, on_done: Callable[[], object]) -> None:
         self._task = spawn(self._coroutine)
         self._task.add_done_callback(lambda _: on_done())
+        if self._is_cleanup:
+            # Its error must not be logged as unexpected if the caller has stopped waiting.
+            self._task.add_done_callback(lambda task: task.cancelled() or task.exception())
 
 
 Steps: TypeAlias = Generator[Job, None, T]
@@ -150,7 +153,9 @@ def start(resource: Resource) -> Steps[None]:
         raise
     except BaseException:
         # An interrupt may come just as the start succeeds, so only the caller's side knows when to clean up.
-        yield Job(resource.engine, resource.close_quietly(), deadline - now(), is_cleanup=True)
+        resource.close_soon()
+        if now() < deadline:
+            yield Job(resource.engine, resource.close_quietly(), deadline - now(), is_cleanup=True)
         raise
 
 

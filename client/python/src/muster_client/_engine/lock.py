@@ -36,8 +36,9 @@ class LockKeeper(LeaseKeeper):
         self._has_passed_gate = False
         # A daemon thread is still working while the process exits.
         self.closes_at_exit = not threading.current_thread().daemon
-        # Even a lock that is free takes a few requests, so a short wait alone would be too short.
-        self.start_timeout = wait + engine.cluster.settings.attempt_timeout
+        if wait > 0:
+            # Even a lock that is free takes a few requests, so a short wait alone would be too short.
+            self.start_timeout = wait + engine.cluster.settings.attempt_timeout
 
     async def _start(self) -> None:
         deadline = now() + self._wait
@@ -131,8 +132,8 @@ def open_lock(
     Args:
         name: The name of the lock, 1 to 256 bytes.
         ttl: The seconds for which the lock outlives a holder that has died, at least 1.
-        timeout: How many seconds to wait for other holders. By default there is no limit, and 0 tries once. If the
-            cluster is slow to respond, the call takes up to the client's `attempt_timeout` longer.
+        timeout: How many seconds to wait. If the cluster is slow to respond, the call takes up to the client's
+            `attempt_timeout` longer. By default there is no limit, and 0 tries once, within the client's timeout.
         value: Up to 2 KiB that other clients can read with `holder`, such as this process's address.
         on_lost: Called once if the lock is lost: in a new thread, or in the event loop of an `AsyncClient`.
 
