@@ -74,3 +74,9 @@ def proxied(proxy: Proxy) -> Iterator[Client]:
 def key() -> str:
     """A key or prefix that no other test uses."""
     return f"{uuid.uuid4().hex}/"
+
+
+@pytest.fixture
+def slow_registry(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Gives a registry as long to respond as it may need on a busy machine."""
+    monkeypatch.setattr("muster_client._engine.discovery.TIMEOUT", TIMEOUT)

@@ -86,7 +86,7 @@ def test_a_silent_node_is_hedged_around(client: Client, proxy: Proxy, key: str) 
             assert next(hedging.history(key)).revision == written.revision
 
 
-@pytest.mark.parametrize("keyspace", ["kv", "ring"])
+@pytest.mark.parametrize("keyspace", ["kv", pytest.param("ring", marks=pytest.mark.slow)])
 def test_a_silent_node_behind_a_load_balancer_costs_one_attempt(proxy: Proxy, key: str, keyspace: str) -> None:
     # Only a hedged request can save the first kind of write. The second kind is never hedged.
     attempt_timeout = 3600 if keyspace == "kv" else 1

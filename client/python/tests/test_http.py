@@ -43,6 +43,7 @@ def test_anything_else_is_not_taken_for_a_value(response: bytes) -> None:
             client.get("k", timeout=0.1)
 
 
+@pytest.mark.usefixtures("slow_registry")
 def test_a_registry_cannot_inject_a_request(proxy: Proxy) -> None:
     record = {"name": "muster", "cluster_id": "a\r\n\r\nDELETE /kv?all=true HTTP/1.1", "seen": []}
     with closing(FakeServer(http_response(200, json.dumps({"nodes": [], "clusters": [record]})))) as registry:

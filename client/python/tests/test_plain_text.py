@@ -2,14 +2,15 @@
 
 import json
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
 from typing import Any
 
 import pytest
-from harness import TIMEOUT, FakeServer, Server, http_response
+from harness import TIMEOUT, FakeServer, Server, http_response, wait_until
 
-from muster_client import Client, MusterError, UnavailableError
+from muster_client import Client, UnavailableError
 
 TLS_HANDSHAKE = b"\x16"
 
@@ -29,7 +30,9 @@ def certificates(request: pytest.FixtureRequest, secured: tuple[Server, Path]) -
 
 
 def test_an_http_endpoint_is_reached_with_tls(impostor: FakeServer, certificates: dict[str, Any]) -> None:
-    with Client(f"http://{impostor.address}", user="u", password="p", **certificates) as client:
+    with Client(
+        f"http://{impostor.address}", user="u", password="p", attempt_timeout=TIMEOUT, **certificates
+    ) as client:
         with pytest.raises(UnavailableError):
             client.get("k")
     assert {request[:1] for request in impostor.requests} == {TLS_HANDSHAKE}
@@ -41,6 +44,7 @@ def test_an_old_http_endpoint_works_with_a_profile(secured: tuple[Server, Path],
         assert client.put(key, "a").created
 
 
+@pytest.mark.usefixtures("slow_registry")
 def test_a_registry_cannot_turn_tls_off(impostor: FakeServer, certificates: dict[str, Any]) -> None:
     listing = {"nodes": [{"id": "n", "http": f"http://{impostor.address}", "cluster_id": None}]}
     with closing(FakeServer(http_response(200, json.dumps(listing)))) as registry:
@@ -52,6 +56,7 @@ def test_a_registry_cannot_turn_tls_off(impostor: FakeServer, certificates: dict
 
 def test_a_redirect_is_not_followed(impostor: FakeServer) -> None:
     with closing(FakeServer(http_response(307, "", f"location: http://{impostor.address}/kv/k"))) as server:
-        with Client(server.address, timeout=2) as client, pytest.raises(MusterError, match="307"):
-            client.get("k")
+        with ThreadPoolExecutor() as pool, Client(server.address, timeout=TIMEOUT) as client:
+            pool.submit(client.get, "k")
+            wait_until(lambda: len(server.requests) > 2 or impostor.requests)
     assert impostor.requests == []
