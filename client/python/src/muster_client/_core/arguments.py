@@ -164,7 +164,7 @@ def format_duration(seconds: float) -> str:
 
 def parse_duration(text: str) -> float:
     """Parses a duration such as `500ms` or `1m` into seconds."""
-    match = re.fullmatch(r"([0-9]+)(ms|s|m|h)", text)
+    match = re.fullmatch(r"([0-9]+)(ms|s|m|h|d)", text)
     if not match:
-        raise InvalidArgumentError(f"invalid duration {text!r}; write a whole number and ms, s, m or h, such as 5s")
-    return int(match[1]) * {"ms": 1, "s": 1000, "m": 60_000, "h": 3_600_000}[match[2]] / 1000
+        raise InvalidArgumentError(f"invalid duration {text!r}; write a whole number and ms, s, m, h or d, such as 5s")
+    return int(match[1]) * {"ms": 1, "s": 1000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}[match[2]] / 1000
