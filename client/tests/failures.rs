@@ -546,7 +546,8 @@ async fn the_error_page_of_a_proxy_is_an_outage() {
         let error = client([&proxy]).put("k", "v").timeout(Duration::from_millis(500)).await.unwrap_err();
         assert!(matches!(error, Error::NoResponse { outcome: Outcome::Unknown, .. }), "{error}");
 
-        let proxy = StandIn::start(first(Action::Answer(status, Vec::new(), "<html>".to_owned()), put(7))).await;
+        let json = r#"{"error":{"code":"bad_gateway","message":"no upstream"}}"#.to_owned();
+        let proxy = StandIn::start(first(Action::Answer(status, Vec::new(), json), put(7))).await;
         assert_eq!(client([&proxy]).put("k", "v").await.unwrap().revision, 7);
     }
 }

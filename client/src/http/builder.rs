@@ -21,6 +21,8 @@ const HEDGE_AFTER: Duration = Duration::from_millis(300);
 /// How long a write may be retried. The cluster deduplicates writes for ten minutes. The client stops retrying after
 /// eight, because its last attempt may spend two minutes uploading a large value and waiting for a leader.
 pub(crate) const DEDUP_WINDOW: Duration = Duration::from_secs(8 * 60);
+/// The client port of a node that runs with its defaults on this machine.
+const LOCAL_ENDPOINT: &str = "127.0.0.1:8050";
 /// The default cluster name. Nodes and registries use the same default.
 const CLUSTER: &str = "muster";
 
@@ -33,6 +35,8 @@ pub struct Builder {
     cluster: Option<String>,
     credentials: Credentials,
     settings: Settings,
+    /// Whether to use [`LOCAL_ENDPOINT`] if there is no other address.
+    pub(super) defaults_to_localhost: bool,
 }
 
 impl Default for Builder {
@@ -56,6 +60,7 @@ impl Default for Builder {
             cluster: None,
             credentials: Credentials::default(),
             settings,
+            defaults_to_localhost: false,
         }
     }
 }
@@ -157,7 +162,10 @@ impl Builder {
     /// # Errors
     /// [`Error::Invalid`] if there is no address, an address or the cluster name is malformed, there is a cluster name
     /// but no registry, or the credentials cannot be used.
-    pub fn build(self) -> Result<Client, Error> {
+    pub fn build(mut self) -> Result<Client, Error> {
+        if self.defaults_to_localhost && self.endpoints.is_empty() && self.registries.is_empty() {
+            self.endpoints.push(LOCAL_ENDPOINT.to_owned());
+        }
         // Addresses without a scheme get the scheme of the first endpoint, or else of the first registry. Use the
         // registry's scheme only if it is HTTPS, because a plaintext registry does not imply that the nodes use
         // plaintext too.

@@ -5,9 +5,6 @@ use std::env::{self, VarError};
 use super::{Builder, Credentials, Error, Login, Source};
 use crate::api::quantity::Span;
 
-/// The client port of a node that runs with its defaults on this machine.
-const DEFAULT_ENDPOINT: &str = "127.0.0.1:8050";
-
 /// Returns the value of `MUSTER_<name>`, unless it is unset or empty.
 type Variables<'a> = &'a dyn Fn(&str) -> Result<Option<String>, Error>;
 
@@ -16,10 +13,13 @@ impl Builder {
     ///
     /// | for | variables |
     /// |---|---|
-    /// | addresses | `MUSTER_ENDPOINT` (default: `127.0.0.1:8050`), `MUSTER_REGISTRY_ADDRESS`, `MUSTER_CLUSTER` |
+    /// | addresses | `MUSTER_ENDPOINT`, `MUSTER_REGISTRY_ADDRESS`, `MUSTER_CLUSTER` |
     /// | calls | `MUSTER_TIMEOUT`, `MUSTER_NO_DISCOVERY` |
     /// | TLS | `MUSTER_PROFILE_DIR`, or `MUSTER_CA`, `MUSTER_CERT` and `MUSTER_KEY` |
     /// | logins | `MUSTER_USER` and `MUSTER_PASSWORD`, or `MUSTER_TOKEN`; `MUSTER_REGISTRY_TOKEN` |
+    ///
+    /// If the builder ends up without any address, it uses `127.0.0.1:8050`. A later call of [`Self::credentials`]
+    /// replaces the TLS settings as well as the login.
     ///
     /// # Errors
     /// [`Error::Invalid`] if a value is malformed or incomplete. Also if `MUSTER_CONFIG` is set, or `MUSTER_SECRET`
@@ -39,12 +39,11 @@ fn read_settings(variable: Variables<'_>) -> Result<Builder, Error> {
         return Err(invalid("CONFIG", "this library reads no configuration file; set the variables instead"));
     }
     let mut builder = Builder::default().credentials(read_credentials(variable)?);
-    let registries = variable("REGISTRY_ADDRESS")?;
-    let endpoints = variable("ENDPOINT")?.or(registries.is_none().then(|| DEFAULT_ENDPOINT.to_owned()));
-    if let Some(endpoints) = endpoints {
+    builder.defaults_to_localhost = true;
+    if let Some(endpoints) = variable("ENDPOINT")? {
         builder = builder.endpoints(endpoints.split(',').map(str::trim));
     }
-    if let Some(registries) = registries {
+    if let Some(registries) = variable("REGISTRY_ADDRESS")? {
         builder = builder.registries(registries.split(',').map(str::trim));
         builder = variable("CLUSTER")?.into_iter().fold(builder, Builder::cluster);
     }

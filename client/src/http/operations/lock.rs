@@ -304,7 +304,9 @@ impl Election {
     /// The stream continues through a compaction or a restore. It ends after any other error of [`Client::watch`] or of
     /// the running [`Watch`], or a permanent error of [`Client::holder`].
     pub fn observe(&self) -> impl Stream<Item = Result<Option<Holder>, Error>> + Send + use<> {
-        try_unfold((self.clone(), None, None), async |(election, mut changes, known)| {
+        // The application must still learn from its next call that the cluster was replaced.
+        let election = Self { client: self.client.for_background_task(), name: self.name.clone() };
+        try_unfold((election, None, None), async |(election, mut changes, known)| {
             loop {
                 match election.next_leader(&mut changes, known.as_ref()).await {
                     Ok(leader) => return Ok(Some((leader.clone(), (election, changes, Some(leader))))),

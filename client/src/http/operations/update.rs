@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout_at};
 use uuid::Uuid;
 
 use super::list::entry_from_item;
@@ -22,7 +22,10 @@ impl Client {
     ///
     /// `function` takes the current entry, or `None` if the key is absent. If another client writes the key first, the
     /// update starts over after a pause, so `function` should have no side effects. A write whose outcome is unknown
-    /// ends the update. A key with a TTL keeps the rest of it, and in its last second the update waits for it to expire.
+    /// ends the update.
+    ///
+    /// A key with a TTL keeps the rest of it, plus the duration of a request. In its last second, the update waits for
+    /// the key to expire, and then creates it again without a TTL.
     ///
     /// ```no_run
     /// # async fn example(client: muster_client::Client) -> Result<(), muster_client::Error> {
@@ -105,13 +108,15 @@ impl Client {
             put = put.content_type(content_type);
         }
         let Some(lease) = entry.lease else { return put.await };
-        // Without an idempotency key, the conflict would be mistaken for a rejected session.
+        // A key that was written with a TTL has a private lease, and a put that names it gets a conflict. Without an
+        // idempotency key, the client would take that conflict for a rejected session.
         match put.clone().lease(lease).idempotency_key(Uuid::new_v4()).await {
             Err(error) if error.code() == Some(ErrorCode::Conflict) && error.outcome() == Outcome::NotApplied => {}
             result => return result,
         }
-        // The lease stands for the key's own TTL, and no put can name such a lease.
-        match self.lease_info(lease, None).await?.map(|info| Duration::from_millis(info.remaining_ms)) {
+        let lookup_deadline = Instant::now() + time_until(deadline) / 2;
+        let info = timeout_at(lookup_deadline, self.lease_info(lease, None)).await.unwrap_or(Ok(None))?;
+        match info.map(|info| Duration::from_millis(info.remaining_ms)) {
             Some(ttl) if ttl >= MIN_TTL => put.ttl(ttl).timeout(time_until(deadline)).await,
             Some(_) | None => Err(Error::ConditionFailed { current: Some(entry.modify_revision) }),
         }

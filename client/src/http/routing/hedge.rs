@@ -103,7 +103,9 @@ impl Client {
                     // Keep waiting for the other attempts, and schedule a replacement for the failed attempt.
                     let pause = self.handle_failed_attempt(&node, request, destination, &failed, attempts);
                     attempts.record_failure(&node, request, failed);
-                    asked.retain(|asked| *asked != node);
+                    if let Some(at) = asked.iter().position(|asked| *asked == node) {
+                        asked.remove(at);
+                    }
                     hedge_at = pause.map(|pause| Instant::now() + pause);
                 }
                 // The hedge delay has passed, so ask another node if the budget allows.

@@ -339,11 +339,14 @@ impl Response {
         if self.status == StatusCode::PRECONDITION_FAILED && self.is_from_node() {
             return Error::ConditionFailed { current: self.etag_revision() };
         }
-        let Ok(ErrorBody { error }) = serde_json::from_slice(&self.body) else {
-            if matches!(self.status.as_u16(), 502..=504) {
-                let reason = format!("a proxy responded with {}", self.status);
-                return SendError { unsent: false, reason }.into_error(&self.endpoint, writes);
-            }
+        let body = serde_json::from_slice(&self.body).ok().map(|ErrorBody { error }| error);
+        // A proxy's error page may be JSON too.
+        let is_foreign = body.as_ref().is_none_or(|error| error.code == ErrorCode::Other && !self.is_from_node());
+        if is_foreign && matches!(self.status.as_u16(), 502..=504) {
+            let reason = format!("a proxy responded with {}", self.status);
+            return SendError { unsent: false, reason }.into_error(&self.endpoint, writes);
+        }
+        let Some(error) = body else {
             let reason = format!("HTTP status {} without a Muster error body", self.status.as_u16());
             return self.invalid_response_error(writes, reason);
         };
