@@ -23,6 +23,7 @@ use clap::Args;
 use futures_util::future::try_join_all;
 use muster_client::Client;
 use muster_listener::{Limits, SiteConfig};
+use rustix::io::Errno;
 use subtle::ConstantTimeEq;
 use uuid::Uuid;
 
@@ -116,16 +117,17 @@ impl Dashboard {
 
 /// Listens on `address`, and then on the same port of each loopback address that this machine has.
 fn bind_with_loopback(address: SocketAddr) -> io::Result<Vec<TcpListener>> {
-    // A listener on `[::]` also accepts IPv4.
-    let is_covered = |ip: IpAddr| match address.ip() {
-        own if own.is_unspecified() => own.is_ipv6() || ip.is_ipv4(),
-        own => own == ip,
-    };
     let mut attempts = if address.port() == 0 { 20 } else { 1 };
     'attempts: loop {
         attempts -= 1;
         let mut listeners = vec![TcpListener::bind(address)?];
         let port = listeners[0].local_addr()?.port();
+        #[expect(deprecated, reason = "only setting this option after the bind is a mistake")]
+        let is_dual_stack = address.is_ipv6() && !listeners[0].only_v6()?;
+        let is_covered = |ip: IpAddr| match address.ip() {
+            own if own.is_unspecified() => own.is_ipv6() == ip.is_ipv6() || is_dual_stack,
+            own => own == ip,
+        };
         for ip in [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()].into_iter().filter(|ip| !is_covered(*ip)) {
             match TcpListener::bind((ip, port)) {
                 Ok(listener) => listeners.push(listener),
@@ -134,7 +136,9 @@ fn bind_with_loopback(address: SocketAddr) -> io::Result<Vec<TcpListener>> {
                     return Err(io::Error::other(format!("another program listens on this port of {ip}")));
                 }
                 // The machine lacks this address, so nobody else can listen on it either.
-                Err(_) => {}
+                Err(error) if error.kind() == ErrorKind::AddrNotAvailable => {}
+                Err(error) if Errno::from_io_error(&error) == Some(Errno::AFNOSUPPORT) => {}
+                Err(error) => return Err(error),
             }
         }
         return Ok(listeners);
