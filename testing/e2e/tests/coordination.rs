@@ -160,6 +160,18 @@ async fn a_mirror_gets_whole_pages_resumes_and_starts_over_after_a_compaction() 
     assert_eq!(read(&id, "synced").await.0, format!("reset {}synced", "put ".repeat(298)));
 }
 
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
+async fn a_mirror_ends_if_its_node_stays_without_a_leader() {
+    let mut cluster = Cluster::start(3).await;
+    let node = cluster.client().at(cluster.endpoint(0)).unwrap();
+    let watch = node.forward("GET", "/watch?initial=true&progress=100ms&timeout=1s", Vec::new(), Default::default());
+    let body = watch.await.unwrap().body;
+    cluster.nodes[1..].iter_mut().for_each(|node| node.kill());
+    let pieces: Vec<_> = timeout(SOON, body.map(Result::unwrap).collect()).await.unwrap();
+    assert!(String::from_utf8(pieces.concat()).unwrap().contains("this node has no leader"));
+}
+
 /// Runs `muster ARGS -- sh -c SCRIPT`.
 async fn with_script(cluster: &Cluster, args: &[&str], script: &str) -> CommandOutput {
     muster(&[&["--endpoint", &cluster.endpoint(0)], args, &["--", "sh", "-c", script]].concat()).await

@@ -72,7 +72,8 @@ impl ApiError {
         if !key.as_bytes().ends_with(b"/") {
             return Self::new(ErrorCode::NotFound, "key not found");
         }
-        let hint = format!("key not found; to list the keys below it, use {keyspace}?prefix={}", key.to_path());
+        let path = key.to_path().replace("%2F", "/");
+        let hint = format!("key not found; to list the keys below it, use {keyspace}?prefix={path}");
         Self::new(ErrorCode::NotFound, hint)
     }
 

@@ -159,6 +159,7 @@ async fn start_watch(app: &Arc<AppState>, request: &HttpRequest) -> Result<HttpR
         is_mirror,
         phase,
         timeout,
+        leaderless_since: None,
         app: app.clone(),
         caller,
         watcher,
@@ -315,8 +316,10 @@ struct SseStream {
     /// Whether the client has asked for `initial` values.
     is_mirror: bool,
     phase: Phase,
-    /// The timeout of each read of initial values.
+    /// How long a mirror waits for a page of initial values, or for a leader.
     timeout: Duration,
+    /// When the first of the latest `progress` events without a leader was sent.
+    leaderless_since: Option<Instant>,
 }
 
 /// What a stream sends next.
@@ -400,6 +403,12 @@ impl SseStream {
         self.app.gate.check_read_access(&self.caller, self.watcher.keys())?;
         let progress = self.watcher.delivered_revision();
         let Some(events) = events else {
+            // A node that is cut off would keep a mirror stale without any sign. An election is over much sooner.
+            self.leaderless_since =
+                keyspace.leader().is_none().then(|| self.leaderless_since.unwrap_or_else(Instant::now));
+            if self.is_mirror && self.leaderless_since.is_some_and(|since| since.elapsed() >= self.timeout) {
+                return Err(ReadError::NoLeader("this node has no leader, so it may miss changes".to_owned()).into());
+            }
             self.progress_at = Instant::now() + self.progress_interval;
             let parts = [self.encode_progress("progress", progress), self.end_event(Some(progress))];
             return Ok(self.app.event_budget.assemble_message(self.client, &parts));
