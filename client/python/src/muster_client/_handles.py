@@ -130,7 +130,7 @@ class BaseLease(Handle[Keeper]):
             raise RuntimeError(f"this {name} is already in use by a `with` block; {self._advice}")
         if self.remaining == 0:
             self._resource.close_soon()
-            self._resource.check_not_lost()
+            self._resource.check()
 
     def _exit(self, *, is_failing: bool) -> Steps[None]:
         yield from super()._exit(is_failing=is_failing)
@@ -160,7 +160,7 @@ class BaseLock(BaseLease[LockKeeper]):
 
 
 class BaseMutex(Generic[Held]):
-    """Acquires a new lock for each use. A gate admits one local user at a time, even if that user's lock is lost."""
+    """Acquires a new lock for each use. A semaphore admits one local user at a time, even after a lost lock."""
 
     def __init__(self, engine: Engine, name: Key, options: dict[str, Any], handle: type[Held]) -> None:
         open_lock(engine, name, **options)  # Only checks the arguments.
@@ -194,6 +194,8 @@ class BaseMutex(Generic[Held]):
 
     def _acquire(self, blocking: bool = True, timeout: Duration | None = None) -> Steps[bool]:
         """Acquires the lock. Returns false if it is not free within `timeout`, or at once without `blocking`."""
+        if timeout is None:
+            timeout = self._options.get("timeout")
         try:
             yield from self._enter(timeout=timeout if blocking else 0)
         except LockTimeoutError:

@@ -26,7 +26,7 @@ def update(
     """Replaces a key's value with the result of `function`, atomically. The key keeps its lease and its content type.
 
     If another client writes the key first, the update starts over after a pause, and calls `function` again. A key with
-    a `ttl` gets the rest of its TTL, and in its last second the update waits for it to expire.
+    a `ttl` gets the rest of its TTL, and in its last second the update waits, and recreates it without one.
 
     Args:
         key: The key.

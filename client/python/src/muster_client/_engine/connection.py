@@ -76,9 +76,9 @@ class Connection(asyncio.Protocol):
         transport, _ = await race(connecting, timeout=min(timeout, deadline - now()))
         # Without this limit, the kernel keeps retransmitting an abandoned request. It could arrive long after its
         # retry, when the ring no longer deduplicates the write.
-        if sys.platform == "linux" and not self._failure:
+        if sys.platform == "linux" and not self._failure and (raw := transport.get_extra_info("socket")):
             limit = round(min(settings.attempt_timeout, 60) * 1000)
-            transport.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, limit)
+            raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, limit)
 
     async def send(self, method: str, target: str, headers: dict[str, str], body: bytes, deadline: float) -> None:
         """Sends a request, and returns once the head of the response has arrived."""

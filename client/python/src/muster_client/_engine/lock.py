@@ -23,7 +23,7 @@ class LockKeeper(LeaseKeeper):
 
     holder: Holder
     gate: asyncio.Semaphore | None = None
-    """If the lock belongs to a mutex, what its users pass first. The mutex takes it back once the lock is held."""
+    """For a mutex, lets one local user at a time wait for the lock. The mutex takes it back once the lock is held."""
 
     def __init__(
         self, engine: Engine, name: Key, ttl: Duration, wait: float, value: bytes, on_lost: Callable[[], object] | None
