@@ -82,7 +82,7 @@ impl<'a> ArchiveWatcher<'a> {
                 seen.silent_since.elapsed()
             };
             // The wait for a person can take days, and stores charge for requests.
-            sleep((silence / 40).clamp(POLL_INTERVAL, HEARTBEAT_INTERVAL)).await;
+            sleep((silence / 40).max(POLL_INTERVAL).min(HEARTBEAT_INTERVAL)).await;
         }
     }
 
