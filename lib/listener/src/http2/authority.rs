@@ -224,8 +224,9 @@ mod tests {
                 }
                 let (mut client, server) = tokio::io::duplex(1024);
                 client.write_all(&bytes).await.unwrap();
-                client.shutdown().await.unwrap();
-                let (request, _) = h2::server::handshake(server).await.unwrap().accept().await.unwrap().unwrap();
+                let mut connection = h2::server::handshake(server).await.unwrap();
+                let accepted = tokio::time::timeout(std::time::Duration::from_secs(10), connection.accept());
+                let (request, _respond) = accepted.await.unwrap().unwrap().unwrap();
                 assert_eq!(request.uri().authority().unwrap(), expected);
             }
         }
