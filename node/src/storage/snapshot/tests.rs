@@ -177,9 +177,8 @@ fn a_crash_while_receiving_leaves_the_old_state() {
     assert_eq!(engines(to.path()), ["1", "2"]);
     // Unlike a real crash, this one leaves the threads of the new engine running. They may add a table while its
     // directory is being removed.
-    let receiver = (0..10).find_map(|_| State::open(to.path(), CACHE).ok()).unwrap();
-    assert_eq!(contents(&receiver), before);
-    assert_eq!(engines(to.path()), ["1"]);
+    let reopen = |_| State::open(to.path(), CACHE).ok().filter(|_| engines(to.path()) == ["1"]);
+    assert_eq!(contents(&(0..10).find_map(reopen).unwrap()), before);
 }
 
 #[test]
