@@ -25,7 +25,7 @@ const server = http.createServer((request, response) => {
   });
   request.pipe(upstream);
 });
-server.listen(0, "127.0.0.1", () => console.log(`http://127.0.0.1:${server.address().port}`));
+server.listen(0, "127.0.0.1", () => console.log(`listening at http://127.0.0.1:${server.address().port}`));
 "#;
 
 fn examples(language: &str, address: &str) -> String {
@@ -52,8 +52,8 @@ async fn the_examples_survive_a_restart_a_proxys_error_and_a_restore() {
         ["proxy.mjs", "index.html", "example.mjs", "backup"].map(|name| dir.path().join(name).display().to_string());
     fs::write(&proxy_file, PROXY).unwrap();
     let proxy = start_node_js("proxy", &[&proxy_file, &cluster.nodes[0].url(""), &page]);
-    wait_for_output(&proxy, "\n").await;
-    let address = proxy.run_log().trim().to_owned();
+    wait_for_output(&proxy, "listening at").await;
+    let address = proxy.run_log().split_whitespace().last().unwrap().to_owned();
     fs::write(&page, examples("html", &address)).unwrap();
     fs::write(&script, examples("js", &address)).unwrap();
 

@@ -10,6 +10,7 @@
 
 use std::collections::BTreeSet;
 use std::ops::Range;
+use std::time::Duration;
 
 use muster_cluster::keyring::Keyring;
 use muster_node::archive::{ArchiveError, simulated};
@@ -56,6 +57,7 @@ struct Scenario {
     last_clone: Option<Millis>,
     /// Seconds by the right clock, with the keys of production at their start.
     marks: Vec<(u64, Keys)>,
+    has_clock_jumped: bool,
     story: Vec<String>,
 }
 
@@ -73,7 +75,15 @@ pub fn run(seed: u64, configuration: Configuration) -> Result<String, String> {
     cluster.synchronize_clocks();
     let sides = vec![Side { machines: 0..size, ..Side::default() }];
     let keys = configuration.keys();
-    let mut this = Scenario { cluster, keys, sides, last_clone: None, marks: Vec::new(), story: Vec::new() };
+    let mut this = Scenario {
+        cluster,
+        keys,
+        sides,
+        last_clone: None,
+        marks: Vec::new(),
+        has_clock_jumped: false,
+        story: Vec::new(),
+    };
     let result = this.play_all();
     let story = this.story.join(", ");
     result.map(|()| story.clone()).map_err(|violation| format!("{story}: {violation}"))
@@ -103,6 +113,7 @@ impl Scenario {
             Scene::Drill => return self.run_drill(),
             Scene::ClockJump => {
                 self.mark_time();
+                self.has_clock_jumped = true;
                 let jump = [HOUR, -HOUR][self.cluster.sim.draw(0..2_usize)];
                 production.clone().for_each(|node| self.cluster.sim.move_clock(node, jump));
                 self.work(1..HEARTBEAT)?;
@@ -227,16 +238,20 @@ impl Scenario {
     /// Notes the keys at the start of a second in which nothing is written.
     fn mark_time(&mut self) {
         run_for(&mut self.cluster, 1_100);
-        self.marks.push((self.cluster.sim.clock(0).as_secs(), self.sides[0].written.clone()));
+        let time = self.cluster.sim.clock(0) + Duration::from_millis(now());
+        self.marks.push((time.as_secs(), self.sides[0].written.clone()));
         self.write(0);
         self.wait_until_archived();
     }
 
     fn check_marks(&mut self) -> Result<(), String> {
+        let newest = self.marks.last().map_or(0, |(time, _)| *time);
         for (time, expected) in self.marks.clone() {
             match self.restore(None, Some(time))? {
                 Ok(keys) if keys == expected => self.story.push("a time matches".to_owned()),
-                Err(ArchiveError::AmbiguousTime(_) | ArchiveError::NotCovered(..) | ArchiveError::Ambiguous(_)) => {}
+                // The newest mark is certainly within the retention, and only a jump of the clock excuses a refusal.
+                Err(ArchiveError::NotCovered(..) | ArchiveError::Ambiguous(_)) if time != newest => {}
+                Err(ArchiveError::AmbiguousTime(_)) if self.has_clock_jumped => {}
                 other => return Err(format!("second {time} had {expected:?}, but a restore returns {other:?}")),
             }
         }
@@ -245,7 +260,9 @@ impl Scenario {
 
     fn start(&mut self, side: usize) {
         let machines = self.sides[side].machines.clone();
-        machines.clone().for_each(|node| self.cluster.start(node));
+        // An only voter would wait for its seeds on the other side.
+        let start = if machines.len() == 1 { Cluster::start_alone } else { Cluster::start };
+        machines.clone().for_each(|node| start(&mut self.cluster, node));
         until(&mut self.cluster, "all voters", |cluster| {
             cluster
                 .look(leader_among(cluster, machines.clone())?, |it| it.view.voters().len() == machines.len())?
