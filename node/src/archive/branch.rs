@@ -243,8 +243,9 @@ impl Branch {
         Ok((reached >= self.last_index()).then_some(segments.len()))
     }
 
-    /// Fails if the cluster's clock has passed the start of the second `wanted` more than once.
-    pub(crate) async fn check_time(&self, wanted: u64) -> Result<(), ArchiveError> {
+    /// Returns the index after which entries may be from the second `wanted` or later. Fails if the cluster's clock has
+    /// passed the start of that second more than once.
+    pub(crate) async fn check_time(&self, wanted: u64) -> Result<u64, ArchiveError> {
         let mut segments: Vec<SegmentName> = Vec::new();
         for snapshot in &self.manifest.snapshots {
             if segments.last().is_none_or(|last| last.last < snapshot.index) {
@@ -253,12 +254,14 @@ impl Branch {
         }
         check_time_is_unique(wanted, segments.iter().map(|it| it.point.time).chain([self.end().time]))?;
         // A snapshot is compared only with the first late segment, because the two are not uploaded in a fixed order.
-        let first_late = segments.iter().find(|it| it.point.time >= wanted).map(|it| (it.last + 1, it.point.time));
+        let first_late = segments.iter().find(|it| it.point.time >= wanted);
         let mut snapshots = Vec::from_iter(self.manifest.snapshots.iter().map(|it| (it.index, it.point.time)));
         if let Some(late) = first_late {
-            snapshots.insert(snapshots.partition_point(|(index, _)| *index < late.0), late);
+            let position = snapshots.partition_point(|(index, _)| *index <= late.last);
+            snapshots.insert(position, (late.last, late.point.time));
         }
-        check_time_is_unique(wanted, snapshots.into_iter().map(|(_, time)| time))
+        check_time_is_unique(wanted, snapshots.into_iter().map(|(_, time)| time))?;
+        Ok(first_late.map_or(u64::MAX, |late| late.first.saturating_sub(1)))
     }
 
     /// Returns some segments that continue the log after `index`, or none at a gap or at the end of the log.

@@ -199,10 +199,13 @@ impl Catalog {
             (Err(ArchiveError::NotCovered(..)), None) => self.branches.last(),
             (Err(_), _) => None,
         };
-        if let (Some(branch), Target::Time(time)) = (concerned, target) {
-            branch.check_time(time).await?;
-        }
-        chosen
+        let (Some(branch), Target::Time(time)) = (concerned, target) else { return chosen };
+        let last_early = branch.check_time(time).await?;
+        let mut chosen = chosen?;
+        // A snapshot with later entries may have been taken while the clock was behind. The log knows their times.
+        let snapshots = &mut chosen.manifest.snapshots;
+        snapshots.truncate(snapshots.partition_point(|snapshot| snapshot.index <= last_early).max(1));
+        Ok(chosen)
     }
 
     /// Returns the branch from which to restore `target`, without its suspect snapshots. If there is any doubt, a
