@@ -75,8 +75,13 @@ async fn the_examples_survive_a_restart_a_proxys_error_and_a_restore() {
     wait_for_output(&example, "by the restore").await;
 
     cluster.nodes[0].stop().await;
+    // A new node would pick another port than the one that the proxy knows.
+    let http = cluster.nodes[0].http().to_string();
+    let args = cluster.nodes[0].process.args_mut();
+    let flag = args.iter().position(|arg| arg == "--http").unwrap();
+    args[flag + 1] = http;
+    cluster.nodes[0].wipe();
     let data = cluster.nodes[0].dir().display().to_string();
-    fs::remove_dir_all(&data).unwrap();
     muster(&["restore", &backup, "--data-dir", &data]).await.exits(0);
     cluster.start_all().await;
     browser.shows("output", "red");
