@@ -38,7 +38,7 @@ pub(super) struct Audit {
     end: LogEnd,
     /// The number of heartbeats since the takeover.
     beat: u64,
-    /// The number of listed segments that the listing rate has yet to make up for.
+    /// The number of listed segments that the listing rate has not yet made up for.
     listing_debt: usize,
 }
 
