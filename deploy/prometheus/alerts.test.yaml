@@ -181,3 +181,13 @@ tests:
           - *no-leader
           - {labels: '{alertname="MusterArchiveBehind"}', value: 1}
           - {labels: '{alertname="MusterArchiveFailing", instance="a"}', value: 1}
+
+  - name: a registry restarts, and is then lost
+    interval: 1m
+    input_series:
+      - {series: 'muster_warnings{job="muster", instance="a", kind="registry"}', values: 1 1 0x10 1x15}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 15m, exp_samples: [*no-leader]}
+      - expr: *firing
+        eval_time: 25m
+        exp_samples: [*no-leader, {labels: '{alertname="MusterRegistryUnreachable"}', value: 1}]

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::archive::ArchiveStatus;
-use crate::health::MemberHealth;
+use crate::health::{MemberHealth, Warning};
 use crate::integrity::Integrity;
 
 /// Response to `GET /cluster/members`.
@@ -213,6 +213,9 @@ pub struct Status {
     /// The health of each replica and of each node that owns ring slots. Releases before 4.0 leave it out.
     #[serde(default)]
     pub health: Vec<MemberHealth>,
+    /// The lasting conditions that this node has noticed. Releases before 4.2 leave them out.
+    #[serde(default)]
+    pub warnings: Vec<Warning>,
     /// Disk metrics.
     pub disk: Disk,
     /// The state of the connection to each peer.
@@ -252,7 +255,7 @@ pub struct Security {
     /// leave it out.
     #[serde(default)]
     pub peer_keys: Vec<String>,
-    /// Why the file of `--secret` or `--keys-file` cannot be reloaded. The node still uses its earlier content.
+    /// Why the file of a secret, a key or a certificate cannot be reloaded. The node still uses its earlier content.
     pub reload_error: Option<String>,
     /// The time until `--tls-cert` expires. The value is negative once the certificate has expired, and `null` if the
     /// flag is not set.

@@ -126,6 +126,66 @@ impl FaultKind {
     }
 }
 
+/// A lasting condition that one node has noticed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub struct Warning {
+    /// What the warning is about.
+    pub kind: WarningKind,
+    /// The severity of the finding that `muster doctor` makes of it.
+    pub level: Level,
+    /// A human-readable description. "This node" means the node that reports it.
+    pub what: String,
+    /// What the operator should do; empty if there is no advice, or if `what` includes it.
+    pub advice: String,
+}
+
+/// The kind of a [`Warning`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+#[serde(rename_all = "snake_case")]
+pub enum WarningKind {
+    /// The node cannot register with one of its registries.
+    Registry,
+    /// A peer cannot reach the node at its advertised address.
+    Address,
+    /// The node cannot connect to a peer that runs, for example because that peer has another secret or cluster name.
+    Peer,
+    /// The node reaches a peer only over TCP.
+    Udp,
+    /// A background task keeps failing.
+    Task,
+    /// The node's flags or its machine are unsuitable.
+    Environment,
+    /// A kind that a later release has added.
+    #[serde(other)]
+    Other,
+}
+
+impl WarningKind {
+    /// Returns the name of this variant, spelled as in JSON.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Registry => "registry",
+            Self::Address => "address",
+            Self::Peer => "peer",
+            Self::Udp => "udp",
+            Self::Task => "task",
+            Self::Environment => "environment",
+            Self::Other => "other",
+        }
+    }
+}
+
+impl Warning {
+    /// Creates a warning with the level [`Level::Warning`].
+    pub fn new(kind: WarningKind, what: impl ToString, advice: impl ToString) -> Self {
+        Self { kind, level: Level::Warning, what: what.to_string(), advice: advice.to_string() }
+    }
+}
+
 /// The severity of a finding, in ascending order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]

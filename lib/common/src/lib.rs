@@ -16,4 +16,5 @@ pub mod paths;
 pub mod progress;
 pub mod rate_limit;
 pub mod tls;
+pub mod warnings;
 pub mod worker;

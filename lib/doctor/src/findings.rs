@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use muster_api::cluster::{Member, Members, Role, Status};
-use muster_api::health::{Check, FaultKind, Finding, Level};
+use muster_api::health::{Check, FaultKind, Finding, Level, Warning, WarningKind};
 use muster_api::ring::{Ring, RingNode, Tombstones};
 use uuid::Uuid;
 
@@ -48,6 +48,7 @@ pub fn diagnose(evidence: &Evidence) -> Vec<Finding> {
     report.check_leadership(evidence);
     report.check_waiting_rebuilds(evidence);
     report.check_starting_nodes(evidence);
+    report.check_node_warnings(evidence);
     report.check_ring_outage(evidence);
     report.check_unreachable_nodes(evidence);
     report.check_full_or_stalled_disks(evidence);
@@ -466,6 +467,27 @@ impl<'a> Report<'a> {
             let is_blocked = kept.reason != Tombstones::NOT_COMPARED;
             let (level, advice) = if is_blocked { (Level::Warning, advice) } else { (Level::Note, "") };
             self.add_finding(level, format!("in the ring, {}", describe_tombstones(kept)), advice);
+        }
+    }
+
+    /// Reports the lasting conditions that the nodes have noticed themselves, each with all nodes that report it.
+    fn check_node_warnings(&mut self, evidence: &Evidence) {
+        let mut reporters: Vec<(&Warning, BTreeSet<&str>)> = Vec::new();
+        for status in node_statuses(evidence) {
+            for warning in &status.warnings {
+                match reporters.iter_mut().find(|(known, _)| *known == warning) {
+                    Some((_, names)) => drop(names.insert(&status.name)),
+                    None => reporters.push((warning, [&*status.name].into())),
+                }
+            }
+        }
+        // `check_registries` reports a registry that the doctor cannot reach either.
+        let has_lost_all_registries =
+            !evidence.registries.is_empty() && evidence.registries.iter().all(|view| view.response.is_err());
+        for (Warning { kind, level, what, advice }, names) in reporters {
+            if *kind != WarningKind::Registry || !has_lost_all_registries {
+                self.add_finding(*level, format!("{}: {what}", Vec::from_iter(names).join(", ")), advice);
+            }
         }
     }
 

@@ -70,6 +70,7 @@ pub(super) fn security_status(app: &AppState) -> Security {
         Some(PeerKeys::KeysFile(_)) => (Vec::new(), keys.entry_names()),
         None => (Vec::new(), Vec::new()),
     };
+    let key_error = file.and_then(PeerKeys::reload_error).map(|error| error.to_string());
     Security {
         authenticates: app.gate.is_auth_enabled()
             || app.gate.is_waiting_to_enable_auth()
@@ -78,7 +79,7 @@ pub(super) fn security_status(app: &AppState) -> Security {
         encrypts_peers: !keys.accepts_plaintext(),
         secrets,
         peer_keys,
-        reload_error: file.and_then(PeerKeys::reload_error).map(|error| error.to_string()),
+        reload_error: key_error.or_else(|| tls?.reload_error().map(|error| error.to_string())),
         certificate_seconds_left: expiry
             .map(|expiry| expiry.as_secs() as i64 - app.keyspace.clock().now().as_secs() as i64),
     }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use log::{info, warn};
+use muster_common::warnings;
 use tokio::net::lookup_host;
 use tokio::time::{sleep, timeout};
 
@@ -81,7 +82,9 @@ impl NodeContext {
         loop {
             sleep(pause).await;
             // Treat a failed lookup as temporary, and keep the current address.
-            let now = self.recompute_own_address(bound, before).await.unwrap_or(before);
+            let now = self.recompute_own_address(bound, before).await;
+            warnings::track_task("determine this node's address", &now);
+            let now = now.unwrap_or(before);
             if now.host != before.host {
                 info!(address:% = now.host; "the advertised address is now {} (was {})", now.host, before.host);
             }

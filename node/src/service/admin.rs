@@ -234,6 +234,7 @@ impl Admin {
             failures_tolerated: health.failures_tolerated().try_into().unwrap_or(u32::MAX),
             voter_failures_tolerated: health.kv_failures_tolerated().try_into().ok(),
             health: health.members().into_iter().map(|id| self.member_health(&health, id)).collect(),
+            warnings: self.warnings(),
             disk: self.disk_status(),
             network: self.peer_links(&member_list),
             security: None,

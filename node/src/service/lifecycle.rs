@@ -98,7 +98,7 @@ impl Lifecycle {
             None => (health.fault_tolerance_blockers(), "any one node".to_owned()),
         };
         if blockers.is_empty() {
-            Check::passed(format!("{who} may stop"))
+            Check::passed(format!("{who} may stop{}", self.describe_lost_registries()))
         } else {
             Check::failed(self.describe_blockers(&blockers))
         }
@@ -177,6 +177,16 @@ impl Lifecycle {
         if self.metadata.borrow().phase != Phase::Leaving {
             self.metadata.send_modify(|metadata| metadata.phase = phase);
         }
+    }
+
+    /// Returns a warning to append to a message, or an empty string if all registries respond.
+    fn describe_lost_registries(&self) -> String {
+        let Some(discovery) = &self.context.discovery else { return String::new() };
+        let lost = Vec::from_iter(discovery.subscribe_state().borrow().lost_registries.keys().cloned());
+        if lost.is_empty() {
+            return String::new();
+        }
+        format!("; warning: a replacement could not join through {}, which does not respond", lost.join(" or "))
     }
 
     async fn catch_up_with_leader(&self) -> Result<(), ReadError> {

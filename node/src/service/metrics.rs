@@ -16,6 +16,7 @@ impl Admin {
         WaitKind::collect_metrics(self.wait_kind(), into);
         self.collect_replication_metrics(into);
         self.collect_health_metrics(into);
+        self.collect_warning_metrics(into);
         self.healer.collect_metrics(into);
         if let Some(status) = self.archive_status() {
             super::archiver::collect_metrics(&status, into);

@@ -24,6 +24,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use log::{info, warn};
+use muster_common::warnings::{self, Severity};
 use muster_listener::{Tls, warn_unless_private};
 use tokio::runtime::Runtime;
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -118,21 +119,14 @@ async fn forward_stop_signals(
 fn log_memory_limit(flags: &Flags) {
     let Some(limit) = memory::cgroup_limit() else { return };
     let known = format!("the memory is limited to {} MiB", limit >> 20);
-    if limit < memory::MIN_MEMORY_BYTES {
-        warn!(
-            bytes = limit;
-            "{known}, but a node needs {} MiB: the system may kill it under load",
-            memory::MIN_MEMORY_BYTES >> 20
-        );
+    let message = if limit < memory::MIN_MEMORY_BYTES {
+        format!("{known}, but a node needs {} MiB: the system may kill it under load", memory::MIN_MEMORY_BYTES >> 20)
     } else if flags.cache_size.0 > limit / 4 {
-        warn!(
-            bytes = limit;
-            "{known}: with --cache-size {}, the system may kill this node under load",
-            flags.cache_size
-        );
+        format!("{known}: with --cache-size {}, the system may kill this node under load", flags.cache_size)
     } else {
-        info!(bytes = limit; "{known}, so caches and buffers are scaled down");
-    }
+        return info!(bytes = limit; "{known}, so caches and buffers are scaled down");
+    };
+    warn!(bytes = limit; "{}", warnings::keep("memory", Severity::Warning, message));
 }
 
 /// Warns about `ETCD_*` variables. Logs only their names, because the values may be secret.
@@ -141,10 +135,11 @@ fn warn_about_etcd_variables() {
     let mut ignored: Vec<String> = names.filter(|name| name.starts_with("ETCD_")).collect();
     ignored.sort();
     if !ignored.is_empty() {
-        warn!(
+        let message = format!(
             "ignoring etcd's environment variables: {}; `muster-node --help` lists the variables that Muster reads",
             ignored.join(", ")
         );
+        warn!("{}", warnings::keep("etcd's variables", Severity::Note, message));
     }
 }
 
@@ -164,12 +159,9 @@ fn refuse_etcd_data_dir(dir: &Path) -> Result<(), StartError> {
     }
     // The directory holds both etcd's data and Muster's, which releases before 3.4 allowed. Only warn, because the node
     // must keep serving its own data.
-    warn!(
-        path:% = dir.display();
-        "{} also holds etcd data, which this node does not serve. {}",
-        dir.display(),
-        restore::ETCD_ADVICE
-    );
+    let message =
+        format!("{} also holds etcd data, which this node does not serve. {}", dir.display(), restore::ETCD_ADVICE);
+    warn!(path:% = dir.display(); "{}", warnings::keep("etcd's data", Severity::Note, message));
     Ok(())
 }
 

@@ -6,6 +6,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use muster_common::warnings;
+
 use super::DiskSpace;
 use super::disk::{DiskMonitor, DiskUser};
 use super::ring::RingSpace;
@@ -27,20 +29,12 @@ struct Keyspaces {
     ring: Arc<RingSpace>,
     disk: Arc<DiskMonitor>,
     ring_bytes: AtomicU64,
-    is_counting_failing: AtomicBool,
     is_closing: AtomicBool,
 }
 
 impl Maintenance {
     pub(super) fn start(state: Arc<State>, ring: Arc<RingSpace>, disk: Arc<DiskMonitor>) -> io::Result<Self> {
-        let keyspaces = Keyspaces {
-            state,
-            ring,
-            disk,
-            ring_bytes: AtomicU64::new(0),
-            is_counting_failing: false.into(),
-            is_closing: false.into(),
-        };
+        let keyspaces = Keyspaces { state, ring, disk, ring_bytes: AtomicU64::new(0), is_closing: false.into() };
         let mut this = Self { keyspaces: Arc::new(keyspaces), threads: Vec::new() };
         if cfg!(not(simulated)) {
             this.spawn_periodic_thread("state-measure", MEASURE_INTERVAL, Keyspaces::measure_disk_usage)?;
@@ -75,11 +69,7 @@ impl Keyspaces {
     }
 
     fn count_keys(&self) {
-        let counted = self.state.update_key_counters();
-        let was_failing = self.is_counting_failing.swap(counted.is_err(), Ordering::Relaxed);
-        if !was_failing && let Err(error) = counted {
-            log::warn!(error:%; "failed to count the keys, will retry: {error}");
-        }
+        warnings::track_task("count the keys", &self.state.update_key_counters());
     }
 
     fn reclaim_memory_and_disk(&self) {
@@ -98,9 +88,7 @@ impl Keyspaces {
             self.ring.reclaim_space_if_idle(self.disk.state()),
             self.ring.collect_value_garbage(self.disk.state()),
         ];
-        for error in results.into_iter().filter_map(Result::err) {
-            log::warn!(error:%; "storage maintenance failed: {error}");
-        }
+        warnings::track_task("reclaim disk space", &results.into_iter().collect::<Result<Vec<_>, _>>());
     }
 }
 

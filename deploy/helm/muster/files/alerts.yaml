@@ -160,6 +160,14 @@ groups:
           summary: "{{ $value }} slots of the ring of {{ $labels.job }} have no live majority."
           description: Requests for their keys fail. Find the missing owners with `muster ring`, and start them.
 
+      - alert: MusterRegistryUnreachable
+        expr: count by (job) (muster_warnings{job="muster", kind="registry"} > 0) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} nodes of {{ $labels.job }} cannot reach their registry."
+          description: The cluster keeps running, but a replacement could not join. Start the registry.
+
       - alert: MusterAuthFailures
         expr: sum by (job) (rate(muster_auth_failures_total{job="muster"}[5m])) > 0.1
         for: 15m

@@ -53,6 +53,7 @@ fn status(n: u128, leader: Option<u128>) -> Status {
         holds_upgrade: false,
         debug_build: false,
         keys: None,
+        warnings: Vec::new(),
         disk: Disk { free_bytes: 1 << 40, ..Disk::default() },
         network: (1..=3).filter(|other| *other != n).map(link).collect(),
     }

@@ -231,6 +231,11 @@ impl Tls {
         chain.map(|one| SystemTime::UNIX_EPOCH + one.tbs_certificate().validity().not_after.to_unix_duration()).min()
     }
 
+    /// Returns why the certificate files cannot be reloaded, if they cannot.
+    pub fn reload_error(&self) -> Option<tls::ReloadError> {
+        self.setup.reload_error()
+    }
+
     fn has_secret_ca_named(&self, name: &str) -> bool {
         self.secret.iter().any(|secret| secret.current().certificate_authorities().iter().any(|ca| ca.name() == name))
     }

@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::io;
 
+use muster_common::warnings::{self, Severity};
 use rustix::process::{Resource, getrlimit, setrlimit};
 
 /// The open file limit to request if the system reports no hard limit. macOS reports none but enforces one, and its
@@ -25,12 +26,12 @@ pub(crate) fn connection_limit_per_worker(max_connections: usize, workers: usize
     let Some(open) = open.map(|open| usize::try_from(open).unwrap_or(usize::MAX)) else { return max_connections };
     let each = file_descriptors_per_worker(open, workers, reserved);
     if each < max_connections / 2 {
-        log::warn!(
-            count = each * workers;
+        let message = format!(
             "the open file limit of {open} allows only {} concurrent clients instead of {}; raise `ulimit -n`",
             each * workers,
             max_connections * workers
         );
+        log::warn!(count = each * workers; "{}", warnings::keep("open files", Severity::Note, message));
     }
     each.min(max_connections)
 }

@@ -3,6 +3,7 @@
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
+use muster_common::warnings::{self, Severity};
 use rustix::fs::Mode;
 
 /// Makes every file and directory that this process creates from now on accessible only to its owner.
@@ -19,9 +20,8 @@ pub fn warn_unless_private(flag: &str, path: &Path) {
     let mode = metadata.permissions().mode() & 0o777;
     if mode & 0o077 != 0 {
         let path = path.display();
-        log::warn!(
-            event = "insecure", path:%;
-            "other users have access to {flag} {path} (mode {mode:o}); protect it with `chmod go= {path}`"
-        );
+        let message =
+            format!("other users have access to {flag} {path} (mode {mode:o}); protect it with `chmod go= {path}`");
+        log::warn!(event = "insecure", path:%; "{}", warnings::keep(flag, Severity::Note, message));
     }
 }

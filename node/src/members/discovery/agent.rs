@@ -24,6 +24,8 @@ use crate::members::route;
 /// The grace period before reporting that a cluster has no registered members. Having no members is normal for a short
 /// time in a new cluster, or when all nodes restart.
 const NO_MEMBERS_AFTER: Duration = Duration::from_secs(15);
+/// How long a registry may fail before it is reported as lost. This covers a restart.
+const LOST_AFTER: Duration = Duration::from_secs(3);
 
 /// The combined latest responses of all registries.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -37,6 +39,8 @@ pub struct DiscoveryState {
     pub seeds: Vec<Seed>,
     /// The number of registries that responded to the latest request.
     pub responding_registries: usize,
+    /// The URL and the last error of each registry that has been failing for a few seconds.
+    pub lost_registries: BTreeMap<String, String>,
     /// The id of the cluster that this node belongs to, as sent to the registries.
     pub own_cluster_id: Option<Uuid>,
     /// The clusters that this node's cluster replaced. For a restored node without a cluster, the clusters that it will
@@ -177,7 +181,7 @@ impl Discovery {
                 registry: registry.clone(),
                 registration: shared.registration.subscribe(),
                 responses: responses.clone(),
-                warned_about_address: false,
+                failing_since: None,
             };
             shared.tasks.spawn(shared.end.clone().run_until_cancelled_owned(agent.run()));
         }
@@ -236,7 +240,7 @@ struct Agent {
     registry: Registry,
     registration: watch::Receiver<Registration>,
     responses: Arc<Mutex<Responses>>,
-    warned_about_address: bool,
+    failing_since: Option<Instant>,
 }
 
 impl Agent {
@@ -256,13 +260,10 @@ impl Agent {
                     let wait =
                         schedule.delay_after_response(Duration::from_millis(response.renew_ms), has_cluster, chance);
                     // If the registry sees a proxy or gateway instead of this node, register again immediately with a
-                    // local address.
+                    // local address. Only a peer can tell whether the observed address works better.
                     let foreign = !route::is_local_ip(response.observed_ip);
                     let wanted = if foreign { self.local_ip_towards_registry().await } else { None };
                     let again = registration.advertise.is_none() && wanted.is_some() && wanted != substitute;
-                    if again {
-                        self.warn_once_about_observed_address(response.observed_ip, wanted);
-                    }
                     substitute = wanted;
                     (LastResponse::Received(response), wait, again)
                 }
@@ -287,22 +288,8 @@ impl Agent {
         addresses.find_map(route::source_ip_towards)
     }
 
-    fn warn_once_about_observed_address(&mut self, observed: IpAddr, substitute: Option<IpAddr>) {
-        if let Some(own) = substitute
-            && !self.warned_about_address
-        {
-            self.warned_about_address = true;
-            warn!(
-                registry = self.registry.endpoint(), address:% = own;
-                "registry {} sees this node at {observed}, which is not an address of this machine (is there a proxy \
-                 or gateway in between?); advertising {own} instead. Set --advertise if that is wrong",
-                self.registry.endpoint()
-            );
-        }
-    }
-
     /// Records and logs the result of a request, and publishes the new combined state.
-    fn handle_response(&self, last: LastResponse, own: Option<Uuid>, replaced: &[Uuid]) {
+    fn handle_response(&mut self, last: LastResponse, own: Option<Uuid>, replaced: &[Uuid]) {
         let mut responses = self.responses.lock();
         let url = self.registry.endpoint();
         match (&responses.registries[self.registry_index].1, &last) {
@@ -327,7 +314,7 @@ impl Agent {
                 )
             }
             (LastResponse::Received(_), LastResponse::Failed(reason)) => {
-                info!(
+                warn!(
                     event = "registry_unreachable", registry = url, error:% = reason;
                     "registry {url} stopped responding ({reason}); retrying"
                 )
@@ -339,8 +326,19 @@ impl Agent {
         }
 
         // Recompute the combined state.
-        responses.registries[self.registry_index].1 = last;
+        responses.registries[self.registry_index].1 = last.clone();
         let mut state = build_discovery_state(&responses.registries, own, replaced, &responses.state.borrow());
+        match last {
+            LastResponse::Failed(reason) => {
+                if self.failing_since.get_or_insert_with(Instant::now).elapsed() >= LOST_AFTER {
+                    state.lost_registries.insert(url.to_owned(), reason);
+                }
+            }
+            LastResponse::Pending | LastResponse::Received(_) => {
+                self.failing_since = None;
+                state.lost_registries.remove(url);
+            }
+        }
         let has_member = own.is_some() || state.seeds.iter().any(|seed| seed.cluster_id.is_some());
         if matches!(state.status, ClusterStatus::Cluster(_)) && !has_member {
             state.has_no_members =
@@ -415,6 +413,7 @@ fn build_discovery_state(
         is_record_deleted: forgotten,
         seeds,
         responding_registries: responding,
+        lost_registries: before.lost_registries.clone(),
         own_cluster_id: own,
         replaced_clusters: replaced.to_vec(),
         has_no_members: false,

@@ -18,6 +18,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::{Buf, BufMut};
 use muster_cluster::world::spawn_blocking;
+use muster_common::warnings;
 use parking_lot::Mutex;
 use uuid::Uuid;
 
@@ -121,9 +122,10 @@ impl Witness {
         let path = self.path.clone();
         let bytes = encode_witness_file(&self.states.lock());
         let written = spawn_blocking(move || replace_file_atomically(&path, &bytes)).await;
-        if let Err(error) = written.unwrap_or_else(|panic| Err(io::Error::other(panic))) {
+        let written = written.unwrap_or_else(|panic| Err(io::Error::other(panic)));
+        warnings::track_task("write the witness file", &written);
+        if written.is_err() {
             self.is_dirty.store(true, Ordering::Release);
-            log::warn!(path:% = self.path.display(), error:%; "failed to write the witness file, will retry: {error}");
         }
     }
 }

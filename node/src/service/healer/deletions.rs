@@ -3,6 +3,7 @@
 use std::future::pending;
 use std::time::Duration;
 
+use muster_common::warnings;
 use tokio::time::sleep;
 
 use super::Healer;
@@ -19,13 +20,8 @@ impl Healer {
         if cfg!(simulated) {
             return pending().await;
         }
-        let mut was_failing = false;
         loop {
-            let checked = self.check_for_deleted_files().await;
-            if !was_failing && let Err(error) = &checked {
-                log::warn!(error:%; "failed to find or restore deleted files, will retry: {error}");
-            }
-            was_failing = checked.is_err();
+            warnings::track_task("find or restore deleted files", &self.check_for_deleted_files().await);
             if self.storage.has_deleted_files() && self.storage.cluster_id().is_none() {
                 let dir = self.storage.dir().given_path().display();
                 return OpenError::Io(format!(

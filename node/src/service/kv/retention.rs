@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use muster_cluster::world;
+use muster_common::warnings;
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior};
 
@@ -95,8 +96,8 @@ pub(super) async fn enforce_history_limits(
         // Deleting history first flushes the state to a new table, which needs free space.
         if let Some(due) = due.filter(|due| state.has_history_to_delete(due) && disk.space != DiskSpace::Critical) {
             let state = state.clone();
-            if let Ok(Err(error)) = world::spawn_blocking(move || state.delete_old_history(&due)).await {
-                log::warn!(error:%; "failed to delete old history: {error}");
+            if let Ok(deleted) = world::spawn_blocking(move || state.delete_old_history(&due)).await {
+                warnings::track_task("delete old history", &deleted);
             }
         }
     }

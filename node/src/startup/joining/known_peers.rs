@@ -11,6 +11,7 @@ use log::warn;
 use muster_api::registry::Seed;
 use muster_cluster::runtime::View;
 use muster_cluster::swim::MemberState;
+use muster_common::warnings;
 use tokio::net::lookup_host;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -28,6 +29,7 @@ const MAX_SAVED_PEERS: usize = 32;
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// The delay before retrying to save the peers. A disk can stay full for a long time.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
+const SAVE_PEERS: &str = "save the peer addresses for the next start";
 
 impl ClusterJoiner {
     pub(super) async fn forward_seeds_to_gossip(&self) {
@@ -148,20 +150,15 @@ async fn save_peers_on_change<V, E: Display, F: Future<Output = Result<(), E>>>(
         let newest = peers(&views.borrow_and_update());
         // A node that sees no peers keeps the last addresses it saved.
         if newest.is_empty() || newest == kept {
+            warnings::track_task(SAVE_PEERS, &Ok::<_, E>(()));
             failing = false;
             continue;
         }
-        match keep(newest.clone()).await {
-            Ok(()) => {
-                kept = newest;
-                failing = false;
-            }
-            Err(error) => {
-                if !failing {
-                    warn!(error:%; "failed to save the peer addresses for the next start, retrying: {error}");
-                }
-                failing = true;
-            }
+        let saved = keep(newest.clone()).await;
+        warnings::track_task(SAVE_PEERS, &saved);
+        failing = saved.is_err();
+        if !failing {
+            kept = newest;
         }
     }
 }

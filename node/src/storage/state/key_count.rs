@@ -19,6 +19,7 @@ use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::ops::Range;
 
 use bytes::Bytes;
+use muster_common::warnings::{self, Severity};
 use parking_lot::Mutex;
 
 use super::history::record::parse_records_unchecked;
@@ -178,10 +179,11 @@ impl Spans {
             self.counts.insert(end, previous.map(|previous| previous - count));
             self.enforce_memory_limit();
         } else if let Some(counter) = previous.filter(|previous| *previous != count) {
-            log::error!(
-                event = "key_count_corrected";
-                "corrected a key counter from {counter} to {count}; earlier counts and listings may have been wrong"
+            let message = format!(
+                "corrected a key counter from {counter} to {count}; earlier counts and listings may have been wrong. \
+                 Test this machine's memory"
             );
+            log::error!(event = "key_count_corrected"; "{}", warnings::keep("key counter", Severity::Warning, message));
             #[cfg(simulated)]
             panic!("a key counter is wrong");
         }

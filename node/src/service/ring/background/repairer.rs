@@ -17,6 +17,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use muster_cluster::world;
+use muster_common::warnings;
 use muster_ring_core::quorum::majority;
 use muster_ring_core::record::timestamp_to_millis;
 use muster_ring_core::{HashRange, Layout, NodeNumber, Record, Slot};
@@ -74,9 +75,7 @@ impl Repairer {
     pub(crate) async fn run(self: Arc<Self>) {
         loop {
             sleep(Duration::from_millis(ROUND_MS + world::random() % JITTER_MS)).await;
-            if let Err(error) = self.run_repair_round().await {
-                log::warn!(keyspace = "ring", error:%; "anti-entropy round failed: {error}");
-            }
+            warnings::track_task("complete a round of anti-entropy", &self.run_repair_round().await);
         }
     }
 

@@ -1,0 +1,45 @@
+//! Collects the lasting conditions that this node has noticed, for `/cluster/status`, `muster doctor` and the metrics.
+
+use muster_api::health::{Level, Warning, WarningKind};
+use muster_common::metrics::MetricsPage;
+use muster_common::paths::with_given_paths;
+use muster_common::warnings::{self, Severity};
+
+use super::admin::Admin;
+
+impl Admin {
+    pub(crate) fn warnings(&self) -> Vec<Warning> {
+        let mut all = Vec::new();
+        let lost_registries = self.registries.iter().flat_map(|state| state.borrow().lost_registries.clone());
+        for (url, error) in lost_registries {
+            let advice = "The cluster keeps running, but new nodes and new clients cannot find it through this registry. \
+                Start the registry, or correct --registry-address.";
+            all.push(Warning::new(WarningKind::Registry, format!("cannot register with {url}: {error}"), advice));
+        }
+        for (id, member) in self.view.member_list().members.iter().filter(|(_, member)| member.state.is_live()) {
+            let outdated = self.view.outdated_release_message(*id, &member.metadata);
+            all.extend(outdated.map(|what| Warning::new(WarningKind::Peer, what, "")));
+        }
+        for what in warnings::failing_tasks() {
+            all.push(Warning::new(WarningKind::Task, with_given_paths(&what), "The node's log has the details."));
+        }
+        for (severity, what) in warnings::permanent() {
+            let level = if severity == Severity::Note { Level::Note } else { Level::Warning };
+            all.push(Warning { level, ..Warning::new(WarningKind::Environment, with_given_paths(&what), "") });
+        }
+        all
+    }
+
+    pub(super) fn collect_warning_metrics(&self, into: &mut MetricsPage) {
+        use WarningKind::{Address, Environment, Peer, Registry, Task, Udp};
+        let warnings = self.warnings();
+        let count = |kind| warnings.iter().filter(|it| it.kind == kind && it.level != Level::Note).count();
+        let counts = [Registry, Address, Peer, Udp, Task, Environment].map(|kind| (kind.name(), count(kind)));
+        into.add_labeled_gauges(
+            "muster_warnings",
+            "Lasting conditions that `muster doctor` warns about.",
+            "kind",
+            counts,
+        );
+    }
+}
