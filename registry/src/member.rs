@@ -118,6 +118,7 @@ impl From<&Member> for Seed {
             id: member.id,
             http: member.http.to_string(),
             peer: member.peer.to_string(),
+            observed_ip: Some(member.observed_ip),
             cluster_id: member.cluster_id,
         }
     }

@@ -360,6 +360,15 @@ impl Cluster {
         self.send_input(Input::Address(address)).await
     }
 
+    /// Starts an exchange of the full state with the member at `address`. This informs that member even if gossip
+    /// cannot reach it, for example because it advertises a wrong address.
+    ///
+    /// # Errors
+    /// If this member is leaving or has stopped.
+    pub async fn exchange_with(&self, address: SocketAddr) -> Result<(), RequestError> {
+        self.send_input(Input::Exchange(address)).await
+    }
+
     /// Sends a message to all members. It may be lost, but never arrives twice.
     ///
     /// # Errors

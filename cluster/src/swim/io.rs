@@ -50,6 +50,8 @@ pub enum Input {
     Metadata(Bytes),
     /// This member's address changed.
     Address(SocketAddr),
+    /// Exchange the full state with the member at this address now, instead of waiting for gossip.
+    Exchange(SocketAddr),
     /// Send a broadcast of at most [`MAX_BROADCAST`] bytes to all members. It may not reach all of them.
     Broadcast(Bytes),
     /// Send a message of at most [`MAX_MESSAGE`] bytes to one member. It may be lost.

@@ -229,6 +229,9 @@ impl Swim {
             Input::Seeds(addresses) => self.handle_seeds(now, addresses),
             Input::Metadata(metadata) => result = self.set_own_metadata(now, metadata),
             Input::Address(address) => result = self.set_own_address(now, address),
+            Input::Exchange(address) => {
+                result = self.refuse_if_leaving().map(|()| self.exchange_full_state(now, address, None));
+            }
             Input::Broadcast(payload) => result = self.start_broadcast(now, payload),
             Input::Message { to, payload } => result = self.send_message(now, to, payload),
             Input::Keys(ring) => self.crypto.set_keyring(ring, self.identity.boot, &mut self.rng),

@@ -94,6 +94,7 @@ impl AppState {
         if let Some(tls) = &tls {
             let clock = keyspace.clock().clone();
             tls.set_clock(move || UNIX_EPOCH + clock.now());
+            tls.set_external_address(admin.external_host.clone());
         }
         let max_value_size =
             usize::try_from(flags.max_value_size.unwrap_or(DEFAULT_MAX_VALUE_SIZE).0).unwrap_or(usize::MAX);

@@ -1,7 +1,7 @@
 //! This node's identity, stored as a small JSON file in the data directory.
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use muster_cluster::world;
@@ -32,6 +32,9 @@ struct IdentityFile {
     /// The last advertised address, for a restart without a registry.
     #[serde(default)]
     advertised: Option<String>,
+    /// The address at which peers have found this node, if they could not reach it at `advertised`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    external: Option<IpAddr>,
     /// The id of the cluster that this node has started to bootstrap, until the bootstrap is complete.
     #[serde(default, rename = "founding")]
     bootstrap_claim: Option<Uuid>,
@@ -244,9 +247,14 @@ impl Identity {
         self.content.advertised.as_deref()
     }
 
-    /// Saves this node's advertised address.
-    pub fn set_advertised_host(&mut self, host: String) -> Result<(), IdentityError> {
-        self.update_and_save(|content| content.advertised = Some(host))
+    /// The last external address of this node, if its local address was `local` then.
+    pub fn external_host_of(&self, local: IpAddr) -> Option<IpAddr> {
+        self.content.external.filter(|_| self.advertised_host() == Some(&local.to_string()))
+    }
+
+    /// Saves this node's address on its machine, and its external address if it is behind NAT.
+    pub fn set_hosts(&mut self, local: IpAddr, external: Option<IpAddr>) -> Result<(), IdentityError> {
+        self.update_and_save(|content| (content.advertised, content.external) = (Some(local.to_string()), external))
     }
 
     /// The cluster that this node has started to bootstrap, if the bootstrap is unfinished.
@@ -278,6 +286,7 @@ impl Identity {
             content.supports = None;
             content.left = false;
             content.has_ring = false;
+            content.external = None;
             content.peers.clear();
         })
     }
@@ -385,7 +394,7 @@ mod tests {
         let mut first = Identity::open(dir.path(), false).unwrap();
         let cluster = Uuid::new_v4();
         first.set_ports(1, 2).unwrap();
-        first.set_advertised_host("10.0.0.1".into()).unwrap();
+        first.set_hosts([10, 0, 0, 1].into(), None).unwrap();
         first.set_bootstrap_claim(Some(cluster)).unwrap();
         first.set_peer_addresses(vec!["10.0.0.2:8051".into()]).unwrap();
         let again = Identity::open(dir.path(), false).unwrap();

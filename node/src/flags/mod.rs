@@ -104,8 +104,8 @@ pub struct Flags {
 
     /// Host name or address at which others reach this node.
     ///
-    /// By default the address that the registry sees, or the address that the node is bound to. Set it behind proxies
-    /// and gateways.
+    /// By default the node's own address or, behind NAT such as Docker's, the address at which its peers find it. Set it
+    /// if `muster doctor` says that they cannot, or for a single node behind NAT.
     #[arg(long, env = "MUSTER_ADVERTISE", value_name = "HOST", value_parser = value::parse_advertised_host)]
     #[arg(help_heading = "Network")]
     pub advertise: Option<String>,
@@ -354,6 +354,11 @@ fn expand_registry_alias(arg: OsString) -> OsString {
 }
 
 impl Flags {
+    /// The number of nodes that a new cluster waits for: `--bootstrap-expect`, or 1.
+    pub fn expected_nodes(&self) -> u32 {
+        self.bootstrap_expect.map_or(1, NonZeroU32::get)
+    }
+
     /// The host names by which clients reach this node.
     pub fn client_host_names(&self) -> Vec<String> {
         [Some(&self.http.host), self.advertise.as_ref()].into_iter().flatten().cloned().collect()

@@ -1,4 +1,6 @@
 //! The address at which other nodes reach this one. The address may change while the node runs.
+//!
+//! This module finds the address on this machine. Behind NAT, peers find an [external one](super::address_check).
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -94,20 +96,31 @@ impl NodeContext {
         }
     }
 
+    /// Whether this node may choose its address, because no flag sets it.
+    pub(crate) fn may_choose_address(&self) -> bool {
+        self.flags.advertise.is_none() && self.flags.peer.ip().is_unspecified()
+    }
+
+    /// Returns the external address of the last run, if this node still has the same local address.
+    pub(crate) async fn saved_external_host(&self, local: IpAddr) -> Option<IpAddr> {
+        let saved = self.with_identity(move |identity| identity.external_host_of(local)).await;
+        saved.filter(|_| self.may_choose_address())
+    }
+
     /// Sends this node's address to the registries, and saves it for the next start.
-    pub(crate) async fn publish_and_save_address(&self, OwnAddress { host, preferred_host: home }: OwnAddress) {
+    pub(crate) async fn publish_and_save_address(&self, own: OwnAddress, external: Option<IpAddr>) {
+        let host = external.unwrap_or(own.host);
         if let Some(discovery) = &self.discovery
-            && self.flags.advertise.is_none()
             // If the peer port is bound to a specific address, clients may be on another network and unable to reach
             // that address.
-            && self.flags.peer.ip().is_unspecified()
+            && self.may_choose_address()
             && !host.is_loopback()
         {
             // Send the address explicitly, because a registry on the same machine would only see a loopback address.
             discovery.update_registration(|registration| registration.advertise = Some(host.to_string()));
         }
-        if let Some(home) = home
-            && let Err(error) = self.with_identity(move |identity| identity.set_advertised_host(home.to_string())).await
+        if let Some(home) = own.preferred_host
+            && let Err(error) = self.with_identity(move |identity| identity.set_hosts(home, external)).await
         {
             warn!(error:%; "failed to save this node's address for the next start: {error}");
         }
@@ -165,19 +178,15 @@ async fn choose_advertised_address(
     // Use the source address of the route to a node on another host. If all known nodes are on this host, fall back to
     // the route to the first of them.
     let mut guess = None;
-    // Resolve concurrently, so that the timeouts of an unresponsive DNS server don't add up.
-    let found = others.await.into_iter().map(|other| timeout(NETWORK_TIMEOUT, lookup_host(other)));
-    for targets in join_all(found).await.into_iter().flatten().flatten() {
-        for target in targets {
-            match route::source_ip_towards(target).filter(|host| bind_address_supports_family(bound, *host)) {
-                Some(host) if !host.is_loopback() && !route::is_local_ip(target.ip()) => {
-                    return Ok(OwnAddress { host, preferred_host: before.preferred_host.or(Some(host)) });
-                }
-                Some(host) => {
-                    guess.get_or_insert(host);
-                }
-                None => {}
+    for target in resolve_all(others.await).await {
+        match route::source_ip_towards(target).filter(|host| bind_address_supports_family(bound, *host)) {
+            Some(host) if !host.is_loopback() && !route::is_local_ip(target.ip()) => {
+                return Ok(OwnAddress { host, preferred_host: before.preferred_host.or(Some(host)) });
             }
+            Some(host) => {
+                guess.get_or_insert(host);
+            }
+            None => {}
         }
     }
     if is_usable_local_address(bound, before.host) {
@@ -188,6 +197,13 @@ async fn choose_advertised_address(
         .or_else(|| route::source_ip_towards(DEFAULT_ROUTE_PROBE))
         .filter(|host| before.preferred_host.is_none() || !host.is_loopback());
     Ok(guess.map_or(before, |host| OwnAddress { host, ..before }))
+}
+
+/// Resolves names of the form `host:port`, and skips those that fail.
+pub(crate) async fn resolve_all(names: impl IntoIterator<Item = String>) -> Vec<SocketAddr> {
+    // Resolve concurrently, so that the timeouts of an unresponsive DNS server don't add up.
+    let resolve = async |name| Some(Vec::from_iter(timeout(NETWORK_TIMEOUT, lookup_host(name)).await.ok()?.ok()?));
+    join_all(names.into_iter().map(resolve)).await.into_iter().flatten().flatten().collect()
 }
 
 /// Whether other machines can reach a socket bound to `bound` through the local address `host`.

@@ -1,7 +1,7 @@
 //! Runs gossip for this node: publishes its metadata and tracks the other members.
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use muster_cluster::runtime::{Cluster, IncomingStream, Metrics, Options, TimestampFile, View};
@@ -44,6 +44,8 @@ pub struct Gossip {
     /// clones it, and so also sees the changes that were made before that method was called.
     published: watch::Receiver<NodeMetadata>,
     own_address: OwnAddress,
+    /// The host that this node advertises instead of its local address, because peers have found it there.
+    pub(crate) external_host: watch::Sender<Option<IpAddr>>,
     peer_at: SocketAddr,
     http_at: SocketAddr,
 }
@@ -61,12 +63,14 @@ impl Gossip {
     ) -> Result<(Self, mpsc::Receiver<IncomingStream>), GossipError> {
         let peer_at = tcp.local_addr()?;
         let own_address = context.determine_own_address(peer_at.ip()).await?;
-        context.publish_and_save_address(own_address).await;
+        let external = context.saved_external_host(own_address.host).await;
+        context.publish_and_save_address(own_address, external).await;
+        let host = external.unwrap_or(own_address.host);
         let flags = &context.flags;
         let is_new = context.with_identity(|identity| identity.has_never_been_ready()).await;
         let own = NodeMetadata {
             name: flags.name.clone(),
-            http: context.advertised_client_address(http_at, own_address.host),
+            http: context.advertised_client_address(http_at, host),
             cluster_id,
             priority: flags.priority,
             version: ClusterVersion::NEWEST,
@@ -86,7 +90,7 @@ impl Gossip {
         let id = context.with_identity(|identity| identity.id()).await;
         let stamps = TimestampFile::new(flags.data_dir.join(INCARNATION));
         let config = swim::Config::lan(&flags.cluster);
-        let mut options = Options::new(config, id, SocketAddr::new(own_address.host, peer_at.port()), stamps);
+        let mut options = Options::new(config, id, SocketAddr::new(host, peer_at.port()), stamps);
         options.metadata = own.encode();
         options.seeds = context.seed_addresses().await;
         if let Some(file) = &context.peer_keys {
@@ -98,7 +102,11 @@ impl Gossip {
         }
         let members = spawn_member_list_updater(&cluster);
         let (own, published) = watch::channel(own);
-        Ok((Self { cluster, members, own_metadata: own, published, own_address, peer_at, http_at }, incoming))
+        let external_host = watch::Sender::new(external);
+        Ok((
+            Self { cluster, members, own_metadata: own, published, own_address, external_host, peer_at, http_at },
+            incoming,
+        ))
     }
 
     /// Publishes every change of this node's metadata through gossip.
@@ -113,17 +121,28 @@ impl Gossip {
     /// Watches for changes of this node's address and announces them.
     pub(crate) async fn announce_address_changes(&self, context: &NodeContext) {
         let mut own_address = self.own_address;
+        let mut external_host = self.external_host.subscribe();
         loop {
-            own_address = context.wait_for_new_address(self.peer_at.ip(), own_address).await;
-            let http = context.advertised_client_address(self.http_at, own_address.host);
-            let _: Result<_, _> =
-                self.cluster.set_address(SocketAddr::new(own_address.host, self.peer_at.port())).await;
+            tokio::select! {
+                new = context.wait_for_new_address(self.peer_at.ip(), own_address) => {
+                    // The external address belongs to the old local address. Peers will find the new one.
+                    if new.host != own_address.host {
+                        self.external_host.send_replace(None);
+                    }
+                    own_address = new;
+                }
+                Ok(()) = external_host.changed() => {}
+            }
+            let external = external_host.borrow_and_update().filter(|host| *host != own_address.host);
+            let host = external.unwrap_or(own_address.host);
+            let http = context.advertised_client_address(self.http_at, host);
+            let _: Result<_, _> = self.cluster.set_address(SocketAddr::new(host, self.peer_at.port())).await;
             self.own_metadata.send_if_modified(|own| {
                 let changed = own.http != http;
                 own.http = http;
                 changed
             });
-            context.publish_and_save_address(own_address).await;
+            context.publish_and_save_address(own_address, external).await;
         }
     }
 }

@@ -1,6 +1,7 @@
 //! The other nodes that this node knows, and how it finds them.
 
 pub mod address;
+pub(crate) mod address_check;
 pub mod context;
 pub mod discovery;
 pub mod gossip;

@@ -47,7 +47,7 @@ use uuid::Uuid;
 const WELCOME_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The stream kind for a connection that only identifies a node, and is closed right after the handshake.
-const NO_PROTOCOL: u8 = 255;
+pub(crate) const NO_PROTOCOL: u8 = 255;
 
 /// What a node reported about its cluster, see [`Peers::query_node_identity`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

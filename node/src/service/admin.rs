@@ -1,6 +1,7 @@
 //! The service behind `/cluster`. It combines gossip's member list with Raft's membership, and forwards changes to the
 //! leader.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,6 +16,7 @@ use tokio::time::Instant;
 use uuid::Uuid;
 
 use super::readiness::Waiting;
+use super::warnings::Connectivity;
 use crate::flags::Flags;
 use crate::members::discovery::DiscoveryState;
 use crate::members::member_list::MemberList;
@@ -53,6 +55,9 @@ pub(crate) struct Admin {
     pub(crate) registries: Option<watch::Receiver<DiscoveryState>>,
     /// A human-readable reason why this node has not joined a cluster yet.
     pub(crate) join_wait_reason: watch::Receiver<Option<Waiting>>,
+    pub(crate) connectivity: watch::Receiver<Connectivity>,
+    /// This node's address outside of its NAT, if it has found one.
+    pub(crate) external_host: watch::Receiver<Option<IpAddr>>,
     /// Limits concurrent backups, because each backup pins the tables and memtables of its snapshot.
     pub(crate) backup_permits: Arc<Semaphore>,
 }
@@ -165,7 +170,7 @@ impl Admin {
 
     /// Returns a human-readable reason why this node has no leader.
     pub(crate) fn no_leader_reason(&self) -> String {
-        match (self.not_participating_reason(), self.view.cluster_id(), self.registries.as_ref()) {
+        let reason = match (self.not_participating_reason(), self.view.cluster_id(), self.registries.as_ref()) {
             _ if self.view.is_disk_too_full_to_join() => self.view.disk_full_message(),
             (Some(trouble), ..) => trouble,
             (None, None, Some(picture)) => {
@@ -173,7 +178,8 @@ impl Admin {
                 picture.cluster_conflict_message().unwrap_or_else(|| picture.summary())
             }
             _ => self.view.no_leader_reason(),
-        }
+        };
+        self.with_connection_problem(reason)
     }
 
     /// Returns this node's status, except for the fields that describe its client port.

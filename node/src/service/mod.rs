@@ -12,5 +12,5 @@ pub mod lock;
 mod metrics;
 pub mod readiness;
 pub(crate) mod ring;
-mod warnings;
+pub(crate) mod warnings;
 pub mod watch;

@@ -7,9 +7,29 @@ use muster_common::warnings::{self, Severity};
 
 use super::admin::Admin;
 
+/// What this node's checks of its connections have found.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Connectivity {
+    /// Why this node and its peers cannot connect.
+    pub(crate) warnings: Vec<Warning>,
+    /// The conditions that slow gossip down.
+    pub(crate) gossip_warnings: Vec<Warning>,
+    /// Whether a peer has reached this node at its advertised address.
+    pub(crate) is_address_confirmed: bool,
+}
+
 impl Admin {
+    /// Appends the first problem with this node's connections, if there is one, to the reason why it cannot serve.
+    pub(super) fn with_connection_problem(&self, reason: String) -> String {
+        match self.connectivity.borrow().warnings.first() {
+            Some(Warning { what, advice, .. }) => format!("{reason}; {what}. {}", advice.trim_end_matches('.')),
+            None => reason,
+        }
+    }
+
     pub(crate) fn warnings(&self) -> Vec<Warning> {
-        let mut all = Vec::new();
+        let Connectivity { warnings: mut all, gossip_warnings, .. } = self.connectivity.borrow().clone();
+        all.extend(gossip_warnings);
         let lost_registries = self.registries.iter().flat_map(|state| state.borrow().lost_registries.clone());
         for (url, error) in lost_registries {
             let advice = "The cluster keeps running, but new nodes and new clients cannot find it through this registry. \

@@ -1,7 +1,6 @@
 //! The components of a running node. The supervisor creates them anew at each restart.
 
 use std::net::SocketAddr;
-use std::num::NonZeroU32;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -116,7 +115,7 @@ impl DataDir {
             peer: peer_at.to_string(),
             cluster_id: self.storage.cluster_id(),
             advertise: flags.advertise.clone(),
-            bootstrap_expect: flags.bootstrap_expect.map_or(1, NonZeroU32::get),
+            bootstrap_expect: flags.expected_nodes(),
             replaces: match &self.restored {
                 Some(restored) => restored.predecessors.clone(),
                 None => settings::replaced_clusters(&self.storage.state().subscribe_configuration().borrow()),
@@ -187,6 +186,7 @@ impl NodeParts {
             Lifecycle::new(context.clone(), metadata, replication.clone(), keyspace.clone(), storage.clone());
         let lifecycle = Arc::new(lifecycle);
         let (waits_for, waiting) = watch::channel(None);
+        let connectivity = watch::Sender::default();
         let inspector = Arc::new(Inspector::new(&replication));
         let healer =
             Healer::new(context.clone(), replication.clone(), keyspace.clone(), ring.ring.clone(), storage.clone());
@@ -209,6 +209,8 @@ impl NodeParts {
             peer_keys: context.peer_keys.clone(),
             registries: context.discovery.as_ref().map(Discovery::subscribe_state),
             join_wait_reason: waiting,
+            connectivity: connectivity.subscribe(),
+            external_host: gossip.external_host.subscribe(),
             backup_permits: Arc::new(Semaphore::new(2)),
         };
         let joining = ClusterJoiner {
@@ -219,6 +221,7 @@ impl NodeParts {
             keyspace: keyspace.clone(),
             ring: ring.ring.clone(),
             waiting: waits_for,
+            connectivity,
         };
         joining.spawn_peer_acceptor(inspector, healer, incoming);
         let id = joining.gossip.cluster.id();

@@ -26,6 +26,7 @@ use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::time_provider::TimeProvider;
 use rustls::{RootCertStore, ServerConfig};
 use tokio::net::TcpStream;
+use tokio::sync::watch;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 use tokio_util::either::Either;
@@ -92,6 +93,8 @@ pub struct Tls {
     names: Arc<[String]>,
     needs_certificate: bool,
     clock: Arc<Clock>,
+    /// The address by which clients reach the server through NAT.
+    external_address: Arc<Mutex<watch::Receiver<Option<IpAddr>>>>,
 }
 
 /// The wall clock used to sign certificates and to validate client certificates.
@@ -103,8 +106,8 @@ struct CertificateFiles {
     /// with the cluster secret.
     identity: Option<Arc<CertifiedKey>>,
     client_cas: RootCertStore,
-    /// The cached TLS configurations, by the local IP address that clients connect to.
-    configs: Mutex<HashMap<IpAddr, CachedConfig>>,
+    /// The cached TLS configurations, by the local IP address that clients connect to, and the external one.
+    configs: Mutex<HashMap<Vec<IpAddr>, CachedConfig>>,
 }
 
 struct CachedConfig {
@@ -149,6 +152,7 @@ impl TlsFlags {
             names: names.into(),
             needs_certificate: self.tls_client_ca.is_some(),
             clock: Arc::default(),
+            external_address: Arc::new(Mutex::new(watch::channel(None).1)),
         };
         if tls.certificate_expiry().is_some_and(|expiry| expiry < SystemTime::now()) {
             log::warn!(
@@ -203,6 +207,11 @@ impl Tls {
         *self.clock.0.lock() = Box::new(now);
     }
 
+    /// Adds the current value of `address` to the certificates that the server signs, in all clones of this value.
+    pub fn set_external_address(&self, address: watch::Receiver<Option<IpAddr>>) {
+        *self.external_address.lock() = address;
+    }
+
     /// The cluster's secret, if the server has it.
     pub fn secret(&self) -> Option<&SecretFile> {
         self.secret.as_ref()
@@ -245,8 +254,9 @@ impl Tls {
         let now = self.clock.now();
         let setup = self.setup.current();
         let secrets = self.secret.as_ref().map(SecretFile::current);
+        let addresses = Vec::from_iter([Some(address), *self.external_address.lock().borrow()].into_iter().flatten());
         let mut configs = setup.configs.lock();
-        if let Some(cached) = configs.get(&address)
+        if let Some(cached) = configs.get(&addresses)
             && now.duration_since(cached.created_at).is_ok_and(|age| age < CERTIFICATE_RENEWAL_INTERVAL)
             && cached.secrets.as_ref().map(Arc::as_ptr) == secrets.as_ref().map(Arc::as_ptr)
         {
@@ -255,8 +265,9 @@ impl Tls {
         if configs.len() == MAX_ADDRESSES {
             configs.clear();
         }
-        let config = Arc::new(self.build_server_config(&setup, secrets.as_deref(), address).map_err(io::Error::other)?);
-        configs.insert(address, CachedConfig { config: config.clone(), created_at: now, secrets });
+        let config =
+            Arc::new(self.build_server_config(&setup, secrets.as_deref(), &addresses).map_err(io::Error::other)?);
+        configs.insert(addresses, CachedConfig { config: config.clone(), created_at: now, secrets });
         Ok(config)
     }
 
@@ -264,12 +275,12 @@ impl Tls {
         &self,
         setup: &CertificateFiles,
         secrets: Option<&Secrets>,
-        address: IpAddr,
+        addresses: &[IpAddr],
     ) -> Result<ServerConfig, Box<dyn std::error::Error + Send + Sync>> {
         let identity = match &setup.identity {
             Some(identity) => identity.clone(),
             None => {
-                let names = [&self.names[..], &[address.to_string()]].concat();
+                let names = Vec::from_iter(self.names.iter().cloned().chain(addresses.iter().map(IpAddr::to_string)));
                 let ca = secrets.ok_or("no TLS certificate or cluster secret configured")?.signing_ca();
                 Arc::new(ca.issue_server_certificate(&names, self.clock.now())?.into_identity()?)
             }

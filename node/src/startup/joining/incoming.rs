@@ -4,10 +4,12 @@ use std::io;
 use std::sync::Arc;
 
 use log::debug;
-use muster_cluster::runtime::IncomingStream;
+use muster_cluster::runtime::{Cluster, IncomingStream};
 use tokio::sync::{mpsc, watch};
 use uuid::Uuid;
 
+use crate::members::address_check::{self, ADDRESS_STREAM};
+use crate::members::context::NodeContext;
 use crate::members::member_list::MemberList;
 use crate::peers::PeerStream;
 use crate::peers::greeting::{self, Welcome};
@@ -28,8 +30,8 @@ pub(super) struct PeerServices {
     pub(super) inspector: Arc<Inspector>,
     pub(super) healer: Arc<Healer>,
     pub(super) members: watch::Receiver<Arc<MemberList>>,
-    /// Whether this node started with data from `muster restore` and without a cluster.
-    pub(super) is_restored: bool,
+    pub(super) gossip: Cluster,
+    pub(super) context: NodeContext,
 }
 
 /// Serves each connection in its own task, until gossip stops.
@@ -48,8 +50,12 @@ pub(super) async fn accept_peer_connections(services: PeerServices, mut incoming
 }
 
 async fn serve_peer_connection(services: PeerServices, from: Uuid, kind: u8, mut stream: PeerStream) -> io::Result<()> {
-    let PeerServices { storage, replication, ring, inspector, healer, mut members, is_restored } = services;
+    let PeerServices { storage, replication, ring, inspector, healer, mut members, gossip, context } = services;
     let Some(hello) = greeting::read_hello(&mut stream).await? else { return Ok(()) };
+    if kind == ADDRESS_STREAM {
+        return address_check::send_report(&gossip, &context, stream).await;
+    }
+    let is_restored = context.restored.is_some();
     let why_refused = |member_list: &MemberList| {
         replication.view.outdated_release_message(from, &member_list.members.get(&from)?.metadata)
     };

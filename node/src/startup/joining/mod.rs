@@ -13,6 +13,7 @@
 
 mod archive;
 mod bootstrap;
+mod connectivity;
 mod decision;
 mod election;
 mod events;
@@ -35,6 +36,7 @@ use crate::service::inspector::Inspector;
 use crate::service::kv::Keyspace;
 use crate::service::readiness::Waiting;
 use crate::service::ring::Ring;
+use crate::service::warnings::Connectivity;
 use crate::startup::StartError;
 use crate::storage::Storage;
 
@@ -49,6 +51,7 @@ pub struct ClusterJoiner {
     pub(crate) ring: Arc<Ring>,
     /// Why there is no usable cluster yet.
     pub(crate) waiting: watch::Sender<Option<Waiting>>,
+    pub(crate) connectivity: watch::Sender<Connectivity>,
 }
 
 impl ClusterJoiner {
@@ -66,7 +69,8 @@ impl ClusterJoiner {
             inspector,
             healer,
             members: self.gossip.members.clone(),
-            is_restored: self.context.restored.is_some(),
+            gossip: self.gossip.cluster.clone(),
+            context: self.context.clone(),
         };
         tokio::spawn(incoming::accept_peer_connections(services, incoming));
     }
@@ -90,6 +94,8 @@ impl ClusterJoiner {
                 self.announce_restore_id(),
                 self.gossip.publish_metadata_changes(),
                 self.gossip.announce_address_changes(&self.context),
+                self.check_connectivity(),
+                self.watch_gossip_counters(),
             )
         };
         tokio::select! {

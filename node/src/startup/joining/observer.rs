@@ -79,6 +79,13 @@ impl<'a> Observer<'a> {
         if registries.is_some() && (was_member || names_peers) && self.started.elapsed() < SEARCH_TIME {
             obstacle.get_or_insert(Obstacle::Searching);
         }
+        // Restored nodes tell each other apart by their addresses, which are all the same behind NAT at first.
+        if origin == Origin::Restored
+            && context.flags.expected_nodes() > 1
+            && !self.joiner.connectivity.borrow().is_address_confirmed
+        {
+            obstacle.get_or_insert(Obstacle::Searching);
+        }
         if let Some(Obstacle::Conflict(conflict)) = &obstacle {
             vote = None;
             if let RestoreConflict::Predecessor { .. } = conflict {
