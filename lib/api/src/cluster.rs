@@ -230,6 +230,10 @@ pub struct Status {
     /// The cluster version, which determines which releases can read the data. Version 4 is the format of release 3.8,
     /// and version 5 is the format of release 4.0. Nodes before release 4.0 report `null`.
     pub cluster_version: Option<u16>,
+    /// Why a new cluster accepts no writes yet; absent once its first nodes have joined.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(nullable = false))]
+    pub assembling: Option<String>,
     /// Whether this node runs with `--hold-version`, and the upgrade has not been finalized.
     #[serde(default)]
     pub holds_upgrade: bool,

@@ -46,6 +46,7 @@ pub fn diagnose(evidence: &Evidence) -> Vec<Finding> {
     let mut report = Report::new(evidence);
     report.check_cluster_ids(evidence);
     report.check_leadership(evidence);
+    report.check_assembly(evidence);
     report.check_waiting_rebuilds(evidence);
     report.check_starting_nodes(evidence);
     report.check_node_warnings(evidence);
@@ -239,6 +240,14 @@ impl<'a> Report<'a> {
         }
     }
 
+    fn check_assembly(&mut self, evidence: &Evidence) {
+        let Some(why) = self.best.and_then(|best| best.assembling.as_ref()) else { return };
+        self.explained.extend(node_statuses(evidence).map(|status| status.id));
+        let advice =
+            "Start the missing nodes. To go on without them, restart the nodes with a lower --bootstrap-expect.";
+        self.add_finding(Level::Critical, why, advice);
+    }
+
     fn check_nodes_without_leader(&mut self, evidence: &Evidence) {
         for status in node_statuses(evidence) {
             if self.no_leader.is_none() && status.cluster_id.is_some() && status.leader.is_none() {
@@ -304,6 +313,9 @@ impl<'a> Report<'a> {
     fn check_failure_tolerance(&mut self, evidence: &Evidence) {
         // Skip this check if there is no leader, which `check_leadership` has already reported.
         let Some(best) = self.best.filter(|best| best.leader.is_some() && self.no_leader.is_none()) else { return };
+        if best.assembling.is_some() {
+            return;
+        }
         let voters = best.voters.len();
         let up = best.voters.iter().filter(|voter| self.is_up(voter.id)).count();
         let verb = if up == 1 { "is" } else { "are" };

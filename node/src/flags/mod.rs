@@ -86,7 +86,8 @@ pub struct Flags {
 
     /// Number of nodes to wait for before bootstrapping the cluster.
     ///
-    /// The nodes are found through the registry or --join. By default a registry waits for one node. Without a
+    /// The new cluster is not ready, and accepts no writes, until that many nodes have joined it. The nodes are found
+    /// through the registry or --join. By default a registry waits for one node. Without a
     /// registry, all nodes listed in --join bootstrap the cluster together.
     #[arg(long, env = "MUSTER_BOOTSTRAP_EXPECT", value_name = "N", value_parser = parse_positive_count::<NonZeroU32>)]
     pub bootstrap_expect: Option<NonZeroU32>,

@@ -46,6 +46,8 @@ pub const DIVERGED: &str = "diverged/";
 pub const RETENTION_PAUSED: &str = "retention_paused";
 /// When the cluster was bootstrapped, in seconds since 1970. Clusters from before release 4.0 lack it.
 pub const CREATED: &str = "created";
+/// `true` while a new cluster waits for the nodes of `--bootstrap-expect`, and `false` from then on.
+pub const ASSEMBLING: &str = "assembling";
 /// If the cluster was restored from a backup, this setting holds the [`RestoreId`] as JSON.
 pub const RESTORED_FROM: &str = "restored_from";
 /// The prefix of the setting that records a node's removal. The node's id follows the prefix.

@@ -200,6 +200,7 @@ impl Replication {
             snapshot_shortage: Default::default(),
             full_disks: FullDisks::default(),
             round_trips,
+            expected_nodes: options.expected_nodes,
             election_timeout: options.election_timeout,
             quorum_timeout: options.quorum_timeout(),
             liveness_window: options.liveness_window(),
@@ -228,7 +229,7 @@ impl Replication {
             reads: reads.clone(),
             state: storage.state().clone(),
         };
-        let controller = MembershipController::new(calls.clone(), transfer.clone(), reads.clone());
+        let controller = MembershipController::new(calls.clone(), transfer.clone(), reads.clone(), proposer.clone());
         let snapshot_space = SnapshotSpace::new(view.clone(), storage.clone(), health.clone());
         let requests = MembershipRequests {
             view: view.clone(),

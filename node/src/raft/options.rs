@@ -27,6 +27,8 @@ pub struct Options {
     pub name: String,
     /// Among nodes with equally fresh logs, the one with the highest priority leads.
     pub priority: i32,
+    /// The number of nodes that a new cluster waits for, at least 1.
+    pub expected_nodes: usize,
     /// The heartbeat interval while a follower is not responding.
     pub heartbeat: Duration,
     /// How long the leader may be silent before the voters start an election.

@@ -102,6 +102,7 @@ pub(super) async fn start(
         id: id(1),
         name: "n1".to_owned(),
         priority: 0,
+        expected_nodes: 1,
         heartbeat: Duration::from_millis(50),
         election_timeout,
         compaction: Compaction::new(64 << 20, Some(64 << 20)),

@@ -218,6 +218,7 @@ impl Admin {
             cluster_id: self.view.cluster_id(),
             cluster_age_ms: created.map(|created| to_whole_millis(self.view.clock.now().saturating_sub(created))),
             cluster_version: Some(self.view.cluster_version().0),
+            assembling: self.view.is_assembling().then(|| self.view.assembly_message()),
             holds_upgrade: self.flags.hold_version && self.view.cluster_version() < ClusterVersion::NEWEST,
             role: raft.role.map(|role| match role {
                 RaftRole::Leader => Role::Leader,

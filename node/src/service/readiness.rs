@@ -31,7 +31,7 @@ pub enum WaitKind {
     Rebuild,
     /// The node has left its cluster.
     Left,
-    /// No cluster exists yet.
+    /// No cluster exists yet, or it is waiting for its first nodes.
     Bootstrap,
     /// A cluster has not yet admitted the node.
     Admission,
@@ -74,6 +74,9 @@ impl Admin {
         let cluster_id = self.view.cluster_id();
         let cluster = match (self.not_participating_reason(), self.other_cluster_warning()) {
             (Some(_), _) => Check { ok: false, message: self.public_no_leader_reason() },
+            (None, _) if self.view.is_assembling() => {
+                Check::failed(self.with_connection_problem(self.view.assembly_message()))
+            }
             // Report the other cluster without failing the check, because one stray node must not make load balancers
             // drop every member of a working cluster.
             (None, Some(trouble)) => Check { ok: cluster_id.is_some(), message: trouble },
@@ -120,6 +123,9 @@ impl Admin {
 
     /// Checks for `/readyz/ring` whether this node can serve every key of the ring.
     pub(crate) fn check_ring_readiness(&self) -> Check {
+        if self.view.is_assembling() {
+            return Check::failed(self.view.assembly_message());
+        }
         let takeover = self.lifecycle.join_readiness_check();
         if !takeover.ok {
             return takeover;
@@ -190,6 +196,7 @@ impl Admin {
         match self.replication.guard.eligibility().borrow().disqualification {
             Some(Disqualification::RolledBack(_) | Disqualification::Diverged(_)) => Some(WaitKind::Rebuild),
             Some(Disqualification::Duplicate(_) | Disqualification::Replaced(_)) => Some(WaitKind::Conflict),
+            None if self.view.is_assembling() => Some(WaitKind::Bootstrap),
             None => self.waiting().map(|waiting| waiting.kind),
         }
     }

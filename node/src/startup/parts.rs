@@ -163,6 +163,7 @@ impl NodeParts {
             id: identity.id(),
             name: flags.name.clone(),
             priority: flags.priority,
+            expected_nodes: flags.expected_nodes() as usize,
             heartbeat: flags.heartbeat.0,
             election_timeout: flags.election_timeout.0,
             compaction: Compaction::new(flags.snapshot_every.0, flags.log_keep.map(|size| size.0)),

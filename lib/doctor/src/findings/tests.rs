@@ -50,6 +50,7 @@ fn status(n: u128, leader: Option<u128>) -> Status {
         time_ms: None,
         cluster_age_ms: None,
         cluster_version: None,
+        assembling: None,
         holds_upgrade: false,
         debug_build: false,
         keys: None,

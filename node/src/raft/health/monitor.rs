@@ -308,6 +308,7 @@ impl HealthMonitor {
         let is_full = view.disk.borrow().is_full();
         NodeReport {
             can_serve: is_in_sync
+                && !view.is_assembling()
                 && !view.is_disk_too_full_to_apply()
                 && self.lifecycle_phase(view.me()) != Phase::Joining,
             is_departing: view.is_departing(view.me()),

@@ -14,9 +14,10 @@ use uuid::Uuid;
 use super::probation::Probations;
 use super::rules::{self, LeaderView, Liveness, MembershipChange};
 use crate::members::member_list::MemberList;
-use crate::model::settings;
+use crate::model::{ClusterOperation, settings};
 use crate::raft::election::transfer::LeadershipTransfer;
 use crate::raft::health::{HealthMonitor, NodeReport};
+use crate::raft::keyspace::proposer::Proposer;
 use crate::raft::keyspace::read_index::ReadIndex;
 use crate::raft::types::{Node, NodeId};
 use crate::raft::view::ClusterView;
@@ -36,6 +37,7 @@ pub(in crate::raft) struct MembershipController {
     calls: RaftRpcClient,
     transfer: LeadershipTransfer,
     reads: ReadIndex,
+    proposer: Proposer,
     /// How long each node has been down, as observed by this leader. A new leader starts counting from zero, which only
     /// delays changes.
     absent: ConditionTimers,
@@ -67,13 +69,19 @@ impl ConditionTimers {
 }
 
 impl MembershipController {
-    pub(in crate::raft) fn new(calls: RaftRpcClient, transfer: LeadershipTransfer, reads: ReadIndex) -> Self {
+    pub(in crate::raft) fn new(
+        calls: RaftRpcClient,
+        transfer: LeadershipTransfer,
+        reads: ReadIndex,
+        proposer: Proposer,
+    ) -> Self {
         Self {
             cluster: transfer.view.clone(),
             health: transfer.health.clone(),
             calls,
             transfer,
             reads,
+            proposer,
             absent: ConditionTimers::default(),
             caught_up: ConditionTimers::default(),
             faulty: ConditionTimers::default(),
@@ -108,6 +116,10 @@ impl MembershipController {
                 self.absent = ConditionTimers::default();
                 self.caught_up = ConditionTimers::default();
                 self.faulty = ConditionTimers::default();
+                continue;
+            }
+            // A node that joined now would not know that it must refuse writes.
+            if cluster.is_about_to_assemble() {
                 continue;
             }
             let view = self.build_leader_view();
@@ -221,6 +233,7 @@ impl MembershipController {
             nodes,
             wanted_voters: settings::target_voter_count(&configuration),
             min_voters: settings::min_voters(&configuration),
+            awaited_nodes: cluster.is_assembling().then_some(cluster.expected_nodes),
             has_replacement: health.has_pending_replacement_node(),
             replace_after: settings::node_replacement_delay(&configuration),
         }
@@ -246,6 +259,7 @@ impl MembershipController {
                 ChangeMembers::ReplaceAllVoters(ids(voters))
             }
             MembershipChange::TransferLeadership(to) => return self.transfer_leadership_to(*to).await,
+            MembershipChange::FinishAssembly => return self.finish_assembly().await,
         };
         match timeout(CHANGE_TIMEOUT, self.cluster.raft.change_membership(members, true)).await {
             Ok(Ok(_)) => Ok(()),
@@ -255,6 +269,12 @@ impl MembershipController {
             Ok(Err(error)) => Err(error.to_string()),
             Err(_) => Err(format!("the change was not committed within {CHANGE_TIMEOUT:?}")),
         }
+    }
+
+    async fn finish_assembly(&self) -> Result<(), String> {
+        let finish = ClusterOperation::Configure { name: settings::ASSEMBLING.to_owned(), value: false.to_string() };
+        let proposed = self.proposer.propose_as_leader(vec![finish.into()], Instant::now() + CHANGE_TIMEOUT).await;
+        proposed.map(drop).map_err(|refusal| format!("{refusal:?}"))
     }
 
     async fn transfer_leadership_to(&mut self, to: Uuid) -> Result<(), String> {
@@ -274,6 +294,7 @@ impl MembershipController {
             let event = match change {
                 MembershipChange::FinishJointConfig | MembershipChange::SetVoters(_) => Some("voters_changed"),
                 MembershipChange::AddLearners(_) | MembershipChange::RemoveLearners(_) => Some("learners_changed"),
+                MembershipChange::FinishAssembly => Some("cluster_assembled"),
                 // The transfer logs its own event.
                 MembershipChange::TransferLeadership(_) => None,
             };
@@ -301,6 +322,7 @@ fn describe_change(change: &MembershipChange, member_list: &MemberList) -> Strin
         MembershipChange::AddLearners(new) => format!("added as learners: {}", names(new)),
         MembershipChange::RemoveLearners(lost) => format!("removed learners: {}", names(lost)),
         MembershipChange::SetVoters(voters) => format!("the voters are now {}", names(voters)),
+        MembershipChange::FinishAssembly => "the expected nodes have joined, so the cluster accepts writes".to_owned(),
         MembershipChange::TransferLeadership(to) => {
             format!("{} takes over as the leader because of its higher priority", member_list.display_name(*to))
         }

@@ -16,6 +16,7 @@
 //!    change.
 //! 4. Learners are dropped if they were removed, were replaced by a new node, or stay down for `replace_after`.
 //! 5. A voter with a higher priority takes over the leadership once it has stayed caught up for 10 s.
+//! 6. A new cluster starts to accept writes once the expected nodes have joined, and the best of them vote.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -50,6 +51,8 @@ pub(super) struct LeaderView {
     /// The minimum number of voters. A voter that is down is not demoted if that would leave fewer. Never exceeds
     /// `wanted_voters`.
     pub(super) min_voters: usize,
+    /// The number of nodes that a new cluster waits for, or `None` once it has assembled.
+    pub(super) awaited_nodes: Option<usize>,
     /// Whether a new node is waiting to replace the next node that goes down.
     pub(super) has_replacement: bool,
     /// How long a dead node stays a learner.
@@ -99,6 +102,8 @@ pub(super) enum MembershipChange {
     SetVoters(BTreeSet<Uuid>),
     /// Transfer the leadership to this voter.
     TransferLeadership(Uuid),
+    /// Let a new cluster accept writes.
+    FinishAssembly,
 }
 
 type Candidate<'a> = (&'a Uuid, &'a Node);
@@ -107,6 +112,17 @@ impl LeaderView {
     /// Returns the live nodes among `ids`.
     pub(super) fn live_nodes_among(&self, ids: &BTreeSet<Uuid>) -> BTreeSet<Uuid> {
         self.lookup_nodes(ids).filter(|(_, node)| node.liveness == Liveness::Alive).map(|(id, _)| *id).collect()
+    }
+
+    /// Whether the cluster is assembling, and the nodes that it waits for have caught up. A new learner counts only once
+    /// it is known whether it is healthy enough to vote.
+    fn has_awaited_nodes(&self) -> bool {
+        let has_joined = |(id, node): &Candidate<'_>| {
+            let is_judged = self.voters.contains(id) || node.faulty_for.is_none_or(|time| time >= VOTER_GRACE_PERIOD);
+            **id == self.leader || node.eligible && node.caught_up_for.is_some() && is_judged
+        };
+        let replicas = self.lookup_nodes(&self.voters).chain(self.lookup_nodes(&self.learners));
+        self.awaited_nodes.is_some_and(|awaited| replicas.filter(has_joined).count() >= awaited)
     }
 
     /// Whether `node` is fit to lead and has a higher priority than the current leader.
@@ -145,6 +161,7 @@ pub(super) fn next_membership_change(view: &LeaderView) -> Option<MembershipChan
     }
     plan_adding_learners(view)
         .or_else(|| plan_voter_change(view))
+        .or_else(|| plan_finishing_assembly(view))
         .or_else(|| plan_removing_learners(view))
         .or_else(|| plan_leadership_transfer(view))
 }
@@ -241,7 +258,7 @@ fn fill_voter_seats(candidates: &[Candidate<'_>], seats: usize, by_zone: bool) -
 /// (see [`PAIR_WAIT`]).
 fn find_learner_making_voter_count_even(view: &LeaderView, next: &BTreeSet<Uuid>) -> Option<Uuid> {
     let needs_pair = next.len().is_multiple_of(2) && view.voters.len() < next.len() && next.len() < view.wanted_voters;
-    if !needs_pair {
+    if !needs_pair || view.has_awaited_nodes() {
         return None;
     }
     let is_new = |(id, node): &Candidate<'_>| !view.voters.contains(id) && node.caught_up_for < Some(PAIR_WAIT);
@@ -296,4 +313,9 @@ fn plan_leadership_transfer(view: &LeaderView) -> Option<MembershipChange> {
     };
     let deputy = || steady_voters().find(|(id, _)| seats_better_learner(**id) && !seats_better_learner(view.leader));
     best.or_else(deputy).map(|(id, _)| MembershipChange::TransferLeadership(*id))
+}
+
+/// Rule 6: ends the first assembly.
+fn plan_finishing_assembly(view: &LeaderView) -> Option<MembershipChange> {
+    (view.has_awaited_nodes() && choose_best_voters(view) == view.voters).then_some(MembershipChange::FinishAssembly)
 }

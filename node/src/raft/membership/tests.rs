@@ -42,6 +42,7 @@ fn cluster(voters: u128, learners: u128) -> LeaderView {
         nodes: (1..=voters + learners).map(|number| (id(number), healthy())).collect(),
         wanted_voters: 5,
         min_voters: 1,
+        awaited_nodes: None,
         has_replacement: false,
         replace_after: Duration::from_secs(300),
     }
@@ -73,6 +74,7 @@ impl LeaderView {
                 Some(MembershipChange::AddLearners(new)) => self.learners.extend(new),
                 Some(MembershipChange::RemoveLearners(lost)) => self.learners = &self.learners - &lost,
                 Some(MembershipChange::TransferLeadership(to)) => self.leader = to,
+                Some(MembershipChange::FinishAssembly) => self.awaited_nodes = None,
                 Some(MembershipChange::SetVoters(next)) => {
                     assert!(next.contains(&self.leader) && self.has_quorum(&next), "{next:?}");
                     for new in next.difference(&self.voters) {
@@ -94,6 +96,21 @@ impl LeaderView {
         let node = &self.nodes[id];
         node.eligible && node.liveness == Liveness::Alive && (node.caught_up_for.is_some() || self.voters.contains(id))
     }
+}
+
+#[test]
+fn a_new_cluster_assembles_once_the_expected_nodes_have_joined_and_vote() {
+    let expecting = |nodes, view| LeaderView { awaited_nodes: Some(nodes), ..view };
+    let voters_at_assembly = |view: LeaderView| {
+        let view = view.settled();
+        view.awaited_nodes.is_none().then_some(view.voters.len())
+    };
+    assert_eq!(voters_at_assembly(expecting(3, cluster(1, 1))), None);
+    assert_eq!(voters_at_assembly(expecting(3, cluster(1, 2).with(3, |node| node.caught_up_for = None))), None);
+    assert_eq!(voters_at_assembly(expecting(5, cluster(3, 2).with(5, |node| node.faulty_for = Some(NOW)))), None);
+    assert_eq!(voters_at_assembly(expecting(2, cluster(1, 1).with(2, |node| node.caught_up_for = Some(NOW)))), Some(2));
+    assert_eq!(voters_at_assembly(expecting(7, cluster(1, 6))), Some(5));
+    assert!(matches!(next_membership_change(&expecting(3, cluster(1, 2))), Some(MembershipChange::SetVoters(_))));
 }
 
 #[track_caller]

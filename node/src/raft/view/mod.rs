@@ -1,8 +1,9 @@
 //! The cluster as this node sees it: the leader, the voters, the progress of each replica, and why there is no leader.
 //!
 //! The view is read-only. It combines information from Raft and from gossip. The methods of [`ClusterView`] are grouped
-//! by subject in `members`, `liveness`, `metrics`, `versions`, `disk_space` and `no_leader`.
+//! by subject in `members`, `assembly`, `liveness`, `metrics`, `versions`, `disk_space` and `no_leader`.
 
+mod assembly;
 mod commit_timeline;
 mod disk_space;
 mod disqualification;
@@ -65,6 +66,8 @@ pub struct ClusterView {
     pub(in crate::raft) snapshot_shortage: Mutex<Option<(Option<Position>, SnapshotShortage)>>,
     pub(in crate::raft) full_disks: FullDisks,
     pub(in crate::raft) round_trips: RoundTrips,
+    /// The number of nodes that a new cluster waits for.
+    pub(in crate::raft) expected_nodes: usize,
     /// How long a voter waits for a silent leader.
     pub(in crate::raft) election_timeout: Duration,
     /// How long a leader may go without acknowledgements from a quorum before it stops reporting itself as the leader

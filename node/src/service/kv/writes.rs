@@ -129,12 +129,17 @@ impl Keyspace {
         timeout: Duration,
     ) -> Result<(), WriteError> {
         let deadline = Instant::now() + timeout;
+        // A node with a secret must enable authentication before any client can reach it.
+        if *author != Author::Node {
+            self.view.wait_until_assembled(deadline).await.map_err(WriteError::NotReady)?;
+        }
         self.submit_cluster_operation(ClusterOperation::ChangeUsers(changes), author, deadline).await
     }
 
     /// Raises the revision to at least `revision`, which drops the history. Returns the resulting revision.
     pub async fn skip_to_revision(&self, revision: u64, author: &Author, timeout: Duration) -> Result<u64, WriteError> {
         let deadline = Instant::now() + timeout;
+        self.view.wait_until_assembled(deadline).await.map_err(WriteError::NotReady)?;
         self.submit_cluster_operation(ClusterOperation::SkipTo(revision), author, deadline).await?;
         Ok(revision.max(self.revision()))
     }
@@ -175,6 +180,7 @@ impl Keyspace {
         if self.view.is_disk_too_full_to_apply() {
             return Err(WriteError::DiskFull(self.view.disk_full_message()));
         }
+        self.view.wait_until_assembled(deadline).await.map_err(WriteError::NotReady)?;
         match self.propose_with_retries(Command::Kv(operation), origin, deadline).await? {
             Outcome::ConditionFailed { current } => Err(WriteError::ConditionFailed { current }),
             Outcome::UnknownSession => Err(WriteError::UnknownSession),

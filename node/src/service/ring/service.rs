@@ -115,6 +115,10 @@ impl Ring {
         let _phase = trace::enter_phase(Phase::RingOwners);
         self.wait_for_clock_check(request.timeout).await;
         self.check_not_outdated()?;
+        if request.change.is_some() {
+            let deadline = tokio::time::Instant::now() + request.timeout;
+            self.shared.view.wait_until_assembled(deadline).await.map_err(RingError::NotReady)?;
+        }
         self.coordinator.execute_request(request).await
     }
 

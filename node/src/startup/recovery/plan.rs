@@ -81,7 +81,10 @@ impl Plan {
             name: self.name.clone(),
             at: Position { term: self.term, index: self.index },
             skipped: SKIPPED_REVISIONS,
-            settings: vec![(settings::replaced_cluster_setting_name(self.from), plan)],
+            settings: vec![
+                (settings::replaced_cluster_setting_name(self.from), plan),
+                (settings::ASSEMBLING.to_owned(), false.to_string()),
+            ],
         }
     }
 }

@@ -376,6 +376,7 @@ fn load_source(
     let at = Position { term: loaded.term + 1, index: loaded.index + 1 };
     let mut notes = vec![(settings::RESTORED_FROM.to_owned(), serde_json::to_string(&id)?)];
     if !how.isolated {
+        notes.push((settings::ASSEMBLING.to_owned(), true.to_string()));
         let note = format!("{} {} {}", now.as_secs(), head.revision, at.index);
         notes.extend(predecessors.iter().map(|id| (settings::replaced_cluster_setting_name(*id), note.clone())));
         notes.extend(succession.map(|record| (settings::ARCHIVE_SUCCESSION.to_owned(), record)));

@@ -9,6 +9,7 @@ use clap::Args;
 use muster_client::Client;
 use muster_client::api::Key;
 use muster_client::api::cluster::MemberState;
+use muster_client::api::health::WarningKind;
 use muster_client::api::quantity::Span;
 use muster_common::flags;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -102,7 +103,11 @@ impl Wait {
                 }
                 Ok(Err(failure)) if failure.is_usage_error() => return Err(failure),
                 Ok(Err(failure)) => last = failure,
-                Err(_) => return Err(last.with_context(&format!("waited {} for {}", Span(max_wait), self.condition))),
+                Err(_) => {
+                    let mut context = format!("waited {} for {}", Span(max_wait), self.condition);
+                    context.extend(explain_missing_nodes(&client).await.map(|why| format!("; {why}")));
+                    return Err(last.with_context(&context));
+                }
             }
             sleep(PAUSE).await;
         };
@@ -112,6 +117,16 @@ impl Wait {
         }
         Ok(())
     }
+}
+
+/// Returns why nodes cannot join a cluster that has a leader. Without a leader, the failed call has the reason.
+async fn explain_missing_nodes(client: &Client) -> Option<String> {
+    let status = tokio::time::timeout(POLL_TIMEOUT / 4, client.status()).await.ok()?.ok()?;
+    status.leader?;
+    let mut warnings = status.warnings.iter().filter(|it| matches!(it.kind, WarningKind::Address | WarningKind::Peer));
+    let problem =
+        warnings.next().map(|it| format!("{}: {}. {}", status.name, it.what, it.advice.trim_end_matches('.')));
+    problem.or(status.assembling)
 }
 
 impl Condition {
@@ -147,7 +162,7 @@ impl Condition {
                 // this condition only requires the voters to be alive.
                 let voters = || status.voters.iter().filter_map(|voter| status.health_of(voter.id));
                 let is_only_faulty = voters().all(|voter| voter.up) && voters().any(|voter| !voter.faults.is_empty());
-                let complete = names.len() == *number && (all_count || is_only_faulty);
+                let complete = names.len() == *number && (all_count || is_only_faulty) && status.assembling.is_none();
                 (complete, format!("{vote}: {}; {tolerated}", names.join(", ")))
             }
             Self::Down(node) => {

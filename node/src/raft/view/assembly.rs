@@ -1,0 +1,58 @@
+//! The first assembly of a cluster, during which it is not ready and accepts no client writes.
+//!
+//! ```text
+//! bootstrap or restore ── `assembling` is set ──> the expected nodes have joined, and vote ──> the leader clears it
+//! ```
+//!
+//! The leader's `--bootstrap-expect` is the number of nodes, so restarting with a lower number ends the wait.
+
+use tokio::time::{Instant, timeout_at};
+
+use super::ClusterView;
+use crate::model::settings;
+
+impl ClusterView {
+    /// Whether the cluster is still waiting for its first nodes.
+    pub(crate) fn is_assembling(&self) -> bool {
+        let setting = self.configuration.borrow().get(settings::ASSEMBLING).map(|value| value == "true");
+        setting.unwrap_or_else(|| self.is_about_to_assemble())
+    }
+
+    /// Whether this node has just bootstrapped a cluster that will wait for other nodes, and has not yet written that
+    /// to the log.
+    pub(in crate::raft) fn is_about_to_assemble(&self) -> bool {
+        let is_configured = || {
+            [settings::ASSEMBLING, settings::VOTERS, settings::RESTORED_FROM].iter().any(|name| self.has_setting(name))
+        };
+        self.expected_nodes > 1 && !is_configured() && self.voters().into_iter().eq([self.me])
+    }
+
+    /// Waits until the cluster accepts client writes.
+    ///
+    /// # Errors
+    /// Returns the [reason](Self::assembly_message) if it still does not at `deadline`.
+    pub(crate) async fn wait_until_assembled(&self, deadline: Instant) -> Result<(), String> {
+        if !self.is_assembling() {
+            return Ok(());
+        }
+        let mut configuration = self.subscribe_configuration();
+        while self.is_assembling() {
+            if !matches!(timeout_at(deadline, configuration.changed()).await, Ok(Ok(()))) {
+                return Err(self.assembly_message());
+            }
+        }
+        Ok(())
+    }
+
+    /// Describes what an assembling cluster is waiting for.
+    pub(crate) fn assembly_message(&self) -> String {
+        let member_list = self.member_list();
+        let members = member_list.members.values().filter(|member| member.state.is_live());
+        let joined = members.filter(|member| member.metadata.cluster_id == self.cluster_id()).count();
+        let progress = match self.expected_nodes {
+            expected if joined < expected => format!("only {joined} of {expected} nodes have joined"),
+            _ => "its nodes are still catching up".to_owned(),
+        };
+        format!("the new cluster accepts no writes yet, because {progress} (--bootstrap-expect)")
+    }
+}
