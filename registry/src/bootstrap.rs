@@ -22,8 +22,8 @@ use uuid::Uuid;
 pub struct KnownCluster {
     /// All nodes registered under the name.
     members: BTreeSet<Uuid>,
-    /// Maps the id of each node that has no cluster yet to its `--bootstrap-expect`. Nodes that were only loaded from
-    /// the registry's disk are left out.
+    /// Maps the id of each node that has no cluster yet to its `--bootstrap-expect`. Nodes that may not bootstrap are
+    /// left out.
     newcomers: BTreeMap<Uuid, u32>,
     /// For each node that was restored from a backup and has no cluster yet, the ids of the clusters it may replace.
     restored: BTreeMap<Uuid, Vec<Uuid>>,
@@ -54,13 +54,13 @@ impl KnownCluster {
         Self { recorded, ..Self::default() }
     }
 
-    /// Adds a node under this cluster name. `expect` is the node's `--bootstrap-expect`. `has_registered` is false if
-    /// the node was only loaded from the registry's disk; such a node cannot bootstrap until it registers again.
-    pub fn add_node(&mut self, id: Uuid, cluster_id: Option<Uuid>, expect: u32, has_registered: bool) {
+    /// Adds a node under this cluster name. `expect` is the node's `--bootstrap-expect`. `may_bootstrap` is false for
+    /// a read replica, and for a node that was only loaded from the registry's disk and has not registered again.
+    pub fn add_node(&mut self, id: Uuid, cluster_id: Option<Uuid>, expect: u32, may_bootstrap: bool) {
         self.members.insert(id);
         match cluster_id {
             Some(id) => *self.reported.entry(id).or_insert(0) += 1,
-            None if has_registered => {
+            None if may_bootstrap => {
                 self.newcomers.insert(id, expect);
             }
             None => {}

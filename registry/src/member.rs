@@ -31,6 +31,9 @@ pub struct Member {
     /// Whether the node was restored from a backup.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub restored: bool,
+    /// Whether the node is a read replica.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub replica: bool,
     /// The source IP of the node's last request.
     pub observed_ip: IpAddr,
 }
@@ -102,6 +105,7 @@ impl Member {
             expect: registration.bootstrap_expect,
             replaces: registration.replaces.into_iter().take(MAX_REPLACED).collect(),
             restored: registration.restored,
+            replica: registration.replica,
             observed_ip,
         })
     }
@@ -131,6 +135,7 @@ mod tests {
     fn registration() -> Registration {
         Registration {
             restored: false,
+            replica: false,
             name: "n1".to_owned(),
             cluster: "muster".to_owned(),
             http: "0.0.0.0:8050".to_owned(),

@@ -215,6 +215,7 @@ impl Registrations {
             http: member.http.to_string(),
             peer: member.peer.to_string(),
             cluster_id: member.cluster_id,
+            replica: member.replica,
             observed_ip: member.observed_ip,
             age_ms: saturating_millis(now.saturating_sub(*last_seen)),
         });
@@ -312,7 +313,7 @@ impl Registrations {
 
     fn add_node(&mut self, now: Duration, member: Member, has_registered: bool) {
         let cluster = self.clusters.entry(member.cluster.clone()).or_default();
-        cluster.add_node(member.id, member.cluster_id, member.expect, has_registered);
+        cluster.add_node(member.id, member.cluster_id, member.expect, has_registered && !member.replica);
         if member.restored && member.cluster_id.is_none() {
             cluster.mark_restored(member.id, member.replaces.clone());
         }
@@ -368,6 +369,7 @@ mod tests {
     fn node(n: u128, cluster_id: Option<u128>, expect: u32) -> Member {
         Member {
             restored: false,
+            replica: false,
             id: id(n),
             name: format!("n{n}"),
             cluster: "muster".to_owned(),

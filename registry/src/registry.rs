@@ -429,6 +429,7 @@ mod tests {
     fn register(registry: &Registry, n: u128, cluster_id: Option<Uuid>) -> RegistrationResponse {
         let registration = Registration {
             restored: false,
+            replica: false,
             name: "n".to_owned(),
             cluster: "muster".to_owned(),
             http: "0.0.0.0:8050".to_owned(),

@@ -391,6 +391,7 @@ mod tests {
     fn member(n: u128) -> Member {
         Member {
             restored: false,
+            replica: false,
             id: id(n),
             name: format!("n{n}"),
             cluster: "muster".to_owned(),

@@ -87,6 +87,11 @@ pub(crate) fn state_cell(state: MemberState) -> Cell {
     Cell::new(member_state_name(state), tone)
 }
 
+/// Like [`role_name`], but tells a read replica from other learners.
+pub(crate) fn member_role_name(member: &Member, role: Option<Role>) -> &'static str {
+    if member.replica && role == Some(Role::Learner) { "replica" } else { role_name(role) }
+}
+
 pub(crate) fn role_name(role: Option<Role>) -> &'static str {
     match role {
         Some(Role::Leader) => "leader",
@@ -109,6 +114,7 @@ mod tests {
             state,
             incarnation: 0,
             role: None,
+            replica: false,
             priority: 0,
             zone: String::new(),
             last_seen_ms: None,

@@ -50,6 +50,9 @@ pub struct Member {
     /// The member's role in replication; `null` if it does not replicate (yet).
     #[cfg_attr(feature = "openapi", schema(required))]
     pub role: Option<Role>,
+    /// Whether the member is a read replica (`--replica`). Clients should not pick it by themselves.
+    #[serde(default)]
+    pub replica: bool,
     /// The member's election priority. The healthy node with the highest priority becomes the leader.
     pub priority: i32,
     /// The member's zone; empty if it has none.

@@ -65,6 +65,10 @@ pub struct Registration {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[cfg_attr(feature = "openapi", schema(default = false))]
     pub restored: bool,
+    /// Whether the node is a read replica, which neither bootstraps nor counts toward `bootstrap_expect`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[cfg_attr(feature = "openapi", schema(default = false))]
+    pub replica: bool,
 }
 
 impl Registration {
@@ -80,6 +84,7 @@ impl Registration {
             bootstrap_expect: default_bootstrap_expect(),
             replaces: Vec::new(),
             restored: false,
+            replica: false,
         }
     }
 }
@@ -178,6 +183,9 @@ pub struct Node {
     /// The id of the node's cluster.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub cluster_id: Option<Uuid>,
+    /// Whether the node is a read replica. Clients should not pick it by themselves.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub replica: bool,
     /// The source address of the node's last request.
     #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub observed_ip: IpAddr,

@@ -365,7 +365,7 @@ impl<'a> Report<'a> {
     }
 
     fn check_zones(&mut self, status: &Status, evidence: &Evidence) {
-        let up: Vec<&Member> = self.members.iter().filter(|member| self.is_up(member.id)).collect();
+        let up: Vec<&Member> = self.members.iter().filter(|member| self.is_up(member.id) && !member.replica).collect();
         let zones: BTreeSet<&String> = up.iter().map(|member| &member.zone).filter(|zone| !zone.is_empty()).collect();
         let ring_needs = views::merge_ring_reports(&evidence.nodes).unwrap_or_default().needed_zones;
         let votes = |member: &Member| {

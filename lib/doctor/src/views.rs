@@ -118,6 +118,7 @@ mod tests {
             state,
             incarnation: 0,
             role,
+            replica: false,
             priority: 0,
             zone: String::new(),
             last_seen_ms: None,

@@ -189,6 +189,14 @@ pub struct Flags {
     #[arg(help_heading = "Cluster")]
     pub zone: Option<String>,
 
+    /// Run as a read replica, which never votes and owns no ring data.
+    ///
+    /// It serves reads and watches from its own copy, and forwards writes. The other nodes do not depend on it, so it
+    /// suits a remote site. Clients use it only if they are given its address. Off by default.
+    #[arg(long, env = "MUSTER_REPLICA")]
+    #[arg(help_heading = "Cluster")]
+    pub replica: bool,
+
     /// Leadership priority of this node.
     ///
     /// The healthy node with the highest priority leads. If that node fails and returns, it becomes the leader again

@@ -85,6 +85,7 @@ impl Gossip {
                 None => context.with_identity(|identity| identity.restored_from()).await,
             },
             bootstrap_vote: None,
+            is_read_replica: flags.replica,
             zone: flags.zone.clone().unwrap_or_default(),
         };
         let id = context.with_identity(|identity| identity.id()).await;

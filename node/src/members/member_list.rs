@@ -53,6 +53,9 @@ pub struct NodeMetadata {
     /// identifies the restore that wrote the node's own data.
     #[serde(skip)]
     pub restore: Option<RestoreId>,
+    /// Whether the node runs with `--replica`.
+    #[serde(skip)]
+    pub is_read_replica: bool,
 }
 
 /// A node's lifecycle phase, which the leader uses to plan slot moves in the ring.
@@ -83,6 +86,9 @@ const BEFORE_VERSION: [u8; 2] = [1, 1];
 /// The bytes that are encoded in place of a [`BootstrapVote`] when the node has no vote. No release can mistake them
 /// for a vote.
 const NO_VOTE: [u8; 2] = [0, 2];
+/// Release 4.1 knows no read replicas, and would give them votes and slots. So until a read replica has joined, it claims
+/// to hold this backup, and a leader of 4.1 refuses it like any node with other data.
+const UNKNOWN_BACKUP: RestoreId = RestoreId { checksum: 0, has_ring: false, time: 0 };
 
 impl NodeMetadata {
     /// Encodes the metadata in at most 512 bytes, given a name and a zone of up to 64 bytes and an address of up to
@@ -96,7 +102,10 @@ impl NodeMetadata {
         bytes.extend(BEFORE_VERSION);
         bytes.extend(postcard::to_stdvec(&self.version).unwrap_or_default());
         bytes.extend(postcard::to_stdvec(&self.phase).unwrap_or_default());
-        bytes.extend(postcard::to_stdvec(&(self.has_users, self.holds_version, self.restore)).unwrap_or_default());
+        let restore =
+            if self.is_read_replica && self.cluster_id.is_none() { Some(UNKNOWN_BACKUP) } else { self.restore };
+        bytes.extend(postcard::to_stdvec(&(self.has_users, self.holds_version, restore)).unwrap_or_default());
+        bytes.push(self.is_read_replica.into());
         bytes.into()
     }
 
@@ -155,8 +164,10 @@ impl NodeMetadata {
         let (version, bytes) = postcard::take_from_bytes(bytes.get(BEFORE_VERSION.len()..)?).ok()?;
         let (phase, bytes) = postcard::take_from_bytes(bytes).unwrap_or_default();
         let (has_users, bytes) = postcard::take_from_bytes(bytes).unwrap_or_default();
-        let (holds_version, restore) = postcard::from_bytes(bytes).unwrap_or_default();
-        Some(Self { bootstrap_vote, zone, version, phase, has_users, holds_version, restore, ..self })
+        let ((holds_version, restore), bytes) = postcard::take_from_bytes::<(_, Option<_>)>(bytes).unwrap_or_default();
+        let restore = restore.filter(|restore| *restore != UNKNOWN_BACKUP);
+        let is_read_replica = postcard::from_bytes(bytes).unwrap_or_default();
+        Some(Self { bootstrap_vote, zone, version, phase, has_users, holds_version, restore, is_read_replica, ..self })
     }
 }
 
@@ -247,6 +258,11 @@ impl MemberList {
         self.members.values().filter(move |member| member.metadata.cluster_id == Some(cluster))
     }
 
+    /// Whether node `id` runs with `--replica`.
+    pub fn is_read_replica(&self, id: Uuid) -> bool {
+        self.members.get(&id).is_some_and(|entry| entry.metadata.is_read_replica)
+    }
+
     /// Whether any member has authentication enabled.
     pub fn any_member_has_auth_enabled(&self) -> bool {
         self.members.values().any(|entry| entry.metadata.has_users)
@@ -279,6 +295,7 @@ mod tests {
     fn a_card_survives_its_encoding_and_fields_of_the_future() {
         let metadata = NodeMetadata {
             restore: None,
+            is_read_replica: true,
             holds_version: false,
             name: "n1".into(),
             http: "10.0.0.1:8050".into(),
@@ -314,6 +331,15 @@ mod tests {
     }
 
     #[test]
+    fn release_4_1_takes_a_new_read_replica_for_a_node_with_other_data() {
+        let metadata = NodeMetadata { is_read_replica: true, ..NodeMetadata::default() };
+        let bytes = metadata.encode();
+        assert_eq!(NodeMetadata::decode(&bytes), Some(metadata));
+        let restored = NodeMetadata { restore: Some(UNKNOWN_BACKUP), ..NodeMetadata::default() }.encode();
+        assert_eq!(bytes[..bytes.len() - 1], restored[..restored.len() - 1]);
+    }
+
+    #[test]
     fn a_node_before_release_4_0_is_outdated() {
         let of_3_8 = b"\x02n1\0\0\0\x02\0\x02\x01z\x01\x01\x04\0\0";
         // Earlier releases end earlier.
@@ -327,6 +353,7 @@ mod tests {
     fn the_longest_card_fits_into_the_metadata() {
         let metadata = NodeMetadata {
             restore: None,
+            is_read_replica: true,
             holds_version: false,
             name: "n".repeat(64),
             http: "h".repeat(300),

@@ -40,6 +40,16 @@ impl Admin {
             let outdated = self.view.outdated_release_message(*id, &member.metadata);
             all.extend(outdated.map(|what| Warning::new(WarningKind::Peer, what, "")));
         }
+        let me = self.view.me();
+        let owns_slots = || {
+            let layout = self.ring.layout();
+            layout.node_number(me).is_some_and(|number| layout.slots.iter().any(|slot| slot.is_held_by(number)))
+        };
+        if self.flags.replica && (self.view.voters().contains(&me) || owns_slots()) {
+            let what = "runs with --replica, but has not handed over its vote or its ring data yet";
+            let advice = "The cluster depends on it until then. If this lasts, start another node to take its place.";
+            all.push(Warning::new(WarningKind::Environment, what, advice));
+        }
         for what in warnings::failing_tasks() {
             all.push(Warning::new(WarningKind::Task, with_given_paths(&what), "The node's log has the details."));
         }

@@ -44,6 +44,9 @@ pub enum StartError {
         /// The system's error.
         cause: io::Error,
     },
+    /// The node cannot run as a read replica, for this reason.
+    #[error("this node cannot start with --replica, because {0}")]
+    ReadReplica(&'static str),
     /// The OS failed to provide a resource, such as a thread or a signal handler.
     #[error("failed to start: {0}; check the process's resource limits (ulimit -a)")]
     System(#[from] io::Error),

@@ -23,7 +23,7 @@ use crate::members::member_list::NodeMetadata;
 use crate::members::peer_keys::PeerKeys;
 #[cfg(simulated)]
 pub use crate::model::BrokenRule;
-use crate::model::settings;
+use crate::model::{ClusterVersion, settings};
 use crate::peers::Peers;
 use crate::raft::{self, Compaction, Eligibility, Replication};
 use crate::service::admin::Admin;
@@ -92,6 +92,9 @@ impl DataDir {
         {
             return Err(StartError::NoDiscovery(expected));
         }
+        if flags.replica {
+            check_may_be_read_replica(flags, &identity, &storage, restored.is_some())?;
+        }
         if let Some(name) = identity.cluster_name()
             && name != flags.cluster
             && storage.cluster_id().is_some()
@@ -121,8 +124,30 @@ impl DataDir {
                 None => settings::replaced_clusters(&self.storage.state().subscribe_configuration().borrow()),
             },
             restored: self.restored.is_some(),
+            replica: flags.replica,
         }
     }
+}
+
+fn check_may_be_read_replica(
+    flags: &Flags,
+    identity: &Identity,
+    storage: &Storage,
+    is_restored: bool,
+) -> Result<(), StartError> {
+    let knows_peers =
+        !flags.registry_address.is_empty() || !flags.join.is_empty() || !identity.peer_addresses().is_empty();
+    let version = ClusterVersion::from_configuration(&storage.state().subscribe_configuration().borrow());
+    let why = match storage.cluster_id() {
+        None if is_restored => "its restored data needs a node that can bootstrap a cluster",
+        None if !knows_peers => "it could never find a cluster; add --registry-address or --join",
+        // The stored state may be older than the log, so only a known old version counts.
+        Some(_) if version == ClusterVersion::V4_0 && !identity.has_never_been_ready() => {
+            "the upgrade from release 4.1 is not finalized; restart it with the flag after `muster finalize-upgrade`"
+        }
+        None | Some(_) => return Ok(()),
+    };
+    Err(StartError::ReadReplica(why))
 }
 
 /// The running components of a node.

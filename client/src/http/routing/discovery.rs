@@ -87,6 +87,7 @@ impl Client {
                     }
                     let recorded = record.and(self.cluster_id());
                     nodes.retain(|node| recorded.is_none() || node.cluster_id.is_none() || node.cluster_id == recorded);
+                    nodes.retain(|node| !node.replica);
                     // Sort nodes that have not joined a cluster last. They have no data, and the client tries nodes in
                     // this order.
                     nodes.sort_by_key(|node| node.cluster_id.is_none());
@@ -174,13 +175,17 @@ impl Client {
         // Ignore errors. For example, a node that has not joined a cluster cannot list members.
         let Some(response) = response.ok().filter(|response| response.status.is_success()) else { return };
         let Ok(members) = response.parse_json::<Members>(false) else { return };
+        // A client that was given a read replica stays with it, because the other nodes may be far away.
+        if members.members.iter().any(|member| member.id == members.local && member.replica) {
+            return self.lock_routes().merge_discovered_endpoints(&[], members.leader, false);
+        }
         // Keep members that are reported down if the responding node has no leader. That node may be partitioned from
         // members that this client can reach.
         let may_be_up = |state| matches!(state, MemberState::Alive | MemberState::Suspect) || members.leader.is_none();
         let listed: Vec<(Uuid, Endpoint)> = members
             .members
             .iter()
-            .filter(|member| may_be_up(member.state) && !has_unspecified_ip(&member.http))
+            .filter(|member| may_be_up(member.state) && !member.replica && !has_unspecified_ip(&member.http))
             .filter_map(|member| Some((member.id, self.shared.transport.parse_discovered_endpoint(&member.http)?)))
             .collect();
         // Trust the list to be complete only if it includes a leader. A partitioned node considers healthy nodes dead,

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use muster_api::cluster::{Member, MemberState, Status};
+use muster_api::cluster::{Member, MemberState, Role, Status};
 use uuid::Uuid;
 
 use super::{Evidence, Level, Report, node_statuses};
@@ -94,6 +94,10 @@ impl Report<'_> {
         };
         let at = if member.http.is_empty() { String::new() } else { format!(" at {}", member.http) };
         let what = format!("{} does not respond{at}: {why}", self.name_and_id(member.id));
+        if member.replica && member.role == Some(Role::Learner) {
+            let advice = "It is a read replica, so only its own clients are affected.";
+            return self.warn_unless_explained(member.id, what, advice);
+        }
         let advice = format!(
             "{} If the node is permanently gone, start a new node to replace it.",
             advice_for_request_error(&why)

@@ -69,6 +69,7 @@ fn members(local: u128) -> Members {
         state: MemberState::Alive,
         incarnation: 0,
         role: Some(Role::Voter),
+        replica: false,
         priority: 0,
         zone: String::new(),
         last_seen_ms: None,

@@ -133,6 +133,7 @@ fn is_gone(state: &super::DiscoveryState, cluster_id: Uuid) -> bool {
 fn registration(expect: u32) -> Registration {
     Registration {
         restored: false,
+        replica: false,
         name: "n".to_owned(),
         cluster: "muster".to_owned(),
         http: "0.0.0.0:8050".to_owned(),

@@ -29,6 +29,8 @@ pub(crate) struct ClusterHealth {
     /// The sets of voters that each need a quorum. There is one set, or several during a membership change.
     pub(super) voter_sets: Vec<BTreeSet<Uuid>>,
     pub(super) learners: BTreeSet<Uuid>,
+    /// The read replicas, which count toward nothing.
+    pub(super) read_replicas: BTreeSet<Uuid>,
     /// The leader, or `None` if this node has not heard from a leader recently.
     pub(super) leader: Option<Uuid>,
     /// Whether a membership change is in progress.
@@ -74,14 +76,15 @@ impl ClusterHealth {
         // active but has no report, assume that it is healthier than node `id`.
         let is_leader_silent = self.leader.is_some_and(|leader| !self.is_up(leader));
         own > FaultSeverity::default()
-            && (is_leader_silent || self.reports.values().any(|other| other.can_serve && other.fault_severity() < own))
+            && (is_leader_silent
+                || self.reports_without_read_replicas().any(|other| other.can_serve && other.fault_severity() < own))
     }
 
     /// Whether a node has joined recently, and no other node has left the cluster since. Such a new node is treated as
     /// the replacement for the next node that goes down.
     pub(crate) fn has_pending_replacement_node(&self) -> bool {
-        let replicas = self.voters().len() + self.learners.len();
-        let mut healthy = self.reports.values().filter(|report| report.is_healthy());
+        let replicas = self.voters().len() + self.learners.difference(&self.read_replicas).count();
+        let mut healthy = self.reports_without_read_replicas().filter(|report| report.is_healthy());
         healthy.any(|report| report.joined_cluster_of.is_some_and(|before| replicas > before))
     }
 
@@ -150,7 +153,11 @@ impl ClusterHealth {
             }
         }
         if self.slots_without_spare_owner().next().is_some() && self.are_slot_moves_stuck() {
-            unhealthy.extend(self.members().into_iter().filter(|id| self.cannot_receive_slots(*id)));
+            unhealthy.extend(
+                self.members()
+                    .into_iter()
+                    .filter(|id| self.cannot_receive_slots(*id) && !self.read_replicas.contains(id)),
+            );
         }
         unhealthy.retain(|id| self.is_up(*id));
         blockers.extend(self.unhealthy_nodes_blocker(unhealthy));
@@ -277,6 +284,9 @@ impl ClusterHealth {
     /// because the cluster is too small to tolerate a failure.
     pub(crate) fn new_node_readiness_blockers(&self, id: Uuid) -> Vec<Blocker> {
         let mut blockers = Vec::new();
+        if self.read_replicas.contains(&id) {
+            return blockers;
+        }
         for blocker in self.fault_tolerance_blockers() {
             match blocker {
                 Blocker::VotersDown(_)
@@ -287,8 +297,9 @@ impl ClusterHealth {
                 }
                 // The new node need not wait if the cluster really is too small. But the cluster may only look small
                 // because a node has missed its probe, so wait for such nodes.
-                Blocker::TooFewNodes(_) => blockers
-                    .extend(self.unhealthy_nodes_blocker(self.down_nodes_among(&(&self.voters() | &self.alive)))),
+                Blocker::TooFewNodes(_) => blockers.extend(self.unhealthy_nodes_blocker(
+                    self.down_nodes_among(&(&self.voters() | &(&self.alive - &self.read_replicas))),
+                )),
                 Blocker::LostSlots(..)
                 | Blocker::VotersLeaving(_)
                 | Blocker::TooFewVoters(_)
@@ -483,7 +494,11 @@ impl ClusterHealth {
     }
 
     fn count_nodes_up_and_not_leaving(&self) -> usize {
-        self.reports.keys().filter(|id| self.is_up_and_not_leaving(**id)).count()
+        self.reports.keys().filter(|id| self.is_up_and_not_leaving(**id) && !self.read_replicas.contains(id)).count()
+    }
+
+    fn reports_without_read_replicas(&self) -> impl Iterator<Item = &NodeReport> {
+        self.reports.iter().filter(|(id, _)| !self.read_replicas.contains(id)).map(|(_, report)| report)
     }
 
     fn voters(&self) -> BTreeSet<Uuid> {

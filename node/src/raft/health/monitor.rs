@@ -167,7 +167,7 @@ impl HealthMonitor {
         if state.subscribe_progress().borrow().revision <= 1 && state.subscribe_layout().borrow().version == 0 {
             return;
         }
-        let mut others = &self.view.voters() | &self.view.learners();
+        let mut others = &self.view.voters() | &(&self.view.learners() - &self.view.read_replicas());
         others.retain(|id| {
             *id != self.view.me() && (self.lifecycle_phase(*id) != Phase::Joining || !self.is_alive_in_gossip(*id))
         });
@@ -259,6 +259,7 @@ impl HealthMonitor {
         ClusterHealth {
             voter_sets: view.all_voter_sets(),
             learners: view.learners(),
+            read_replicas: view.read_replicas(),
             leader: view.leader(),
             is_membership_changing: view.is_membership_changing(),
             wanted_voters: settings::target_voter_count(&configuration),

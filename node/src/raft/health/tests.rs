@@ -226,3 +226,17 @@ proptest! {
         prop_assert!(all_may_stop || !health.fault_tolerance_blockers().is_empty());
     }
 }
+
+#[test]
+fn nothing_depends_on_read_replicas() {
+    let with_replicas =
+        |up: &[u32], voters: &[u32]| ClusterHealth { read_replicas: ids(&[4, 5]), ..cluster(up, voters, voters) };
+    assert_eq!(with_replicas(&[1, 4, 5], &[1]).fault_tolerance_blockers(), [Blocker::TooFewNodes(1)]);
+    assert_eq!(with_replicas(ALL, ALL).fault_tolerance_blockers(), []);
+    assert_eq!(with_replicas(&[1, 2, 4], ALL).new_node_readiness_blockers(id(4)), []);
+    // A load balancer must not send all clients to a remote site.
+    let all_corrupt = with_replicas(FIVE, ALL).with(1, corrupt).with(2, corrupt).with(3, corrupt);
+    assert!(all_corrupt.is_ready(id(1)));
+    let joined = with_replicas(FIVE, ALL).with(4, |report| report.joined_cluster_of = Some(2));
+    assert!(!joined.has_pending_replacement_node());
+}

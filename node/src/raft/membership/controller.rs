@@ -14,7 +14,7 @@ use uuid::Uuid;
 use super::probation::Probations;
 use super::rules::{self, LeaderView, Liveness, MembershipChange};
 use crate::members::member_list::MemberList;
-use crate::model::{ClusterOperation, settings};
+use crate::model::{ClusterOperation, ClusterVersion, settings};
 use crate::raft::election::transfer::LeadershipTransfer;
 use crate::raft::health::{HealthMonitor, NodeReport};
 use crate::raft::keyspace::proposer::Proposer;
@@ -204,16 +204,18 @@ impl MembershipController {
             } else {
                 cluster.is_removed(id)
             };
-            // Don't add a node if it shares its id with another running node, runs an unsupported release, or would
-            // lose restored data by joining. These checks only apply to new members, so they never remove an existing
-            // learner or demote a voter.
+            // Don't add a node if it shares its id with another running node, runs an unsupported release, would lose
+            // restored data by joining, or is a read replica while release 4.1 may still return.
+            // These checks only apply to new members, so they never remove an existing learner or demote a voter.
             let may_join = entry.is_none_or(|entry| !entry.duplicate && !metadata.runs_unsupported_release())
+                && (!metadata.is_read_replica || cluster.cluster_version() >= ClusterVersion::V4_2)
                 && (metadata.restore_id_if_not_joined().is_none()
                     || cluster.cluster_id().is_some_and(|own| cluster.member_list().may_join_cluster(id, own)));
             let may_learn = !metadata.is_in_other_cluster(cluster.cluster_id()) && (learners.contains(&id) || may_join);
             let node = rules::Node {
                 liveness,
                 eligible: !removed && (voters.contains(&id) || may_learn),
+                is_read_replica: metadata.is_read_replica,
                 caught_up_for: self.caught_up.update_and_get_time_true(id, keeps_up),
                 probation: self.probations.probation_period(id, now),
                 faulty_for: self

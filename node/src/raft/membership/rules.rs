@@ -7,6 +7,7 @@
 //! a b c                   c dies             a b c         never fewer than three, or `min_voters`
 //! a b c        d          c has a fault      a b d         after 10 s
 //! a1 a2 a3 b1  c1         a third zone       a1 b1 c1      the loss of any zone leaves a majority
+//! a b c        r          c dies             a b c         a read replica never gets a vote
 //! ```
 //!
 //! Gossip and timeouts only suggest changes. Each change is a membership entry that openraft commits, one at a time.
@@ -65,6 +66,8 @@ pub(super) struct Node {
     pub(super) liveness: Liveness,
     /// Whether the node may be a replica: it was not removed, and does not belong to another cluster.
     pub(super) eligible: bool,
+    /// Whether the node runs with `--replica`.
+    pub(super) is_read_replica: bool,
     /// How long the node has been continuously caught up with the log. `None` if it is behind, silent, or about to
     /// leave.
     pub(super) caught_up_for: Option<Duration>,
@@ -119,15 +122,19 @@ impl LeaderView {
     fn has_awaited_nodes(&self) -> bool {
         let has_joined = |(id, node): &Candidate<'_>| {
             let is_judged = self.voters.contains(id) || node.faulty_for.is_none_or(|time| time >= VOTER_GRACE_PERIOD);
-            **id == self.leader || node.eligible && node.caught_up_for.is_some() && is_judged
+            **id == self.leader || node.may_get_vote() && node.caught_up_for.is_some() && is_judged
         };
         let replicas = self.lookup_nodes(&self.voters).chain(self.lookup_nodes(&self.learners));
         self.awaited_nodes.is_some_and(|awaited| replicas.filter(has_joined).count() >= awaited)
     }
 
-    /// Whether `node` is fit to lead and has a higher priority than the current leader.
+    /// Whether `node` is fit to lead, and the current leader has a lower priority or is a read replica.
     fn is_preferred_over_leader(&self, node: &Node) -> bool {
-        node.is_fit_to_lead() && self.nodes.get(&self.leader).is_some_and(|leader| node.priority > leader.priority)
+        node.is_fit_to_lead()
+            && self
+                .nodes
+                .get(&self.leader)
+                .is_some_and(|leader| node.priority > leader.priority || leader.is_read_replica)
     }
 
     fn lookup_nodes<'a>(&'a self, ids: &'a BTreeSet<Uuid>) -> impl Iterator<Item = Candidate<'a>> {
@@ -143,6 +150,10 @@ impl Node {
         }
     }
 
+    fn may_get_vote(&self) -> bool {
+        self.eligible && !self.is_read_replica
+    }
+
     /// Whether the node may be promoted: it is alive, has no fault, and has been caught up for its whole probation.
     fn is_healthy(&self) -> bool {
         self.liveness == Liveness::Alive && self.faulty_for.is_none() && self.caught_up_for >= Some(self.probation)
@@ -150,7 +161,7 @@ impl Node {
 
     /// Whether the node is healthy, and has been caught up for long enough to become the leader.
     fn is_fit_to_lead(&self) -> bool {
-        self.eligible && self.is_healthy() && self.caught_up_for >= Some(MIN_CAUGHT_UP_TIME_TO_LEAD)
+        self.may_get_vote() && self.is_healthy() && self.caught_up_for >= Some(MIN_CAUGHT_UP_TIME_TO_LEAD)
     }
 }
 
@@ -201,7 +212,7 @@ fn choose_best_voters(view: &LeaderView) -> BTreeSet<Uuid> {
     let caught_up = view.lookup_nodes(&view.learners).filter(|(_, node)| node.caught_up_for.is_some());
     let mut live: Vec<Candidate<'_>> = view.lookup_nodes(&view.voters).chain(caught_up).collect();
     // The leader stays a candidate even if it was removed, because it has to transfer the leadership first.
-    live.retain(|(id, node)| **id == view.leader || node.eligible && node.liveness == Liveness::Alive);
+    live.retain(|(id, node)| **id == view.leader || node.may_get_vote() && node.liveness == Liveness::Alive);
     live.sort_by_key(|candidate @ &(id, node)| {
         let is_sound = node.faulty_for < Some(VOTER_GRACE_PERIOD);
         let is_voter = view.voters.contains(id);
@@ -228,11 +239,12 @@ fn choose_best_voters(view: &LeaderView) -> BTreeSet<Uuid> {
     let healthy = (fewest..=most).rev().find_map(|seats| fill_voter_seats(&fit, seats, by_zone));
     let mut chosen = healthy.or_else(|| fill_voter_seats(&live, fewest, by_zone)).unwrap_or_default();
 
-    // If there are still too few voters, add live nodes first, and then the voters that went down most recently.
-    let mut absent: Vec<Candidate<'_>> = view.lookup_nodes(&view.voters).collect();
-    absent.retain(|(_, node)| node.eligible && node.liveness != Liveness::Alive);
-    absent.sort_by_key(|(_, node)| node.downtime());
-    for (id, _) in live.into_iter().chain(absent) {
+    // If there are still too few voters, add live nodes first. Then keep the voters that have restarted as read replicas,
+    // and last those that went down most recently.
+    let mut reserve: Vec<Candidate<'_>> = view.lookup_nodes(&view.voters).collect();
+    reserve.retain(|(_, node)| node.eligible && (node.liveness != Liveness::Alive || node.is_read_replica));
+    reserve.sort_by_key(|(_, node)| node.downtime());
+    for (id, _) in live.into_iter().chain(reserve) {
         if chosen.len() < fewest.max(view.min_voters) {
             chosen.insert(*id);
         }
@@ -294,7 +306,7 @@ fn plan_removing_learners(view: &LeaderView) -> Option<MembershipChange> {
     // Remove only one, because each new node replaces only one old node.
     let is_down =
         |node: &Node| matches!(node.liveness, Liveness::Stopped(_)) || node.downtime() >= Some(VOTER_GRACE_PERIOD);
-    let (replaced, _) = view.lookup_nodes(&view.learners).find(|(_, node)| is_down(node))?;
+    let (replaced, _) = view.lookup_nodes(&view.learners).find(|(_, node)| is_down(node) && !node.is_read_replica)?;
     Some(MembershipChange::RemoveLearners([*replaced].into()))
 }
 

@@ -24,6 +24,7 @@ fn healthy() -> Node {
     Node {
         liveness: Liveness::Alive,
         eligible: true,
+        is_read_replica: false,
         caught_up_for: Some(LONG),
         probation: Duration::ZERO,
         faulty_for: None,
@@ -111,6 +112,21 @@ fn a_new_cluster_assembles_once_the_expected_nodes_have_joined_and_vote() {
     assert_eq!(voters_at_assembly(expecting(2, cluster(1, 1).with(2, |node| node.caught_up_for = Some(NOW)))), Some(2));
     assert_eq!(voters_at_assembly(expecting(7, cluster(1, 6))), Some(5));
     assert!(matches!(next_membership_change(&expecting(3, cluster(1, 2))), Some(MembershipChange::SetVoters(_))));
+}
+
+#[test]
+fn a_read_replica_gets_no_vote_and_keeps_an_old_one_only_until_another_node_can_take_it() {
+    let replica = |node: &mut Node| node.is_read_replica = true;
+    let remote = || cluster(3, 2).in_zones("aaabc").with(4, replica).with(5, replica);
+    assert_voters(remote(), &[1, 2, 3]);
+    assert_voters(remote().with_life(3, Liveness::Silent(LONG)), &[1, 2, 3]);
+    assert_voters(cluster(1, 2).with(2, replica).with(3, replica), &[1]);
+    assert!(LeaderView { awaited_nodes: Some(4), ..remote() }.settled().awaited_nodes.is_some());
+
+    assert_voters(cluster(3, 0).with(3, replica), &[1, 2, 3]);
+    assert_voters(cluster(3, 1).with(3, replica), &[1, 2, 4]);
+    assert_voters(cluster(3, 1).with(1, replica), &[2, 3, 4]);
+    assert_voters(LeaderView { wanted_voters: 1, ..cluster(1, 1).with(1, replica) }, &[2]);
 }
 
 #[track_caller]

@@ -47,7 +47,7 @@ impl ClusterView {
     /// Describes what an assembling cluster is waiting for.
     pub(crate) fn assembly_message(&self) -> String {
         let member_list = self.member_list();
-        let members = member_list.members.values().filter(|member| member.state.is_live());
+        let members = member_list.members.values().filter(|it| it.state.is_live() && !it.metadata.is_read_replica);
         let joined = members.filter(|member| member.metadata.cluster_id == self.cluster_id()).count();
         let progress = match self.expected_nodes {
             expected if joined < expected => format!("only {joined} of {expected} nodes have joined"),

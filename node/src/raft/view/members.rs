@@ -37,6 +37,14 @@ impl ClusterView {
         self.raft_node(id).is_some()
     }
 
+    /// Returns the nodes that run with `--replica` and do not vote. Nothing may depend on them.
+    pub(crate) fn read_replicas(&self) -> BTreeSet<Uuid> {
+        let member_list = self.member_list();
+        let mut ids = BTreeSet::from_iter(member_list.members.keys().copied());
+        ids.retain(|id| member_list.is_read_replica(*id));
+        if ids.is_empty() { ids } else { &ids - &self.voters() }
+    }
+
     /// Whether these nodes form a quorum of the voters.
     pub(in crate::raft) fn is_quorum(&self, nodes: &BTreeSet<Uuid>) -> bool {
         let electorates = self.with_membership(|stored| voter_sets(stored.membership()));

@@ -55,10 +55,10 @@ enum Contents {
 }
 
 impl<'a> ArchiveWatcher<'a> {
-    /// Returns `None` if the node has no archive, or is not empty.
+    /// Returns `None` if the node has no archive, is not empty, or is a read replica.
     pub(super) fn new(joiner: &'a ClusterJoiner) -> Option<Self> {
         let location = joiner.context.flags.archive.location.clone()?;
-        if joiner.storage.cluster_id().is_some() || joiner.context.restored.is_some() {
+        if joiner.storage.cluster_id().is_some() || joiner.context.restored.is_some() || joiner.context.flags.replica {
             return None;
         }
         let now = Instant::now();
@@ -170,7 +170,10 @@ impl<'a> ArchiveWatcher<'a> {
     fn live_node_with_lower_id(&self) -> Option<String> {
         let gossip = &self.joiner.gossip;
         let member_list = gossip.members.borrow();
-        let (_, lowest) = member_list.members.range(..gossip.cluster.id()).find(|(_, it)| it.state.is_live())?;
+        let (_, lowest) = member_list
+            .members
+            .range(..gossip.cluster.id())
+            .find(|(_, it)| it.state.is_live() && !it.metadata.is_read_replica)?;
         Some(lowest.metadata.name.clone())
     }
 }

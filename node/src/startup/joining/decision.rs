@@ -97,6 +97,8 @@ pub(super) enum WaitReason {
     /// The registries knew this cluster, and may have lost their data while its members are down.
     ForgottenCluster(Uuid),
     FormerCluster,
+    /// This node is a read replica, which never bootstraps.
+    ReadReplica,
     Peer(Obstacle),
     UnreadArchive,
     UnusableArchive(String),
@@ -183,6 +185,10 @@ impl WaitReason {
             Self::FormerCluster => {
                 Admission.because(format!("waiting for a cluster member at one of {}", seeds.join(", ")))
             }
+            Self::ReadReplica => Admission.because(
+                "this read replica is waiting for a cluster to admit it. A cluster that is being upgraded from release \
+                 4.1 does that only once the upgrade is finalized",
+            ),
             Self::Peer(Obstacle::Conflict(conflict)) => Conflict.because(conflict),
             Self::Peer(cluster @ Obstacle::LiveCluster { .. }) => Admission.because(cluster),
             Self::Peer(obstacle) => Bootstrap.because(obstacle),

@@ -59,6 +59,7 @@ impl<'a> Observer<'a> {
         // Find out which node should bootstrap.
         let names_peers = !context.flags.join.is_empty();
         let (nomination, mut vote) = match &registries {
+            _ if context.flags.replica => (Nomination::Pending(WaitReason::ReadReplica), None),
             Some(state) => (self.ask_registries(state, claim), None),
             None if was_member => (Nomination::Pending(WaitReason::FormerCluster), None),
             None if claim.is_some() && (!names_peers || supports == Some(gossip.cluster.id())) => {

@@ -30,7 +30,7 @@ impl Members {
             Format::Plain => {
                 for member in &members.members {
                     let state = node::member_state_name(member.state).to_owned();
-                    let role = node::role_name(member.role).to_owned();
+                    let role = node::member_role_name(member, member.role).to_owned();
                     let http = member.http.clone();
                     let peer = member.peer.clone();
                     let trip = member.round_trip_ms.map_or("-".to_owned(), |ms| format!("{ms:.3}"));
@@ -52,7 +52,7 @@ impl Members {
                 let row = |member: &Member| {
                     let leads = member.role == Some(Role::Leader);
                     let role = Cell::new(
-                        node::role_name(member.role),
+                        node::member_role_name(member, member.role),
                         if leads { TextStyle::Strong } else { TextStyle::Plain },
                     );
                     let seen = match member.last_seen_ms {

@@ -191,7 +191,7 @@ fn member_row(member: &Member, status: Option<&NodeStatus>, last: u64, is_up: bo
     let name = output::escape_bytes(member.name.as_bytes()).into();
     let Some(status) = status else {
         let role = if is_up {
-            Cell::new(node::role_name(member.role), TextStyle::Warning)
+            Cell::new(node::member_role_name(member, member.role), TextStyle::Warning)
         } else {
             Cell::new("no response", TextStyle::Bad)
         };
@@ -202,7 +202,10 @@ fn member_row(member: &Member, status: Option<&NodeStatus>, last: u64, is_up: bo
     let disk = &status.disk;
     [
         name,
-        Cell::new(node::role_name(role), if role == Some(Role::Leader) { TextStyle::Strong } else { TextStyle::Plain }),
+        Cell::new(
+            node::member_role_name(member, role),
+            if role == Some(Role::Leader) { TextStyle::Strong } else { TextStyle::Plain },
+        ),
         status.term.to_string().into(),
         status.revision.to_string().into(),
         last.saturating_sub(status.applied_index).to_string().into(),

@@ -119,6 +119,7 @@ class Discovery:
     async def _list_registered_nodes(self, registry: str) -> dict[str, str]:
         request = Request(path="/nodes", query={"cluster": self._settings.cluster}, decode=Response.json)
         nodes = (await self._send(registry, request, to_registry=True))["nodes"]
+        nodes = [node for node in nodes if not node.get("replica")]
         if record := await self._fetch_bootstrap_record(registry):
             self._cluster.handle_record(record)
             nodes = [node for node in nodes if node["cluster_id"] in (None, self._cluster.id)]
@@ -159,10 +160,14 @@ class Discovery:
         try:
             view = await self._send(endpoint, request)
             leader_id = view["leader"]
+            members = [member for member in view["members"] if not member.get("replica")]
+            # A client that was given a read replica stays with it, because the other nodes may be far away.
+            if any(member.get("replica") and member["id"] == view["local"] for member in view["members"]):
+                members = []
             # A node without a leader may be partitioned from members that this client can reach.
             listed = {
                 parse_discovered_endpoint(member["http"], self._settings.scheme): member["id"]
-                for member in view["members"]
+                for member in members
                 if (member["state"] in ("alive", "suspect") or not leader_id) and not _is_unspecified(member["http"])
             }
         except (MusterError, *MALFORMED) as error:

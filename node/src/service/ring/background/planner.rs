@@ -103,7 +103,7 @@ impl Planner {
         self.keyspace.ensure_linearizable(deadline).await.map_err(|_| self.ring_not_created_error())?;
         let view = &self.shared.view;
         let mut alive = &view.voters() | &view.learners();
-        alive.retain(|id| self.shared.is_node_alive(*id));
+        alive.retain(|id| self.shared.is_node_alive(*id) && !view.member_list().is_read_replica(*id));
         let left = || deadline.saturating_duration_since(Instant::now());
         let up = self.health.find_responsive_nodes(&alive, left() / 2).await;
         let wanted = self.select_desired_owners(|id| up.contains(&id), view.voters());
@@ -285,7 +285,9 @@ impl Planner {
         let view = &self.shared.view;
         let health = self.health.cached_health();
         // An unhealthy new node may be stuck joining for a long time, so it does not count as a replacement.
-        let can_take_over = |id: &Uuid| health.node_report(*id).is_some_and(NodeReport::is_healthy);
+        let can_take_over = |id: &Uuid| {
+            !member_list.is_read_replica(*id) && health.node_report(*id).is_some_and(NodeReport::is_healthy)
+        };
         let mut joining = member_list.members.iter().filter(|(_, entry)| entry.metadata.phase == Phase::Joining);
         let has_successor = joining.any(|(id, _)| can_take_over(id)) || health.has_pending_replacement_node();
         // A replaced node may already have been removed from the Raft membership, so also check whether each node is
@@ -378,8 +380,8 @@ impl Planner {
     }
 
     /// Returns the nodes that should own slots. Only live Raft replicas qualify, because layouts are distributed
-    /// through the Raft log. Departing nodes are excluded, so that they hand off their slots. If too few nodes remain
-    /// for the replication factor, nodes from `reserve` are added, even dead ones.
+    /// through the Raft log. Departing nodes and read replicas are excluded, so that they hand off their slots. If too
+    /// few nodes remain for the replication factor, nodes from `reserve` are added, even dead ones.
     fn select_desired_owners(
         &self,
         is_live: impl Fn(Uuid) -> bool,
@@ -395,7 +397,7 @@ impl Planner {
                 None => layout.member(id).map(|member| member.zone.clone()).unwrap_or_default(),
             };
         let mut wanted = &view.voters() | &view.learners();
-        wanted.retain(|id| is_live(*id) && !view.is_departing(*id));
+        wanted.retain(|id| is_live(*id) && !view.is_departing(*id) && !member_list.is_read_replica(*id));
         for id in reserve {
             if wanted.len() < REPLICATION_FACTOR && !view.is_departing(id) {
                 wanted.insert(id);

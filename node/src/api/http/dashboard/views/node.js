@@ -46,6 +46,9 @@ function stateOf(health, member) {
   if (status.health?.some((observed) => observed.id === status.id && !observed.ready)) {
     return { tone: "warning", text: "not ready" };
   }
+  if (member.replica && status.role === "learner") {
+    return { tone: "good", text: "replica" };
+  }
   return { tone: "good", text: status.role ?? "joining" };
 }
 
