@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::archive::ArchiveStatus;
+use crate::events::Restoration;
 use crate::health::{MemberHealth, Warning};
 use crate::integrity::Integrity;
 
@@ -233,6 +234,10 @@ pub struct Status {
     /// The cluster version, which determines which releases can read the data. Version 4 is the format of release 3.8,
     /// and version 5 is the format of release 4.0. Nodes before release 4.0 report `null`.
     pub cluster_version: Option<u16>,
+    /// The restore or the recovery that has created the cluster; absent once it is more than a week ago.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(nullable = false))]
+    pub restoration: Option<Restoration>,
     /// Why a new cluster accepts no writes yet; absent once its first nodes have joined.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(nullable = false))]

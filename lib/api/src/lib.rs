@@ -15,6 +15,7 @@ pub mod archive;
 pub mod backup;
 pub mod cluster;
 pub mod error;
+pub mod events;
 pub mod header;
 pub mod health;
 pub mod integrity;

@@ -60,6 +60,7 @@ pub fn diagnose(evidence: &Evidence) -> Vec<Finding> {
     report.check_nodes_without_leader(evidence);
     report.check_readiness(evidence);
     report.check_ring_degradation(evidence);
+    report.check_restoration(evidence);
     report.check_failure_tolerance(evidence);
     report.check_scrubs_and_repairs(evidence);
     report.check_archive(evidence);

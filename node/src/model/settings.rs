@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use muster_api::events::Restoration;
 use muster_api::quantity::{QuantityError, Size, Span};
 use uuid::Uuid;
 
@@ -50,6 +51,8 @@ pub const CREATED: &str = "created";
 pub const ASSEMBLING: &str = "assembling";
 /// If the cluster was restored from a backup, this setting holds the [`RestoreId`] as JSON.
 pub const RESTORED_FROM: &str = "restored_from";
+/// The [`Restoration`] that has created the cluster, as JSON.
+pub const RESTORATION: &str = "restoration";
 /// The prefix of the setting that records a node's removal. The node's id follows the prefix.
 const REMOVED: &str = "removed/";
 /// The prefix of the setting that records which cluster was replaced in a recovery. The old cluster's id follows the
@@ -173,6 +176,11 @@ pub fn cluster_creation_time(configuration: &BTreeMap<String, String>) -> Option
 /// Returns the id of the restore that created this cluster, or `None` if the cluster was not restored from a backup.
 pub fn restored_from(configuration: &BTreeMap<String, String>) -> Option<RestoreId> {
     serde_json::from_str(configuration.get(RESTORED_FROM)?).ok()
+}
+
+/// Returns the restore or the recovery that has created this cluster, unless a release before 4.2 has made it.
+pub fn restoration(configuration: &BTreeMap<String, String>) -> Option<Restoration> {
+    serde_json::from_str(configuration.get(RESTORATION)?).ok()
 }
 
 /// Returns whether the setting `name` is carried over when a backup is restored. Settings about individual nodes are

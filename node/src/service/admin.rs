@@ -34,6 +34,8 @@ use crate::storage::{Storage, StorageStatus};
 
 /// How often to poll while waiting for a new leader or a new ring layout to reach this node.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// How long the status mentions a restore or a recovery.
+const RESTORATION_NOTICE: Duration = Duration::from_secs(7 * 24 * 3_600);
 
 /// Reports this node's view of the cluster, and performs administrative changes.
 #[derive(Debug)]
@@ -194,6 +196,8 @@ impl Admin {
         let snapshots = self.replication.snapshot_progress();
         let forgotten = self.view.voters_unknown_to_gossip();
         let created = settings::cluster_creation_time(&self.view.subscribe_configuration().borrow());
+        let restoration = settings::restoration(&self.view.subscribe_configuration().borrow());
+        let now = self.view.clock.now();
         let replica = |id: Uuid| {
             let index = if id == self.view.me() {
                 (raft.role == Some(RaftRole::Leader)).then_some(raft.last_log_index)
@@ -218,8 +222,10 @@ impl Admin {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             debug_build: cfg!(debug_assertions),
             cluster_id: self.view.cluster_id(),
-            cluster_age_ms: created.map(|created| to_whole_millis(self.view.clock.now().saturating_sub(created))),
+            cluster_age_ms: created.map(|created| to_whole_millis(now.saturating_sub(created))),
             cluster_version: Some(self.view.cluster_version().0),
+            restoration: restoration
+                .filter(|it| now.saturating_sub(Duration::from_millis(it.time_ms)) < RESTORATION_NOTICE),
             assembling: self.view.is_assembling().then(|| self.view.assembly_message()),
             holds_upgrade: self.flags.hold_version && self.view.cluster_version() < ClusterVersion::NEWEST,
             role: raft.role.map(|role| match role {
@@ -249,7 +255,7 @@ impl Admin {
             security: None,
             integrity: Some(self.healer.status()),
             archive: self.archive_status(),
-            time_ms: Some(self.view.clock.now().as_millis() as u64),
+            time_ms: Some(now.as_millis() as u64),
             keys: self.storage.state().key_count(),
         }
     }

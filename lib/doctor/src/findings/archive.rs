@@ -13,8 +13,18 @@ const ADVICE: &str = "Writes continue, but may be only on the nodes' disks. Chec
     variables. See docs/operations/backup.md.";
 
 impl Report<'_> {
+    pub(super) fn check_restoration(&mut self, evidence: &Evidence) {
+        if let Some(restoration) = node_statuses(evidence).find_map(|status| status.restoration) {
+            self.add_finding(Level::Note, restoration.to_string(), "Any later writes to the old cluster are missing.");
+        }
+    }
+
     pub(super) fn check_archive(&mut self, evidence: &Evidence) {
         if node_statuses(evidence).all(|status| status.archive.is_none()) {
+            if self.best.is_some_and(|best| best.cluster_id.is_some()) {
+                let advice = "Add --archive to all nodes, or schedule `muster backup`. See docs/operations/backup.md.";
+                self.add_finding(Level::Note, "the cluster has no archive", advice);
+            }
             return;
         }
         for status in node_statuses(evidence) {

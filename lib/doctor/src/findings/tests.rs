@@ -50,6 +50,7 @@ fn status(n: u128, leader: Option<u128>) -> Status {
         time_ms: None,
         cluster_age_ms: None,
         cluster_version: None,
+        restoration: None,
         assembling: None,
         holds_upgrade: false,
         debug_build: false,
@@ -118,6 +119,11 @@ fn kill(evidence: &mut Evidence, n: usize) {
 
 const NO_LEADER: (Level, &str) = (Level::Critical, "there is no leader, so writes fail (no majority)");
 
+/// Leaves out the note that all of these clusters get for having no archive.
+fn diagnose(evidence: &Evidence) -> Vec<Finding> {
+    super::diagnose(evidence).into_iter().filter(|finding| finding.what != "the cluster has no archive").collect()
+}
+
 fn found(evidence: &Evidence) -> Vec<(Level, String)> {
     diagnose(evidence).into_iter().map(|finding| (finding.level, finding.what)).collect()
 }
@@ -125,6 +131,7 @@ fn found(evidence: &Evidence) -> Vec<(Level, String)> {
 #[test]
 fn a_healthy_cluster_brings_only_notes() {
     assert_eq!(found(&well()), [(Level::Note, "3 of 3 voters are up; 1 of them may fail now".to_owned())]);
+    assert_eq!(Vec::from_iter(super::diagnose(&well()).iter().map(|finding| finding.level)), [Level::Note; 2]);
 }
 
 #[test]

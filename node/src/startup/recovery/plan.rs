@@ -5,6 +5,7 @@ use std::fs::{self, File};
 use std::io;
 use std::path::Path;
 
+use muster_api::events::Restoration;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -39,6 +40,9 @@ pub(super) struct Plan {
     pub(super) revision: u64,
     /// The time of the recovery, in seconds since 1970 by this machine's clock.
     pub(super) began: u64,
+    /// The time of the last write to the log by the same clock, if it is known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) last_write: Option<u64>,
     /// The logs that must be salvaged first. Until that is done, only `from` and `to` are set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) salvage: Option<SalvagePlan>,
@@ -76,6 +80,10 @@ impl Plan {
     /// Describes the log entries that make this node the only voter of the new cluster.
     pub(super) fn to_recovery_entries(&self) -> RecoveryEntries {
         let plan = format!("{} {} {}", self.began, self.revision, self.index);
+        let last_write_ms = self.last_write.map(|time| time.saturating_mul(1_000));
+        let time_ms = self.began.saturating_mul(1_000);
+        let restoration =
+            Restoration { is_recovery: true, time_ms, kv_time_ms: last_write_ms, ring_time_ms: last_write_ms };
         RecoveryEntries {
             node: self.node,
             name: self.name.clone(),
@@ -84,6 +92,7 @@ impl Plan {
             settings: vec![
                 (settings::replaced_cluster_setting_name(self.from), plan),
                 (settings::ASSEMBLING.to_owned(), false.to_string()),
+                (settings::RESTORATION.to_owned(), serde_json::to_string(&restoration).unwrap_or_default()),
             ],
         }
     }
@@ -122,7 +131,8 @@ pub(super) fn sample_plan_file() -> Vec<u8> {
     let index = u64::MAX;
     let revision = 500;
     let began = 1_700_000_000;
-    let plan = Plan { version: VERSION, from, to, node, name, term, index, revision, began, salvage: None };
+    let plan =
+        Plan { version: VERSION, from, to, node, name, term, index, revision, began, last_write: None, salvage: None };
     plan.write(dir.path()).unwrap();
     fs::read(dir.path().join(RECOVERY_MARKER)).unwrap()
 }

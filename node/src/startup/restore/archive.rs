@@ -177,6 +177,7 @@ impl ArchiveSource {
         BackupSummary {
             description: format!("{}.\n{ages}", self.summary),
             checksum: xxh3_64(format!("{timeline} {} {index} {}", snapshot.id, self.summary.revision).as_bytes()),
+            ring_time: Some(snapshot.point.time),
             is_secured: self.summary.secured,
         }
     }

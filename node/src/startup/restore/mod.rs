@@ -20,6 +20,7 @@ use std::io::{self, BufReader, Read, Seek};
 use std::path::{Path, PathBuf};
 
 use muster_api::backup::{FORMAT, Summary, read_format};
+use muster_api::events::Restoration;
 use muster_api::key::MAX_STORED_KEY;
 use muster_cluster::keyring::Keyring;
 use muster_cluster::world;
@@ -122,6 +123,8 @@ struct BackupSummary {
     /// A human-readable description.
     description: String,
     checksum: u64,
+    /// The moment of the ring's data in seconds since 1970, or `None` if the source has no ring.
+    ring_time: Option<u64>,
     /// Whether the cluster that made the backup used `--secret` or peer keys.
     is_secured: bool,
 }
@@ -366,7 +369,8 @@ fn load_source(
     // Load both keyspaces, and verify the checksum.
     let loaded = load_keyspaces(&storage, node, head, &mut source, how, flags);
     // A wrong checksum explains any other error.
-    let BackupSummary { description, checksum, is_secured } = source.verify_and_summarize(head, how.without_ring)?;
+    let BackupSummary { description, checksum, ring_time, is_secured } =
+        source.verify_and_summarize(head, how.without_ring)?;
     let has_ring = loaded?;
     remove_path_if_exists(&dir.join(REPLAY))?;
     let id = RestoreId { checksum, has_ring, time: now.as_secs() };
@@ -375,6 +379,13 @@ fn load_source(
     let loaded = storage.state().applied().unwrap_or(LOADED_POSITION);
     let at = Position { term: loaded.term + 1, index: loaded.index + 1 };
     let mut notes = vec![(settings::RESTORED_FROM.to_owned(), serde_json::to_string(&id)?)];
+    let restoration = Restoration {
+        is_recovery: false,
+        time_ms: now.as_millis() as u64,
+        kv_time_ms: (head.made > 0).then(|| head.made.saturating_mul(1_000)),
+        ring_time_ms: ring_time.filter(|_| !how.without_ring).map(|time| time.saturating_mul(1_000)),
+    };
+    notes.push((settings::RESTORATION.to_owned(), serde_json::to_string(&restoration)?));
     if !how.isolated {
         notes.push((settings::ASSEMBLING.to_owned(), true.to_string()));
         let note = format!("{} {} {}", now.as_secs(), head.revision, at.index);
@@ -469,6 +480,7 @@ impl Source {
 
     /// Verifies the checksum of the file that was loaded, and returns a summary of its content.
     fn verify_and_summarize(self, head: &BackupHeader, without_ring: bool) -> io::Result<BackupSummary> {
+        let ring_time = matches!(self, Self::Backup { has_ring: true, .. }).then_some(head.made);
         let (description, is_secured, verified) = match self {
             Self::Archive(archive) => return Ok(archive.summarize(without_ring)),
             Self::Etcd(_, verified) => (format!("revision {} of etcd", head.revision), false, verified),
@@ -485,7 +497,7 @@ impl Source {
                 (summary.to_string(), summary.secured, verified)
             }
         };
-        Ok(BackupSummary { description, checksum: verified.short_checksum, is_secured })
+        Ok(BackupSummary { description, checksum: verified.short_checksum, ring_time, is_secured })
     }
 }
 

@@ -1,0 +1,39 @@
+//! What has happened to a cluster, `GET /cluster/events`.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use crate::time::Time;
+
+/// The restore or the recovery that has created a cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub struct Restoration {
+    /// Whether the cluster was recovered from one node's disk, and not restored from a backup or an archive.
+    pub is_recovery: bool,
+    /// When that happened, in milliseconds since 1970.
+    pub time_ms: u64,
+    /// The moment up to which `/kv` has its writes, in milliseconds since 1970; `null` if the source does not say.
+    #[cfg_attr(feature = "openapi", schema(required))]
+    pub kv_time_ms: Option<u64>,
+    /// The same for the ring; `null` if a restore has left the ring out.
+    #[cfg_attr(feature = "openapi", schema(required))]
+    pub ring_time_ms: Option<u64>,
+}
+
+/// Says when the cluster was restored, and up to which moment each keyspace was.
+impl fmt::Display for Restoration {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let time = |ms: u64| Time::At(ms / 1_000);
+        let how = if self.is_recovery { "recovered from one disk" } else { "restored" };
+        let kv = self.kv_time_ms.map_or("an unknown time".to_owned(), |ms| time(ms).to_string());
+        write!(f, "the cluster was {how} at {}, with /kv as of {kv}, and ", time(self.time_ms))?;
+        match (self.ring_time_ms, self.is_recovery) {
+            (Some(ms), false) => write!(f, "the ring as of {}", time(ms)),
+            (None, false) => f.write_str("without the ring"),
+            (_, true) => f.write_str("the ring keys that the surviving disks had then"),
+        }
+    }
+}
