@@ -16,7 +16,7 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("Data", &["put", "get", "del", "list", "watch", "txn", "ring"]),
     ("History", &["history", "revert", "compact"]),
     ("Coordination", &["lease", "lock", "locks", "register"]),
-    ("Monitoring", &["status", "doctor", "dashboard", "members", "du", "top", "registry", "wait", "ready"]),
+    ("Monitoring", &["status", "doctor", "events", "dashboard", "members", "du", "top", "registry", "wait", "ready"]),
     ("Cluster", &["leader", "config", "check", "leave", "remove", "finalize-upgrade"]),
     ("Backups", &["backup", "archive", "verify", "restore", "export", "import"]),
     ("Security", &["secret", "user", "role", "login"]),

@@ -25,7 +25,7 @@ use commands::backups::{archive, backup, export, import};
 use commands::cluster::{check, config, finalize, leader, leave};
 use commands::coordination::{lease, lock, locks, register};
 use commands::data::{compact, del, get, history, list, put, revert, ring, txn, watch};
-use commands::monitoring::{dashboard, doctor, du, members, ready, registry, status, top, wait};
+use commands::monitoring::{dashboard, doctor, du, events, members, ready, registry, status, top, wait};
 use commands::security::{role, secret, user};
 use commands::tools::{bench, completions, up};
 use connect::ConnectOptions;
@@ -88,6 +88,7 @@ enum Command {
     Leader(leader::Leader),
     Status(status::Status),
     Doctor(doctor::Doctor),
+    Events(events::Events),
     Dashboard(dashboard::Dashboard),
     Du(du::Du),
     Top(top::Top),
@@ -164,6 +165,7 @@ async fn run_command(cli: Cli) -> Result<(), Failure> {
         Command::Leader(leader) => leader.run(&client()?, output).await,
         Command::Status(status) => status.run(&client()?, output).await,
         Command::Doctor(doctor) => doctor.run(&connect, output).await,
+        Command::Events(events) => events.run(&client()?, output).await,
         Command::Dashboard(dashboard) => dashboard.run(client()?).await,
         Command::Du(du) => du.run(&connect, output).await,
         Command::Top(top) => top.run(&client()?, output).await,

@@ -6,6 +6,37 @@ use serde::{Deserialize, Serialize};
 
 use crate::time::Time;
 
+/// Response to `GET /cluster/events`: one timeline, merged from the records of all nodes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub struct ClusterEvents {
+    /// The events, oldest first. Each node keeps its last 50 of each kind.
+    pub events: Vec<ClusterEvent>,
+    /// The names of the nodes that did not respond. Events that only they have seen are missing.
+    pub silent: Vec<String>,
+}
+
+/// Something that has happened to the cluster or to one of its nodes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub struct ClusterEvent {
+    /// When the first node saw it, in milliseconds since 1970 by that node's clock.
+    pub time_ms: u64,
+    /// `election`, `node`, `voters`, `repair`, `rebuild`, `restore`, `upgrade`, `setting`, `archive` or `disk`. Later
+    /// releases may add more.
+    pub kind: String,
+    /// A human-readable description.
+    pub message: String,
+    /// The names of the nodes that have seen it, sorted.
+    pub seen_by: Vec<String>,
+}
+
+/// The kinds of a [`ClusterEvent`].
+pub const KINDS: [&str; 10] =
+    ["election", "node", "voters", "repair", "rebuild", "restore", "upgrade", "setting", "archive", "disk"];
+
 /// The restore or the recovery that has created a cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]

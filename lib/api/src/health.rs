@@ -231,7 +231,10 @@ pub struct Finding {
 pub struct ClusterHealth {
     /// The id of the responding node, which queried the other nodes.
     pub local: uuid::Uuid,
-    /// The findings of `muster doctor`, the worst first. Registries are not checked.
+    /// The cluster's name. Releases before 4.2 leave it out.
+    #[serde(default)]
+    pub cluster: String,
+    /// The findings of `muster doctor`, the worst first.
     pub findings: Vec<Finding>,
     /// The current members of the cluster.
     pub members: Vec<Member>,

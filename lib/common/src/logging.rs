@@ -13,12 +13,12 @@
 
 use std::fmt::Display;
 use std::io::Write;
-use std::sync::{PoisonError, RwLock};
+use std::sync::{OnceLock, PoisonError, RwLock};
 
 use env_logger::Builder;
 use env_logger::fmt::ConfigurableFormat;
 use log::kv::{self, VisitSource, VisitValue};
-use log::{LevelFilter, Record};
+use log::{LevelFilter, Log, Metadata, Record};
 use serde_json::Value;
 
 use crate::paths::with_given_paths;
@@ -59,6 +59,28 @@ struct NodeFields {
 
 static NODE: RwLock<NodeFields> = RwLock::new(NodeFields { name: None, id: None, cluster: None });
 
+static OBSERVER: OnceLock<fn(&Record<'_>)> = OnceLock::new();
+
+/// Passes each line to the observer, and then to the real logger.
+struct ObservedLogger(env_logger::Logger);
+
+impl Log for ObservedLogger {
+    fn enabled(&self, metadata: &Metadata<'_>) -> bool {
+        self.0.enabled(metadata)
+    }
+
+    fn log(&self, record: &Record<'_>) {
+        if let Some(observe) = OBSERVER.get() {
+            observe(record);
+        }
+        self.0.log(record);
+    }
+
+    fn flush(&self) {
+        self.0.flush();
+    }
+}
+
 /// Starts logging to standard error at `level`, unless `RUST_LOG` overrides it.
 pub fn init_logger(level: LevelFilter, format: LogFormat) {
     let mut builder = logger_builder(level, &std::env::var("RUST_LOG").unwrap_or_default());
@@ -76,7 +98,17 @@ pub fn init_logger(level: LevelFilter, format: LogFormat) {
             text.format(out, &record.to_builder().args(format_args!("{message}")).build())
         });
     }
-    builder.init();
+    let logger = builder.build();
+    log::set_max_level(logger.filter());
+    // This fails only if the program has a logger already.
+    let _: Result<_, _> = log::set_boxed_logger(Box::new(ObservedLogger(logger)));
+}
+
+/// Calls `observe` for each line at the level `info` or above, even if `RUST_LOG` hides the line. Call this once, after
+/// [`init_logger`]. The observer must neither block nor log.
+pub fn observe_lines(observe: fn(&Record<'_>)) {
+    OBSERVER.get_or_init(|| observe);
+    log::set_max_level(log::max_level().max(LevelFilter::Info));
 }
 
 /// Sets the field `node` in all subsequent JSON log lines.
@@ -178,8 +210,8 @@ impl VisitValue<'_> for JsonValue {
 mod tests {
     use std::time::Duration;
 
+    use log::Level;
     use log::kv::ToValue;
-    use log::{Level, Log, Metadata};
 
     use super::*;
 

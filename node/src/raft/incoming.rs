@@ -108,6 +108,7 @@ async fn handle_call(this: &Replication, from: Uuid, call: Call) -> Response {
             .await
             .map_or_else(stopped_response, Response::Vote),
         Call::Transfer(request) => {
+            this.view.contact.record_handover(request.from_leader().leader_id.term);
             this.view.contact.end_leader_lease(request.from_leader().leader_id.term);
             this.view.raft.handle_transfer_leader(request).await.map_or_else(stopped_response, Response::Transfer)
         }

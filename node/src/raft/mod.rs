@@ -182,13 +182,14 @@ impl Replication {
         // Create the components, starting with the cluster view, on which all other components depend.
         let (eligibility, eligible) = watch::channel(Eligibility::default());
         let (activity, activity_seen) = watch::channel(Activity::Idle);
+        let contact = Arc::new(LeaderContact::new());
         let view = Arc::new(ClusterView {
             me: options.id,
-            leadership: leadership::spawn_leadership_watcher(&raft, member_list.clone()),
+            leadership: leadership::spawn_leadership_watcher(&raft, member_list.clone(), contact.clone()),
             raft,
             started,
             cluster_id,
-            contact: LeaderContact::new(),
+            contact,
             member_list,
             configuration: storage.state().subscribe_configuration(),
             ring: storage.state().subscribe_layout(),

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 use uuid::Uuid;
 
+use crate::model::ClusterVersion;
 use crate::peers::rpc::{self, Request, RpcClient, RpcError};
 use crate::peers::{ConnectError, PeerStream};
 use crate::raft::{ClusterView, Replication};
@@ -31,6 +32,8 @@ pub(crate) enum InspectRequest {
     View,
     /// Asks for statistics on the requests that the node has served recently.
     Traffic,
+    /// Asks for the events that the node has recorded.
+    Events,
 }
 
 /// The component that produces this node's responses.
@@ -50,6 +53,8 @@ pub(crate) enum InspectError {
     UnknownAddress,
     #[error("node has not joined a cluster yet")]
     NoCluster,
+    #[error("node runs an older release")]
+    Outdated,
     #[error("connection refused")]
     Refused,
     #[error("{0}")]
@@ -108,6 +113,9 @@ impl Inspector {
         // nodes.
         if metadata.cluster_id.is_none() {
             return Err(InspectError::NoCluster);
+        }
+        if matches!(question, InspectRequest::Events) && metadata.version < ClusterVersion::V4_2 {
+            return Err(InspectError::Outdated);
         }
         self.calls.start_call(id, question).await.map_err(|error| match error {
             RpcError::Unsent(ConnectError::Refused(_)) => InspectError::Refused,

@@ -3,6 +3,7 @@
 pub(crate) mod admin;
 pub(crate) mod archiver;
 pub(crate) mod backup;
+pub mod events;
 pub(crate) mod healer;
 pub(crate) mod inspector;
 pub(crate) mod inventory;

@@ -28,6 +28,7 @@ use crate::peers::Peers;
 use crate::raft::{self, Compaction, Eligibility, Replication};
 use crate::service::admin::Admin;
 use crate::service::archiver::Archiver;
+use crate::service::events;
 use crate::service::healer::Healer;
 pub use crate::service::healer::rebuild::RebuildCause;
 use crate::service::inspector::Inspector;
@@ -363,7 +364,8 @@ impl NodeParts {
             async |is: fn(&Eligibility) -> bool| self.replication.guard.eligibility().wait_for(is).await.map(drop);
         let background = async {
             let archiving = OptionFuture::from(self.admin.archiver.as_ref().map(Archiver::run));
-            tokio::join!(self.lifecycle.finish_joining(), archiving);
+            let saving_events = events::keep_saved(&self.admin.flags.data_dir);
+            tokio::join!(self.lifecycle.finish_joining(), archiving, saving_events, self.admin.log_setting_changes());
             std::future::pending().await
         };
         let healer = &self.admin.healer;

@@ -32,6 +32,7 @@ use crate::flags::Flags;
 use crate::members::discovery::Discovery;
 use crate::members::peer_keys::PeerKeys;
 use crate::peers::port;
+use crate::service::events;
 use crate::service::readiness::{WaitKind, Waiting};
 use crate::storage::{Storage, StorageOptions};
 
@@ -267,6 +268,7 @@ impl<P: ClientPort> Supervisor<P> {
             // After any other end, this node's data may be wrong or outdated.
             if matches!(end, Ok(StopReason::Stopped | StopReason::Left)) {
                 parts.flush_archive().await;
+                events::flush().await;
             }
         };
         tokio::select! {
@@ -385,6 +387,7 @@ impl<P: ClientPort> Supervisor<P> {
                 "peers without a key are accepted at {peer_at} until `plain` is removed from the keyring"
             );
         }
+        info!(event = "started"; "this node started, with release {}", env!("CARGO_PKG_VERSION"));
         let has_cluster = parts.replication.view.cluster_id().is_some();
         let state = if has_cluster { "" } else { " (but it has not joined a cluster yet)" };
         info!(

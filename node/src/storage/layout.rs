@@ -21,6 +21,8 @@ pub(crate) const INCARNATION: &str = "stamp";
 pub(crate) const WITNESS: &str = "witness";
 /// The record of scrubs and repairs.
 pub(crate) const JOURNAL: &str = "integrity.json";
+/// This node's part of the timeline of `muster events`.
+pub(crate) const EVENTS: &str = "events.json";
 /// The plan of an unfinished recovery.
 pub(crate) const RECOVERY_MARKER: &str = "recovering";
 /// Names the target directory of an unfinished quarantine.
@@ -51,7 +53,7 @@ pub(crate) enum Role {
 }
 
 /// The entries of a data directory. `docs/internals/storage.md` describes their formats.
-const ENTRIES: [(&str, Role); 17] = [
+const ENTRIES: [(&str, Role); 18] = [
     (CANARY, Role::Replica),
     (FORMAT, Role::Replica),
     (IDENTITY, Role::Replica),
@@ -62,6 +64,7 @@ const ENTRIES: [(&str, Role); 17] = [
     (WITNESS, Role::Replica),
     (RING, Role::Ring),
     (JOURNAL, Role::Record),
+    (EVENTS, Role::Record),
     (muster_listener::SECURED_MARKER, Role::Record),
     (REPLAY, Role::Scratch),
     (LOADING, Role::Scratch),

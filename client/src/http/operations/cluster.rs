@@ -8,6 +8,7 @@ use uuid::Uuid;
 use crate::api::ErrorCode;
 use crate::api::archive::SnapshotRequest;
 use crate::api::cluster::{Config, ConfigValue, Leader, Members, Revision, State, Status, TransferRequest};
+use crate::api::events::ClusterEvents;
 use crate::api::health::{Check, ClusterHealth, Health};
 use crate::api::integrity::CheckReport;
 use crate::api::quantity::Span;
@@ -95,6 +96,16 @@ impl Client {
     /// Only the [common errors](Error#common-errors).
     pub async fn cluster_health(&self) -> Result<ClusterHealth, Error> {
         let request = Request { ignores_attempt_timeout: true, ..Request::get("/cluster/health".to_owned()) };
+        self.send_with_retries(&request, Destination::Any, None).await?.into_json()
+    }
+
+    /// Returns the timeline of the cluster. The responding node queries all others, which takes two seconds if any of
+    /// them is unresponsive.
+    ///
+    /// # Errors
+    /// [`ErrorCode::NotFound`] from a node before release 4.2, and the [common errors](Error#common-errors).
+    pub async fn events(&self) -> Result<ClusterEvents, Error> {
+        let request = Request { ignores_attempt_timeout: true, ..Request::get("/cluster/events".to_owned()) };
         self.send_with_retries(&request, Destination::Any, None).await?.into_json()
     }
 

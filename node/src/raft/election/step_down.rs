@@ -66,7 +66,7 @@ pub(in crate::raft) async fn transfer_leadership_when_unfit(transfer: Leadership
         }
         tried = Some(Instant::now());
         log::warn!(
-            term = view.term(), reason = why;
+            event = "stepping_down", term = view.term(), reason = why;
             "this node is transferring the leadership to another voter because {why}"
         );
         if let Err(refusal) = transfer.transfer_to_best_successor().await {

@@ -123,6 +123,7 @@ impl LeadershipTransfer {
         let mut next = Some(first);
         while let Some(to) = next {
             untried.remove(&to);
+            self.view.contact.record_handover(term);
             self.view.raft.trigger().transfer_leader(NodeId(to)).await.map_err(|_| raft_stopped_error())?;
             // Update `term`, because this node may have been re-elected since the first attempt, and openraft transfers
             // the leadership of the current term.

@@ -294,11 +294,10 @@ impl MembershipController {
         let term = self.cluster.term();
         let Err(why) = result else {
             let event = match change {
-                MembershipChange::FinishJointConfig | MembershipChange::SetVoters(_) => Some("voters_changed"),
-                MembershipChange::AddLearners(_) | MembershipChange::RemoveLearners(_) => Some("learners_changed"),
-                MembershipChange::FinishAssembly => Some("cluster_assembled"),
-                // The transfer logs its own event.
-                MembershipChange::TransferLeadership(_) => None,
+                MembershipChange::FinishJointConfig | MembershipChange::SetVoters(_) => "voters_changed",
+                MembershipChange::AddLearners(_) | MembershipChange::RemoveLearners(_) => "learners_changed",
+                MembershipChange::FinishAssembly => "cluster_assembled",
+                MembershipChange::TransferLeadership(_) => "stepping_down",
             };
             log::info!(
                 event, term, index = self.cluster.membership_index(),

@@ -32,11 +32,14 @@ pub(crate) struct Leadership {
 pub(crate) fn spawn_leadership_watcher(
     raft: &Raft,
     member_list: watch::Receiver<Arc<MemberList>>,
+    contact: Arc<LeaderContact>,
 ) -> watch::Receiver<Leadership> {
     let mut metrics = raft.server_metrics();
     let (leader, term) = leader_and_term(&metrics.borrow_watched());
     let (sender, receiver) = watch::channel(Leadership { leader, term, since: Instant::now() });
     tokio::spawn(async move {
+        // The last leader that this node has known, and its term.
+        let mut predecessor = None;
         while metrics.changed().await.is_ok() {
             let (leader, term) = leader_and_term(&metrics.borrow_and_update());
             let before = *sender.borrow();
@@ -45,34 +48,51 @@ pub(crate) fn spawn_leadership_watcher(
             }
             let since = if before.leader == leader { before.since } else { Instant::now() };
             sender.send_replace(Leadership { leader, term, since });
-            let membership = metrics.borrow_watched().membership_config.clone();
+            let metrics = metrics.borrow_watched().clone();
             let members = member_list.borrow().clone();
-            log_leader_change(before.leader, leader, term, &membership, &members);
+            let name = |id| name_of_leader(id, &metrics.membership_config, &members);
+            match (leader, before.leader) {
+                (Some(new), _) => {
+                    let reason = match predecessor.replace((new, term)) {
+                        Some((old, old_term)) => Some(contact.describe_end_of_term(old_term, &name(old))),
+                        None => (new == metrics.id.0).then(|| "the cluster had no leader".to_owned()),
+                    };
+                    // A learner hears of no handover, so it would guess the cause.
+                    let is_voter = metrics.membership_config.voter_ids().any(|id| id == metrics.id);
+                    log_new_leader(&name(new), new, term, reason.filter(|_| is_voter));
+                }
+                (None, Some(old)) => {
+                    let leader = name(old);
+                    log::info!(
+                        event = "leader_lost", leader, leader_id:% = old, term;
+                        "{leader} is no longer the leader; no leader is known in term {term}"
+                    );
+                }
+                (None, None) => {}
+            }
         }
     });
     receiver
 }
 
-fn log_leader_change(
-    old: Option<Uuid>,
-    new: Option<Uuid>,
-    term: u64,
-    membership: &StoredMembership,
-    member_list: &MemberList,
-) {
-    let Some(leader_id) = new.or(old) else { return };
+fn name_of_leader(id: Uuid, membership: &StoredMembership, member_list: &MemberList) -> String {
     // Gossip has the current name, but it may not know the leader yet after a restart.
-    let leader = match membership.membership().get_node(&NodeId(leader_id)) {
-        Some(node) if !member_list.members.contains_key(&leader_id) => node.name.clone(),
-        Some(_) | None => member_list.display_name(leader_id),
-    };
-    if new.is_some() {
-        log::info!(event = "leader_elected", leader, leader_id:%, term; "{leader} is the leader in term {term}");
-    } else {
-        log::info!(
-            event = "leader_lost", leader, leader_id:%, term;
-            "{leader} is no longer the leader; no leader is known in term {term}"
-        );
+    match membership.membership().get_node(&NodeId(id)) {
+        Some(node) if !member_list.members.contains_key(&id) => node.name.clone(),
+        Some(_) | None => member_list.display_name(id),
+    }
+}
+
+/// Logs a new leader. `reason` is the cause of its election, unless this node has not seen that election.
+fn log_new_leader(leader: &str, leader_id: Uuid, term: u64, reason: Option<String>) {
+    match reason {
+        Some(reason) => log::info!(
+            event = "leader_elected", leader, leader_id:%, term, reason;
+            "{leader} is the leader in term {term}, because {reason}"
+        ),
+        None => {
+            log::info!(event = "leader_elected", leader, leader_id:%, term; "{leader} is the leader in term {term}")
+        }
     }
 }
 
@@ -95,6 +115,8 @@ pub(crate) struct LeaderContact {
     contact_resumed_micros: AtomicU64,
     /// The highest term whose leader lease was ended early, because the leader died or chose a successor.
     lease_ended_term: AtomicU64,
+    /// The highest term whose leader has chosen a successor.
+    handed_over_term: AtomicU64,
     /// The highest vote that a candidate has requested, and when this node last handled that request.
     candidate: Mutex<Option<(Vote, Instant)>>,
     /// Peers whose connections broke, until [`LeaderContact::wait_for_broken_stream`] returns them.
@@ -111,6 +133,7 @@ impl LeaderContact {
             last_contact_micros: AtomicU64::new(0),
             contact_resumed_micros: AtomicU64::new(0),
             lease_ended_term: AtomicU64::new(0),
+            handed_over_term: AtomicU64::new(0),
             candidate: Mutex::default(),
             broken_peers: Mutex::default(),
             stream_broke: Notify::new(),
@@ -146,6 +169,22 @@ impl LeaderContact {
     /// Ends the lease of the leader of `term`, which has died or has chosen a successor.
     pub(crate) fn end_leader_lease(&self, term: u64) {
         self.lease_ended_term.fetch_max(term, Ordering::Relaxed);
+    }
+
+    /// Records that the leader of `term`, which may be this node, has chosen a successor.
+    pub(crate) fn record_handover(&self, term: u64) {
+        self.handed_over_term.fetch_max(term, Ordering::Relaxed);
+    }
+
+    /// Describes why `leader` has lost the leadership that it had in `term`.
+    fn describe_end_of_term(&self, term: u64, leader: &str) -> String {
+        if self.handed_over_term.load(Ordering::Relaxed) == term {
+            format!("{leader} handed over the leadership")
+        } else if self.has_ended_leader_lease(term) {
+            format!("the process of {leader} ended")
+        } else {
+            format!("a quorum stopped hearing from {leader}")
+        }
     }
 
     /// Whether this node has ended the lease of the leader of `term`.

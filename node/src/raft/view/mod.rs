@@ -52,7 +52,7 @@ pub struct ClusterView {
     pub(in crate::raft) started: Instant,
     pub(in crate::raft) cluster_id: watch::Receiver<Option<Uuid>>,
     pub(in crate::raft) leadership: watch::Receiver<Leadership>,
-    pub(in crate::raft) contact: LeaderContact,
+    pub(in crate::raft) contact: Arc<LeaderContact>,
     pub(in crate::raft) member_list: watch::Receiver<Arc<MemberList>>,
     pub(in crate::raft) configuration: watch::Receiver<Configuration>,
     pub(in crate::raft) ring: watch::Receiver<Arc<Layout>>,

@@ -6,7 +6,6 @@
 import { setChildren } from "./lib/dom.js";
 import { pollHealth } from "./lib/health.js";
 import { parseQuery } from "./lib/navigation.js";
-import { eventsView } from "./views/events.js";
 import { showHealthInHeader } from "./views/header.js";
 import { keyView } from "./views/key.js";
 import { keysView } from "./views/keys.js";
@@ -15,7 +14,9 @@ import { manualView } from "./views/manual.js";
 import { nodeView } from "./views/node.js";
 import { overviewView } from "./views/overview.js";
 import { ringView } from "./views/ring.js";
+import { timelineView } from "./views/timeline.js";
 import { usageView } from "./views/usage.js";
+import { watchView } from "./views/watch.js";
 
 const ROUTES = {
   "#/": { view: overviewView, tab: "#/" },
@@ -23,7 +24,10 @@ const ROUTES = {
   "#/manual": { view: manualView, tab: "#/" },
   "#/keys": { view: keysView, tab: "#/keys" },
   "#/key": { view: keyView, tab: "#/keys" },
-  "#/events": { view: eventsView, tab: "#/events" },
+  "#/watch": { view: watchView, tab: "#/watch" },
+  // Bookmarks from before release 4.2.
+  "#/events": { view: watchView, tab: "#/watch" },
+  "#/timeline": { view: timelineView, tab: "#/timeline" },
   "#/usage": { view: usageView, tab: "#/usage" },
   "#/leases": { view: leasesView, tab: "#/leases" },
   "#/ring": { view: ringView, tab: "#/ring" },

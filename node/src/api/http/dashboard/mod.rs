@@ -46,7 +46,6 @@ const FILES: &[(&str, &str)] = &[
     ("lib/value.js", include_str!("lib/value.js")),
     ("views/charts.js", include_str!("views/charts.js")),
     ("views/editor.js", include_str!("views/editor.js")),
-    ("views/events.js", include_str!("views/events.js")),
     ("views/header.js", include_str!("views/header.js")),
     ("views/key.js", include_str!("views/key.js")),
     ("views/keys.js", include_str!("views/keys.js")),
@@ -55,7 +54,9 @@ const FILES: &[(&str, &str)] = &[
     ("views/node.js", include_str!("views/node.js")),
     ("views/overview.js", include_str!("views/overview.js")),
     ("views/ring.js", include_str!("views/ring.js")),
+    ("views/timeline.js", include_str!("views/timeline.js")),
     ("views/usage.js", include_str!("views/usage.js")),
+    ("views/watch.js", include_str!("views/watch.js")),
     ("vendor/diff.js", umd_as_module!("vendor/diff.js")),
     ("vendor/dygraph.js", umd_as_module!("vendor/dygraph.min.js")),
     // The manual pages that the dashboard's health findings link to. `manual/` contains symlinks to them, so that

@@ -181,6 +181,9 @@ routes! {
     ClusterHealth "/cluster/health" {
         GET | HEAD by User as Members => survey::get_cluster_health(app, request),
     }
+    ClusterEvents "/cluster/events" {
+        GET | HEAD by User as Members => survey::get_cluster_events(app, request),
+    }
     Traffic "/cluster/traffic" {
         GET | HEAD by User as Local => survey::get_cluster_traffic(app, request),
     }

@@ -1,4 +1,4 @@
-//! `/cluster/health` and `/cluster/traffic`, for which a node queries all members.
+//! `/cluster/health`, `/cluster/events` and `/cluster/traffic`, for which a node queries all members.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,6 +6,7 @@ use std::time::Duration;
 use actix_web::{HttpRequest, HttpResponse};
 use futures_util::future::{BoxFuture, join_all};
 use muster_api::cluster::Member;
+use muster_api::events::ClusterEvents;
 use muster_api::health::{ClusterHealth, Health};
 use muster_api::usage::MAX_TRAFFIC_DEPTH;
 use muster_doctor::views::{NodeView, current_members};
@@ -22,6 +23,7 @@ use crate::api::http::openapi::responses::*;
 use crate::api::http::query::Query;
 use crate::api::http::{caller, recheck_privilege, response};
 use crate::api::traffic::{TrafficCounter, TrafficRows};
+use crate::service::events;
 use crate::service::inspector::{InspectError, InspectHandler, InspectRequest};
 
 /// How long a result is cached, so that clients cannot make a node flood its peers.
@@ -31,11 +33,12 @@ const CACHE_TTL: Duration = Duration::from_secs(1);
 /// node with a hung disk must still respond.
 const RING_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The cached results of the latest cluster-wide health and traffic queries.
+/// The cached results of the latest queries of all members.
 #[derive(Debug)]
 pub(in crate::api) struct ClusterReportCache {
     cluster_name: String,
     health: CachedReport<ClusterHealth>,
+    events: CachedReport<ClusterEvents>,
     /// The combined traffic of all nodes, and the names of the nodes that did not respond.
     traffic: CachedReport<(TrafficRows, Vec<String>)>,
 }
@@ -44,7 +47,7 @@ type CachedReport<T> = Mutex<Option<(Instant, Arc<T>)>>;
 
 impl ClusterReportCache {
     pub(in crate::api) fn new(cluster_name: String) -> Self {
-        Self { cluster_name, health: Mutex::default(), traffic: Mutex::default() }
+        Self { cluster_name, health: Mutex::default(), events: Mutex::default(), traffic: Mutex::default() }
     }
 }
 
@@ -61,6 +64,21 @@ pub(super) async fn get_cluster_health(app: &AppState, request: &HttpRequest) ->
     let health = get_cached_or_refresh(&app.cluster_reports.health, collect_cluster_health(app)).await;
     recheck_privilege(app, request)?;
     Ok(response::charge_to_memory_budget(response::ok_json(&*health), request, &app.response_budget)?)
+}
+
+/// List what has happened to the cluster.
+///
+/// This node merges the records of all members that respond, so it needs no quorum.
+#[cfg_attr(test, utoipa::path(
+    method(get, head), path = "/cluster/events", tag = "cluster", operation_id = "clusterEvents",
+    responses((status = 200, body = ClusterEvents, description = "The timeline."), BadRequest, Overloaded, Unavailable),
+))]
+pub(super) async fn get_cluster_events(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
+    Query::require_empty(request)?;
+    let _permit = app.load_limits.begin_long_wait(request.peer_addr())?;
+    let events = get_cached_or_refresh(&app.cluster_reports.events, collect_cluster_events(app)).await;
+    recheck_privilege(app, request)?;
+    Ok(response::charge_to_memory_budget(response::ok_json(&*events), request, &app.response_budget)?)
 }
 
 /// Count the recent requests by prefix and by client.
@@ -111,7 +129,29 @@ async fn collect_cluster_health(app: &AppState) -> ClusterHealth {
     }
     let findings = diagnose(&evidence);
     let statuses = evidence.nodes.into_iter().filter_map(|node| node.status.ok()).collect();
-    ClusterHealth { local: app.admin.view.me(), findings, members, statuses, unasked: Vec::new() }
+    ClusterHealth {
+        local: app.admin.view.me(),
+        cluster: evidence.cluster,
+        findings,
+        members,
+        statuses,
+        unasked: Vec::new(),
+    }
+}
+
+async fn collect_cluster_events(app: &AppState) -> ClusterEvents {
+    let mut recorded = Vec::new();
+    let mut silent = Vec::new();
+    for (member, result) in query_all_members(app, InspectRequest::Events).await {
+        match result {
+            Ok(events) => recorded.push((member.name, events)),
+            Err(_) => silent.push(member.name),
+        }
+    }
+    let mut events = events::merge(recorded);
+    events.extend(app.admin.restoration_event());
+    events.sort_by_key(|event| event.time_ms);
+    ClusterEvents { events, silent }
 }
 
 async fn collect_cluster_traffic(app: &AppState) -> (TrafficRows, Vec<String>) {
@@ -144,6 +184,7 @@ impl InspectHandler for AppState {
             match question {
                 InspectRequest::Ping => None,
                 InspectRequest::View => serde_json::to_string(&build_local_node_view(self).await).ok(),
+                InspectRequest::Events => serde_json::to_string(&events::local_events()).ok(),
                 InspectRequest::Traffic => serde_json::to_string(&self.activity.mean_traffic()).ok(),
             }
         })

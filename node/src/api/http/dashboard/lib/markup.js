@@ -9,6 +9,7 @@ import { link } from "./navigation.js";
 /** The link text for each page of the manual that the node serves. See FILES in mod.rs. */
 export const MANUAL_PAGES = new Map([
   ["docs/internals/storage.md", "the storage format"],
+  ["docs/operations/backup.md", "the guide to backups"],
   ["docs/operations/corruption.md", "the guide to corruption"],
   ["docs/operations/recovery.md", "the recovery guide"],
   ["docs/operations/secret.md", "the guide to securing a cluster"],

@@ -1,12 +1,15 @@
-// Charts of this node's last ten minutes, from /cluster/activity.
+// Charts of this node's last ten minutes, from /cluster/activity. Vertical lines mark the cluster's events.
 
 import { requestJson } from "../lib/api.js";
-import { div, element, loadEvery, section, setChildren, span } from "../lib/dom.js";
+import { div, element, loadEvery, section, setChildren, small, span } from "../lib/dom.js";
 import { formatLatency, formatRate } from "../lib/format.js";
+import { link } from "../lib/navigation.js";
 import Dygraph from "../vendor/dygraph.js";
 
 const REFRESH_MS = 2000;
+const EVENTS_REFRESH_MS = 5000;
 const MIN_TIME_AXIS_MS = 60_000;
+const MARK_REACH_PX = 5;
 const SERIES_TONES = ["good", "second"];
 
 /** `format` adds the unit to a value, on the axis and in the legend. */
@@ -37,7 +40,17 @@ export function activityCharts(signal) {
   const figures = charts.map((chart) => chart.figure);
   // The charts draw themselves, so this element only shows errors.
   const status = loadEvery(REFRESH_MS, signal, () => refreshCharts(charts, signal));
-  return section("", div("charts", figures), status);
+  const marks = loadEvery(EVENTS_REFRESH_MS, signal, () => refreshEvents(charts));
+  return section("", div("charts", figures), status, marks);
+}
+
+/** Gives the events to the charts, and returns the key to their marks. */
+async function refreshEvents(charts) {
+  const { events } = await requestJson("/cluster/events");
+  for (const chart of charts) {
+    chart.events = events;
+  }
+  return small(span("warning", "┆"), " marks an event of the ", link("timeline", "timeline"), ". Point at it to read it.");
 }
 
 async function refreshCharts(charts, signal) {
@@ -51,6 +64,7 @@ async function refreshCharts(charts, signal) {
 }
 
 class Chart {
+  events = [];
   #definition;
   #container;
   #legend = element("small", { className: "legend" });
@@ -61,6 +75,7 @@ class Chart {
     this.#definition = definition;
     this.#container = element("div", { className: "chart", role: "img", ariaLabel: definition.title });
     this.figure = div("", element("h2", {}, definition.title), this.#legend, this.#container);
+    this.#container.addEventListener("mousemove", (mouse) => this.#describeEventsAt(mouse));
     signal.addEventListener("abort", () => this.#graph?.destroy());
   }
 
@@ -98,7 +113,30 @@ class Chart {
       // The library's touch gestures would stop a phone from scrolling.
       interactionModel: {},
       highlightCallback: (_event, _time, _points, rowIndex) => this.#showLegend(rows[rowIndex]),
+      underlayCallback: (canvas, area, graph) => this.#markEvents(canvas, area, graph),
     };
+  }
+
+  #markEvents(canvas, area, graph) {
+    canvas.save();
+    canvas.strokeStyle = themeColor("warning");
+    canvas.setLineDash([3, 3]);
+    canvas.beginPath();
+    for (const event of this.events) {
+      const x = Math.round(graph.toDomXCoord(event.time_ms));
+      if (x >= area.x && x <= area.x + area.w) {
+        canvas.moveTo(x, area.y);
+        canvas.lineTo(x, area.y + area.h);
+      }
+    }
+    canvas.stroke();
+    canvas.restore();
+  }
+
+  #describeEventsAt(mouse) {
+    const x = mouse.clientX - this.#container.getBoundingClientRect().left;
+    const near = this.events.filter((event) => Math.abs(this.#graph?.toDomXCoord(event.time_ms) - x) <= MARK_REACH_PX);
+    this.#container.title = near.map((event) => event.message).join("\n");
   }
 
   #showLegend([_time, ...values]) {

@@ -1,4 +1,4 @@
-// The health verdict above every view, and the notice that appears when this node stops responding.
+// The cluster's name and the health verdict above every view, and the notice that appears when this node stops responding.
 
 import { ApiError } from "../lib/api.js";
 import { updateChildren } from "../lib/dom.js";
@@ -13,7 +13,10 @@ export function showHealthInHeader() {
     const { tone, text } = error ? { tone: "critical", text: "Health unknown" } : verdictOf(health);
     verdict.className = tone;
     verdict.textContent = text;
-    document.title = `${text} - Muster`;
+    if (health) {
+      document.getElementById("cluster").textContent = `cluster ${health.cluster}`;
+    }
+    document.title = `${text} - ${health?.cluster ?? "Muster"}`;
 
     notice.hidden = !error;
     document.body.classList.toggle("outdated", Boolean(error));

@@ -1,6 +1,6 @@
 // The first screen: a summary of the cluster, its nodes by zone, the findings of `muster doctor`, and charts.
 
-import { div, element, section, small, stat } from "../lib/dom.js";
+import { div, element, section, small, span, stat } from "../lib/dom.js";
 import { formatDuration, formatNumber } from "../lib/format.js";
 import { nameOf, statusOf, withHealth } from "../lib/health.js";
 import { renderAdvice } from "../lib/markup.js";
@@ -36,7 +36,7 @@ function renderSummary(health) {
       tolerated ? "" : "warning",
     ),
     stat(status.keys === null ? "counting" : formatNumber(status.keys), "keys in /kv"),
-    stat(formatNumber(status.revision), "revision"),
+    stat(span("unbroken", String(status.revision)), "revision"),
     status.archive && archiveStat(status.archive),
   );
 }

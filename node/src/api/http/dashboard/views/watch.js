@@ -8,10 +8,10 @@ import { keyLink, prefixForm } from "../lib/navigation.js";
 const MAX_EVENTS = 100;
 const REDRAW_MS = 250;
 
-export function eventsView({ prefix = "" }, signal) {
+export function watchView({ prefix = "" }, signal) {
   const watch = new Watch(prefix);
   signal.addEventListener("abort", () => watch.stop("note", "Stopped"));
-  const form = prefixForm("events", { prefix }, "Watch");
+  const form = prefixForm("watch", { prefix }, "Watch");
   form.append(button("Stop", () => watch.stop("note", "Stopped")));
   // Redraw on a timer instead of for each event, so that a busy prefix cannot freeze the page.
   const list = loadEvery(REDRAW_MS, signal, () => renderEvents(watch.events));
