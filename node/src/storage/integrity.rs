@@ -44,6 +44,13 @@ impl Storage {
         self.state.applied().is_some_and(|applied| applied.index >= index)
     }
 
+    /// Waits until the state has applied all entries that the log of `/kv` holds now.
+    pub(crate) async fn wait_until_log_is_applied(&self) {
+        let last = self.with_keyspace(KeyspaceKind::Kv, |log, _| Ok(log.bounds().last)).unwrap_or_default();
+        let index = |position: Option<Position>| position.map(|position| position.index);
+        let _: Result<_, _> = self.state.subscribe_progress().wait_for(|it| index(it.applied) >= index(last)).await;
+    }
+
     /// Returns a path relative to the data directory.
     pub(crate) fn relative_path(&self, path: &Path) -> String {
         path.strip_prefix(&self.dir).unwrap_or(path).display().to_string()

@@ -30,6 +30,8 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(600);
 const MAX_PASSES: usize = 4;
 /// How long watches and transactions get to read the newest events before those events are dropped.
 const HISTORY_GRACE_PERIOD: Duration = Duration::from_secs(1);
+/// How long an entry may take from the log to the state. A corrupt leader steps down, so this allows for an election.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The result of the last attempt to repair the marked data.
 #[derive(Debug, Default)]
@@ -64,10 +66,10 @@ impl Healer {
                 next_attempt = self.attempt_repairs().await;
             }
 
+            let corruption = self.find_corruption_beyond_repair().await;
             let remaining = self.storage.corrupt_files();
             let mut rebuild_blocker = None;
             let disqualification = self.replication.guard.eligibility().borrow().disqualification.clone();
-            let corruption = RebuildCause::from_files(remaining.iter().filter(|file| file.remedy == Remedy::Rebuild));
             if let Some(cause) = RebuildCause::of_running_node(disqualification, corruption) {
                 match self.ask_for_rebuild(&cause).await {
                     Ok(()) => return cause,
@@ -88,6 +90,16 @@ impl Healer {
             let pause = if remaining.is_empty() { POLL_INTERVAL } else { MIN_RETRY_DELAY };
             let _: Result<_, _> = timeout(pause, self.repair_wanted.notified()).await;
         }
+    }
+
+    /// Returns the corruption that only a rebuild can remove. A corrupt log entry counts until it is applied, so this
+    /// first gives the newest entries time to be applied from memory.
+    async fn find_corruption_beyond_repair(&self) -> Option<RebuildCause> {
+        let find =
+            || RebuildCause::from_files(self.storage.corrupt_files().iter().filter(|it| it.remedy == Remedy::Rebuild));
+        find()?;
+        let _: Result<_, _> = timeout(APPLY_TIMEOUT, self.storage.wait_until_log_is_applied()).await;
+        find()
     }
 
     /// Tries to repair all marked data, and returns the earliest time for the next attempt.
