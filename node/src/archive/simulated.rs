@@ -42,15 +42,21 @@ pub fn deliver_late_uploads() -> usize {
 
 /// Replays the newest timeline up to `index`, in `dir`, and returns the index and the digest of the resulting state.
 /// Starts from the oldest snapshot, or else from the one that a restore would use.
+///
+/// Ignores the snapshots that another one has replaced by the second `retention_start`. Retention deletes them even if
+/// it cannot upload a manifest that no longer lists them.
 pub async fn replay_digest(
     dir: PathBuf,
     keys: Keyring,
     index: u64,
     from_oldest: bool,
+    retention_start: u64,
 ) -> Result<(u64, String), ArchiveError> {
     let bucket = Bucket::new(ArchiveLocation::Directory(dir.clone()));
     let target = Target::Index(index);
-    let branch = Catalog::read(&bucket, &keys).await?.choose(target, &PointFlags::default())?;
+    let mut branch = Catalog::read(&bucket, &keys).await?.choose(target, &PointFlags::default())?;
+    let expired = branch.manifest.snapshots.iter().rposition(|snapshot| snapshot.point.time <= retention_start);
+    branch.manifest.snapshots.drain(..expired.unwrap_or(0));
     let snapshots = if from_oldest { &branch.manifest.snapshots[..1] } else { branch.snapshots_before(target) };
     let options = ReplayOptions { dir, cache_bytes: 1 << 20, shows_progress: false };
     let mut replay = Replay::start(&branch, snapshots, &options).await?;

@@ -251,7 +251,8 @@ impl Scenario {
                 Ok(keys) if keys == expected => self.story.push("a time matches".to_owned()),
                 // The newest mark is certainly within the retention, and only a jump of the clock excuses a refusal.
                 Err(ArchiveError::NotCovered(..) | ArchiveError::Ambiguous(_)) if time != newest => {}
-                Err(ArchiveError::AmbiguousTime(_)) if self.has_clock_jumped => {}
+                // The cluster's clock follows the correction of a jump only after the nodes have compared their clocks.
+                Err(ArchiveError::AmbiguousTime(_) | ArchiveError::NotCovered(..)) if self.has_clock_jumped => {}
                 other => return Err(format!("second {time} had {expected:?}, but a restore returns {other:?}")),
             }
         }

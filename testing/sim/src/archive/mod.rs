@@ -14,6 +14,7 @@ use crate::cluster::Cluster;
 use crate::scene::{ask, put, run_for, spawn, until};
 
 const HEARTBEAT: Millis = HEARTBEAT_INTERVAL.as_millis() as Millis;
+const RETENTION_SECONDS: u64 = 10;
 
 /// Compares replays of the archive with the live state.
 #[derive(Debug, Default)]
@@ -30,7 +31,11 @@ impl ArchiveChecker {
     /// Gives the nodes an archive, with periods so short that a run takes and deletes several snapshots.
     pub(crate) fn new(cluster: &mut Cluster, keys: Keyring) -> Self {
         simulated::reset();
-        let flags = ["--archive=bucket", "--archive-snapshot-interval=6s", "--archive-retention=10s"];
+        let flags = [
+            "--archive=bucket",
+            "--archive-snapshot-interval=6s",
+            &format!("--archive-retention={RETENTION_SECONDS}s"),
+        ];
         cluster.more_flags.extend(flags.map(str::to_owned));
         Self { keys, ..Self::default() }
     }
@@ -89,11 +94,13 @@ impl ArchiveChecker {
 
     fn compare_samples(&mut self, cluster: &mut Cluster) -> Result<(), String> {
         for (index, live) in self.samples.clone() {
+            let latest_clock = (0..cluster.count()).map(|node| cluster.sim.clock(node)).max().unwrap_or_default();
             let replay = simulated::replay_digest(
                 cluster.directory().into(),
                 self.keys.clone(),
                 index,
                 cluster.sim.draw(0..2) == 0,
+                latest_clock.as_secs() + muster_sim_runtime::now().div_ceil(1_000) - RETENTION_SECONDS,
             );
             let replay = async {
                 match replay.await {
