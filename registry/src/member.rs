@@ -34,6 +34,9 @@ pub struct Member {
     /// Whether the node is a read replica.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub replica: bool,
+    /// When the node's cluster was bootstrapped or restored, in seconds since 1970. Release 4.1 does not say.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub created: Option<u64>,
     /// The source IP of the node's last request.
     pub observed_ip: IpAddr,
 }
@@ -106,6 +109,7 @@ impl Member {
             replaces: registration.replaces.into_iter().take(MAX_REPLACED).collect(),
             restored: registration.restored,
             replica: registration.replica,
+            created: registration.created,
             observed_ip,
         })
     }
@@ -136,6 +140,7 @@ mod tests {
         Registration {
             restored: false,
             replica: false,
+            created: None,
             name: "n1".to_owned(),
             cluster: "muster".to_owned(),
             http: "0.0.0.0:8050".to_owned(),

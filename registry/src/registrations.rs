@@ -228,8 +228,25 @@ impl Registrations {
             name: name.clone(),
             record: cluster.bootstrap_record().cloned(),
             seen: cluster.reported_cluster_ids().collect(),
+            disputed: self.is_disputed(cluster),
         });
         Clusters { clusters: shown.collect() }
+    }
+
+    /// Whether several clusters have this name, and the record may not name the one that had it first.
+    fn is_disputed(&self, cluster: &KnownCluster) -> bool {
+        if cluster.reported_cluster_ids().count() < 2 {
+            return false;
+        }
+        let Some(record) = cluster.bootstrap_record() else { return true };
+        // Prefer a member that knows when its cluster was created. Release 4.1 does not say, and counts as older.
+        let best_informed_member = |cluster_id: Uuid| {
+            let members = cluster.registered_node_ids().iter().map(|id| &self.nodes[id].member);
+            members.filter(|member| member.cluster_id == Some(cluster_id)).max_by_key(|member| member.created)
+        };
+        let Some(recorded) = best_informed_member(record.cluster_id) else { return true };
+        let rivals = cluster.reported_cluster_ids().filter(|id| !recorded.replaces.contains(id));
+        rivals.filter_map(best_informed_member).any(|rival| rival.created < recorded.created)
     }
 
     /// Returns how much longer bootstraps are refused after a start without saved data (see [`QUIET_PERIOD`]), or
@@ -370,6 +387,7 @@ mod tests {
         Member {
             restored: false,
             replica: false,
+            created: None,
             id: id(n),
             name: format!("n{n}"),
             cluster: "muster".to_owned(),

@@ -430,6 +430,7 @@ mod tests {
         let registration = Registration {
             restored: false,
             replica: false,
+            created: None,
             name: "n".to_owned(),
             cluster: "muster".to_owned(),
             http: "0.0.0.0:8050".to_owned(),

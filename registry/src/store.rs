@@ -87,6 +87,7 @@ struct RecordLine {
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
+#[expect(clippy::large_enum_variant, reason = "one line is in memory at a time")]
 enum NodeLine {
     Entered(Member),
     /// A node was removed. Only releases up to 2.4 wrote such lines, because they appended each change to the file.
@@ -392,6 +393,7 @@ mod tests {
         Member {
             restored: false,
             replica: false,
+            created: None,
             id: id(n),
             name: format!("n{n}"),
             cluster: "muster".to_owned(),

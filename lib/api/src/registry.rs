@@ -69,6 +69,9 @@ pub struct Registration {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[cfg_attr(feature = "openapi", schema(default = false))]
     pub replica: bool,
+    /// When the node's cluster was bootstrapped or restored, in seconds since 1970.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub created: Option<u64>,
 }
 
 impl Registration {
@@ -85,6 +88,7 @@ impl Registration {
             replaces: Vec::new(),
             restored: false,
             replica: false,
+            created: None,
         }
     }
 }
@@ -274,6 +278,11 @@ pub struct Cluster {
     /// The cluster ids of all registered nodes with this name. If there are several, an operator must resolve the
     /// conflict.
     pub seen: Vec<Uuid>,
+    /// Whether the record cannot settle such a conflict, because there is none, or because it is younger than another
+    /// running cluster. The registry may then have lost its data. A new client must then use none of the clusters.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[cfg_attr(feature = "openapi", schema(default = false))]
+    pub disputed: bool,
 }
 
 #[cfg(test)]
@@ -292,7 +301,7 @@ mod tests {
 
     #[test]
     fn a_cluster_without_a_record_shows_only_its_nodes() {
-        let cluster = Cluster { name: "muster".to_owned(), record: None, seen: vec![Uuid::nil()] };
+        let cluster = Cluster { name: "muster".to_owned(), record: None, disputed: false, seen: vec![Uuid::nil()] };
         let text = serde_json::to_string(&cluster).unwrap();
         assert_eq!(text, r#"{"name":"muster","seen":["00000000-0000-0000-0000-000000000000"]}"#);
         assert_eq!(serde_json::from_str::<Cluster>(&text).unwrap(), cluster);

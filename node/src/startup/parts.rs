@@ -113,6 +113,7 @@ impl DataDir {
     /// Builds the registration that this node sends to the registries.
     pub(crate) fn build_registration(&self, flags: &Flags, http_at: SocketAddr, peer_at: SocketAddr) -> Registration {
         Registration {
+            created: None,
             name: flags.name.clone(),
             cluster: flags.cluster.clone(),
             http: flags.advertised_http_address(http_at.port()).unwrap_or_else(|| http_at.to_string()),

@@ -80,12 +80,13 @@ impl Client {
             let registry = Registry::with_transport(url.clone(), self.shared.transport.clone());
             let (nodes, record) =
                 tokio::join!(registry.nodes(&self.shared.settings.cluster), self.fetch_bootstrap_record(&registry));
-            let reason = match nodes {
-                Ok(mut nodes) => {
-                    if let Some(record) = &record {
+            let reason = match (nodes, record) {
+                (Ok(_), Err(dispute)) if self.cluster_id().is_none() => dispute.to_string(),
+                (Ok(mut nodes), record) => {
+                    if let Ok(Some(record)) = &record {
                         self.switch_to_recorded_cluster(record);
                     }
-                    let recorded = record.and(self.cluster_id());
+                    let recorded = self.cluster_id().filter(|_| !matches!(record, Ok(None)));
                     nodes.retain(|node| recorded.is_none() || node.cluster_id.is_none() || node.cluster_id == recorded);
                     nodes.retain(|node| !node.replica);
                     // Sort nodes that have not joined a cluster last. They have no data, and the client tries nodes in
@@ -109,11 +110,11 @@ impl Client {
                     }
                     format!("no nodes are registered for cluster `{}`", self.shared.settings.cluster)
                 }
-                Err(Error::NoResponse { tried: mut reasons, .. }) => {
+                (Err(Error::NoResponse { tried: mut reasons, .. }), _) => {
                     let reason = reasons.pop().map(|tried| tried.reason).unwrap_or_default();
                     format!("failed to reach the registry ({reason}); the nodes may still be running")
                 }
-                Err(error) => error.to_string(),
+                (Err(error), _) => error.to_string(),
             };
             tried.push(FailedAttempt { endpoint: url.to_string(), reason });
         }
@@ -244,6 +245,7 @@ mod tests {
             http: http.to_owned(),
             peer: String::new(),
             cluster_id: None,
+            replica: false,
             observed_ip: "10.0.0.7".parse().unwrap(),
             age_ms: 0,
         };
@@ -262,6 +264,7 @@ mod tests {
             http: format!("h:{n}"),
             peer: String::new(),
             cluster_id,
+            replica: false,
             observed_ip: "10.0.0.7".parse().unwrap(),
             age_ms: 0,
         };

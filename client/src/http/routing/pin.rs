@@ -11,6 +11,9 @@
 //! - the client has no registry, all configured endpoints belong to the other cluster, and no other known node
 //!   responds.
 //!
+//! A registry that has lost its data may list two clusters without knowing which is right. A pinned client then stays
+//! with its cluster, and a new client takes no nodes from that registry.
+//!
 //! Nodes before release 4.0 neither send nor check the id.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -21,6 +24,7 @@ use uuid::Uuid;
 
 use super::routes::Endpoint;
 use crate::api::Outcome;
+use crate::api::registry::Cluster;
 use crate::http::client::Client;
 use crate::http::error::Error;
 use crate::http::registry::Registry;
@@ -46,6 +50,11 @@ pub(crate) struct RecordedCluster {
     id: Uuid,
     has_nodes: bool,
 }
+
+/// A registry lists several clusters under this name, and its record does not settle which one is meant.
+#[derive(Debug, thiserror::Error)]
+#[error("several clusters are called `{0}`, and the registry does not know which one is yours; run `muster doctor`")]
+pub(crate) struct Dispute(String);
 
 impl ClusterPin {
     fn lock_state(&self) -> MutexGuard<'_, State> {
@@ -115,18 +124,21 @@ impl Client {
 
     /// Fetches the cluster's bootstrap record from `registry`. Returns `None` if the registry does not respond or has
     /// no record.
-    pub(crate) async fn fetch_bootstrap_record(&self, registry: &Registry) -> Option<RecordedCluster> {
-        let clusters = registry.clusters().await.ok()?.clusters;
-        let cluster = clusters.into_iter().find(|cluster| cluster.name == self.shared.settings.cluster)?;
-        let id = cluster.record?.cluster_id;
-        Some(RecordedCluster { id, has_nodes: cluster.seen.contains(&id) })
+    pub(crate) async fn fetch_bootstrap_record(&self, registry: &Registry) -> Result<Option<RecordedCluster>, Dispute> {
+        let clusters = registry.clusters().await.map(|listed| listed.clusters).unwrap_or_default();
+        match clusters.into_iter().find(|cluster| cluster.name == self.shared.settings.cluster) {
+            Some(cluster) if cluster.disputed => Err(Dispute(cluster.name)),
+            Some(Cluster { record: Some(record), seen, .. }) => {
+                Ok(Some(RecordedCluster { id: record.cluster_id, has_nodes: seen.contains(&record.cluster_id) }))
+            }
+            _ => Ok(None),
+        }
     }
 
     async fn find_bootstrap_record(&self) -> Option<RecordedCluster> {
         for url in &self.shared.settings.registries {
-            if let Some(record) =
-                self.fetch_bootstrap_record(&Registry::with_transport(url.clone(), self.shared.transport.clone())).await
-            {
+            let registry = Registry::with_transport(url.clone(), self.shared.transport.clone());
+            if let Ok(Some(record)) = self.fetch_bootstrap_record(&registry).await {
                 return Some(record);
             }
         }

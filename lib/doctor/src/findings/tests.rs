@@ -543,7 +543,7 @@ fn a_registry_may_be_down_or_know_another_cluster() {
     let away =
         RegistryView { is_open: false, address: "r1".to_owned(), response: Err("Connection refused".to_owned()) };
     let record = muster_api::registry::BootstrapRecord { cluster_id: Uuid::from_u128(5), bootstrap_node: id(1) };
-    let cluster = Cluster { name: "muster".to_owned(), record: Some(record), seen: vec![CLUSTER] };
+    let cluster = Cluster { disputed: false, name: "muster".to_owned(), record: Some(record), seen: vec![CLUSTER] };
     let wrong = Registered { registry: String::new(), nodes: Vec::new(), cluster: Some(cluster) };
     evidence.registries = vec![away, RegistryView { is_open: false, address: "r2".to_owned(), response: Ok(wrong) }];
     let found = found(&evidence);

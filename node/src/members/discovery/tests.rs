@@ -134,6 +134,7 @@ fn registration(expect: u32) -> Registration {
     Registration {
         restored: false,
         replica: false,
+        created: None,
         name: "n".to_owned(),
         cluster: "muster".to_owned(),
         http: "0.0.0.0:8050".to_owned(),

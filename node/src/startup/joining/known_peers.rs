@@ -20,6 +20,7 @@ use uuid::Uuid;
 use super::ClusterJoiner;
 use crate::members::discovery::DiscoveryState;
 use crate::members::route;
+use crate::model::settings;
 use crate::raft::{MemberHints, RegistryListing};
 
 /// The number of peer addresses saved for a restart without a registry. At least one of these peers must be up when the
@@ -71,17 +72,22 @@ impl ClusterJoiner {
         }
     }
 
-    /// Tells the registries which clusters this node's cluster has replaced through a restore or a recovery.
-    pub(super) async fn announce_replaced_clusters(&self) {
+    /// Tells the registries when this node's cluster was created, and which clusters it has replaced through a restore or a
+    /// recovery.
+    pub(super) async fn announce_cluster_origin(&self) {
         let Some(discovery) = &self.context.discovery else { return };
         let mut configuration = self.replication.view.subscribe_configuration();
-        let mut told = Vec::new();
+        let mut told = Default::default();
         loop {
-            configuration.borrow_and_update();
-            let replaced = self.replication.view.replaced_clusters();
-            if replaced != told {
-                discovery.update_registration(|registration| registration.replaces.clone_from(&replaced));
-                told = replaced;
+            let origin = {
+                let settings = configuration.borrow_and_update();
+                let restored = settings::restored_from(&settings).map(|restore| restore.time);
+                let created = settings::cluster_creation_time(&settings).map(|time| time.as_secs());
+                (settings::replaced_clusters(&settings), restored.max(created))
+            };
+            if origin != told {
+                discovery.update_registration(|it| (it.replaces, it.created) = origin.clone());
+                told = origin;
             }
             if configuration.changed().await.is_err() {
                 return;

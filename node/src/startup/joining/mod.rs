@@ -89,7 +89,7 @@ impl ClusterJoiner {
                 self.persist_peer_addresses(),
                 self.persist_only_voter_flag(),
                 self.report_peers_to_rollback_guard(),
-                self.announce_replaced_clusters(),
+                self.announce_cluster_origin(),
                 self.announce_cluster_id(),
                 self.announce_restore_id(),
                 self.gossip.publish_metadata_changes(),

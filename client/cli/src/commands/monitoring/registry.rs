@@ -133,7 +133,7 @@ fn describe_cluster(view: &Registered, name: &str) -> String {
         some => output::format_count(some, "node is registered", "nodes are registered"),
     };
     match view.cluster.as_ref() {
-        Some(Cluster { record: Some(record), .. }) => {
+        Some(Cluster { record: Some(record), disputed: false, .. }) => {
             let id = record.cluster_id;
             let bootstrap_node = node::format_short_id(record.bootstrap_node);
             format!("cluster `{name}` has the id {id} and was bootstrapped by {bootstrap_node}; {nodes}")

@@ -84,7 +84,7 @@ class Discovery:
     async def find_bootstrap_record(self) -> BootstrapRecord | None:
         """Returns the record of the first registry that has one."""
         for registry in self._settings.registries:
-            if record := await self._fetch_bootstrap_record(registry):
+            if record := _to_bootstrap_record(await self._fetch_cluster(registry)):
                 return record
         return None
 
@@ -120,8 +120,12 @@ class Discovery:
         request = Request(path="/nodes", query={"cluster": self._settings.cluster}, decode=Response.json)
         nodes = (await self._send(registry, request, to_registry=True))["nodes"]
         nodes = [node for node in nodes if not node.get("replica")]
-        if record := await self._fetch_bootstrap_record(registry):
+        cluster = await self._fetch_cluster(registry)
+        if record := _to_bootstrap_record(cluster):
             self._cluster.handle_record(record)
+        if record or cluster.get("disputed"):
+            if self._cluster.id is None:
+                raise UnavailableError(f"several clusters are called {self._settings.cluster!r}; run `muster doctor`")
             nodes = [node for node in nodes if node["cluster_id"] in (None, self._cluster.id)]
         # Nodes that have not joined a cluster have no data, so they are tried last.
         self._cluster.random.shuffle(nodes)
@@ -146,13 +150,12 @@ class Discovery:
         node_id = await self._probe_node_id(endpoint)
         return {endpoint: node_id} if node_id and node_id in listed.values() else {}
 
-    async def _fetch_bootstrap_record(self, registry: str) -> BootstrapRecord | None:
+    async def _fetch_cluster(self, registry: str) -> Json:
+        """Returns what a registry knows about the cluster's name, which is nothing if it does not respond."""
         with contextlib.suppress(MusterError, *MALFORMED):
-            records = await self._send(registry, Request(path="/clusters", decode=Response.json), to_registry=True)
-            for record in records["clusters"]:
-                if record["name"] == self._settings.cluster and "cluster_id" in record:
-                    return BootstrapRecord(record["cluster_id"], has_nodes=record["cluster_id"] in record["seen"])
-        return None
+            listed = await self._send(registry, Request(path="/clusters", decode=Response.json), to_registry=True)
+            return next((cluster for cluster in listed["clusters"] if cluster["name"] == self._settings.cluster), {})
+        return {}
 
     async def _refresh_members(self, endpoint: str) -> None:
         routes = self._cluster.routes
@@ -196,6 +199,13 @@ class Discovery:
         if to_registry and response.is_from_node:
             raise UnavailableError(f"{endpoint} is a node, not a registry")
         return response.decode(request)
+
+
+def _to_bootstrap_record(cluster: Json) -> BootstrapRecord | None:
+    # A disputed record was made after the registry had lost its data, and may name an empty cluster.
+    if "cluster_id" not in cluster or cluster.get("disputed"):
+        return None
+    return BootstrapRecord(cluster["cluster_id"], has_nodes=cluster["cluster_id"] in cluster.get("seen", ()))
 
 
 def _is_unspecified(address: str) -> bool:
