@@ -1,10 +1,11 @@
-# Adds a secret to compose.yaml. The first start makes it, in a volume of its own.
+# Adds a secret to compose.yaml. The first start makes it, in a volume of its own or in the directory MUSTER_SECRET_DIR
+# of the host. That directory must be an absolute path that the user 65532 owns.
 #
 #   docker compose -f docker/compose.yaml -f docker/compose.secure.yaml up --wait
 x-secured: &secured
   environment:
     MUSTER_SECRET: /secret/secret
-  volumes: ["secret:/secret:ro"]
+  volumes: ["${MUSTER_SECRET_DIR:-secret}:/secret:ro"]
   depends_on:
     secret: {condition: service_completed_successfully}
 
@@ -16,7 +17,7 @@ services:
     command: [secret, new, /data/secret, --if-missing]
     environment:
       MUSTER_REGISTRY_ADDRESS: https://registry:8080
-    volumes: ["secret:/data"]
+    volumes: ["${MUSTER_SECRET_DIR:-secret}:/data"]
     healthcheck: {disable: true}
   registry: *secured
   n1: *secured

@@ -44,6 +44,8 @@ const CERTIFICATE_RENEWAL_INTERVAL: Duration = Duration::from_secs(24 * 3_600);
 const MAX_ADDRESSES: usize = 64;
 /// How often the server checks that the CA of a client's certificate has not been rotated out.
 const REVOCATION_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+const NEEDS_TLS_AND_CREDENTIALS: &str = "this server needs TLS and credentials; use --secret or --profile, `muster dashboard` \
+    for a browser, or https:// in other clients";
 
 static FAILED_HANDSHAKES: LogRateLimit = LogRateLimit::new();
 
@@ -313,7 +315,7 @@ pub(crate) async fn accept_with_optional_tls(site: &SiteConfig, stream: TcpStrea
     stream.peek(&mut first).await?;
     if first != [HANDSHAKE] {
         peer.missing_credential = tls.is_required().then_some(match tls.secret {
-            Some(_) => "this server needs TLS and credentials; use --secret or --profile, or https:// in other clients",
+            Some(_) => NEEDS_TLS_AND_CREDENTIALS,
             None => "this server needs TLS; use https://",
         });
         return Ok((Either::Left(stream), peer));
@@ -381,7 +383,7 @@ mod tests {
         let address = IpAddr::from([127, 0, 0, 1]);
         let is_renewed = |created_at: SystemTime| {
             let old = tls.server_config_for(address).unwrap();
-            tls.setup.current().configs.lock().get_mut(&address).unwrap().created_at = created_at;
+            tls.setup.current().configs.lock().get_mut(&vec![address]).unwrap().created_at = created_at;
             !Arc::ptr_eq(&old, &tls.server_config_for(address).unwrap())
         };
         assert!(!is_renewed(SystemTime::now() - CERTIFICATE_RENEWAL_INTERVAL / 2));

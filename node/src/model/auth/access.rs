@@ -52,7 +52,9 @@ pub enum Rights<'a> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[allow(missing_docs, reason = "the messages document the variants")]
 pub enum AccessError {
-    #[error("authentication required; send a user name and password, or a token")]
+    #[error(
+        "authentication required; send a user name and password, or a token. For a browser, run `muster dashboard`"
+    )]
     Anonymous,
     #[error("authentication failed: wrong user name or password, or invalid or expired token")]
     Unproven,

@@ -80,7 +80,7 @@ impl Wait {
         let awaits_moves = matches!(condition, Condition::SafeToStop(_));
         let client = connect.build_client_with_timeout(if awaits_moves { PROBE_TIMEOUT } else { POLL_TIMEOUT })?;
         let max_wait = connect.timeout_or(if awaits_moves { SAFE_TO_STOP_TIMEOUT } else { DEFAULT_TIMEOUT });
-        let mut reported = Instant::now();
+        let mut next_report = Instant::now();
         let deadline = Instant::now() + max_wait;
         let mut last = if awaits_moves {
             Failure::new(
@@ -95,8 +95,8 @@ impl Wait {
             match timeout_at(deadline, condition.check(&client)).await {
                 Ok(Ok((true, seen))) => break seen,
                 Ok(Ok((false, seen))) => {
-                    if awaits_moves && reported.elapsed() >= REPORT_INTERVAL {
-                        reported = Instant::now();
+                    if awaits_moves && Instant::now() >= next_report {
+                        next_report = Instant::now() + REPORT_INTERVAL;
                         let _ = writeln!(io::stderr(), "muster: waiting: {seen}");
                     }
                     last = Failure::new(Status::ConditionNotMet, seen);

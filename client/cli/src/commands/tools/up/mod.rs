@@ -200,18 +200,20 @@ fn next_steps_hint(layout: &ClusterSpec, children: &[Child<'_>]) -> String {
     let name = layout.cluster.as_str();
     let cluster =
         if name == "muster" { String::new() } else { format!(" MUSTER_CLUSTER={}", output::shell_quote(name)) };
-    let (secret, read) = match &layout.secret {
+    let (secret, read, dashboard) = match &layout.secret {
         Some(file) => (
             format!(" MUSTER_SECRET={}", output::shell_quote(&file.to_string_lossy())),
             "muster get greeting".to_owned(),
+            "`muster dashboard` opens the dashboard.".to_owned(),
         ),
-        None => (String::new(), format!("curl {other}/kv/greeting")),
+        None => (String::new(), format!("curl {other}/kv/greeting"), format!("The dashboard is at {other}/")),
     };
     // Suggest the registry's address rather than a node's, so that the commands still work after any node is killed.
     format!(
         "In another terminal, try:\n\n  export MUSTER_REGISTRY_ADDRESS={}{cluster}{secret}\n  \
          muster put greeting hello\n  {read}\n  muster status\n  muster leader\n\n\
-         and kill the leader to see what happens. Ctrl-C stops the cluster; the data stays in {}.",
+         and kill the leader to see what happens. {dashboard}\n\
+         Ctrl-C stops the cluster; the data stays in {}.",
         layout.registry.url(),
         layout.dir.display()
     )
