@@ -5,8 +5,9 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use muster_client::Client;
+use muster_client::api::Key;
 use muster_client::api::quantity::Span;
-use muster_client::api::users::Change;
+use muster_client::api::users::{Access, Change, KeyspaceKind, Permission, Scope};
 
 use crate::commands::security::secret;
 use crate::connect::ConnectOptions;
@@ -22,7 +23,8 @@ use crate::output::{self, Format};
   muster user add root                  from now on, every request needs a user
   export MUSTER_TOKEN=$(muster login --user root)
   muster user add alice
-  muster user grant alice web           `muster role` defines the role web")]
+  muster user grant alice web           `muster role` defines the role web
+  muster user add shop --read config/ --write shop/ --save-profile shop")]
 pub(crate) struct User {
     #[command(subcommand)]
     command: Option<UserCommand>,
@@ -40,6 +42,15 @@ enum UserCommand {
         /// is the user's name
         #[arg(long)]
         no_password: bool,
+        /// Let the user read the keys with this prefix, through a new role with the user's name. May be repeated
+        #[arg(long, value_name = "PREFIX", value_parser = crate::key_parser())]
+        read: Vec<Key>,
+        /// Like --read, but the user may write too. Both flags apply to both keyspaces
+        #[arg(long, value_name = "PREFIX", value_parser = crate::key_parser())]
+        write: Vec<Key>,
+        /// Write the user's profile to this directory, instead of asking for a password. It needs --secret
+        #[arg(long, value_name = "DIR")]
+        save_profile: Option<PathBuf>,
     },
     /// Delete a user
     #[command(visible_alias = "delete")]
@@ -85,12 +96,11 @@ impl User {
             UserCommand::Logout { name } => {
                 (format!("revoked all profiles and tokens of {name}"), Change::LogOut { user: name })
             }
-            UserCommand::Add { name, no_password } => {
-                let is_first = client.users().await?.users.is_empty() && connect.open_secret_file()?.is_none();
-                let done =
-                    format!("added {name}{}", if is_first { "; from now on, every request needs a user" } else { "" });
-                let password = if no_password { None } else { Some(read_new_password(&name)?) };
-                (done, Change::AddUser { user: name, password })
+            UserCommand::Add { name, no_password, read, write, save_profile } => {
+                let permissions = [(Access::Read, read), (Access::ReadWrite, write)];
+                let permissions = permissions.iter().flat_map(|(access, prefixes)| allow_prefixes(*access, prefixes));
+                let user = NewUser { name, no_password, permissions: permissions.collect(), profile: save_profile };
+                return print_confirmation(&user.add(connect, client).await?, format);
             }
             UserCommand::Del { name } => (format!("deleted {name}"), Change::DeleteUser { user: name }),
             UserCommand::Passwd { name } => (
@@ -108,6 +118,67 @@ impl User {
         };
         apply_auth_change(client, &change, &done, format).await
     }
+}
+
+/// The arguments of `muster user add`.
+struct NewUser {
+    name: String,
+    no_password: bool,
+    permissions: Vec<Permission>,
+    profile: Option<PathBuf>,
+}
+
+impl NewUser {
+    /// Adds the user with its role and profile, and returns a description of what was done.
+    async fn add(self, connect: &ConnectOptions, client: &Client) -> Result<String, Failure> {
+        let Self { name, no_password, permissions, profile } = self;
+        let existing = client.users().await?;
+        let has_secret = connect.open_secret_file()?.is_some();
+        if profile.is_some() && !has_secret {
+            return Err(Failure::new(Status::Usage, "only the cluster's secret can sign a profile; add --secret FILE"));
+        }
+        if let Some(directory) = profile.as_ref().filter(|directory| directory.join("key.pem").exists()) {
+            return Err(Failure::new(Status::Failed, format!("{} has a profile already", directory.display())));
+        }
+        if !permissions.is_empty() && existing.roles.contains_key(&name) {
+            let advice = format!("the role {name} exists already; use `muster user grant`, or delete that role first");
+            return Err(Failure::new(Status::Failed, advice));
+        }
+
+        let password = if no_password || profile.is_some() { None } else { Some(read_new_password(&name)?) };
+        client.change_users(&Change::AddUser { user: name.clone(), password }).await?;
+        let mut done = format!("added {name}");
+        if existing.users.is_empty() && !has_secret {
+            done += "; from now on, every request needs a user";
+        }
+        if !permissions.is_empty() {
+            client.change_users(&Change::AddRole { role: name.clone() }).await?;
+            for permission in permissions {
+                done += &format!("\n  may {permission}");
+                client.change_users(&Change::Allow { role: name.clone(), permission }).await?;
+            }
+            client.change_users(&Change::GrantRole { user: name.clone(), role: name.clone() }).await?;
+        }
+        if let Some(directory) = profile {
+            let context =
+                format!("added {name}, but failed to write its profile; retry that with `muster user profile`");
+            secret::write_profile(connect, &name, &directory)
+                .await
+                .map_err(|failure| failure.with_context(&context))?;
+            done += &format!("\nwrote the profile of {name} to {}", directory.display());
+        }
+        Ok(done)
+    }
+}
+
+fn allow_prefixes(access: Access, prefixes: &[Key]) -> impl Iterator<Item = Permission> {
+    prefixes.iter().flat_map(move |prefix| {
+        [KeyspaceKind::Kv, KeyspaceKind::Ring].map(|keyspace| Permission {
+            access,
+            keys: Scope::Prefix(prefix.clone()),
+            keyspace,
+        })
+    })
 }
 
 impl Login {
