@@ -6,13 +6,18 @@
 # The stages below `builder` only copy from /out, where `docker/build` puts its own files. Nothing here needs BuildKit.
 
 FROM rust:1-bookworm AS builder
+# `--build-arg PROFILE=dist` optimizes fully, which needs more time and memory. README.md in this folder compares the two.
+ARG PROFILE=release
 WORKDIR /src
 COPY . .
 # The images are empty, so the C library has to be linked into the binaries. With --target, that flag spares the macros.
+# The node is built first, so that its compiler, which needs the most memory, runs alone.
 RUN target=$(rustc --print host-tuple) \
-    && RUSTFLAGS="-C target-feature=+crt-static" cargo build --profile dist --locked --target "$target" \
-        -p muster-node -p muster-registry -p muster-cli \
-    && docker/stage "target/$target/dist" /out
+    && for programs in --bin=muster-node --bins; do \
+        RUSTFLAGS="-C target-feature=+crt-static" cargo build --profile "$PROFILE" --locked --target "$target" \
+            -p muster-node -p muster-registry -p muster-cli $programs || exit; \
+    done \
+    && docker/stage "target/$target/$PROFILE" /out
 
 # --- images ---
 
