@@ -60,6 +60,8 @@ pub struct Cluster {
     pub zones: Vec<char>,
     /// `--join` names the machines below this number.
     pub seeds: usize,
+    /// How many of the last machines run with `--replica`.
+    pub replicas: usize,
     /// Additional flags for all nodes.
     pub more_flags: Vec<String>,
     nodes: Vec<Node>,
@@ -140,6 +142,7 @@ impl Cluster {
             replace_after: "3s",
             zones: Vec::new(),
             seeds: count,
+            replicas: 0,
             more_flags: Vec::new(),
             nodes,
             clients: count,
@@ -154,6 +157,11 @@ impl Cluster {
     /// The number of nodes.
     pub fn count(&self) -> usize {
         self.nodes.len()
+    }
+
+    /// The number of nodes that are not read replicas.
+    pub fn full_members(&self) -> usize {
+        self.count() - self.replicas
     }
 
     /// The number of the clients' machine.
@@ -180,6 +188,7 @@ impl Cluster {
                 add("--join", format!("{}:{PEER_PORT}", address(other)));
             }
         }
+        args.extend((node >= self.full_members()).then(|| "--replica".to_owned()));
         args.extend(self.more_flags.clone());
         let mut flags = flags::try_parse(args.into_iter().map(Into::into)).expect("valid flags");
         flags.snapshot_every.0 = SNAPSHOT_EVERY;
@@ -357,12 +366,12 @@ impl Cluster {
         stop.and_then(|stop| stop.try_send(request).ok()).expect("the node runs");
     }
 
-    /// Checks that all nodes are voters, and that no other voter exists.
+    /// Checks that all nodes except the read replicas are voters, and that no other voter exists.
     ///
     /// # Errors
     /// A description of the current state.
     pub fn is_complete(&self) -> Result<(), String> {
-        let every = || 0..self.count();
+        let every = || 0..self.full_members();
         let nodes: BTreeSet<_> = every().filter_map(|node| self.look(node, |it| it.view.me())).collect();
         let leader = self.leader();
         let voters = leader.and_then(|leader| self.look(leader, |it| it.view.voters()));
@@ -372,7 +381,7 @@ impl Cluster {
                 && parts.status().health.iter().filter(|it| it.up).count() >= self.count()
         };
         let all_may_vote = every().all(|node| self.look(node, |it| it.view.may_vote()) == Some(true));
-        let all_vote = nodes.len() == self.count() && voters.as_ref() == Some(&nodes);
+        let all_vote = nodes.len() == self.full_members() && voters.as_ref() == Some(&nodes);
         if all_may_vote && all_vote && leader.and_then(|leader| self.look_at_parts(leader, is_settled)) == Some(true) {
             return Ok(());
         }

@@ -13,8 +13,10 @@ const PEER_KEY: &str = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=\n";
 /// The size and the features of a cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Configuration {
-    /// The number of nodes.
+    /// The number of nodes that may vote.
     pub nodes: usize,
+    /// The number of read replicas, which run on further machines.
+    pub replicas: usize,
     /// Whether clients use the ring.
     pub ring: bool,
     /// Whether the nodes upload to an unreliable archive, which is then checked too.
@@ -33,18 +35,22 @@ impl Configuration {
             (seed, feature).hash(&mut hasher);
             hasher.finish() as usize % choices
         };
+        let nodes = NODE_COUNTS[draw("nodes", NODE_COUNTS.len())];
+        let held_version = draw("held version", 3) == 0;
         Self {
-            nodes: NODE_COUNTS[draw("nodes", NODE_COUNTS.len())],
+            nodes,
+            // Larger runs would be slow. Replicas need the newest cluster version.
+            replicas: if nodes <= 3 && !held_version { [0, 1, 2][draw("replicas", 3)] } else { 0 },
             ring: draw("ring", 4) > 0,
             archive: draw("archive", 2) == 0,
             peer_keys: draw("peer keys", 2) == 0,
-            held_version: draw("held version", 3) == 0,
+            held_version,
         }
     }
 
     /// Returns the configuration of this many nodes with ring data, and without other features.
     pub fn plain(nodes: usize) -> Self {
-        Self { nodes, ring: true, archive: false, peer_keys: false, held_version: false }
+        Self { nodes, replicas: 0, ring: true, archive: false, peer_keys: false, held_version: false }
     }
 
     /// Returns the peer keys, of which there may be none.
@@ -54,7 +60,8 @@ impl Configuration {
 
     /// Creates the machines, without starting them. The archive's checker adds its own flags.
     pub(crate) fn create_cluster(self, seed: u64) -> Cluster {
-        let mut cluster = Cluster::new(seed, self.nodes);
+        let mut cluster = Cluster::new(seed, self.nodes + self.replicas);
+        cluster.replicas = self.replicas;
         if self.peer_keys {
             let path = cluster.directory().join("keys");
             std::fs::write(&path, PEER_KEY).expect("the key is written");
@@ -72,6 +79,7 @@ impl Configuration {
         let has_keys = cluster.look_at_parts(0, |parts| !parts.gossip.keys().has_no_keys());
         let found = Self {
             nodes: status.voters.len(),
+            replicas: status.learners.len(),
             ring: cluster.layouts.latest().is_some(),
             archive: status.archive.is_some(),
             peer_keys: has_keys == Some(true),

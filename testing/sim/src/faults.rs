@@ -269,7 +269,9 @@ fn victim(cluster: &mut Cluster) -> usize {
 /// The leader, and as many other nodes as a minority can have.
 fn leader_with_minority(cluster: &Cluster) -> Vec<usize> {
     let leader = cluster.leader().unwrap_or(0);
-    (0..cluster.count() / 2).map(|offset| (leader + offset) % cluster.count()).collect()
+    let voters = cluster.full_members();
+    // The read replicas join the minority, which they must not turn into a majority.
+    (0..voters / 2).map(|offset| (leader + offset) % voters).chain(voters..cluster.count()).collect()
 }
 
 fn stop(cluster: &mut Cluster, nodes: &[usize], power_fails: bool) -> Vec<usize> {

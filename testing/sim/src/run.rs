@@ -180,8 +180,10 @@ impl Run {
     /// Returns the violations that the record cannot show.
     fn execute(&mut self, plan: &Plan) -> Result<Vec<Violation>, String> {
         let count = self.cluster.count();
-        let joins_late =
-            count > 3 && self.configuration.ring && plan.seed.is_multiple_of(LATE_JOIN) && plan.control.is_none();
+        let joins_late = self.configuration.nodes > 3
+            && self.configuration.ring
+            && plan.seed.is_multiple_of(LATE_JOIN)
+            && plan.control.is_none();
         for node in 0..count - usize::from(joins_late) {
             self.cluster.start(node);
             let pause = self.cluster.sim.draw(0..300);
@@ -271,7 +273,7 @@ impl Run {
     }
 
     fn inject_faults(&mut self, faults: &[Fault]) -> Result<(), String> {
-        let count = self.cluster.count();
+        let count = self.cluster.full_members();
         let among = if faults.is_empty() { &ALL[..] } else { faults };
         let mut faults: Vec<Fault> = among.iter().copied().filter(|fault| fault.suits(count)).collect();
         // Runs with a control have no scrubs, which find the bad blocks.
@@ -488,7 +490,7 @@ impl Run {
     }
 
     fn wait_until_at_rest(&mut self) -> Result<(), String> {
-        self.wait_until("a ring at rest", |cluster| cluster.is_ring_at_rest(0..cluster.count()))
+        self.wait_until("a ring at rest", |cluster| cluster.is_ring_at_rest(0..cluster.full_members()))
     }
 
     fn wait_until(&mut self, what: &str, check: impl Fn(&Cluster) -> Result<(), String>) -> Result<(), String> {

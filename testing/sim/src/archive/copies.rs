@@ -67,7 +67,7 @@ struct Scenario {
 /// The story, with the violation as its last part.
 pub fn run(seed: u64, configuration: Configuration) -> Result<String, String> {
     let size = if configuration.nodes == 3 { 3 } else { 1 };
-    let mut cluster = Configuration { nodes: 2 * size, ..configuration }.create_cluster(seed);
+    let mut cluster = Configuration { nodes: 2 * size, replicas: 0, ..configuration }.create_cluster(seed);
     simulated::reset();
     let flags = ["--archive=bucket", "--archive-snapshot-interval=6s", "--archive-retention=20s"];
     cluster.more_flags.extend(flags.map(str::to_owned));
