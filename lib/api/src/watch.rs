@@ -26,6 +26,11 @@ pub struct Event {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(nullable = false))]
     pub time: Option<String>,
+    /// Who made the change: a user's name, `(anonymous)`, `(lease expired)` or `(muster)`. A name that begins with `(`
+    /// or `"` is quoted. Only `/history` includes it, and only for changes since release 4.2.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(nullable = false))]
+    pub author: Option<String>,
 }
 
 impl Event {

@@ -7,6 +7,8 @@
 //!
 //! In the log and on the wire, both kinds are encoded as variants of one enum. New variants go at its end.
 
+use std::borrow::Cow;
+
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -142,6 +144,25 @@ impl Envelope {
 impl From<&Author> for Origin {
     fn from(author: &Author) -> Self {
         Self { author: author.clone(), mark: None }
+    }
+}
+
+impl Write {
+    /// Returns how the history names the author of this write: a user's name, or a label in parentheses. Returns `None`
+    /// if the write changes no keys.
+    pub fn author_label(&self) -> Option<Cow<'_, str>> {
+        Some(match (&self.command, &self.envelope) {
+            (Command::Cluster(ClusterOperation::Expire { .. }), _) => "(lease expired)".into(),
+            (Command::Cluster(_), _) | (Command::Kv(Operation::Grant { .. } | Operation::Compact(_)), _) => {
+                return None;
+            }
+            (_, Envelope::Authored(origin)) if origin.author != Author::Node => match origin.author.name() {
+                // A user must not pass for one of the labels.
+                Some(name) if name.starts_with(['(', '"']) => format!("{name:?}").into(),
+                name => name.unwrap_or("(anonymous)").into(),
+            },
+            _ => "(muster)".into(),
+        })
     }
 }
 

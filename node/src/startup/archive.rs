@@ -19,7 +19,7 @@ use crate::archive::{
     Timeline,
 };
 use crate::flags::{Flags, StoreFlags};
-use crate::model::{Author, ClusterOperation, Command, Cursor, Envelope, Event, Keys, Write};
+use crate::model::{Cursor, Event, Keys, Write};
 use crate::storage::state::HistoryPosition;
 
 /// A runtime that does not wait for its threads when it is dropped, because a hung mount can block them forever.
@@ -296,19 +296,8 @@ impl ChangePrinter {
     /// Prints the events of the latest revision, which `write` has created.
     fn print_changes(&mut self, replay: &Replay, write: &Write) -> Result<(), ArchiveError> {
         let RestorePoint { revision, time } = replay.point();
-        let author = match (&write.command, &write.envelope) {
-            (Command::Cluster(ClusterOperation::Expire { .. }), _) => "(lease expired)",
-            // Skipped revisions have no events.
-            (Command::Cluster(_), _) => return Ok(()),
-            (_, Envelope::Authored(origin)) if origin.author != Author::Node => {
-                match origin.author.name() {
-                    // A user must not pass for one of the labels in parentheses.
-                    Some(name) if name.starts_with(['(', '"']) => &format!("{name:?}"),
-                    name => name.unwrap_or("(anonymous)"),
-                }
-            }
-            _ => "(muster)",
-        };
+        // Skipped revisions have no author, and no events.
+        let Some(author) = write.author_label() else { return Ok(()) };
         if time < self.since {
             return Ok(());
         }
@@ -319,7 +308,7 @@ impl ChangePrinter {
             let batch = replay.state.read_events(&self.keys, self.next)?;
             self.next = batch.to;
             for event in &batch.events {
-                self.print_event(event, Time::At(time), author)?;
+                self.print_event(event, Time::At(time), &author)?;
             }
         }
         Ok(())

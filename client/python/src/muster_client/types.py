@@ -61,6 +61,7 @@ class Event:
         entry: The key after a put, or `None` after a delete.
         previous: The key before the change, if it existed and the watch has `previous=True`.
         time: When the leader accepted the write. Only `history` fills it in, and only if it is known.
+        author: Who made the change: a user's name, `(anonymous)` or `(lease expired)`. It is filled in like `time`.
     """
 
     type: Literal["put", "delete"]
@@ -69,6 +70,7 @@ class Event:
     entry: Entry | None
     previous: Entry | None
     time: datetime | None
+    author: str | None = None
 
     @property
     def value(self) -> bytes | None:

@@ -136,7 +136,13 @@ pub(super) fn to_api_event(
         Some(found) => (EventKind::Put, to_api_item(key, found, encoding)),
         None => (EventKind::Delete, Item { key: key.clone().into(), modify_revision: revision, ..Item::default() }),
     };
-    Event { kind, item: now, previous: previous.map(|found| to_api_item(key, found, encoding)), time: None }
+    Event {
+        kind,
+        item: now,
+        previous: previous.map(|found| to_api_item(key, found, encoding)),
+        time: None,
+        author: None,
+    }
 }
 
 /// Sets `Muster-Revision`.

@@ -57,7 +57,7 @@ impl Keyspace {
         self.read_with_freshness(query.revision, freshness, timeout, move |reader| reader.read_page(&query)).await
     }
 
-    /// Lists the changes of a key as [`Reader::read_key_versions`] does, each with its time. Waits up to `timeout` for
+    /// Lists the changes of a key as [`Reader::read_key_versions`] does, each with its time and author. Waits up to `timeout` for
     /// the requested freshness.
     pub async fn list_key_versions(
         &self,
@@ -66,13 +66,15 @@ impl Keyspace {
         limit: usize,
         freshness: Freshness,
         timeout: Duration,
-    ) -> Result<ReadResult<(Vec<(Version, Option<Time>)>, bool)>, ReadError> {
+    ) -> Result<ReadResult<(Vec<(Version, Option<Time>, Option<String>)>, bool)>, ReadError> {
         self.wait_until_history_started(Instant::now() + timeout).await?;
         let read = move |reader: &Reader| {
             let (versions, more) = reader.read_key_versions(&key, revision, limit)?;
-            let dated =
-                |version: Version| reader.time_of_revision(version.0).map(|second| (version, second.map(Time::At)));
-            Ok((versions.into_iter().map(dated).collect::<Result<_, _>>()?, more))
+            let describe = |version: Version| {
+                let time = reader.time_of_revision(version.0)?.map(Time::At);
+                reader.author_of_revision(version.0).map(|author| (version, time, author))
+            };
+            Ok((versions.into_iter().map(describe).collect::<Result<_, _>>()?, more))
         };
         self.read_with_freshness(revision, freshness, timeout, read).await
     }

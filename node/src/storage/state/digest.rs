@@ -21,7 +21,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
 use super::apply::Sessions;
 use super::rows::{
-    self, AppliedState, CONFIGURATION, IDEMPOTENCY, KEY, LAYOUT, LEASE, LEASED, MEMBERSHIP, TIME, USERS,
+    self, AUTHORS, AppliedState, CONFIGURATION, IDEMPOTENCY, KEY, LAYOUT, LEASE, LEASED, MEMBERSHIP, TIME, USERS,
 };
 use super::values::MIN_ROW_BYTES;
 use super::{Generation, RowIter, Snapshot, State, StateError, Stub};
@@ -45,7 +45,7 @@ pub(crate) struct StateDigest {
     settings: u128,
     /// The sessions and the idempotency keys.
     retries: u128,
-    /// The current revision, the last compaction, and the times of the revisions.
+    /// The current revision, the last compaction, and the times and authors of the revisions.
     revisions: u128,
     /// The digest of all keys before each of these keys.
     boundaries: BTreeMap<Bytes, u128>,
@@ -144,7 +144,7 @@ impl Checkpoint {
             [LEASE | LEASED, ..] => &mut self.digest.leases,
             USERS => &mut self.digest.users,
             [CONFIGURATION, ..] | LAYOUT | MEMBERSHIP => &mut self.digest.settings,
-            [TIME, ..] => &mut self.digest.revisions,
+            [TIME | AUTHORS, ..] => &mut self.digest.revisions,
             [IDEMPOTENCY, ..] if !is_expired(stored, self.applied.log_time_ms) => &mut self.digest.retries,
             _ => return Ok(()),
         };

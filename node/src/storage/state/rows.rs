@@ -2,6 +2,7 @@
 //! keys, recorded outcomes and the applied position are always consistent with each other.
 //!
 //! ```text
+//! a <u64 !(revision / 64)>     the authors of these revisions (postcard), see `history/authors.rs`
 //! c <name>                     a value of the replicated configuration
 //! i <idempotency key>          digest, outcome and log time of its write (postcard)
 //! k <key>                      the latest version of a key, see `encode_key_row`; or its stub
@@ -38,6 +39,7 @@ use crate::storage::Position;
 
 /// The prefix of configuration rows. Each constant in this group is the first byte of the names in one row family.
 pub(super) const CONFIGURATION: u8 = b'c';
+pub(super) const AUTHORS: u8 = b'a';
 pub(super) const IDEMPOTENCY: u8 = b'i';
 pub(super) const KEY: u8 = b'k';
 pub(super) const LEASE: u8 = b'l';

@@ -62,9 +62,16 @@ async fn print_key_history(client: &Client, key: &Key, format: Format) -> Result
             return Err(Failure::new(Status::NotFound, format!("no changes of key {key} found in the history")));
         }
         if format == Format::Table {
-            let rows =
-                page.events.iter().map(event_row).map(|[revision, time, kind, _, value]| [revision, time, kind, value]);
-            output::print_table(["REVISION", "TIME", "CHANGE", "VALUE"], &rows.collect::<Vec<_>>(), next.is_none())?;
+            let rows = page
+                .events
+                .iter()
+                .map(event_row)
+                .map(|[revision, time, author, kind, _, value]| [revision, time, author, kind, value]);
+            output::print_table(
+                ["REVISION", "TIME", "AUTHOR", "CHANGE", "VALUE"],
+                &rows.collect::<Vec<_>>(),
+                next.is_none(),
+            )?;
         } else {
             page.events.iter().try_for_each(|event| watch::print_event(event, format))?;
         }
@@ -80,18 +87,19 @@ async fn print_prefix_history(client: &Client, prefix: &Key, limit: usize, forma
     if events.is_empty() {
         return Err(Failure::new(Status::NotFound, "no changes of keys with this prefix found in the history"));
     }
-    // Watch events carry no time, so look up each revision's time in the history of one of its keys.
+    // Watch events carry no time and no author, so look these up for each revision in the history of one of its keys.
     let revisions = events.chunk_by_mut(|one, other| one.revision() == other.revision());
     let dated = stream::iter(revisions).map(async |events| {
         let page = client.history(&events[0].item.key, Some(events[0].revision())).await;
-        // Leave the time empty on an error, because the revision may have been compacted meanwhile.
-        let time = page.ok().and_then(|page| page.events.into_iter().next()?.time);
-        events.iter_mut().for_each(|event| event.time.clone_from(&time));
+        // Leave both empty on an error, because the revision may have been compacted meanwhile.
+        if let Some(found) = page.ok().and_then(|page| page.events.into_iter().next()) {
+            events.iter_mut().for_each(|event| (event.time, event.author) = (found.time.clone(), found.author.clone()));
+        }
     });
     dated.buffer_unordered(MAX_CONCURRENT).collect::<()>().await;
     if format == Format::Table {
         output::print_table(
-            ["REVISION", "TIME", "CHANGE", "KEY", "VALUE"],
+            ["REVISION", "TIME", "AUTHOR", "CHANGE", "KEY", "VALUE"],
             &events.iter().map(event_row).collect::<Vec<_>>(),
             true,
         )?;
@@ -135,10 +143,11 @@ async fn watch_retained_history(client: &Client, prefix: &Key, mut from: u64) ->
     }
 }
 
-fn event_row(event: &Event) -> [Cell; 5] {
+fn event_row(event: &Event) -> [Cell; 6] {
     [
         event.revision().to_string().into(),
         event.time.as_deref().unwrap_or("-").into(),
+        output::escape_control_chars(event.author.as_deref().unwrap_or("-")).into(),
         watch::event_kind_name(event).into(),
         output::escape_bytes(event.item.key.as_bytes()).into(),
         output::format_value_preview(event.value().unwrap_or_default()).into(),

@@ -81,6 +81,7 @@ def event_from_json(event: Json) -> Event:
         previous=entry_from_json(event["previous"]) if "previous" in event else None,
         # Python 3.10 does not parse the suffix `Z`.
         time=datetime.fromisoformat(event["time"].replace("Z", "+00:00")) if "time" in event else None,
+        author=event.get("author"),
     )
 
 

@@ -51,12 +51,13 @@ pub(super) async fn get_key_history(
     drop(permit);
     allow()?;
     let (versions, more) = &reading.data;
-    let events = versions.iter().map(|((revision, found), time)| Event {
+    let events = versions.iter().map(|((revision, found), time, author)| Event {
+        author: author.clone(),
         time: time.map(|time| time.to_string()),
         ..response::to_api_event(&key, *revision, found.as_ref(), None, encoding)
     });
     let next = match versions.last() {
-        Some(((revision, _), _)) if *more => Some(revision - 1),
+        Some(((revision, _), ..)) if *more => Some(revision - 1),
         Some(_) | None => None,
     };
     let mut response = response::ok_json(&History { events: events.collect(), next });

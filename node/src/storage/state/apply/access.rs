@@ -21,6 +21,7 @@ impl Applier<'_> {
         {
             return Ok(Outcome::Rejected(Rejection::Denied(error)));
         }
+        self.record_author(write)?;
         self.apply_command(&write.command)
     }
 

@@ -70,7 +70,7 @@ impl Applier<'_> {
                 match (self.check_revision_readable(*revision), &mut self.applier_state.applied.history) {
                     (None, Some(history)) if history.floor < *revision => {
                         history.floor = *revision;
-                        self.delete_wall_clock_times_before(*revision)?;
+                        self.delete_times_and_authors_before(*revision)?;
                         Outcome::Configured
                     }
                     (rejection, _) => {

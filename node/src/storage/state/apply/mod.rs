@@ -8,6 +8,7 @@
 //! history, so they never see half of a write.
 
 mod access;
+mod authors;
 mod bulk_delete;
 mod keys;
 mod leases;
@@ -27,6 +28,7 @@ use serde::de::DeserializeOwned;
 pub(super) use self::sessions::Sessions;
 use super::engine::SortedRows;
 use super::generation::Generation;
+use super::history::authors::author_rows_up_to_revision;
 use super::history::event_log::EventLogPosition;
 use super::history::record::Record;
 use super::history::times::{self, RevisionTimes};
@@ -44,6 +46,9 @@ use crate::storage::Position;
 const BATCH_BYTES: usize = if cfg!(test) { 256 } else { 1 << 20 };
 /// A batch larger than this is committed even in the middle of an entry.
 const PART_BYTES: usize = 4 * BATCH_BYTES;
+/// A compaction deletes at most this many times [`BATCH_BYTES`] of authors, because all writes wait for it. That covers
+/// a million changes of the author.
+const MAX_AUTHOR_READS: usize = 16;
 
 /// State of the applier between batches.
 #[derive(Debug, Default)]
@@ -53,6 +58,8 @@ pub(super) struct ApplierState {
     /// in-memory state is then ahead of the engine and must not be used.
     pub(super) poisoned: bool,
     sessions: Sessions,
+    /// Read from the engine when the first write needs it.
+    authors: Option<authors::NewestAuthors>,
     /// Bytes of rows committed since the last idle flush.
     pub(super) unflushed_bytes: usize,
     /// Bytes of rows that were replaced or deleted since garbage was last collected.
@@ -243,6 +250,7 @@ impl<'a> Applier<'a> {
         for (row, value) in self.applier_state.sessions.take_changed_rows()? {
             self.set_row(row, value);
         }
+        self.store_changed_authors()?;
         self.state.session_count.store(self.applier_state.sessions.count(), Ordering::Relaxed);
         // Append the events before committing the rows that point to them. Also trim the history if it has grown far
         // beyond its size limit. Because trimming blocks, check for that only when this commit has to block anyway.
@@ -406,15 +414,23 @@ impl<'a> Applier<'a> {
         Ok(())
     }
 
-    /// Deletes the wall-clock times recorded before `revision`. If there are very many, the oldest are left for the
-    /// next compaction.
-    fn delete_wall_clock_times_before(&mut self, revision: u64) -> Result<(), StateError> {
-        // The rows are sorted newest first. Keep the first row, which holds the time of `revision` itself.
-        for (row, _) in
-            self.read_next_rows(&mut times::time_rows_up_to_revision(revision), usize::MAX)?.into_iter().skip(1)
-        {
-            self.set_row(row, None);
+    /// Deletes the times and the authors of the revisions before `revision`. If there are very many, the oldest are
+    /// left for the next compaction.
+    fn delete_times_and_authors_before(&mut self, revision: u64) -> Result<(), StateError> {
+        self.store_changed_authors()?;
+        self.delete_rows_after_first(times::time_rows_up_to_revision(revision), 1)?;
+        self.delete_rows_after_first(author_rows_up_to_revision(revision), MAX_AUTHOR_READS)
+    }
+
+    /// Deletes a range of rows that are sorted newest first. Keeps the first row, which covers the range's revision.
+    fn delete_rows_after_first(&mut self, mut range: Range<Vec<u8>>, max_reads: usize) -> Result<(), StateError> {
+        let mut found = Vec::new();
+        for _ in 0..max_reads {
+            if !range.is_empty() {
+                found.extend(self.read_next_rows(&mut range, usize::MAX)?.into_iter().map(|(row, _)| row));
+            }
         }
+        found.into_iter().skip(1).for_each(|row| self.set_row(row, None));
         Ok(())
     }
 

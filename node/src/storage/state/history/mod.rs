@@ -1,5 +1,6 @@
 //! Serves the history to watches as a sequence of events, and deletes its oldest part.
 
+pub(super) mod authors;
 pub(super) mod event_log;
 pub(super) mod record;
 pub(super) mod times;

@@ -26,7 +26,7 @@ use muster_api::kv::MAX_PAGE_BYTES;
 use super::engine::Snapshot;
 use super::generation::Generation;
 use super::history::record::Record;
-use super::history::times;
+use super::history::{authors, times};
 use super::read::ClusterRows;
 use super::rows::{self, APPLIED, AppliedState, DELETED, Deletion, History, KEY, Lease, LeaseKeys, RowHeader};
 use super::values::{full_row_len, len_in_value_log};
@@ -220,6 +220,11 @@ impl Reader {
     /// revision.
     pub fn time_of_revision(&self, revision: u64) -> Result<Option<u64>, StateError> {
         if revision < self.history().floor { Ok(None) } else { times::time_of_revision(&self.snapshot, revision) }
+    }
+
+    /// Returns who wrote a revision, or `None` if the history has no author for that revision.
+    pub fn author_of_revision(&self, revision: u64) -> Result<Option<String>, StateError> {
+        if revision < self.history().floor { Ok(None) } else { authors::author_of_revision(&self.snapshot, revision) }
     }
 
     /// Returns the last revision that was written before `second`, given in seconds since 1970.

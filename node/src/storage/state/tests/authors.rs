@@ -167,3 +167,31 @@ fn a_user_with_too_many_sessions_waits_for_their_expiry() {
     assert_eq!(replica.apply([write(&bob, 0, 2)]), Outcome::UnknownSession);
     assert_eq!(replica.state.session_count(), 1);
 }
+
+#[test]
+fn each_revision_keeps_its_author_through_rejections_restarts_and_compactions() {
+    let mut replica = Replica::new();
+    let latest = |replica: &Replica| replica.state.reader().unwrap().revision();
+    let author = |replica: &Replica, revision| replica.state.reader().unwrap().author_of_revision(revision).unwrap();
+    replica.apply([by(&replica.login("ann"), put("a/k", ""))]);
+    assert_eq!(author(&replica, latest(&replica)), None, "a node of release 4.1 would compute another digest");
+
+    replica.apply([ClusterOperation::RaiseVersion(ClusterVersion::V4_2).into()]);
+    let first = latest(&replica) + 1;
+    let names = Vec::from_iter((0..60).map(|number| if number % 13 < 9 || number % 2 == 0 { "ann" } else { ROOT }));
+    for (number, entry) in names.chunks(3).enumerate() {
+        let unchanged = Operation::Delete("missing".into(), Condition::Always);
+        let no_revision = [by(&replica.login("bob"), put("a/k", "")), by(&replica.login(ROOT), unchanged)];
+        let writes = entry.iter().map(|name| by(&replica.login(name), put("a/k", "")));
+        replica.apply(Vec::from_iter(writes.chain(no_revision.into_iter().take(number % 3))));
+        if number % 7 == 0 {
+            replica = replica.restarted();
+        }
+    }
+    for floor in [first, first + 6, first + 21, first + 59] {
+        replica.apply([Operation::Compact(floor).into()]);
+        for (revision, name) in (first..).zip(&names) {
+            assert_eq!(author(&replica, revision).as_deref(), (revision >= floor).then_some(*name), "at {revision}");
+        }
+    }
+}

@@ -50,10 +50,11 @@ function historySection(key, { events, next }) {
   const rows = events.map((event) => [
     link(String(event.modify_revision), "key", { key, revision: event.modify_revision }),
     event.time && new Date(event.time).toLocaleString(),
+    event.author,
     event.type === "put" ? previewValue(event.value) : span("critical", "deleted"),
   ]);
   const older = next && link("Older changes", "key", { key, revision: next });
-  return section("History", table(["Revision", "Time", "Value"], rows), older);
+  return section("History", table(["Revision", "Time", "Author", "Value"], rows), older);
 }
 
 async function loadRingKey(key) {
