@@ -377,7 +377,7 @@ pub struct Config {
     pub min_voters: Option<u32>,
     /// How long a node must be dead before its ring data moves to the others, such as `5m`.
     pub replace_after: String,
-    /// How long the history keeps a revision, such as `1h`.
+    /// How long the history keeps a revision, such as `1h`. `auto` keeps an hour, and up to 30 days within 64 MiB.
     pub history_keep: String,
     /// The size limit of the history, such as `1GiB`. Above it, the oldest revisions are dropped even before
     /// `history_keep` has passed.

@@ -17,6 +17,8 @@ pub const MIN_VOTERS: &str = "min_voters";
 pub const REPLACE_AFTER: &str = "replace_after";
 /// The setting for how long the history retains a revision.
 pub const HISTORY_KEEP: &str = "history_keep";
+/// The value of [`HISTORY_KEEP`] in new clusters: an hour, or up to 30 days while the history is small.
+pub const AUTOMATIC_HISTORY_KEEP: &str = "auto";
 /// The size limit of the history. Beyond it, the oldest revisions are dropped early.
 pub const HISTORY_SIZE: &str = "history_size";
 /// How often each node scrubs its data and compares it with the other replicas.
@@ -70,7 +72,7 @@ const DEFAULT_REPLACE_AFTER: Duration = Duration::from_secs(300);
 /// every crash would replace a voter.
 const MIN_REPLACE_AFTER: Duration = Duration::from_secs(1);
 
-/// The default of `history_keep`. A watch can resume within this time; after a longer disconnect, the client has to
+/// The period of `history_keep` if that is `auto` or not set. A watch can resume within this time; after a longer disconnect, the client has to
 /// read the keys again.
 const DEFAULT_HISTORY_KEEP: Duration = Duration::from_secs(3_600);
 /// The default of `history_size`. 8 GiB hold about 20 minutes of changes of a Kubernetes cluster with 5,000 nodes. On a
@@ -116,9 +118,14 @@ pub fn archive_snapshot_request(configuration: &BTreeMap<String, String>) -> Opt
     configuration.get(ARCHIVE_SNAPSHOT_AFTER)?.parse().ok()
 }
 
-/// Returns how long the history keeps a revision.
+/// Returns how long the history keeps a revision, unless it exceeds its size limit.
 pub fn history_retention_period(configuration: &BTreeMap<String, String>) -> Duration {
     configuration.get(HISTORY_KEEP).and_then(|text| text.parse().ok()).map_or(DEFAULT_HISTORY_KEEP, |Span(keep)| keep)
+}
+
+/// Returns whether a small history is kept beyond [`history_retention_period`].
+pub fn is_history_retention_automatic(configuration: &BTreeMap<String, String>) -> bool {
+    configuration.get(HISTORY_KEEP).is_some_and(|text| text == AUTOMATIC_HISTORY_KEEP)
 }
 
 /// Returns the size limit of the history, in bytes.

@@ -323,7 +323,11 @@ impl Admin {
             voters: u32::try_from(settings::target_voter_count(&stored)).unwrap_or(u32::MAX),
             min_voters: u32::try_from(settings::min_voters(&stored)).ok(),
             replace_after: Span(settings::node_replacement_delay(&stored)).to_string(),
-            history_keep: Span(settings::history_retention_period(&stored)).to_string(),
+            history_keep: if settings::is_history_retention_automatic(&stored) {
+                settings::AUTOMATIC_HISTORY_KEEP.to_owned()
+            } else {
+                Span(settings::history_retention_period(&stored)).to_string()
+            },
             history_size: Size(settings::history_size_limit(&stored)).to_string(),
             check_interval: Some(Span(settings::check_interval(&stored)).to_string()),
             scrub_rate: Some(Size(settings::scrub_rate(&stored)).to_string()),
@@ -351,6 +355,7 @@ impl Admin {
             settings::REPLACE_AFTER => {
                 settings::parse_replace_after(value).map_err(|error| invalid(error.to_string()))?.to_string()
             }
+            settings::HISTORY_KEEP if value == settings::AUTOMATIC_HISTORY_KEEP => value.to_owned(),
             settings::HISTORY_KEEP | settings::CHECK_INTERVAL => match value
                 .parse::<Span>()
                 .map_err(|error| invalid(error.to_string()))?

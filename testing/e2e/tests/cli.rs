@@ -89,7 +89,7 @@ async fn the_cluster() {
     assert_eq!(
         config,
         serde_json::json!({
-            "voters": 5, "min_voters": 3, "replace_after": "5m", "history_keep": "1h", "history_size": "8GiB",
+            "voters": 5, "min_voters": 3, "replace_after": "5m", "history_keep": "auto", "history_size": "8GiB",
             "check_interval": "24h", "scrub_rate": "8MiB", "auto_rebuild": true
         })
     );

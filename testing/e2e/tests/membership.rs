@@ -342,7 +342,7 @@ async fn the_configuration_is_replicated() {
             voters: 3,
             min_voters: Some(3),
             replace_after: "1m".to_owned(),
-            history_keep: "1h".into(),
+            history_keep: "auto".into(),
             history_size: "8GiB".into(),
             check_interval: Some("24h".into()),
             scrub_rate: Some("8MiB".into()),

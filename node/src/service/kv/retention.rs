@@ -2,6 +2,10 @@
 //!
 //! The leader enforces the age limit by proposing compactions. Each node enforces the size limit locally, because disks
 //! differ, and a full disk may not accept any more log entries.
+//!
+//! With `history_keep = auto`, a revision that has passed the age limit of an hour stays for up to 30 days, as long as
+//! the history fits into a small budget. The hour is measured with the monotonic clock, so a wrong wall clock cannot
+//! shorten it. The 30 days come from the times in the history, so they survive restarts.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -27,6 +31,42 @@ const COMPACTION_STEPS: u32 = 100;
 /// needs the extra space because it writes about as much as the changes that it undoes. The growth must be bounded,
 /// because any user with write access can start a revert.
 const PAUSED_SIZE_FACTOR: u64 = 4;
+
+/// How long `auto` keeps the revisions that fit into [`QUIET_HISTORY_BYTES`].
+const QUIET_HISTORY_AGE: Duration = Duration::from_secs(30 * 24 * 3_600);
+const QUIET_HISTORY_BYTES: u64 = 64 << 20;
+/// How often the leader looks for revisions that have reached [`QUIET_HISTORY_AGE`]. The search scans all time rows.
+const QUIET_SEARCH_INTERVAL: Duration = Duration::from_secs(3_600);
+
+/// Decides how far `history_keep = auto` may compact.
+#[derive(Debug, Default)]
+struct QuietHistory {
+    /// The revision that was current [`QUIET_HISTORY_AGE`] before the last search, if the history had it.
+    expired: Option<u64>,
+    last_search: Option<Instant>,
+}
+
+impl QuietHistory {
+    /// Returns the revision up to which the history is too old or too large, or 0. `now` is the time since 1970, and
+    /// `size_limit` is this node's limit in bytes.
+    async fn find_compaction_target(&mut self, state: &Arc<State>, now: Duration, size_limit: u64) -> u64 {
+        if self.last_search.is_none_or(|last| last.elapsed() >= QUIET_SEARCH_INTERVAL) {
+            self.last_search = Some(Instant::now());
+            let (state, cutoff) = (state.clone(), now.saturating_sub(QUIET_HISTORY_AGE).as_secs());
+            let search = world::spawn_blocking(move || state.reader().ok()?.revision_at_time(cutoff).ok());
+            self.expired = search.await.ok().flatten();
+        }
+        // Under a low limit, the node drops events before they exceed the budget. Only a compaction deletes their times
+        // and authors.
+        let history = state.subscribe_progress().borrow().history.unwrap_or_default();
+        let dropped = (size_limit < 2 * QUIET_HISTORY_BYTES).then(|| history.oldest_readable_revision());
+        [self.expired, state.oldest_revision_within_size(QUIET_HISTORY_BYTES), dropped]
+            .into_iter()
+            .flatten()
+            .max()
+            .unwrap_or(0)
+    }
+}
 
 /// Samples of when this node reached each revision. The samples are lost on restart, which only delays compaction.
 #[derive(Debug, Default)]
@@ -61,6 +101,7 @@ pub(super) async fn enforce_history_limits(
     disk: watch::Receiver<DiskState>,
 ) {
     let mut ages = RevisionSamples::default();
+    let mut quiet_history = QuietHistory::default();
     let mut earlier = VecDeque::new();
     let progress = state.subscribe_progress();
     let mut ticks = tokio::time::interval(TICK);
@@ -73,7 +114,8 @@ pub(super) async fn enforce_history_limits(
         let is_paused = settings::is_retention_paused(&configuration, now.log_time_ms);
         let size =
             settings::history_size_limit(&configuration).saturating_mul(if is_paused { PAUSED_SIZE_FACTOR } else { 1 });
-        state.set_history_size_limit(history_size_limit(size, state.history_bytes(), &disk));
+        let size_limit = history_size_limit(size, state.history_bytes(), &disk);
+        state.set_history_size_limit(size_limit);
         let by_age = ages.record_sample_and_find_compaction_target(
             Instant::now(),
             now.revision,
@@ -84,7 +126,11 @@ pub(super) async fn enforce_history_limits(
             None => Some(ClusterOperation::BeginHistory.into()),
             Some(_) if is_paused => None,
             Some(history) => {
-                by_age.filter(|floor| *floor > history.floor).map(|floor| Operation::Compact(floor).into())
+                let mut floor = by_age.unwrap_or(0);
+                if floor > history.floor && settings::is_history_retention_automatic(&configuration) {
+                    floor = floor.min(quiet_history.find_compaction_target(&state, view.clock.now(), size_limit).await);
+                }
+                (floor > history.floor).then(|| Operation::Compact(floor).into())
             }
         };
         if let Some(write) = write {
@@ -124,6 +170,42 @@ mod tests {
             assert!(ages.0.len() <= 102);
         }
         assert_eq!(ages.record_sample_and_find_compaction_target(start + 9 * hour, 5_000, hour), Some(5_000));
+    }
+
+    #[tokio::test]
+    async fn a_quiet_history_ends_after_30_days_or_at_its_budget() {
+        use crate::model::Put;
+        use crate::storage::Position;
+        use crate::storage::state::{StateChange, StateEntry};
+
+        let dir = tempfile::tempdir().unwrap();
+        let state = Arc::new(State::open(dir.path(), 1 << 20).unwrap());
+        let day = |number: u64| Duration::from_secs(1_800_000_000 + number * 86_400);
+        let apply = |writes: Vec<Write>| {
+            let position = Position { term: 1, index: state.applied().map_or(1, |applied| applied.index + 1) };
+            state
+                .apply(&[StateEntry {
+                    position,
+                    change: StateChange::Writes { log_time_ms: 0, writes: writes.into() },
+                }])
+                .unwrap();
+        };
+        let write_on = |number: u64, bytes: usize| {
+            let put = Operation::from(Put::new("k", vec![0; bytes]));
+            apply(vec![ClusterOperation::NoteTime(day(number).as_secs()).into(), put.into()]);
+        };
+        let target = async |number| QuietHistory::default().find_compaction_target(&state, day(number), u64::MAX).await;
+        apply(vec![ClusterOperation::BeginHistory.into()]);
+        [0, 10, 20].into_iter().for_each(|number| write_on(number, 1));
+        assert_eq!([target(29).await, target(31).await, target(41).await, target(99).await], [0, 2, 3, 4]);
+
+        (0..50).for_each(|_| write_on(21, 1 << 20));
+        assert!((15..30).contains(&target(22).await), "{}", target(22).await);
+
+        state.set_history_size_limit(16 << 20);
+        let progress = *state.subscribe_progress().borrow();
+        state.delete_old_history(&progress).unwrap();
+        assert!(QuietHistory::default().find_compaction_target(&state, day(22), 16 << 20).await > 40);
     }
 
     #[test]

@@ -191,15 +191,19 @@ impl ClusterJoiner {
 
     /// Initializes the new cluster's configuration from this node's flags.
     async fn write_initial_configuration(&self) {
-        // This comes first, because the other settings are what marks a cluster that has served before.
-        let must_wait = self.context.flags.expected_nodes() > 1 && !self.replication.view.has_setting(settings::VOTERS);
-        let assembling = must_wait.then(|| (settings::ASSEMBLING, true.to_string()));
+        // These come first, because the other settings are what marks a cluster that has served before.
+        let is_new = !self.replication.view.has_setting(settings::VOTERS);
+        let must_wait = is_new && self.context.flags.expected_nodes() > 1;
+        let for_new_cluster = [
+            must_wait.then(|| (settings::ASSEMBLING, true.to_string())),
+            is_new.then(|| (settings::HISTORY_KEEP, settings::AUTOMATIC_HISTORY_KEEP.to_owned())),
+        ];
         let values = [
             (settings::VOTERS, self.context.flags.voters.to_string()),
             (settings::REPLACE_AFTER, self.context.flags.replace_after.to_string()),
             (settings::CREATED, self.replication.view.clock.now().as_secs().to_string()),
         ];
-        for (name, value) in assembling.into_iter().chain(values) {
+        for (name, value) in for_new_cluster.into_iter().flatten().chain(values) {
             // Don't overwrite an existing setting. A bootstrap that was interrupted by a crash wrote it, and an
             // operator may have changed it since.
             if self.replication.view.has_setting(name) {

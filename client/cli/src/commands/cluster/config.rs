@@ -41,7 +41,8 @@ enum Setting {
     /// How long a node must be down before its ring data moves to other nodes, at least 1s [default: 5m]
     #[value(alias = "replace_after")]
     ReplaceAfter,
-    /// How long the history keeps a revision, at least 1s [default: 1h]
+    /// How long the history keeps a revision, at least 1s. `auto` keeps an hour, and up to 30 days within 64MiB
+    /// [default: auto]
     #[value(alias = "history_keep")]
     HistoryKeep,
     /// The size limit of the history, at least 1MiB. Above it, the oldest revisions are dropped before history-keep has

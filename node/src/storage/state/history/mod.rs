@@ -161,6 +161,11 @@ impl State {
         self.current_generation().engine().map_or(0, |engine| engine.event_log().total_bytes())
     }
 
+    /// Returns the oldest revision to keep for a history of about `bytes`, or `None` if it is not larger than that.
+    pub fn oldest_revision_within_size(&self, bytes: u64) -> Option<u64> {
+        self.current_generation().engine().ok()?.event_log().oldest_revision_within_size(bytes)
+    }
+
     /// Sets the size limit of this node's history.
     pub fn set_history_size_limit(&self, bytes: u64) {
         self.history_limit.store(bytes, Ordering::Relaxed);
