@@ -14,6 +14,7 @@ import { manualView } from "./views/manual.js";
 import { nodeView } from "./views/node.js";
 import { overviewView } from "./views/overview.js";
 import { ringView } from "./views/ring.js";
+import { deletedView, searchView } from "./views/search.js";
 import { timelineView } from "./views/timeline.js";
 import { usageView } from "./views/usage.js";
 import { watchView } from "./views/watch.js";
@@ -24,6 +25,8 @@ const ROUTES = {
   "#/manual": { view: manualView, tab: "#/" },
   "#/keys": { view: keysView, tab: "#/keys" },
   "#/key": { view: keyView, tab: "#/keys" },
+  "#/search": { view: searchView, tab: "#/keys" },
+  "#/deleted": { view: deletedView, tab: "#/keys" },
   "#/watch": { view: watchView, tab: "#/watch" },
   // Bookmarks from before release 4.2.
   "#/events": { view: watchView, tab: "#/watch" },

@@ -54,6 +54,7 @@ const FILES: &[(&str, &str)] = &[
     ("views/node.js", include_str!("views/node.js")),
     ("views/overview.js", include_str!("views/overview.js")),
     ("views/ring.js", include_str!("views/ring.js")),
+    ("views/search.js", include_str!("views/search.js")),
     ("views/timeline.js", include_str!("views/timeline.js")),
     ("views/usage.js", include_str!("views/usage.js")),
     ("views/watch.js", include_str!("views/watch.js")),

@@ -24,7 +24,7 @@ use crate::api::http::query::Query;
 use crate::api::http::{authenticate, body, caller, idempotency, response};
 use crate::api::limits::WaitPermit;
 use crate::model::{
-    Freshness, Keys, Operation, Origin, PageQuery, Put, ReadResult, RetryId, Versioned, WriteError, Written,
+    Freshness, Keys, Lifetime, Operation, Origin, PageQuery, Put, ReadResult, RetryId, Versioned, WriteError, Written,
 };
 use crate::trace;
 
@@ -172,6 +172,7 @@ fn with_version_headers(mut response: HttpResponse, found: &Versioned) -> HttpRe
     params(
         ("ttl" = Option<String>, Query, description = "Delete the key this long after the write, such as 30s."),
         ("lease" = Option<String>, Query, description = "Delete the key when this lease ends."),
+        ("keep_ttl" = Option<bool>, Query, description = "Keep the key's TTL or lease. The key must exist."),
         params::KeyPath, params::Conditions, params::IdempotencyKey, params::Session, params::Timeout,
     ),
     request_body(
@@ -196,10 +197,12 @@ pub(super) async fn put_key(
     let key = Key::from_path(raw_key)?;
     let mut query = Query::parse(request.query_string())?;
     let options = WriteOptions::take_from_query(&mut query)?;
-    let lifetime = lease::validate_lifetime(
-        query.take_duration("ttl")?,
-        query.take_text("lease").map(|id| lease::parse_lease_id(&id)).transpose()?,
-    )?;
+    let lease = query.take_text("lease").map(|id| lease::parse_lease_id(&id)).transpose()?;
+    let lifetime = match (lease::validate_lifetime(query.take_duration("ttl")?, lease)?, query.take_bool("keep_ttl")?) {
+        (lifetime, false) => lifetime,
+        (Lifetime::Unlimited, true) => Lifetime::Unchanged,
+        (_, true) => return Err(ApiError::bad_request("`keep_ttl` cannot be combined with `ttl` or `lease`")),
+    };
     query.reject_unknown_parameters()?;
     let condition = condition::parse_write_precondition(request.headers())?;
     let content_type = parse_content_type_header(request)?.map(Into::into);

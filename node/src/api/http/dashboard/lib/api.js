@@ -6,9 +6,10 @@ const DEFAULT_TIMEOUT_MS = 8000;
 
 /** An error response, as opposed to a network error or a timeout. */
 export class ApiError extends Error {
-  constructor(status, message) {
+  constructor(status, { message, oldest_revision }) {
     super(message);
     this.status = status;
+    this.oldestRevision = oldest_revision;
   }
 }
 
@@ -18,7 +19,7 @@ export async function request(path, options) {
   const response = await fetch(location.origin + path, { signal: AbortSignal.timeout(DEFAULT_TIMEOUT_MS), ...options });
   if (!response.ok) {
     const body = await response.json();
-    throw new ApiError(response.status, body.error.message);
+    throw new ApiError(response.status, body.error);
   }
   return response;
 }

@@ -1,6 +1,6 @@
 // Shows one version of a key, with buttons to edit and delete the key.
 
-import { percentEncode, request } from "../lib/api.js";
+import { percentEncode, request, withQuery } from "../lib/api.js";
 import { decodeUtf8, printable, toUint8Array } from "../lib/bytes.js";
 import { button, div, element, errorMessage, setChildren, small } from "../lib/dom.js";
 import { formatDuration, formatSize } from "../lib/format.js";
@@ -8,8 +8,9 @@ import { navigate, reloadView } from "../lib/navigation.js";
 import { formatValue } from "../lib/value.js";
 
 /**
- * `target` is `{keyspace, key, exists, headers}`, where `headers` are sent with every write. `version` is a history
- * event or a ring sibling, or undefined if the key has neither.
+ * `target` is `{keyspace, key, exists, headers, expiry}`. `headers` are sent with every write, and `expiry()` returns the
+ * parameters with which a write keeps the key's lease or TTL. `version` is a history event or a ring sibling, or
+ * undefined if the key has neither.
  */
 export function keyEditor(target, version) {
   const hasValue = typeof version?.value === "string";
@@ -19,6 +20,14 @@ export function keyEditor(target, version) {
   const deleteButton = target.exists && button("Delete", () => confirmAndDelete(target, errorArea));
   setChildren(content, hasValue && element("pre", {}, formatValue(version)), div("tools", editButton, deleteButton));
   return [small(hasValue ? describeVersion(version) : "This key does not exist."), content, errorArea];
+}
+
+/** Returns a button that brings back the last version of a deleted key. */
+export function restoreButton(target, version) {
+  const errorArea = div("");
+  const restore = button("Restore", () => saveValue(target, version, toUint8Array(atob(version.value)), errorArea));
+  const note = version.lease && small("The key had a lease or a TTL. It comes back without one.");
+  return [div("tools", restore, note), errorArea];
 }
 
 function describeVersion(version) {
@@ -31,9 +40,9 @@ function describeVersion(version) {
     details.push(version.content_type);
   }
   if (version.lease) {
-    details.push(`lease ${version.lease} (saving removes it)`);
+    details.push(`lease ${version.lease}`);
   } else if (version.ttl_ms) {
-    details.push(`TTL ${formatDuration(version.ttl_ms)} (saving removes it)`);
+    details.push(`TTL ${formatDuration(version.ttl_ms)}`);
   }
   return details.join(", ");
 }
@@ -51,16 +60,36 @@ function showEditForm(target, version, content, errorArea) {
     spellcheck: false,
   });
 
+  const saveButton = button("Save", () => {
+    const problem = !readOnly && shouldBeJson(target.key, version, text) && jsonError(input.value);
+    if (!problem || confirm(`This is not valid JSON: ${problem}\n\nSave it anyway?`)) {
+      saveValue(target, version, readOnly ? toUint8Array(bytes) : new TextEncoder().encode(input.value), errorArea);
+    }
+  });
+  setChildren(content, input, div("tools", saveButton, button("Cancel", reloadView)));
+  input.focus();
+}
+
+/** Most writers set no content type, so the key's name and its old value count too. */
+function shouldBeJson(key, version, oldText) {
+  return /json/i.test(version?.content_type) || key.endsWith(".json") || (/^\s*[[{]/.test(oldText) && !jsonError(oldText));
+}
+
+function jsonError(text) {
+  try {
+    JSON.parse(text);
+    return null;
+  } catch (error) {
+    return error.message;
+  }
+}
+
+function saveValue(target, version, body, errorArea) {
   const headers = { ...target.headers };
   if (version?.content_type) {
     headers["Content-Type"] = version.content_type;
   }
-  const saveButton = button("Save", () => {
-    const body = readOnly ? toUint8Array(bytes) : new TextEncoder().encode(input.value);
-    writeKey(target, { method: "PUT", headers, body }, errorArea);
-  });
-  setChildren(content, input, div("tools", saveButton, button("Cancel", reloadView)));
-  input.focus();
+  writeKey(target, { method: "PUT", headers, body }, errorArea, target.expiry());
 }
 
 function confirmAndDelete(target, errorArea) {
@@ -70,10 +99,10 @@ function confirmAndDelete(target, errorArea) {
   }
 }
 
-async function writeKey({ keyspace, key }, options, errorArea) {
+async function writeKey({ keyspace, key }, options, errorArea, query) {
   const base = keyspace === "ring" ? "/d/" : "/kv/";
   try {
-    await request(base + percentEncode(key), options);
+    await request(withQuery(base + percentEncode(key), query), options);
     // The user may have moved on to another view during a slow write.
     if (errorArea.isConnected) {
       navigate("key", { keyspace, key });

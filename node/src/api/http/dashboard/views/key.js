@@ -5,9 +5,10 @@ import { previewValue } from "../lib/bytes.js";
 import { loadOnce, paragraph, section, span, table } from "../lib/dom.js";
 import { breadcrumbs, link } from "../lib/navigation.js";
 import { renderDiff } from "../lib/value.js";
-import { keyEditor } from "./editor.js";
+import { keyEditor, restoreButton } from "./editor.js";
 
 const HISTORY_PAGE_SIZE = 20;
+const MIN_TTL_MS = 1000;
 
 export function keyView({ keyspace = "kv", key = "", revision }) {
   const content = loadOnce(() => (keyspace === "ring" ? loadRingKey(key) : loadKvKey(key, revision)));
@@ -27,7 +28,8 @@ async function loadKvKey(key, revision) {
   // Make writes conditional, so that they fail if another client changes the key after this read.
   const exists = latest?.type === "put";
   const headers = exists ? { "If-Match": `"${latest.modify_revision}"` } : { "If-None-Match": "*" };
-  const editor = keyEditor({ keyspace: "kv", key, headers, exists }, shown);
+  const target = { keyspace: "kv", key, headers, exists, expiry: () => ({ keep_ttl: Boolean(latest?.lease) }) };
+  const editor = keyEditor(target, shown);
   if (!shown) {
     return section("", editor);
   }
@@ -35,8 +37,9 @@ async function loadKvKey(key, revision) {
   const isOld = shown.modify_revision !== latest?.modify_revision;
   const notice =
     isOld && paragraph("This is not ", link("the latest version", "key", { key }), ". Saving it restores it.");
+  const mayRestore = !isOld && !exists && previous?.type === "put";
   return [
-    section(`Revision ${shown.modify_revision}`, notice, editor),
+    section(`Revision ${shown.modify_revision}`, notice, editor, mayRestore && restoreButton(target, previous)),
     previous && section(`Changes since revision ${previous.modify_revision}`, renderDiff(previous, shown)),
     historySection(key, history),
   ];
@@ -60,7 +63,12 @@ function historySection(key, { events, next }) {
 async function loadRingKey(key) {
   const { context, siblings } = await requestSiblings(key);
   const [latest, ...others] = siblings;
-  const target = { keyspace: "ring", key, headers: { "Muster-Context": context }, exists: siblings.length > 0 };
+  const loadedAt = performance.now();
+  // A write to the ring always sets a new TTL, so pass on what is left of the old one.
+  const expiry = () => ({
+    ttl: latest?.ttl_ms && `${Math.max(MIN_TTL_MS, Math.round(latest.ttl_ms - (performance.now() - loadedAt)))}ms`,
+  });
+  const target = { keyspace: "ring", key, headers: { "Muster-Context": context }, exists: siblings.length > 0, expiry };
   const title =
     others.length > 0 ? `The latest of ${siblings.length} concurrent values. Saving replaces all of them` : "";
   return [

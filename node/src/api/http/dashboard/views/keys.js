@@ -1,7 +1,7 @@
 // The directories and keys under a prefix, with their sizes, in either keyspace.
 
-import { requestJson, withQuery } from "../lib/api.js";
-import { encodeUtf8, parseKey, printable } from "../lib/bytes.js";
+import { percentEncode, request, requestJson, withQuery } from "../lib/api.js";
+import { encodeUtf8, parseKey, previewValue, printable } from "../lib/bytes.js";
 import {
   button,
   div,
@@ -21,14 +21,31 @@ import { breadcrumbs, keyLink, link, navigate, prefixForm } from "../lib/navigat
 const PAGE_SIZE = 100;
 const MAX_REQUESTS_PER_PAGE = 25;
 
+/** Larger values are not downloaded for a listing. */
+const MAX_PREVIEW_BYTES = 4096;
+
 /** /usage returns only this many groups, the largest first. */
 const MAX_USAGE_GROUPS = 500;
 
 export function keysView({ keyspace = "kv", prefix = "", after = "" }, signal) {
   const form = prefixForm("keys", { keyspace, prefix }, "List");
   form.append(button("New key", () => promptForNewKey(keyspace, prefix)));
+  if (keyspace === "kv") {
+    form.append(button("Deleted keys", () => navigate("deleted", { prefix })));
+  }
   const listing = loadOnce(() => loadListing(keyspace, prefix, after, signal));
-  return section("", form, breadcrumbs("keys", keyspace, prefix), listing);
+  return section("", form, searchForm(keyspace, prefix, ""), breadcrumbs("keys", keyspace, prefix), listing);
+}
+
+export function searchForm(keyspace, prefix, text) {
+  const label = "Part of a name";
+  const input = element("input", { value: printable(text), placeholder: label, ariaLabel: label, type: "search" });
+  const form = element("form", { className: "tools" }, input, element("button", {}, "Search"));
+  form.addEventListener("submit", (event) => {
+    event.preventDefault();
+    navigate("search", { keyspace, prefix, text: encodeUtf8(input.value) });
+  });
+  return form;
 }
 
 function promptForNewKey(keyspace, prefix) {
@@ -95,7 +112,7 @@ async function listEntries(keyspace, prefix, after) {
   return { entries, isComplete, next: cursor };
 }
 
-async function listKeys(keyspace, query) {
+export async function listKeys(keyspace, query) {
   if (keyspace === "ring") {
     return requestJson(withQuery("/d", query));
   }
@@ -119,8 +136,23 @@ function renderEntries(keyspace, prefix, entries, signal) {
   } else {
     fillInSizes(keyspace, prefix, rows, summary, signal);
   }
-  const cells = rows.map((row) => [entryLink(keyspace, prefix, row), row.keysCell, row.sizeCell]);
-  return div("listing", summary, table(["Name", "Keys", "Size"], cells));
+  const cells = rows.map((row) => [entryLink(keyspace, prefix, row), row.keysCell, row.sizeCell, !row.isDirectory && valuePreview(keyspace, row.path, signal)]);
+  return div("listing", summary, table(["Name", "Keys", "Size", "Value"], cells));
+}
+
+/** Returns an element that shows the beginning of a key's value once it has arrived, if the value is short. */
+export function valuePreview(keyspace, key, signal) {
+  const preview = span("preview");
+  const load = async () => {
+    const response = await request((keyspace === "ring" ? "/d/" : "/kv/") + percentEncode(key), { signal });
+    if (response.headers.get("Content-Length") > MAX_PREVIEW_BYTES) {
+      return response.body.cancel();
+    }
+    preview.textContent = previewValue(btoa(String.fromCharCode(...new Uint8Array(await response.arrayBuffer()))));
+  };
+  // The key's own page explains any error.
+  load().catch(() => {});
+  return preview;
 }
 
 function entryLink(keyspace, prefix, { path, isDirectory }) {
