@@ -64,7 +64,6 @@ impl Failure {
         self.status == Status::Usage as u8
     }
 
-    #[cfg(test)]
     pub(crate) fn message(&self) -> &str {
         &self.message
     }

@@ -7,6 +7,7 @@ mod batch;
 mod child;
 mod commands;
 mod connect;
+mod diff;
 mod failure;
 mod help;
 mod node;

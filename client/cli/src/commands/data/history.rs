@@ -1,6 +1,7 @@
 //! `muster history`, and the `--revision` and `--time` flags for reading an earlier state.
 
 use std::collections::VecDeque;
+use std::io;
 use std::num::NonZeroUsize;
 use std::time::Duration;
 
@@ -9,13 +10,14 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use muster_client::api::Key;
 use muster_client::api::time::Time;
 use muster_client::api::watch::Event;
-use muster_client::http::Watch;
+use muster_client::http::{Watch, WatchBuilder};
 use muster_client::{Client, Error};
 use muster_common::flags;
 use tokio::time::timeout;
 
 use crate::commands::backups::export::MAX_CONCURRENT;
 use crate::commands::data::watch;
+use crate::diff;
 use crate::failure::{Failure, Status};
 use crate::output::{self, Cell, Format};
 
@@ -29,6 +31,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 #[command(after_help = "Examples:
   muster history config/mode
   muster history --prefix config/           find the time of a mistake
+  muster history --prefix config/ --diff    who changed which lines
   muster get config/mode --revision 41      an old value, unchanged")]
 pub(crate) struct History {
     #[arg(value_parser = crate::key_parser(), required_unless_present = "prefix", conflicts_with = "prefix")]
@@ -42,48 +45,71 @@ pub(crate) struct History {
     #[arg(long, value_name = "N", default_value = "1000", conflicts_with = "key",
           value_parser = flags::parse_positive_count::<NonZeroUsize>)]
     limit: NonZeroUsize,
+
+    /// Show each change as a diff. Other output formats get the previous value
+    #[arg(long)]
+    diff: bool,
 }
 
 impl History {
     pub(crate) async fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
         match self.key {
-            Some(key) => print_key_history(client, &key, format).await,
-            None => print_prefix_history(client, &self.prefix.unwrap_or_default(), self.limit.get(), format).await,
+            Some(key) => print_key_history(client, &key, self.diff, format).await,
+            None => {
+                print_prefix_history(client, &self.prefix.unwrap_or_default(), self.limit.get(), self.diff, format)
+                    .await
+            }
         }
     }
 }
 
-async fn print_key_history(client: &Client, key: &Key, format: Format) -> Result<(), Failure> {
-    let mut next = None;
+async fn print_key_history(client: &Client, key: &Key, as_diff: bool, format: Format) -> Result<(), Failure> {
+    let mut page = client.history(key, None).await?;
+    if page.events.is_empty() {
+        let key = output::escape_bytes(key.as_bytes());
+        return Err(Failure::new(Status::NotFound, format!("no changes of key {key} found in the history")));
+    }
+    let mut is_first = true;
     loop {
-        let page = client.history(key, next).await?;
-        if page.events.is_empty() && next.is_none() {
-            let key = output::escape_bytes(key.as_bytes());
-            return Err(Failure::new(Status::NotFound, format!("no changes of key {key} found in the history")));
+        // Fetch the next page first, because it has the previous value of this page's last change.
+        let next = match page.next {
+            Some(revision) => Some(client.history(key, Some(revision)).await?),
+            None => None,
+        };
+        if as_diff {
+            fill_in_previous_values(&mut page.events, next.as_ref().and_then(|next| next.events.first()));
         }
-        if format == Format::Table {
-            let rows = page
-                .events
-                .iter()
-                .map(event_row)
-                .map(|[revision, time, author, kind, _, value]| [revision, time, author, kind, value]);
-            output::print_table(
-                ["REVISION", "TIME", "AUTHOR", "CHANGE", "VALUE"],
-                &rows.collect::<Vec<_>>(),
-                next.is_none(),
-            )?;
+        if format == Format::Table && !as_diff {
+            let without_key =
+                |[revision, time, kind, author, _, value]: [Cell; 6]| [revision, time, kind, author, value];
+            let rows: Vec<_> = page.events.iter().map(event_row).map(without_key).collect();
+            output::print_table(["REVISION", "TIME", "CHANGE", "AUTHOR", "VALUE"], &rows, is_first)?;
         } else {
-            page.events.iter().try_for_each(|event| watch::print_event(event, format))?;
+            page.events.iter().try_for_each(|event| print_change(event, format))?;
         }
-        next = page.next;
-        if next.is_none() {
-            return Ok(());
-        }
+        let Some(next) = next else { return Ok(()) };
+        (page, is_first) = (next, false);
     }
 }
 
-async fn print_prefix_history(client: &Client, prefix: &Key, limit: usize, format: Format) -> Result<(), Failure> {
-    let (mut events, omitted) = fetch_newest_events(client, prefix, limit).await?;
+/// `events` are the changes of one key, newest first, and `older` is the change before them.
+fn fill_in_previous_values(events: &mut [Event], older: Option<&Event>) {
+    let item_after = |event: &Event| event.value().map(|_| event.item.clone());
+    let mut previous = older.and_then(item_after);
+    for event in events.iter_mut().rev() {
+        event.previous = std::mem::replace(&mut previous, item_after(event));
+    }
+}
+
+async fn print_prefix_history(
+    client: &Client,
+    prefix: &Key,
+    limit: usize,
+    as_diff: bool,
+    format: Format,
+) -> Result<(), Failure> {
+    let watch = if as_diff { client.watch(prefix).previous() } else { client.watch(prefix) };
+    let (mut events, omitted) = fetch_newest_events(client, &watch, limit).await?;
     if events.is_empty() {
         return Err(Failure::new(Status::NotFound, "no changes of keys with this prefix found in the history"));
     }
@@ -97,14 +123,14 @@ async fn print_prefix_history(client: &Client, prefix: &Key, limit: usize, forma
         }
     });
     dated.buffer_unordered(MAX_CONCURRENT).collect::<()>().await;
-    if format == Format::Table {
+    if format == Format::Table && !as_diff {
         output::print_table(
-            ["REVISION", "TIME", "AUTHOR", "CHANGE", "KEY", "VALUE"],
+            ["REVISION", "TIME", "CHANGE", "AUTHOR", "KEY", "VALUE"],
             &events.iter().map(event_row).collect::<Vec<_>>(),
             true,
         )?;
     } else {
-        events.iter().try_for_each(|event| watch::print_event(event, format))?;
+        events.iter().try_for_each(|event| print_change(event, format))?;
     }
     if omitted > 0 {
         output::print_to_stderr(&format!("{omitted} older changes are left out; raise --limit to see them"));
@@ -113,9 +139,13 @@ async fn print_prefix_history(client: &Client, prefix: &Key, limit: usize, forma
 }
 
 /// Replays the history of a prefix. Returns its last `limit` events, newest first, and the number of older events.
-async fn fetch_newest_events(client: &Client, prefix: &Key, limit: usize) -> Result<(Vec<Event>, usize), Error> {
+async fn fetch_newest_events(
+    client: &Client,
+    watch: &WatchBuilder,
+    limit: usize,
+) -> Result<(Vec<Event>, usize), Error> {
     let latest = client.revision_at(None).await?;
-    let mut replay = watch_retained_history(client, prefix, 1).await?;
+    let mut replay = watch_retained_history(watch, 1).await?;
     let mut events = VecDeque::new();
     let mut omitted = 0;
     while replay.completed().is_none_or(|completed| completed < latest) {
@@ -123,7 +153,7 @@ async fn fetch_newest_events(client: &Client, prefix: &Key, limit: usize) -> Res
         match timeout(POLL_INTERVAL, replay.try_next()).await {
             Ok(Ok(Some(event))) => events.push_front(event),
             Ok(Ok(None)) => break,
-            Ok(Err(Error::Compacted { oldest })) => replay = watch_retained_history(client, prefix, oldest).await?,
+            Ok(Err(Error::Compacted { oldest })) => replay = watch_retained_history(watch, oldest).await?,
             Ok(Err(error)) => return Err(error),
             Err(_) => {}
         }
@@ -134,21 +164,37 @@ async fn fetch_newest_events(client: &Client, prefix: &Key, limit: usize) -> Res
 }
 
 /// Watches a prefix from the oldest revision that the history still has, but not before `from`.
-async fn watch_retained_history(client: &Client, prefix: &Key, mut from: u64) -> Result<Watch, Error> {
+async fn watch_retained_history(watch: &WatchBuilder, mut from: u64) -> Result<Watch, Error> {
     loop {
-        match client.watch(prefix).from(from).await {
+        match watch.clone().from(from).await {
             Err(Error::Compacted { oldest }) => from = oldest,
             started => return started,
         }
     }
 }
 
+/// Prints a change as a diff, or else in a format for scripts.
+fn print_change(event: &Event, format: Format) -> io::Result<()> {
+    if format != Format::Table {
+        return watch::print_event(event, format);
+    }
+    let [time, author] =
+        [&event.time, &event.author].map(|it| output::escape_control_chars(it.as_deref().unwrap_or("-")));
+    let (kind, key) = (watch::event_kind_name(event), output::escape_bytes(event.item.key.as_bytes()));
+    diff::print_heading(&format!("revision {}  {time}  {author}  {kind} {key}", event.revision()))?;
+    let previous = event.previous.as_ref().and_then(|previous| previous.value.as_ref());
+    if previous.is_none() && event.item.version != 1 {
+        output::print_line("  the previous value is no longer in the history")?;
+    }
+    diff::print_diff(previous.map_or(&[], |value| &value.0), event.value().unwrap_or_default())
+}
+
 fn event_row(event: &Event) -> [Cell; 6] {
     [
         event.revision().to_string().into(),
         event.time.as_deref().unwrap_or("-").into(),
-        output::escape_control_chars(event.author.as_deref().unwrap_or("-")).into(),
         watch::event_kind_name(event).into(),
+        output::escape_control_chars(event.author.as_deref().unwrap_or("-")).into(),
         output::escape_bytes(event.item.key.as_bytes()).into(),
         output::format_value_preview(event.value().unwrap_or_default()).into(),
     ]
