@@ -2,7 +2,7 @@
 //!
 //! A rejected transaction is split in half and retried, until only the keys that cannot be written remain.
 
-use muster_client::api::txn::{Condition, Operation, Put};
+use muster_client::api::txn::{Condition, Operation, Put, TxnResponse};
 use muster_client::api::{ErrorCode, Key};
 use muster_client::{Client, Error};
 
@@ -71,7 +71,7 @@ impl Batch {
         let mut skipped = Vec::new();
         let mut parts = vec![&writes[..]];
         while let Some(part @ [first, ..]) = parts.pop() {
-            match send_as_transaction(client, part).await {
+            match send_as_transaction(client, part).await.map(|response| response.succeeded) {
                 Ok(true) => {}
                 Ok(false)
                 | Err(Error::Refused { code: BadRequest | Conflict | Forbidden | NotFound | TooLarge, .. })
@@ -105,8 +105,8 @@ impl KeyWrite {
     }
 }
 
-/// Sends `writes` in one transaction. Returns whether all their conditions held.
-async fn send_as_transaction(client: &Client, writes: &[KeyWrite]) -> Result<bool, Error> {
+/// Sends `writes` in one transaction. It succeeds if all their conditions hold.
+pub(crate) async fn send_as_transaction(client: &Client, writes: &[KeyWrite]) -> Result<TxnResponse, Error> {
     let mut txn = client.txn();
     for KeyWrite { key, condition, put } in writes {
         if let Some(condition) = condition {
@@ -114,5 +114,5 @@ async fn send_as_transaction(client: &Client, writes: &[KeyWrite]) -> Result<boo
         }
         txn = txn.then(put.clone().map_or_else(|| Operation::delete(key), Operation::Put));
     }
-    Ok(txn.await?.succeeded)
+    txn.await
 }

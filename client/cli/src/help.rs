@@ -15,6 +15,7 @@ use clap::{Arg, Command, Id};
 const GROUPS: &[(&str, &[&str])] = &[
     ("Data", &["put", "get", "del", "list", "watch", "txn", "ring"]),
     ("History", &["history", "revert", "compact"]),
+    ("Config files", &["apply", "render", "env"]),
     ("Coordination", &["lease", "lock", "locks", "register"]),
     ("Monitoring", &["status", "doctor", "events", "dashboard", "members", "du", "top", "registry", "wait", "ready"]),
     ("Cluster", &["leader", "config", "check", "leave", "remove", "finalize-upgrade"]),

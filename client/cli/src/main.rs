@@ -24,6 +24,7 @@ use clap::builder::{OsStringValueParser, TypedValueParser};
 use clap::{CommandFactory, Parser, Subcommand};
 use commands::backups::{archive, backup, export, import};
 use commands::cluster::{check, config, finalize, leader, leave};
+use commands::configuration::{apply, env, render};
 use commands::coordination::{lease, lock, locks, register};
 use commands::data::{compact, del, get, history, list, put, revert, ring, txn, watch};
 use commands::monitoring::{dashboard, doctor, du, events, members, ready, registry, status, top, wait};
@@ -79,6 +80,9 @@ enum Command {
     Watch(watch::Watch),
     History(history::History),
     Revert(revert::Revert),
+    Apply(apply::Apply),
+    Render(render::Render),
+    Env(env::Env),
     Txn(txn::Txn),
     Lease(lease::Lease),
     Lock(lock::Lock),
@@ -156,6 +160,9 @@ async fn run_command(cli: Cli) -> Result<(), Failure> {
         Command::Watch(watch) => watch.run(&client()?, output).await,
         Command::History(history) => history.run(&client()?, output).await,
         Command::Revert(revert) => revert.run(&client()?, output).await,
+        Command::Apply(apply) => apply.run(&client()?, output).await,
+        Command::Render(render) => render.run(&client()?, output).await,
+        Command::Env(env) => env.run(&client()?).await,
         Command::Txn(txn) => txn.run(&client()?, output).await,
         Command::Lease(lease) => lease.run(&client()?, output).await,
         Command::Lock(lock) => lock.run(&client()?).await,

@@ -1,4 +1,4 @@
-//! Supervises the command that `lock`, `register` or `watch` runs, along with all its descendants.
+//! Supervises the command that `lock`, `register`, `render` or `watch` runs, along with all its descendants.
 //!
 //! The command stays in this program's process group, because only the foreground group may read a terminal. So signals
 //! are sent to each descendant individually instead of to a process group. On Linux, this program is a subreaper, so it

@@ -2,6 +2,7 @@
 
 pub(crate) mod backups;
 pub(crate) mod cluster;
+pub(crate) mod configuration;
 pub(crate) mod coordination;
 pub(crate) mod data;
 pub(crate) mod monitoring;

@@ -272,9 +272,9 @@ fn ask_for_confirmation() -> Result<(), Failure> {
     Err(Failure::new(Status::Failed, format!("no key was changed{hint}")))
 }
 
-/// What a revert does to a key. The variants are in the order in which the preview lists them.
+/// What a revert or an apply does to a key. The variants are in the order in which the preview lists them.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Action {
+pub(crate) enum Action {
     Delete,
     Change,
     Skip,
@@ -284,7 +284,16 @@ enum Action {
 impl Action {
     const ALL: [Self; 4] = [Self::Delete, Self::Change, Self::Skip, Self::Create];
 
-    fn verb(self) -> &'static str {
+    /// Returns the action for a key that differs from what is wanted.
+    pub(crate) fn between(exists: bool, should_exist: bool) -> Self {
+        match (exists, should_exist) {
+            (false, true) => Self::Create,
+            (true, true) => Self::Change,
+            (_, false) => Self::Delete,
+        }
+    }
+
+    pub(crate) fn verb(self) -> &'static str {
         match self {
             Self::Delete => "delete",
             Self::Change => "change",
@@ -346,11 +355,7 @@ async fn plan_next_revert_steps(
     {
         let is_lock = difference.is_lock();
         let Difference { key, old, current } = difference;
-        let action = match (&old, &current) {
-            (Some(_), None) => Action::Create,
-            (Some(_), Some(_)) => Action::Change,
-            (None, _) => Action::Delete,
-        };
+        let action = Action::between(current.is_some(), old.is_some());
         let old_lease = old.and_then(|old| old.lease);
         let is_leased_now = current.is_some_and(|current| current.lease.is_some());
         let mut step = RevertStep { key, action, skipped: None, old_lease, is_leased_now };

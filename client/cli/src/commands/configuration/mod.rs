@@ -1,0 +1,46 @@
+//! Commands that carry configuration from files into a prefix, and from there to programs.
+
+pub(crate) mod apply;
+pub(crate) mod env;
+pub(crate) mod render;
+
+use std::collections::BTreeMap;
+use std::os::unix::ffi::OsStringExt;
+
+use clap::builder::{OsStringValueParser, TypedValueParser};
+use muster_client::api::Key;
+use muster_client::api::kv::MAX_PAGE;
+use muster_client::http::Entry;
+use muster_client::{Client, Error};
+
+/// The keys with a prefix at one revision.
+struct PrefixContents {
+    revision: u64,
+    /// The keys, by their names without the prefix.
+    entries: BTreeMap<Vec<u8>, Entry>,
+}
+
+impl PrefixContents {
+    fn new(prefix: &Key, revision: u64, entries: impl IntoIterator<Item = Entry>) -> Self {
+        let name = |entry: &Entry| entry.key.as_bytes()[prefix.as_bytes().len()..].to_vec();
+        Self { revision, entries: entries.into_iter().map(|entry| (name(&entry), entry)).collect() }
+    }
+
+    /// Reads the latest revision.
+    async fn fetch(client: &Client, prefix: &Key) -> Result<Self, Error> {
+        let mut list = client.list(prefix).linearizable().page_size(MAX_PAGE).await?;
+        let mut entries = Vec::new();
+        while let Some(page) = list.next_page().await? {
+            entries.extend(page);
+        }
+        Ok(Self::new(prefix, list.revision(), entries))
+    }
+}
+
+/// Parses a prefix that ends with a slash. Without one, `app` would also cover the keys of `app-dev`.
+fn directory_prefix_parser() -> impl TypedValueParser<Value = Key> {
+    OsStringValueParser::new().try_map(|prefix| match prefix.into_vec() {
+        prefix if prefix.ends_with(b"/") => Ok(Key::from(prefix)),
+        _ => Err("the prefix must end with a slash"),
+    })
+}
