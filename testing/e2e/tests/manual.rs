@@ -6,12 +6,17 @@ use tokio::process::Command;
 
 /// Runs a page of `docs/operations` in an empty folder, against a cluster.
 async fn run(page: &str, endpoint: &str) {
+    run_as_user(&format!("operations/{page}"), endpoint, "").await;
+}
+
+async fn run_as_user(page: &str, endpoint: &str, user: &str) {
     let directory = tempfile::tempdir().unwrap();
     let programs = binaries::program("muster").parent().unwrap().canonicalize().unwrap();
     let output = Command::new(env!("CARGO_BIN_EXE_tutorial"))
-        .arg(format!("{}/../../docs/operations/{page}.md", env!("CARGO_MANIFEST_DIR")))
+        .arg(format!("{}/../../docs/{page}.md", env!("CARGO_MANIFEST_DIR")))
         .env("PATH", format!("{}:{}", programs.display(), std::env::var("PATH").unwrap()))
         .env("MUSTER_ENDPOINT", endpoint)
+        .env("MUSTER_USER", user)
         .env("MUSTER_NO_DISCOVERY", "true")
         .current_dir(&directory)
         .output()
@@ -42,4 +47,12 @@ async fn secret() {
 #[ignore = "needs Linux, curl and the ports 8160 to 8162"]
 async fn monitoring() {
     run("monitoring", "").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Linux, nginx, curl and the port 8180"]
+async fn configuration() {
+    let cluster = Cluster::start_empty().await;
+    crate::monitoring::add_reader(&cluster).await;
+    run_as_user("guide/configuration", &cluster.endpoint(0), "root:secret").await;
 }
