@@ -233,3 +233,32 @@ async fn only_pages_of_allowed_origins_use_the_api() {
     browser.open("http://evil.example:8050/kv/k");
     browser.shows("body", "add it to --allowed-hosts");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Chromium"]
+async fn the_timeline_shows_a_restore_a_repair_and_a_failover() {
+    let original = Cluster::start(1).await;
+    crate::healing::fill(&original).await;
+    let backup = original.directory("backup").display().to_string();
+    muster(&["-e", &original.endpoint(0), "backup", &backup]).await.exits(0);
+    let mut cluster = Plan::new(3).lay();
+    muster(&["restore", &backup, "--data-dir", cluster.nodes[0].dir().to_str().unwrap()]).await.exits(0);
+    cluster.registry.start().await;
+    let leader = cluster.start_all().await;
+    let mut browser = Browser::start();
+    let survivor = (leader + 1) % 3;
+    browser.open(&cluster.nodes[survivor].url("/"));
+    browser.shows("header", "muster");
+    browser.shows(".finding", "the cluster was restored at");
+
+    crate::healing::xor(&cluster.nodes[survivor].dir().join("identity.json"), 20, &[1]);
+    muster(&["-e", &cluster.endpoint(survivor), "check"]).await.exits(0);
+    cluster.nodes[leader].kill();
+    browser.shows("#verdict", "1 node not responding");
+    browser.fits("marks", ".finding");
+    browser.click("Timeline");
+    for text in ["the cluster was restored", "repaired identity.json", "is the leader in term", "failed"] {
+        browser.shows("td", text);
+    }
+    browser.fits("timeline", "td");
+}
