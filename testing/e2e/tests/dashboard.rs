@@ -253,6 +253,7 @@ async fn the_timeline_shows_a_restore_a_repair_and_a_failover() {
 
     crate::healing::xor(&cluster.nodes[survivor].dir().join("identity.json"), 20, &[1]);
     muster(&["-e", &cluster.endpoint(survivor), "check"]).await.exits(0);
+    muster(&["-e", &cluster.endpoint(survivor), "wait", "safe-to-stop"]).await.exits(0);
     cluster.nodes[leader].kill();
     browser.shows("#verdict", "1 node not responding");
     browser.fits("marks", ".finding");
@@ -261,4 +262,68 @@ async fn the_timeline_shows_a_restore_a_repair_and_a_failover() {
         browser.shows("td", text);
     }
     browser.fits("timeline", "td");
+}
+
+fn type_into(browser: &mut Browser, selector: &str, text: &str) {
+    browser.until(&format!(
+        "document.querySelector({selector:?}) && (document.querySelector({selector:?}).value = {text:?})"
+    ));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Chromium"]
+async fn configuration_is_found_restored_and_saved_safely() {
+    let cluster = Cluster::start(1).await;
+    let (client, node) = (cluster.client(), &cluster.nodes[0]);
+    for (key, value) in
+        [("app/color", "blue"), ("app/limits", r#"{"max":1}"#), ("app/db/Host", "db1"), ("app/old", "gone")]
+    {
+        client.put(key, value).await.unwrap();
+    }
+    client.put("app/large", vec![b'x'; 100_000]).await.unwrap();
+    client.delete("app/old").await.unwrap();
+    let mut browser = Browser::start();
+    browser.open(&node.url("/#/keys?prefix=app/"));
+    browser.shows("td", "blue");
+    browser.fits("values", "td");
+    type_into(&mut browser, "[type=search]", "host");
+    browser.click("Search");
+    browser.shows("tr", "app/db/Host\tdb1");
+    browser.shows("small", "Found 1 of 4 keys.");
+    browser.fits("search", "td");
+
+    browser.click("/kv");
+    browser.click("Deleted keys");
+    browser.shows("td", "gone");
+    browser.fits("deleted", "td");
+    browser.click("app/old");
+    browser.shows("td", "(anonymous)");
+    browser.fits("restore", "button");
+    browser.click("Restore");
+    browser.shows("ins", "gone");
+    assert_eq!(client.get("app/old").await.unwrap().unwrap().value, "gone");
+
+    browser.open(&node.url("/#/key?key=app/limits"));
+    browser.shows("pre", "max");
+    browser.click("Edit");
+    type_into(&mut browser, "textarea", r#"{"max":2"#);
+    browser.click("Save");
+    assert!(browser.questions[0].contains("not valid JSON"));
+    assert_eq!(client.get("app/limits").await.unwrap().unwrap().version, 1);
+
+    for path in ["/kv/session?ttl=1h", "/d/session?ttl=1h"] {
+        cluster.http.put(node.url(path), "before").ok().await;
+    }
+    let lease = client.get("session").await.unwrap().unwrap().lease;
+    for keyspace in ["kv", "ring"] {
+        browser.open(&node.url(&format!("/#/key?keyspace={keyspace}&key=session")));
+        browser.shows("pre", "before");
+        browser.click("Edit");
+        type_into(&mut browser, "textarea", "after");
+        browser.click("Save");
+        browser.shows("pre", "after");
+    }
+    assert_eq!(client.get("session").await.unwrap().unwrap().lease, lease);
+    let siblings: serde_json::Value = cluster.http.get(node.url("/d/session?siblings=all")).ok().await.json();
+    assert!((3_500_000..3_600_000).contains(&siblings["siblings"][0]["ttl_ms"].as_u64().unwrap()), "{siblings}");
 }

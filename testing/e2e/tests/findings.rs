@@ -32,7 +32,9 @@ async fn a_lost_registry_is_a_warning_that_changes_no_verdict() {
     let node = &cluster.nodes[0];
     assert_eq!(node.metric(&cluster.http, r#"muster_warnings{kind="registry"}"#).await, Some(1));
     cluster.http.get(node.url("/readyz")).ok().await;
-    assert!(muster(&["-e", &cluster.endpoint(0), "wait", "safe-to-stop"]).await.exits(0).out.contains("registry"));
+    assert!(
+        muster(&["-e", &cluster.endpoint(0), "wait", "safe-to-stop"]).await.exits(0).out.contains("could not join")
+    );
 
     cluster.registry.start().await;
     wait_for_output(&cluster.endpoint(0), "doctor", "All is well").await;

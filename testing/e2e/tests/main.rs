@@ -12,6 +12,7 @@ mod bootstrap;
 mod cache;
 mod cli;
 mod clocks;
+mod configuration;
 mod containers;
 mod coordination;
 mod corrupt_logs;
