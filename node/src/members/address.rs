@@ -88,7 +88,7 @@ impl NodeContext {
             warnings::track_task("determine this node's address", &now);
             let now = now.unwrap_or(before);
             if now.host != before.host {
-                info!(address:% = now.host; "the advertised address is now {} (was {})", now.host, before.host);
+                info!(event = "address_changed", address:% = now.host; "the advertised address is now {} (was {})", now.host, before.host);
             }
             if now != before {
                 return now;

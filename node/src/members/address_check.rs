@@ -20,6 +20,7 @@ use futures_util::future::join_all;
 use muster_cluster::runtime::{Cluster, OpenError, Peer};
 use serde::{Deserialize, Serialize};
 use tokio::io::AsyncWriteExt;
+use tokio::time::error::Elapsed;
 use tokio::time::timeout;
 use uuid::Uuid;
 
@@ -61,8 +62,8 @@ impl AddressReport {
     }
 }
 
-/// Asks the peer on a new [`ADDRESS_STREAM`] for its report. Returns `None` if it sends none, like release 4.1.
-pub(crate) async fn request_report(mut stream: PeerStream) -> Option<AddressReport> {
+/// Asks the peer on a new [`ADDRESS_STREAM`] for its report. Returns `None` if it refuses, like release 4.1.
+pub(crate) async fn request_report(mut stream: PeerStream) -> Result<Option<AddressReport>, Elapsed> {
     let request = async {
         // Name no cluster, because a peer without a cluster would join it.
         let mut buffer = BytesMut::new();
@@ -74,7 +75,7 @@ pub(crate) async fn request_report(mut stream: PeerStream) -> Option<AddressRepo
         let (_, report) = reader.next_frame().await.ok()??;
         Some(report)
     };
-    timeout(REPORT_TIMEOUT, request).await.ok()?
+    timeout(REPORT_TIMEOUT, request).await
 }
 
 /// Checks the address of the node that has opened `stream`, and sends it the report.
@@ -127,12 +128,14 @@ pub(crate) fn describe_open_error(error: &OpenError) -> String {
 
 /// Returns the host that the node should advertise instead of its current one, given the reports about that one.
 ///
-/// The node moves only if a peer that cannot reach it has found it elsewhere, so a partition changes nothing. It returns
-/// to an `abandoned` host only if no peer reaches it any more, so peers that disagree cannot move it back and forth.
+/// The node moves only if a peer that cannot reach it has found it elsewhere. It returns to an `abandoned` host only if
+/// that wins more peers than it may lose, so peers that disagree cannot move it back and forth.
 pub(crate) fn choose_better_host(reports: &[&AddressReport], abandoned: &BTreeSet<IpAddr>) -> Option<IpAddr> {
-    let is_reached = reports.iter().any(|report| report.has_reached_node());
+    let reached = reports.iter().filter(|report| report.has_reached_node()).count();
     let working = reports.iter().flat_map(|report| &report.alternatives).filter(|attempt| attempt.error.is_none());
-    working.map(|attempt| attempt.address.ip()).find(|host| !is_reached || !abandoned.contains(host))
+    let hosts = Vec::from_iter(working.map(|attempt| attempt.address.ip()));
+    let supporters = |host: &IpAddr| hosts.iter().filter(|other| *other == host).count();
+    hosts.iter().copied().find(|host| !abandoned.contains(host) || supporters(host) > reached)
 }
 
 #[cfg(test)]
@@ -155,7 +158,7 @@ mod tests {
     #[test]
     fn a_node_moves_only_to_an_address_at_which_a_peer_has_found_it() {
         type Attempts = &'static [(&'static str, bool)];
-        let cases: [(_, &[Attempts], &[&str], _); 8] = [
+        let cases: [(_, &[Attempts], &[&str], _); 9] = [
             ("no NAT", &[&[(MACHINE, true)]], &[], None),
             ("published ports", &[&[(CONTAINER, false), (MACHINE, true)]], &[], Some(MACHINE)),
             ("no published port, or a partition", &[&[(CONTAINER, false), (MACHINE, false)]], &[], None),
@@ -171,6 +174,12 @@ mod tests {
                 &[&[(GATEWAY, true)], &[(GATEWAY, false), (MACHINE, true)]],
                 &[CONTAINER],
                 Some(MACHINE),
+            ),
+            (
+                "moved for the sake of one peer",
+                &[&[(MACHINE, false), (CONTAINER, true)], &[(MACHINE, false), (CONTAINER, true)], &[(MACHINE, true)]],
+                &[CONTAINER],
+                Some(CONTAINER),
             ),
             ("peers disagree", &[&[(MACHINE, false), (CONTAINER, true)], &[(MACHINE, true)]], &[CONTAINER], None),
             (

@@ -143,7 +143,7 @@ async fn handle_call(this: &Replication, from: Uuid, call: Call) -> Response {
         }
         // Any node that knows the cluster id could send a membership request, so only accept these requests from voters
         // and learners.
-        Call::AuthoredAdmin(..) if !this.view.is_replica(from) => Response::Admin(Err(AdminRefusal::Conflict(
+        Call::AuthoredAdmin(..) if !this.view.is_raft_member(from) => Response::Admin(Err(AdminRefusal::Conflict(
             "only voters and learners may send membership requests".to_owned(),
         ))),
         Call::AuthoredAdmin(call, author) => Response::Admin(this.requests.execute_forwarded(call, &author).await),

@@ -609,7 +609,7 @@ mod tests {
     async fn the_first_write_raises_the_version_and_begins_the_history() {
         let node = bootstrap([id(2)], Duration::from_millis(500)).await;
         let admitted = async {
-            while !node.view.is_replica(id(2)) {
+            while !node.view.is_raft_member(id(2)) {
                 sleep(Duration::from_millis(5)).await;
             }
         };

@@ -59,7 +59,7 @@ impl MembershipRequests {
     pub async fn remove_live_member(&self, id: Uuid, author: &Author, deadline: Instant) -> Result<(), AdminRefusal> {
         let result = self.route_to_leader(AdminCall::Leave(id), author, deadline).await;
         while result.is_err() && self.view.is_removed(id) && Instant::now() < deadline {
-            if !self.view.is_replica(id) {
+            if !self.view.is_raft_member(id) {
                 return Ok(());
             }
             sleep_until(deadline.min(Instant::now() + RETRY_DELAY)).await;
@@ -172,7 +172,7 @@ impl MembershipRequests {
 
     /// Probes all members, and checks that the cluster can tolerate the removal of member `id`.
     pub(crate) async fn check_removal_is_safe(&self, id: Uuid, wants_live: bool) -> Result<(), AdminRefusal> {
-        if !self.view.is_replica(id) && !self.view.member_list().members.contains_key(&id) {
+        if !self.view.is_raft_member(id) && !self.view.member_list().members.contains_key(&id) {
             return Err(AdminRefusal::NotFound(format!("member {id} not found")));
         }
         let name = self.view.name(id);

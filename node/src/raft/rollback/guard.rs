@@ -297,7 +297,7 @@ impl RollbackGuard {
     /// Handles the report of another replica. Returns whether this node's disk is full.
     pub(in crate::raft) async fn handle_disk_report(&self, from: Uuid, report: DiskReport) -> bool {
         let Context { view, storage, .. } = &self.context;
-        if view.is_replica(from) {
+        if view.is_raft_member(from) {
             view.full_disks.record_report(from, report.full);
             self.count_full_disks();
             self.witness.record_report(from, report.mark).await;

@@ -33,7 +33,7 @@ impl ClusterView {
     }
 
     /// Whether a node is a voter or a learner.
-    pub(crate) fn is_replica(&self, id: Uuid) -> bool {
+    pub(crate) fn is_raft_member(&self, id: Uuid) -> bool {
         self.raft_node(id).is_some()
     }
 

@@ -151,7 +151,7 @@ impl Healer {
             HealerCall::Ping => HealerResponse::Pong,
             // A node that cannot open its data directory calls under a temporary id.
             HealerCall::Rebuild(request) => HealerResponse::Rebuild(self.handle_rebuild_request(request).await),
-            _ if !self.view.is_replica(from) => HealerResponse::Failed("the caller is not a replica".to_owned()),
+            _ if !self.view.is_raft_member(from) => HealerResponse::Failed("the caller is not a replica".to_owned()),
             HealerCall::ReadCopy(id) => match self.read_intact_copy(id).await {
                 Ok(copy) => HealerResponse::Copy(copy),
                 Err(error) => HealerResponse::Failed(error.to_string()),

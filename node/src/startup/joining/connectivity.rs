@@ -35,6 +35,8 @@ const MAX_TROUBLED_PAUSE: Duration = Duration::from_secs(4);
 const MAX_PAUSE: Duration = Duration::from_secs(30);
 /// The number of live members that check this node's address in a round.
 const WITNESSES: usize = 3;
+/// The most addresses that are tried for a peer with a host name.
+const MAX_ADDRESSES_PER_NAME: usize = 3;
 /// The most missing peers that are contacted in a round.
 const MAX_MISSING_PEERS: usize = 12;
 /// The interval in which gossip's counters are compared.
@@ -48,7 +50,7 @@ const MISMATCH_ADVICE: &str = "Give all nodes the same --secret and --cluster. T
     \"Securing an open cluster\" in docs/operations/secret.md.";
 
 /// A peer to connect to.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Contact {
     /// How messages refer to the peer.
     label: String,
@@ -73,8 +75,8 @@ enum Outcome {
 /// The results of one round.
 #[derive(Default)]
 struct Round {
-    /// The warnings, by the peer that they are about.
-    warnings: BTreeMap<String, Warning>,
+    /// The warnings, by the peer that they are about, or `None` for this node's own address.
+    warnings: BTreeMap<Option<Contact>, Warning>,
     better_host: Option<IpAddr>,
     /// Whether a peer has reached this node at its advertised address.
     is_confirmed: bool,
@@ -140,7 +142,7 @@ impl ClusterJoiner {
             let member_contact = contact(member_list.display_name(id), Some(id), member.peer.to_string());
             if member.state == MemberState::Alive {
                 live.push(member_contact);
-            } else if view.is_replica(id) {
+            } else if view.is_raft_member(id) {
                 missing.push(member_contact);
             }
         }
@@ -191,7 +193,7 @@ impl ClusterJoiner {
                     let _: Result<_, _> = self.gossip.cluster.exchange_with(*address).await;
                 }
                 Outcome::Reached(_, None) => round.is_confirmed = true,
-                Outcome::Failed(warning) => drop(round.warnings.insert(contact.address.clone(), warning.clone())),
+                Outcome::Failed(warning) => drop(round.warnings.insert(Some((*contact).clone()), warning.clone())),
                 Outcome::Absent => {}
             }
         }
@@ -204,7 +206,7 @@ impl ClusterJoiner {
             let attempts = report.advertised.iter().chain(&report.alternatives);
             let tried = attempts.map(|it| format!("{} ({})", it.address, it.error.as_deref().unwrap_or("works")));
             let what = format!("a peer cannot reach this node, and has tried {}", Vec::from_iter(tried).join(", "));
-            round.warnings.insert(String::new(), Warning::new(WarningKind::Address, what, PORT_ADVICE));
+            round.warnings.insert(None, Warning::new(WarningKind::Address, what, PORT_ADVICE));
         }
         round
     }
@@ -212,7 +214,7 @@ impl ClusterJoiner {
     async fn contact_peer(&self, contact: &Contact) -> Outcome {
         let gossip = &self.gossip.cluster;
         let mut addresses = resolve_all([contact.address.clone()]).await;
-        addresses.truncate(WITNESSES);
+        addresses.truncate(MAX_ADDRESSES_PER_NAME);
         let observed = contact.observed_ip.zip(addresses.first()).map(|(ip, at)| SocketAddr::new(ip, at.port()));
         addresses.extend(observed.filter(|observed| !addresses.contains(observed)));
 
@@ -221,7 +223,10 @@ impl ClusterJoiner {
             let peer = contact.id.map_or(Peer::Address(address), |id| Peer::Member { id, address });
             match gossip.open_stream(peer, ADDRESS_STREAM).await {
                 Ok(stream) if stream.peer() == gossip.id() => {}
-                Ok(stream) => return Outcome::Reached(address, address_check::request_report(stream).await),
+                Ok(stream) => {
+                    let report = address_check::request_report(stream).await;
+                    return report.map_or(Outcome::Absent, |report| Outcome::Reached(address, report));
+                }
                 Err(error) => failures.push((address, error)),
             }
         }
