@@ -14,8 +14,9 @@ use crate::model::settings;
 impl ClusterView {
     /// Whether the cluster is still waiting for its first nodes.
     pub(crate) fn is_assembling(&self) -> bool {
-        let setting = self.configuration.borrow().get(settings::ASSEMBLING).map(|value| value == "true");
-        setting.unwrap_or_else(|| self.is_about_to_assemble())
+        // Check this first, because it stops being true at the moment when the setting appears.
+        self.is_about_to_assemble()
+            || self.configuration.borrow().get(settings::ASSEMBLING).is_some_and(|it| it == "true")
     }
 
     /// Whether this node has just bootstrapped a cluster that will wait for other nodes, and has not yet written that
