@@ -177,9 +177,12 @@ impl<T: Send + Sync + 'static> Reloading<T> {
             let state = Arc::downgrade(&this.state);
             let thread = thread::Builder::new().name("reload".to_owned());
             if let Err(error) = thread.spawn(move || reload_on_change(&paths, first_contents, make, &state)) {
+                let path = format_paths(&this.paths);
+                let message =
+                    format!("cannot watch {this:?} for changes, so they take effect only after a restart: {error}");
                 log::warn!(
-                    event = "reload_failed", path:% = format_paths(&this.paths), error:%;
-                    "cannot watch {this:?} for changes, so they take effect only after a restart: {error}"
+                    event = "reload_failed", path:%, error:%;
+                    "{}", crate::warnings::keep(&path, crate::warnings::Severity::Warning, message)
                 );
             }
         }

@@ -200,9 +200,7 @@ impl StoreShared {
         }
         let shared = self.clone();
         spawn_blocking(move || {
-            if let Err(error) = shared.purge_log() {
-                log::warn!(keyspace = "ring", error:%; "failed to purge the ring's log: {error}");
-            }
+            muster_common::warnings::track_task("purge the ring's log", &shared.purge_log());
             shared.publish_merge_space_needed();
             shared.is_purging.store(false, Ordering::Relaxed);
         });

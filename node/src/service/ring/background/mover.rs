@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::{join_all, try_join_all};
 use futures_util::{StreamExt, stream};
+use muster_common::warnings;
 use muster_ring_core::quorum::majority;
 use muster_ring_core::{HashRange, Layout, Member, Move, NodeNumber, Slot, Step};
 use parking_lot::Mutex;
@@ -68,10 +69,8 @@ impl Mover {
                 continue;
             };
             // Open the store now, so that the first client request does not have to wait for it.
-            if now.slots.iter().any(|slot| slot.is_held_by(me))
-                && let Err(error) = self.shared.replica.get_or_open_store().await
-            {
-                log::warn!(keyspace = "ring", error:%; "failed to open the ring's storage: {error}");
+            if now.slots.iter().any(|slot| slot.is_held_by(me)) {
+                warnings::track_task("open the ring's storage", &self.shared.replica.get_or_open_store().await);
             }
             self.copied_slots.lock().retain(|(at, epoch)| now.slots.get(*at).is_some_and(|slot| slot.epoch == *epoch));
             // Don't hand off records if the cluster has declared this node's data lost (`muster ring forget`). The
@@ -292,15 +291,10 @@ impl Mover {
 
 /// Runs the slot transfers in `moves`, [`MAX_CONCURRENT_SLOTS`] at a time. Returns whether all of them completed.
 async fn run_slot_moves(moves: Vec<impl Future<Output = Result<bool, StateError>>>) -> bool {
-    let mut moved = stream::iter(moves).buffer_unordered(MAX_CONCURRENT_SLOTS);
-    let mut complete = true;
-    while let Some(done) = moved.next().await {
-        complete &= done.unwrap_or_else(|error| {
-            log::warn!(keyspace = "ring", error:%; "failed to move a ring slot, will retry: {error}");
-            false
-        });
-    }
-    complete
+    let results: Vec<_> = stream::iter(moves).buffer_unordered(MAX_CONCURRENT_SLOTS).collect().await;
+    let result = results.into_iter().try_fold(true, |is_complete, result| result.map(|is_done| is_complete && is_done));
+    warnings::track_task("move a ring slot", &result);
+    result.unwrap_or(false)
 }
 
 /// Returns the digest of all records in a slot, which is 0 if the slot is empty.
