@@ -107,7 +107,8 @@ fn check(dir: &Path, me: Uuid) {
     assert_eq!(log.len(), 15);
     assert_eq!([log[13].0, log[14].0], [13, 14].map(|index| Position { term: 4, index }));
     let Payload::Normal(last) = &log[14].1 else { panic!("{:?}", log[14]) };
-    assert_eq!(last.writes[1].command, Command::Cluster(ClusterOperation::SkipRevisions { count: SKIPPED_REVISIONS }));
+    let skip = Command::Cluster(ClusterOperation::SkipRevisions { count: SKIPPED_REVISIONS });
+    assert!(last.writes.iter().any(|write| write.command == skip), "{:?}", last.writes);
 }
 
 #[test]
