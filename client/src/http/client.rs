@@ -238,6 +238,10 @@ impl Client {
             // Do not start another attempt just before the deadline. It would time out, and the caller would see that
             // timeout instead of the real error.
             let least_time = (timeout / 10).min(Duration::from_millis(500));
+            if is_wrong_address {
+                // A node behind NAT corrects its registration soon after its start, so the next call may succeed.
+                self.rediscover_in_background();
+            }
             if is_wrong_address || Instant::now() + pause + least_time >= latest {
                 return Err(attempts.into_error(refusal));
             }

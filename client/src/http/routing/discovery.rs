@@ -276,6 +276,25 @@ mod tests {
         assert_eq!(client.endpoints(), ["http://h:2", "http://h:1"]);
     }
 
+    #[tokio::test]
+    async fn a_client_that_got_only_wrong_addresses_asks_the_registry_again() {
+        let node = StandIn::start(|_| answer(200, 1, "{}")).await;
+        let address = Arc::new(Mutex::new(nobody().await));
+        let listed = address.clone();
+        let registry = StandIn::start(move |_| {
+            let (id, http) = (Uuid::from_u128(1), listed.lock().unwrap());
+            let fields = r#""name":"","cluster":"muster","peer":"","cluster_id":null,"observed_ip":"::1","age_ms":0"#;
+            answer(200, 1, &format!(r#"{{"nodes":[{{"id":"{id}","http":"{http}",{fields}}}]}}"#))
+        });
+        let registry = registry.await;
+        let client = Client::builder().registry(&registry.address).build().unwrap();
+        client.discover_nodes(Instant::now() + REFRESH_INTERVAL).await.unwrap();
+        address.lock().unwrap().clone_from(&node.address);
+        client.get("k").await.unwrap_err();
+        drop(client.shared.discovery.running.lock().await);
+        assert_eq!(client.endpoints().len(), 2);
+    }
+
     /// The response to `/cluster/members`: the leader, and each member with its address and state.
     fn list(leader: Option<u128>, members: &[(u128, &str, &str)]) -> Action {
         let member = |(n, http, state): &(u128, &str, &str)| {

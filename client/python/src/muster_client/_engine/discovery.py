@@ -59,6 +59,9 @@ class Discovery:
             return
         deadline = now() + timeout
         has_nodes = bool(self._cluster.routes.endpoints)
+        if has_nodes and self._first_lookup and self._first_lookup.done() and not self._cluster.has_responded:
+            # A node behind NAT corrects its registration soon after its start.
+            self.search_registries_when_due()
         while True:
             if self._first_lookup is None or (self._first_lookup.done() and not self._cluster.routes.endpoints):
                 self._first_lookup = spawn(self._search_registries())
