@@ -92,18 +92,24 @@ impl Wait {
         };
         // Poll until the condition holds. `last` keeps the latest failure, which is reported on timeout.
         let seen = loop {
-            match timeout_at(deadline, condition.check(&client)).await {
-                Ok(Ok((true, seen))) => break seen,
-                Ok(Ok((false, seen))) => {
+            // `timeout_at` alone would never interrupt a check that fails without waiting.
+            let checked = if Instant::now() < deadline {
+                timeout_at(deadline, condition.check(&client)).await.ok()
+            } else {
+                None
+            };
+            match checked {
+                Some(Ok((true, seen))) => break seen,
+                Some(Ok((false, seen))) => {
                     if awaits_moves && Instant::now() >= next_report {
                         next_report = Instant::now() + REPORT_INTERVAL;
                         let _ = writeln!(io::stderr(), "muster: waiting: {seen}");
                     }
                     last = Failure::new(Status::ConditionNotMet, seen);
                 }
-                Ok(Err(failure)) if failure.is_usage_error() => return Err(failure),
-                Ok(Err(failure)) => last = failure,
-                Err(_) => {
+                Some(Err(failure)) if failure.is_usage_error() => return Err(failure),
+                Some(Err(failure)) => last = failure,
+                None => {
                     let mut context = format!("waited {} for {}", Span(max_wait), self.condition);
                     context.extend(explain_missing_nodes(&client).await.map(|why| format!("; {why}")));
                     return Err(last.with_context(&context));
