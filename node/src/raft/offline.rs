@@ -50,6 +50,8 @@ pub struct DiskContents {
     pub unapplied_writes: u64,
     /// The clusters that this cluster replaced in earlier recoveries.
     pub replaced_clusters: BTreeSet<Uuid>,
+    /// The last wall-clock time that a leader has recorded, in seconds since 1970.
+    pub last_write: Option<u64>,
 }
 
 /// The entries that a recovery adds to the log.
@@ -81,6 +83,7 @@ pub fn read_disk_contents(storage: &Storage) -> io::Result<DiskContents> {
     let mut replaced = BTreeSet::from_iter(settings::replaced_clusters(&configuration));
     let bounds = storage.log().bounds();
     let mut waiting = 0;
+    let mut last_write = storage.state().reader().ok().and_then(|reader| reader.time_of_revision(u64::MAX).ok()?);
     let mut next = progress.applied.map_or(0, |applied| applied.index + 1);
     loop {
         let chunk = storage.log().read(next, u64::MAX, CHUNK_BYTES).map_err(io::Error::other)?;
@@ -98,6 +101,7 @@ pub fn read_disk_contents(storage: &Storage) -> io::Result<DiskContents> {
                             Command::Cluster(ClusterOperation::Configure { name, .. }) => {
                                 replaced.extend(settings::parse_replaced_cluster(name));
                             }
+                            Command::Cluster(ClusterOperation::NoteTime(time)) => last_write = Some(*time),
                             Command::Cluster(_) => {}
                         }
                     }
@@ -119,6 +123,7 @@ pub fn read_disk_contents(storage: &Storage) -> io::Result<DiskContents> {
         revision: progress.revision,
         unapplied_writes: waiting,
         replaced_clusters: replaced,
+        last_write,
     })
 }
 

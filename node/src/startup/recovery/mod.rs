@@ -239,9 +239,7 @@ fn make_recovery_plan(
     if !reached.is_empty() && !even_if_reached {
         return Err(RecoveryError::MembersReachable(reached.clone()));
     }
-    let last_write = survivor.time_since_last_write.map(|ago| world::wall_clock().saturating_sub(ago).as_secs());
-    // A simulated clock has nothing to do with the times of real files.
-    Ok(Plan { last_write: last_write.filter(|_| !cfg!(simulated)), ..plan_new_cluster(found, *cluster_id, *node) })
+    Ok(plan_new_cluster(found, *cluster_id, *node))
 }
 
 /// Plans the cluster that replaces the cluster `from`, with the data of `node`.
@@ -259,7 +257,7 @@ fn plan_new_cluster(found: &DiskContents, from: Uuid, node: Uuid) -> Plan {
         index: last.index + 1,
         revision: found.revision,
         began: world::wall_clock().as_secs(),
-        last_write: None,
+        last_write: found.last_write,
         salvage: None,
     }
 }

@@ -40,7 +40,7 @@ pub(super) struct Plan {
     pub(super) revision: u64,
     /// The time of the recovery, in seconds since 1970 by this machine's clock.
     pub(super) began: u64,
-    /// The time of the last write to the log by the same clock, if it is known.
+    /// The time of the last write that the disk has, as the leader recorded it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) last_write: Option<u64>,
     /// The logs that must be salvaged first. Until that is done, only `from` and `to` are set.
