@@ -142,12 +142,16 @@ async fn collect_cluster_health(app: &AppState) -> ClusterHealth {
 async fn collect_cluster_events(app: &AppState) -> ClusterEvents {
     let mut recorded = Vec::new();
     let mut silent = Vec::new();
+    // Right after a start, the list of members lacks those that are down.
+    let mut unasked = app.admin.view.voters();
     for (member, result) in query_all_members(app, InspectRequest::Events).await {
+        unasked.remove(&member.id);
         match result {
             Ok(events) => recorded.push((member.name, events)),
             Err(_) => silent.push(member.name),
         }
     }
+    silent.extend(unasked.into_iter().map(|id| app.admin.view.name(id)));
     let mut events = events::merge(recorded);
     events.extend(app.admin.restoration_event());
     events.sort_by_key(|event| event.time_ms);
