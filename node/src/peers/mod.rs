@@ -169,8 +169,8 @@ impl Peers {
     }
 
     /// Records that a connection to a peer broke.
-    fn record_broken_connection(&self, peer: Uuid, error: &io::Error) {
-        self.statuses.lock().entry(peer).or_default().record_disconnect(error.to_string());
+    fn record_broken_connection(&self, peer: Uuid, opened: tokio::time::Instant, error: &io::Error) {
+        self.statuses.lock().entry(peer).or_default().record_broken_connection(opened, error.to_string());
     }
 
     /// Returns the result of the last attempt to reach each peer.

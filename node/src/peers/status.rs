@@ -2,6 +2,8 @@
 
 use std::collections::VecDeque;
 
+use tokio::time::Instant;
+
 /// How many different errors are remembered for each peer. Beyond that, the oldest error is forgotten.
 const MAX_RECENT_ERRORS: usize = 8;
 
@@ -23,6 +25,7 @@ pub(super) struct StatusTracker {
     /// The different errors since the last successful attempt, oldest first. One outage can cause several errors: for
     /// example, attempts to reach a dead host alternate between a timeout and "No route to host".
     recent_errors: VecDeque<String>,
+    last_success: Option<Instant>,
 }
 
 impl StatusTracker {
@@ -34,6 +37,7 @@ impl StatusTracker {
     pub(super) fn record_success(&mut self, version: u16) {
         self.status = PeerStatus { connected: true, last_error: None, version: Some(version) };
         self.recent_errors.clear();
+        self.last_success = Some(Instant::now());
     }
 
     /// Records that an attempt to connect failed. Returns whether `error` is new in the current outage.
@@ -49,8 +53,15 @@ impl StatusTracker {
         true
     }
 
-    /// Records that the peer is not connected because of `error`.
-    pub(super) fn record_disconnect(&mut self, error: String) {
+    /// Records that a connection broke, unless a newer one has been made. An idle connection to a machine that has
+    /// rebooted breaks only much later, and nothing would correct the status.
+    pub(super) fn record_broken_connection(&mut self, opened: Instant, error: String) {
+        if self.last_success <= Some(opened) {
+            self.record_disconnect(error);
+        }
+    }
+
+    fn record_disconnect(&mut self, error: String) {
         self.status.connected = false;
         self.status.last_error = Some(error);
     }
@@ -79,5 +90,16 @@ mod tests {
         }
         assert!(!tracker.record_failed_attempt("1"));
         assert!(tracker.record_failed_attempt("0"));
+    }
+
+    #[test]
+    fn only_the_newest_connection_counts_when_it_breaks() {
+        let mut tracker = StatusTracker::default();
+        let earlier = Instant::now() - std::time::Duration::from_secs(1);
+        tracker.record_success(1);
+        tracker.record_broken_connection(earlier, "timed out".to_owned());
+        assert!(tracker.status().connected);
+        tracker.record_broken_connection(Instant::now(), "reset".to_owned());
+        assert_eq!(tracker.status().last_error.as_deref(), Some("reset"));
     }
 }

@@ -227,6 +227,7 @@ async fn maintain_connection<Q: Request>(
         // Use the connection until it fails. If the connection is replaced, resend the idempotent requests on the new
         // connection.
         while let Some((stream, requests)) = next.take() {
+            let opened = Instant::now();
             let (reader, writer) = stream.into_split();
             let mut halves = SplitStream { reader: FrameReader::new(reader), writer };
             let mut in_flight = InFlight::new();
@@ -240,7 +241,7 @@ async fn maintain_connection<Q: Request>(
                     next = Some((fresh, again));
                 }
                 Err(error) => {
-                    peers.record_broken_connection(peer, &error);
+                    peers.record_broken_connection(peer, opened, &error);
                     fail_in_flight_requests(in_flight, error);
                 }
             }
