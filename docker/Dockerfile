@@ -6,7 +6,7 @@
 # The stages below `builder` only copy from /out, where `docker/build` puts its own files. Nothing here needs BuildKit.
 
 FROM rust:1-bookworm AS builder
-# `--build-arg PROFILE=dist` optimizes fully, which needs more time and memory. README.md in this folder compares the two.
+# `--build-arg PROFILE=dist` optimizes fully, which needs more time and memory.
 ARG PROFILE=release
 WORKDIR /src
 COPY . .
