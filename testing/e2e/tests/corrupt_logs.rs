@@ -161,6 +161,7 @@ async fn recover_salvages_an_only_voter_that_needs_a_corrupt_entry() {
         assert_ne!(cluster.status(0).await.cluster_id, Some(old));
         assert_has_keys(&cluster, "kv", |number| number < 30 || (number > 30 && !flags.is_empty())).await;
         assert_has_keys(&cluster, "d", |number| number != 30).await;
-        run(&cluster, "check").await.exits(0);
+        // The registry names the old cluster until the lease of the killed process has expired.
+        cli::muster(&["-e", &cluster.endpoint(0), "--timeout", "50s", "check"]).await.exits(0);
     }
 }

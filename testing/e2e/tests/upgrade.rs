@@ -474,7 +474,7 @@ async fn the_previous_release_gives_a_read_replica_no_vote() {
     let mut cluster = old_cluster().await;
     let replica = cluster.add(&["--replica"]);
     cluster.nodes[replica].start().await;
-    crate::findings::wait_for_output(&cluster.endpoint(replica), "ready", "4.2").await;
+    crate::findings::wait_for_output(&cluster.endpoint(replica), "ready", "once the upgrade is finalized").await;
     tokio::time::sleep(Duration::from_secs(3)).await;
     let status = cluster.status(0).await;
     assert_eq!((status.voters.len(), status.learners.len()), (3, 0));
