@@ -19,8 +19,8 @@ fn a_silent_member_doubles_the_heartbeats() {
     let calm = count_messages(&mut cluster, leader, follower);
     cluster.sim.pause(silent);
     let hurried = count_messages(&mut cluster, leader, follower);
-    // Both counts include about 60 pings, probes and reports.
-    assert!((150..170).contains(&calm) && (240..280).contains(&hurried), "{calm} and {hurried} messages");
+    // Both counts include about 60 pings, probes and reports. A missing member also causes a few checks of addresses.
+    assert!((150..180).contains(&calm) && (250..310).contains(&hurried), "{calm} and {hurried} messages");
 }
 
 #[test]

@@ -3,7 +3,7 @@
 
 use muster_sim::scene::{ask, put, start_cluster, until};
 use muster_sim_runtime::disk::Moment;
-use muster_test_support::history::operation::{Call, Freshness};
+use muster_test_support::history::operation::{Call, Freshness, Seen};
 
 /// Rebuilds a node whose power fails at its `sync`-th fsync after the start.
 fn rebuild(file: &str, sync: u64) {
@@ -20,7 +20,10 @@ fn rebuild(file: &str, sync: u64) {
     until(&mut cluster, "a complete cluster", |cluster| cluster.is_complete().ok());
     assert_ne!(cluster.identity(2), old_id, "{file}, fsync {sync}");
     let get = || Call::Get { key: "key".to_owned(), freshness: Freshness::Linearizable };
-    let [rebuilt, original] = [2, 0].map(|node| ask(&cluster, node, get()).wait(&mut cluster));
+    let [rebuilt, original] = [2, 0].map(|node| match ask(&cluster, node, get()).wait(&mut cluster) {
+        Seen::Read { found, applied, .. } => (found, applied),
+        other => panic!("n{node} returned {other:?}"),
+    });
     assert_eq!(rebuilt, original, "{file}, fsync {sync}");
 }
 
