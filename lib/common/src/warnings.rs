@@ -56,7 +56,7 @@ pub fn track_task<T>(task: &'static str, result: &Result<T, impl Display>) {
         std::mem::replace(last_error, error.clone())
     };
     if previous != error {
-        log::warn!(error; "failed to {task}, will retry: {error}");
+        log::warn!(error:%; "failed to {task}, will retry: {error}");
     }
 }
 
