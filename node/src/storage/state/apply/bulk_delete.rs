@@ -11,7 +11,7 @@ use lsm_tree::Slice;
 
 use super::{Applier, BATCH_BYTES};
 use crate::memory;
-use crate::storage::state::engine::SortedRows;
+use crate::storage::state::engine::{BulkRows, SortedRows};
 use crate::storage::state::rows::{self, DELETED, KEY};
 use crate::storage::state::{RowIter, StateError};
 
@@ -48,9 +48,9 @@ impl Applier<'_> {
             self.move_key_between_leases(key, head.lease, None)?;
             let earlier = advance_to_key(&mut earlier_deletes, key)?;
             if let Some(deletion) = self.record_delete(key, earlier.as_deref(), &previous) {
-                deletions.push(DELETED, key, Some(&deletion.encode()));
+                deletions.push(&[DELETED], key, &deletion.encode());
             }
-            tombstones.push(KEY, key, None);
+            tombstones.push(&[KEY], key, &[]);
             self.part.deleted += 1;
 
             // Events hold the deleted values, so pass them on long before the part is full.
@@ -72,11 +72,8 @@ impl Applier<'_> {
 
         // The scan keeps earlier parts in memory, and the commit may wait.
         drop(earlier_deletes);
-        // Commit the rows of both families as one sorted run.
-        const { assert!(KEY < DELETED) };
-        tombstones.append(deletions);
-        self.batch.bytes += tombstones.memory_bytes();
-        self.batch.bulk_rows = Some(tombstones);
+        self.batch.bytes += tombstones.memory_bytes() + deletions.memory_bytes();
+        self.batch.bulk_rows = Some(BulkRows { live: deletions, tombstones });
         self.commit_partial_entry()
     }
 }

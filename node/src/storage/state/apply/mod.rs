@@ -26,7 +26,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 pub(super) use self::sessions::Sessions;
-use super::engine::SortedRows;
+use super::engine::BulkRows;
 use super::generation::Generation;
 use super::history::authors::author_rows_up_to_revision;
 use super::history::event_log::EventLogPosition;
@@ -97,7 +97,7 @@ struct Batch {
     /// The changed rows. `None` removes a row.
     rows: BTreeMap<Vec<u8>, Option<Bytes>>,
     /// The rows of a [bulk delete](bulk_delete). They are set just before the commit, because reads ignore them.
-    bulk_rows: Option<SortedRows>,
+    bulk_rows: Option<BulkRows>,
     /// The complete contents of the rows that were moved to the value log, for which `rows` holds only a stub. They are
     /// needed to update the row cache.
     full_rows: BTreeMap<Vec<u8>, Bytes>,

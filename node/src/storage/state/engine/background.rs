@@ -13,8 +13,9 @@ use muster_listener::IoCause;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::Rows;
+use super::memtable::Memtable;
 use super::pace::WriteThrottle;
-use super::view::{Memtable, Tables, View};
+use super::view::{Tables, View};
 use crate::storage::corruption::{self, ASK_DOCTOR, CorruptData, CorruptionMarks, corruption_reason};
 use crate::storage::state::StateError;
 use crate::storage::state::generation::precheck;
@@ -183,6 +184,8 @@ impl EngineShared {
         self.notify_simulated_disk()?;
         // Replace the sealed memtable with the new tables in a single step.
         self.publish_tables(|status| {
+            status.view.dead_ranges.split_at(&status.view.sealed.live);
+            status.view.flushes += 1;
             status.view.sealed = Memtable::default();
             status.flushed = batches;
         })?;

@@ -15,7 +15,10 @@
 //! - A memtable is a persistent map, so a snapshot is a cheap copy of the view.
 
 mod background;
+mod dead_ranges;
+mod memtable;
 mod pace;
+mod scan;
 mod snapshot;
 mod sorted_rows;
 mod verify;
@@ -36,11 +39,14 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 
 pub(super) use self::background::MAX_MERGE_BYTES;
 use self::background::{BatchPosition, EngineShared, EngineStatus};
+use self::dead_ranges::DeadRanges;
+use self::memtable::Memtable;
 use self::pace::{MergeFilterFactory, WriteThrottle};
-pub(in crate::storage) use self::snapshot::{RowIter, Snapshot};
-pub(super) use self::sorted_rows::SortedRows;
+pub(in crate::storage) use self::scan::RowIter;
+pub(in crate::storage) use self::snapshot::Snapshot;
+pub(super) use self::sorted_rows::{BulkRows, SortedRows};
 pub(in crate::storage) use self::verify::TableCheck;
-use self::view::{Memtable, Tables, View};
+use self::view::{Tables, View};
 use super::StateError;
 use super::history::event_log::{EventLog, EventLogPosition};
 use super::values::{self, ValueLog};
@@ -98,6 +104,8 @@ impl Engine {
             memtable: Memtable::default(),
             sealed: Memtable::default(),
             tables: Arc::new(Tables::from_current_version(&tree)),
+            dead_ranges: DeadRanges::default(),
+            flushes: 0,
         };
         let status = EngineStatus {
             view,
@@ -197,6 +205,8 @@ impl Engine {
         let mut snapshot = self.snapshot();
         snapshot.view.memtable = Memtable::default();
         snapshot.view.sealed = Memtable::default();
+        // The dead ranges rely on the tombstones in the memtables.
+        snapshot.view.dead_ranges = DeadRanges::default();
         snapshot
     }
 
@@ -252,7 +262,7 @@ impl Engine {
     /// memtable has begun. No other writer may commit meanwhile.
     pub(super) fn commit_in_bulk(
         &self,
-        bulk_rows: SortedRows,
+        bulk_rows: BulkRows,
         rows: &Rows,
         position: Option<Position>,
     ) -> Result<(), StateError> {
@@ -370,7 +380,12 @@ impl Engine {
             ingestion.write(row, value).map_err(error)
         })?;
         ingestion.finish().map_err(error)?;
-        shared.publish_tables(|status| shared.wake_background_threads(status)).map_err(error)
+        let published = shared.publish_tables(|status| {
+            status.view.dead_ranges = DeadRanges::default();
+            status.view.flushes += 1;
+            shared.wake_background_threads(status);
+        });
+        published.map_err(error)
     }
 
     /// Merges the tables that `strategy` selects (an LSM compaction). Blocks.

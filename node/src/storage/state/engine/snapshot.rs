@@ -8,7 +8,8 @@ use lsm_tree::Slice;
 use lsm_tree::range::prefix_to_range;
 
 use super::background::EngineShared;
-use super::view::{Range, View, ViewRows};
+use super::scan::RowIter;
+use super::view::{Range, View};
 use crate::storage::state::StateError;
 use crate::storage::state::rows::{APPLIED, AppliedState, encode_applied_state};
 use crate::storage::state::values::{self, ValueLogView};
@@ -62,20 +63,6 @@ impl Snapshot {
     }
 
     fn iter(&self, range: Range) -> RowIter {
-        RowIter { rows: self.view.range(range), shared: self.shared.clone() }
-    }
-}
-
-/// An iterator over the names and values of rows.
-pub(in crate::storage) struct RowIter {
-    rows: ViewRows,
-    shared: Arc<EngineShared>,
-}
-
-impl Iterator for RowIter {
-    type Item = Result<(Slice, Slice), StateError>;
-
-    fn next(&mut self) -> Option<Self::Item> {
-        Some(self.rows.next()?.map_err(|error| self.shared.convert_read_error(&error)))
+        RowIter::new(self.shared.clone(), self.view.clone(), range)
     }
 }

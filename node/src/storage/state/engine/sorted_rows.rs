@@ -2,8 +2,16 @@
 
 use std::ops::{Bound, RangeBounds};
 
-/// The name of a row, and its value or `None` for a tombstone.
-pub(super) type RowRef<'a> = (&'a [u8], Option<&'a [u8]>);
+/// The name and the value of a row.
+pub(super) type RowRef<'a> = (&'a [u8], &'a [u8]);
+
+/// The changes of a bulk commit.
+#[derive(Debug, Default)]
+pub(in crate::storage::state) struct BulkRows {
+    pub(in crate::storage::state) live: SortedRows,
+    /// The rows to remove, with empty values.
+    pub(in crate::storage::state) tombstones: SortedRows,
+}
 
 /// Rows in ascending order of their names, with less than 4 GiB in total.
 #[derive(Debug, Default)]
@@ -17,20 +25,20 @@ pub(in crate::storage::state) struct SortedRows {
 struct Location {
     offset: u32,
     name_len: u32,
-    value_len: Option<u32>,
+    value_len: u32,
 }
 
 impl SortedRows {
-    /// Adds the row named `family` followed by `key`, which must sort after all earlier rows.
-    pub(in crate::storage::state) fn push(&mut self, family: u8, key: &[u8], value: Option<&[u8]>) {
+    /// Adds the row named `prefix` followed by `key`, which must sort after all earlier rows.
+    pub(in crate::storage::state) fn push(&mut self, prefix: &[u8], key: &[u8], value: &[u8]) {
         self.index.push(Location {
             offset: self.bytes.len() as u32,
-            name_len: 1 + key.len() as u32,
-            value_len: value.map(|value| value.len() as u32),
+            name_len: (prefix.len() + key.len()) as u32,
+            value_len: value.len() as u32,
         });
-        self.bytes.push(family);
+        self.bytes.extend_from_slice(prefix);
         self.bytes.extend_from_slice(key);
-        self.bytes.extend_from_slice(value.unwrap_or_default());
+        self.bytes.extend_from_slice(value);
     }
 
     /// Adds rows that sort after all earlier rows.
@@ -57,7 +65,7 @@ impl SortedRows {
 
     fn read(&self, row: Location) -> RowRef<'_> {
         let (name, rest) = self.bytes[row.offset as usize..].split_at(row.name_len as usize);
-        (name, row.value_len.map(|length| &rest[..length as usize]))
+        (name, &rest[..row.value_len as usize])
     }
 }
 

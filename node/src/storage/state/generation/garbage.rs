@@ -28,6 +28,11 @@ const MIN_FLUSH_BYTES: usize = 256 << 10;
 /// The minimum amount of garbage that justifies a merge.
 const MIN_GARBAGE_BYTES: u64 = if cfg!(test) { 64 << 10 } else { 16 << 20 };
 
+/// A tree of up to [`MAX_SMALL_TREE_BYTES`] is also merged for this many tombstones, if they are an eighth of its rows.
+/// They take little space, but the first scan of their range has to read them all.
+const MIN_TOMBSTONES: u64 = 4_096;
+const MAX_SMALL_TREE_BYTES: u64 = 256 << 20;
+
 /// The deepest level of the LSM tree. Only a merge into this level removes tombstones.
 const LAST_LEVEL: u8 = 6;
 
@@ -52,14 +57,16 @@ struct Level {
 /// Returns whether a table merge would free enough space: at least [`MIN_GARBAGE_BYTES`] and, unless the disk is full,
 /// a quarter of the size of all tables. `replaced` is the size of the rows that this process has replaced or deleted
 /// since the last merge. Garbage from before a restart is estimated instead, as one row of average size for each
-/// tombstone.
+/// tombstone. See also [`MIN_TOMBSTONES`].
 fn is_merge_worthwhile(levels: &[Level], replaced: u64, is_full: bool) -> bool {
     let sum = |of: fn(&Level) -> u64| levels.iter().map(of).sum::<u64>();
     let bytes = sum(|level| level.bytes);
     let tombstones = sum(|level| level.tombstones);
     let values = sum(|level| level.rows).saturating_sub(tombstones).max(1);
     let garbage = replaced.max(tombstones.saturating_mul(bytes / values)).min(bytes);
-    garbage >= MIN_GARBAGE_BYTES && (is_full || garbage >= bytes / 4)
+    let frees_space = garbage >= MIN_GARBAGE_BYTES && (is_full || garbage >= bytes / 4);
+    let speeds_up_scans = tombstones >= MIN_TOMBSTONES.max((values + tombstones) / 8) && bytes <= MAX_SMALL_TREE_BYTES;
+    frees_space || speeds_up_scans
 }
 
 /// Pairs each non-empty level with the level to merge it into.
@@ -157,6 +164,12 @@ mod tests {
         assert!(!case(20 * MIB, 20, false) && case(20 * MIB, 20, true));
         assert!(case(30 * MIB, 0, false), "known to this process");
         assert!(case(0, 30, false), "from before its start");
+    }
+
+    #[test]
+    fn many_tiny_tombstones_are_worth_a_merge_of_a_small_tree() {
+        let case = |bytes, tombstones| is_merge_worthwhile(&[level(0, bytes, 100_000, tombstones)], 0, false);
+        assert_eq!([case(1 << 20, 15_000), case(1 << 20, 5_000), case(1 << 30, 15_000)], [true, false, false]);
     }
 
     #[test]
