@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::{Applier, bulk_delete};
+use super::Applier;
 use crate::model::{
     ClusterVersion, Compare, Cursor, Keys, Lifetime, MAX_STORED_BYTES, Operation, Outcome, Put, Rejection, Step, Txn,
     Versioned,
@@ -257,7 +257,7 @@ impl Applier<'_> {
         self.store_key_row(key, rows::encode_key_row(head, content_type.as_deref(), &value)).map(drop)
     }
 
-    fn delete_key(&mut self, key: &[u8], (previous, head): Row) -> Result<(), StateError> {
+    pub(super) fn delete_key(&mut self, key: &[u8], (previous, head): Row) -> Result<(), StateError> {
         self.move_key_between_leases(key, head.lease, None)?;
         let name = rows::row_name(DELETED, key);
         let earlier = self.get_row(&name)?;
@@ -287,25 +287,7 @@ impl Applier<'_> {
             self.delete_key(key, row)?;
             return Ok(1);
         }
-        let mut range = rows::row_name_range(&[KEY], keys, None);
-        while !range.is_empty() && self.part.deleted < bulk_delete::MIN_KEYS as u64 {
-            for (name, row) in self.read_next_rows(&mut range, ROWS_PER_READ.min(bulk_delete::MIN_KEYS))? {
-                let row = self.parse_row_header(&name, row)?;
-                self.delete_key_and_count(&name[1..], row)?;
-            }
-        }
-        while !range.is_empty() {
-            self.delete_next_part_in_bulk(&mut range)?;
-        }
-        Ok(std::mem::take(&mut self.part.deleted))
-    }
-
-    /// Deletes one key of a range or a lease, and counts it in `part.deleted`. May first commit the batch in the middle
-    /// of the delete. That is safe, because after a crash the caller scans again and finds only the keys that remain.
-    pub(super) fn delete_key_and_count(&mut self, key: &[u8], row: Row) -> Result<(), StateError> {
-        self.commit_partial_entry_if_batch_is_large()?;
-        self.part.deleted += 1;
-        self.delete_key(key, row)
+        self.delete_listed_keys(&[KEY], keys)
     }
 
     /// Returns the address of the next event, or `None` if the history is not enabled yet.
@@ -350,7 +332,7 @@ impl Applier<'_> {
         self.get_row(&name)?.map(|row| self.parse_row_header(&name, row)).transpose()
     }
 
-    fn parse_row_header(&self, name: &[u8], row: Bytes) -> Result<Row, StateError> {
+    pub(super) fn parse_row_header(&self, name: &[u8], row: Bytes) -> Result<Row, StateError> {
         let (head, _) = rows::parse_key_row_header(&row).ok_or_else(|| self.generation.corrupt_row_error(name))?;
         Ok((row, head))
     }

@@ -5,7 +5,6 @@ use std::num::NonZeroU64;
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::keys::ROWS_PER_READ;
 use super::{Applier, encode_row_value};
 use crate::model::{Keys, LeaseId, Outcome, Rejection};
 use crate::storage::state::StateError;
@@ -85,29 +84,18 @@ impl Applier<'_> {
 
     /// Removes a lease and its keys, and returns the number of keys.
     pub(super) fn revoke_lease(&mut self, id: LeaseId, lease: Lease) -> Result<u64, StateError> {
-        match lease.keys {
-            LeaseKeys::None => {}
+        let deleted = match lease.keys {
+            LeaseKeys::None => 0,
             LeaseKeys::One(key) => {
                 self.commit_partial_entry_if_batch_is_large()?;
                 // Remove the lease first, so that deleting the key does not have to decode the lease again.
                 self.remove_lease(id);
                 return self.delete_keys(&Keys::One(key));
             }
-            LeaseKeys::InRows => {
-                let prefix = rows::lease_keys_prefix(id);
-                let mut range = rows::row_name_range(&prefix, &Keys::ALL, None);
-                while !range.is_empty() {
-                    for (name, _) in self.read_next_rows(&mut range, ROWS_PER_READ)? {
-                        let key = &name[prefix.len()..];
-                        if let Some(row) = self.read_key_row(key)? {
-                            self.delete_key_and_count(key, row)?;
-                        }
-                    }
-                }
-            }
-        }
+            LeaseKeys::InRows => self.delete_listed_keys(&rows::lease_keys_prefix(id), &Keys::ALL)?,
+        };
         self.remove_lease(id);
-        Ok(std::mem::take(&mut self.part.deleted))
+        Ok(deleted)
     }
 
     /// Detaches a key from the lease `from`, and attaches it to the lease `to`.
@@ -120,15 +108,10 @@ impl Applier<'_> {
         if from == to {
             return Ok(());
         }
-        let row = |id, key: &[u8]| [&rows::lease_keys_prefix(id), key].concat();
         if let Some(id) = from
             && let Some(lease) = self.read_lease(id)?
         {
-            match lease.keys {
-                _ if lease.is_key_ttl => self.remove_lease(id),
-                LeaseKeys::InRows => self.set_row(row(id, key), None),
-                LeaseKeys::None | LeaseKeys::One(_) => self.set_lease_keys(id, lease, LeaseKeys::None)?,
-            }
+            self.detach_key(key, id, lease)?;
         }
         if let Some(id) = to
             && let Some(lease) = self.read_lease(id)?
@@ -136,12 +119,21 @@ impl Applier<'_> {
             match lease.keys.clone() {
                 LeaseKeys::None => return self.set_lease_keys(id, lease, LeaseKeys::One(Bytes::copy_from_slice(key))),
                 LeaseKeys::One(first) => {
-                    self.set_row(row(id, &first), Some(Bytes::new()));
+                    self.set_row(leased_row_name(id, &first), Some(Bytes::new()));
                     self.set_lease_keys(id, lease, LeaseKeys::InRows)?;
                 }
                 LeaseKeys::InRows => {}
             }
-            self.set_row(row(id, key), Some(Bytes::new()));
+            self.set_row(leased_row_name(id, key), Some(Bytes::new()));
+        }
+        Ok(())
+    }
+
+    pub(super) fn detach_key(&mut self, key: &[u8], id: LeaseId, lease: Lease) -> Result<(), StateError> {
+        match lease.keys {
+            _ if lease.is_key_ttl => self.remove_lease(id),
+            LeaseKeys::InRows => self.set_row(leased_row_name(id, key), None),
+            LeaseKeys::None | LeaseKeys::One(_) => self.set_lease_keys(id, lease, LeaseKeys::None)?,
         }
         Ok(())
     }
@@ -150,4 +142,8 @@ impl Applier<'_> {
         self.set_row(rows::lease_row_name(id), Some(encode_row_value(&Lease { keys, ..lease })?));
         Ok(())
     }
+}
+
+fn leased_row_name(id: LeaseId, key: &[u8]) -> Vec<u8> {
+    [&rows::lease_keys_prefix(id), key].concat()
 }
