@@ -22,7 +22,7 @@ use bytes::Bytes;
 use muster_common::warnings::{self, Severity};
 use parking_lot::Mutex;
 
-use super::history::record::parse_records_unchecked;
+use super::history::record::{Record, parse_records_unchecked};
 use super::rows::{self, APPLIED, KEY};
 use super::{Generation, ScanBudget, State, StateError, read};
 use crate::model::kv::keys::Span;
@@ -35,7 +35,7 @@ const MAX_MEMORY_BYTES: usize = if cfg!(test) { 1 << 10 } else { 1 << 20 };
 /// The memory of a span, in addition to its first key.
 const SPAN_OVERHEAD_BYTES: usize = 80;
 /// Scanning one key takes about as long as reading this many bytes of events.
-const EVENT_BYTES_PER_KEY: u64 = if cfg!(test) { 16 << 10 } else { 1 << 10 };
+pub(super) const EVENT_BYTES_PER_KEY: u64 = if cfg!(test) { 16 << 10 } else { 1 << 10 };
 /// For a [`ScanBudget`], this many bytes of events count as one byte of rows.
 const EVENT_BYTES_PER_ROW_BYTE: usize = 8;
 const EVENT_READ_BYTES: usize = 256 << 10;
@@ -265,28 +265,44 @@ impl Generation {
     pub(super) fn count_added_keys(
         &self,
         keys: &Keys,
-        mut addresses: Range<u64>,
+        addresses: Range<u64>,
         revision: u64,
         budget: &ScanBudget,
     ) -> Result<Option<i64>, ReadError> {
-        let events = self.engine()?.event_log();
         let mut added = 0;
+        let is_complete = self.visit_events(addresses, budget, |_, record| {
+            if record.at.revision > revision && keys.contains(record.key) {
+                added += record.added_keys();
+            }
+        })?;
+        Ok(is_complete.then_some(added))
+    }
+
+    /// Calls `visit` with each event at `addresses` and its address. Returns false if it had to stop at an event that
+    /// is deleted or corrupt. Blocks.
+    pub(super) fn visit_events(
+        &self,
+        mut addresses: Range<u64>,
+        budget: &ScanBudget,
+        mut visit: impl FnMut(u64, Record<'_>),
+    ) -> Result<bool, ReadError> {
+        let events = self.engine()?.event_log();
         while !addresses.is_empty() {
             let wanted = (addresses.end - addresses.start).min(EVENT_READ_BYTES as u64);
             let records = match events.read(addresses.start, wanted as usize) {
                 Ok(Some(records)) if !records.is_empty() => records,
                 Err(error) if !error.is_corruption() => return Err(error.into()),
-                Ok(_) | Err(_) => return Ok(None),
+                Ok(_) | Err(_) => return Ok(false),
             };
+            let mut address = addresses.start;
             for record in parse_records_unchecked(&records) {
-                if record.at.revision > revision && keys.contains(record.key) {
-                    added += record.added_keys();
-                }
+                visit(address, record);
+                address += record.size() as u64;
             }
             budget.consume_bytes(records.len() / EVENT_BYTES_PER_ROW_BYTE)?;
             addresses.start += records.len() as u64;
         }
-        Ok(Some(added))
+        Ok(true)
     }
 }
 

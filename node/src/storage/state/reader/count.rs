@@ -3,6 +3,7 @@
 use std::ops::ControlFlow::Continue;
 use std::ops::Range;
 
+use super::versions::VersionReader;
 use super::{Reader, RevisionView};
 use crate::model::kv::keys::Span;
 use crate::model::{Keys, ReadError};
@@ -82,8 +83,9 @@ impl RevisionView<'_> {
                 count += 1;
             }
         } else {
-            self.scan(keys, after, |_| {
-                count += 1;
+            let mut versions = VersionReader::new(self.reader);
+            self.scan_candidates(keys, after, |key, latest| {
+                count += u64::from(versions.existed(key, latest, self.revision_of_key(key))?);
                 Ok(Continue(()))
             })?;
         }

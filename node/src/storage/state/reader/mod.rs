@@ -1,18 +1,11 @@
 //! Reads keys from one snapshot of the engine, at its revision or at an earlier one.
 //!
-//! The engine stores only the latest row of a key. That row points to its event, which holds the previous row, and so
-//! on:
-//!
-//! ```text
-//! k row, revision 9 ──> event 9: previous row, revision 8 (created)
-//! x row, revision 6 ──> event 6: previous row, revision 4 ──> event 4: previous row, revision 2 (created)
-//!                                earlier deletion: none
-//! ```
-//!
-//! So a read at an old revision takes one step for each change of the key since then. Scans read a large value only
-//! if their visitor asks for it.
+//! A read at an old revision follows each key back through the history ([`versions`]), and a scan also has to find the
+//! keys that were deleted since then ([`deleted`]). Scans read a large value only if their visitor asks for it.
 
 mod count;
+mod deleted;
+mod versions;
 
 use std::collections::VecDeque;
 use std::ops::ControlFlow::{self, Break, Continue};
@@ -23,12 +16,13 @@ use std::sync::atomic::Ordering::Relaxed;
 use bytes::Bytes;
 use muster_api::kv::MAX_PAGE_BYTES;
 
+use self::deleted::DeletedKeys;
+use self::versions::{Latest, VersionReader};
 use super::engine::Snapshot;
 use super::generation::Generation;
-use super::history::record::Record;
 use super::history::{authors, times};
 use super::read::ClusterRows;
-use super::rows::{self, APPLIED, AppliedState, DELETED, Deletion, History, KEY, Lease, LeaseKeys, RowHeader};
+use super::rows::{self, APPLIED, AppliedState, History, KEY, Lease, LeaseKeys, RowHeader};
 use super::values::{full_row_len, len_in_value_log};
 use super::{HistoryGuard, StateError, read};
 use crate::model::backup::Item;
@@ -37,8 +31,6 @@ use crate::model::{
     Versioned,
 };
 
-/// The size of the first read for one event. Most events fit into 2 KiB, and a longer event needs a second read.
-const EVENT_READ_BYTES: usize = 2 << 10;
 /// The maximum total size of the results of a transaction's reads.
 const MAX_RESULTS: usize = 32 << 20;
 /// A transaction fails instead of starting another read once it has scanned this many bytes. The limit keeps a
@@ -300,20 +292,17 @@ impl Reader {
         let mut versions = Vec::new();
         let mut bytes = 0;
         let mut more = false;
-        self.walk_versions_backwards(
-            key,
-            self.snapshot.get(&rows::row_name(KEY, key))?.as_deref(),
-            |revision, found| {
-                if revision <= latest && (found.is_some() || revision >= history.oldest_watchable_revision()) {
-                    more = versions.len() == limit || bytes > MAX_PAGE_BYTES;
-                    bytes += found.map_or(0, |row| row.value_len());
-                    if !more {
-                        versions.push((revision, found.map(|row| row.read()).transpose()?));
-                    }
+        let row = self.snapshot.get(&rows::row_name(KEY, key))?;
+        VersionReader::new(self).visit_all_versions(key, row, |revision, found| {
+            if revision <= latest && (found.is_some() || revision >= history.oldest_watchable_revision()) {
+                more = versions.len() == limit || bytes > MAX_PAGE_BYTES;
+                bytes += found.map_or(0, |row| row.value_len());
+                if !more {
+                    versions.push((revision, found.map(|row| row.read()).transpose()?));
                 }
-                Ok(if more || revision <= history.oldest_readable_revision() { Break(()) } else { Continue(()) })
-            },
-        )?;
+            }
+            Ok(if more || revision <= history.oldest_readable_revision() { Break(()) } else { Continue(()) })
+        })?;
         Ok((versions, more))
     }
 
@@ -430,70 +419,9 @@ impl Reader {
         key: &[u8],
         latest: Option<&[u8]>,
         revision: u64,
-        mut visit: impl FnMut(KeyRow<'_>) -> Result<T, ReadError>,
+        visit: impl FnOnce(KeyRow<'_>) -> Result<T, ReadError>,
     ) -> Result<Option<T>, ReadError> {
-        if latest.is_none() && self.history().last_delete <= revision {
-            return Ok(None);
-        }
-        let found = self.walk_versions_backwards(key, latest, |changed, found| {
-            Ok(if changed <= revision { Break(found.map(&mut visit).transpose()?) } else { Continue(()) })
-        })?;
-        Ok(found.flatten())
-    }
-
-    /// Visits the [versions](Version) of a key from its latest row backwards, until `visit` returns `Break`.
-    fn walk_versions_backwards<T>(
-        &self,
-        key: &[u8],
-        latest: Option<&[u8]>,
-        mut visit: impl FnMut(u64, Option<KeyRow<'_>>) -> Result<ControlFlow<T>, ReadError>,
-    ) -> Result<Option<T>, ReadError> {
-        let unreadable = || self.generation.corrupt_row_error(key);
-        let mut older: Bytes;
-        let mut row = latest;
-        // The most recent delete of this key before `row` was written. The deletes of a key form a chain: the engine
-        // stores the last one, and the event of each delete stores the one before.
-        let mut deletion = None;
-        loop {
-            // Follow the puts backwards, down to the put that created the key.
-            while let Some(stored) = row {
-                self.budget.consume_bytes(key.len() + stored.len())?;
-                let (head, _) = rows::parse_key_row_header(stored).ok_or_else(unreadable)?;
-                if let Break(result) = visit(head.modify, Some(KeyRow { key, head, stored, reader: self }))? {
-                    return Ok(Some(result));
-                }
-                if head.create == head.modify {
-                    break;
-                }
-                (_, older) = self.read_event_rows(head.address.ok_or_else(unreadable)?)?;
-                row = Some(&older);
-            }
-            // Before the put that created it, the key had either been deleted or never existed.
-            let encoded = match deletion.take() {
-                Some(row) => Some(row),
-                None => self.snapshot.get(&rows::row_name(DELETED, key))?,
-            };
-            let last = encoded.map(|row| Deletion::parse(&row).ok_or_else(unreadable)).transpose()?;
-            let Some(last) = last.filter(|last| last.revision > 0) else { return Ok(None) };
-            if let Break(result) = visit(last.revision, None)? {
-                return Ok(Some(result));
-            }
-            // Continue with the row that this delete removed.
-            let (earlier_deletion, deleted_row) = self.read_event_rows(last.address)?;
-            deletion = Some(earlier_deletion);
-            older = deleted_row;
-            row = Some(&older);
-        }
-    }
-
-    /// Reads the row and the previous row of the event at `address`.
-    fn read_event_rows(&self, address: u64) -> Result<(Bytes, Bytes), ReadError> {
-        let events = self.generation.engine()?.event_log();
-        let bytes = events
-            .read(address, EVENT_READ_BYTES)?
-            .ok_or_else(|| Rejection::Compacted { oldest: events.deleted_before_revision() })?;
-        let record = Record::parse(&bytes, address).ok_or_else(|| events.corrupt_event_error(address))?;
-        Ok((bytes.slice_ref(record.row), bytes.slice_ref(record.previous)))
+        VersionReader::new(self).visit_version(key, latest.into(), revision, visit)
     }
 }
 
@@ -526,52 +454,48 @@ impl RevisionView<'_> {
         after: Option<&[u8]>,
         mut visit: impl FnMut(KeyRow<'_>) -> Result<ControlFlow<()>, ReadError>,
     ) -> Result<(), ReadError> {
-        let Self { reader, oldest, newest, earlier } = *self;
-        let revision = |key: &[u8]| if earlier.iter().any(|step| step.writes_key(key)) { newest } else { oldest };
-        let mut visit = |key: &[u8], row: Option<&[u8]>| {
-            Ok(reader.visit_key_at_revision(key, row, revision(key), &mut visit)? == Some(Break(())))
-        };
+        let mut versions = VersionReader::new(self.reader);
+        self.scan_candidates(keys, after, |key, latest| {
+            Ok(versions.visit_version(key, latest, self.revision_of_key(key), &mut visit)?.unwrap_or(Continue(())))
+        })
+    }
+
+    fn revision_of_key(&self, key: &[u8]) -> u64 {
+        if self.earlier.iter().any(|step| step.writes_key(key)) { self.newest } else { self.oldest }
+    }
+
+    /// Like [`Self::scan`], but visits every key that may be in this view: the keys that exist now, and the keys that
+    /// were deleted after the view's revision.
+    fn scan_candidates(
+        &self,
+        keys: &Keys,
+        after: Option<&[u8]>,
+        mut visit: impl FnMut(&[u8], Latest<'_>) -> Result<ControlFlow<()>, ReadError>,
+    ) -> Result<(), ReadError> {
+        let reader = self.reader;
         if let Keys::One(key) = keys
             && after.is_none()
         {
-            return visit(key, reader.snapshot.get(&rows::row_name(KEY, key))?.as_deref()).map(drop);
+            return visit(key, reader.snapshot.get(&rows::row_name(KEY, key))?.as_deref().into()).map(drop);
         }
-        // Merge two sorted streams: the keys that exist now, and the deleted keys, which may have existed at the
-        // revision being read. The second stream is needed only if a key was deleted after that revision.
         let ranges = reader.find_row_ranges_to_scan(keys, after)?;
-        let mut existing = ranges.iter().flat_map(|range| reader.snapshot.scan_range(range));
-        let deleted = (reader.history().last_delete > oldest)
-            .then(|| reader.snapshot.scan_range(&rows::row_name_range(&[DELETED], keys, after)));
-        let mut deleted = deleted.into_iter().flatten();
-        let mut next = existing.next().transpose()?;
-        let mut next_deleted = deleted.next().transpose()?;
-        loop {
-            let is_done = match (&next, &next_deleted) {
-                // The next key in order exists now. If it was also deleted in the past, skip it in the stream of
-                // deleted keys, because `visit` already follows the key's history through its deletes.
-                (Some((name, row)), _) if next_deleted.as_ref().is_none_or(|(other, _)| name[1..] <= other[1..]) => {
-                    if next_deleted.as_ref().is_some_and(|(other, _)| name[1..] == other[1..]) {
-                        next_deleted = deleted.next().transpose()?;
-                    }
-                    let is_done = visit(&name[1..], Some(row))?;
-                    next = existing.next().transpose()?;
-                    is_done
+        let mut deleted = DeletedKeys::new(reader, keys, after, self.oldest)?;
+        // Before each existing key, and after the last one, visit the deleted keys that sort before it.
+        let existing = ranges.iter().flat_map(|range| reader.snapshot.scan_range(range));
+        for next in existing.map(Some).chain([None]) {
+            let next = next.transpose()?;
+            while let Some((name, deletion)) = deleted.find_next_before(next.as_ref().map(|(name, _)| &name[1..]))? {
+                if visit(&name[1..], Latest::Deleted(deletion))?.is_break() {
+                    return Ok(());
                 }
-                // The next key in order is deleted now. It can have existed at `oldest` only if it was deleted after
-                // that revision.
-                (_, Some((name, row))) => {
-                    reader.budget.consume_bytes(name.len() + row.len())?;
-                    let is_old = Deletion::parse(row).is_some_and(|deletion| deletion.revision <= oldest);
-                    let is_done = !is_old && visit(&name[1..], None)?;
-                    next_deleted = deleted.next().transpose()?;
-                    is_done
-                }
-                (_, None) => true,
-            };
-            if is_done {
-                return Ok(());
+            }
+            if let Some((name, row)) = next
+                && visit(&name[1..], Latest::Row(&row))?.is_break()
+            {
+                break;
             }
         }
+        Ok(())
     }
 }
 

@@ -83,3 +83,52 @@ fn readers_never_see_half_a_batch() {
         }
     });
 }
+
+/// Puts 500 keys under `prefix`, and returns the revision.
+fn put_many(state: &State, prefix: &str) -> u64 {
+    let writes = (0..500).map(|key| plain(put(&format!("{prefix}{key:03}"), "v"))).collect();
+    state.apply(&[entry(state.applied().unwrap().index + 1, 0, writes)]).unwrap();
+    state.reader().unwrap().revision()
+}
+
+#[test]
+fn a_count_at_an_old_revision_does_not_read_the_later_versions() {
+    let dir = tempfile::tempdir().unwrap();
+    let state = with_history(&dir);
+    let [first, ..] = [(); 5].map(|()| put_many(&state, "a/"));
+    // One version of all keys has 29 KB.
+    let reader = state.reader().unwrap().with_budget(ScanBudget::new(40_000));
+    assert_eq!(reader.view_at_revision(Some(first - 1)).unwrap().count_keys(&Keys::ALL, None), Ok(499));
+}
+
+#[test]
+fn a_listing_at_a_recent_revision_does_not_read_the_older_deletes() {
+    let dir = tempfile::tempdir().unwrap();
+    let state = with_history(&dir);
+    put_many(&state, "a/");
+    values::write(&state, delete_prefix("a/"));
+    values::write(&state, put("a/250", "again"));
+    let revision = Some(state.reader().unwrap().revision());
+    values::write(&state, delete_prefix("a/"));
+    // The deletion rows have 11 KB.
+    let reader = state.reader().unwrap().with_budget(ScanBudget::new(4_000));
+    let items = reader.read_page(&PageQuery { revision, ..everything() }).unwrap().items;
+    assert_eq!(Vec::from_iter(items.into_iter().map(|(_, found)| found.value)), ["again"]);
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs /proc")]
+fn a_listing_of_deleted_keys_reads_their_events_together() {
+    let count_reads = || -> u64 {
+        let io = fs::read_to_string("/proc/thread-self/io").unwrap();
+        io.lines().find_map(|line| line.strip_prefix("syscr: ")?.parse().ok()).unwrap()
+    };
+    let dir = tempfile::tempdir().unwrap();
+    let state = with_history(&dir);
+    let revision = Some(put_many(&state, "a/"));
+    values::write(&state, delete_prefix("a/"));
+    let before = count_reads();
+    assert_eq!(keys(&state, &PageQuery { revision, ..everything() }).len(), 500);
+    let reads = count_reads() - before;
+    assert!(reads < 150, "{reads} reads");
+}
