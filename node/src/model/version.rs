@@ -5,7 +5,8 @@
 //! version 1-3 releases 3.4 to 3.7, whose entries may still be in the log
 //! version 4   release 3.8: the log records wall-clock times, and backups can include the ring
 //! version 5   releases 4.0 and 4.1: the setting `min_voters`, and peers that report their health
-//! version 6   release 4.2: read replicas, authors, rebuilds that keep their ring slots, and peers that compare logs
+//! version 6   release 4.2: read replicas, authors, rebuilds that keep their ring slots, peers that compare logs, and
+//!             rows of less than 2 KiB in the value log
 //! ```
 //!
 //! - The version is replicated, and never decreases.
@@ -32,7 +33,8 @@ impl ClusterVersion {
     pub const V3_8: Self = Self(4);
     /// Release 4.0: the setting `min_voters`, and peers that report their health.
     pub const V4_0: Self = Self(5);
-    /// Release 4.2: read replicas, authors, rebuilds that keep their ring slots, and peers that compare logs.
+    /// Release 4.2: read replicas, authors, rebuilds that keep their ring slots, peers that compare logs, and rows of
+    /// less than 2 KiB in the value log.
     pub const V4_2: Self = Self(6);
     /// The version that every peer must support. This release cannot write entries for an older version.
     pub const OLDEST: Self = Self::V4_0;

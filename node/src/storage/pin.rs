@@ -108,7 +108,8 @@ impl FilePin {
         sync_dir(dir)
     }
 
-    fn pinned_file(&self) -> Option<Arc<File>> {
+    /// Returns the open handle, which may be of a file that has since been replaced.
+    pub(super) fn pinned_file(&self) -> Option<Arc<File>> {
         match &*self.0.lock() {
             PinState::Pinned { file, .. } => Some(file.clone()),
             PinState::Absent | PinState::Unpinned => None,

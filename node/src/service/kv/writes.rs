@@ -63,7 +63,8 @@ impl Keyspace {
         deadline: Instant,
     ) -> Result<TxnOutcome, WriteError> {
         // A replica that cannot evaluate a condition has to stop, so find a corrupt value before the write is logged.
-        if txn.may_compare_large_values() {
+        // Half of the threshold is left for the header and the content type of the row.
+        if txn.may_compare_large_values(self.state.value_log_threshold() / 2) {
             let txn = txn.clone();
             let trial = read_with_deadline(deadline, self.disk.scan(move |reader| reader.choose_txn_branches(&txn)));
             if let Err(error @ ReadError::Storage(_)) = Box::pin(trial).await {

@@ -18,6 +18,8 @@ use lsm_tree::Slice;
 use muster_cluster::world::RandomState;
 use parking_lot::Mutex;
 
+use super::values::MIN_MEDIUM_ROW_BYTES;
+
 /// The number of cache shards. With 64, two threads rarely contend for the same lock.
 const SHARDS: usize = 64;
 
@@ -55,6 +57,8 @@ struct Slot {
     row: Bytes,
     /// Whether the row was read since it was inserted or last got a second chance.
     read: bool,
+    /// Whether the tree is known to have this row itself, and not a stub.
+    is_inline: bool,
 }
 
 impl Cache {
@@ -90,21 +94,37 @@ impl Cache {
         }
     }
 
+    /// Returns the row of a key if it is cached, and if the tree is known to have the row itself and not a stub.
+    pub(super) fn get_if_inline(&self, key: &[u8]) -> Option<Bytes> {
+        let mut shard = self.shards[self.shard_index(key)].lock();
+        let slot = shard.rows.get_mut(key)?;
+        slot.read = true;
+        (slot.is_inline || slot.row.len() < MIN_MEDIUM_ROW_BYTES).then(|| slot.row.clone())
+    }
+
     /// Caches a row that was read from the engine after a miss, unless the shard has changed since `ticket` was issued.
     fn insert_if_shard_unchanged(&self, ticket: CacheMissTicket, key: impl AsRef<[u8]>, row: Bytes) {
         let mut shard = self.shards[ticket.shard].lock();
         if shard.version == ticket.version {
-            shard.put(key.as_ref(), row, self.shard_limit);
+            shard.put(key.as_ref(), row, false, self.shard_limit);
         }
     }
 
     /// Records that a key was set in the engine, or removed if `row` is `None`.
     pub(in crate::storage) fn set_or_remove(&self, key: impl AsRef<[u8]>, row: Option<Bytes>) {
-        let key = key.as_ref();
+        self.update(key.as_ref(), row, false);
+    }
+
+    /// Like [`Self::set_or_remove`], for a row that is not in the value log.
+    pub(super) fn set_or_remove_inline(&self, key: &[u8], row: Option<Bytes>) {
+        self.update(key, row, true);
+    }
+
+    fn update(&self, key: &[u8], row: Option<Bytes>, is_inline: bool) {
         let mut shard = self.shards[self.shard_index(key)].lock();
         shard.version += 1;
         match row {
-            Some(row) => shard.put(key, row, self.shard_limit),
+            Some(row) => shard.put(key, row, is_inline, self.shard_limit),
             None => shard.remove(key),
         }
     }
@@ -124,7 +144,7 @@ impl Cache {
 }
 
 impl Shard {
-    fn put(&mut self, key: &[u8], row: Bytes, limit: u64) {
+    fn put(&mut self, key: &[u8], row: Bytes, is_inline: bool, limit: u64) {
         let cost = cache_entry_bytes(key, &row);
         // Do not cache a very large row, because it would evict many others.
         if cost > limit / 4 {
@@ -132,12 +152,13 @@ impl Shard {
         }
         self.bytes += cost;
         if let Some(slot) = self.rows.get_mut(key) {
+            slot.is_inline = is_inline;
             let old = std::mem::replace(&mut slot.row, row);
             self.bytes -= cache_entry_bytes(key, &old);
         } else {
             let key = Slice::from(key);
             self.queue.push_back(key.clone());
-            self.rows.insert(key, Slot { row, read: false });
+            self.rows.insert(key, Slot { row, read: false, is_inline });
         }
         while self.bytes > limit || self.queue.len() > 2 * self.rows.len() + 16 {
             self.evict_one();

@@ -8,7 +8,7 @@
 //!
 //! - The digest covers what the log determines, and nothing that depends on the node: the addresses and the extent of
 //!   its history, which rows are in the value log, and expired records that have not been removed yet.
-//! - A large value counts with its length and CRC, so the value log is not read. The scrub verifies those CRCs.
+//! - A stub has the hash of its value, so the value log is not read. The scrub verifies the values there.
 //! - Two releases that share a cluster must compute the same digest, or the first upgraded node would be rebuilt. Make
 //!   any change depend on the cluster version.
 
@@ -23,7 +23,7 @@ use super::apply::Sessions;
 use super::rows::{
     self, AUTHORS, AppliedState, CONFIGURATION, IDEMPOTENCY, KEY, LAYOUT, LEASE, LEASED, MEMBERSHIP, TIME, USERS,
 };
-use super::values::MIN_ROW_BYTES;
+use super::values::hash_value;
 use super::{Generation, RowIter, Snapshot, State, StateError, Stub};
 use crate::model::{IdempotencyRecord, Versioned};
 use crate::storage::corruption::CorruptData;
@@ -169,12 +169,7 @@ impl Checkpoint {
             return Ok(());
         };
         let Versioned { value, content_type, create_revision, modify_revision, version, lease } = found;
-        let checksum = match stub {
-            Some(stub) => stub.checksum_after_summary().into(),
-            // Another replica may have this row in its value log.
-            None if stored.len() >= MIN_ROW_BYTES => crc32fast::hash(&value).into(),
-            None => xxh3_128(&value),
-        };
+        let checksum = stub.map_or_else(|| hash_value(stored.len(), &value), Stub::value_hash);
         let length = rows::value_len(stored);
         self.digest.keys ^=
             hash_fields(&(key, content_type, create_revision, modify_revision, version, lease, length, checksum))?;

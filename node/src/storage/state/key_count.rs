@@ -313,8 +313,8 @@ impl State {
         total?.try_into().ok()
     }
 
-    /// Counts the keys that have no counter yet, and splits the spans that have grown. Call it every few seconds.
-    /// Blocks until it is done or the state is closing.
+    /// Counts the keys that have no counter yet, splits the spans that have grown, and tells the value log the
+    /// total. Call it every few seconds. Blocks until it is done or the state is closing.
     pub fn update_key_counters(&self) -> Result<(), StateError> {
         let generation = self.current_generation();
         let mut next = Some(Bytes::new());
@@ -323,6 +323,9 @@ impl State {
         {
             let Some(start) = generation.key_counters.spans.lock().find_span_to_split(from) else { break };
             next = generation.recount_span(&start)?.next;
+        }
+        if let Some(keys) = self.key_count() {
+            generation.engine()?.value_log().set_key_count(keys);
         }
         Ok(())
     }

@@ -523,6 +523,11 @@ impl State {
             .map_or(0, |engine| engine.disk_usage_bytes().saturating_sub(engine.event_log().pinned_bytes()))
     }
 
+    /// Returns the size in bytes from which new rows go into the value log.
+    pub(crate) fn value_log_threshold(&self) -> usize {
+        self.current_generation().engine().map_or(0, |engine| engine.value_log().min_row_bytes())
+    }
+
     /// Returns the number of bytes written to disk since the state was opened.
     pub fn bytes_written(&self) -> u64 {
         let current = self.current.read();

@@ -180,12 +180,12 @@ impl Step {
 }
 
 impl Txn {
-    /// Returns whether a condition may have to read a stored value of 1 KiB or more.
-    pub fn may_compare_large_values(&self) -> bool {
-        let is_large = |compare: &Compare| matches!(&compare.field, Field::Value(given) if given.len() >= 1_024);
+    /// Returns whether a condition may have to read a stored value of `min_bytes` or more.
+    pub fn may_compare_large_values(&self, min_bytes: usize) -> bool {
+        let is_large = |compare: &Compare| matches!(&compare.field, Field::Value(given) if given.len() >= min_bytes);
         let mut steps = self.then.iter().chain(&self.otherwise);
         self.compares.iter().any(|compare| compare.compares_value_order() || is_large(compare))
-            || steps.any(|step| matches!(step, Step::Txn(nested) if nested.may_compare_large_values()))
+            || steps.any(|step| matches!(step, Step::Txn(nested) if nested.may_compare_large_values(min_bytes)))
     }
 
     /// Returns the oldest revision that a read in any branch asks for.

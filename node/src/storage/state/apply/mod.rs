@@ -276,8 +276,10 @@ impl<'a> Applier<'a> {
         }
         for (row, value) in batch.rows {
             if let Some(key) = row.strip_prefix(&[KEY]) {
-                let whole = value.map(|stored| batch.full_rows.remove(&row).unwrap_or(stored));
-                self.state.cache.set_or_remove(key, whole);
+                match batch.full_rows.remove(&row) {
+                    Some(whole) => self.state.cache.set_or_remove(key, Some(whole)),
+                    None => self.state.cache.set_or_remove_inline(key, value),
+                }
             }
         }
         self.state.avoid_cache.store(applied.is_write_partially_applied(), Ordering::SeqCst);
@@ -494,15 +496,12 @@ impl<'a> Applier<'a> {
         if let Some(pending) = self.batch.rows.get(row) {
             return Ok(pending.clone());
         }
-        let engine = self.generation.engine()?;
-        // Use a cached row only if it is too small for the value log. For a larger row, the caller needs the stub from
-        // the engine, whereas the cache holds the complete row.
-        if let Some(Ok(cached)) = row.strip_prefix(&[KEY]).map(|key| self.state.cache.get(key))
-            && !engine.value_log().should_store_row_of_len(cached.len())
-        {
+        // The cache holds complete rows. For a row in the value log, the caller needs the stub, because only a stub in the
+        // next event keeps the replaced value from being collected.
+        if let Some(cached) = row.strip_prefix(&[KEY]).and_then(|key| self.state.cache.get_if_inline(key)) {
             return Ok(Some(cached));
         }
-        engine.get_row_or_stub(row)
+        self.generation.engine()?.get_row_or_stub(row)
     }
 
     fn get_decoded_row<T: DeserializeOwned>(&self, row: &[u8]) -> Result<Option<T>, StateError> {

@@ -357,9 +357,13 @@ impl Engine {
         }
         status.check_not_failed()?;
         drop(status);
-        // Collect value log garbage here, because simulations have no maintenance thread.
+        // Simulations have no maintenance threads. Collect the value log's garbage here, and vary its threshold, so that
+        // the replicas store their rows differently.
         #[cfg(simulated)]
-        self.collect_value_garbage(crate::storage::DiskState { free_bytes: u64::MAX, ..Default::default() })?;
+        {
+            self.collect_value_garbage(crate::storage::DiskState { free_bytes: u64::MAX, ..Default::default() })?;
+            self.value_log().set_key_count(if all.batches % 2 == 0 { 0 } else { u64::MAX });
+        }
         Ok(all.position)
     }
 

@@ -97,13 +97,16 @@ fn truncated_files_are_marked_but_other_io_errors_are_not() {
         let state = open(&dir);
         let watch = || state.read_events(&Keys::ALL, Cursor::start_of_revision(2).into());
 
+        let deleted = fs::File::options().write(true).open(&file).unwrap();
         fs::remove_file(&file).unwrap();
+        assert!(watch().is_ok(), "the file is still open");
+
+        deleted.set_len(0).unwrap();
         fs::create_dir(&file).unwrap();
         assert!(watch().is_err());
         assert!(marked(&state).is_empty(), "{kind}: EISDIR stands for a transient error");
 
         fs::remove_dir(&file).unwrap();
-        assert!(watch().is_ok(), "the file is still open");
         fs::write(&file, &bytes[..10]).unwrap();
         assert!(watch().is_err());
         assert_eq!(files_and_reasons(&state), [(file.clone(), "the file is truncated".to_owned())]);

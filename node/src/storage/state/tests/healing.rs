@@ -268,3 +268,23 @@ fn the_digest_is_the_same_as_in_release_4_0() {
     write(&state, Operation::Grant { id: None, ttl_ms: 5_000 });
     assert_eq!(crc32fast::hash(&postcard::to_stdvec(&digest(&state)).unwrap()), 3_925_344_427);
 }
+
+#[test]
+fn medium_rows_need_the_new_version_and_do_not_change_the_digest() {
+    let run = |version, keys| {
+        let dir = tempfile::tempdir().unwrap();
+        let state = with_history(&dir);
+        write(&state, ClusterOperation::RaiseVersion(version));
+        let generation = state.current_generation();
+        let values = generation.engine().unwrap().value_log();
+        values.set_key_count(keys);
+        for size in 0..300 {
+            write(&state, put(&size.to_string(), &"x".repeat(size)));
+        }
+        (values.bytes(), digest(&state))
+    };
+    assert_eq!(run(ClusterVersion::PREVIOUS, 0), run(ClusterVersion::PREVIOUS, u64::MAX));
+    let [small, large] = [0, u64::MAX].map(|keys| run(ClusterVersion::NEWEST, keys));
+    assert!(small.0 < large.0);
+    assert_eq!(small.1, large.1);
+}

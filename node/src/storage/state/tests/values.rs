@@ -193,3 +193,26 @@ async fn long_scans_let_short_ones_pass_and_end_with_their_clients() {
     drop((clients, running));
     assert!(scans.recv().is_err(), "all scans have ended");
 }
+
+#[test]
+fn the_history_keeps_a_medium_value_that_is_replaced_after_the_threshold_has_risen() {
+    let (_dir, state) = filled();
+    let generation = state.current_generation();
+    let values = generation.engine().unwrap().value_log();
+    let from = crate::model::Cursor::start_of_revision(state.reader().unwrap().revision() + 1);
+    for keys in [u64::MAX, 0] {
+        values.set_key_count(keys);
+        for key in 0..200 {
+            write(&state, put(&format!("m{key}"), &"m".repeat(100)));
+        }
+    }
+    state.persist().unwrap();
+    state.collect_value_garbage(roomy_disk()).unwrap();
+    let mut position = from.into();
+    let mut events = 0;
+    while events < 400 {
+        let batch = state.read_events(&Keys::ALL, position).unwrap();
+        events += batch.events.len();
+        position = batch.to;
+    }
+}

@@ -15,8 +15,8 @@
 //! - The engine fsyncs the value log before it writes a table. The row [`END`] records the durable end, and anything
 //!   beyond that end is truncated at startup.
 //! - One writer at a time appends values and commits their stubs.
-//! - Readers must not assume that a large row is a stub. A row from before release 3.7 can stay in the tree until its
-//!   key is written again.
+//! - The size of a row does not say whether it is a stub, and replicas may store the same row differently. A row stays
+//!   where it was written until its key is written again.
 
 mod collector;
 mod file;
@@ -45,6 +45,7 @@ pub(in crate::storage) use self::live::{LiveValues, SearchStep};
 pub(in crate::storage) use self::reader::{SequentialReader, ValueLogView};
 pub(in crate::storage) use self::repair::RepairQueue;
 pub(crate) use self::repair::{CorruptValue, RepairRequest};
+pub(super) use self::stub::hash_value;
 pub(in crate::storage) use self::stub::{Pointer, Stub, full_row_len, len_in_value_log};
 use crate::model::ClusterVersion;
 use crate::storage::corruption::CorruptionMarks;
@@ -54,15 +55,20 @@ use crate::storage::{Access, OpenError, media, path_exists};
 /// The name of the row that stores the value log's end address.
 pub(super) const END: &[u8] = b"mvalues";
 
-/// The minimum size of a row that goes into the value log. Smaller rows stay in the tree, where they share a block with
-/// their neighbors. Tests use lower limits.
-pub(super) const MIN_ROW_BYTES: usize = if cfg!(simulated) {
+/// The minimum size of a *large* row, which always goes into the value log. The encoding of stubs and the digest depend
+/// on this number, so it must never change. Tests use lower limits.
+const MIN_LARGE_ROW_BYTES: usize = if cfg!(simulated) {
     48
 } else if cfg!(test) {
     256
 } else {
     2 << 10
 };
+/// The minimum size of a *medium* row, which goes into the value log only while the store has more than
+/// [`MAX_SMALL_STORE_KEYS`]. In the tree, it shares a block with its neighbors, which makes listings faster. But the
+/// merges of a large tree would write it about ten times.
+pub(super) const MIN_MEDIUM_ROW_BYTES: usize = if cfg!(any(test, simulated)) { 43 } else { 512 };
+const MAX_SMALL_STORE_KEYS: u64 = if cfg!(test) { 3 } else { 1 << 17 };
 /// The target size of a file. Files are small enough that the garbage collector can rewrite one within the disk reserve
 /// when the disk is full.
 const FILE: u64 = if cfg!(any(test, simulated)) { 8 << 10 } else { 8 << 20 };
@@ -83,6 +89,9 @@ pub(in crate::storage) struct ValueLog {
     /// Whether large rows are moved to the value log. False while the state is below cluster version 3, as it is when a
     /// node replays the start of an old log.
     is_enabled: AtomicBool,
+    /// Whether the cluster version allows medium rows in the value log. Release 4.1 cannot read their stubs.
+    may_store_medium_rows: AtomicBool,
+    is_store_large: AtomicBool,
     /// The current files. This lock is never held during disk I/O.
     current: Mutex<ValueLogView>,
     tail: Mutex<Tail>,
@@ -116,6 +125,8 @@ impl ValueLog {
         Self {
             dir: dir.into(),
             is_enabled: AtomicBool::new(false),
+            may_store_medium_rows: AtomicBool::new(false),
+            is_store_large: AtomicBool::new(false),
             current: Mutex::new(ValueLogView { dir: dir.into(), files: Default::default(), marks }),
             tail: Mutex::default(),
             syncing: Mutex::default(),
@@ -214,11 +225,26 @@ impl ValueLog {
     /// Enables the value log if all nodes of a cluster at `version` can read it.
     pub(in crate::storage) fn enable_if_supported_by(&self, version: ClusterVersion) {
         self.is_enabled.fetch_or(version >= ClusterVersion::V3_7, SeqCst);
+        self.may_store_medium_rows.fetch_or(version >= ClusterVersion::V4_2, SeqCst);
+    }
+
+    /// Adapts [`Self::min_row_bytes`] to the number of keys in the store.
+    pub(super) fn set_key_count(&self, keys: u64) {
+        self.is_store_large.store(keys > MAX_SMALL_STORE_KEYS, SeqCst);
+    }
+
+    /// Returns the size from which new rows go into the value log.
+    pub(super) fn min_row_bytes(&self) -> usize {
+        if self.is_store_large.load(SeqCst) && self.may_store_medium_rows.load(SeqCst) {
+            MIN_MEDIUM_ROW_BYTES
+        } else {
+            MIN_LARGE_ROW_BYTES
+        }
     }
 
     /// Returns whether a row of this length belongs in the value log.
     pub(in crate::storage) fn should_store_row_of_len(&self, length: usize) -> bool {
-        length >= MIN_ROW_BYTES && self.is_enabled.load(SeqCst)
+        length >= self.min_row_bytes() && self.is_enabled.load(SeqCst)
     }
 
     /// Appends a row. Returns its stub, and the new value of the row [`END`]. Blocks.
@@ -229,9 +255,9 @@ impl ValueLog {
             Some(open) => open,
             None => self.create_next_file(&mut tail)?,
         };
-        let pointer = Pointer { address: tail.end, length: row.len() as u32, checksum: crc32fast::hash(row) };
-        if media::write_at(&handle, &file.path, row, pointer.address - file.start)? {
-            let last_byte = Pointer { address: pointer.address.saturating_sub(1), length: 1, checksum: 0 };
+        let stub = Stub::new(tail.end, row, summary);
+        if media::write_at(&handle, &file.path, row, tail.end - file.start)? {
+            let last_byte = Pointer { address: tail.end.saturating_sub(1), length: 1, checksum: 0 };
             self.view().marks.record_corruption(last_byte.into(), &file.path, media::UNREADABLE);
         }
         tail.end += row.len() as u64;
@@ -243,7 +269,7 @@ impl ValueLog {
             tail.open = None;
             tail.filled.push(handle);
         }
-        Ok((Stub { pointer, summary }.encode(), tail.end))
+        Ok((stub.encode(), tail.end))
     }
 
     fn apply_backpressure(&self, bytes: u64) -> io::Result<()> {

@@ -1,6 +1,6 @@
 //! Reads from a point-in-time view of the value log.
 
-use std::io::{BufReader, Read};
+use std::io::{BufReader, Read, Seek, SeekFrom};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -29,6 +29,9 @@ impl ValueLogView {
     /// waits for a repair if the value is corrupt.
     pub(in crate::storage) fn resolve_stub(&self, key: &[u8], stored: Bytes) -> Result<Bytes, StateError> {
         let Some(stub) = Stub::parse(&stored) else { return Ok(stored) };
+        if let Some(row) = self.try_read_from_open_file(stub.pointer) {
+            return Ok(row.into());
+        }
         match (self.read(stub.pointer), self.marks.repair_queue.get()) {
             (Err(error), Some(queue)) if error.is_corruption() => {
                 match queue.wait_for_repair(CorruptValue::new(self, key, stub)) {
@@ -75,6 +78,16 @@ impl ValueLogView {
             // If no file has the value, the garbage collector has dropped the value.
             Ok(_) | Err(_) => RecheckResult::Clear,
         }
+    }
+
+    /// Reads and verifies a value without opening its file, which would cost more than the read. Returns `None` on any
+    /// failure, because only the file that now has the name counts for corruption.
+    fn try_read_from_open_file(&self, pointer: Pointer) -> Option<Vec<u8>> {
+        let (file, offset) = self.locate_value(pointer).ok()?;
+        let mut cursor = FileCursor::new(file.pin.pinned_file()?);
+        let mut value = vec![0; pointer.length as usize];
+        cursor.seek(SeekFrom::Start(offset)).and_then(|_| cursor.read_exact(&mut value)).ok()?;
+        (crc32fast::hash(&value) == pointer.checksum).then_some(value)
     }
 
     /// Reads and verifies a value. It does not wait for a media error to pass, because a peer's copy arrives sooner.

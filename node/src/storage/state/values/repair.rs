@@ -34,8 +34,8 @@ use crate::storage::{OpenError, run_blocking_in_place};
 /// How long a read waits for a repair, which is enough to skip one hung peer. A simulation has only one thread, so its
 /// reads cannot wait.
 const REPAIR_TIMEOUT: Duration = if cfg!(simulated) { Duration::ZERO } else { Duration::from_secs(5) };
-/// The most files that one search covers. Each has at most about 4,000 values, so this bounds the size of the result.
-const MAX_SEARCHED_FILES: usize = 64;
+/// The most files that one search covers. Each has at most 16,384 values, so this bounds the size of the result.
+const MAX_SEARCHED_FILES: usize = 16;
 
 /// A value in the value log that does not match its checksum, or is missing.
 #[derive(Debug, Clone)]
@@ -53,7 +53,7 @@ pub(crate) struct CorruptValue {
 }
 
 impl CorruptValue {
-    pub(super) fn new(values: &ValueLogView, key: &[u8], Stub { pointer, summary }: Stub<'_>) -> Self {
+    pub(super) fn new(values: &ValueLogView, key: &[u8], Stub { pointer, summary, .. }: Stub<'_>) -> Self {
         Self {
             key: Bytes::copy_from_slice(key),
             replaced_at: None,
