@@ -129,9 +129,7 @@ impl From<WriteError> for Status {
             WriteError::Rejected(rejection) => rejection.into(),
             WriteError::Read(error) | WriteError::NoResults(_, error @ ReadError::Storage(_)) => error.into(),
             WriteError::NoLeader(_) => Self::NO_LEADER,
-            WriteError::Unknown | WriteError::NoResults(_, ReadError::TooStale(_) | ReadError::NotReady(_)) => {
-                Self::TIMEOUT
-            }
+            WriteError::Unknown => Self::TIMEOUT,
             WriteError::Overloaded => Self::OVERLOADED,
             WriteError::DiskFull(_) => Self::NO_SPACE,
             WriteError::NotReady(why) => unavailable_status(&why),

@@ -146,7 +146,7 @@ pub(super) async fn handle_txn(call: &Call, request: TxnRequest) -> Result<TxnRe
             Ok(response) => (response, revision),
             Err(NeedsReader) => {
                 let read = move |reader: &Reader| reads.build_response(&txn, &outcome, reader);
-                let response = Box::pin(keyspace.read_txn_results(revision, call.timeout, read)).await?;
+                let response = Box::pin(keyspace.read_txn_results(revision, call.client_timeout, read)).await?;
                 // Check the read permissions again, because they may have been revoked in the meantime. Applying the
                 // transaction did not check them for `prev_kv`, because that flag is not in the log entry.
                 allow_reads()

@@ -118,7 +118,6 @@ pub(super) async fn reply_with_deleted_values(
     let own = query.clone();
     let read =
         move |reader: &Reader| own.read_range(&reader.view_at_guarded_revision(revision - 1)?, None, PIECE_BYTES);
-    let (first, rest) = call.app.keyspace.read_txn_results(revision, call.timeout, read).await?;
     // The delete has been applied, so from here on an error must not suggest that the call had no effect.
     let applied = |status: Status| {
         Status::new(
@@ -126,6 +125,7 @@ pub(super) async fn reply_with_deleted_values(
             format!("the keys were deleted, but returning their values failed: {}", status.message),
         )
     };
+    let (first, rest) = call.read_from_snapshot(None, Freshness::default(), read).await.map_err(applied)?.data;
     call.app.gate.check_read_access(&call.caller, &query.keys).map_err(|denial| applied(denial.into()))?;
     if rest.keys == 0 {
         return call.unary_reply(&DeleteRangeResponse { prev_kvs: first.kvs, ..response });

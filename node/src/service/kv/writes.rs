@@ -51,8 +51,9 @@ impl Keyspace {
             let results = outcome.existed.into_iter().map(StepResult::Existed).collect();
             return Ok(TxnResult { revision: outcome.revision, path: outcome.path, results });
         }
-        self.read_txn_results(outcome.revision, timeout, move |reader| reader.read_txn_results(&txn, outcome.clone()))
-            .await
+        let revision = outcome.revision;
+        let read = move |reader: &Reader| reader.read_txn_results(&txn, outcome.clone());
+        self.read_txn_results(revision, Some(timeout), read).await
     }
 
     /// Proposes a transaction that writes, and waits until it is applied. This is the first half of [`Self::run_txn`].
@@ -78,14 +79,17 @@ impl Keyspace {
     }
 
     /// Reads the results of the transaction that was applied at `revision`. This is the second half of
-    /// [`Self::run_txn`]. It has its own timeout, because a large delete may outlast the request's.
+    /// [`Self::run_txn`]. It has its own timeout, if any, because a large delete may outlast the request's.
     pub async fn read_txn_results<T: Send + 'static>(
         &self,
         revision: u64,
-        timeout: Duration,
+        timeout: Option<Duration>,
         read: impl Fn(&Reader) -> Result<T, ReadError> + Send + Sync + 'static,
     ) -> Result<T, WriteError> {
-        let results = read_with_deadline(Instant::now() + timeout, self.disk.scan(read)).await;
+        let results = match timeout {
+            Some(timeout) => read_with_deadline(Instant::now() + timeout, self.disk.scan(read)).await,
+            None => self.disk.scan(read).await,
+        };
         results.map_err(|error| WriteError::NoResults(revision, error))
     }
 
