@@ -7,7 +7,7 @@
 //! ```
 //!
 //! - The keyspace is divided into spans, each with a counter that follows the events of the history. For a count at an
-//!   earlier revision, the events since that revision are subtracted again.
+//!   earlier revision, the events since that revision are subtracted again, unless they only overwrote keys.
 //! - The counters exist only in memory, so no crash, snapshot or other release can leave them stale. A background
 //!   thread fills them after a start, and splits the spans that grow. Keys that it has not reached yet are scanned.
 //! - The counters are updated after a batch's events are appended and before its rows are committed. So they are never
@@ -55,13 +55,23 @@ pub(super) struct KeyCounters {
 
 #[derive(Debug)]
 struct Spans {
-    /// The number of keys from each key up to the next one. Only the last span may be uncounted.
-    counts: BTreeMap<Bytes, Option<i64>>,
+    /// The counter from each key up to the next one.
+    counts: BTreeMap<Bytes, Counter>,
+    /// The revision of the first event since the start. The counters know nothing about earlier changes.
+    first_revision: Option<u64>,
     /// The address after the last event that was added to the counters, or 0 if there was none since the start.
     history_end: u64,
     /// The number of keys in a new span. A span is split once it has more than twice as many.
     span_keys: i64,
     memory_bytes: usize,
+}
+
+#[derive(Debug, Clone, Copy, Default)]
+struct Counter {
+    /// The number of keys in the span. Only the last span may be uncounted.
+    keys: Option<i64>,
+    /// No event since the start has created or deleted a key of the span after this revision.
+    changed_at: u64,
 }
 
 /// The sum of the counters of adjacent spans.
@@ -88,23 +98,29 @@ impl KeyCounters {
     pub(super) fn add_events(&self, address: u64, records: &[u8]) {
         let mut spans = self.spans.lock();
         spans.history_end = address + records.len() as u64;
+        if spans.first_revision.is_none() {
+            spans.first_revision = parse_records_unchecked(records).next().map(|record| record.at.revision);
+        }
         for record in parse_records_unchecked(records).filter(|record| record.added_keys() != 0) {
             let mut before = spans.counts.range_mut::<[u8], _>((Unbounded, Included(record.key)));
-            if let Some((_, Some(count))) = before.next_back() {
-                *count += record.added_keys();
+            if let Some((_, counter)) = before.next_back() {
+                counter.keys = counter.keys.map(|keys| keys + record.added_keys());
+                counter.changed_at = record.at.revision;
             }
         }
     }
 
-    /// Sums the counted spans that lie completely within `range`. Returns `None` if there are none.
-    pub(super) fn sum_within(&self, range: &Span) -> Option<CountedRange> {
+    /// Sums the counted spans that lie completely within `range`, and also returns a revision since which that sum has
+    /// not changed. Returns `None` if there are no such spans.
+    pub(super) fn sum_within(&self, range: &Span) -> Option<(CountedRange, u64)> {
         let spans = self.spans.lock();
         let mut following = spans.counts.range(range.start.clone()..).peekable();
         let start = following.peek()?.0.clone();
         let mut end = None;
         let mut count = 0;
         let mut summed = 0;
-        while let Some((_, Some(keys))) = following.next() {
+        let mut unchanged_since = spans.first_revision.unwrap_or(u64::MAX);
+        while let Some((_, Counter { keys: Some(keys), changed_at })) = following.next() {
             let span_end = following.peek().map(|(next, _)| *next);
             if range.end.as_ref().is_some_and(|limit| span_end.is_none_or(|span_end| span_end > limit)) {
                 break;
@@ -112,8 +128,9 @@ impl KeyCounters {
             end = span_end;
             count += keys;
             summed += 1;
+            unchanged_since = unchanged_since.max(*changed_at);
         }
-        (summed > 0).then(|| spans.counted_range(Span { start, end: end.cloned() }, summed, count))
+        (summed > 0).then(|| (spans.counted_range(Span { start, end: end.cloned() }, summed, count), unchanged_since))
     }
 
     /// Returns the longest runs of empty spans within `range`, in order.
@@ -125,9 +142,9 @@ impl KeyCounters {
             .take_while(|(start, _)| range.end.as_ref().is_none_or(|limit| *start < limit))
             .peekable();
         let mut found = Vec::new();
-        while let Some((start, _)) = following.find(|(_, count)| **count == Some(0)) {
+        while let Some((start, _)) = following.find(|(_, counter)| counter.keys == Some(0)) {
             let mut length = 1;
-            while following.next_if(|(_, count)| **count == Some(0)).is_some() {
+            while following.next_if(|(_, counter)| counter.keys == Some(0)).is_some() {
                 length += 1;
             }
             if length >= MIN_SKIPPED_SPANS {
@@ -145,7 +162,13 @@ impl KeyCounters {
 
 impl Default for Spans {
     fn default() -> Self {
-        Self { counts: [(Bytes::new(), None)].into(), history_end: 0, span_keys: SPAN_KEYS, memory_bytes: 0 }
+        Self {
+            counts: [(Bytes::new(), Counter::default())].into(),
+            first_revision: None,
+            history_end: 0,
+            span_keys: SPAN_KEYS,
+            memory_bytes: 0,
+        }
     }
 }
 
@@ -155,8 +178,8 @@ impl Spans {
         CountedRange { span, count, history_end: self.history_end, max_event_bytes }
     }
 
-    fn needs_split(&self, count: Option<i64>) -> bool {
-        count.is_none_or(|count| count > 2 * self.span_keys)
+    fn needs_split(&self, counter: Counter) -> bool {
+        counter.keys.is_none_or(|keys| keys > 2 * self.span_keys)
     }
 
     fn find_span_to_split(&self, from: Bytes) -> Option<Bytes> {
@@ -172,11 +195,13 @@ impl Spans {
 
     /// Stores the count of a span. If only the first part of a span was counted, the rest becomes a new span.
     fn set_count(&mut self, Span { start, end }: Span, count: i64) {
-        let previous = self.counts.insert(start, Some(count)).flatten();
+        let counter = self.counts.entry(start).or_default();
+        let previous = counter.keys.replace(count);
+        let changed_at = counter.changed_at;
         let split_at = end.filter(|end| !self.counts.contains_key(end));
         if let Some(end) = split_at {
             self.memory_bytes += end.len() + SPAN_OVERHEAD_BYTES;
-            self.counts.insert(end, previous.map(|previous| previous - count));
+            self.counts.insert(end, Counter { keys: previous.map(|previous| previous - count), changed_at });
             self.enforce_memory_limit();
         } else if let Some(counter) = previous.filter(|previous| *previous != count) {
             let message = format!(
@@ -203,14 +228,17 @@ impl Spans {
     }
 
     fn merge_small_spans(&mut self) {
-        for (start, count) in std::mem::take(&mut self.counts) {
-            match (self.counts.values_mut().next_back(), count) {
-                (Some(Some(previous)), Some(count)) if *previous + count <= self.span_keys => {
+        for (start, counter) in std::mem::take(&mut self.counts) {
+            match (self.counts.values_mut().next_back(), counter.keys) {
+                (Some(Counter { keys: Some(previous), changed_at }), Some(count))
+                    if *previous + count <= self.span_keys =>
+                {
                     *previous += count;
+                    *changed_at = counter.changed_at.max(*changed_at);
                     self.memory_bytes -= start.len() + SPAN_OVERHEAD_BYTES;
                 }
                 _ => {
-                    self.counts.insert(start, count);
+                    self.counts.insert(start, counter);
                 }
             }
         }
@@ -309,7 +337,8 @@ impl Generation {
 impl State {
     /// Returns the number of keys, or `None` until [`Self::update_key_counters`] has counted them all.
     pub fn key_count(&self) -> Option<u64> {
-        let total: Option<i64> = self.current_generation().key_counters.spans.lock().counts.values().copied().sum();
+        let total: Option<i64> =
+            self.current_generation().key_counters.spans.lock().counts.values().map(|counter| counter.keys).sum();
         total?.try_into().ok()
     }
 
@@ -368,6 +397,18 @@ mod tests {
     }
 
     #[test]
+    fn a_count_before_overwrites_reads_no_events() {
+        let dir = tempfile::tempdir().unwrap();
+        let state = open(&dir);
+        for _ in 0..6 {
+            fill(&state, 100);
+        }
+        // This is enough to scan the first span, but not for all rows or events.
+        let reader = state.reader().unwrap().with_budget(ScanBudget::new(3_000));
+        assert_eq!(reader.view_at_revision(Some(101)).unwrap().count_keys(&Keys::ALL, None), Ok(100));
+    }
+
+    #[test]
     fn counts_are_exact_while_keys_change_and_spans_split() {
         let dir = tempfile::tempdir().unwrap();
         let state = open(&dir);
@@ -412,7 +453,13 @@ mod tests {
         let storage = Storage::open(dir.path(), &StorageOptions::default()).unwrap();
         let state = storage.state();
         fill(state, 9);
-        state.current_generation().key_counters.spans.lock().counts.insert("0005".into(), Some(0));
+        state
+            .current_generation()
+            .key_counters
+            .spans
+            .lock()
+            .counts
+            .insert("0005".into(), Counter { keys: Some(0), changed_at: 0 });
         assert_eq!(state.key_count(), Some(8));
         let mut scrub = Scrub::resume(ScrubCursor::default());
         while storage.scrub_step(muster_api::users::KeyspaceKind::Kv, &mut scrub).unwrap().is_some() {}

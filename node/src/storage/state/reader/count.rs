@@ -56,7 +56,10 @@ impl RevisionView<'_> {
     fn count_from_counters(&self, range: &Span) -> Result<Option<(Span, u64)>, ReadError> {
         let generation = &self.reader.generation;
         let (Some(revision), Some(history)) = (self.revision(), self.reader.applied.history) else { return Ok(None) };
-        let Some(counted) = generation.key_counters.sum_within(range) else { return Ok(None) };
+        let Some((counted, unchanged_since)) = generation.key_counters.sum_within(range) else { return Ok(None) };
+        if unchanged_since <= revision {
+            return Ok(Some((counted.span, counted.count as u64)));
+        }
 
         // Take back the events after this view's revision.
         let first_event = if self.sees_latest_rows() {
