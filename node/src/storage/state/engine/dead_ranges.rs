@@ -66,8 +66,10 @@ impl DeadRanges {
     /// Excludes the live rows that a flush has moved into the tables.
     pub(super) fn split_at(&mut self, flushed: &RowSet) {
         for (mut start, end) in std::mem::take(self).end_by_start {
-            // Readers and writers wait for this loop, so don't go on once the limit is reached.
+            // Readers and writers wait for this loop, so start over if there are many ranges. Most of them are then
+            // fragments of a range that has filled up again.
             if self.bytes > MAX_BYTES / 2 {
+                *self = Self::default();
                 return;
             }
             for _ in 0..MAX_SPLITS {

@@ -103,6 +103,10 @@ impl TableRows {
                 break Some((row.key.user_key, row.value));
             }
             deleted += 1;
+            // Under heavy writes, a long scan may never end before the next flush. The next scan can then resume here.
+            if deleted % (ROWS_PER_SEEK * ROWS_PER_SEEK) == 0 {
+                self.remember_dead_range(row.key.user_key.clone());
+            }
             if deleted % ROWS_PER_SEEK == 0
                 && let Some(end) = self.view.dead_ranges.find_end(&row.key.user_key)
             {
