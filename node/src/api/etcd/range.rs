@@ -344,11 +344,13 @@ impl RangeQuery {
             response.kvs.truncate(self.limit());
             response.kvs.iter().map(memory_size).sum()
         };
+        // Queues and elections ask for the first or the last key of a prefix. Read only that key's value.
+        let sorts_by_value = self.request.sort_target == SortTarget::VALUE;
+        let reads_all_values = sorts_by_value || (!self.request.keys_only && self.limit() > 1);
         moment.scan(&self.keys, None, |row| {
             response.count += 1;
             if self.matches_filters(&row.without_value()) {
-                let kv =
-                    row_to_key_value(row, !self.request.keys_only || self.request.sort_target == SortTarget::VALUE)?;
+                let kv = row_to_key_value(row, reads_all_values)?;
                 bytes += memory_size(&kv);
                 response.kvs.push(kv);
             }
@@ -361,6 +363,15 @@ impl RangeQuery {
             return Err(result_too_large_error());
         }
         keep_first(&mut response);
+        if !reads_all_values
+            && !self.request.keys_only
+            && let [only] = &mut response.kvs[..]
+        {
+            moment.scan(&Keys::One(only.key.clone()), None, |row| {
+                only.value = row.read()?.value;
+                Ok(Break(()))
+            })?;
+        }
         Ok(RangeResponse {
             kvs: response.kvs.into_iter().map(|kv| self.strip_value_if_keys_only(kv)).collect(),
             ..response

@@ -60,7 +60,7 @@ impl ValueLogView {
         if let Some(Stub { pointer, .. }) = Stub::parse(stored)
             && let Ok((file, offset)) = self.locate_value(pointer)
         {
-            prefetch_file_range(&file.path, offset, pointer.length.into());
+            prefetch_file_range(file, offset, pointer.length.into());
         }
     }
 
@@ -194,7 +194,7 @@ impl SequentialReader {
         if let Some(open) = &mut self.open
             && let Some((_, next)) = self.values.files.get_next(&(open.start + 1))
         {
-            prefetch_file_range(&next.path, open.prefetched, open.offset.saturating_sub(open.prefetched));
+            prefetch_file_range(next, open.prefetched, open.offset.saturating_sub(open.prefetched));
             open.prefetched = open.offset;
         }
     }
@@ -202,11 +202,11 @@ impl SequentialReader {
 
 /// Asks the kernel to start reading part of a file. Only Linux supports this. The actual read reports any error.
 #[cfg_attr(not(target_os = "linux"), expect(unused_variables, reason = "the body is empty"))]
-fn prefetch_file_range(path: &Path, offset: u64, length: u64) {
+fn prefetch_file_range(file: &ValueFile, offset: u64, length: u64) {
     #[cfg(target_os = "linux")]
     if let Some(length) = std::num::NonZeroU64::new(length)
-        && let Ok(file) = std::fs::File::open(path)
+        && let Some(handle) = file.pin.pinned_file().or_else(|| file.pin.open(&file.path).ok())
     {
-        let _: Result<_, _> = rustix::fs::fadvise(file, offset, Some(length), rustix::fs::Advice::WillNeed);
+        let _: Result<_, _> = rustix::fs::fadvise(handle, offset, Some(length), rustix::fs::Advice::WillNeed);
     }
 }
