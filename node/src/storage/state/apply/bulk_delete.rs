@@ -32,7 +32,9 @@ const ROWS_PER_LOOKUP: usize = if cfg!(any(test, simulated)) { 1 } else { 16 };
 /// The rows that one part of a bulk delete changes.
 #[derive(Default)]
 struct Part {
-    rows: BulkRows,
+    deletions: SortedRows,
+    /// The tombstones for the rows of the keys.
+    tombstones: SortedRows,
     /// The tombstones for the rows that list the keys of each lease.
     leased: BTreeMap<LeaseId, SortedRows>,
     leased_bytes: usize,
@@ -93,9 +95,9 @@ impl Applier<'_> {
                 self.detach_key_in_bulk(&mut part, key, id)?;
             }
             if let Some(deletion) = self.record_delete(key, earlier_deletes.get(key)?.as_deref(), &previous) {
-                part.rows.live.push(&[DELETED], key, &deletion.encode());
+                part.deletions.push(&[DELETED], key, &deletion.encode());
             }
-            part.rows.tombstones.push(&[KEY], key, &[]);
+            part.tombstones.push(&[KEY], key, &[]);
             self.part.deleted += 1;
 
             // Events hold the deleted values, so pass them on long before the part is full.
@@ -133,15 +135,15 @@ impl Applier<'_> {
 impl Part {
     fn memory_bytes(&self) -> usize {
         let leases = self.leased_bytes + self.leased.len() * LEASE_BYTES;
-        self.rows.live.memory_bytes() + self.rows.tombstones.memory_bytes() + leases
+        self.deletions.memory_bytes() + self.tombstones.memory_bytes() + leases
     }
 
     fn into_rows(mut self) -> BulkRows {
         const { assert!(KEY < LEASED) };
         for tombstones in self.leased.into_values() {
-            self.rows.tombstones.append(tombstones);
+            self.tombstones.append(tombstones);
         }
-        self.rows
+        BulkRows { live: self.deletions.into(), tombstones: self.tombstones.into() }
     }
 }
 

@@ -269,8 +269,10 @@ impl<'a> Applier<'a> {
             .avoid_cache
             .fetch_or(batch.has_multi_key_revision || applied.is_write_partially_applied(), Ordering::SeqCst);
         if let Some(bulk_rows) = batch.bulk_rows {
-            engine.commit_in_bulk(bulk_rows, &batch.rows, applied.position)?;
-            self.state.cache.clear();
+            engine.commit_in_bulk(bulk_rows.clone(), &batch.rows, applied.position)?;
+            for key in bulk_rows.tombstones.iter().map_while(|(row, _)| row.strip_prefix(&[KEY])) {
+                self.state.cache.set_or_remove(key, None);
+            }
         } else {
             engine.commit(&batch.rows, applied.position)?;
         }

@@ -75,9 +75,9 @@ impl Memtable {
     }
 }
 
-impl From<SortedRows> for RowSet {
-    fn from(rows: SortedRows) -> Self {
-        Self { rows: OrdMap::new(), bulk_rows: Some(Arc::new(rows)) }
+impl From<Arc<SortedRows>> for RowSet {
+    fn from(rows: Arc<SortedRows>) -> Self {
+        Self { rows: OrdMap::new(), bulk_rows: Some(rows) }
     }
 }
 

@@ -1,16 +1,17 @@
 //! A compact batch of rows that are already in order. Adding a row costs neither a search nor an allocation.
 
 use std::ops::{Bound, RangeBounds};
+use std::sync::Arc;
 
 /// The name and the value of a row.
-pub(super) type RowRef<'a> = (&'a [u8], &'a [u8]);
+pub(in crate::storage::state) type RowRef<'a> = (&'a [u8], &'a [u8]);
 
 /// The changes of a bulk commit.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone)]
 pub(in crate::storage::state) struct BulkRows {
-    pub(in crate::storage::state) live: SortedRows,
+    pub(in crate::storage::state) live: Arc<SortedRows>,
     /// The rows to remove, with empty values.
-    pub(in crate::storage::state) tombstones: SortedRows,
+    pub(in crate::storage::state) tombstones: Arc<SortedRows>,
 }
 
 /// Rows in ascending order of their names, with less than 4 GiB in total.
@@ -52,7 +53,7 @@ impl SortedRows {
         self.bytes.len() + size_of_val(&self.index[..])
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = RowRef<'_>> {
+    pub(in crate::storage::state) fn iter(&self) -> impl Iterator<Item = RowRef<'_>> {
         self.index.iter().map(|row| self.read(*row))
     }
 
