@@ -377,6 +377,26 @@ impl AuthGate {
         needs.permissions().try_for_each(|wanted| check_permission(&users, name, wanted))
     }
 
+    /// Checks that the caller may renew a lease. A linearizable read would wait while a long entry is applied, so a
+    /// node that is in contact with the leader permits the renewal if its local state does.
+    pub(super) async fn check_renewal_access(
+        &self,
+        caller: &Caller,
+        lease: LeaseId,
+        timeout: Duration,
+    ) -> Result<(), Denial> {
+        if caller.rights(&self.users())? == Rights::All {
+            return Ok(());
+        }
+        if self.keyspace.is_auth_data_current()
+            && let Some(keys) = self.keyspace.read_local_lease_keys(lease, timeout).await?
+            && check_lease_permission(&self.users(), &caller.author, Access::Write, lease, &keys).is_ok()
+        {
+            return Ok(());
+        }
+        self.check_lease_access(caller, Access::Write, vec![lease], timeout).await
+    }
+
     /// Checks that the caller may access all keys attached to these leases.
     pub(super) async fn check_lease_access(
         &self,

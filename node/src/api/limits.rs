@@ -17,6 +17,8 @@ use crate::memory;
 /// The maximum number of requests in progress. This is several hundred milliseconds of work at full speed, so admitting
 /// more would only add latency.
 const MAX_IN_FLIGHT: usize = 4_096;
+/// How far lease renewals may exceed [`MAX_IN_FLIGHT`], which the writes that wait behind a long entry can use up.
+const RENEWAL_RESERVE: usize = 1_024;
 /// The limit on requests in a long wait, such as long polls and lock requests. They are cheap, but may wait for a
 /// minute.
 const MAX_WAITING: usize = 4_096;
@@ -71,11 +73,20 @@ impl LoadLimits {
     /// Counts a request as in flight, or rejects it if there are too many. If `always` is set, as for health checks and
     /// metrics, the request is never rejected.
     pub(crate) fn admit_request(&self, always: bool) -> Result<InFlight<'_>, Overloaded> {
+        self.admit_below(if always { usize::MAX } else { MAX_IN_FLIGHT })
+    }
+
+    /// Like [`Self::admit_request`], with the higher limit for lease renewals.
+    pub(crate) fn admit_renewal(&self) -> Result<InFlight<'_>, Overloaded> {
+        self.admit_below(MAX_IN_FLIGHT + RENEWAL_RESERVE)
+    }
+
+    fn admit_below(&self, limit: usize) -> Result<InFlight<'_>, Overloaded> {
         // Relaxed, because the count guards no other data. Increment before checking, so that two requests cannot both
         // take the last permit.
         let before = self.in_flight.fetch_add(1, Ordering::Relaxed);
         let request = InFlight(&self.in_flight);
-        if always || before < MAX_IN_FLIGHT { Ok(request) } else { Err(Overloaded) }
+        if before < limit { Ok(request) } else { Err(Overloaded) }
     }
 
     /// Takes a permit for a request that must wait for a leader before its client is authenticated. A
@@ -169,6 +180,9 @@ mod tests {
         let mut taken: Vec<_> = (0..MAX_IN_FLIGHT).map(|_| admission.admit_request(false).unwrap()).collect();
         assert!(admission.admit_request(false).is_err());
         assert!(admission.admit_request(true).is_ok());
+        let renewals: Vec<_> = (0..RENEWAL_RESERVE).map(|_| admission.admit_renewal().unwrap()).collect();
+        assert!(admission.admit_renewal().is_err());
+        drop(renewals);
         taken.pop();
         assert!(admission.admit_request(false).is_ok());
         drop(taken);

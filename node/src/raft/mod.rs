@@ -224,6 +224,7 @@ impl Replication {
         let progress = storage.state().subscribe_progress();
         let proposer = Proposer::start(view.clone(), calls.clone(), storage.clone());
         let leases = Leases {
+            log: log_store.clone(),
             view: view.clone(),
             calls: calls.clone(),
             proposer: proposer.clone(),

@@ -51,6 +51,7 @@ mod partition;
 mod recovery;
 mod refusals;
 mod registration;
+mod renewals;
 mod replacements;
 mod replicas;
 mod restore;

@@ -3,13 +3,14 @@
 use std::num::NonZeroU64;
 use std::time::Duration;
 
-use futures_util::{FutureExt, StreamExt};
+use futures_util::{FutureExt, Stream, StreamExt, future};
 use muster_api::users::Access;
 use muster_etcd_wire::Status;
 use muster_etcd_wire::messages::{
     Done, Empty, Lease, LeaseGrantRequest, LeaseLeasesResponse, LeaseResponse, LeaseTimeToLiveRequest,
     LeaseTimeToLiveResponse,
 };
+use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{Call, MAX_WAIT, Messages, Reply, kv};
@@ -20,6 +21,8 @@ const MIN_TTL: i64 = 2;
 const MAX_TTL: i64 = 9_000_000_000;
 /// How many renewals of one stream run concurrently. A client renews all its leases over a single stream.
 const MAX_CONCURRENT_RENEWALS: usize = 128;
+/// How long a renewal may hold back the responses to later renewals of its stream.
+const MAX_ORDERING_DELAY: Duration = Duration::from_millis(250);
 
 /// Converts etcd's lease ID, where 0 means no lease.
 pub(super) fn to_lease_id(number: i64) -> Option<LeaseId> {
@@ -57,15 +60,28 @@ pub(super) fn handle_lease_keep_alive(call: Call, requests: Messages) -> Reply {
         let renewal = Box::pin(async move {
             let request: Lease = call.codec.decode(request?)?;
             let header = call.current_header();
-            let _share = call.app.load_limits.admit_request(false)?;
+            let _share = call.app.load_limits.admit_renewal()?;
             let Some(id) = to_lease_id(request.id) else { return Ok(LeaseResponse { header, id: 0, ttl: 0 }) };
-            call.app.gate.check_lease_access(&call.caller, Access::Write, vec![id], MAX_WAIT).await?;
+            call.app.gate.check_renewal_access(&call.caller, id, MAX_WAIT).await?;
             let ttl = none_if_lease_missing(call.app.keyspace.renew_lease(id, MAX_WAIT).await)?;
             Ok(LeaseResponse { header, id: request.id, ttl: ttl.map_or(0, ttl_in_seconds) })
         });
         AbortOnDropHandle::new(tokio::task::spawn_local(renewal)).map(|done| done.unwrap_or(Err(Status::STOPPED)))
     };
-    call.streaming_reply(requests.map(renew).buffered(MAX_CONCURRENT_RENEWALS))
+    call.streaming_reply(respond_in_order_unless_late(requests.map(renew)))
+}
+
+/// Yields the responses in the order of the requests, as etcd does, except that a late renewal is overtaken. It may be
+/// waiting for the revocation of its own lease, which must not cost the client its other leases.
+#[expect(clippy::async_yields_async, reason = "the second buffer awaits the late renewals")]
+fn respond_in_order_unless_late<F: Future + Unpin>(renewals: impl Stream<Item = F>) -> impl Stream<Item = F::Output> {
+    let wait_briefly = |mut renewal: F| async move {
+        match timeout(MAX_ORDERING_DELAY, &mut renewal).await {
+            Ok(response) => future::ready(response).left_future(),
+            Err(_) => renewal.right_future(),
+        }
+    };
+    renewals.map(wait_briefly).buffered(MAX_CONCURRENT_RENEWALS).buffer_unordered(MAX_CONCURRENT_RENEWALS)
 }
 
 /// Handles `LeaseTimeToLive`. An expired or revoked lease is reported with a TTL of -1.
@@ -110,5 +126,18 @@ fn none_if_lease_missing<T>(result: Result<T, ReadError>) -> Result<Option<T>, R
     match result {
         Err(ReadError::Rejected(Rejection::NoLease(_))) => Ok(None),
         result => result.map(Some),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_late_renewal_is_overtaken() {
+        let renewals =
+            [30, 5_000, 20, 10].map(|ms| tokio::time::sleep(Duration::from_millis(ms)).map(move |()| ms).boxed());
+        let responses: Vec<_> = respond_in_order_unless_late(futures_util::stream::iter(renewals)).collect().await;
+        assert_eq!(responses, [30, 20, 10, 5_000]);
     }
 }

@@ -188,7 +188,11 @@ async fn handle_http_request(app: &Arc<AppState>, request: &HttpRequest, payload
     let call = fmt::from_fn(|f| write!(f, "{} {}", request.method(), route.map_or("", Route::template)));
     let is_timed = route.is_some_and(Route::expects_prompt_response) && !has_query_parameter(request, "wait=");
     let observer = RequestObserver::new(app, call, request.head().peer_addr, is_timed);
-    let result = match (at, app.load_limits.admit_request(at.is_some_and(|at| at.route.is_monitoring()))) {
+    let admitted = match route {
+        Some(Route::Renew) => app.load_limits.admit_renewal(),
+        _ => app.load_limits.admit_request(route.is_some_and(Route::is_monitoring)),
+    };
+    let result = match (at, admitted) {
         (_, Err(overloaded)) => Err(overloaded.into()),
         (None, Ok(_)) => Err(ApiError::no_such_path(path)),
         (Some(at), Ok(_share)) if is_read_request(request) && is_blocking_read(request) => observer

@@ -8,6 +8,9 @@
 //!   forwarded.
 //! - A quorum also confirms the leader before each expiry, and lease timers are paused while no such confirmation
 //!   succeeds. So the log never contains an expiry that was decided while renewals could not succeed.
+//!
+//! Applying one entry can take seconds, so the renewal of a short lease does not wait for unapplied entries, unless one
+//! of them ends that lease. All other requests wait, and the timers are paused meanwhile.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,11 +20,12 @@ use tokio::time::{Instant, sleep, timeout};
 use super::proposer::Proposer;
 use super::read_index::{ReadIndex, send_call_to_leader};
 use crate::model::lessor::{CONTACT_INTERVAL, Lessor};
-use crate::model::{ClusterOperation, Outcome};
+use crate::model::{ClusterOperation, LeaseId, Outcome};
+use crate::raft::store::log_store::LogStore;
 use crate::raft::view::ClusterView;
 use crate::raft::wire::{Call, LeaseCall, LeaseTime, RaftRpcClient, Refusal, Response};
 use crate::storage::Position;
-use crate::storage::state::State;
+use crate::storage::state::{ApplyProgress, State};
 
 /// The minimum pause between two expiry entries, so that several leases share one entry. A lease may expire this much
 /// late.
@@ -42,6 +46,7 @@ pub(crate) struct Leases {
     pub(in crate::raft) calls: RaftRpcClient,
     pub(in crate::raft) proposer: Proposer,
     pub(in crate::raft) reads: ReadIndex,
+    pub(in crate::raft) log: LogStore,
     pub(in crate::raft) state: Arc<State>,
 }
 
@@ -63,11 +68,21 @@ impl Leases {
         &self,
         LeaseCall { id, renew }: LeaseCall,
     ) -> Result<Option<LeaseTime>, Refusal> {
+        let index = self.reads.get_read_index_as_leader().await?;
+        if renew && let Some(ttl) = self.try_renew_before_applied(id, index) {
+            return Ok(Some(LeaseTime { ttl, remaining: ttl }));
+        }
+        self.wait_until_applied(index).await?;
+        // Only applying a revocation shows whether it was permitted. Wait just once, because otherwise a stream of
+        // forbidden revocations could block the renewals.
+        if let Some(end) = self.log.last_entry_ending_lease(id) {
+            self.wait_until_applied(end).await?;
+        }
         let decide = |lessor: &mut Lessor, now, _| {
             let timer = if renew { lessor.renew(id, now) } else { lessor.unexpired_timer(id, now) };
             (timer, now)
         };
-        let (timer, now) = self.confirm_leadership_and_use_lessor(decide).await?;
+        let (timer, now) = self.use_lessor(decide)?;
         if renew && timer.is_some_and(|timer| timer.is_logged) {
             let outcomes = self
                 .proposer
@@ -80,28 +95,53 @@ impl Leases {
         Ok(timer.map(|timer| LeaseTime { ttl: timer.ttl, remaining: timer.deadline - now }))
     }
 
-    /// Confirms the leadership with a quorum, and then calls `decide` with the current time and the last applied entry.
-    /// That entry is from this leader's term, so the lessor reflects everything that earlier leaders did.
-    async fn confirm_leadership_and_use_lessor<T>(
-        &self,
-        decide: impl FnOnce(&mut Lessor, Instant, Position) -> T,
-    ) -> Result<T, Refusal> {
-        let index = self.reads.get_read_index_as_leader().await?;
+    /// Renews a short lease while this node has not yet applied `read_index`, and returns its TTL. Returns `None` if
+    /// the node has caught up, or if the result may depend on the unapplied entries.
+    fn try_renew_before_applied(&self, id: LeaseId, read_index: u64) -> Option<Duration> {
+        let (applied, log_time_ms) = self.last_applied_as_leader().ok()?;
+        if applied.index >= read_index || self.log.last_entry_ending_lease(id) > Some(applied.index) {
+            return None;
+        }
+        // Don't record a quorum contact. The timers must stay paused for the leases whose renewals have to wait.
+        let mut lessor = self.state.lock_lessor();
+        let now = Instant::now();
+        lessor.handle_became_leader(applied.term, log_time_ms, now);
+        if lessor.unexpired_timer(id, now)?.is_logged {
+            return None;
+        }
+        lessor.renew(id, now).map(|timer| timer.ttl)
+    }
+
+    async fn wait_until_applied(&self, index: u64) -> Result<(), Refusal> {
         let mut progress = self.state.subscribe_progress();
         let caught_up = progress.wait_for(|now| now.applied.is_some_and(|applied| applied.index >= index));
-        let progress = match timeout(ATTEMPT_TIMEOUT, caught_up).await {
-            Ok(Ok(progress)) => *progress,
-            Ok(Err(_)) | Err(_) => return Err(Refusal::NotLeader(None)),
-        };
+        match timeout(ATTEMPT_TIMEOUT, caught_up).await {
+            Ok(Ok(_)) => Ok(()),
+            Ok(Err(_)) | Err(_) => Err(Refusal::NotLeader(None)),
+        }
+    }
+
+    /// Returns the last applied entry and its log time. Fails unless this node is the leader and that entry is from its
+    /// term, so that the lessor reflects everything that earlier leaders did.
+    fn last_applied_as_leader(&self) -> Result<(Position, u64), Refusal> {
+        let ApplyProgress { applied, log_time_ms, .. } = *self.state.subscribe_progress().borrow();
         let leadership = *self.view.leadership.borrow();
-        let applied = match progress.applied {
-            Some(applied) if leadership.leader == Some(self.view.me()) && applied.term == leadership.term => applied,
-            _ => return Err(Refusal::NotLeader(None)),
-        };
+        match applied {
+            Some(applied) if leadership.leader == Some(self.view.me()) && applied.term == leadership.term => {
+                Ok((applied, log_time_ms))
+            }
+            _ => Err(Refusal::NotLeader(None)),
+        }
+    }
+
+    /// Calls `decide` with the current time and the last applied entry. The caller must first get a read index and
+    /// wait until it is applied.
+    fn use_lessor<T>(&self, decide: impl FnOnce(&mut Lessor, Instant, Position) -> T) -> Result<T, Refusal> {
+        let (applied, log_time_ms) = self.last_applied_as_leader()?;
         let mut lessor = self.state.lock_lessor();
         let now = Instant::now();
         lessor.record_quorum_contact(now);
-        lessor.handle_became_leader(applied.term, progress.log_time_ms, now);
+        lessor.handle_became_leader(applied.term, log_time_ms, now);
         Ok(decide(&mut lessor, now, applied))
     }
 
@@ -131,7 +171,8 @@ impl Leases {
         let due = |lessor: &mut Lessor, now, applied| {
             (Vec::from_iter(lessor.expired_leases(now).take(MAX_EXPIRIES_PER_ENTRY)), applied)
         };
-        let (leases, applied) = self.confirm_leadership_and_use_lessor(due).await?;
+        self.wait_until_applied(self.reads.get_read_index_as_leader().await?).await?;
+        let (leases, applied) = self.use_lessor(due)?;
         let has_more = leases.len() == MAX_EXPIRIES_PER_ENTRY;
         if !leases.is_empty() || last_expiry.elapsed() >= LOG_TIME_INTERVAL {
             *last_expiry = Instant::now();
@@ -143,5 +184,60 @@ impl Leases {
             Some(first) => (first - Instant::now()).clamp(MIN_EXPIRY_INTERVAL, CONTACT_INTERVAL),
             None => CONTACT_INTERVAL,
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::{Lifetime, Operation, Put};
+    use crate::raft::testing::{DEADLINE, bootstrap};
+
+    #[tokio::test(flavor = "multi_thread")]
+    #[allow(clippy::await_holding_lock, reason = "the lock stands in for a long entry")]
+    async fn a_renewal_waits_only_for_entries_that_may_affect_its_lease() {
+        let node = bootstrap([], Duration::from_secs(5)).await;
+        let leases = &node.leases;
+        let [unrelated, revoked, expired, regranted, new] = ["1", "2", "3", "4", "5"].map(|id| id.parse().unwrap());
+        let grant = |id, seconds: u64| Operation::Grant { id: Some(id), ttl_ms: seconds * 1_000 }.into();
+        let renew = async |id| {
+            let time = leases.handle_lease_call(LeaseCall { id, renew: true }).await;
+            time.map(|time| time.map(|time| time.ttl.as_secs())).ok()
+        };
+        let mut writes = Vec::from([unrelated, revoked, expired, regranted].map(|id| grant(id, 100)));
+        writes.push(Operation::from(Put { lifetime: Lifetime::Ttl(100_000), ..Put::new("key", "") }).into());
+        node.proposer.propose(writes, Instant::now() + DEADLINE).await.unwrap();
+        let of_key = leases.state.get(b"key").unwrap().0.unwrap().lease.unwrap();
+
+        let paused = leases.state.pause_applier();
+        let Position { term, index: seen } = leases.state.applied().unwrap();
+        let writes = vec![
+            Operation::Revoke(revoked).into(),
+            ClusterOperation::Expire { term, seen, leases: vec![expired] }.into(),
+            Operation::Revoke(regranted).into(),
+            grant(regranted, 200),
+            grant(new, 200),
+            Operation::DeletePrefix("key".into()).into(),
+        ];
+        // The caller gives up as soon as its entry is in the log.
+        let appended = async {
+            while leases.log.last_entry_ending_lease(revoked).is_none() {
+                tokio::task::yield_now().await;
+            }
+        };
+        tokio::select! {
+            result = node.proposer.propose(writes, Instant::now() + DEADLINE) => panic!("{result:?}"),
+            () = appended => {}
+        }
+        while leases.reads.get_read_index_as_leader().await.unwrap() <= seen {}
+
+        assert_eq!(renew(unrelated).await, Some(Some(100)));
+        let affected = [revoked, expired, of_key, regranted, new];
+        assert_eq!(futures_util::future::join_all(affected.map(&renew)).await, [None; 5], "all must time out");
+        drop(paused);
+        for (id, ttl) in affected.into_iter().zip([None, None, None, Some(200), Some(200)]) {
+            assert_eq!(renew(id).await, Some(ttl), "{id}");
+        }
+        node.shutdown().await;
     }
 }

@@ -22,7 +22,9 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::lease_ends::LeaseEnds;
 use crate::memory;
+use crate::model::LeaseId;
 use crate::raft::types::{Entry, LeaderId, LogId, Payload, TypeConfig, Vote, to_log_position, to_raft_log_id};
 use crate::raft::wire::{Commit, FollowerState};
 use crate::storage::Position;
@@ -53,19 +55,30 @@ pub(crate) struct LogStore {
     /// The state machine's storage. Log entries are only purged once it has persisted them.
     state: Option<Arc<State>>,
     recent: Arc<Mutex<Recent<Entry>>>,
+    lease_ends: Arc<Mutex<LeaseEnds>>,
 }
 
 impl LogStore {
     /// Creates a store that only purges entries once `state` has persisted them.
     pub(crate) fn new(log: Arc<Log>, state: Arc<State>) -> Self {
-        Self { log, state: Some(state), recent: Arc::new(Mutex::new(Recent::new(ENTRY_CACHE_BYTES))) }
+        Self {
+            log,
+            state: Some(state),
+            recent: Arc::new(Mutex::new(Recent::new(ENTRY_CACHE_BYTES))),
+            lease_ends: Arc::default(),
+        }
     }
 
     /// Creates a store that purges entries without checking the state. openraft's tests purge entries that were never
     /// applied.
     #[cfg(test)]
     pub(in crate::raft) fn without_state_check(log: Arc<Log>) -> Self {
-        Self { log, state: None, recent: Arc::new(Mutex::new(Recent::new(ENTRY_CACHE_BYTES))) }
+        Self {
+            log,
+            state: None,
+            recent: Arc::new(Mutex::new(Recent::new(ENTRY_CACHE_BYTES))),
+            lease_ends: Arc::default(),
+        }
     }
 
     /// Returns the first entries of `from..to`, up to [`CHUNK_BYTES`], from the cache or else from disk.
@@ -131,6 +144,12 @@ impl LogStore {
             return None;
         }
         self.state.as_ref()?.applied().max(self.log.committed())
+    }
+
+    /// Returns the index of the last entry that revokes or expires a lease. May omit entries that are applied, and
+    /// omits those from before this node started.
+    pub(in crate::raft) fn last_entry_ending_lease(&self, id: LeaseId) -> Option<u64> {
+        self.lease_ends.lock().last_index(id)
     }
 
     /// Returns the term of the saved vote, or 0 if there is none.
@@ -356,6 +375,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         for entry in entries {
             let payload = postcard::to_stdvec(&entry.payload).map_err(|error| encode_error("an entry", &error))?;
             records.push(Record { position: to_log_position(entry.log_id), payload: payload.into() });
+            if let Payload::Normal(batch) = &entry.payload {
+                self.lease_ends.lock().record_entry(entry.log_id.index, &batch.writes);
+            }
             decoded.push(entry);
         }
         let sizes: Vec<u64> = records.iter().map(|record| record.payload.len() as u64).collect();
@@ -365,6 +387,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let mut recent = self.recent.lock();
         if let Some(applied) = applied {
             recent.purge_up_to(applied.index);
+            self.lease_ends.lock().purge_up_to(applied.index);
         }
         for (entry, size) in decoded.into_iter().zip(sizes) {
             recent.push(entry.log_id.index, entry, size);
@@ -384,6 +407,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             return Err(io::Error::other(format!("cannot truncate entry {}: it is committed", committed.index)));
         }
         self.recent.lock().truncate_after(last);
+        self.lease_ends.lock().truncate_after(last);
         submit_and_wait(|done| self.log.truncate_after(last, done)).await
     }
 

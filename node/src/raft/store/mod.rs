@@ -1,5 +1,6 @@
 //! Implements openraft's storage traits on top of [`crate::storage`].
 
+mod lease_ends;
 pub(super) mod log_store;
 pub(super) mod state_machine;
 #[cfg(test)]

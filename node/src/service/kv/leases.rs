@@ -51,6 +51,16 @@ impl Keyspace {
         Ok((time, self.disk.run_with_deadline(deadline, keys).await?.ok_or(Rejection::NoLease(id))?))
     }
 
+    /// Returns a lease's keys in the local state, which may be stale, or `None` if this node does not know the lease.
+    pub(crate) async fn read_local_lease_keys(
+        &self,
+        id: LeaseId,
+        timeout: Duration,
+    ) -> Result<Option<Vec<Bytes>>, ReadError> {
+        self.check_has_data()?;
+        self.disk.run_with_deadline(Instant::now() + timeout, move |state| state.list_latest_lease_keys(id)).await
+    }
+
     /// Lists all leases with a linearizable read.
     pub async fn list_leases(&self, timeout: Duration) -> Result<Vec<LeaseId>, ReadError> {
         self.ensure_linearizable(Instant::now() + timeout).await?;

@@ -26,7 +26,7 @@ use super::{Access, DiskSpace, DiskState, Format, OpenError, Position};
 use crate::model::auth::users::Users;
 use crate::model::backup::Item;
 use crate::model::lessor::Lessor;
-use crate::model::{ClusterVersion, Outcome, ReadError, Versioned, Write};
+use crate::model::{ClusterVersion, LeaseId, Outcome, ReadError, Versioned, Write};
 
 mod apply;
 mod cache;
@@ -245,6 +245,19 @@ impl State {
         let oldest = self.progress.borrow().history.unwrap_or_default().oldest_readable_revision();
         let hold = self.hold_history(oldest);
         Reader::new(self.current_generation(), hold)
+    }
+
+    /// Like [`Reader::list_lease_keys`], but also works in the middle of a delete that has outgrown the history. The
+    /// result may lack keys that are being deleted. Blocks.
+    pub fn list_latest_lease_keys(&self, id: LeaseId) -> Result<Option<Vec<Bytes>>, ReadError> {
+        let hold = self.hold_history(u64::MAX);
+        Reader::including_partial_write(self.current_generation(), hold)?.list_lease_keys(id, None, usize::MAX)
+    }
+
+    /// Blocks the applier until the result is dropped.
+    #[cfg(test)]
+    pub(crate) fn pause_applier(&self) -> impl Sized {
+        self.applier.lock()
     }
 
     /// Locks the lessor, which tracks lease deadlines. A lease is added to the lessor before

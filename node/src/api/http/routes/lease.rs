@@ -58,7 +58,7 @@ pub(super) async fn grant_lease(
 pub(super) async fn renew_lease(app: &AppState, request: &HttpRequest, raw_id: &str) -> Result<HttpResponse, ApiError> {
     let id = parse_lease_id(raw_id)?;
     let timeout = Query::parse_timeout_only(request)?;
-    app.gate.check_lease_access(&caller(request), Access::Write, vec![id], timeout).await?;
+    app.gate.check_renewal_access(&caller(request), id, timeout).await?;
     Ok(response::ok_json(&GrantResponse { id, ttl: Span(app.keyspace.renew_lease(id, timeout).await?) }))
 }
 

@@ -133,9 +133,8 @@ pub type Version = (u64, Option<Versioned>);
 
 impl Reader {
     pub(super) fn new(generation: Arc<Generation>, hold: HistoryGuard) -> Result<Self, ReadError> {
-        generation.check_not_dropped()?;
-        let snapshot = generation.engine()?.snapshot();
-        let applied = read::parse_applied_or_default(&generation, snapshot.get(APPLIED)?)?;
+        let reader = Self::including_partial_write(generation, hold)?;
+        let applied = &reader.applied;
         // Readers must not see a partially applied write. They can avoid it only by reading the previous revision from
         // the history, so fail if the history lacks that revision.
         if applied.is_write_partially_applied()
@@ -143,6 +142,14 @@ impl Reader {
         {
             return Err(ReadError::NotReady(MID_WRITE.to_owned()));
         }
+        Ok(reader)
+    }
+
+    /// Like [`Self::new`], but does not check that the history can hide a partially applied write.
+    pub(super) fn including_partial_write(generation: Arc<Generation>, hold: HistoryGuard) -> Result<Self, ReadError> {
+        generation.check_not_dropped()?;
+        let snapshot = generation.engine()?.snapshot();
+        let applied = read::parse_applied_or_default(&generation, snapshot.get(APPLIED)?)?;
         Ok(Self { generation, snapshot, applied, budget: ScanBudget::new(i64::MAX), _hold: hold })
     }
 
