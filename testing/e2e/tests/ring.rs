@@ -2,13 +2,15 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a panic is the verdict of a test")]
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use futures_util::future::join_all;
 use muster_api::ring::{KeyOwners, Repair, Ring, Siblings};
 use muster_client::Client;
 use muster_client::http::{RingContext, RingEntry};
 use muster_e2e::cli::run;
 use muster_e2e::cluster::SOON;
+use muster_e2e::figures::{figure, summary};
 use muster_e2e::http::Answer;
 use muster_e2e::{Cluster, Plan, eventually};
 
@@ -400,6 +402,84 @@ async fn a_silent_owner_fails_no_request() {
     }
     let all: Siblings = cluster.http.get(at(&cluster, 3, "/d/key7?siblings=all")).ok().await.json();
     assert_eq!(all.siblings.len(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
+async fn a_frozen_owner_delays_requests_less_than_a_frozen_leader() {
+    let cluster = Cluster::start(4).await;
+    put(&cluster, 0, "key", "old").await;
+    settled(&cluster, 4).await;
+    let owners = owners(&cluster, "key").await.owners;
+    let mut waits = Vec::new();
+    for method in ["PUT", "GET", "DELETE", "list"] {
+        for frozen in cluster.nodes.iter().filter(|node| owners.iter().any(|name| name == node.name())) {
+            // Let the nodes forget the previous freeze.
+            tokio::time::sleep(Duration::from_millis(1_500)).await;
+            frozen.process.pause();
+            let others = cluster.nodes.iter().filter(|node| node.name() != frozen.name());
+            let requests = others.map(async |node| {
+                let began = Instant::now();
+                if method == "list" {
+                    let page: serde_json::Value = cluster.http.get(node.url("/d")).ok().await.json();
+                    assert_eq!(page["complete"], true);
+                } else {
+                    cluster.http.call(method.parse().unwrap(), &node.url("/d/key?timeout=1m")).ok().await;
+                }
+                began.elapsed()
+            });
+            let times = join_all(requests).await;
+            frozen.process.resume();
+            figure(&format!("{method} while {} is frozen", frozen.name()), &summary(&times).2);
+            waits.extend(times);
+        }
+    }
+    assert!(summary(&waits).1 < Duration::from_millis(380), "{waits:?}");
+}
+
+/// The pauses end before, during and after the failover. Each write adds a sibling, so a duplicate would show.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
+async fn a_stuttering_owner_causes_no_unknown_outcome_or_duplicate() {
+    let cluster = Cluster::start(3).await;
+    cluster.http.put(at(&cluster, 0, "/d/key?w=all&timeout=30s"), "old").ok().await;
+    let first = owners(&cluster, "key").await.owners.remove(0);
+    let first = cluster.nodes.iter().position(|node| node.name() == first).unwrap();
+    for round in 0..20 {
+        tokio::time::sleep(Duration::from_millis(1_100)).await;
+        cluster.nodes[first].process.pause();
+        let write = |offset: usize, bytes| {
+            let url = at(&cluster, (first + offset) % 3, "/d/key");
+            cluster.http.put(url, vec![b'v'; bytes]).header("muster-context", "none").ok()
+        };
+        let resume = async {
+            tokio::time::sleep(Duration::from_millis(60 + 3 * round)).await;
+            cluster.nodes[first].process.resume();
+        };
+        tokio::join!(write(1, 1), write(2, 20_000), resume);
+    }
+    let all: Siblings = cluster.http.get(at(&cluster, 0, "/d/key?siblings=all&r=all")).ok().await.json();
+    assert_eq!(all.siblings.len(), 41);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs before a release"]
+async fn a_distant_owner_causes_no_unknown_outcome_or_duplicate() {
+    let mut cluster = Plan::new(0).expect(4).lay();
+    cluster.registry.start().await;
+    let mut taps = Vec::new();
+    for way in [0, 0, 0, 60] {
+        taps.push(cluster.add_behind_tap(Duration::from_millis(way), &["--election-timeout", "2s"]).await);
+    }
+    cluster.start_all().await;
+    use_keys(&cluster.client()).await;
+    settled(&cluster, 4).await;
+    // The taps do not delay gossip, so the nodes underestimate the distance at first.
+    for number in 0..40 {
+        let url = at(&cluster, number % 4, &format!("/d/far{number}"));
+        cluster.http.put(&url, vec![b'v'; number % 3 * 200_000]).header("muster-context", "none").ok().await;
+        assert_eq!(cluster.http.get(&url).query("r", "all").ok().await.header("muster-siblings"), None);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -24,6 +24,7 @@ use super::requests::scan::{self, RingScan};
 use super::shared::RingShared;
 use super::shared::layouts::LayoutTracker;
 use super::shared::replica::Replica;
+use super::shared::silence::SilenceDetector;
 use super::shared::throttle::Throttle;
 use super::wire::{KeyState, RING_STREAM, RingCall, RingError, RingRequest, RingResponse};
 use crate::members::context::NodeContext;
@@ -77,11 +78,13 @@ impl Ring {
         let me = view.me();
         let (used, current) = watch::channel(Arc::default());
         let layouts = Arc::new(LayoutTracker::new(current));
+        let calls = RpcClient::new(replication.peers.clone(), RING_STREAM, flags.heartbeat.0);
         let shared = Arc::new(RingShared {
             me,
             view,
+            silence: SilenceDetector::new(me, calls.clone(), members.clone(), flags.heartbeat.0),
             members,
-            calls: RpcClient::new(replication.peers.clone(), RING_STREAM, flags.heartbeat.0),
+            calls,
             layouts: layouts.clone(),
             replica: Arc::new(Replica::new(me, layouts.clone(), storage.clone(), context.clone())),
             throttle: Throttle::new(flags.ring_rate.0),

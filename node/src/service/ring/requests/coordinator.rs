@@ -3,21 +3,24 @@
 //! The node that receives a request forwards it to an owner of the key, which may be the node itself. If that owner
 //! fails or does not respond, the same request goes to the next owner. See [`RunningOperation`] for how an owner
 //! executes it.
+//!
+//! A slow owner gets a quarter of the request's timeout. A [silent](crate::service::ring::shared::silence) owner is
+//! given up after a few round trips, and its response still counts if it arrives later.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use muster_cluster::world;
 use muster_ring_core::recent::MAX_REQUEST;
-use muster_ring_core::{Attempt, Layout, NodeNumber, Operation, Write};
+use muster_ring_core::{Attempt, Layout, NodeNumber, Operation, Step, Write};
 use tokio::runtime::Handle;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, oneshot};
 use tokio::time::{Instant, sleep, timeout_at};
 use uuid::Uuid;
 
 use super::running::{PreparedOperation, RunningOperation};
 use crate::memory;
-use crate::peers::rpc::RpcError;
+use crate::peers::rpc::{PendingResponse, RpcError};
 use crate::service::ring::background::planner::Planner;
 use crate::service::ring::hints::Hints;
 use crate::service::ring::metrics::RingMetrics;
@@ -63,6 +66,8 @@ struct RetryState {
     best_error: Option<RingError>,
     /// How many more owners may report a full disk in this round before the request cannot succeed.
     tolerated_full_disks: usize,
+    /// Takes the first forwarded attempt that is given up, whose response may still arrive.
+    abandoned: Option<oneshot::Sender<PendingResponse<RingCall>>>,
 }
 
 /// What to do after a failed attempt.
@@ -113,7 +118,12 @@ impl Coordinator {
 
     /// Reads or writes a key. The first request of a cluster creates the ring.
     pub(crate) async fn execute_request(&self, request: RingRequest) -> Result<KeyState, RingError> {
-        let mut result = self.try_owners_until_success(request).await;
+        let (abandoned, late_attempt) = oneshot::channel();
+        let mut result = tokio::select! {
+            biased;
+            result = self.try_owners_until_success(request, abandoned) => result,
+            Some(found) = wait_for_late_success(late_attempt) => Ok(found),
+        };
         if let Ok(found) = &mut result {
             found.record.expire_values(self.shared.expiry_cutoff());
         }
@@ -123,7 +133,11 @@ impl Coordinator {
 
     /// Sends a request to the owners of its key, one at a time, until an owner succeeds or the request runs out of
     /// time. [`RetryState::handle_error`] decides which errors are worth a retry.
-    async fn try_owners_until_success(&self, mut request: RingRequest) -> Result<KeyState, RingError> {
+    async fn try_owners_until_success(
+        &self,
+        mut request: RingRequest,
+        abandoned: oneshot::Sender<PendingResponse<RingCall>>,
+    ) -> Result<KeyState, RingError> {
         let timeout = request.timeout.min(MAX_REQUEST);
         let began = Instant::now();
         let deadline = began + timeout;
@@ -139,15 +153,16 @@ impl Coordinator {
 
         self.planner.create_ring_if_missing(deadline).await.map_err(|error| effect.to_client_error(error))?;
 
-        let mut retries = RetryState::new(effect);
+        let mut retries = RetryState::new(effect, abandoned);
         'round: loop {
             // Look up the owners again in every round, because the slot may have moved.
             let layout = self.shared.layout();
             let owners = self.owners_by_preference(&layout, &request);
-            let spare_owners = owners.len().saturating_sub(request.consistency.required_responses(owners.len()));
+            let quorum = request.consistency.required_responses(owners.len());
+            let spare_owners = owners.len().saturating_sub(quorum);
             retries.start_round(layout.version, spare_owners);
 
-            for owner in owners {
+            for &owner in &owners {
                 let now = Instant::now();
                 if now >= last_try {
                     break;
@@ -159,7 +174,12 @@ impl Coordinator {
                 if let Some(change) = &mut request.change {
                     change.sent_before = retries.effect.first_attempt_age_at(now);
                 }
-                let error = match self.execute_on_owner(owner, request.clone(), retries.next_attempt).await {
+                let may_fail_over_early = retries.may_fail_over_early();
+                let give_up = async {
+                    self.shared.silence.wait_until_silent(owner, &owners, quorum).await;
+                    may_fail_over_early && !needs_two_quorums(&self.shared.layout(), &request)
+                };
+                let error = match self.execute_on_owner(owner, request.clone(), &mut retries, give_up).await {
                     Ok(found) => return Ok(found),
                     Err(error) => error,
                 };
@@ -178,13 +198,16 @@ impl Coordinator {
         }
     }
 
-    /// Executes the request locally if this node is `owner`, and forwards it otherwise.
+    /// Executes the request locally if this node is `owner`, and forwards it otherwise. Stops waiting for another node
+    /// as soon as `give_up` returns true.
     async fn execute_on_owner(
         &self,
         owner: Uuid,
         mut request: RingRequest,
-        this_try: AttemptInfo,
+        retries: &mut RetryState,
+        give_up: impl Future<Output = bool>,
     ) -> Result<KeyState, RingError> {
+        let this_try = retries.next_attempt;
         if owner == self.shared.me {
             return self.execute_as_owner(request, this_try).await;
         }
@@ -194,11 +217,25 @@ impl Coordinator {
         // Reserve time for the response to travel back, so that a definite failure does not turn into a timeout with an
         // unknown outcome.
         request.timeout -= timeout / 10;
-        let is_in_doubt = match self.shared.calls.call(owner, RingCall::Forward(request, this_try), timeout).await {
-            Ok(RingResponse::Done(result)) => return result,
+        let mut pending = self.shared.calls.start_call(owner, RingCall::Forward(request, this_try));
+        let response = tokio::select! {
+            biased;
+            response = &mut pending => Some(response),
+            () = sleep(timeout) => None,
+            true = give_up => None,
+        };
+        let is_in_doubt = match response {
+            Some(Ok(RingResponse::Done(result))) => return result,
             // The owner may have applied a write before the connection failed.
-            Err(RpcError::Lost(_)) => is_write,
-            Ok(_) | Err(_) => false,
+            Some(Err(RpcError::Lost(_))) => is_write,
+            Some(Ok(_) | Err(_)) => false,
+            None => {
+                let was_sent = !pending.try_cancel();
+                if let Some(abandoned) = retries.abandoned.take() {
+                    let _: Result<_, _> = abandoned.send(pending);
+                }
+                is_write && was_sent
+            }
         };
         let reason = format!("{} did not respond", self.shared.view.name(owner));
         Err(if is_in_doubt { RingError::Unknown(reason) } else { RingError::NotReady(reason) })
@@ -218,7 +255,7 @@ impl Coordinator {
         owners.sort_by_key(|id| {
             if request.change.is_none() && *id == self.shared.me {
                 Preference::LocalRead
-            } else if self.shared.is_node_alive(*id) {
+            } else if self.shared.is_node_responsive(*id) {
                 Preference::Alive
             } else {
                 Preference::Down
@@ -337,12 +374,24 @@ impl WriteEffect {
 }
 
 impl RetryState {
-    fn new(effect: WriteEffect) -> Self {
+    fn new(effect: WriteEffect, abandoned: oneshot::Sender<PendingResponse<RingCall>>) -> Self {
         let attempt = match effect {
             WriteEffect::NotApplied => 0,
             WriteEffect::InDoubt { .. } => new_attempt_number(),
         };
-        Self { effect, next_attempt: AttemptInfo { attempt, version: 0 }, best_error: None, tolerated_full_disks: 0 }
+        Self {
+            effect,
+            next_attempt: AttemptInfo { attempt, version: 0 },
+            best_error: None,
+            tolerated_full_disks: 0,
+            abandoned: Some(abandoned),
+        }
+    }
+
+    /// Returns whether the next attempt may be given up before its timeout. Of two concurrent attempts, one gets the
+    /// votes of a majority. Three attempts could get one vote each, which would leave the outcome unknown.
+    fn may_fail_over_early(&self) -> bool {
+        self.abandoned.is_some() && matches!(self.effect, WriteEffect::NotApplied)
     }
 
     /// Starts a pass over the owners. `spare_owners` is the number of owners that may fail without breaking the quorum.
@@ -394,6 +443,21 @@ impl RetryState {
             self.best_error.unwrap_or_else(|| RingError::TooFew("failed to reach any owner of the key".to_owned()));
         self.effect.to_client_error(error)
     }
+}
+
+/// Returns the result of an attempt that was given up, if that attempt succeeds after all.
+async fn wait_for_late_success(attempt: oneshot::Receiver<PendingResponse<RingCall>>) -> Option<KeyState> {
+    match attempt.await.ok()?.await {
+        Ok(RingResponse::Done(result)) => result.ok(),
+        Ok(_) | Err(_) => None,
+    }
+}
+
+/// Returns whether a request needs the votes of both the old and the new owners of a moving slot. Two concurrent
+/// attempts could then win one group each, and block each other.
+fn needs_two_quorums(layout: &Layout, request: &RingRequest) -> bool {
+    let next = layout.slot_for_hash(layout.hash_key(&request.key)).and_then(|slot| slot.next.as_ref());
+    request.change.is_some() && next.is_some_and(|next| next.step == Step::Switch)
 }
 
 /// Returns a random number that identifies a retry. Number 0 is reserved for the first attempt.

@@ -103,16 +103,16 @@ async fn key_has_value(coordinator: &Coordinator, key: Bytes) -> Option<bool> {
 async fn query_owners_until_quorum(shared: &RingShared, query: KeysQuery) -> (KeyListings, Layout) {
     let mut layout = Layout::default();
     let mut listings = KeyListings::default();
-    let mut silent = BTreeSet::new();
-    for _ in 0..MAX_ROUNDS {
+    let mut failed = BTreeSet::new();
+    for round in 0..MAX_ROUNDS {
         listings.update_layout(&mut layout, &shared.layout());
 
         // For each slot that lacks a quorum, pick as many new owners as it still needs, live ones first.
         let mut asked: BTreeMap<NodeNumber, Vec<usize>> = BTreeMap::new();
         for (at, slot) in layout.slots.iter().enumerate() {
             let mut owners = slot.read_group().to_vec();
-            owners.retain(|owner| !silent.contains(owner) && !listings.responded_owners[at].contains(owner));
-            owners.sort_by_key(|owner| shared.node_id_if_alive(&layout, *owner).is_none());
+            owners.retain(|owner| !failed.contains(owner) && !listings.responded_owners[at].contains(owner));
+            owners.sort_by_key(|owner| !layout.node_id(*owner).is_some_and(|id| shared.is_node_responsive(id)));
             for owner in owners.into_iter().take(listings.responses_needed_for_quorum(&layout, at)) {
                 asked.entry(owner).or_default().push(at);
             }
@@ -124,14 +124,24 @@ async fn query_owners_until_quorum(shared: &RingShared, query: KeysQuery) -> (Ke
         // Send each chosen owner one query for all of its slots.
         let query = KeysQuery { version: layout.version, slot_count: layout.slots.len(), ..query.clone() };
         let responses = asked.iter().map(async |(owner, slots)| {
-            query_keys_on_node(shared, layout.node_id(*owner)?, KeysQuery { slots: slots.clone(), ..query.clone() })
-                .await
+            let id = layout.node_id(*owner)?;
+            let group = layout.slots[*slots.first()?].read_group();
+            let owners: Vec<Uuid> = group.iter().filter_map(|node| layout.node_id(*node)).collect();
+            let query = KeysQuery { slots: slots.clone(), ..query.clone() };
+            tokio::select! {
+                biased;
+                response = query_keys_on_node(shared, id, query) => response,
+                () = shared.silence.wait_until_silent(id, &owners, majority(group.len())), if round == 0 => None,
+            }
         });
         let responses = join_all(responses).await;
         let mut is_behind = false;
         for ((owner, mut slots), response) in asked.into_iter().zip(responses) {
             let Some(RingResponse::Keys { keys, more, moved }) = response else {
-                silent.insert(owner);
+                // The first round does not wait for a silent owner, so ask that owner again if a slot needs it.
+                if round > 0 || !layout.node_id(owner).is_some_and(|id| shared.silence.is_silent(id)) {
+                    failed.insert(owner);
+                }
                 continue;
             };
             is_behind |= !moved.is_empty();

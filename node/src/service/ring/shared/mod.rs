@@ -3,6 +3,7 @@
 mod actors;
 pub(super) mod layouts;
 pub(super) mod replica;
+pub(super) mod silence;
 pub(super) mod throttle;
 
 use std::sync::Arc;
@@ -15,6 +16,7 @@ use uuid::Uuid;
 
 use self::layouts::LayoutTracker;
 use self::replica::Replica;
+use self::silence::SilenceDetector;
 use self::throttle::{Throttle, record_cost_bytes};
 use super::CALL_TIMEOUT;
 use super::wire::{RingCall, RingCalls, RingResponse};
@@ -30,6 +32,7 @@ pub(crate) struct RingShared {
     pub(crate) calls: RingCalls,
     pub(crate) layouts: Arc<LayoutTracker>,
     pub(crate) replica: Arc<Replica>,
+    pub(crate) silence: SilenceDetector,
     pub(crate) throttle: Throttle,
 }
 
@@ -58,6 +61,11 @@ impl RingShared {
     /// Returns whether gossip considers a node alive. This only affects which nodes are tried, and in what order.
     pub(crate) fn is_node_alive(&self, id: Uuid) -> bool {
         id == self.me || self.members.borrow().members.get(&id).is_some_and(|entry| entry.state == MemberState::Alive)
+    }
+
+    /// Returns whether a node is alive and has not just gone silent. Requests try such owners first.
+    pub(crate) fn is_node_responsive(&self, id: Uuid) -> bool {
+        self.is_node_alive(id) && !self.silence.is_silent(id)
     }
 
     /// Returns the id of a member, if gossip considers the member alive.
