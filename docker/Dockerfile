@@ -35,7 +35,7 @@ EXPOSE 8080
 STOPSIGNAL SIGTERM
 # MUSTER_CONFIG may name the server's file, which has flags that `muster` does not know.
 HEALTHCHECK --interval=5s --timeout=3s --start-period=10s --retries=3 \
-    CMD ["/muster", "ready", "--config", "/dev/null", "--timeout", "2s", "http://127.0.0.1:8080"]
+    CMD ["/muster", "status", "ready", "--config", "/dev/null", "--timeout", "2s", "http://127.0.0.1:8080"]
 ENTRYPOINT ["/muster-registry"]
 
 FROM scratch AS node
@@ -50,5 +50,5 @@ VOLUME /data
 EXPOSE 8050 8051 8051/udp
 STOPSIGNAL SIGTERM
 HEALTHCHECK --interval=5s --timeout=3s --start-period=10s --retries=3 \
-    CMD ["/muster", "ready", "--config", "/dev/null", "--timeout", "2s", "http://127.0.0.1:8050"]
+    CMD ["/muster", "status", "ready", "--config", "/dev/null", "--timeout", "2s", "http://127.0.0.1:8050"]
 ENTRYPOINT ["/muster-node"]

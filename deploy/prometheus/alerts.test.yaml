@@ -96,7 +96,7 @@ tests:
           - exp_labels: {job: muster, instance: low, severity: warning}
             exp_annotations:
               summary: low has only 1GiB of free disk space.
-              description: Enlarge the disk, delete keys, or lower `muster config history-size`.
+              description: Enlarge the disk, delete keys, or lower `muster cluster config history-size`.
 
   - name: server errors count, and probes and client errors do not
     interval: 1m

@@ -57,8 +57,8 @@ pub enum RecordError {
     /// Another cluster has the name. The value is that cluster, or `None` if there are several. Nothing was recorded,
     /// and retrying will not help.
     #[error(
-        "another cluster already has this name; join it, or delete its record with `muster registry -r URL \
-         --cluster NAME --forget ID`"
+        "another cluster already has this name; join it, or delete its record with `muster cluster release-name \
+         -r URL --cluster NAME ID`"
     )]
     NameTaken(Option<ExistingCluster>),
     /// The registry has just started without saved data. Nothing was recorded; retry after the given time.
@@ -67,7 +67,7 @@ pub enum RecordError {
     /// The registry already has `MAX_CLUSTERS` bootstrap records. Nothing was recorded.
     #[error(
         "too many clusters (the limit is {MAX_CLUSTERS}); nothing was recorded. Delete the record of an unused \
-         cluster with `muster registry -r URL --cluster NAME --forget`"
+         cluster with `muster cluster release-name -r URL --cluster NAME`"
     )]
     Full,
     /// The disk write failed, so the record may or may not survive a restart. The request is safe to retry.
@@ -387,14 +387,14 @@ impl Inner {
     fn log_conflicts(&mut self) {
         let now = self.registrations.name_conflicts();
         for (name, ids) in now.iter().filter(|conflict| !self.logged_conflicts.contains(conflict)) {
-            // Include the cluster id in the suggested `--forget` command, so that running it twice cannot delete a
+            // Include the cluster id in the suggested command, so that running it twice cannot delete a
             // newer record.
             let recorded = self.registrations.bootstrap_records().get(name).map(|record| record.cluster_id);
             let record = recorded.map(|id| format!(" {id}")).unwrap_or_default();
             log::warn!(
                 event = "cluster_conflict", cluster_name:% = name;
                 "more than one cluster has the name {name}: {}; new nodes will join none of them. Stop the nodes of \
-                 all but one, or delete a wrong record with `muster registry --cluster {name:?} --forget{record}`",
+                 all but one, or delete a wrong record with `muster cluster release-name --cluster {name:?}{record}`",
                 ids.iter().map(Uuid::to_string).collect::<Vec<_>>().join(", ")
             );
         }

@@ -60,7 +60,7 @@ pub(crate) struct ConnectOptions {
     )]
     as_user: Option<String>,
 
-    /// A token from `muster login`. It is used if there is no --user
+    /// A token from `muster user login`. It is used if there is no --user
     #[arg(long = "token", global = true, value_name = "TOKEN", env = "MUSTER_TOKEN", hide_env_values = true)]
     with_token: Option<String>,
 

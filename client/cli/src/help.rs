@@ -14,14 +14,13 @@ use clap::{Arg, Command, Id};
 /// The heading and the commands of each group, in the order of the help.
 const GROUPS: &[(&str, &[&str])] = &[
     ("Data", &["put", "get", "del", "list", "watch", "txn", "ring"]),
-    ("History", &["history", "revert", "compact"]),
+    ("History", &["history", "revert"]),
     ("Config files", &["apply", "render", "env"]),
-    ("Coordination", &["lease", "lock", "locks", "register"]),
-    ("Monitoring", &["status", "doctor", "events", "dashboard", "members", "du", "top", "registry", "wait", "ready"]),
-    ("Cluster", &["leader", "config", "check", "leave", "remove", "finalize-upgrade"]),
+    ("Coordination", &["lease", "lock", "register"]),
+    ("Operations", &["status", "doctor", "dashboard", "wait", "cluster"]),
     ("Backups", &["backup", "archive", "verify", "restore", "export", "import"]),
-    ("Security", &["secret", "user", "role", "login"]),
-    ("Tools", &["up", "bench", "completions", "help"]),
+    ("Security", &["secret", "user", "role"]),
+    ("Tools", &["up", "bench", "completions"]),
 ];
 
 /// clap's default layout, except that `before-help` holds the list of commands and follows the usage.
@@ -91,7 +90,7 @@ fn long_command_list(program: &Command) -> String {
     for (heading, names) in GROUPS {
         let mut lines = vec![format!("{header}{heading}:{header:#}")];
         for command in names.iter().filter_map(|name| program.find_subcommand(name)) {
-            lines.push(format!("  {literal}{:<16}{literal:#}  {}", command.get_name(), command_summary(command)));
+            lines.push(format!("  {literal}{:<11}{literal:#}  {}", command.get_name(), command_summary(command)));
         }
         sections.push(lines.join("\n"));
     }
@@ -136,12 +135,13 @@ mod tests {
 
     #[test]
     fn every_command_is_in_exactly_one_group() {
-        let mut program = Cli::command();
-        program.build();
-        let mut commands: Vec<&str> = program.get_subcommands().map(Command::get_name).collect();
+        let program = Cli::command();
+        let mut commands: Vec<&str> =
+            program.get_subcommands().filter(|command| !command.is_hide_set()).map(Command::get_name).collect();
         let mut grouped: Vec<&str> = GROUPS.iter().flat_map(|(_, names)| names.iter().copied()).collect();
         commands.sort_unstable();
         grouped.sort_unstable();
         assert_eq!(grouped, commands);
+        assert!(commands.len() <= 32, "add a subcommand to an existing command instead");
     }
 }

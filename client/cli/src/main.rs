@@ -22,12 +22,13 @@ use std::process::ExitCode;
 
 use clap::builder::{OsStringValueParser, TypedValueParser};
 use clap::{CommandFactory, Parser, Subcommand};
+use commands::aliases::Alias;
 use commands::backups::{archive, backup, export, import};
-use commands::cluster::{check, config, finalize, leader, leave};
+use commands::cluster::Cluster;
 use commands::configuration::{apply, env, render};
-use commands::coordination::{lease, lock, locks, register};
-use commands::data::{compact, del, get, history, list, put, revert, ring, txn, watch};
-use commands::monitoring::{dashboard, doctor, du, events, members, ready, registry, status, top, wait};
+use commands::coordination::{lease, lock, register};
+use commands::data::{del, get, history, list, put, revert, ring, txn, watch};
+use commands::monitoring::{dashboard, doctor, status, wait};
 use commands::security::{role, secret, user};
 use commands::tools::{bench, completions, up};
 use connect::ConnectOptions;
@@ -51,6 +52,7 @@ Each flag above can also be set in the environment (MUSTER_ENDPOINT and so on) o
 
 Exit status: 0 done, 1 failed, 2 usage, 3 not found, 4 condition not met,
 5 no node, no leader or too few owners, 6 outcome unknown (the write may have been applied).")]
+#[command(mut_subcommands = hide_alias)]
 struct Cli {
     #[command(flatten)]
     connect: ConnectOptions,
@@ -86,23 +88,11 @@ enum Command {
     Txn(txn::Txn),
     Lease(lease::Lease),
     Lock(lock::Lock),
-    Locks(locks::Locks),
     Register(register::Register),
-    Compact(compact::Compact),
-    Members(members::Members),
-    Leader(leader::Leader),
     Status(status::Status),
     Doctor(doctor::Doctor),
-    Events(events::Events),
     Dashboard(dashboard::Dashboard),
-    Du(du::Du),
-    Top(top::Top),
-    Leave(leave::Leave),
-    Remove(leave::Remove),
     Ring(ring::Ring),
-    Config(config::Config),
-    Check(check::Check),
-    FinalizeUpgrade(finalize::FinalizeUpgrade),
     Backup(backup::Backup),
     Verify(backup::Verify),
     Restore(backup::Restore),
@@ -112,13 +102,20 @@ enum Command {
     Secret(secret::Secret),
     User(user::User),
     Role(role::Role),
-    Login(user::Login),
-    Registry(registry::Registry),
     Wait(wait::Wait),
-    Ready(ready::Ready),
     Up(up::Up),
     Bench(bench::Bench),
     Completions(completions::Completions),
+    /// Change settings, retire nodes, check the data, and other maintenance
+    #[command(subcommand)]
+    Cluster(Cluster),
+    #[command(flatten)]
+    Alias(Alias),
+}
+
+fn hide_alias(command: clap::Command) -> clap::Command {
+    let is_alias = Alias::has_subcommand(command.get_name());
+    command.hide(is_alias)
 }
 
 /// Parses a key or a prefix, which may be any bytes.
@@ -166,23 +163,13 @@ async fn run_command(cli: Cli) -> Result<(), Failure> {
         Command::Txn(txn) => txn.run(&client()?, output).await,
         Command::Lease(lease) => lease.run(&client()?, output).await,
         Command::Lock(lock) => lock.run(&client()?).await,
-        Command::Locks(locks) => locks.run(&client()?, output).await,
         Command::Register(register) => register.run(&client()?).await,
-        Command::Compact(compact) => compact.run(&client()?, output).await,
-        Command::Members(members) => members.run(&client()?, output).await,
-        Command::Leader(leader) => leader.run(&client()?, output).await,
-        Command::Status(status) => status.run(&client()?, output).await,
+        Command::Status(status) => status.run(&connect, output).await,
+        Command::Cluster(cluster) => cluster.run(&connect, output).await,
+        Command::Alias(alias) => alias.run(&connect, output).await,
         Command::Doctor(doctor) => doctor.run(&connect, output).await,
-        Command::Events(events) => events.run(&client()?, output).await,
         Command::Dashboard(dashboard) => dashboard.run(client()?).await,
-        Command::Du(du) => du.run(&connect, output).await,
-        Command::Top(top) => top.run(&client()?, output).await,
-        Command::Leave(leave) => leave.run(&client()?, output).await,
-        Command::Remove(remove) => remove.run(&client()?, output).await,
         Command::Ring(ring) => ring.run(&client()?, output).await,
-        Command::Config(config) => config.run(&client()?, output).await,
-        Command::Check(check) => check.run(&connect, output).await,
-        Command::FinalizeUpgrade(finalize) => finalize.run(&client()?).await,
         Command::Backup(backup) => backup.run(&client()?, output).await,
         Command::Verify(verify) => verify.run(&connect, output),
         Command::Restore(restore) => restore.run(&connect),
@@ -192,10 +179,7 @@ async fn run_command(cli: Cli) -> Result<(), Failure> {
         Command::Secret(secret) => secret.run(connect).await,
         Command::User(user) => user.run(&connect, output).await,
         Command::Role(role) => role.run(&client()?, output).await,
-        Command::Login(login) => login.run(&client()?, output).await,
-        Command::Registry(registry) => registry.run(&connect.registries_or_default()?, connect.cluster(), output).await,
         Command::Wait(wait) => wait.run(&connect, output).await,
-        Command::Ready(ready) => ready.run(&connect, output).await,
         Command::Up(up) => up.run(connect.cluster(), output).await,
         Command::Bench(bench) => bench.run(&client()?, &connect.load_credentials()?, output).await,
         Command::Completions(completions) => completions.run(Cli::command()),

@@ -10,6 +10,15 @@ use crate::output::{Cell, TextStyle};
 /// Help for every argument that names a node.
 pub(crate) const HELP: &str = "A node's name, its id, or a prefix of its id";
 
+/// Which names a command prints for the states of nodes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum StateNames {
+    /// Up, suspect and down.
+    Current,
+    /// The names that scripts expect from the aliases `muster members` and `muster ring`.
+    Legacy,
+}
+
 /// A node that a command-line argument can refer to by name or id.
 pub(crate) trait NamedNode {
     fn id(&self) -> Uuid;
@@ -51,7 +60,10 @@ pub(crate) fn find_by_name_or_id<'a, T: NamedNode>(text: &str, members: &'a [T])
             let ids = several.iter().map(|member| member.id().to_string()).collect::<Vec<_>>().join(", ");
             Err(Failure::new(
                 Status::Usage,
-                format!("`{text}` is ambiguous; use a longer prefix of one of these ids: {ids}"),
+                format!(
+                    "`{text}` is ambiguous; use one of these ids, which `muster status members` or \
+                     `muster status ring` shows with their states: {ids}"
+                ),
             ))
         }
     }
@@ -81,8 +93,7 @@ pub(crate) fn state_cell(state: MemberState) -> Cell {
     let tone = match state {
         MemberState::Alive => TextStyle::Good,
         MemberState::Suspect => TextStyle::Warning,
-        MemberState::Failed => TextStyle::Bad,
-        MemberState::Left => TextStyle::Plain,
+        MemberState::Failed | MemberState::Left => TextStyle::Bad,
     };
     Cell::new(member_state_name(state), tone)
 }

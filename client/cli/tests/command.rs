@@ -48,11 +48,11 @@ async fn help_is_as_reviewed() {
         "txn",
         "lease",
         "lock",
-        "locks",
+        "status locks",
         "register",
-        "du",
-        "top",
-        "compact",
+        "status du",
+        "status top",
+        "cluster compact",
         "backup",
         "archive",
         "verify",
@@ -64,24 +64,24 @@ async fn help_is_as_reviewed() {
         "user",
         "role",
         "role allow",
-        "login",
-        "members",
-        "leader",
-        "leader transfer",
+        "user login",
+        "status members",
+        "status leader",
+        "cluster transfer-leader",
         "status",
-        "leave",
-        "remove",
+        "cluster retire",
+        "cluster",
         "ring",
         "ring get",
         "ring put",
         "ring del",
         "ring list",
         "ring owners",
-        "ring forget",
-        "config",
-        "registry",
+        "status ring",
+        "cluster config",
+        "status registry",
         "wait",
-        "ready",
+        "status ready",
         "doctor",
         "up",
         "bench",
@@ -372,6 +372,7 @@ async fn a_missing_argument_destroys_nothing() {
         &["del", "k", "--all"],
         &["config", "voters", ""],
         &["leave"],
+        &["cluster", "retire"],
         &["leave", ""],
         &["remove", ""],
         &["leader", "transfer", ""],
@@ -414,6 +415,37 @@ fn members(request: &stand_in::Request, http: &str, name: &str) -> Action {
     stand_in::answer(200, 1, &answer.to_string())
 }
 
+#[tokio::test]
+async fn an_alias_sends_the_same_request_as_its_command() {
+    for (alias, command) in [
+        ("members", "status members"),
+        ("leader", "status leader"),
+        ("ring", "status ring"),
+        ("registry", "status registry"),
+        ("ready", "status ready"),
+        ("events", "status events"),
+        ("du a/", "status du a/"),
+        ("top", "status top"),
+        ("locks", "status locks"),
+        ("config min_voters 3", "cluster config min-voters 3"),
+        ("check", "cluster check"),
+        ("compact 7", "cluster compact 7"),
+        ("finalize-upgrade", "cluster finalize-upgrade"),
+        ("leader transfer", "cluster transfer-leader"),
+        ("registry --forget", "cluster release-name"),
+        ("login -u a:b", "user login -u a:b"),
+    ] {
+        let first_request = async |command: &str| {
+            let server = StandIn::start(|_| error(400, "bad_request", r#""not_applied""#)).await;
+            let flag = if alias.starts_with("registry") { "-r" } else { "-e" };
+            run(&Vec::from_iter(command.split(' ').chain([flag, &server.address, "--no-discovery"]))).await;
+            let request = server.all().into_iter().next().unwrap();
+            (request.path().to_owned(), request.method, request.body)
+        };
+        assert_eq!(first_request(alias).await, first_request(command).await, "{alias}");
+    }
+}
+
 /// As with Docker's port mappings: the given endpoint works, and the addresses that nodes know of each other do not.
 #[tokio::test]
 async fn commands_work_through_the_endpoints_that_respond() {
@@ -450,7 +482,7 @@ async fn wait_ends_when_the_condition_holds() {
     for (condition, seen) in [
         ("leader", "n1 leads\n"),
         ("leader=n1", "n1 leads\n"),
-        ("members=2", "2 members are alive: n1, n2\n"),
+        ("members=2", "2 members are up: n1, n2\n"),
         ("voters=2", "2 members vote: n1, n2; 0 failures are tolerated\n"),
         ("key=greeting", "the value of greeting is a=b\n"),
         ("key=greeting=a=b", "the value of greeting is a=b\n"),
@@ -476,9 +508,9 @@ async fn wait_says_what_it_saw_last() {
     let in_vain = [
         ("leader=n2", 4, "n1 leads"),
         ("leader=n3", 3, "member `n3` not found"),
-        ("members=3", 4, "2 members are alive: n1, n2"),
+        ("members=3", 4, "2 members are up: n1, n2"),
         ("voters=3", 4, "2 members vote: n1, n2"),
-        ("down=n2", 4, "the state of n2 is alive"),
+        ("down=n2", 4, "n2 is up"),
         ("key=absent", 4, "key absent not found"),
         ("key=greeting=bye", 4, "the value of greeting is hello"),
         ("leader", 5, "no node responded"),

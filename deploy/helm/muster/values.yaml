@@ -9,7 +9,7 @@ imagePullSecrets: []
 nameOverride: ""
 fullnameOverride: ""
 
-# 3 or more, or 1 for development. Before you lower it, run `muster leave` for each surplus pod.
+# 3 or more, or 1 for development. Before you lower it, run `muster cluster retire` for each surplus pod.
 replicaCount: 3
 # Stops all pods and keeps their volumes, for a restore or a recovery.
 stopped: false

@@ -426,7 +426,7 @@ impl<'a> Report<'a> {
             0 => "See the findings about these nodes, and stop no other node.".to_owned(),
             count => format!(
                 "Start {} again, and stop no other node. No data is lost meanwhile. (If disks are permanently lost, \
-                 see `muster ring forget --help`.)",
+                 see `muster cluster retire --help`.)",
                 match (count, running.is_empty()) {
                     (_, false) => "each node that is down",
                     (1, true) => "it",
@@ -475,7 +475,8 @@ impl<'a> Report<'a> {
         }
         if let Some(kept) = ring.kept_deletes.as_ref().filter(|kept| kept.oldest_ms > OLD_TOMBSTONE_MS) {
             let advice = "Each deleted key takes some space until all nodes have received the delete. If a node is \
-                permanently gone, use `muster remove` and then `muster ring forget`.";
+                permanently gone, run `muster cluster retire NODE --abandon-data`, which gives up any ring writes that \
+                only this node has.";
             // After a long sleep or shutdown, all tombstones are old until the nodes have compared their data again.
             let is_blocked = kept.reason != Tombstones::NOT_COMPARED;
             let (level, advice) = if is_blocked { (Level::Warning, advice) } else { (Level::Note, "") };
@@ -556,7 +557,7 @@ impl<'a> Report<'a> {
         if node_statuses(evidence).any(|status| status.holds_upgrade) {
             let what = "the upgrade is held by --hold-version, so the features of the new release are off";
             let advice =
-                "Run `muster finalize-upgrade` to commit to the new release, or roll back to the previous one.";
+                "Run `muster cluster finalize-upgrade` to commit to the new release, or roll back to the previous one.";
             self.add_finding(Level::Note, what, advice);
         }
     }
@@ -597,7 +598,7 @@ impl<'a> Report<'a> {
             if cluster.seen.len() > 1 {
                 let seen = list(&mut cluster.seen.iter());
                 let what = format!("nodes of different clusters ({seen}) register at {} under one name", view.address);
-                let advice = "`muster registry` shows which nodes belong together. Rename one of the clusters.";
+                let advice = "`muster status registry` shows which nodes belong together. Rename one of the clusters.";
                 self.add_finding(Level::Critical, what, advice);
             }
             if let Some(record) = &cluster.record
@@ -613,8 +614,8 @@ impl<'a> Report<'a> {
                 // Include the cluster id in the suggested command, so that running it twice cannot delete a newer
                 // record.
                 let advice = format!(
-                    "New nodes would look for the wrong cluster. Delete the record with `muster registry -r {} \
-                     --cluster {:?} --forget {}`.",
+                    "New nodes would look for the wrong cluster. Delete the record with `muster cluster release-name \
+                     -r {} --cluster {:?} {}`.",
                     view.address, cluster.name, record.cluster_id
                 );
                 self.add_finding(Level::Warning, what, advice);

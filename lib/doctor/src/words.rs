@@ -17,13 +17,12 @@ pub fn name_or_short_id(id: Uuid, members: &[Member]) -> String {
     named.filter(|name| !name.is_empty()).unwrap_or_else(|| format_short_id(id))
 }
 
-/// Returns the name of a member state, spelled as in JSON.
+/// Returns the name of a member state in all output for people.
 pub fn member_state_name(state: MemberState) -> &'static str {
     match state {
-        MemberState::Alive => "alive",
+        MemberState::Alive => "up",
         MemberState::Suspect => "suspect",
-        MemberState::Failed => "failed",
-        MemberState::Left => "left",
+        MemberState::Failed | MemberState::Left => "down",
     }
 }
 

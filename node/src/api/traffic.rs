@@ -1,5 +1,5 @@
-//! Request counts by prefix and by client, for `muster top`. Each row records its user, because users may see only
-//! their own rows.
+//! Request counts by prefix and by client, for `muster status top`. Each row records its user, because users may see
+//! only their own rows.
 
 use std::net::IpAddr;
 

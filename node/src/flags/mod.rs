@@ -208,7 +208,7 @@ pub struct Flags {
     /// Number of voting members in a new cluster.
     ///
     /// The other members only replicate. 5 by default: the cluster then survives two failures, and more voters would
-    /// slow down every write. Change it later with `muster config`.
+    /// slow down every write. Change it later with `muster cluster config`.
     #[arg(long, env = "MUSTER_VOTERS", value_name = "N", default_value = "5",
           value_parser = parse_positive_count::<NonZeroU32>)]
     #[arg(help_heading = "Cluster")]
@@ -233,8 +233,8 @@ pub struct Flags {
 
     /// Stay compatible with the previous release, so that an upgrade can be rolled back.
     ///
-    /// A rollback then keeps all writes. `muster finalize-upgrade` ends the hold and enables the new features. Off by
-    /// default: the cluster finalizes an upgrade as soon as all nodes run the new release. See
+    /// A rollback then keeps all writes. `muster cluster finalize-upgrade` ends the hold and enables the new features.
+    /// Off by default: the cluster finalizes an upgrade as soon as all nodes run the new release. See
     /// docs/operations/upgrading.md.
     #[arg(long, env = "MUSTER_HOLD_VERSION")]
     #[arg(help_heading = "Cluster")]

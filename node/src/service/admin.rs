@@ -486,16 +486,19 @@ impl Admin {
                 }
                 Ok(Some(_)) | Err(_) if ring.is_node_alive(id) => {
                     return refuse(format!(
-                        "{name} is still alive; run `muster leave` to move its data to other nodes"
+                        "{name} is still up according to gossip; wait until it is down, or let `muster cluster retire` \
+                         move its data to other nodes"
                     ));
                 }
                 Err(ForgetError::Member) => {
-                    return refuse(format!("{name} is still a member of the cluster; run `muster remove` first"));
+                    return refuse(format!(
+                        "{name} is still a member of the cluster; run `muster cluster retire` first"
+                    ));
                 }
                 Err(ForgetError::Owner(slots)) => {
                     return refuse(format!(
-                        "{name} still owns {slots} slots; wait until `muster ring` shows that they have moved. If \
-                         they cannot move because a second disk is lost, see `--force` in `muster ring forget --help`"
+                        "{name} still owns {slots} slots; wait until `muster status ring` shows that they have moved. \
+                         If they cannot move because a second disk is lost, see `muster cluster retire --help`"
                     ));
                 }
                 Ok(Some(change)) => change,
@@ -508,7 +511,8 @@ impl Admin {
             // then checks again whether the member is forgotten.
             while ring.layout().version < version {
                 if Instant::now() >= deadline {
-                    let why = "the change was committed, but this node has not applied it yet; check `muster ring`";
+                    let why =
+                        "the change was committed, but this node has not applied it yet; check `muster status ring`";
                     return Err(AdminError::Timeout(why.to_owned()));
                 }
                 tokio::time::sleep(POLL_INTERVAL).await;

@@ -1,4 +1,5 @@
-//! The timeline of `muster events`. Each node keeps some of its own log lines, and merges all nodes' lines when asked.
+//! The timeline of `muster status events`. Each node keeps some of its own log lines, and merges all nodes' lines when
+//! asked.
 //!
 //! ```text
 //! log line with an `event` in the table ──> memory ──> events.json        other nodes ──┐

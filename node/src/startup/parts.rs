@@ -145,7 +145,8 @@ fn check_may_be_read_replica(
         None if !knows_peers => "it could never find a cluster; add --registry-address or --join",
         // The stored state may be older than the log, so only a known old version counts.
         Some(_) if version == ClusterVersion::V4_0 && !identity.has_never_been_ready() => {
-            "the upgrade from release 4.1 is not finalized; restart it with the flag after `muster finalize-upgrade`"
+            "the upgrade from release 4.1 is not finalized; restart it with the flag after `muster cluster \
+             finalize-upgrade`"
         }
         None | Some(_) => return Ok(()),
     };

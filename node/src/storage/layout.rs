@@ -21,7 +21,7 @@ pub(crate) const INCARNATION: &str = "stamp";
 pub(crate) const WITNESS: &str = "witness";
 /// The record of scrubs and repairs.
 pub(crate) const JOURNAL: &str = "integrity.json";
-/// This node's part of the timeline of `muster events`.
+/// This node's part of the timeline of `muster status events`.
 pub(crate) const EVENTS: &str = "events.json";
 /// The plan of an unfinished recovery.
 pub(crate) const RECOVERY_MARKER: &str = "recovering";

@@ -141,7 +141,7 @@ async fn the_cluster() {
     eventually("the removed node is no concern", SOON, async || {
         let status = at(&cluster, asked, &["status"]).await;
         let doctor = at(&cluster, asked, &["doctor"]).await;
-        (!status.out.contains("no response") && !doctor.out.contains("does not respond")).then_some(())
+        (!status.out.contains("down") && !doctor.out.contains("does not respond")).then_some(())
     })
     .await;
     let late = cluster.add(&[]);
@@ -173,6 +173,102 @@ async fn the_cluster() {
     muster(&["--endpoint", &endpoint, "--timeout", "1s", "get", "k", "--linearizable"]).await.exits(5);
     let why = muster(&["--endpoint", &endpoint, "--timeout", "1s", "doctor"]).await.exits(1);
     assert!(why.out.contains("lead") || why.out.contains("majority"), "{}", why.out);
+}
+
+/// Runs `muster` with n1, and allows for a busy machine.
+async fn run(cluster: &Cluster, command: &str) -> CommandOutput {
+    at(cluster, 0, &Vec::from_iter(["--timeout", "50s"].into_iter().chain(command.split(' ')))).await
+}
+
+async fn start_with_ring_data(nodes: usize) -> Cluster {
+    let cluster = Cluster::start(nodes).await;
+    run(&cluster, "ring put first value").await.exits(0);
+    run(&cluster, "wait safe-to-stop").await.exits(0);
+    wait_for_ring_moves(&cluster).await;
+    for key in 0..30 {
+        cluster.http.put(cluster.nodes[0].url(&format!("/d/{key}?w=all&timeout=20s")), "value").ok().await;
+    }
+    cluster
+}
+
+async fn wait_for_ring_moves(cluster: &Cluster) {
+    eventually("all slots have moved", 3 * SOON, async || {
+        let ring = cluster.http.get(cluster.nodes[0].url("/cluster/ring")).ok().await.json::<serde_json::Value>();
+        (ring["moving"] == 0 && ring["waiting"] == 0).then_some(())
+    })
+    .await;
+}
+
+async fn assert_has_ring_data(cluster: &Cluster) {
+    for key in 0..30 {
+        let read = cluster.http.get(cluster.nodes[0].url(&format!("/d/{key}?timeout=20s"))).ok().await;
+        assert_eq!(read.text(), "value");
+    }
+}
+
+/// Returns the row of the node `name` in the output of `command`, or an empty string.
+async fn row(cluster: &Cluster, command: &str, name: &str) -> String {
+    let out = run(cluster, command).await.exits(0).out;
+    out.lines().rfind(|line| line.starts_with(name)).unwrap_or_default().to_owned()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_command_retires_a_node_that_is_up_or_down() {
+    let mut cluster = start_with_ring_data(4).await;
+    let refused = run(&cluster, "cluster retire n4 --abandon-data").await.exits(1);
+    assert!(refused.err.contains("n4 is still up"), "{refused:?}");
+    run(&cluster, "remove n4").await.exits(1);
+    run(&cluster, "cluster transfer-leader n4").await.exits(0);
+    assert!(run(&cluster, "cluster retire n4").await.exits(0).out.contains("has left the cluster"));
+    cluster.nodes[3].kill();
+    run(&cluster, "wait safe-to-stop").await.exits(0);
+    run(&cluster, "cluster transfer-leader n1").await.exits(0);
+
+    // The command does not have to wait until gossip notices the failure.
+    cluster.nodes[2].kill();
+    run(&cluster, "leave n3").await.exits(1);
+    assert!(run(&cluster, "cluster retire n3").await.exits(0).out.contains("was removed"));
+    run(&cluster, "wait voters=2").await.exits(0);
+    assert_has_ring_data(&cluster).await;
+    assert_ne!(row(&cluster, "status ring", "n3").await, "", "only the flag abandons the data");
+
+    // Repeating the command does not retire a replacement with the same name.
+    run(&cluster, "wait down=n3").await.exits(0);
+    cluster.nodes[2].wipe();
+    cluster.nodes[2].start().await;
+    run(&cluster, "wait safe-to-stop").await.exits(0);
+    assert!(run(&cluster, "cluster retire n3").await.exits(2).err.contains("ambiguous"));
+    run(&cluster, "cluster retire n3 --abandon-data").await.exits(0);
+    run(&cluster, "wait voters=3").await.exits(0);
+    assert_eq!(run(&cluster, "status ring -o plain").await.out.matches("n3\t").count(), 1);
+    assert_has_ring_data(&cluster).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn retiring_two_owners_of_a_slot_needs_the_flag() {
+    let mut cluster = start_with_ring_data(5).await;
+    run(&cluster, "cluster transfer-leader n1").await.exits(0);
+    cluster.nodes[3].kill();
+    cluster.nodes[4].kill();
+    let refused = run(&cluster, "cluster retire n4").await.exits(1);
+    assert!(refused.err.contains("no quorum without the disks of"), "{refused:?}");
+
+    assert_eq!(run(&cluster, "wait down=n4").await.exits(0).line(), "n4 is down");
+    for view in ["status", "status members", "status ring"] {
+        assert!(row(&cluster, view, "n4").await.contains("  down  "), "{view}");
+    }
+    assert!(run(&cluster, "doctor").await.exits(1).out.contains("are down"));
+    assert!(row(&cluster, "members -o plain", "n4").await.contains("\tfailed\t"));
+    assert!(row(&cluster, "ring -o plain", "n4").await.contains("\taway\t"));
+
+    for name in ["n4", "n5"] {
+        run(&cluster, &format!("wait down={name}")).await.exits(0);
+        run(&cluster, &format!("cluster retire {name} --abandon-data")).await.exits(0);
+    }
+    run(&cluster, "wait voters=3").await.exits(0);
+    run(&cluster, "wait safe-to-stop").await.exits(0);
+    assert_eq!(run(&cluster, "status ring -o plain").await.out.lines().count(), 3);
+    assert_has_ring_data(&cluster).await;
 }
 
 /// Gossip forgets dead members, at the latest when all others have restarted. Their votes remain.

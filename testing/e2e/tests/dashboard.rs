@@ -32,7 +32,7 @@ async fn the_first_screen_shows_dead_nodes_and_a_lost_majority() {
     browser.fits("healthy", ".finding");
 
     cluster.nodes[2].kill();
-    browser.shows("#verdict.warning", "1 node not responding");
+    browser.shows("#verdict.warning", "1 node down");
     browser.shows(".node.critical", "down");
     let finding = "no further failure is tolerated";
     browser.shows(".finding", finding);
@@ -48,7 +48,7 @@ async fn the_first_screen_shows_dead_nodes_and_a_lost_majority() {
     browser.click("Health");
     cluster.nodes[1].process.pause();
     browser.shows("#verdict.critical", "Requests are failing");
-    browser.shows(".finding", "1 of 3 voters are alive");
+    browser.shows(".finding", "1 of 3 voters are up");
     browser.shows(".stats", "No leader");
     browser.fits("no-majority", ".finding");
 
@@ -255,7 +255,7 @@ async fn the_timeline_shows_a_restore_a_repair_and_a_failover() {
     muster(&["-e", &cluster.endpoint(survivor), "check"]).await.exits(0);
     muster(&["-e", &cluster.endpoint(survivor), "wait", "safe-to-stop"]).await.exits(0);
     cluster.nodes[leader].kill();
-    browser.shows("#verdict", "1 node not responding");
+    browser.shows("#verdict", "1 node down");
     browser.fits("marks", ".finding");
     browser.click("Timeline");
     for text in ["the cluster was restored", "repaired identity.json", "is the leader in term", "failed"] {

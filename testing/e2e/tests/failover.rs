@@ -277,7 +277,7 @@ async fn one_of_three_nodes_reports_the_missing_majority() {
     assert!(refused.header("retry-after").is_some());
     assert_eq!(refused.error().outcome, Some(muster_api::Outcome::NotApplied), "{}", refused.text());
     assert!(
-        refused.text().contains("there is no leader: ") && refused.text().contains(" of 3 voters are alive"),
+        refused.text().contains("there is no leader: ") && refused.text().contains(" of 3 voters are up"),
         "{}",
         refused.text()
     );

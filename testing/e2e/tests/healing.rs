@@ -437,6 +437,10 @@ async fn assert_both_are_rebuilt(cluster: &Cluster, value: &str) {
     for node in [3, 4] {
         eventually("a quarantine", 3 * SOON, async || has_quarantine(cluster, node).then_some(())).await;
     }
+    assert_five_nodes_serve(cluster, value).await;
+}
+
+async fn assert_five_nodes_serve(cluster: &Cluster, value: &str) {
     run(cluster, "wait voters=5").await.exits(0);
     run(cluster, "wait safe-to-stop").await.exits(0);
     for key in 0..100 {
@@ -501,11 +505,14 @@ async fn owners_with_outdated_and_lost_ring_files_wait_until_the_advice_is_follo
         cluster.nodes[node].stop().await;
     }
     for name in ["n4", "n5"] {
-        let forget = format!("ring forget --force {name}");
-        eventually(&forget, SOON, async || run(&cluster, &forget).await.status.filter(|it| *it == 0)).await;
+        let retire = format!("cluster retire {name} --abandon-data");
+        eventually(&retire, SOON, async || run(&cluster, &retire).await.status.filter(|it| *it == 0)).await;
+    }
+    for node in [3, 4] {
+        cluster.nodes[node].wipe();
     }
     cluster.spawn_all();
-    assert_both_are_rebuilt(&cluster, "new").await;
+    assert_five_nodes_serve(&cluster, "new").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -200,5 +200,5 @@ async fn five_voters_that_must_remain_refuse_a_write_on_two_disks() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_first_start_does_not_advise_forgetting_the_cluster() {
     let cluster = Cluster::start(3).await;
-    assert!(cluster.nodes.iter().all(|node| !node.process.whole_log().contains("--forget")));
+    assert!(cluster.nodes.iter().all(|node| !node.process.whole_log().contains("release-name")));
 }

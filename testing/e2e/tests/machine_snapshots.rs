@@ -84,7 +84,10 @@ async fn assert_full_strength(cluster: &mut Cluster, prefixes: &[&str]) {
 /// Follows the procedure that `muster doctor` prints.
 async fn recover_as_advised(cluster: &mut Cluster) {
     let advice = wait_until_doctor_says(cluster, "muster-node rejoin").await;
-    assert!(!advice.contains("witness") && !advice.contains("ring forget"), "{advice}");
+    assert!(
+        !advice.contains("witness") && !advice.contains("abandon-data") && !advice.contains("cluster retire"),
+        "{advice}"
+    );
     let id = cluster.status(0).await.cluster_id.unwrap().to_string();
     let mut ends = Vec::new();
     for node in &mut cluster.nodes {

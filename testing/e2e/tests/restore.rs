@@ -85,7 +85,7 @@ async fn restore_on_all_and_on_one(mut cluster: Cluster) {
         destroy(&mut cluster.nodes);
         // The backup does not know the cluster of the first restore, so it cannot replace that record.
         if ids.len() > 1 && cluster.registry.process.is_running() {
-            let forget = ["registry", "-r", &cluster.registry.url(), "--forget"];
+            let forget = ["cluster", "release-name", "-r", &cluster.registry.url()];
             eventually("the record is deleted", SOON, async || (muster(&forget).await.status == Some(0)).then_some(()))
                 .await;
         }

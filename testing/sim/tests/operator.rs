@@ -102,7 +102,7 @@ fn nodes_that_stopped_first_name_the_last_voters() {
     (0..3).for_each(|node| cluster.start(node));
     until(&mut cluster, "the names of the missing voters", |cluster| {
         let why = cluster.look(0, |it| it.view.no_leader_reason())?;
-        (why == "1 of 3 voters are alive, 2 are needed; not seen: n3, n4").then_some(())
+        (why == "1 of 3 voters are up, 2 are needed; not seen: n3, n4").then_some(())
     });
     cluster.start(3);
     until(&mut cluster, "a leader", Cluster::leader);

@@ -1,5 +1,6 @@
-//! The commands, with one module for each. The directories follow the groups in `muster -h`.
+//! The commands, with one module for each. The directories group them by topic.
 
+pub(crate) mod aliases;
 pub(crate) mod backups;
 pub(crate) mod cluster;
 pub(crate) mod configuration;

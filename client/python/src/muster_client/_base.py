@@ -72,7 +72,7 @@ class BaseClient(EngineUser):
             attempt_timeout: How many seconds a node may take to begin its response. Connecting may take half of that.
             user: The user to log in as (`MUSTER_USER`).
             password: The user's password (`MUSTER_PASSWORD`).
-            token: A token from `muster login` (`MUSTER_TOKEN`).
+            token: A token from `muster user login` (`MUSTER_TOKEN`).
             profile: A directory written by `muster user profile` (`MUSTER_PROFILE_DIR`).
             ca: A PEM file with the CAs that verify the servers (`MUSTER_CA`). Default: the system's CAs. With
                 `profile`, `ca` or `cert`, every connection to a node uses TLS, even to an `http://` address.

@@ -60,7 +60,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} has corrupt data that it has not repaired."
-          description: Keep its data directory, and run `muster check`. See docs/operations/corruption.md.
+          description: Keep its data directory, and run `muster cluster check`. See docs/operations/corruption.md.
 
       - alert: MusterChecksOverdue
         expr: muster_checks_overdue{job="muster"} == 1
@@ -68,7 +68,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has not scrubbed or compared its data for two check intervals."
-          description: Run `muster check`, which says what prevents the checks.
+          description: Run `muster cluster check`, which says what prevents the checks.
 
       - alert: MusterDiskKeepsFailing
         expr: muster_recent_repairs{job="muster"} >= 3
@@ -122,7 +122,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has only {{ $value | humanize1024 }}B of free disk space."
-          description: Enlarge the disk, delete keys, or lower `muster config history-size`.
+          description: Enlarge the disk, delete keys, or lower `muster cluster config history-size`.
 
       - alert: MusterDiskSlow
         expr: max without (quantile) (muster_disk_sync_seconds{job="muster", quantile="0.99"}) > 0.1 or muster_disk_stalled_seconds{job="muster"} > 0
@@ -158,7 +158,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $value }} slots of the ring of {{ $labels.job }} have no live majority."
-          description: Requests for their keys fail. Find the missing owners with `muster ring`, and start them.
+          description: Requests for their keys fail. Find the missing owners with `muster status ring`, and start them.
 
       - alert: MusterRegistryUnreachable
         expr: count by (job) (muster_warnings{job="muster", kind="registry"} > 0) > 0

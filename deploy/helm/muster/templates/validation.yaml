@@ -49,7 +49,7 @@
   {{- /* A node that has left keeps running next to the ready pods, but is never ready itself. */}}
   {{- $hasLeft := and $isServing $container.started (not $container.ready) }}
   {{- if and $mayHaveData (not $hasLeft) }}
-    {{- fail (printf "%s may still have data, so replicaCount=%d is too low. To shrink a running cluster, run `kubectl -n %s exec %s-0 -- /muster leave %s`, and wait until only the remaining pods are ready" $pod $replicas $.Release.Namespace $name $pod) }}
+    {{- fail (printf "%s may still have data, so replicaCount=%d is too low. To shrink a running cluster, run `kubectl -n %s exec %s-0 -- /muster cluster retire %s`, and wait until only the remaining pods are ready" $pod $replicas $.Release.Namespace $name $pod) }}
   {{- end }}
 {{- end }}
 {{- with $live }}

@@ -77,8 +77,8 @@ impl Report<'_> {
                 let p99 = disk.sync_ms_p99;
                 let what =
                     format!("the disk of {node} is slow: an fsync takes {p50:.0} ms at the median, {p99:.0} ms at p99");
-                let advice =
-                    "Check what else writes to the disk. If the node is the leader, run `muster leader transfer`.";
+                let advice = "Check what else writes to the disk. If the node is the leader, run `muster cluster \
+                 transfer-leader`.";
                 self.add_finding(Level::Warning, what, advice);
             }
         }

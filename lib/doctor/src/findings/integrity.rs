@@ -57,8 +57,8 @@ impl Report<'_> {
         if integrity.unreadable_keys > 0 {
             let keys = format_count(integrity.unreadable_keys, "key", "keys");
             let advice = format!(
-                "Keep the node running. It has found no intact copy of {keys}, which `muster check` names. Start any \
-                 node that is down. If that does not help, write or delete each of these keys. See \
+                "Keep the node running. It has found no intact copy of {keys}, which `muster cluster check` names. \
+                 Start any node that is down. If that does not help, write or delete each of these keys. See \
                  docs/operations/corruption.md."
             );
             return (Level::Critical, advice);
@@ -72,7 +72,7 @@ impl Report<'_> {
                  docs/operations/corruption.md."
             ),
             None => "Keep the node running, because it repairs itself if it can. If this finding stays, run \
-                `muster check`, and see docs/operations/corruption.md."
+                `muster cluster check`, and see docs/operations/corruption.md."
                 .to_owned(),
         };
         (Level::Warning, advice)
@@ -85,12 +85,16 @@ impl Report<'_> {
             let node = self.name_and_id(status.id);
             if let Some(error) = &integrity.scrub_error {
                 let what = format!("the last scrub of {node} could not read all data: {error}");
-                self.warn_unless_explained(status.id, what, "Check the disk, and then run `muster check`.");
+                self.warn_unless_explained(status.id, what, "Check the disk, and then run `muster cluster check`.");
             } else if integrity.overdue {
                 let [scrub, comparison] = [integrity.scrub_age_ms, integrity.comparison_age_ms].map(format_last_time);
                 let what =
                     format!("the checks of {node} are overdue (last scrub: {scrub}, last comparison: {comparison})");
-                self.warn_unless_explained(status.id, what, "Run `muster check`, which says what prevents them.");
+                self.warn_unless_explained(
+                    status.id,
+                    what,
+                    "Run `muster cluster check`, which says what prevents them.",
+                );
             }
 
             if integrity.recent_repairs >= SUSPECT_REPAIRS {
@@ -113,8 +117,8 @@ impl Report<'_> {
             if integrity.quarantined_bytes > 0 && integrity.diverged_quarantines.is_empty() {
                 let what =
                     format!("{node} keeps {} MiB of quarantined data", integrity.quarantined_bytes.div_ceil(1 << 20));
-                let advice = "Once `muster check` passes and you miss no data, you can delete `set-aside-*` in its data \
-                    directory.";
+                let advice = "Once `muster cluster check` passes and you miss no data, you can delete `set-aside-*` in \
+                    its data directory.";
                 self.add_finding(Level::Note, what, advice);
             }
         }

@@ -93,7 +93,7 @@ impl Report<'_> {
             (None, None) => "the other nodes get no response".to_owned(),
         };
         let at = if member.http.is_empty() { String::new() } else { format!(" at {}", member.http) };
-        let what = format!("{} does not respond{at}: {why}", self.name_and_id(member.id));
+        let what = format!("{} is down and does not respond{at}: {why}", self.name_and_id(member.id));
         if member.replica && member.role == Some(Role::Learner) {
             let advice = "It is a read replica, so only its own clients are affected.";
             return self.warn_unless_explained(member.id, what, advice);
@@ -182,7 +182,7 @@ impl Report<'_> {
                 let what = format!("{name} is up, but {} cannot reach it by gossip", self.member_names(&doubting));
                 let advice = "UDP to its peer port may be blocked, or the node is overloaded or has just started.";
                 self.add_finding(Level::Warning, what, advice);
-            } else if states.len() > 1 {
+            } else if states.iter().any(|(state, _)| member_state_name(*state) != member_state_name(states[0].0)) {
                 let sides = states
                     .iter()
                     .map(|(state, by)| format!("{} at {}", member_state_name(*state), self.member_names(by)));

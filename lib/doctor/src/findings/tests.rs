@@ -179,7 +179,7 @@ fn a_hanging_node_is_reported_once_also_if_it_was_not_asked() {
         let found = found(&evidence);
         let warnings: Vec<_> = found.iter().filter(|(level, _)| *level == Level::Warning).collect();
         let [(_, what)] = warnings[..] else { panic!("{found:?}") };
-        assert!(what.starts_with("n3 (00000003) does not respond at h:3: "), "{what}");
+        assert!(what.starts_with("n3 (00000003) is down and does not respond at h:3: "), "{what}");
         assert!(what.ends_with("; no further failure is tolerated"), "{what}");
     }
 }
@@ -192,7 +192,8 @@ fn a_dead_member_is_named_by_its_id_and_not_by_its_address() {
     for node in &mut evidence.nodes[..2] {
         node.members.as_mut().unwrap().members[2].http = "h:2".to_owned();
     }
-    let what = "n3 (00000003) does not respond at h:2: n2 has its address now; no further failure is tolerated";
+    let what =
+        "n3 (00000003) is down and does not respond at h:2: n2 has its address now; no further failure is tolerated";
     assert_eq!(found(&evidence), [(Level::Warning, what.to_owned())]);
 }
 

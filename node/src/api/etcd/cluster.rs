@@ -64,7 +64,7 @@ pub(super) async fn remove_member(call: &Call, request: MemberRequest) -> Result
 
 /// Handles `MemberPromote`. It always fails, because Muster promotes learners automatically.
 pub(super) async fn promote_member(call: &Call, request: MemberRequest) -> Result<MembersResponse, Status> {
-    let why = "not supported: Muster promotes learners automatically, up to `muster config voters` voters";
+    let why = "not supported: Muster promotes learners automatically, up to `muster cluster config voters` voters";
     Err(match find_raft_member(call, request.id).ok_or(Status::NO_MEMBER)?.role {
         Some(Role::Learner) => Status::new(Code::FailedPrecondition, why),
         _ => Status::NOT_A_LEARNER,

@@ -324,9 +324,9 @@ impl From<ReadError> for ApiError {
             ReadError::TooStale(_) => Self::new(ErrorCode::TooStale, message),
             ReadError::NotReady(_) => Self::new(ErrorCode::NotReady, message),
             ReadError::Storage(_) => Self {
-                message:
-                    "this node failed to read its data, which may be corrupt; run `muster check`, or try another node"
-                        .into(),
+                message: "this node failed to read its data, which may be corrupt; run `muster cluster check`, or try \
+                     another node"
+                    .into(),
                 ..Self::internal(message)
             },
         }

@@ -67,7 +67,7 @@ impl DiscoveryState {
                 let ids = ids.iter().map(Uuid::to_string).collect::<Vec<_>>().join(", ");
                 Some(format!(
                     "the registries know more than one cluster of this name ({ids}); stop the nodes of all but one, \
-                     and delete the record of a stopped cluster with `muster registry {} --forget ID`",
+                     and delete the record of a stopped cluster with `muster cluster release-name {} ID`",
                     self.command_flags
                 ))
             }
@@ -92,7 +92,7 @@ impl DiscoveryState {
             ClusterStatus::Cluster(id) if self.has_no_members => format!(
                 "the registries know cluster {id}, but none of its members. Start the nodes of that cluster. Only if \
                  their data is permanently lost, restore a backup, or abandon the cluster: run \
-                 `muster registry {} --forget {id}` where this node runs",
+                 `muster cluster release-name {} {id}` where this node runs",
                 self.command_flags
             ),
             ClusterStatus::Cluster(id) if self.own_cluster_id.is_none() => {

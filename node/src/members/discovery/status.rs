@@ -88,7 +88,7 @@ pub(super) fn merge_registry_responses(registries: &[RegistryResponse], predeces
     {
         return ClusterStatus::Waiting(format!(
             "registry {url} has a record of cluster {id}, but none of its nodes is up; if it is permanently lost, \
-             delete the record there with `muster registry -r {url} --cluster NAME --forget {id}`"
+             delete the record there with `muster cluster release-name -r {url} --cluster NAME {id}`"
         ));
     }
 

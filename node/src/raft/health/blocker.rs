@@ -76,11 +76,13 @@ impl Blocker {
                 format!("tolerating a failure requires {MIN_VOTERS} running nodes, not {count}")
             }
             Self::TooFewVoters(count) => {
-                format!("tolerating a failure requires {MIN_VOTERS} voters, but `muster config voters` is {count}")
+                format!(
+                    "tolerating a failure requires {MIN_VOTERS} voters, but `muster cluster config voters` is {count}"
+                )
             }
             Self::LostSlots(ids, count) => format!(
                 "{count} slots of the ring have no quorum without the disks of {}; start these nodes again, or see \
-                 `muster ring forget --help` if the disks are lost",
+                 `muster cluster retire --help` if the disks are lost",
                 names(ids)
             ),
             Self::Unhealthy(nodes) => {
@@ -88,7 +90,7 @@ impl Blocker {
                 faults.join("; ")
             }
             Self::DownReceivers(ids) => format!(
-                "some of its ring data would go to nodes that are down: {}; start them, or use `muster remove`",
+                "some of its ring data would go to nodes that are down: {}; start them, or use `muster cluster retire`",
                 names(ids)
             ),
             Self::NoMajority(ids) if ids.is_empty() => "no other voter would remain".to_owned(),

@@ -178,8 +178,8 @@ impl MembershipRequests {
         let name = self.view.name(id);
         let health = self.health.probe_all_members().await;
         let why = match (health.is_up(id), wants_live, health.find_removal_blocker(id)) {
-            (true, false, _) => format!("{name} is alive; use `muster leave` to remove a live node"),
-            (false, true, _) => format!("{name} is not responding; use `muster remove` to remove a dead node"),
+            (true, false, _) => format!("{name} is up; `muster cluster retire` lets it hand over its data"),
+            (false, true, _) => format!("{name} is down; `muster cluster retire` removes it without a handover"),
             (_, _, Some(blocker)) => {
                 format!("the cluster needs {name}: {}", blocker.describe(|id| self.view.name_with_short_id(id)))
             }
@@ -197,7 +197,7 @@ impl MembershipRequests {
         gone.await.map(|_| ()).map_err(|_| {
             AdminRefusal::Timeout(format!(
                 "the removal of {name} is recorded, but the membership has not changed yet; the node leaves once a \
-                 quorum commits the change and its ring data has moved to other nodes (see `muster ring`)"
+                 quorum commits the change and its ring data has moved to other nodes (see `muster status ring`)"
             ))
         })
     }

@@ -55,7 +55,7 @@ impl ClusterView {
         for voters in &electorates {
             let (live, dead): (Vec<Uuid>, Vec<Uuid>) = voters.iter().partition(|id| self.appears_alive(**id));
             let needed = voters.len() / 2 + 1;
-            count = format!("{} of {} voters are alive, {needed} are needed", live.len(), voters.len());
+            count = format!("{} of {} voters are up, {needed} are needed", live.len(), voters.len());
             if live.len() < needed {
                 let names = self.format_names(dead);
                 let changing = if electorates.len() == 1 { "" } else { " while the voters are changing" };

@@ -163,7 +163,7 @@ impl Uploader<'_> {
 
         // Check this after taking the view. If the replica is proven wrong later, the record of that covers the view.
         if self.archiver.storage.corrupt_files().iter().any(|file| file.remedy == Remedy::Rebuild && !file.in_ring) {
-            return Err(ArchiveError::local("this node's data is corrupt; run `muster leader transfer`"));
+            return Err(ArchiveError::local("this node's data is corrupt; run `muster cluster transfer-leader`"));
         }
 
         let disk = self.archiver.storage.subscribe_disk_state();

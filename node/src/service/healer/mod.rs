@@ -10,7 +10,7 @@
 //! - A node only ever changes its own data.
 //! - Without an intact copy or a majority of equal digests, it changes nothing. The corruption marks then stay, and the
 //!   health model reports them as a fault.
-//! - Key names appear only in the log and in the report of `muster check`, which needs the role `root`.
+//! - Key names appear only in the log and in the report of `muster cluster check`, which needs the role `root`.
 
 mod comparison;
 mod deletions;
@@ -58,7 +58,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 const STARTUP_DELAY: Duration = Duration::from_secs(600);
 /// A failed check is repeated after this fraction of the check interval, which is an hour by default.
 const RETRIES_PER_INTERVAL: u32 = 24;
-/// `muster check` reads this many times as fast as a scheduled check, because a person is waiting for it.
+/// `muster cluster check` reads this many times as fast as a scheduled check, because a person is waiting for it.
 const REQUESTED_SPEEDUP: u64 = 8;
 
 /// Checks and repairs this node's data, and helps other nodes with theirs.
@@ -73,7 +73,7 @@ pub(crate) struct Healer {
     calls: RpcClient<HealerCall>,
     started: Instant,
     journal: Arc<Journal>,
-    /// The number of the last round that `muster check` has requested, or 0.
+    /// The number of the last round that `muster cluster check` has requested, or 0.
     requested_round: watch::Sender<u64>,
     progress: Mutex<Progress>,
     /// Wakes the task that repairs marked data.

@@ -89,8 +89,8 @@ impl WaitReason {
                 names.sort();
                 RebuildRefusal::Needed(format!(
                     "{} share slots of the ring, and their ring files are outdated or lost. To continue, and lose the \
-                     ring writes that only they have stored: stop them, run `muster ring forget --force NAME` for \
-                     each, and start them again",
+                     ring writes that only they have stored: stop them, run `muster cluster retire NAME \
+                     --abandon-data` for each, and once that has succeeded, replace them with new nodes",
                     names.join(" and ")
                 ))
             }

@@ -180,7 +180,7 @@ impl RebuildRequest {
 pub(crate) enum RebuildRefusal {
     #[error("no leader has responded")]
     NoLeader,
-    #[error("automatic rebuilds are off; `muster config auto-rebuild on` enables them")]
+    #[error("automatic rebuilds are off; `muster cluster config auto-rebuild on` enables them")]
     TurnedOff,
     #[error("the leader cannot identify the node as a member of its cluster")]
     NotAMember,

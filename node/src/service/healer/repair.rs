@@ -165,7 +165,7 @@ impl Healer {
             && unreadable_keys != status.unreadable_keys
         {
             let count = unreadable_keys.len();
-            log::error!(event = "keys_unreadable", count; "found no intact copy of {first} ({count} such keys in all); run `muster check`");
+            log::error!(event = "keys_unreadable", count; "found no intact copy of {first} ({count} such keys in all); run `muster cluster check`");
         }
         status.unreadable_keys = unreadable_keys;
         status.unreadable_ranges = unreadable_ranges;

@@ -1,4 +1,4 @@
-//! Shows what the healer has checked and repaired: in the node's status, in its metrics, and to `muster check`.
+//! Shows what the healer has checked and repaired: in the node's status, in its metrics, and to `muster cluster check`.
 
 use std::convert::Infallible;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Runs the [scrub](crate::storage::scrub) of both keyspaces: once per check interval, and for `muster check`.
+//! Runs the [scrub](crate::storage::scrub) of both keyspaces: once per check interval, and for `muster cluster check`.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -32,7 +32,7 @@ impl Healer {
                     tried = Some(self.view.clock.now());
                     self.progress.lock().scrubbed_round = round;
                 }
-                // Start over, because `muster check` reports on the data as it is now.
+                // Start over, because `muster cluster check` reports on the data as it is now.
                 _ = requests.changed() => {}
             }
         }

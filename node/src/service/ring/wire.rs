@@ -54,7 +54,7 @@ pub(crate) enum RingCall {
     Report { settled: bool },
     /// Forwards a client's request to an owner.
     Forward(RingRequest, AttemptInfo),
-    /// Asks for the status of the node's repair, which `muster ring` shows.
+    /// Asks for the status of the node's repair, which `muster status ring` shows.
     RepairStatus,
     /// Asks an owner for the records with these hashes, after a key. The request uses hashes because slot numbers
     /// change when the slots are split.

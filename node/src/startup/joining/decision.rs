@@ -172,11 +172,11 @@ impl WaitReason {
             Self::Admission(cluster) => Admission.because(format!("waiting for cluster {cluster} to admit this node")),
             Self::ForgottenCluster(cluster) => Admission.because(format!(
                 "the registry no longer knows cluster {cluster}; this node keeps waiting for it. If that cluster is \
-                 permanently lost, run `muster registry {registry_flags} --forget`"
+                 permanently lost, run `muster cluster release-name {registry_flags}`"
             )),
             Self::FormerCluster if !flags.registry_address.is_empty() => Admission.because(format!(
                 "waiting for the cluster that this node belonged to, although the registry does not know it. Start its \
-                 nodes. Only if their data is permanently lost, run `muster registry {registry_flags} --forget`"
+                 nodes. Only if their data is permanently lost, run `muster cluster release-name {registry_flags}`"
             )),
             Self::FormerCluster if seeds.is_empty() => Admission.because(
                 "this node has quarantined its data and must join a cluster, but knows no other node; restart it with \

@@ -61,18 +61,18 @@ impl ClusterJoiner {
                 log_member_event(Level::Info, "member_joined", &member, &format!("joined at {}", member.address));
             }
             Event::Suspected(member) => {
-                log_member_event(Level::Info, "member_suspected", &member, "is suspected to have failed");
+                log_member_event(Level::Info, "member_suspected", &member, "is suspect: it missed a probe");
             }
             Event::Refuted(member) => {
-                log_member_event(Level::Info, "member_recovered", &member, "is responding to gossip again");
+                log_member_event(Level::Info, "member_recovered", &member, "is up: it is responding to gossip again");
             }
             Event::Failed(member) => {
                 down.insert(member.id);
-                log_member_event(Level::Warn, "member_failed", &member, "marked as failed");
+                log_member_event(Level::Warn, "member_failed", &member, "is down: marked as failed");
             }
             Event::Left(member) => {
                 down.insert(member.id);
-                log_member_event(Level::Info, "member_stopped", &member, "shut down gracefully");
+                log_member_event(Level::Info, "member_stopped", &member, "is down: shut down gracefully");
             }
             Event::Forgotten { id } => drop(down.remove(&id)),
             Event::Updated(_)

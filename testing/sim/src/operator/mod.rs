@@ -64,7 +64,7 @@ struct Acked {
 struct Operator {
     cluster: Cluster,
     signals: Signals,
-    /// Whether it runs `muster remove` after a removal. Otherwise the cluster has a short `replace-after`.
+    /// Whether it runs `muster cluster retire` after a removal. Otherwise the cluster has a short `replace-after`.
     removes: bool,
     /// The stopped machines that still have a disk.
     parked: BTreeSet<usize>,

@@ -1,4 +1,4 @@
-//! `muster check`
+//! `muster cluster check`
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -27,8 +27,8 @@ const MAX_ROUNDS: usize = 3;
 /// interrupt the command, the nodes continue.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
-  muster check
-  muster check --data-dir /var/lib/muster")]
+  muster cluster check
+  muster cluster check --data-dir /var/lib/muster")]
 pub(crate) struct Check {
     /// Check the data directory of a stopped node instead, without changing it
     #[arg(long, value_name = "DIR")]

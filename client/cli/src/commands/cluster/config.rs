@@ -1,4 +1,4 @@
-//! `muster config`
+//! `muster cluster config`
 
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, ValueEnum};
@@ -13,12 +13,12 @@ use crate::output::{self, Format};
 /// values.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
-  muster config
-  muster config voters
-  muster config voters 3
-  muster config min-voters 5
-  muster config replace-after 10m
-  muster config history-keep 24h")]
+  muster cluster config
+  muster cluster config voters
+  muster cluster config voters 3
+  muster cluster config min-voters 5
+  muster cluster config replace-after 10m
+  muster cluster config history-keep 24h")]
 pub(crate) struct Config {
     /// The value to show or change
     #[arg(value_enum)]
@@ -52,7 +52,7 @@ enum Setting {
     /// How often each node scrubs its disk and compares its data with the other replicas, at least 1s [default: 24h]
     #[value(alias = "check_interval")]
     CheckInterval,
-    /// How much a scrub reads per second, at least 1MiB. `muster check` reads eight times as fast [default: 8MiB]
+    /// How much a scrub reads per second, at least 1MiB. `muster cluster check` reads eight times as fast [default: 8MiB]
     #[value(alias = "scrub_rate")]
     ScrubRate,
     /// Whether a node that cannot repair its data quarantines it and rejoins as a new node: on or off [default: on]

@@ -1,4 +1,4 @@
-//! `muster finalize-upgrade`
+//! `muster cluster finalize-upgrade`
 
 use clap::Args;
 use muster_client::Client;
@@ -12,7 +12,7 @@ use crate::output;
 /// is a backup. You can leave --hold-version set, in which case the next upgrade must be finalized too.
 #[derive(Debug, Args)]
 #[command(after_help = "Example:
-  muster backup before.backup && muster finalize-upgrade")]
+  muster backup before.backup && muster cluster finalize-upgrade")]
 pub(crate) struct FinalizeUpgrade {}
 
 impl FinalizeUpgrade {

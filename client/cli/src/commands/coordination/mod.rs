@@ -2,5 +2,4 @@
 
 pub(crate) mod lease;
 pub(crate) mod lock;
-pub(crate) mod locks;
 pub(crate) mod register;

@@ -1,6 +1,5 @@
 //! Commands that read and write keys, and their history.
 
-pub(crate) mod compact;
 pub(crate) mod del;
 pub(crate) mod get;
 pub(crate) mod history;

@@ -1,4 +1,4 @@
-//! `muster ring`: the ring keyspace and its layout.
+//! `muster ring` and `muster status ring`: the ring keyspace and its layout.
 
 use std::collections::BTreeSet;
 use std::io::{self, Write};
@@ -18,29 +18,20 @@ use uuid::Uuid;
 
 use crate::commands::data::put;
 use crate::failure::{Failure, Status};
-use crate::node::{self, NamedNode};
+use crate::node::{self, NamedNode, StateNames};
 use crate::output::{self, Cell, Format, TextStyle};
 use crate::survey::query_all_nodes;
 
-/// Read and write the ring keyspace, or show its layout
+/// Read and write the ring keyspace
 ///
 /// The ring is meant for large numbers of independent keys. Each key is stored on three nodes, without a leader.
-/// Without a subcommand, this shows how much each node owns. A slot is a partition of the keys, and SHARE is a node's
-/// share of all replicas.
-///
-/// KEYS includes deleted keys that still have a tombstone. REPAIRED counts the records that the node has repaired since
-/// it started. HINTS counts writes that other owners missed and the node has not yet delivered (hinted handoff).
-/// COMPARED says when the node last compared its data with all other owners (anti-entropy).
+/// `muster status ring` shows how much each node owns.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
-  muster ring
   muster ring put cart/7 apple
   muster ring get cart/7
   muster ring list cart/
-  muster ring owners cart/7
-
-A deleted key leaves a small tombstone until all nodes have received the delete. So while a node is down, the others \
-keep old tombstones. If it will never return: muster remove NODE, and then muster ring forget NODE")]
+  muster ring owners cart/7")]
 pub(crate) struct Ring {
     #[command(subcommand)]
     action: Option<Action>,
@@ -57,29 +48,12 @@ enum Action {
     Owners {
         key: String,
     },
+    #[command(hide = true)]
     Forget(Forget),
 }
 
-/// Forget a node that is permanently gone
-///
-/// Nodes keep tombstones until every node has received them. This command stops them from waiting for a node that will
-/// not return. Remove the node from the cluster first. Without this command, the cluster forgets the node after 30
-/// days.
-///
-/// If the node does return, it quarantines its ring data, because those keys may have been deleted in the meantime.
+/// Like `muster cluster retire --abandon-data`, but without removing the node from the cluster
 #[derive(Debug, Args)]
-#[command(after_help = "Examples:
-  muster remove n3
-  muster ring forget n3
-
-If two nodes have lost their disks, the slots that both owned cannot move. To continue from the last copy:
-  muster ring forget --force n3; muster ring forget --force n4
-  muster remove n3; muster remove n4
-These commands need a leader. If the lost nodes were a majority of the voters, see
-docs/operations/recovery.md.
-
-The cluster refuses (exit status 1) while the node is alive. Without --force, it also refuses while the node \
-owns slots.")]
 struct Forget {
     #[arg(help = node::HELP)]
     node: String,
@@ -195,7 +169,7 @@ impl Ring {
     pub(crate) async fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
         let ring = client.ring();
         match self.action {
-            None => print_layout(client, format).await,
+            None => print_layout(client, StateNames::Legacy, format).await,
             Some(Action::Owners { key }) => print_owners(&ring, key, format).await,
             Some(Action::Forget(forget)) => forget.run(&ring, format).await,
             Some(Action::Get(get)) => get.run(&ring, format).await,
@@ -217,7 +191,7 @@ impl Ring {
     }
 }
 
-async fn print_layout(client: &Client, format: Format) -> Result<(), Failure> {
+pub(crate) async fn print_layout(client: &Client, names: StateNames, format: Format) -> Result<(), Failure> {
     let known = client.ring().layout_with_repair().await?;
     let mut layout = views::merge_ring_reports(&query_all_nodes(client, []).await).unwrap_or_else(|| known.clone());
     for node in &mut layout.nodes {
@@ -233,7 +207,7 @@ async fn print_layout(client: &Client, format: Format) -> Result<(), Failure> {
                 output::print_tab_separated([
                     node.name,
                     id,
-                    liveness_label(node.alive).to_owned(),
+                    liveness_label(node.alive, names).to_owned(),
                     slots,
                     target,
                     node.zone,
@@ -244,7 +218,7 @@ async fn print_layout(client: &Client, format: Format) -> Result<(), Failure> {
         Format::Table => {
             output::print_line(&format_ring_summary(&layout))?;
             let all: usize = layout.nodes.iter().map(|node| node.slots).sum();
-            let rows: Vec<_> = layout.nodes.iter().map(|node| node_row(node, all)).collect();
+            let rows: Vec<_> = layout.nodes.iter().map(|node| node_row(node, all, names)).collect();
             let heading = [
                 "NAME",
                 "ID",
@@ -270,7 +244,7 @@ async fn print_layout(client: &Client, format: Format) -> Result<(), Failure> {
     Ok(())
 }
 
-fn node_row(node: &RingNode, all: usize) -> [Cell; 11] {
+fn node_row(node: &RingNode, all: usize, names: StateNames) -> [Cell; 11] {
     let name = output::escape_bytes(node.name.as_bytes());
     let share = format!("{:.1} %", 100.0 * node.slots as f64 / all.max(1) as f64);
     let moves = match node.target.checked_sub(node.slots) {
@@ -279,7 +253,7 @@ fn node_row(node: &RingNode, all: usize) -> [Cell; 11] {
         None => format!("gives away {}", node.slots - node.target),
     };
     let tone = if node.alive { TextStyle::Good } else { TextStyle::Bad };
-    let state = Cell::new(liveness_label(node.alive), tone);
+    let state = Cell::new(liveness_label(node.alive, names), tone);
     let id = node::format_short_id(node.id);
     let slots = node.slots.to_string();
     let zone = if node.zone.is_empty() { "-".to_owned() } else { output::escape_bytes(node.zone.as_bytes()) };
@@ -307,8 +281,13 @@ fn repair_columns(node: &RingNode) -> [String; 4] {
     [keys, repair.repaired.to_string(), repair.hints.to_string(), compared]
 }
 
-fn liveness_label(is_alive: bool) -> &'static str {
-    if is_alive { "alive" } else { "away" }
+fn liveness_label(is_up: bool, names: StateNames) -> &'static str {
+    match (names, is_up) {
+        (StateNames::Current, true) => "up",
+        (StateNames::Current, false) => "down",
+        (StateNames::Legacy, true) => "alive",
+        (StateNames::Legacy, false) => "away",
+    }
 }
 
 /// Summarizes the ring in one line. The ring must already exist.

@@ -1,4 +1,4 @@
-//! `muster du`
+//! `muster status du`
 
 use std::time::Duration;
 
@@ -20,9 +20,9 @@ const SCAN_TIMEOUT: Duration = Duration::from_secs(600);
 /// the log and the history.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
-  muster du
-  muster du /registry/ --depth 2
-  muster du --ring")]
+  muster status du
+  muster status du /registry/ --depth 2
+  muster status du --ring")]
 pub(crate) struct Du {
     /// Count only keys that start with this prefix
     #[arg(default_value = "", hide_default_value = true, value_parser = crate::key_parser())]

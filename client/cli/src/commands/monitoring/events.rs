@@ -1,4 +1,4 @@
-//! `muster events`
+//! `muster status events`
 
 use std::time::SystemTime;
 
@@ -18,8 +18,8 @@ use crate::output::{self, Format};
 /// events of each kind.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
-  muster events --since 12h
-  muster events --kind election,node")]
+  muster status events --since 12h
+  muster status events --kind election,node")]
 pub(crate) struct Events {
     /// Show only the events since this time, such as 12h or 2026-12-29T09:30:00Z
     #[arg(long, value_name = "TIME")]

@@ -4,6 +4,7 @@ pub(crate) mod dashboard;
 pub(crate) mod doctor;
 pub(crate) mod du;
 pub(crate) mod events;
+pub(crate) mod locks;
 pub(crate) mod members;
 pub(crate) mod ready;
 pub(crate) mod registry;

@@ -1,4 +1,4 @@
-//! `muster ready`
+//! `muster status ready`
 
 use clap::Args;
 use muster_client::Client;
@@ -13,8 +13,8 @@ use crate::output::{self, Format};
 /// the failed checks and exits with 5. To wait for the cluster, use `muster wait`.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
-  muster ready
-  muster ready http://127.0.0.1:8080        a registry")]
+  muster status ready
+  muster status ready http://127.0.0.1:8080        a registry")]
 pub(crate) struct Ready {
     /// The address of the node or registry [default: the value of --endpoint]
     #[arg(value_name = "URL")]

@@ -1,4 +1,4 @@
-//! `muster registry`
+//! `muster status registry` and `muster cluster release-name`
 
 use std::time::Duration;
 
@@ -9,6 +9,7 @@ use muster_client::http::Registry as RegistryClient;
 use muster_doctor::views::Registered;
 use uuid::Uuid;
 
+use crate::connect::ConnectOptions;
 use crate::failure::{Failure, Status};
 use crate::node;
 use crate::output::{self, Cell, Format, TextStyle};
@@ -18,51 +19,63 @@ use crate::output::{self, Cell, Format, TextStyle};
 /// The registry only helps nodes to find each other. A running cluster does not need it.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
-  muster registry
-  muster registry --registry-address http://10.0.0.1:8080 --cluster prod
+  muster status registry
+  muster status registry --registry-address http://10.0.0.1:8080 --cluster prod
 
 Without --registry-address, it asks http://127.0.0.1:8080.")]
-pub(crate) struct Registry {
-    /// Delete the bootstrap record of a cluster that no longer exists, so that another cluster can take its name. With
-    /// an id, the record is deleted only if it belongs to that cluster
-    #[arg(long, value_name = "CLUSTER_ID")]
-    forget: Option<Option<Uuid>>,
+pub(crate) struct Registry {}
+
+/// Delete the registry's record of a cluster that no longer exists
+///
+/// New nodes can then bootstrap an empty cluster with the same name. Do not use this while the old nodes may return.
+#[derive(Debug, Args)]
+#[command(after_help = "Example:
+  muster cluster release-name --registry-address http://10.0.0.1:8080 --cluster prod")]
+pub(crate) struct ReleaseName {
+    /// Delete the record only if it belongs to this cluster
+    pub(crate) cluster_id: Option<Uuid>,
 }
 
 impl Registry {
-    pub(crate) async fn run(self, registries: &[RegistryClient], cluster: &str, format: Format) -> Result<(), Failure> {
-        let mut failed = Vec::new();
-        for registry in registries {
-            let answered = match self.forget {
-                Some(only) => delete_bootstrap_record(registry, cluster, only)
-                    .await
-                    .map(|existed| print_deletion_result(registry, existed, format)),
-                None => {
-                    fetch_registry_view(registry, cluster).await.map(|view| print_registry_view(&view, cluster, format))
-                }
-            };
-            match answered {
-                Ok(shown) => shown?,
-                Err(Error::NoResponse { tried, .. }) => {
-                    failed.extend(tried.iter().map(|tried| format!("failed to reach the registry at {tried}")));
-                }
-                Err(error) => failed.push(error.to_string()),
-            }
-        }
-        match failed.is_empty() {
-            true => Ok(()),
-            false => {
-                let hint = "Check that the registry is running, or specify another with --registry-address.";
-                Err(Failure::new(Status::Unavailable, format!("{}\n{hint}", failed.join("\n"))))
-            }
-        }
+    pub(crate) async fn run(self, connect: &ConnectOptions, format: Format) -> Result<(), Failure> {
+        let cluster = connect.cluster();
+        let fetch = async |registry: &RegistryClient| fetch_registry_view(registry, cluster).await;
+        call_each_registry(connect, fetch, |_, view| print_registry_view(&view, cluster, format)).await
     }
 }
 
-async fn delete_bootstrap_record(registry: &RegistryClient, name: &str, only: Option<Uuid>) -> Result<bool, Error> {
-    match only {
-        Some(id) => registry.release(name, id).await,
-        None => registry.forget_cluster(name).await,
+impl ReleaseName {
+    pub(crate) async fn run(self, connect: &ConnectOptions, format: Format) -> Result<(), Failure> {
+        let delete = async |registry: &RegistryClient| match self.cluster_id {
+            Some(id) => registry.release(connect.cluster(), id).await,
+            None => registry.forget_cluster(connect.cluster()).await,
+        };
+        call_each_registry(connect, delete, |registry, existed| print_deletion_result(registry, existed, format)).await
+    }
+}
+
+/// Calls every registry and prints its response. Reports the registries that failed at the end.
+async fn call_each_registry<T>(
+    connect: &ConnectOptions,
+    call: impl AsyncFn(&RegistryClient) -> Result<T, Error>,
+    print: impl Fn(&RegistryClient, T) -> Result<(), Failure>,
+) -> Result<(), Failure> {
+    let mut failed = Vec::new();
+    for registry in &connect.registries_or_default()? {
+        match call(registry).await {
+            Ok(response) => print(registry, response)?,
+            Err(Error::NoResponse { tried, .. }) => {
+                failed.extend(tried.iter().map(|tried| format!("failed to reach the registry at {tried}")));
+            }
+            Err(error) => failed.push(error.to_string()),
+        }
+    }
+    match failed.is_empty() {
+        true => Ok(()),
+        false => {
+            let hint = "Check that the registry is running, or specify another with --registry-address.";
+            Err(Failure::new(Status::Unavailable, format!("{}\n{hint}", failed.join("\n"))))
+        }
     }
 }
 

@@ -2,33 +2,86 @@
 
 use std::time::Duration;
 
-use clap::Args;
-use muster_client::Client;
+use clap::{Args, Subcommand};
 use muster_client::api::cluster::{Disk, Link, Member, Members, Replica, Role, Status as NodeStatus};
 use muster_client::api::health::MemberHealth;
 use muster_doctor::views::{self, NodeView, current_members, nodes_reachable_only_via_peers};
 
+use super::{du, events, locks, members, ready, registry, top};
+use crate::commands::cluster::leader;
 use crate::commands::data::ring;
+use crate::connect::ConnectOptions;
 use crate::failure::{Failure, Status as Exit};
-use crate::node;
+use crate::node::{self, StateNames};
 use crate::output::{self, Cell, Format, TextStyle};
 use crate::survey::query_all_nodes;
 
-/// Show each node's role, lag and disk, and the fault tolerance
+/// Show the state of the cluster: nodes, ring, events, usage and more
 ///
-/// Without NODE, it shows one line for each node. With NODE, it shows everything about that node.
+/// Without arguments, it shows the fault tolerance, and each node's role, lag and disk. With NODE, it shows everything
+/// about that node. `muster doctor` explains problems.
 #[derive(Debug, Args)]
+#[command(subcommand_value_name = "VIEW", subcommand_help_heading = "Views", disable_help_subcommand = true)]
+#[command(override_usage = "muster status [OPTIONS] [NODE | VIEW]")]
 #[command(after_help = "Examples:
   muster status
   muster status n2
+  muster status events --since 12h
   muster status -o json | jq '.[].revision'")]
 pub(crate) struct Status {
     #[arg(help = node::HELP)]
     node: Option<String>,
+
+    #[command(subcommand)]
+    view: Option<View>,
+}
+
+#[derive(Debug, Subcommand)]
+enum View {
+    Members(members::Members),
+    /// Show the leader, or exit with 5 if there is none
+    Leader,
+    /// Show each node's share of the ring, and the progress of moves and repairs
+    ///
+    /// A slot is a partition of the keys, and SHARE is a node's share of all replicas. KEYS includes deleted keys that
+    /// still have a tombstone. REPAIRED counts the records that the node has repaired since it started. HINTS counts
+    /// writes that other owners missed and the node has not yet delivered (hinted handoff). COMPARED says when the node
+    /// last compared its data with all other owners (anti-entropy).
+    Ring,
+    Events(events::Events),
+    Du(du::Du),
+    Top(top::Top),
+    Locks(locks::Locks),
+    Registry(registry::Registry),
+    Ready(ready::Ready),
+}
+
+impl View {
+    async fn run(self, connect: &ConnectOptions, format: Format) -> Result<(), Failure> {
+        let client = || connect.build_client();
+        match self {
+            Self::Members(members) => members.run(&client()?, StateNames::Current, format).await,
+            Self::Leader => leader::print_leader(&client()?, format).await,
+            Self::Ring => ring::print_layout(&client()?, StateNames::Current, format).await,
+            Self::Events(events) => events.run(&client()?, format).await,
+            Self::Du(du) => du.run(connect, format).await,
+            Self::Top(top) => top.run(&client()?, format).await,
+            Self::Locks(locks) => locks.run(&client()?, format).await,
+            Self::Registry(registry) => registry.run(connect, format).await,
+            Self::Ready(ready) => ready.run(connect, format).await,
+        }
+    }
 }
 
 impl Status {
-    pub(crate) async fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
+    pub(crate) async fn run(self, connect: &ConnectOptions, format: Format) -> Result<(), Failure> {
+        if let Some(view) = self.view {
+            if self.node.is_some() {
+                return Err(Failure::new(Exit::Usage, "name either a node or a view; --endpoint chooses whom to ask"));
+            }
+            return view.run(connect, format).await;
+        }
+        let client = &connect.build_client()?;
         let members = client.members().await?;
         let views = query_all_nodes(client, []).await;
         if let Some(text) = self.node {
@@ -193,7 +246,7 @@ fn member_row(member: &Member, status: Option<&NodeStatus>, last: u64, is_up: bo
         let role = if is_up {
             Cell::new(node::member_role_name(member, member.role), TextStyle::Warning)
         } else {
-            Cell::new("no response", TextStyle::Bad)
+            Cell::new("down", TextStyle::Bad)
         };
         let dash = || Cell::from("-");
         return [name, role, dash(), dash(), dash(), dash(), dash(), dash(), dash(), dash()];

@@ -1,4 +1,4 @@
-//! `muster top`
+//! `muster status top`
 
 use std::io::{self, IsTerminal};
 use std::time::Duration;
@@ -22,8 +22,8 @@ const CLEAR_SCREEN: &str = "\x1b[H\x1b[2J";
 /// it refreshes until you press Ctrl-C.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
-  muster top
-  muster top --once --depth 3")]
+  muster status top
+  muster status top --once --depth 3")]
 pub(crate) struct Top {
     /// Group the keys by this many directory levels, up to 3
     #[arg(long, short, value_name = "N", default_value_t = 2)]

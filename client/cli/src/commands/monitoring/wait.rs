@@ -42,9 +42,9 @@ const PAUSE: Duration = Duration::from_millis(100);
 #[command(after_help = "Conditions:
   leader              a node leads
   leader=NODE         this node leads
-  members=N           exactly N members are alive
-  voters=N            exactly N members vote, all of them are alive, and one leads
-  down=NODE           this member has failed or left
+  members=N           exactly N members are up
+  voters=N            exactly N members vote, all of them are up, and one leads
+  down=NODE           this member is down
   safe-to-stop        any one node may stop, and lose its disk; waits 15m by default
   safe-to-stop=NODE   this node may stop, and lose its disk, even if it is unhealthy
   key=KEY             the key exists
@@ -55,10 +55,10 @@ Examples:
   muster wait down=n3 --timeout 1m
   muster wait safe-to-stop && docker rm --force n1
 
-A stopped node keeps its ring data for `replace-after`, 5m by default, unless a new node replaces it. `muster remove` \
-ends that wait.
+A stopped node keeps its ring data for `replace-after`, 5m by default, unless a new node replaces it. `muster cluster \
+retire` ends that wait.
 
-`muster ready` checks one node or registry without waiting.")]
+`muster status ready` checks one node or registry without waiting.")]
 pub(crate) struct Wait {
     /// What to wait for; see below
     condition: String,
@@ -151,7 +151,7 @@ impl Condition {
                 let mut members = client.members().await?.members;
                 members.retain(|member| !is_down(member.state));
                 let names: Vec<&str> = members.iter().map(|member| member.name.as_str()).collect();
-                let alive = output::format_count(names.len(), "member is alive", "members are alive");
+                let alive = output::format_count(names.len(), "member is up", "members are up");
                 (names.len() == *number, format!("{alive}: {}", names.join(", ")))
             }
             Self::Voters(number) => {
@@ -174,10 +174,7 @@ impl Condition {
             Self::Down(node) => {
                 let members = client.members().await?.members;
                 let member = node::find_by_name_or_id(node, &members)?;
-                (
-                    is_down(member.state),
-                    format!("the state of {} is {}", member.name, node::member_state_name(member.state)),
-                )
+                (is_down(member.state), format!("{} is {}", member.name, node::member_state_name(member.state)))
             }
             Self::SafeToStop(node) => {
                 let check = match node {

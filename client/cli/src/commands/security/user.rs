@@ -1,4 +1,4 @@
-//! `muster user` and `muster login`
+//! `muster user`
 
 use std::io::{self, IsTerminal};
 use std::path::PathBuf;
@@ -14,14 +14,14 @@ use crate::connect::ConnectOptions;
 use crate::failure::{Failure, Status};
 use crate::output::{self, Format};
 
-/// List, add or change users
+/// List, add or change users, or log in
 ///
 /// A cluster without a secret requires no authentication until its first user is added. That user must be root, who may
 /// do everything. A new password is read from the terminal, or from the first line of standard input.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   muster user add root                  from now on, every request needs a user
-  export MUSTER_TOKEN=$(muster login --user root)
+  export MUSTER_TOKEN=$(muster user login --user root)
   muster user add alice
   muster user grant alice web           `muster role` defines the role web
   muster user add shop --read config/ --write shop/ --save-profile shop")]
@@ -54,17 +54,33 @@ enum UserCommand {
     },
     /// Delete a user
     #[command(visible_alias = "delete")]
-    Del { name: String },
+    Del {
+        name: String,
+    },
     /// Set a user's password, which revokes the user's profiles and tokens
-    Passwd { name: String },
+    Passwd {
+        name: String,
+    },
     /// Write the credentials of an application: ca.pem, cert.pem and key.pem. It needs --secret
-    Profile { name: String, directory: PathBuf },
+    Profile {
+        name: String,
+        directory: PathBuf,
+    },
+    Login(Login),
     /// Revoke all profiles and tokens of a user
-    Logout { name: String },
+    Logout {
+        name: String,
+    },
     /// Give a role to a user
-    Grant { name: String, role: String },
+    Grant {
+        name: String,
+        role: String,
+    },
     /// Take a role from a user
-    Revoke { name: String, role: String },
+    Revoke {
+        name: String,
+        role: String,
+    },
     /// Disable authentication. The users and roles are kept
     Disable,
     /// Enable authentication again
@@ -77,7 +93,7 @@ enum UserCommand {
 /// Changing the user's password revokes all of the user's tokens.
 #[derive(Debug, Args)]
 #[command(after_help = "Example:
-  export MUSTER_TOKEN=$(muster login --user alice)")]
+  export MUSTER_TOKEN=$(muster user login --user alice)")]
 pub(crate) struct Login {
     /// How long the token is valid [default: 12h]
     #[arg(long, value_name = "DURATION")]
@@ -89,6 +105,7 @@ impl User {
         let client = &connect.build_client()?;
         let (done, change) = match self.command.unwrap_or(UserCommand::List) {
             UserCommand::List => return print_users(client, format).await,
+            UserCommand::Login(login) => return login.run(client, format).await,
             UserCommand::Profile { name, directory } => {
                 secret::write_profile(connect, &name, &directory).await?;
                 return print_confirmation(&format!("wrote the profile of {name} to {}", directory.display()), format);

@@ -73,7 +73,7 @@ impl Mover {
                 warnings::track_task("open the ring's storage", &self.shared.replica.get_or_open_store().await);
             }
             self.copied_slots.lock().retain(|(at, epoch)| now.slots.get(*at).is_some_and(|slot| slot.epoch == *epoch));
-            // Don't hand off records if the cluster has declared this node's data lost (`muster ring forget`). The
+            // Don't hand off records if the cluster has declared this node's data lost (`--abandon-data`). The
             // records are outdated, and could resurrect deleted keys.
             let hands_off =
                 now.members.get(&me).is_some_and(Member::may_have_data) && self.shared.replica.may_have_records();

@@ -80,7 +80,7 @@ impl RingShared {
             return false;
         }
         let layout = self.layout();
-        // Don't send records if the cluster has declared this node's data lost (`muster ring forget`). The records are
+        // Don't send records if the cluster has declared this node's data lost (`--abandon-data`). The records are
         // outdated, and could resurrect deleted keys.
         if !layout.members.get(&store.number).is_some_and(Member::may_have_data) {
             return false;

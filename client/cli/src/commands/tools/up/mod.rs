@@ -211,7 +211,7 @@ fn next_steps_hint(layout: &ClusterSpec, children: &[Child<'_>]) -> String {
     // Suggest the registry's address rather than a node's, so that the commands still work after any node is killed.
     format!(
         "In another terminal, try:\n\n  export MUSTER_REGISTRY_ADDRESS={}{cluster}{secret}\n  \
-         muster put greeting hello\n  {read}\n  muster status\n  muster leader\n\n\
+         muster put greeting hello\n  {read}\n  muster status\n  muster status leader\n\n\
          and kill the leader to see what happens. {dashboard}\n\
          Ctrl-C stops the cluster; the data stays in {}.",
         layout.registry.url(),

@@ -33,7 +33,7 @@ function verdictOf(health) {
     return { tone: "critical", text: "Requests are failing" };
   }
   if (unreachable > 0) {
-    return { tone: "warning", text: `${formatCount(unreachable, "node")} not responding` };
+    return { tone: "warning", text: `${formatCount(unreachable, "node")} down` };
   }
   if (problems.length > 0) {
     return { tone: "warning", text: formatCount(problems.length, "warning") };

@@ -6,7 +6,6 @@ import { faultsOf, memberOf, nameOf, statusOf, withHealth } from "../lib/health.
 import { dashboardLink, viewUrl } from "../lib/navigation.js";
 
 const FAULT_LABELS = { corruption: "corrupt data", lag: "far behind", clock: "wrong clock" };
-const DOWN_LABELS = { failed: "down", left: "down (stopped)" };
 
 export function nodeView({ id }, signal) {
   return withHealth(signal, (health) => renderNode(health, id));
@@ -28,7 +27,7 @@ export function nodeTile(health, member) {
 function stateOf(health, member) {
   const status = statusOf(health, member.id);
   if (!status) {
-    return { tone: "critical", text: DOWN_LABELS[member.state] ?? "not responding" };
+    return { tone: "critical", text: "down" };
   }
   if (status.disk.stalled_ms) {
     return { tone: "critical", text: "disk stalled" };

@@ -1,4 +1,4 @@
-// The largest prefixes, as in `muster du`, and the busiest prefixes and clients, as in `muster top`.
+// The largest prefixes, as in `muster status du`, and the busiest prefixes and clients, as in `muster status top`.
 
 import { requestJson, withQuery } from "../lib/api.js";
 import { parseKey, printable } from "../lib/bytes.js";

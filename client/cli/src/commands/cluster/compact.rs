@@ -1,4 +1,4 @@
-//! `muster compact`
+//! `muster cluster compact`
 
 use clap::Args;
 use muster_client::Client;
@@ -9,12 +9,12 @@ use crate::output::{self, Format};
 
 /// Drop the history before a revision
 ///
-/// Current keys are not affected. The cluster also compacts automatically: see history-keep and history-size in `muster
-/// config`.
+/// Current keys are not affected. The cluster also compacts automatically: see history-keep and history-size in
+/// `muster cluster config`.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
-  muster compact 4100
-  muster compact --all")]
+  muster cluster compact 4100
+  muster cluster compact --all")]
 pub(crate) struct Compact {
     /// The oldest revision to keep
     #[arg(required_unless_present = "all", conflicts_with = "all")]

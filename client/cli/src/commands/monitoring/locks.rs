@@ -1,4 +1,4 @@
-//! `muster locks`
+//! `muster status locks`
 
 use clap::Args;
 use muster_client::Client;
@@ -12,7 +12,7 @@ use crate::output::{self, Format};
 /// The value of the holder's key may say who it is. `muster lease revoke LEASE` takes a lock from its holder.
 #[derive(Debug, Args)]
 #[command(after_help = "Example:
-  muster locks")]
+  muster status locks")]
 pub(crate) struct Locks {}
 
 impl Locks {
