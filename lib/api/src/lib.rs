@@ -28,6 +28,8 @@ pub mod quantity;
 pub mod registry;
 pub mod ring;
 pub mod session;
+#[cfg(feature = "exhaustive")]
+pub mod settings;
 pub mod time;
 pub mod txn;
 pub mod usage;

@@ -209,7 +209,7 @@ pub struct Flags {
     ///
     /// The other members only replicate. 5 by default: the cluster then survives two failures, and more voters would
     /// slow down every write. Change it later with `muster cluster config`.
-    #[arg(long, env = "MUSTER_VOTERS", value_name = "N", default_value = "5",
+    #[arg(long, env = "MUSTER_VOTERS", value_name = "N", default_value = settings::VOTERS.default.to_string(),
           value_parser = parse_positive_count::<NonZeroU32>)]
     #[arg(help_heading = "Cluster")]
     pub voters: NonZeroU32,
@@ -218,8 +218,8 @@ pub struct Flags {
     ///
     /// At least 1s. A new node takes over that data immediately. 5m by default, so that a reboot or an upgrade moves no
     /// data. Like --voters, this only configures a new cluster.
-    #[arg(long, env = "MUSTER_REPLACE_AFTER", value_name = "DURATION", default_value = "5m",
-          value_parser = settings::parse_replace_after)]
+    #[arg(long, env = "MUSTER_REPLACE_AFTER", value_name = "DURATION", default_value_t = settings::REPLACE_AFTER.default,
+          value_parser = |text: &str| settings::REPLACE_AFTER.parse(text))]
     #[arg(help_heading = "Cluster")]
     pub replace_after: Span,
 

@@ -1,32 +1,14 @@
-//! The replicated configuration: setting names, defaults and parsing.
+//! The replicated configuration: the settings of [`muster_api::settings`], and the records that nodes store with them.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use muster_api::events::Restoration;
-use muster_api::quantity::{QuantityError, Size, Span};
+pub use muster_api::settings::*;
 use uuid::Uuid;
 
 use super::backup::RestoreId;
 
-/// The target number of voters.
-pub const VOTERS: &str = "voters";
-/// The minimum number of voters. The leader does not demote an unreachable voter if fewer would remain.
-pub const MIN_VOTERS: &str = "min_voters";
-/// How long a node must be down before its ring data is moved and the leader removes it.
-pub const REPLACE_AFTER: &str = "replace_after";
-/// The setting for how long the history retains a revision.
-pub const HISTORY_KEEP: &str = "history_keep";
-/// The value of [`HISTORY_KEEP`] in new clusters: an hour, or up to 30 days while the history is small.
-pub const AUTOMATIC_HISTORY_KEEP: &str = "auto";
-/// The size limit of the history. Beyond it, the oldest revisions are dropped early.
-pub const HISTORY_SIZE: &str = "history_size";
-/// How often each node scrubs its data and compares it with the other replicas.
-pub const CHECK_INTERVAL: &str = "check_interval";
-/// How many bytes per second a scrub reads.
-pub const SCRUB_RATE: &str = "scrub_rate";
-/// Whether a node with corruption that it cannot repair rejoins as a new node: `on` or `off`.
-pub const AUTO_REBUILD: &str = "auto_rebuild";
 /// When a node last asked for a comparison, in seconds since 1970. Each replica computes a digest of its state as of
 /// the log entry that writes this setting.
 pub const COMPARISON_REQUESTED: &str = "comparison_requested";
@@ -61,53 +43,6 @@ const REMOVED: &str = "removed/";
 /// prefix.
 const REPLACED: &str = "replaced/";
 
-/// The default of `voters`, which applies until the bootstrap node has stored its `--voters` flag. Five voters tolerate
-/// two failures, and more would make every write wait for more disks.
-const DEFAULT_VOTERS: usize = 5;
-/// The default of `min_voters`: the smallest number of voters that tolerates a failure.
-const DEFAULT_MIN_VOTERS: usize = 3;
-/// The default of `replace_after`, chosen to be longer than a reboot or an upgrade.
-const DEFAULT_REPLACE_AFTER: Duration = Duration::from_secs(300);
-/// The minimum of `replace_after`. One second covers several elections or a process restart. With a shorter delay,
-/// every crash would replace a voter.
-const MIN_REPLACE_AFTER: Duration = Duration::from_secs(1);
-
-/// The period of `history_keep` if that is `auto` or not set. A watch can resume within this time; after a longer disconnect, the client has to
-/// read the keys again.
-const DEFAULT_HISTORY_KEEP: Duration = Duration::from_secs(3_600);
-/// The default of `history_size`. 8 GiB hold about 20 minutes of changes of a Kubernetes cluster with 5,000 nodes. On a
-/// small disk, the effective limit is lower.
-pub const DEFAULT_HISTORY_SIZE: u64 = 8 << 30;
-/// The minimum of `history_size`. A lower limit would be pointless, because the history always has at least one file of
-/// up to 4 MiB.
-pub const MIN_HISTORY: u64 = 1 << 20;
-
-/// The default of `check_interval`. Corruption is harmless unless it hits all copies within one interval.
-const DEFAULT_CHECK_INTERVAL: Duration = Duration::from_secs(24 * 3_600);
-/// The default of `scrub_rate`, at which 16 GB take about half an hour.
-const DEFAULT_SCRUB_RATE: u64 = 8 << 20;
-
-/// Returns how often each node scrubs and compares its data.
-pub fn check_interval(configuration: &BTreeMap<String, String>) -> Duration {
-    configuration
-        .get(CHECK_INTERVAL)
-        .and_then(|text| text.parse().ok())
-        .map_or(DEFAULT_CHECK_INTERVAL, |Span(interval)| interval)
-}
-
-/// Returns how many bytes per second a scrub reads, which is never 0.
-pub fn scrub_rate(configuration: &BTreeMap<String, String>) -> u64 {
-    configuration
-        .get(SCRUB_RATE)
-        .and_then(|text| text.parse().ok())
-        .map_or(DEFAULT_SCRUB_RATE, |Size(bytes)| bytes.max(1))
-}
-
-/// Returns whether nodes may rebuild themselves.
-pub fn is_auto_rebuild_on(configuration: &BTreeMap<String, String>) -> bool {
-    configuration.get(AUTO_REBUILD).is_none_or(|text| text == "on")
-}
-
 /// Returns when a node last asked for a comparison, as the time since 1970.
 pub fn comparison_request_time(configuration: &BTreeMap<String, String>) -> Option<Duration> {
     configuration.get(COMPARISON_REQUESTED)?.parse().ok().map(Duration::from_secs)
@@ -118,61 +53,9 @@ pub fn archive_snapshot_request(configuration: &BTreeMap<String, String>) -> Opt
     configuration.get(ARCHIVE_SNAPSHOT_AFTER)?.parse().ok()
 }
 
-/// Returns how long the history keeps a revision, unless it exceeds its size limit.
-pub fn history_retention_period(configuration: &BTreeMap<String, String>) -> Duration {
-    configuration.get(HISTORY_KEEP).and_then(|text| text.parse().ok()).map_or(DEFAULT_HISTORY_KEEP, |Span(keep)| keep)
-}
-
-/// Returns whether a small history is kept beyond [`history_retention_period`].
-pub fn is_history_retention_automatic(configuration: &BTreeMap<String, String>) -> bool {
-    configuration.get(HISTORY_KEEP).is_some_and(|text| text == AUTOMATIC_HISTORY_KEEP)
-}
-
-/// Returns the size limit of the history, in bytes.
-pub fn history_size_limit(configuration: &BTreeMap<String, String>) -> u64 {
-    configuration.get(HISTORY_SIZE).and_then(|text| text.parse().ok()).map_or(DEFAULT_HISTORY_SIZE, |Size(bytes)| bytes)
-}
-
-/// Returns the target number of voters.
-pub fn target_voter_count(configuration: &BTreeMap<String, String>) -> usize {
-    configuration.get(VOTERS).and_then(|text| text.parse().ok()).unwrap_or(DEFAULT_VOTERS)
-}
-
-/// Returns the minimum number of voters that must remain when the leader demotes unreachable voters. It is at most
-/// [`target_voter_count`].
-pub fn min_voters(configuration: &BTreeMap<String, String>) -> usize {
-    let wanted = configuration.get(MIN_VOTERS).and_then(|text| text.parse().ok()).unwrap_or(DEFAULT_MIN_VOTERS);
-    wanted.min(target_voter_count(configuration))
-}
-
-/// Returns how long a node must be down before its ring data is moved and the leader removes it.
-pub fn node_replacement_delay(configuration: &BTreeMap<String, String>) -> Duration {
-    let span = configuration.get(REPLACE_AFTER).and_then(|text| text.parse::<Span>().ok());
-    // Enforce the minimum here too, because releases up to 2.2 allowed smaller values to be stored.
-    span.map_or(DEFAULT_REPLACE_AFTER, |span| span.0.max(MIN_REPLACE_AFTER))
-}
-
-/// Why a text is not a valid value for `replace_after`.
-#[derive(Debug, thiserror::Error)]
-pub enum ReplaceAfterError {
-    /// The text is not a duration.
-    #[error(transparent)]
-    Syntax(#[from] QuantityError),
-    /// The duration is below the minimum.
-    #[error("must be at least {}, so that a voter that restarts is not replaced", Span(MIN_REPLACE_AFTER))]
-    TooShort,
-}
-
-/// Parses the value of `replace_after`.
-///
-/// # Errors
-/// When the text is not a duration, or the duration is too short.
-pub fn parse_replace_after(text: &str) -> Result<Span, ReplaceAfterError> {
-    let span: Span = text.parse()?;
-    if span.0 < MIN_REPLACE_AFTER {
-        return Err(ReplaceAfterError::TooShort);
-    }
-    Ok(span)
+/// Returns how many voters must remain when the leader demotes unreachable voters. It is at most [`VOTERS`].
+pub fn min_voters(configuration: &BTreeMap<String, String>) -> u32 {
+    MIN_VOTERS.get(configuration).min(VOTERS.get(configuration))
 }
 
 /// Returns when the cluster was bootstrapped, as the time since 1970.
@@ -193,9 +76,7 @@ pub fn restoration(configuration: &BTreeMap<String, String>) -> Option<Restorati
 /// Returns whether the setting `name` is carried over when a backup is restored. Settings about individual nodes are
 /// not, because they are meaningless in the new cluster.
 pub fn is_kept_by_restore(name: &str) -> bool {
-    [VOTERS, MIN_VOTERS, REPLACE_AFTER, HISTORY_KEEP, HISTORY_SIZE, CHECK_INTERVAL, SCRUB_RATE, AUTO_REBUILD]
-        .contains(&name)
-        || name.starts_with(REPLACED)
+    ALL.iter().any(|setting| setting.name == name) || name.starts_with(REPLACED)
 }
 
 /// Returns whether retention is paused at this log time; see [`RETENTION_PAUSED`].

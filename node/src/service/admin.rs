@@ -1,13 +1,13 @@
 //! The service behind `/cluster`. It combines gossip's member list with Raft's membership, and forwards changes to the
 //! leader.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use muster_api::cluster::{Config, Disk, Leader, Link, Member, MemberState, Members, Replica, Role, State, Status};
 use muster_api::health::MemberHealth;
-use muster_api::quantity::{Size, Span};
 use muster_cluster::runtime::Cluster;
 use muster_cluster::swim;
 use muster_ring_core::plan::{self, ForgetError};
@@ -320,18 +320,14 @@ impl Admin {
     pub(crate) fn config(&self) -> Config {
         let stored = self.storage.state().subscribe_configuration().borrow().clone();
         Config {
-            voters: u32::try_from(settings::target_voter_count(&stored)).unwrap_or(u32::MAX),
-            min_voters: u32::try_from(settings::min_voters(&stored)).ok(),
-            replace_after: Span(settings::node_replacement_delay(&stored)).to_string(),
-            history_keep: if settings::is_history_retention_automatic(&stored) {
-                settings::AUTOMATIC_HISTORY_KEEP.to_owned()
-            } else {
-                Span(settings::history_retention_period(&stored)).to_string()
-            },
-            history_size: Size(settings::history_size_limit(&stored)).to_string(),
-            check_interval: Some(Span(settings::check_interval(&stored)).to_string()),
-            scrub_rate: Some(Size(settings::scrub_rate(&stored)).to_string()),
-            auto_rebuild: Some(settings::is_auto_rebuild_on(&stored)),
+            voters: settings::VOTERS.get(&stored),
+            min_voters: Some(settings::min_voters(&stored)),
+            replace_after: settings::REPLACE_AFTER.get(&stored).to_string(),
+            history_keep: settings::HISTORY_KEEP.get(&stored).to_string(),
+            history_size: settings::HISTORY_SIZE.get(&stored).to_string(),
+            check_interval: Some(settings::CHECK_INTERVAL.get(&stored).to_string()),
+            scrub_rate: Some(settings::SCRUB_RATE.get(&stored).to_string()),
+            auto_rebuild: Some(settings::AUTO_REBUILD.get(&stored).0),
         }
     }
 
@@ -343,63 +339,25 @@ impl Admin {
         author: &Author,
         timeout: Duration,
     ) -> Result<Config, AdminError> {
-        let invalid = |reason: String| AdminError::Invalid(format!("{name}: {reason}"));
-        let value = match name {
-            settings::VOTERS | settings::MIN_VOTERS => {
-                let count: std::num::NonZeroU32 = value
-                    .parse()
-                    .map_err(|_| invalid(format!("invalid value `{value}`; expected a positive integer")))?;
-                self.validate_voter_setting(name, count.get())?;
-                count.to_string()
-            }
-            settings::REPLACE_AFTER => {
-                settings::parse_replace_after(value).map_err(|error| invalid(error.to_string()))?.to_string()
-            }
-            settings::HISTORY_KEEP if value == settings::AUTOMATIC_HISTORY_KEEP => value.to_owned(),
-            settings::HISTORY_KEEP | settings::CHECK_INTERVAL => match value
-                .parse::<Span>()
-                .map_err(|error| invalid(error.to_string()))?
-            {
-                Span(keep) if keep < Duration::from_secs(1) => return Err(invalid("must be at least 1s".to_owned())),
-                keep => keep.to_string(),
-            },
-            settings::HISTORY_SIZE | settings::SCRUB_RATE => {
-                match value.parse::<Size>().map_err(|error| invalid(error.to_string()))? {
-                    Size(bytes) if bytes < 1 << 20 => return Err(invalid("must be at least 1MiB".to_owned())),
-                    size => size.to_string(),
-                }
-            }
-            settings::AUTO_REBUILD => match value {
-                "on" | "off" => value.to_owned(),
-                _ => return Err(invalid(format!("invalid value `{value}`; expected `on` or `off`"))),
-            },
-            _ => {
-                let reason = format!(
-                    "unknown setting `{name}`; valid settings are voters, min_voters, replace_after, \
-                     history_keep, history_size, check_interval, scrub_rate and auto_rebuild"
-                );
-                return Err(AdminError::NotFound(reason));
-            }
+        let Some(setting) = settings::ALL.iter().find(|setting| setting.name == name) else {
+            let names = Vec::from_iter(settings::ALL.iter().map(|setting| setting.name)).join(", ");
+            return Err(AdminError::NotFound(format!("unknown setting `{name}`; valid settings are {names}")));
         };
+        let invalid = |reason| AdminError::Invalid(format!("cannot set {name} to `{value}`: {reason}"));
+        let value = (setting.normalize)(value).map_err(invalid)?;
+        self.check_voter_counts(name, &value).map_err(invalid)?;
         self.keyspace.set_cluster_setting(name, &value, author, timeout).await?;
         Ok(self.config())
     }
 
-    /// Validates a new value for the setting `voters` or `min_voters`.
-    fn validate_voter_setting(&self, name: &str, count: u32) -> Result<(), AdminError> {
-        let Config { voters, min_voters, .. } = self.config();
-        if name == settings::VOTERS {
-            return match min_voters {
-                Some(min) if count < min && self.view.has_setting(settings::MIN_VOTERS) => Err(AdminError::Invalid(
-                    format!("voters: {count} is below min-voters ({min}); lower min-voters first"),
-                )),
-                Some(_) | None => Ok(()),
-            };
-        }
-        if count > voters {
-            return Err(AdminError::Invalid(format!(
-                "min-voters: {count} is above voters ({voters}); raise voters first"
-            )));
+    /// Checks that a new value keeps an explicit `min_voters` at or below `voters`.
+    fn check_voter_counts(&self, name: &str, value: &str) -> Result<(), String> {
+        let mut stored = BTreeMap::clone(&self.storage.state().subscribe_configuration().borrow());
+        stored.insert(name.to_owned(), value.to_owned());
+        let (voters, min) = (settings::VOTERS.get(&stored), settings::MIN_VOTERS.get(&stored));
+        let is_count = name == settings::VOTERS.name || name == settings::MIN_VOTERS.name;
+        if is_count && min > voters && stored.contains_key(settings::MIN_VOTERS.name) {
+            return Err(format!("min-voters ({min}) would be above voters ({voters}); change the other setting first"));
         }
         Ok(())
     }

@@ -233,7 +233,7 @@ impl Admin {
         let read = || (serde_json::to_value(self.config()).unwrap_or_default(), self.view.cluster_version());
         let mut before = read();
         // The bootstrap writes this setting after all others that a user can change.
-        let has_initial_settings = || self.view.has_setting(settings::REPLACE_AFTER);
+        let has_initial_settings = || self.view.has_setting(settings::REPLACE_AFTER.name);
         let mut is_initialized = has_initial_settings();
         while configuration.changed().await.is_ok() {
             let was_initialized = std::mem::replace(&mut is_initialized, has_initial_settings());

@@ -109,7 +109,7 @@ pub fn set_check_interval(cluster: &mut Cluster, interval: &'static str) -> Resu
     let keyspace = cluster.look_at_parts(0, |parts| parts.keyspace.clone()).ok_or("n0 is not running")?;
     let set = async move {
         let timeout = std::time::Duration::from_secs(10);
-        keyspace.set_cluster_setting(settings::CHECK_INTERVAL, interval, &Author::Node, timeout).await
+        keyspace.set_cluster_setting(settings::CHECK_INTERVAL.name, interval, &Author::Node, timeout).await
     };
     spawn_on(cluster, 0, set).try_wait(cluster)?.map_err(|error| error.to_string())
 }

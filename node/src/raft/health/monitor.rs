@@ -262,8 +262,8 @@ impl HealthMonitor {
             read_replicas: view.read_replicas(),
             leader: view.leader(),
             is_membership_changing: view.is_membership_changing(),
-            wanted_voters: settings::target_voter_count(&configuration),
-            min_voters: settings::min_voters(&configuration),
+            wanted_voters: settings::VOTERS.get(&configuration) as usize,
+            min_voters: settings::min_voters(&configuration) as usize,
             layout,
             alive: self.live_members(),
             departing,
@@ -304,7 +304,7 @@ impl HealthMonitor {
             let file = corrupt_files.iter().find(|file| file.in_ring == in_ring)?;
             Some(format!("{} ({})", file.path, file.reason))
         };
-        let replace_after = settings::node_replacement_delay(&view.configuration.borrow());
+        let replace_after = settings::REPLACE_AFTER.get(&view.configuration.borrow()).0;
         let joined = self.joined.lock().filter(|(_, at)| at.elapsed() < replace_after);
         let is_full = view.disk.borrow().is_full();
         NodeReport {

@@ -233,11 +233,11 @@ impl MembershipController {
             voters,
             learners,
             nodes,
-            wanted_voters: settings::target_voter_count(&configuration),
-            min_voters: settings::min_voters(&configuration),
+            wanted_voters: settings::VOTERS.get(&configuration) as usize,
+            min_voters: settings::min_voters(&configuration) as usize,
             awaited_nodes: cluster.is_assembling().then_some(cluster.expected_nodes),
             has_replacement: health.has_pending_replacement_node(),
-            replace_after: settings::node_replacement_delay(&configuration),
+            replace_after: settings::REPLACE_AFTER.get(&configuration).0,
         }
     }
 

@@ -23,7 +23,9 @@ impl ClusterView {
     /// to the log.
     pub(in crate::raft) fn is_about_to_assemble(&self) -> bool {
         let is_configured = || {
-            [settings::ASSEMBLING, settings::VOTERS, settings::RESTORED_FROM].iter().any(|name| self.has_setting(name))
+            [settings::ASSEMBLING, settings::VOTERS.name, settings::RESTORED_FROM]
+                .iter()
+                .any(|name| self.has_setting(name))
         };
         self.expected_nodes > 1 && !is_configured() && self.voters().into_iter().eq([self.me])
     }

@@ -186,7 +186,7 @@ impl Healer {
     }
 
     fn check_interval(&self) -> Duration {
-        settings::check_interval(&self.view.subscribe_configuration().borrow())
+        settings::CHECK_INTERVAL.get(&self.view.subscribe_configuration().borrow()).0
     }
 
     /// Returns the time since the wall-clock time `then`. The difference is absolute, so that a timestamp in the
@@ -205,7 +205,7 @@ impl Healer {
 
     /// Waits for as long as reading `bytes` may take at the configured rate.
     async fn throttle(&self, bytes: u64, is_requested: bool) {
-        let rate = settings::scrub_rate(&self.view.subscribe_configuration().borrow());
+        let rate = settings::SCRUB_RATE.get(&self.view.subscribe_configuration().borrow()).0;
         let rate = if is_requested { rate.saturating_mul(REQUESTED_SPEEDUP) } else { rate };
         tokio::time::sleep(Duration::from_secs_f64(bytes as f64 / rate as f64)).await;
     }

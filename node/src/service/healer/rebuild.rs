@@ -303,7 +303,7 @@ impl Healer {
     /// Probes all members, and collects the other inputs of the decision.
     async fn observe_cluster(&self) -> Observations {
         let health = self.replication.health.probe_all_members().await;
-        let is_turned_off = !settings::is_auto_rebuild_on(&self.view.subscribe_configuration().borrow());
+        let is_turned_off = !settings::AUTO_REBUILD.get(&self.view.subscribe_configuration().borrow()).0;
         let waiting = self.recent_refusals().iter().map(|(id, refused)| (*id, refused.ring)).collect();
         let member_list = self.view.member_list();
         let live = member_list.members.iter().filter(|(_, node)| node.state.is_live());

@@ -90,7 +90,7 @@ impl RevisionSamples {
 /// The history may use at most half of the sum of its current size and the spare disk space.
 fn history_size_limit(wanted: u64, bytes: u64, disk: &DiskState) -> u64 {
     let half = bytes.saturating_add(disk.free_bytes).saturating_sub(disk.needed_bytes) / 2;
-    wanted.min(half.max(settings::MIN_HISTORY))
+    wanted.min(half.max(settings::HISTORY_SIZE.min.0))
 }
 
 /// Enforces the history's age and size limits once per tick, until the future is dropped.
@@ -113,13 +113,13 @@ pub(super) async fn enforce_history_limits(
         let configuration = view.subscribe_configuration().borrow().clone();
         let is_paused = settings::is_retention_paused(&configuration, now.log_time_ms);
         let size =
-            settings::history_size_limit(&configuration).saturating_mul(if is_paused { PAUSED_SIZE_FACTOR } else { 1 });
+            settings::HISTORY_SIZE.get(&configuration).0.saturating_mul(if is_paused { PAUSED_SIZE_FACTOR } else { 1 });
         let size_limit = history_size_limit(size, state.history_bytes(), &disk);
         state.set_history_size_limit(size_limit);
         let by_age = ages.record_sample_and_find_compaction_target(
             Instant::now(),
             now.revision,
-            settings::history_retention_period(&configuration),
+            settings::HISTORY_KEEP.get(&configuration).period(),
         );
         let write: Option<Write> = match now.history {
             _ if !view.is_active_leader() => None,
@@ -127,7 +127,7 @@ pub(super) async fn enforce_history_limits(
             Some(_) if is_paused => None,
             Some(history) => {
                 let mut floor = by_age.unwrap_or(0);
-                if floor > history.floor && settings::is_history_retention_automatic(&configuration) {
+                if floor > history.floor && settings::HISTORY_KEEP.get(&configuration) == settings::Retention::Auto {
                     floor = floor.min(quiet_history.find_compaction_target(&state, view.clock.now(), size_limit).await);
                 }
                 (floor > history.floor).then(|| Operation::Compact(floor).into())

@@ -192,15 +192,15 @@ impl ClusterJoiner {
     /// Initializes the new cluster's configuration from this node's flags.
     async fn write_initial_configuration(&self) {
         // These come first, because the other settings are what marks a cluster that has served before.
-        let is_new = !self.replication.view.has_setting(settings::VOTERS);
+        let is_new = !self.replication.view.has_setting(settings::VOTERS.name);
         let must_wait = is_new && self.context.flags.expected_nodes() > 1;
         let for_new_cluster = [
             must_wait.then(|| (settings::ASSEMBLING, true.to_string())),
-            is_new.then(|| (settings::HISTORY_KEEP, settings::AUTOMATIC_HISTORY_KEEP.to_owned())),
+            is_new.then(|| (settings::HISTORY_KEEP.name, settings::Retention::Auto.to_string())),
         ];
         let values = [
-            (settings::VOTERS, self.context.flags.voters.to_string()),
-            (settings::REPLACE_AFTER, self.context.flags.replace_after.to_string()),
+            (settings::VOTERS.name, self.context.flags.voters.to_string()),
+            (settings::REPLACE_AFTER.name, self.context.flags.replace_after.to_string()),
             (settings::CREATED, self.replication.view.clock.now().as_secs().to_string()),
         ];
         for (name, value) in for_new_cluster.into_iter().flatten().chain(values) {

@@ -231,16 +231,15 @@ pub(crate) enum AllSiblings {
     All,
 }
 
-#[derive(ToSchema)]
-#[schema(rename_all = "snake_case")]
-pub(crate) enum Setting {
-    Voters,
-    ReplaceAfter,
-    HistoryKeep,
-    HistorySize,
-    CheckInterval,
-    ScrubRate,
-    AutoRebuild,
+pub(crate) struct Setting;
+
+impl ToSchema for Setting {}
+
+impl utoipa::PartialSchema for Setting {
+    fn schema() -> utoipa::openapi::RefOr<utoipa::openapi::Schema> {
+        let names = muster_api::settings::ALL.iter().map(|setting| setting.name);
+        utoipa::openapi::ObjectBuilder::new().schema_type(utoipa::openapi::Type::String).enum_values(Some(names)).into()
+    }
 }
 
 #[derive(ToSchema)]

@@ -280,7 +280,7 @@ impl Planner {
         silent: &UnresponsiveSince,
         absent: &BTreeSet<Uuid>,
     ) -> BTreeSet<Uuid> {
-        let replace_after = settings::node_replacement_delay(&self.shared.view.subscribe_configuration().borrow());
+        let replace_after = settings::REPLACE_AFTER.get(&self.shared.view.subscribe_configuration().borrow()).0;
         let member_list = self.shared.members.borrow().clone();
         let view = &self.shared.view;
         let health = self.health.cached_health();
