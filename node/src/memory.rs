@@ -11,6 +11,55 @@ const REFERENCE_MEMORY_BYTES: u64 = 1 << 30;
 /// The least memory that a node needs. Smaller budgets would not hold the largest requests.
 pub(crate) const MIN_MEMORY_BYTES: u64 = 128 << 20;
 
+macro_rules! budgets {
+    ($($(#[$doc:meta])+ $name:ident = $count:literal x $mib:literal MiB;)+) => {
+        $($(#[$doc])+ pub(crate) const $name: Budget = Budget { unscaled: $mib << 20 };)+
+        #[cfg(test)]
+        const TOTAL_MIB: u64 = 0 $(+ $count * $mib)+;
+    };
+}
+
+// How many of each budget a node has, and its size. Connections, memtables and the ids of recent writes come on top.
+budgets! {
+    /// The default of `--cache-size`, for each keyspace.
+    CACHE = 2 x 64 MiB;
+    /// Request bodies that are being received or written. It is raised if four maximum-size bodies would not fit.
+    REQUEST_BODIES = 1 x 64 MiB;
+    /// Large responses that clients have not read yet: fifty maximum-size pages or sixteen maximum-size values.
+    RESPONSES = 1 x 256 MiB;
+    /// Watch events that clients have not read yet.
+    EVENTS = 1 x 256 MiB;
+    /// Batches of writes in flight. Further requests wait in the proposer's queue.
+    PROPOSALS = 1 x 16 MiB;
+    /// Entries in flight to a follower, which holds them all if its disk is slow. A single request may exceed this.
+    REPLICATION = 1 x 32 MiB;
+    /// Log entries that wait for a stalled disk. Beyond this, Raft's main loop blocks, which applies backpressure.
+    UNWRITTEN_LOG = 1 x 64 MiB;
+    /// Ring records that requests have read from disk. Further requests wait.
+    RING_READS = 1 x 64 MiB;
+    /// Ring records that wait to be written. Further merges are refused.
+    RING_WRITES = 1 x 64 MiB;
+    /// One object of a snapshot for the archive.
+    ARCHIVE_CHUNK = 1 x 8 MiB;
+    /// One part of a large delete. While a part is prepared, two more may await their flush.
+    BULK_DELETE_PART = 3 x 8 MiB;
+    /// The pointers of one pass of the value log's garbage collection.
+    VALUE_POINTERS = 1 x 32 MiB;
+}
+
+/// A limit on the memory for one purpose.
+pub(crate) struct Budget {
+    /// The bytes with 1 GiB of memory or more.
+    pub(crate) unscaled: usize,
+}
+
+impl Budget {
+    /// Returns the size under this process's memory limit.
+    pub(crate) fn bytes(&self) -> usize {
+        scale_to_memory_limit(self.unscaled)
+    }
+}
+
 /// Returns the memory limit of this process's cgroup in bytes, or `None` unless the limit is below 1 GiB.
 pub fn cgroup_limit() -> Option<u64> {
     static LIMIT: LazyLock<Option<u64>> = LazyLock::new(|| {
@@ -44,6 +93,12 @@ fn lowest_cgroup_limit(groups: &str, root: &Path) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_budgets_together_fit_into_the_memory_limit() {
+        let excess_mib = TOTAL_MIB.saturating_sub(REFERENCE_MEMORY_BYTES >> 20);
+        assert_eq!(excess_mib, 0, "the budgets add up to {TOTAL_MIB} MiB per GiB");
+    }
 
     #[test]
     fn the_lowest_limit_of_all_ancestors_counts() {

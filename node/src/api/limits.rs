@@ -24,9 +24,6 @@ const RENEWAL_RESERVE: usize = 1_024;
 const MAX_WAITING: usize = 4_096;
 /// The maximum number of requests from not yet authenticated clients that may wait for a leader at the same time.
 const MAX_UNAUTHENTICATED_WAITING: usize = 1_024;
-/// The memory budget for request bodies that are being received or whose writes are pending. It is raised if necessary,
-/// so that four maximum-size bodies always fit.
-const BODY_BUDGET: usize = 64 << 20;
 
 /// A limit was reached. The request was not started, and the client may retry shortly.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -61,7 +58,7 @@ pub(crate) struct WaitPermit<'a> {
 
 impl LoadLimits {
     pub(crate) fn new(max_value_size: usize) -> Self {
-        let bodies = Budget::new(memory::scale_to_memory_limit(BODY_BUDGET).max(max_value_size.saturating_mul(5)));
+        let bodies = Budget::new(memory::REQUEST_BODIES.bytes().max(max_value_size.saturating_mul(5)));
         Self {
             in_flight: AtomicUsize::new(0),
             waiting: Budget::new(MAX_WAITING),

@@ -19,10 +19,6 @@ use crate::service::admin::Admin;
 use crate::service::kv::Keyspace;
 use crate::service::ring::Ring;
 
-/// The memory budget for large responses that clients have not read yet. It is enough for fifty maximum-size pages or
-/// sixteen maximum-size values.
-const RESPONSE_BUDGET: usize = 256 << 20;
-
 /// How many summary scans (`/usage`, `/leases`, `/locks`) may run concurrently on each keyspace. Further requests wait
 /// for a permit.
 const MAX_CONCURRENT_SUMMARY_SCANS: usize = 2;
@@ -114,8 +110,8 @@ impl AppState {
             gate: AuthGate::new(keyspace, tls.clone()),
             etcd: EtcdApiState::new(tls.is_some()),
             load_limits: LoadLimits::new(max_value_size),
-            response_budget: ResponseBudget::new(memory::scale_to_memory_limit(RESPONSE_BUDGET)),
-            event_budget: ResponseBudget::new(memory::scale_to_memory_limit(RESPONSE_BUDGET)),
+            response_budget: ResponseBudget::new(memory::RESPONSES.bytes()),
+            event_budget: ResponseBudget::new(memory::EVENTS.bytes()),
             metrics: Metrics::new(),
             activity: ActivityRecorder::default(),
             slow_request: flags.slow_request.0,

@@ -265,7 +265,7 @@ pub struct Flags {
     /// At least 1MiB. 64MiB by default, which holds the hot data of a small cluster. In a container with less than 1GiB
     /// of memory, the default is a sixteenth of the memory limit.
     #[arg(long, env = "MUSTER_CACHE_SIZE", value_name = "SIZE",
-          default_value_t = Size(memory::scale_to_memory_limit(64 << 20) as u64),
+          default_value_t = Size(memory::CACHE.bytes() as u64),
           value_parser = value::parse_size_at_least_1_mib)]
     #[arg(help_heading = "Limits and tuning")]
     pub cache_size: Size,

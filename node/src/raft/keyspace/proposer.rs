@@ -51,10 +51,9 @@ const SLOW_COMMIT: Duration = Duration::from_millis(2);
 /// in each batch.
 const SHORT_WAIT: Duration = Duration::from_micros(500);
 const LONG_WAIT: Duration = Duration::from_millis(20);
-/// Limits the total size of all batches in flight, in units of 64 KiB (16 MiB in total). Unlike [`IN_FLIGHT_PERMITS`],
+/// Limits the total size of all batches in flight, in parts of [`memory::PROPOSALS`]. Unlike [`IN_FLIGHT_PERMITS`],
 /// a batch cannot bypass this limit after a timeout. When the limit is reached, requests wait in the queue.
 const WINDOW_UNITS: u32 = 256;
-const WINDOW_UNIT_BYTES: usize = 64 << 10;
 /// The most writes and bytes in a batch, not counting its first request, which may be of any size. A batch is applied
 /// in one step and should not delay the next batches. It must also fit into a frame
 /// ([`crate::peers::frame::MAX_BODY`]), or it could never be replicated.
@@ -279,7 +278,7 @@ async fn run_batcher(context: Arc<Context>, in_flight: Arc<Semaphore>, mut jobs:
 
         // Apply backpressure: wait until the batch fits within the limit on the total bytes in flight.
         let bytes: usize = batch.iter().map(Job::size).sum();
-        let units = WINDOW_UNITS.min(1 + (bytes / memory::scale_to_memory_limit(WINDOW_UNIT_BYTES)) as u32);
+        let units = WINDOW_UNITS.min(1 + (bytes / (memory::PROPOSALS.bytes() / WINDOW_UNITS as usize)) as u32);
         let Ok(window_permit) = window.clone().acquire_many_owned(units).await else { return };
         tokio::spawn(propose_batch(context.clone(), batch, (permit, window_permit)));
     }

@@ -41,10 +41,6 @@ const CHUNK_BYTES: u64 = 1 << 20;
 /// How many entries two nodes compare by checksum. One is not enough, because the first entry of every term is empty.
 const SAMPLED_ENTRIES: u64 = 16;
 
-/// The most bytes that may wait to be written. Beyond that, openraft's main loop blocks, which applies backpressure to
-/// the senders. Only a stalled disk reaches this limit, because openraft normally has far fewer bytes in flight.
-const MAX_UNWRITTEN_BYTES: usize = 64 << 20;
-
 /// The pause before replication tries again to read a corrupt entry.
 const CORRUPT_READ_DELAY: Duration = Duration::from_millis(250);
 
@@ -367,7 +363,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        if self.log.unwritten_bytes() > memory::scale_to_memory_limit(MAX_UNWRITTEN_BYTES) as u64 {
+        if self.log.unwritten_bytes() > memory::UNWRITTEN_LOG.bytes() as u64 {
             submit_and_wait(|done| self.log.notify_when_durable(done)).await?;
         }
         let mut records = Vec::new();

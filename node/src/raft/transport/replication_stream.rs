@@ -34,9 +34,6 @@ use crate::raft::wire::{APPEND_STREAM, AppendResponse};
 /// The maximum number of append requests in flight. It is high enough to keep the follower's disk busy, and low enough
 /// that little is resent after a log conflict.
 const MAX_IN_FLIGHT_REQUESTS: usize = 64;
-/// The most bytes in flight, all of which a follower with a slow disk holds in memory. A single request may exceed
-/// this.
-const MAX_IN_FLIGHT_BYTES: usize = 32 << 20;
 /// The leader reconnects if a peer does not respond for this long. This is far longer than a heartbeat, because a disk
 /// may stall briefly.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -188,8 +185,7 @@ where
             let connection = self.connection.as_mut().ok_or_else(lost)?;
             let deadline = self.pending.front().map(|first| first.sent_at.max(self.last_contact) + RESPONSE_TIMEOUT);
             let bytes: usize = self.pending.iter().map(|pending| pending.bytes).sum();
-            let has_capacity = self.pending.len() < MAX_IN_FLIGHT_REQUESTS
-                && bytes < memory::scale_to_memory_limit(MAX_IN_FLIGHT_BYTES);
+            let has_capacity = self.pending.len() < MAX_IN_FLIGHT_REQUESTS && bytes < memory::REPLICATION.bytes();
             if self.input.is_none() && deadline.is_none() {
                 return Ok(None);
             }
@@ -439,9 +435,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn long_requests_under_way_are_bounded() {
-        let (near, far) = duplex(MAX_IN_FLIGHT_BYTES * 2);
+        let (near, far) = duplex(memory::REPLICATION.bytes() * 2);
         let mut connection = Some(Connection::new(split(near)));
-        let input = stream::iter((1..).map(|index| request(index, MAX_IN_FLIGHT_BYTES / 4)));
+        let input = stream::iter((1..).map(|index| request(index, memory::REPLICATION.bytes() / 4)));
         let mut session = Session::new(&mut connection, 0, &StreamPurpose::Heartbeats, input);
         timeout(RESPONSE_TIMEOUT / 2, session.next_response()).await.unwrap_err();
         assert_eq!(session.pending.len(), 4, "each is a little longer than a quarter");

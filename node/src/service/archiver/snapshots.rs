@@ -19,7 +19,6 @@ use crate::service::ring::{RingError, RingScan};
 use crate::storage::Remedy;
 use crate::storage::snapshot::SnapshotReader;
 
-const CHUNK_BYTES: usize = 8 << 20;
 /// A snapshot keeps old tables on the disk, so it is abandoned if the store is unavailable for this long.
 const OUTAGE_TIMEOUT: Duration = Duration::from_secs(120);
 /// A long log causes at most one snapshot in this time.
@@ -186,7 +185,7 @@ impl Uploader<'_> {
                 append_frame(&Some(record), &mut pending)?;
                 snapshot.ring_keys += 1;
             }
-            if pending.len() >= memory::scale_to_memory_limit(CHUNK_BYTES) {
+            if pending.len() >= memory::ARCHIVE_CHUNK.bytes() {
                 self.upload_chunk(snapshot, Chunk::Ring(std::mem::take(&mut pending).into())).await?;
             }
         }
@@ -232,7 +231,7 @@ impl Uploader<'_> {
 fn read_chunk(reader: &mut SnapshotReader) -> Result<Chunk, ArchiveError> {
     let mut frames = Vec::new();
     let mut bytes = 0;
-    while bytes < memory::scale_to_memory_limit(CHUNK_BYTES)
+    while bytes < memory::ARCHIVE_CHUNK.bytes()
         && let Some(frame) = reader.next_frame()?
     {
         bytes += frame.len();

@@ -58,8 +58,6 @@ use crate::model::ClusterVersion;
 use crate::model::ReadError;
 use crate::storage::disk_reads::{DiskReadable, DiskReads};
 
-/// Backpressure: merges are refused while more than this many bytes are waiting to be written.
-const MAX_WAITING: usize = 64 << 20;
 /// The timeout for table reads, so that `/metrics` and key listings still respond while the disk is hung.
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -399,7 +397,7 @@ impl RingStore {
         if let Some(failure) = self.shared.failure.get() {
             return Err(failure.error.clone());
         }
-        if waiting.batch.bytes > memory::scale_to_memory_limit(MAX_WAITING) {
+        if waiting.batch.bytes > memory::RING_WRITES.bytes() {
             return Err(StateError::Overloaded { queued_bytes: waiting.batch.bytes });
         }
         let before = key.record_digest(&own);

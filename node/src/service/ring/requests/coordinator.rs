@@ -35,9 +35,6 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 const MIN_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(500);
 /// The round trips of a retried write: to the owner, and from there to read, to vote and to store.
 const ROUND_TRIPS_PER_ATTEMPT: u32 = 4;
-/// The memory budget for records that in-flight requests have read from disk. Each request holds its own copy of a
-/// record that is too large for the cache.
-const RECORD_BUDGET: usize = 64 << 20;
 
 /// How suitable an owner is for executing a request. Owners are tried in the order of these variants.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
@@ -88,7 +85,7 @@ pub(crate) struct Coordinator {
     /// The writes that other owners have missed, which the repairer delivers later.
     hints: Arc<Hints>,
     metrics: Arc<RingMetrics>,
-    /// One permit per byte of [`RECORD_BUDGET`]. Requests wait when the budget is exhausted.
+    /// One permit per byte of [`memory::RING_READS`]. Requests wait when the budget is exhausted.
     record_budget: Semaphore,
     /// The main runtime. The tasks that wait for late replies run there, so that those replies do not wake an HTTP
     /// thread.
@@ -110,7 +107,7 @@ impl Coordinator {
             planner,
             hints,
             metrics,
-            record_budget: Semaphore::new(memory::scale_to_memory_limit(RECORD_BUDGET)),
+            record_budget: Semaphore::new(memory::RING_READS.bytes()),
             runtime: Handle::current(),
             min_attempt_timeout: MIN_ATTEMPT_TIMEOUT.max(heartbeat * ROUND_TRIPS_PER_ATTEMPT),
         }
@@ -302,7 +299,7 @@ impl Coordinator {
             .map_err(|error| RingError::NotReady(format!("{}: {error}", self.shared.view.name(self.shared.me))))?;
 
         // Bound the memory that concurrent requests for large records can use.
-        let permit = self.record_budget.acquire_many(bytes.min(memory::scale_to_memory_limit(RECORD_BUDGET)) as u32);
+        let permit = self.record_budget.acquire_many(bytes.min(memory::RING_READS.bytes()) as u32);
         let _permit =
             timeout_at(deadline, permit).await.map_err(|_| step_timeout_error("waiting for memory for the record"))?;
         // Serialize writes to the key. Otherwise a write could supersede a concurrent write that it has not seen.

@@ -23,7 +23,7 @@ use crate::storage::state::{RowIter, Snapshot, StateError};
 const MIN_KEYS: usize = if cfg!(any(test, simulated)) { 2 } else { 8_192 };
 /// The memory for the rows of one part, which is enough for about 100,000 short keys. Each part becomes a table, so with
 /// smaller parts the delete would have to wait for merges. While a part is prepared, two more may await their flush.
-const MAX_PART_BYTES: usize = if cfg!(test) { 4 << 10 } else { 8 << 20 };
+const MAX_PART_BYTES: usize = if cfg!(test) { 4 << 10 } else { memory::BULK_DELETE_PART.unscaled };
 /// The memory that a part needs for each of its leases, apart from the keys.
 const LEASE_BYTES: usize = 128;
 /// A scan reads this many rows in the time of one point read.

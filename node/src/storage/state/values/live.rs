@@ -8,7 +8,7 @@ use crate::memory;
 use crate::storage::state::{EventLogView, RowIter, Snapshot, StateError, parse_records};
 
 /// The maximum number of pointers that one pass keeps in memory. Two million pointers use 32 MiB.
-const MAX_POINTERS: usize = if cfg!(test) { 16 } else { 2 << 20 };
+const MAX_POINTERS: usize = if cfg!(test) { 16 } else { memory::VALUE_POINTERS.unscaled / 16 };
 /// The number of rows that one search step reads, chosen to take about a millisecond. [`STEP_BYTES`] is the equivalent
 /// for events.
 const STEP_ROWS: usize = 2_048;
