@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use muster_client::api::FailureKind;
 use muster_client::{Client, Error};
 use muster_doctor::views::{NodeView, current_members, nodes_reachable_only_via_peers};
 use uuid::Uuid;
@@ -82,7 +83,9 @@ async fn query_node(client: &Client, address: &str) -> NodeView {
     let address = address.to_owned();
     let node = match client.at(&address) {
         Ok(node) => node,
-        Err(error) => return NodeView::unreachable(address, format_error_without_address(&error)),
+        Err(error) => {
+            return NodeView::unreachable(address, error.failure_kind(), format_error_without_address(&error));
+        }
     };
     // Give each request its own timeout. A node that has not joined a cluster may not serve some of these requests, and
     // that must not discard its response to the health check.
@@ -93,13 +96,15 @@ async fn query_node(client: &Client, address: &str) -> NodeView {
         with_node_timeout(node.readiness()),
         ring
     );
-    NodeView { address, status, members, health: health.ok(), ring }
+    let failure = status.as_ref().err().map_or(FailureKind::Other, |(kind, _)| *kind);
+    let (status, members) = (status.map_err(|(_, why)| why), members.map_err(|(_, why)| why));
+    NodeView { address, status, failure, members, health: health.ok(), ring }
 }
 
-async fn with_node_timeout<T>(answer: impl Future<Output = Result<T, Error>>) -> Result<T, String> {
+async fn with_node_timeout<T>(answer: impl Future<Output = Result<T, Error>>) -> Result<T, (FailureKind, String)> {
     match tokio::time::timeout(NODE_TIMEOUT, answer).await {
-        Ok(answer) => answer.map_err(|error| format_error_without_address(&error)),
-        Err(_) => Err(format!("no response within {} s", NODE_TIMEOUT.as_secs())),
+        Ok(answer) => answer.map_err(|error| (error.failure_kind(), format_error_without_address(&error))),
+        Err(_) => Err((FailureKind::Timeout, format!("no response within {} s", NODE_TIMEOUT.as_secs()))),
     }
 }
 

@@ -191,6 +191,28 @@ async fn a_silent_registry_is_not_taken_for_dead_nodes() {
 }
 
 #[tokio::test]
+async fn the_doctors_advice_follows_the_kind_of_failure() {
+    let guarded = StandIn::start(|_| error(401, "unauthenticated", "null")).await;
+    let plain = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let without_tls = format!("https://{}", plain.local_addr().unwrap());
+    tokio::spawn(async move {
+        let mut open = Vec::new();
+        while let Ok((mut stream, _)) = plain.accept().await {
+            let _ = stream.write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n").await;
+            open.push(stream);
+        }
+    });
+    for (address, advice) in [
+        (&nobody().await, "Nothing is listening"),
+        (&guarded.address, "Check your --secret"),
+        (&without_tls, "Check your --secret"),
+    ] {
+        let said = String::from_utf8(run(&["doctor", "-e", address]).await.stdout).unwrap();
+        assert!(said.contains(advice), "{said}");
+    }
+}
+
+#[tokio::test]
 async fn get_prints_only_the_value() {
     let node = StandIn::start(|_| value("a\tb\n\n", 3)).await;
     let output = run(&["get", "k", "--endpoint", &node.address]).await;

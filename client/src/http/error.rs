@@ -11,7 +11,7 @@ use uuid::Uuid;
 
 use super::routing::retry::{self, RetryDecision};
 use crate::api::key::KeyError;
-use crate::api::{ErrorCode, Outcome};
+use crate::api::{ErrorCode, FailureKind, Outcome};
 
 /// Why a call failed.
 ///
@@ -129,6 +129,7 @@ pub struct FailedAttempt {
     pub endpoint: String,
     /// Why there is no response.
     pub reason: String,
+    pub(crate) kind: FailureKind,
 }
 
 impl fmt::Display for FailedAttempt {
@@ -154,6 +155,15 @@ impl Error {
     /// Converts a failure to load a certificate, key or token into [`Error::Invalid`].
     pub(crate) fn from_file_error(error: FileError) -> Self {
         Self::Invalid(error.to_string())
+    }
+
+    /// Classifies the failure of the last attempt.
+    pub fn failure_kind(&self) -> FailureKind {
+        match self {
+            Self::NoResponse { tried, .. } => tried.last().map_or(FailureKind::Other, |attempt| attempt.kind),
+            Self::Refused { code: ErrorCode::Unauthenticated | ErrorCode::Forbidden, .. } => FailureKind::Credentials,
+            _ => FailureKind::Other,
+        }
     }
 
     /// Returns whether retrying an idempotent call might succeed.

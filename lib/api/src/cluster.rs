@@ -188,6 +188,8 @@ pub struct Status {
     /// A human-readable explanation of why there is no leader.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub no_leader_reason: Option<String>,
+    /// Causes that the messages of this node describe, for programs; absent before release 4.2.
+    pub conditions: Option<Conditions>,
     /// Index of the last entry in the log.
     pub last_log_index: u64,
     /// Index of the last entry that is known to be committed.
@@ -342,6 +344,19 @@ pub struct Disk {
     pub stalled_ms: Option<u64>,
 }
 
+/// Problems that a node has noticed.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub struct Conditions {
+    /// The node must not vote, because its disk was rolled back or has writes that the cluster lacks.
+    pub outdated_disk: bool,
+    /// The node sees too few voters for a quorum.
+    pub too_few_voters: bool,
+    /// Another cluster has the same name.
+    pub name_conflict: bool,
+}
+
 /// The state of the connection from this node to a peer.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -361,6 +376,8 @@ pub struct Link {
     /// cluster with the same name.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub last_error: Option<String>,
+    /// Whether the peer responded, but one of the two nodes declined the connection; absent before release 4.2.
+    pub declined: Option<bool>,
 }
 
 /// Response to `GET /cluster/config`: the replicated configuration.

@@ -130,6 +130,21 @@ impl ErrorCode {
     }
 }
 
+/// Why a server could not be used, as far as the advice to an operator depends on it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub enum FailureKind {
+    /// TLS failed, or the server did not accept the credentials.
+    Credentials,
+    /// Nothing listens on the address.
+    ConnectionRefused,
+    /// The server did not respond in time.
+    Timeout,
+    /// Any other cause.
+    #[default]
+    Other,
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -36,5 +36,5 @@ pub mod usage;
 pub mod users;
 pub mod watch;
 
-pub use error::{ErrorBody, ErrorCode, ErrorDetail, Outcome};
+pub use error::{ErrorBody, ErrorCode, ErrorDetail, FailureKind, Outcome};
 pub use key::Key;

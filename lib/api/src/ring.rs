@@ -129,11 +129,6 @@ pub struct Tombstones {
     pub reason: String,
 }
 
-impl Tombstones {
-    /// The `reason` if nothing prevents the next round of anti-entropy from releasing the tombstones.
-    pub const NOT_COMPARED: &str = "the nodes have not compared their data yet";
-}
-
 /// A node of the ring.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]

@@ -9,9 +9,9 @@ mod security;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use muster_api::cluster::{Member, Members, Role, Status};
+use muster_api::cluster::{Conditions, Member, Members, Role, Status};
 use muster_api::health::{Check, FaultKind, Finding, Level, Warning, WarningKind};
-use muster_api::ring::{Ring, RingNode, Tombstones};
+use muster_api::ring::{Ring, RingNode};
 use uuid::Uuid;
 
 use self::integrity::waiting_rebuilds;
@@ -25,18 +25,9 @@ const STUCK_MOVE_MS: u64 = 120_000;
 /// The age at which a tombstone in the ring causes a warning. Tombstones are usually removed after a minute or two.
 const OLD_TOMBSTONE_MS: u64 = 86_400_000;
 
-/// A node's `no_leader_reason` contains this text if the node's disk was rolled back to an older state.
-const OLD_COPY: &str = " is an old copy";
-/// The same, if the node has committed entries that the leader lacks.
-const DIVERGED: &str = " holds writes that the cluster lacks";
-/// Precedes the names of the missing voters in the status message of a node without a leader.
-const NOT_SEEN: &str = "not seen: ";
 const NO_TOLERANCE_SUFFIX: &str = "; no further failure is tolerated";
 const NOTHING_LOST: &str =
     "No data is lost meanwhile. (If their disks are permanently lost, see docs/operations/recovery.md.)";
-/// The `cluster` check in `/readyz` normally reports a message that starts with this text. If the check passes with any
-/// other message, the node has seen another cluster with the same name.
-const ONE_CLUSTER: &str = "part of cluster";
 
 /// Returns the findings, the worst first.
 ///
@@ -90,6 +81,8 @@ struct Report<'a> {
     explained: BTreeSet<Uuid>,
     /// The index in `findings` of the "no leader" finding, or `None` if there is a leader.
     no_leader: Option<usize>,
+    /// Whether a finding already says that no further failure is tolerated.
+    has_reported_no_tolerance: bool,
 }
 
 impl<'a> Report<'a> {
@@ -102,7 +95,7 @@ impl<'a> Report<'a> {
         for member in lists.into_iter().flat_map(|list| &list.members) {
             members.entry(member.id).or_insert_with(|| member.clone());
         }
-        let is_old = |status: &&Status| status.no_leader_reason.as_ref().is_some_and(|why| reports_restored_disk(why));
+        let is_old = |status: &&Status| status.leader.is_none() && conditions(status).outdated_disk;
         Self {
             findings: Vec::new(),
             best,
@@ -112,6 +105,7 @@ impl<'a> Report<'a> {
             old_disks: node_statuses(evidence).filter(is_old).map(|status| status.id).collect(),
             explained: BTreeSet::new(),
             no_leader: None,
+            has_reported_no_tolerance: false,
         }
     }
 
@@ -124,6 +118,7 @@ impl<'a> Report<'a> {
     fn add_member_finding(&mut self, id: Uuid, level: Level, mut what: String, advice: impl Into<String>) {
         if self.no_leader.is_none() && self.best.is_some_and(|best| self.tolerates_no_failure(best)) {
             what += NO_TOLERANCE_SUFFIX;
+            self.has_reported_no_tolerance = true;
         }
         self.explained.insert(id);
         self.add_finding(level, what, advice);
@@ -203,7 +198,12 @@ impl<'a> Report<'a> {
             let Ok(status) = &node.status else { continue };
             let Some(health) = &node.health else { continue };
             let check = health.checks.get("cluster").filter(|check| check.ok);
-            if let Some(check) = check.filter(|check| !check.message.starts_with(ONE_CLUSTER)) {
+            // Release 4.1 reports only the text.
+            let is_conflict = |check: &&Check| match status.conditions {
+                Some(conditions) => conditions.name_conflict,
+                None => !check.message.starts_with("part of cluster"),
+            };
+            if let Some(check) = check.filter(is_conflict) {
                 reporters.entry(&check.message).or_default().push(&status.name);
             }
         }
@@ -290,8 +290,7 @@ impl<'a> Report<'a> {
         }
         // Our count of live voters may be based on an outdated voter set, because a node that is down may have a newer
         // one. So also check whether the most up-to-date node itself reports missing voters.
-        let lacks_quorum =
-            self.best.and_then(|best| best.no_leader_reason.as_ref()).is_some_and(|why| why.contains(NOT_SEEN));
+        let lacks_quorum = self.best.is_some_and(|best| conditions(best).too_few_voters);
         if voters.is_empty() || voters.len() - missing.len() - old >= needed {
             if lacks_quorum {
                 return format!(
@@ -322,10 +321,8 @@ impl<'a> Report<'a> {
         let verb = if up == 1 { "is" } else { "are" };
         // Don't repeat the warning if an earlier finding is critical, or already says that no further failure is
         // tolerated.
-        let is_explained = self
-            .findings
-            .iter()
-            .any(|finding| finding.level == Level::Critical || finding.what.ends_with(NO_TOLERANCE_SUFFIX));
+        let is_explained =
+            self.has_reported_no_tolerance || self.findings.iter().any(|finding| finding.level == Level::Critical);
         match (voters, self.tolerated_voter_failures(best)) {
             (0, _) => {}
             (1, _) => self.add_finding(
@@ -456,6 +453,7 @@ impl<'a> Report<'a> {
                     format_short_id(owner.id),
                     format_count(owner.slots, "slot", "slots")
                 );
+                self.has_reported_no_tolerance |= !self.explained.contains(&owner.id);
                 self.warn_unless_explained(
                     owner.id,
                     what,
@@ -478,7 +476,7 @@ impl<'a> Report<'a> {
                 permanently gone, run `muster cluster retire NODE --abandon-data`, which gives up any ring writes that \
                 only this node has.";
             // After a long sleep or shutdown, all tombstones are old until the nodes have compared their data again.
-            let is_blocked = kept.reason != Tombstones::NOT_COMPARED;
+            let is_blocked = ring.moving + ring.waiting > 0 || ring.nodes.iter().any(|node| !node.alive);
             let (level, advice) = if is_blocked { (Level::Warning, advice) } else { (Level::Note, "") };
             self.add_finding(level, format!("in the ring, {}", describe_tombstones(kept)), advice);
         }
@@ -508,15 +506,17 @@ impl<'a> Report<'a> {
     fn check_readiness(&mut self, evidence: &Evidence) {
         for node in &evidence.nodes {
             let Some(health) = &node.health else { continue };
+            let is_outdated = node.status.as_ref().is_ok_and(|status| self.old_disks.contains(&status.id));
             // If the missing leader has already been reported, skip the readiness checks that fail only for that
             // reason.
             let is_unexplained = |name: &str, check: &Check| {
                 let needs_leader =
-                    ["leader", "replica", "takeover"].contains(&name) || reports_restored_disk(&check.message);
+                    ["leader", "replica", "takeover"].contains(&name) || (name == "cluster" && is_outdated);
                 let is_consequence = needs_leader && self.no_leader.is_some();
                 !check.ok && !is_consequence
             };
             let failed = health.checks.iter().filter(|(name, check)| is_unexplained(name, check));
+            let is_taking_over = failed.clone().all(|(name, _)| name == "takeover");
             let failed: Vec<String> = failed.map(|(name, check)| format!("{name}: {}", check.message)).collect();
             if failed.is_empty() {
                 continue;
@@ -527,7 +527,7 @@ impl<'a> Report<'a> {
                 Ok(status) if status.cluster_id.is_none() => {}
                 // Skip a new node that is unready only because it is still taking over from nodes that are down.
                 // Earlier findings already report the nodes that are down.
-                Ok(_) if failed.starts_with("takeover") && self.explained.iter().any(|id| !self.is_up(*id)) => {}
+                Ok(_) if is_taking_over && self.explained.iter().any(|id| !self.is_up(*id)) => {}
                 Ok(status) => self.warn_unless_explained(
                     status.id,
                     format!("{} is not ready: {failed}", self.name_and_id(status.id)),
@@ -668,9 +668,14 @@ fn describe_owners(owners: &[&RingNode], state: &str) -> Option<String> {
     }
 }
 
-/// Whether a node's message says that its disk was rolled back or has diverged.
-fn reports_restored_disk(message: &str) -> bool {
-    message.contains(OLD_COPY) || message.contains(DIVERGED)
+/// Returns the conditions that explain a missing leader. Release 4.1 reports them only as text.
+fn conditions(status: &Status) -> Conditions {
+    let says = |text| status.no_leader_reason.as_ref().is_some_and(|why| why.contains(text));
+    status.conditions.unwrap_or_else(|| Conditions {
+        outdated_disk: says(" is an old copy"),
+        too_few_voters: says("not seen: "),
+        name_conflict: false,
+    })
 }
 
 fn node_statuses(evidence: &Evidence) -> impl Iterator<Item = &Status> {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use muster_api::FailureKind;
 use muster_api::cluster::{Member, MemberState, Members, Role, Status};
 use muster_api::health::{Fault, Health};
 use muster_api::registry::{Cluster, Node};
@@ -16,6 +17,9 @@ pub struct NodeView {
     pub address: String,
     /// The node's status, or the reason why the request failed.
     pub status: Result<Status, String>,
+    /// The kind of the error in `status`.
+    #[serde(skip)]
+    pub failure: FailureKind,
     /// The node's member list, or the reason why the request failed.
     pub members: Result<Members, String>,
     /// The node's response to `/readyz`, if there was one.
@@ -48,8 +52,8 @@ pub struct Registered {
 
 impl NodeView {
     /// Creates the view of a node that did not respond. `why` is the error message.
-    pub fn unreachable(address: String, why: String) -> Self {
-        Self { address, status: Err(why.clone()), members: Err(why), health: None, ring: None }
+    pub fn unreachable(address: String, failure: FailureKind, why: String) -> Self {
+        Self { address, status: Err(why.clone()), failure, members: Err(why), health: None, ring: None }
     }
 }
 

@@ -44,6 +44,9 @@ pub enum WriteError {
     /// The node is starting or stopping; nothing was applied.
     #[error("{0}; nothing was written")]
     NotReady(String),
+    /// The node is shutting down.
+    #[error("{}; nothing was written", ReadError::Stopping)]
+    Stopping,
 }
 
 /// Why a read failed.
@@ -73,6 +76,9 @@ pub enum ReadError {
     /// The node is starting or stopping, or has no data yet. Try another node.
     #[error("{0}")]
     NotReady(String),
+    /// The node is shutting down.
+    #[error("this node is stopping; use another node")]
+    Stopping,
     /// The disk failed, or the data on it is corrupt.
     #[error("{0}")]
     Storage(String),

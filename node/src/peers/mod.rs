@@ -135,7 +135,7 @@ impl Peers {
             Ok(stream) => tracker.record_success(u16::from(stream.version())),
             Err(error) => {
                 let why = error.to_string();
-                let is_new_error = tracker.record_failed_attempt(&why);
+                let is_new_error = tracker.record_failed_attempt(&why, matches!(error, ConnectError::Declined(_)));
                 // A peer that stays down must not flood the log.
                 if is_new_error {
                     log::info!(

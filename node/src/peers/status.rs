@@ -14,6 +14,8 @@ pub struct PeerStatus {
     pub connected: bool,
     /// The last error, if the peer is not connected.
     pub last_error: Option<String>,
+    /// Whether the last error is that one of the two nodes declined the connection.
+    pub declined: bool,
     /// The wire version of the last connection.
     pub version: Option<u16>,
 }
@@ -35,14 +37,14 @@ impl StatusTracker {
 
     /// Records a new connection that uses the wire version `version`.
     pub(super) fn record_success(&mut self, version: u16) {
-        self.status = PeerStatus { connected: true, last_error: None, version: Some(version) };
+        self.status = PeerStatus { connected: true, last_error: None, declined: false, version: Some(version) };
         self.recent_errors.clear();
         self.last_success = Some(Instant::now());
     }
 
     /// Records that an attempt to connect failed. Returns whether `error` is new in the current outage.
-    pub(super) fn record_failed_attempt(&mut self, error: &str) -> bool {
-        self.record_disconnect(error.to_owned());
+    pub(super) fn record_failed_attempt(&mut self, error: &str, declined: bool) -> bool {
+        self.record_disconnect(error.to_owned(), declined);
         if self.recent_errors.iter().any(|recent| recent == error) {
             return false;
         }
@@ -57,11 +59,12 @@ impl StatusTracker {
     /// rebooted breaks only much later, and nothing would correct the status.
     pub(super) fn record_broken_connection(&mut self, opened: Instant, error: String) {
         if self.last_success <= Some(opened) {
-            self.record_disconnect(error);
+            self.record_disconnect(error, false);
         }
     }
 
-    fn record_disconnect(&mut self, error: String) {
+    fn record_disconnect(&mut self, error: String, declined: bool) {
+        self.status.declined = declined;
         self.status.connected = false;
         self.status.last_error = Some(error);
     }
@@ -75,21 +78,24 @@ mod tests {
     fn each_error_is_new_once_per_outage() {
         let mut tracker = StatusTracker::default();
         let errors = ["timed out", "no route", "timed out", "no route", "refused", "timed out"];
-        assert_eq!(errors.map(|error| tracker.record_failed_attempt(error)), [true, true, false, false, true, false]);
+        assert_eq!(
+            errors.map(|error| tracker.record_failed_attempt(error, false)),
+            [true, true, false, false, true, false]
+        );
         assert_eq!(tracker.status().last_error.as_deref(), Some("timed out"));
 
         tracker.record_success(1);
-        assert!(tracker.record_failed_attempt("timed out"));
+        assert!(tracker.record_failed_attempt("timed out", false));
     }
 
     #[test]
     fn the_oldest_error_is_forgotten() {
         let mut tracker = StatusTracker::default();
         for number in 0..=MAX_RECENT_ERRORS {
-            tracker.record_failed_attempt(&number.to_string());
+            tracker.record_failed_attempt(&number.to_string(), false);
         }
-        assert!(!tracker.record_failed_attempt("1"));
-        assert!(tracker.record_failed_attempt("0"));
+        assert!(!tracker.record_failed_attempt("1", false));
+        assert!(tracker.record_failed_attempt("0", false));
     }
 
     #[test]

@@ -6,7 +6,9 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use muster_api::cluster::{Config, Disk, Leader, Link, Member, MemberState, Members, Replica, Role, State, Status};
+use muster_api::cluster::{
+    Conditions, Config, Disk, Leader, Link, Member, MemberState, Members, Replica, Role, State, Status,
+};
 use muster_api::health::MemberHealth;
 use muster_cluster::runtime::Cluster;
 use muster_cluster::swim;
@@ -15,7 +17,7 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
 use uuid::Uuid;
 
-use super::readiness::Waiting;
+use super::readiness::{WaitKind, Waiting};
 use super::warnings::Connectivity;
 use crate::flags::Flags;
 use crate::members::discovery::DiscoveryState;
@@ -239,6 +241,11 @@ impl Admin {
                 .and_then(|_| self.view.leader_since())
                 .map(|since| to_whole_millis(since.elapsed())),
             no_leader_reason: leader.is_none().then(|| self.no_leader_reason()),
+            conditions: Some(Conditions {
+                outdated_disk: self.wait_kind() == Some(WaitKind::Rebuild),
+                too_few_voters: self.view.sees_too_few_voters(),
+                name_conflict: self.other_cluster_warning().is_some(),
+            }),
             last_log_index: raft.last_log_index,
             committed_index: raft.committed_index,
             applied_index: raft.applied_index,
@@ -310,6 +317,7 @@ impl Admin {
                 connected: reached.is_some_and(|reach| reach.connected),
                 version: reached.and_then(|reach| reach.version),
                 round_trip_ms: entry.round_trip.map(to_fractional_millis),
+                declined: Some(reached.is_some_and(|reach| reach.declined)),
                 last_error: other_cluster.or(outdated).or_else(|| reached.and_then(|reach| reach.last_error.clone())),
             }
         };

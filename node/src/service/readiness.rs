@@ -209,7 +209,7 @@ impl Admin {
     }
 
     /// Returns a warning if a registry or gossip knows of another cluster with the same name.
-    fn other_cluster_warning(&self) -> Option<String> {
+    pub(super) fn other_cluster_warning(&self) -> Option<String> {
         let registries = self.registries.as_ref().and_then(|picture| picture.borrow().cluster_conflict_message());
         registries.or_else(|| {
             let own = self.view.cluster_id();

@@ -116,7 +116,7 @@ impl Client {
                 }
                 (Err(error), _) => error.to_string(),
             };
-            tried.push(FailedAttempt { endpoint: url.to_string(), reason });
+            tried.push(FailedAttempt { endpoint: url.to_string(), reason, kind: crate::api::FailureKind::Other });
         }
         Err(Error::NoResponse { outcome: Outcome::NotApplied, tried })
     }

@@ -18,7 +18,7 @@ use uuid::Uuid;
 use self::outgoing::SendState;
 use self::pool::Pool;
 use self::target::append_query_param;
-use crate::api::{ErrorBody, ErrorCode, Outcome, header};
+use crate::api::{ErrorBody, ErrorCode, FailureKind, Outcome, header};
 use crate::http::credentials::{Credentials, Login};
 use crate::http::error::{Error, FailedAttempt};
 use crate::http::routing::routes::Endpoint;
@@ -143,12 +143,18 @@ pub(crate) struct SendError {
     /// Whether the request certainly reached no node.
     pub(crate) unsent: bool,
     reason: String,
+    kind: FailureKind,
 }
 
 impl SendError {
+    fn new(kind: FailureKind, unsent: bool, reason: impl Into<String>) -> Self {
+        Self { unsent, reason: reason.into(), kind }
+    }
+
     pub(crate) fn into_error(self, endpoint: &str, writes: bool) -> Error {
         let outcome = if writes && !self.unsent { Outcome::Unknown } else { Outcome::NotApplied };
-        Error::NoResponse { outcome, tried: vec![FailedAttempt { endpoint: endpoint.to_owned(), reason: self.reason }] }
+        let attempt = FailedAttempt { endpoint: endpoint.to_owned(), reason: self.reason, kind: self.kind };
+        Error::NoResponse { outcome, tried: vec![attempt] }
     }
 }
 
@@ -248,11 +254,11 @@ impl Transport {
             Ok(Ok(raw)) => raw,
             Ok(Err(error)) => return Err(to_send_error(&error)),
             Err(_) if send_state.cancel_if_unsent() => {
-                return Err(SendError { unsent: true, reason: "connection timed out".to_owned() });
+                return Err(SendError::new(FailureKind::Timeout, true, "connection timed out"));
             }
             Err(_) => {
                 self.pool.replace(&http);
-                return Err(SendError { unsent: false, reason: "no response before the timeout".to_owned() });
+                return Err(SendError::new(FailureKind::Timeout, false, "no response before the timeout"));
             }
         };
         let status = raw.status();
@@ -267,8 +273,8 @@ impl Transport {
         }
         match timeout_at(started + limits.last_byte.max(limits.first_byte), read_body(&mut raw)).await {
             Ok(Ok(body)) => Ok(Response { body, ..response }),
-            Ok(Err(reason)) => Err(SendError { unsent: false, reason }),
-            Err(_) => Err(SendError { unsent: false, reason: "timed out reading the response body".to_owned() }),
+            Ok(Err(reason)) => Err(SendError::new(FailureKind::Other, false, reason)),
+            Err(_) => Err(SendError::new(FailureKind::Timeout, false, "timed out reading the response body")),
         }
     }
 }
@@ -295,12 +301,22 @@ async fn read_body(response: &mut reqwest::Response) -> Result<Bytes, String> {
 
 /// Converts a reqwest error into a `SendError` with the message of its innermost cause, such as "connection refused".
 fn to_send_error(error: &reqwest::Error) -> SendError {
-    let mut cause: &dyn std::error::Error = error;
+    let mut cause: &(dyn std::error::Error + 'static) = error;
     while let Some(inner) = cause.source() {
         cause = inner;
     }
     let reason = if error.is_timeout() { "connection timed out".to_owned() } else { cause.to_string() };
-    SendError { unsent: error.is_connect() || error.is_builder(), reason: tls::append_tls_error_hint(&reason) }
+    // `source` skips the error that an `io::Error` wraps.
+    while let Some(inner) = cause.downcast_ref().and_then(std::io::Error::get_ref) {
+        cause = inner;
+    }
+    let kind = match cause.downcast_ref().map(std::io::Error::kind) {
+        _ if error.is_timeout() => FailureKind::Timeout,
+        _ if cause.is::<rustls::Error>() => FailureKind::Credentials,
+        Some(std::io::ErrorKind::ConnectionRefused) => FailureKind::ConnectionRefused,
+        _ => FailureKind::Other,
+    };
+    SendError::new(kind, error.is_connect() || error.is_builder(), tls::append_tls_error_hint(&reason))
 }
 
 impl Response {
@@ -344,7 +360,7 @@ impl Response {
         let is_foreign = body.as_ref().is_none_or(|error| error.code == ErrorCode::Other && !self.is_from_node());
         if is_foreign && matches!(self.status.as_u16(), 502..=504) {
             let reason = format!("a proxy responded with {}", self.status);
-            return SendError { unsent: false, reason }.into_error(&self.endpoint, writes);
+            return SendError::new(FailureKind::Other, false, reason).into_error(&self.endpoint, writes);
         }
         let Some(error) = body else {
             let reason = format!("HTTP status {} without a Muster error body", self.status.as_u16());
@@ -360,7 +376,7 @@ impl Response {
         if let ErrorCode::NotFound | ErrorCode::MethodNotAllowed = error.code
             && let Some(reason) = other
         {
-            return SendError { unsent: true, reason: reason.to_owned() }.into_error(&self.endpoint, writes);
+            return SendError::new(FailureKind::Other, true, reason).into_error(&self.endpoint, writes);
         }
         if let Some(oldest) = error.oldest_revision
             && error.outcome != Some(Outcome::Unknown)

@@ -9,8 +9,8 @@ use crate::words::format_age;
 
 /// A healthy archive lags by its upload interval, and by a few seconds more after a failover.
 const MAX_EXTRA_LAG_MS: u64 = 9_000;
-const ADVICE: &str = "Writes continue, but may be only on the nodes' disks. Check the store, --archive and the AWS_* \
-    variables. See docs/operations/backup.md.";
+const ADVICE: &str = "Writes continue, but may be only on the nodes' disks. If uploads fail, check the store, \
+    --archive and the AWS_* variables. See docs/operations/backup.md.";
 
 impl Report<'_> {
     pub(super) fn check_restoration(&mut self, evidence: &Evidence) {
@@ -35,9 +35,7 @@ impl Report<'_> {
                 continue;
             };
             if let Some(error) = &archive.error {
-                // The other errors say what to do.
-                let advice = if error.starts_with("failed to") { ADVICE } else { "See docs/operations/backup.md." };
-                self.add_finding(Level::Warning, format!("{node} {error}"), advice);
+                self.add_finding(Level::Warning, format!("{node} {error}"), ADVICE);
             }
             self.check_plain_timelines(archive);
             self.check_archive_lag(archive);

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use muster_api::FailureKind;
 use muster_api::cluster::{Member, MemberState, Role, Status};
 use uuid::Uuid;
 
@@ -9,8 +10,6 @@ use super::{Evidence, Level, Report, node_statuses};
 use crate::views::{NodeView, current_members};
 use crate::words::member_state_name;
 
-/// The prefix of a link's `last_error` if the peer was reachable but rejected the connection.
-const DECLINED: &str = "declined";
 /// The only check in `/readyz` of a node that has not opened its data.
 pub(super) const STARTUP_CHECK: &str = "startup";
 
@@ -57,10 +56,10 @@ impl Report<'_> {
         for node in &evidence.nodes {
             // The address of a former member needs no finding: that node has been replaced or removed.
             let is_known = self.members.iter().any(|member| member.http == node.address);
-            if let Some(why) = find_status_request_error(evidence, &node.address)
+            if let Some((kind, why)) = find_status_request_error(evidence, &node.address)
                 && !is_known
             {
-                let mut advice = advice_for_request_error(why).to_owned();
+                let mut advice = advice_for_request_error(kind).to_owned();
                 let mut level = Level::Warning;
                 if self.reached.is_empty() {
                     advice += " Or name another node with --endpoint, or a registry with --registry-address.";
@@ -79,18 +78,18 @@ impl Report<'_> {
 
     /// Reports a member that responds neither to the doctor nor to the other nodes. `failure` is the error of the
     /// doctor's own request, if it sent one.
-    fn report_down_member(&mut self, member: &Member, failure: Option<&str>, evidence: &Evidence) {
+    fn report_down_member(&mut self, member: &Member, failure: Option<(FailureKind, &str)>, evidence: &Evidence) {
         let has_address = |other: &&Member| other.http == member.http && self.reached.contains(&other.id);
         let successor = self.members.iter().find(has_address);
         // Don't report a node as down if it still serves `/readyz`. Such a node is starting or has left the cluster,
         // and has a finding of its own.
         let is_unready =
             evidence.nodes.iter().any(|node| node.address == member.http && serves_only_failing_readyz(node));
-        let why = match (successor, failure) {
-            (Some(successor), _) => format!("{} has its address now", successor.name),
+        let (kind, why) = match (successor, failure) {
+            (Some(successor), _) => (FailureKind::Other, format!("{} has its address now", successor.name)),
             (None, _) if is_unready => return,
-            (None, Some(why)) => why.to_owned(),
-            (None, None) => "the other nodes get no response".to_owned(),
+            (None, Some((kind, why))) => (kind, why.to_owned()),
+            (None, None) => (FailureKind::Timeout, "the other nodes get no response".to_owned()),
         };
         let at = if member.http.is_empty() { String::new() } else { format!(" at {}", member.http) };
         let what = format!("{} is down and does not respond{at}: {why}", self.name_and_id(member.id));
@@ -100,7 +99,7 @@ impl Report<'_> {
         }
         let advice = format!(
             "{} If the node is permanently gone, start a new node to replace it.",
-            advice_for_request_error(&why)
+            advice_for_request_error(kind)
         );
         self.add_member_finding(member.id, Level::Warning, what, advice);
     }
@@ -108,24 +107,26 @@ impl Report<'_> {
     pub(super) fn check_peer_connections(&mut self, evidence: &Evidence) {
         let of_a_cluster = || node_statuses(evidence).filter(|status| status.cluster_id.is_some());
         let here: BTreeMap<Uuid, &Status> = of_a_cluster().map(|status| (status.id, status)).collect();
-        let mut cut: BTreeMap<(Uuid, Uuid), &str> = BTreeMap::new();
+        let mut cut: BTreeMap<(Uuid, Uuid), (&str, bool)> = BTreeMap::new();
         for from in here.values() {
             for link in from.network.iter().filter(|link| !link.connected) {
                 // Consider only failed links to nodes that responded to the doctor. A link without an error was never
                 // tried.
                 let Some(to) = here.get(&link.id) else { continue };
                 let Some(why) = &link.last_error else { continue };
+                // Release 4.1 reports only the text.
+                let is_declined = link.declined.unwrap_or_else(|| why.starts_with("declined"));
                 // Ignore two kinds of connection failure. Nodes of different clusters never connect to each other. And
                 // a peer without a leader may decline the connection, but another finding already reports the missing
                 // leader.
-                let is_explained = why.starts_with(DECLINED) && to.leader.is_none();
+                let is_explained = is_declined && to.leader.is_none();
                 if from.cluster_id == to.cluster_id && !is_explained {
-                    cut.insert((from.id, to.id), why);
+                    cut.insert((from.id, to.id), (why, is_declined));
                 }
             }
         }
         let explained = self.explained.clone();
-        for ((from, to), why) in &cut {
+        for ((from, to), (why, is_declined)) in &cut {
             let both = cut.contains_key(&(*to, *from));
             if both && from > to || explained.contains(from) || explained.contains(to) {
                 continue;
@@ -137,7 +138,7 @@ impl Report<'_> {
                 true => format!("{from} and {to} cannot reach each other over their peer ports: {why}"),
                 false => format!("{from} cannot reach the peer port of {to}, though {to} reaches {from}: {why}"),
             };
-            let advice = match why.starts_with(DECLINED) {
+            let advice = match is_declined {
                 true => "The network is fine, because the peer has responded. Look at the logs of both nodes.",
                 false => {
                     "Both nodes are up. Check the firewall and the route between them (TCP and UDP), and --advertise."
@@ -198,24 +199,22 @@ impl Report<'_> {
 }
 
 /// Returns the error of the doctor's status request to `address`, or `None` if the node responded or was not queried.
-fn find_status_request_error<'a>(evidence: &'a Evidence, address: &str) -> Option<&'a str> {
+fn find_status_request_error<'a>(evidence: &'a Evidence, address: &str) -> Option<(FailureKind, &'a str)> {
     let asked = evidence.nodes.iter().filter(|node| node.address == address && !serves_only_failing_readyz(node));
-    asked.filter_map(|node| node.status.as_ref().err()).map(String::as_str).next()
+    asked.filter_map(|node| Some((node.failure, node.status.as_ref().err()?.as_str()))).next()
 }
 
 fn serves_only_failing_readyz(node: &NodeView) -> bool {
     node.status.is_err() && node.health.as_ref().is_some_and(|health| !health.ok)
 }
 
-/// Returns advice for an operator, chosen by keywords in the error message `why`.
-fn advice_for_request_error(why: &str) -> &'static str {
-    if ["TLS", "certificate", "profile", "password"].iter().any(|word| why.contains(word)) {
-        "Check your --secret, --profile or --user, and the clocks of both machines."
-    } else if why.contains("refused") {
-        "Nothing is listening on that address. Start the node, or check its log."
-    } else if why.contains("no answer") || why.contains("no response") {
-        "The process is hung or the network is down. Check that the node is running, and check its log."
-    } else {
-        "Check that the node is running, and check its log."
+fn advice_for_request_error(kind: FailureKind) -> &'static str {
+    match kind {
+        FailureKind::Credentials => "Check your --secret, --profile or --user, and the clocks of both machines.",
+        FailureKind::ConnectionRefused => "Nothing is listening on that address. Start the node, or check its log.",
+        FailureKind::Timeout => {
+            "The process is hung or the network is down. Check that the node is running, and check its log."
+        }
+        FailureKind::Other => "Check that the node is running, and check its log.",
     }
 }

@@ -1,9 +1,11 @@
 //! For each finding, the answers that lead to it.
 
+use muster_api::FailureKind;
 use muster_api::cluster::{Disk, Link, MemberState, Replica, Security};
 use muster_api::health::{Fault, FaultKind, Health, MemberHealth};
 use muster_api::integrity::{Integrity, WaitingRebuild};
 use muster_api::registry::Cluster;
+use muster_api::ring::Tombstones;
 
 use super::*;
 use crate::views::{NodeView, Registered, RegistryView};
@@ -23,7 +25,14 @@ fn status(n: u128, leader: Option<u128>) -> Status {
         state: Some(MemberState::Alive),
         snapshot_percent: None,
     };
-    let link = |n: u128| Link { id: id(n), connected: true, version: Some(1), round_trip_ms: None, last_error: None };
+    let link = |n: u128| Link {
+        id: id(n),
+        connected: true,
+        version: Some(1),
+        round_trip_ms: None,
+        last_error: None,
+        declined: None,
+    };
     Status {
         id: id(n),
         name: format!("n{n}"),
@@ -34,6 +43,7 @@ fn status(n: u128, leader: Option<u128>) -> Status {
         leader: leader.map(id),
         leader_since_ms: None,
         no_leader_reason: leader.is_none().then(|| "no majority".to_owned()),
+        conditions: None,
         last_log_index: 1,
         committed_index: 1,
         applied_index: 1,
@@ -90,6 +100,7 @@ fn well() -> Evidence {
     let node = |n| NodeView {
         address: format!("h:{n}"),
         status: Ok(status(n, Some(1))),
+        failure: FailureKind::Other,
         members: Ok(members(n)),
         health: None,
         ring: None,
@@ -103,6 +114,7 @@ fn change(evidence: &mut Evidence, n: usize, change: impl FnOnce(&mut Status)) {
 
 fn silence(evidence: &mut Evidence, n: usize) {
     evidence.nodes[n - 1].status = Err("Connection refused".to_owned());
+    evidence.nodes[n - 1].failure = FailureKind::ConnectionRefused;
     evidence.nodes[n - 1].members = Err("Connection refused".to_owned());
 }
 
@@ -210,7 +222,11 @@ fn a_replaced_member_has_no_finding() {
             ..members[0].clone()
         });
     }
-    evidence.nodes.push(NodeView::unreachable("h:4".to_owned(), "Connection refused".to_owned()));
+    evidence.nodes.push(NodeView::unreachable(
+        "h:4".to_owned(),
+        FailureKind::ConnectionRefused,
+        "Connection refused".to_owned(),
+    ));
     assert_eq!(found(&evidence), found(&well()));
 }
 
@@ -274,6 +290,7 @@ fn a_node_that_has_left_says_so_itself() {
     let left = NodeView {
         address: "h:4".to_owned(),
         status: silent(),
+        failure: FailureKind::Timeout,
         members: Err(String::new()),
         health: Some(health),
         ring: None,
@@ -350,9 +367,9 @@ fn the_ring_has_findings_of_its_own() {
     let kept = |hours: u64| Tombstones { oldest_ms: hours * 3_600_000, reason: "n3 is away".to_owned() };
     assert_eq!(found(&|ring| ring.kept_deletes = Some(kept(23))), []);
     let what = "in the ring, deletes have been kept for 3d, because n3 is away";
-    assert_eq!(found(&|ring| ring.kept_deletes = Some(kept(72))), [(Level::Warning, what.to_owned())]);
-    let after_sleep = || Tombstones { reason: Tombstones::NOT_COMPARED.to_owned(), ..kept(72) };
-    assert_eq!(found(&|ring| ring.kept_deletes = Some(after_sleep()))[0].0, Level::Note);
+    let blocked = found(&|ring| (ring.kept_deletes, ring.moving) = (Some(kept(72)), 1));
+    assert_eq!(blocked[0], (Level::Warning, what.to_owned()));
+    assert_eq!(found(&|ring| ring.kept_deletes = Some(kept(72)))[0].0, Level::Note, "nothing blocks the deletes");
 }
 
 #[test]
@@ -529,6 +546,25 @@ fn old_disks_of_a_majority_need_a_decision() {
     assert!(all[0].advice.contains("muster-node recover"), "{}", all[0].advice);
     let misleads = |text: &str| text.contains("Once another") || text.contains("firewall") || text.contains("may fail");
     assert!(!all.iter().any(|finding| misleads(&finding.what) || misleads(&finding.advice)), "{all:?}");
+}
+
+#[test]
+fn conditions_decide_and_not_the_wording() {
+    let advice = |conditions: Conditions, reason: &str| {
+        let mut evidence = well();
+        for n in 1..=3 {
+            change(&mut evidence, n, |status| {
+                status.leader = None;
+                status.no_leader_reason = Some(reason.to_owned());
+                status.conditions = Some(conditions);
+            });
+        }
+        diagnose(&evidence).remove(0).advice
+    };
+    let none = Conditions::default();
+    assert!(advice(Conditions { outdated_disk: true, ..none }, "reworded").contains("muster-node recover"));
+    assert!(advice(Conditions { too_few_voters: true, ..none }, "reworded").starts_with("Start the voters"));
+    assert!(advice(none, "n2 is an old copy; not seen: n3").starts_with("Enough voters are up"));
 }
 
 #[test]

@@ -9,7 +9,6 @@ use crate::model::auth::users::UserError;
 use crate::model::kv::transaction::TxnError;
 use crate::model::{AccessError, ReadError, Rejection, WriteError};
 use crate::service::admin::AdminError;
-use crate::service::kv::STOPPING;
 
 pub(in crate::api) fn unknown_method_status(path: &str) -> Status {
     Status::new(Code::Unimplemented, format!("unknown etcd API method {path:.100}"))
@@ -19,7 +18,7 @@ pub(in crate::api) fn unknown_method_status(path: &str) -> Status {
 /// `why` is logged instead of being sent.
 fn unavailable_status(why: &str) -> Status {
     log::debug!(error = why; "etcd API call failed: {why}");
-    if why == STOPPING { Status::STOPPED } else { Status::TIMEOUT }
+    Status::TIMEOUT
 }
 
 impl From<Overloaded> for Status {
@@ -104,6 +103,7 @@ impl From<ReadError> for Status {
             ReadError::Overloaded | ReadError::Interrupted => Self::OVERLOADED,
             ReadError::NoLeader(_) => Self::NO_LEADER,
             ReadError::TooStale(_) => Self::TIMEOUT,
+            ReadError::Stopping => Self::STOPPED,
             ReadError::NotReady(why) => unavailable_status(&why),
             ReadError::Storage(cause) => {
                 log::error!(error:% = cause; "a read failed: {cause}");
@@ -132,6 +132,7 @@ impl From<WriteError> for Status {
             WriteError::Unknown => Self::TIMEOUT,
             WriteError::Overloaded => Self::OVERLOADED,
             WriteError::DiskFull(_) => Self::NO_SPACE,
+            WriteError::Stopping => Self::STOPPED,
             WriteError::NotReady(why) => unavailable_status(&why),
             WriteError::NoResults(..)
             | WriteError::ConditionFailed { .. }

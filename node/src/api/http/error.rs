@@ -275,7 +275,7 @@ impl From<WriteError> for ApiError {
             WriteError::UnknownSession => ErrorCode::Conflict,
             WriteError::Overloaded => ErrorCode::Overloaded,
             WriteError::DiskFull(_) => ErrorCode::DiskFull,
-            WriteError::NotReady(_) => ErrorCode::NotReady,
+            WriteError::NotReady(_) | WriteError::Stopping => ErrorCode::NotReady,
         };
         Self::new(code, message)
     }
@@ -322,7 +322,7 @@ impl From<ReadError> for ApiError {
             ReadError::Overloaded | ReadError::Interrupted => Self::new(ErrorCode::Overloaded, message),
             ReadError::NoLeader(_) => Self::new(ErrorCode::NoLeader, message),
             ReadError::TooStale(_) => Self::new(ErrorCode::TooStale, message),
-            ReadError::NotReady(_) => Self::new(ErrorCode::NotReady, message),
+            ReadError::NotReady(_) | ReadError::Stopping => Self::new(ErrorCode::NotReady, message),
             ReadError::Storage(_) => Self {
                 message: "this node failed to read its data, which may be corrupt; run `muster cluster check`, or try \
                      another node"

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use log::{debug, info, warn};
+use muster_api::FailureKind;
 use muster_api::registry::{Registration, Seed};
 use muster_client::Error;
 use muster_client::http::{Credentials, Registry};
@@ -255,7 +256,9 @@ impl Agent {
             }
             let has_cluster = registration.cluster_id.is_some();
             let chance = rand::random();
-            let (last, wait, again) = match self.registry.register(self.id, &registration).await {
+            let result = self.registry.register(self.id, &registration).await;
+            let failure = result.as_ref().err().map(Error::failure_kind);
+            let (last, wait, again) = match result {
                 Ok(response) => {
                     let wait =
                         schedule.delay_after_response(Duration::from_millis(response.renew_ms), has_cluster, chance);
@@ -271,7 +274,7 @@ impl Agent {
                     (LastResponse::Failed(describe_error(&error)), schedule.delay_after_failure(chance), false)
                 }
             };
-            self.handle_response(last, registration.cluster_id, &registration.replaces);
+            self.handle_response(last, failure, registration.cluster_id, &registration.replaces);
             if again {
                 continue;
             }
@@ -289,7 +292,13 @@ impl Agent {
     }
 
     /// Records and logs the result of a request, and publishes the new combined state.
-    fn handle_response(&mut self, last: LastResponse, own: Option<Uuid>, replaced: &[Uuid]) {
+    fn handle_response(
+        &mut self,
+        last: LastResponse,
+        failure: Option<FailureKind>,
+        own: Option<Uuid>,
+        replaced: &[Uuid],
+    ) {
         let mut responses = self.responses.lock();
         let url = self.registry.endpoint();
         match (&responses.registries[self.registry_index].1, &last) {
@@ -301,7 +310,7 @@ impl Agent {
                 );
             }
             // Retrying will not fix rejected credentials, so log a warning.
-            (before, LastResponse::Failed(reason)) if *before != last && is_credentials_error(reason) => {
+            (before, LastResponse::Failed(reason)) if *before != last && failure == Some(FailureKind::Credentials) => {
                 warn!(
                     event = "registry_unreachable", registry = url, error:% = reason;
                     "registry {url} and this node do not accept each other's credentials ({reason}); retrying"
@@ -362,12 +371,6 @@ impl Agent {
             true
         });
     }
-}
-
-/// Whether the error message `reason` indicates rejected credentials. The text is matched because the HTTP libraries
-/// hide the type of a TLS error.
-fn is_credentials_error(reason: &str) -> bool {
-    ["certificate", "secret", "token", "TLS"].iter().any(|last| reason.contains(last))
 }
 
 fn registry_host_port(registry: &Registry) -> String {

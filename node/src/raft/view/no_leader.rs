@@ -44,12 +44,8 @@ impl ClusterView {
 
         let barred = self.disqualified_voters();
         let mut count = String::new();
-        // Next, check whether enough voters are up and may vote. Prefer the voters that peers have reported, because
-        // the membership may have changed while this node was down.
-        let electorates = match eligibility.newer_voters.clone() {
-            Some(later) if eligibility.membership_index == self.membership_index() => vec![later],
-            Some(_) | None => self.with_membership(|stored| voter_sets(stored.membership())),
-        };
+        // Next, check whether enough voters are up and may vote.
+        let electorates = self.latest_voter_sets();
         // During a membership change, there are two sets of voters. The new set comes last, so `count` ends up
         // describing the new voters, which is what operators expect to see.
         for voters in &electorates {
@@ -88,6 +84,21 @@ impl ClusterView {
             }
         };
         if count.is_empty() { doing.to_owned() } else { format!("{doing} (according to gossip, {count})") }
+    }
+
+    /// Returns whether too few voters appear to be up for a quorum.
+    pub fn sees_too_few_voters(&self) -> bool {
+        let count_up = |voters: &BTreeSet<Uuid>| voters.iter().filter(|id| self.appears_alive(**id)).count();
+        self.latest_voter_sets().iter().any(|voters| count_up(voters) <= voters.len() / 2)
+    }
+
+    /// Prefers the voters that peers have reported, because the membership may have changed while this node was down.
+    fn latest_voter_sets(&self) -> Vec<BTreeSet<Uuid>> {
+        let eligibility = self.eligibility.borrow().clone();
+        match eligibility.newer_voters {
+            Some(later) if eligibility.membership_index == self.membership_index() => vec![later],
+            Some(_) | None => self.with_membership(|stored| voter_sets(stored.membership())),
+        }
     }
 
     /// Returns the voters that are known to be disqualified from voting. This node only queries the other voters for

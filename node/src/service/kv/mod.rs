@@ -44,9 +44,6 @@ const VERSION_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The timeout for one attempt to raise the cluster version.
 const VERSION_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The error message for requests that are refused during shutdown.
-pub(crate) const STOPPING: &str = "this node is stopping; use another node";
-
 /// This node's interface to the Raft-replicated keyspace (`/kv`).
 #[derive(Debug)]
 pub struct Keyspace {
@@ -184,6 +181,7 @@ impl Keyspace {
         Box::pin(self.ensure_linearizable(Instant::now() + timeout)).await.map_err(|error| match error {
             ReadError::NoLeader(_) => WriteError::NoLeader(self.view.leader_unavailable_reason()),
             ReadError::TooStale(why) | ReadError::NotReady(why) => WriteError::NotReady(why),
+            ReadError::Stopping => WriteError::Stopping,
             error => error.into(),
         })
     }
@@ -245,7 +243,7 @@ impl Keyspace {
         if stopping.wait_for(|stopping| *stopping).await.is_err() {
             std::future::pending::<()>().await;
         }
-        ReadError::NotReady(STOPPING.to_owned())
+        ReadError::Stopping
     }
 
     /// Retries `ask` until it gets a response from a leader that a quorum has confirmed.
@@ -274,7 +272,7 @@ impl Keyspace {
                 Ok(Err(_)) => {}
             }
             if !self.wait_before_retry(&mut leadership, leader, deadline).await {
-                return Err(ReadError::NotReady(STOPPING.to_owned()));
+                return Err(ReadError::Stopping);
             }
         }
     }

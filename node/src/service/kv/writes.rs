@@ -7,7 +7,7 @@ use std::time::Duration;
 use muster_ring_core::LayoutChange;
 use tokio::time::Instant;
 
-use super::{Keyspace, STOPPING};
+use super::Keyspace;
 use crate::model::auth::users::UserChange;
 use crate::model::{
     Author, ClusterOperation, ClusterVersion, Command, Envelope, Operation, Origin, Outcome, ReadError, Rejection,
@@ -274,7 +274,7 @@ impl Keyspace {
                 Refusal::NotLeader(_) | Refusal::NoMajority | Refusal::Overloaded | Refusal::DiskFull => {}
             }
             if !self.wait_before_retry(&mut leadership, leader, deadline).await {
-                return Err(if uncertain { WriteError::Unknown } else { WriteError::NotReady(STOPPING.to_owned()) });
+                return Err(if uncertain { WriteError::Unknown } else { WriteError::Stopping });
             }
         }
     }

@@ -215,7 +215,7 @@ fn tombstone_retention_reason(layout: &Layout, ring: &Ring) -> String {
     let down: Vec<String> = ring.nodes.iter().filter(has_data).filter(|node| !node.alive).map(name).collect();
     match &down[..] {
         [] if ring.moving + ring.waiting > 0 => "slots are moving".to_owned(),
-        [] => Tombstones::NOT_COMPARED.to_owned(),
+        [] => "the nodes have not compared their data yet".to_owned(),
         [one] => format!("{one} is down"),
         _ => format!("{} are down", down.join(", ")),
     }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use actix_web::{HttpRequest, HttpResponse};
 use futures_util::future::{BoxFuture, join_all};
+use muster_api::FailureKind;
 use muster_api::cluster::Member;
 use muster_api::events::ClusterEvents;
 use muster_api::health::{ClusterHealth, Health};
@@ -122,7 +123,12 @@ async fn collect_cluster_health(app: &AppState) -> ClusterHealth {
             if result.is_err() && member.role.is_some() {
                 evidence.unresponsive_peers.insert(member.id);
             }
-            let view = result.unwrap_or_else(|why| NodeView::unreachable(String::new(), why.to_string()));
+            let kind = match result {
+                Err(InspectError::Timeout) => FailureKind::Timeout,
+                Err(InspectError::Refused) => FailureKind::ConnectionRefused,
+                _ => FailureKind::Other,
+            };
+            let view = result.unwrap_or_else(|why| NodeView::unreachable(String::new(), kind, why.to_string()));
             evidence.nodes.push(NodeView { address: member.http.clone(), ..view });
         }
         members.push(member);
@@ -201,6 +207,7 @@ async fn build_local_node_view(app: &AppState) -> NodeView {
     NodeView {
         address: String::new(),
         status: Ok(cluster::local_node_status(app)),
+        failure: FailureKind::default(),
         members: Ok(app.admin.members()),
         health: Some(Health::new(app.admin.run_readiness_checks())),
         ring: ring.filter(|ring| ring.version > 0),
