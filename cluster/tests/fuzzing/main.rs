@@ -1,4 +1,4 @@
-//! Replays the inputs in `testing/fuzz/corpus`, which libFuzzer found (see `testing/fuzz/README.md`), and runs random
+//! Replays the inputs in `testing/fuzz/inputs`, which libFuzzer found (see `testing/fuzz/README.md`), and runs random
 //! mutations of them.
 //!
 //! Random mutations find less than a fuzzer that measures coverage, but run many times as fast:
@@ -17,13 +17,13 @@ use std::path::{Path, PathBuf};
 use muster_cluster::fuzz::TARGETS;
 
 /// The directory with the inputs of all targets.
-fn corpus() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../testing/fuzz/corpus")
+fn saved_inputs() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../testing/fuzz/inputs")
 }
 
 #[test]
 fn corpus_is_accepted() {
-    fuzz::replay(TARGETS, &corpus());
+    fuzz::replay(TARGETS, &saved_inputs());
 }
 
 #[test]
@@ -31,7 +31,7 @@ fn mutated_corpus_is_accepted() {
     // This takes a second or two in a debug build.
     fuzz::run_all(
         TARGETS,
-        |target| fuzz::saved(&corpus(), target),
+        |target| fuzz::saved(&saved_inputs(), target),
         |target| if target == "core" { 200 } else { 3_000 },
     );
 }

@@ -1,6 +1,7 @@
 //! Creates initial inputs for the fuzz targets, for example from the packets of a simulated cluster.
 //!
 //! `MUSTER_FUZZ_SEEDS=1 cargo test -p muster-cluster --test fuzzing seeds` writes them to `testing/fuzz/corpus`.
+//! To save them, run `testing/fuzz/saved-inputs unpack` before, and `pack` afterwards.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -17,7 +18,7 @@ use muster_cluster::swim::wire::{ClusterHash, Preface, PrefaceResponse, Refusal,
 use muster_cluster::swim::{Input, Parameters};
 use uuid::Uuid;
 
-use crate::corpus;
+use crate::saved_inputs;
 
 /// Length of the header of packets and frames.
 const HEAD: usize = 28;
@@ -195,7 +196,7 @@ fn initial_inputs_can_be_created() {
         #[cfg(feature = "runtime")]
         ("stamp", timestamps()),
     ] {
-        let directory = corpus().join(target);
+        let directory = saved_inputs().with_file_name("corpus").join(target);
         fs::create_dir_all(&directory).expect("a directory");
         for (number, input) in inputs.iter().enumerate() {
             fs::write(directory.join(format!("seed-{number}")), input).expect("it is written");

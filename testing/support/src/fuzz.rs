@@ -4,7 +4,7 @@
 //! `MUSTER_FUZZ_SEED` is the random seed.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Instant;
 
 use rand::rngs::Xoshiro256PlusPlus;
@@ -18,13 +18,16 @@ pub fn saved(corpus: &Path, target: &str) -> Vec<Vec<u8>> {
     inputs(corpus, target).into_iter().map(|(_, bytes)| bytes).collect()
 }
 
-fn inputs(corpus: &Path, target: &str) -> Vec<(PathBuf, Vec<u8>)> {
-    let mut paths: Vec<PathBuf> = fs::read_dir(corpus.join(target))
-        .expect("a folder for every target")
-        .map(|entry| entry.expect("a file").path())
-        .collect();
-    paths.sort();
-    paths.into_iter().map(|path| (path.clone(), fs::read(&path).expect("it can be read"))).collect()
+/// Reads the file of a target, in which each line is `NAME=HEX`.
+fn inputs(corpus: &Path, target: &str) -> Vec<(String, Vec<u8>)> {
+    let text = fs::read_to_string(corpus.join(format!("{target}.txt"))).expect("a file for every target");
+    text.lines().map(|line| parse_input(line).unwrap_or_else(|| panic!("{target}: invalid line {line:?}"))).collect()
+}
+
+fn parse_input(line: &str) -> Option<(String, Vec<u8>)> {
+    let (name, digits) = line.split_once('=')?;
+    let bytes = (0..digits.len()).step_by(2).map(|at| u8::from_str_radix(digits.get(at..at + 2)?, 16).ok());
+    Some((name.to_owned(), bytes.collect::<Option<_>>()?))
 }
 
 /// Runs every target with its saved inputs.
@@ -32,8 +35,8 @@ pub fn replay(targets: &[Target], corpus: &Path) {
     for (target, run) in targets {
         let inputs = inputs(corpus, target);
         assert!(inputs.len() >= 3, "{target} has only {} inputs", inputs.len());
-        for (path, bytes) in inputs {
-            eprintln!("{}", path.display()); // Shown when it panics.
+        for (name, bytes) in inputs {
+            eprintln!("{target}/{name}"); // Shown when it panics.
             run(&bytes);
         }
     }
@@ -95,6 +98,20 @@ fn mutate(bytes: &mut Vec<u8>, inputs: &[Vec<u8>], chance: &mut Xoshiro256PlusPl
                 bytes.extend_from_slice(&other[from..to]);
                 bytes.extend_from_slice(&tail);
             }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn saved_inputs_are_decoded_or_rejected() {
+        assert_eq!(parse_input("seed=00ff1a"), Some(("seed".to_owned(), vec![0, 255, 26])));
+        assert_eq!(parse_input("empty="), Some(("empty".to_owned(), Vec::new())));
+        for line in ["00ff", "odd=00f", "letters=zz"] {
+            assert_eq!(parse_input(line), None, "{line}");
         }
     }
 }
