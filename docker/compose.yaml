@@ -4,7 +4,7 @@
 #   docker/build && docker-compose -f docker/compose.yaml up --no-build
 #
 # n1, n2 and n3 have named volumes. `up --scale extra=4` adds four nodes whose disks go with their containers. Read
-# README.md in this folder before you scale down.
+# README.md in this directory before you scale down.
 #
 # Clients may use any of the ports 8050, 8052 and 8054 of this machine. The registry has port 8080. There is no password, so
 # only this machine can connect. Change 127.0.0.1 below only in a network that you trust.

@@ -1,6 +1,6 @@
 # shellcheck shell=bash
 # Starts a node and a registry for the script that sources this file, and stops them when that script ends.
-# It sets $node_url and $registry_url, $servers to their process ids, and $dir to a temporary folder with their logs.
+# It sets $node_url and $registry_url, $servers to their process ids, and $dir to a temporary directory with their logs.
 bin=${MUSTER_BIN_DIR:-target/debug}
 dir=$(mktemp -d)
 # The system picks three free ports.
