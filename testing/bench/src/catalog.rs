@@ -5,7 +5,7 @@ use crate::report::Section;
 use crate::{background, gossip, history, machine, ring, versus};
 
 pub(crate) struct Benchmark {
-    /// `GROUP/NAME`. The group is a folder of this package.
+    /// `GROUP/NAME`. The group is a directory of this package.
     pub(crate) name: &'static str,
     pub(crate) about: &'static str,
     pub(crate) measure: fn(&Options) -> Section,

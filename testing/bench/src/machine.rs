@@ -15,14 +15,14 @@ pub(crate) fn cores() -> usize {
     thread::available_parallelism().map_or(1, usize::from)
 }
 
-/// Puts the data of all servers into this folder, which must be on a disk.
+/// Puts the data of all servers into this directory, which must be on a disk.
 pub(crate) fn keep_data_in(directory: &Path) -> io::Result<()> {
     fs::create_dir_all(directory)?;
     if matches!(file_system(directory).as_str(), "tmpfs" | "ramfs") {
         let why = format!("{} is in memory, where a sync costs nothing: set TMPDIR", directory.display());
         return Err(io::Error::other(why));
     }
-    tempfile::env::override_temp_dir(directory).expect("the folder is set only once");
+    tempfile::env::override_temp_dir(directory).expect("the directory is set only once");
     Ok(())
 }
 
@@ -35,7 +35,7 @@ pub(crate) fn describe() -> String {
         cores(),
         model.unwrap_or(std::env::consts::ARCH).trim_start_matches([' ', '\t', ':']),
         file_system(&tempfile::env::temp_dir()),
-        sync_millis().expect("the data folder is writable"),
+        sync_millis().expect("the data directory is writable"),
         read_proc("loadavg").split(' ').next().unwrap_or_default(),
     )
 }
@@ -94,9 +94,9 @@ fn read_proc(file: &str) -> String {
     fs::read_to_string(Path::new("/proc").join(file)).expect("the benchmarks need Linux")
 }
 
-/// The type of the file system with the longest mount point above a folder.
+/// The type of the file system with the longest mount point above a directory.
 fn file_system(directory: &Path) -> String {
-    let directory = directory.canonicalize().expect("the folder exists");
+    let directory = directory.canonicalize().expect("the directory exists");
     let mounts = read_proc("mounts");
     let points = mounts.lines().filter_map(|line| {
         let mut words = line.split(' ').skip(1);

@@ -29,7 +29,7 @@ pub(crate) struct Options {
     #[arg(long, value_parser = value_parser!(u16).range(..=16_384))]
     value_size: Option<u16>,
 
-    /// Another folder for the results
+    /// Another directory for the results
     #[arg(long, value_name = "DIR")]
     pub(crate) out: Option<PathBuf>,
 

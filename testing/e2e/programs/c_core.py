@@ -22,7 +22,7 @@ def vineyard(cluster, sandbox):
 
     def start(name, address):
         flags = ["--meta=etcd", f"--etcd_endpoint=http://{address}", "--size=64Mi", "--rpc=false", "--logtostderr"]
-        return sandbox.start(name, [program, *flags, f"--socket={sandbox.folder / name}.sock"])
+        return sandbox.start(name, [program, *flags, f"--socket={sandbox.directory / name}.sock"])
 
     leader = cluster.leader()
     survivor = next(address for name, address in cluster.clients.items() if name != leader)

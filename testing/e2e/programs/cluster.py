@@ -41,13 +41,13 @@ def eventually(goal, condition, seconds=30):
 
 
 class Sandbox(contextlib.ExitStack):
-    """A temporary folder, and processes that are killed when the test ends."""
+    """A temporary directory, and processes that are killed when the test ends."""
 
     def __init__(self):
         super().__init__()
-        self.folder = Path(tempfile.mkdtemp(prefix="muster-programs-"))
-        self.callback(shutil.rmtree, self.folder, ignore_errors=True)
-        self.folder.chmod(0o755)
+        self.directory = Path(tempfile.mkdtemp(prefix="muster-programs-"))
+        self.callback(shutil.rmtree, self.directory, ignore_errors=True)
+        self.directory.chmod(0o755)
         # Each test has its own block of ports, below those that the kernel gives to outgoing connections.
         self.ports = itertools.count(10_000 + os.getpid() % 1000 * 20)
 
@@ -58,19 +58,19 @@ class Sandbox(contextlib.ExitStack):
 
     def start(self, name, command, env={}, **options):
         """Starts a process that writes to the log `name`."""
-        with open(self.folder / f"{name}.log", "w") as log:
-            options = {"cwd": self.folder, "stdin": subprocess.DEVNULL, "stdout": log, "stderr": log} | options
+        with open(self.directory / f"{name}.log", "w") as log:
+            options = {"cwd": self.directory, "stdin": subprocess.DEVNULL, "stdout": log, "stderr": log} | options
             process = subprocess.Popen(command, env=ENVIRONMENT | env, **options)
         self.callback(process.wait)
         self.callback(process.kill)
         return process
 
     def log(self, name):
-        return (self.folder / f"{name}.log").read_text(errors="replace")
+        return (self.directory / f"{name}.log").read_text(errors="replace")
 
     def logs(self):
         """Returns the end of each log."""
-        names = sorted(path.stem for path in self.folder.glob("*.log"))
+        names = sorted(path.stem for path in self.directory.glob("*.log"))
         return "".join(f"--- {name}\n" + "".join(self.log(name).splitlines(True)[-100:]) for name in names)
 
 

@@ -17,7 +17,7 @@ class Etcdctl:
         """Runs a command and returns its output. All of the output must match the regular expression `expected`."""
         pipes = {"input": stdin, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
         command = self.command + line.split()
-        result = subprocess.run(command, env=ENVIRONMENT, cwd=self.sandbox.folder, timeout=120, **pipes)
+        result = subprocess.run(command, env=ENVIRONMENT, cwd=self.sandbox.directory, timeout=120, **pipes)
         output = result.stdout.strip()
         assert bool(result.returncode) == fails, f"`{line}` ended with status {result.returncode}:\n{output}"
         assert expected is None or re.fullmatch(expected, output, re.S), f"`{line}` printed\n{output}\nnot {expected!r}"
@@ -135,7 +135,7 @@ def maintenance(ctl):
     ctl("alarm disarm", "")
     ctl("defrag", r"(Finished defragmenting etcd member\[\S+\]\n?){3}")
     Etcdctl(ctl.cluster, ctl.sandbox, nodes=1)("snapshot save backup", ".*Snapshot saved at backup")
-    backup = (ctl.sandbox.folder / "backup").read_bytes()
+    backup = (ctl.sandbox.directory / "backup").read_bytes()
     assert len(backup) > 32 and hashlib.sha256(backup[:-32]).digest() == backup[-32:], "the snapshot's hash is wrong"
 
 

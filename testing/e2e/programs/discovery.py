@@ -28,7 +28,7 @@ class Guide:
             if language == "console":
                 self.transcripts += re.findall(r"^\$ (.*)\n((?:[^$].*\n)*)", block, re.MULTILINE)
             else:
-                (sandbox.folder / re.match(r"# ([\w.]+)", block)[1]).write_text(block)
+                (sandbox.directory / re.match(r"# ([\w.]+)", block)[1]).write_text(block)
         path = f"{MUSTER}:{PROGRAMS / 'python/bin'}:{ENVIRONMENT['PATH']}"
         self.env = {"PATH": path, "MUSTER_ENDPOINT": ",".join(cluster.addresses)}
 
@@ -40,7 +40,7 @@ class Guide:
         return process
 
     def run(self, command):
-        options = {"cwd": self.sandbox.folder, "env": ENVIRONMENT | self.env, "text": True, "timeout": 60}
+        options = {"cwd": self.sandbox.directory, "env": ENVIRONMENT | self.env, "text": True, "timeout": 60}
         return subprocess.run(command, shell=True, stdout=subprocess.PIPE, **options).stdout
 
     def request(self):

@@ -19,10 +19,10 @@ class Server:
 
     def __init__(self, name, cluster, sandbox):
         self.api, self.address = sandbox.free_address(), sandbox.free_address()
-        self.folder = sandbox.folder / name
-        self.folder.mkdir()
+        self.directory = sandbox.directory / name
+        self.directory.mkdir()
         if USER:
-            shutil.chown(self.folder, USER["user"])
+            shutil.chown(self.directory, USER["user"])
         self.programs = max(Path("/usr/lib/postgresql").glob("*/bin/initdb")).parent
         config = {
             "scope": "test",
@@ -43,13 +43,13 @@ class Server:
                 "basebackup": {"checkpoint": "fast"},
             },
         }
-        (self.folder / "patroni.yml").write_text(json.dumps(config))
+        (self.directory / "patroni.yml").write_text(json.dumps(config))
         sandbox.callback(self.kill_postgres)  # Patroni detaches PostgreSQL, so the sandbox cannot find it.
-        env = {"HOME": self.folder}
-        self.patroni = sandbox.start(name, ["patroni", "patroni.yml"], env, cwd=self.folder, **USER)
+        env = {"HOME": self.directory}
+        self.patroni = sandbox.start(name, ["patroni", "patroni.yml"], env, cwd=self.directory, **USER)
 
     def wait_for(self, role, seconds):
-        eventually(f"{self.folder.name} to be the {role}", lambda: fetch(f"http://{self.api}/{role}"), seconds)
+        eventually(f"{self.directory.name} to be the {role}", lambda: fetch(f"http://{self.api}/{role}"), seconds)
 
     def sql(self, statement):
         """Returns the output of the statement, or its error."""
@@ -58,7 +58,7 @@ class Server:
         return (result.stdout + result.stderr).strip()
 
     def kill_postgres(self):
-        pid_file = self.folder / "data/postmaster.pid"
+        pid_file = self.directory / "data/postmaster.pid"
         with contextlib.suppress(FileNotFoundError, ProcessLookupError):
             lines = pid_file.read_text().splitlines()
             pid_file.unlink()

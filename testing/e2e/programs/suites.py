@@ -30,10 +30,10 @@ def pytest(sandbox, arguments, passed, **options):
 
 
 def etcd3(cluster, sandbox):
-    (sandbox.folder / "few_examples.py").write_text(FEW_EXAMPLES)
+    (sandbox.directory / "few_examples.py").write_text(FEW_EXAMPLES)
     deselected = [f"--deselect=tests/test_etcd3.py::{test}" for test in ETCD3_DESELECTED]
     url = f"http://{cluster.addresses[0]}"
-    env = {"PYTHON_ETCD_HTTP_URL": url, "TEST_ETCD_VERSION": "v3.5", "PYTHONPATH": sandbox.folder}
+    env = {"PYTHON_ETCD_HTTP_URL": url, "TEST_ETCD_VERSION": "v3.5", "PYTHONPATH": sandbox.directory}
     arguments = ["-p", "few_examples", "tests/test_etcd3.py", *deselected]
     pytest(sandbox, arguments, passed=73, env=env, cwd=PROGRAMS / "clients/etcd3-0.12.0")
 

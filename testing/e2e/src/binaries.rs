@@ -34,17 +34,17 @@ pub fn old_program(name: &str) -> Option<PathBuf> {
 
 /// Whether the programs under test are release builds. Measurements of debug builds are meaningless.
 pub fn are_release() -> bool {
-    is_release(program("muster-node").parent().expect("a file has a folder"))
+    is_release(program("muster-node").parent().expect("a file has a directory"))
 }
 
 fn is_release(dir: &Path) -> bool {
-    // Any other folder, such as an installed package or static binaries, holds release builds.
+    // Any other directory, such as an installed package or static binaries, holds release builds.
     !dir.ends_with("debug")
 }
 
 /// `target/<profile>`: the test runs as `target/<profile>/deps/<test>-<hash>`.
 fn profile_dir() -> PathBuf {
     let test = env::current_exe().expect("the path of the running test");
-    let dir = test.parent().expect("a file has a folder");
+    let dir = test.parent().expect("a file has a directory");
     if dir.ends_with("deps") { dir.parent().expect("deps has a parent").to_owned() } else { dir.to_owned() }
 }

@@ -11,7 +11,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-const PATIENCE: Duration = Duration::from_secs(40);
+const TIMEOUT: Duration = Duration::from_secs(40);
 
 /// The names and sizes of the screens.
 const SCREENS: [(&str, u32, u32); 2] = [("phone", 375, 740), ("desktop", 1280, 900)];
@@ -37,7 +37,7 @@ impl Browser {
 
     /// Like [`Self::start`], with further flags of Chromium.
     pub fn with_flags(flags: &[&str]) -> Self {
-        let profile = TempDir::new().expect("a temporary folder");
+        let profile = TempDir::new().expect("a temporary directory");
         // The protocol uses the files 3 and 4. The sandbox does not work for root.
         let mut process = Command::new("sh")
             .args(["-c", r#"exec "${MUSTER_CHROMIUM:-chromium}" "$@" 3<&0 4>&1 >/dev/null"#, "sh"])
@@ -74,7 +74,7 @@ impl Browser {
 
     /// Waits until an expression is true.
     pub fn until(&mut self, expression: &str) {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         while self.evaluate(&format!("!!({expression})")) != true {
             assert!(Instant::now() < deadline, "waited for {expression}: {}", self.evaluate("document.body.innerText"));
             std::thread::sleep(Duration::from_millis(50));
@@ -104,7 +104,7 @@ impl Browser {
             if let Ok(dir) = std::env::var("MUSTER_SCREENSHOTS") {
                 let picture = self.call("Page.captureScreenshot", json!({}));
                 let png = STANDARD.decode(picture["data"].as_str().expect("a picture")).expect("base64");
-                std::fs::write(format!("{dir}/{name}-{screen}.png"), png).expect("a folder for screenshots");
+                std::fs::write(format!("{dir}/{name}-{screen}.png"), png).expect("a directory for screenshots");
             }
         }
     }

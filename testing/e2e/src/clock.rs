@@ -1,4 +1,4 @@
-//! Sets the time of day for a single process. Debian's `libfaketime` is preloaded and reads the clock offset from a
+//! Sets the wall-clock time for a single process. Debian's `libfaketime` is preloaded and reads the clock offset from a
 //! file.
 //!
 //! ```text
@@ -17,7 +17,7 @@ use crate::Http;
 use crate::node::Node;
 use crate::process::Process;
 
-/// The thread-safe variant, because nodes have many threads. Debian installs it in a folder named after the
+/// The thread-safe variant, because nodes have many threads. Debian installs it in a directory named after the
 /// architecture.
 const LIBRARY: &str = "faketime/libfaketimeMT.so.1";
 
@@ -132,8 +132,8 @@ impl Clock {
     }
 }
 
-/// The time of day that a node reports in the `Date` header. It is truncated to whole seconds and up to half a second
-/// old.
+/// The wall-clock time that a node reports in the `Date` header. It is truncated to whole seconds and up to half a
+/// second old.
 #[derive(Debug, Clone, Copy)]
 pub struct ReportedTime {
     date: SystemTime,
@@ -142,20 +142,20 @@ pub struct ReportedTime {
 }
 
 /// 1.5 s: a `Date` is truncated to whole seconds and cached for half a second.
-const COARSE: Duration = Duration::from_millis(1_500);
+const DATE_RESOLUTION: Duration = Duration::from_millis(1_500);
 
-/// Asks a node for its time of day; `None` when the node does not answer.
+/// Asks a node for its wall-clock time; `None` when the node does not answer.
 pub async fn ask(http: &Http, node: &Node) -> Option<ReportedTime> {
     let asked = SystemTime::now();
-    let answer = http.get(node.url("/livez")).within(Duration::from_secs(1)).send().await.ok()?;
-    let date = httpdate::parse_http_date(answer.header("date")?).ok()?;
+    let response = http.get(node.url("/livez")).within(Duration::from_secs(1)).send().await.ok()?;
+    let date = httpdate::parse_http_date(response.header("date")?).ok()?;
     Some(ReportedTime { date, asked, answered: SystemTime::now() })
 }
 
 impl ReportedTime {
     /// Whether a clock with this offset could have reported this time.
     pub fn may_be(&self, shift: Shift) -> bool {
-        let earliest = shift.shown_at(self.asked).checked_sub(COARSE).unwrap_or(SystemTime::UNIX_EPOCH);
+        let earliest = shift.shown_at(self.asked).checked_sub(DATE_RESOLUTION).unwrap_or(SystemTime::UNIX_EPOCH);
         (earliest..=shift.shown_at(self.answered)).contains(&self.date)
     }
 

@@ -1,4 +1,4 @@
-//! A registry and nodes in a temporary folder. Each cluster has its own loopback address.
+//! A registry and nodes in a temporary directory. Each cluster has its own loopback address.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
@@ -32,7 +32,7 @@ pub struct Plan {
     told_of_registry: bool,
 }
 
-/// A registry, its nodes and the folder with their data. Dropping it ends the processes and removes the data.
+/// A registry, its nodes and the directory with their data. Dropping it ends the processes and removes the data.
 #[derive(Debug)]
 pub struct Cluster {
     /// The registry.
@@ -44,7 +44,7 @@ pub struct Cluster {
     /// The loopback address of the registry and all nodes.
     pub ip: Ipv4Addr,
     args: Vec<String>,
-    // Dropped last, so that the processes end before their folders are removed.
+    // Dropped last, so that the processes end before their directories are removed.
     dir: TempDir,
 }
 
@@ -80,7 +80,7 @@ impl Plan {
 
     /// Creates the cluster without starting any process.
     pub fn lay(self) -> Cluster {
-        let dir = tempfile::Builder::new().prefix("muster-e2e-").tempdir().expect("a temporary folder");
+        let dir = tempfile::Builder::new().prefix("muster-e2e-").tempdir().expect("a temporary directory");
         let ip = own_loopback();
         let at = registry_address(ip);
         let more: Vec<&str> = self.registry_args.iter().map(String::as_str).collect();
@@ -188,7 +188,7 @@ impl Cluster {
         tap
     }
 
-    /// A path in the cluster's folder, for other data of a test.
+    /// A path in the cluster's directory, for other data of a test.
     pub fn directory(&self, name: &str) -> PathBuf {
         self.dir.path().join(name)
     }
@@ -226,9 +226,9 @@ impl Cluster {
             turn += 1;
             let call = self.http.put(&urls[turn % urls.len()], "usable").query("timeout", "200ms");
             match call.within(Duration::from_secs(1)).send().await {
-                Ok(answer) if answer.is_ok() => Some(()),
-                Ok(answer) => {
-                    last = format!("{} {}", answer.status, answer.text());
+                Ok(response) if response.is_ok() => Some(()),
+                Ok(response) => {
+                    last = format!("{} {}", response.status, response.text());
                     None
                 }
                 Err(lost) => {

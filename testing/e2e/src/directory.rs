@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::io;
 use std::path::Path;
 
-/// Replaces a folder, if it exists, with a copy of another folder.
+/// Replaces a directory, if it exists, with a copy of another directory.
 ///
 /// # Errors
 /// Any I/O error.
@@ -13,8 +13,8 @@ pub fn replace(from: &Path, to: &Path) -> io::Result<()> {
     copy(from, to)
 }
 
-/// Removes a folder, if it exists, and waits until its disk space is free: a file system may keep the blocks until the
-/// next sync.
+/// Removes a directory, if it exists, and waits until its disk space is free: a file system may keep the blocks until
+/// the next sync.
 ///
 /// # Errors
 /// Any I/O error.
@@ -36,7 +36,7 @@ pub fn edit(path: &Path, change: impl FnOnce(&mut serde_json::Map<String, serde_
     fs::write(path, serde_json::to_vec(&object)?)
 }
 
-/// Copies a folder recursively into an empty or missing folder, and syncs the copy.
+/// Copies a directory recursively into an empty or missing directory, and syncs the copy.
 ///
 /// # Errors
 /// Any I/O error.

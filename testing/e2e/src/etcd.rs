@@ -31,7 +31,7 @@ pub struct Etcd {
     pub members: Vec<Process>,
     clients: Vec<SocketAddr>,
     _taps: Vec<Tap>,
-    // Dropped last, so that the processes end before their folders are removed.
+    // Dropped last, so that the processes end before their directories are removed.
     dir: TempDir,
 }
 

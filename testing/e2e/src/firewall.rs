@@ -32,22 +32,22 @@ impl Kind {
 ///
 /// # Errors
 /// When `nft` or its kernel support is missing.
-pub fn deafen(net: &Net, machine: usize, to: &[usize], kind: Kind) -> Result<(), String> {
+pub fn block_incoming(net: &Net, machine: usize, to: &[usize], kind: Kind) -> Result<(), String> {
     add(net, machine, "input", &format!("ip saddr {} {} counter drop", set(net, to), kind.rule()))
 }
 
 /// Silently drops packets that a machine sends to others.
 ///
 /// # Errors
-/// Same as [`deafen`].
-pub fn silence(net: &Net, machine: usize, to: &[usize], kind: Kind) -> Result<(), String> {
+/// Same as [`block_incoming`].
+pub fn block_outgoing(net: &Net, machine: usize, to: &[usize], kind: Kind) -> Result<(), String> {
     add(net, machine, "output", &format!("ip daddr {} {} counter drop", set(net, to), kind.rule()))
 }
 
 /// Drops this percentage of the packets that a machine receives from others.
 ///
 /// # Errors
-/// Same as [`deafen`].
+/// Same as [`block_incoming`].
 pub fn lose(net: &Net, machine: usize, to: &[usize], percent: u8) -> Result<(), String> {
     let rule = format!("ip saddr {} numgen random mod 100 < {percent} counter drop", set(net, to));
     add(net, machine, "input", &rule)
@@ -56,7 +56,7 @@ pub fn lose(net: &Net, machine: usize, to: &[usize], percent: u8) -> Result<(), 
 /// Delivers every packet from a machine twice.
 ///
 /// # Errors
-/// Same as [`deafen`].
+/// Same as [`block_incoming`].
 pub fn double(net: &Net, machine: usize) -> Result<(), String> {
     // Packets are duplicated when they are sent. A packet duplicated on arrival would pass this rule again and again.
     let rules = format!(
@@ -70,7 +70,7 @@ pub fn double(net: &Net, machine: usize) -> Result<(), String> {
 /// firewall between them. New connections work. Returns the number of connections.
 ///
 /// # Errors
-/// Same as [`deafen`], or when `ss` is missing.
+/// Same as [`block_incoming`], or when `ss` is missing.
 pub fn forget(net: &Net, machine: usize) -> Result<usize, String> {
     let streams = net.streams(machine)?;
     let end =
@@ -103,7 +103,7 @@ fn text(address: Ipv4Addr) -> String {
 /// Counts the packets that a machine receives, by kind. Each kind has a name and an `nft` condition.
 ///
 /// # Errors
-/// Same as [`deafen`].
+/// Same as [`block_incoming`].
 pub fn watch(net: &Net, machine: usize, kinds: &[(&str, &str)]) -> Result<(), String> {
     let mut rules = format!(
         "add table netdev {TABLE}; \
@@ -128,7 +128,7 @@ pub fn heard(net: &Net, machine: usize, name: &str) -> Result<u64, String> {
 }
 
 /// Number of packets that the rules of a machine have matched so far.
-pub fn caught(net: &Net, machine: usize) -> u64 {
+pub fn matched_packets(net: &Net, machine: usize) -> u64 {
     let listed = net.nft(machine, "list ruleset").unwrap_or_default();
     let mut words = listed.split_whitespace();
     let mut sum = 0;

@@ -6,11 +6,11 @@ use std::time::{Duration, Instant};
 
 use muster_api::Outcome;
 
-use crate::http::{Answer, Lost};
+use crate::http::{Lost, Response};
 
 /// The outcome of a write, as far as its client knows.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Fate {
+pub enum WriteOutcome {
     /// Acknowledged with this revision: the write must never be lost.
     Acked(u64),
     /// Refused: the write must never appear.
@@ -33,7 +33,7 @@ pub struct Written {
     /// When the outcome was known.
     pub ended: Instant,
     /// The outcome.
-    pub fate: Fate,
+    pub outcome: WriteOutcome,
 }
 
 /// Writes in the order in which their outcomes became known.
@@ -43,15 +43,15 @@ pub struct History {
     pub writes: Vec<Written>,
 }
 
-impl Fate {
+impl WriteOutcome {
     /// Outcome of a plain HTTP request.
-    pub fn of(result: &Result<Answer, Lost>) -> Self {
+    pub fn of(result: &Result<Response, Lost>) -> Self {
         match result {
-            Ok(answer) if answer.is_ok() => Self::Acked(answer.revision()),
-            Ok(answer) if answer.is_unread() => Self::Failed("a bare 408".to_owned()),
-            Ok(answer) => {
-                let text = format!("{} {}", answer.status, answer.text());
-                match answer.error().outcome {
+            Ok(response) if response.is_ok() => Self::Acked(response.revision()),
+            Ok(response) if response.is_unread() => Self::Failed("a bare 408".to_owned()),
+            Ok(response) => {
+                let text = format!("{} {}", response.status, response.text());
+                match response.error().outcome {
                     Some(Outcome::NotApplied) => Self::Failed(text),
                     Some(Outcome::Unknown) | None => Self::Unknown(text),
                 }
@@ -74,28 +74,28 @@ impl Fate {
 impl History {
     /// Acknowledged writes.
     pub fn acked(&self) -> impl Iterator<Item = &Written> {
-        self.writes.iter().filter(|write| matches!(write.fate, Fate::Acked(_)))
+        self.writes.iter().filter(|write| matches!(write.outcome, WriteOutcome::Acked(_)))
     }
 
     /// Writes without an acknowledgement.
     pub fn not_acked(&self) -> impl Iterator<Item = &Written> {
-        self.writes.iter().filter(|write| !matches!(write.fate, Fate::Acked(_)))
+        self.writes.iter().filter(|write| !matches!(write.outcome, WriteOutcome::Acked(_)))
     }
 
     /// Number of writes by outcome, for messages.
     pub fn counts(&self) -> String {
-        let unknown = self.writes.iter().filter(|write| matches!(write.fate, Fate::Unknown(_))).count();
+        let unknown = self.writes.iter().filter(|write| matches!(write.outcome, WriteOutcome::Unknown(_))).count();
         let acked = self.acked().count();
         format!("{acked} acked, {} failed, {unknown} unknown", self.writes.len() - acked - unknown)
     }
 
     /// Time from an event (a kill) to the first acknowledgement that was sent after it; `None` if there was none. An
-    /// answer may have been on its way during the event. So an acknowledgement counts only if its write was sent after
-    /// the event, or if it arrived more than 20 ms after the event.
+    /// response may have been on its way during the event. So an acknowledgement counts only if its write was sent
+    /// after the event, or if it arrived more than 20 ms after the event.
     pub fn next_ack_after(&self, event: Instant) -> Option<Duration> {
-        const ON_ITS_WAY: Duration = Duration::from_millis(20);
+        const IN_FLIGHT: Duration = Duration::from_millis(20);
         let after =
-            |write: &&Written| write.ended > event && (write.started >= event || write.ended - event > ON_ITS_WAY);
+            |write: &&Written| write.ended > event && (write.started >= event || write.ended - event > IN_FLIGHT);
         self.acked().filter(after).map(|write| write.ended - event).min()
     }
 
@@ -118,8 +118,8 @@ impl History {
         let mut revisions = BTreeMap::new();
         for write in &self.writes {
             let found = there.get(&write.key).map(|value| String::from_utf8_lossy(value));
-            match (&write.fate, found) {
-                (Fate::Acked(revision), found) => {
+            match (&write.outcome, found) {
+                (WriteOutcome::Acked(revision), found) => {
                     if found.as_deref() != Some(&write.value) {
                         faults.push(format!(
                             "acked at revision {revision} via {}, but {} is {found:?}",
@@ -130,13 +130,13 @@ impl History {
                         faults.push(format!("{} and {other} were both acked at revision {revision}", write.key));
                     }
                 }
-                (Fate::Failed(why), Some(_)) => {
+                (WriteOutcome::Failed(why), Some(_)) => {
                     faults.push(format!("{} was refused as not applied ({why}), but it is present", write.key));
                 }
-                (Fate::Unknown(_), Some(found)) if found != write.value => {
+                (WriteOutcome::Unknown(_), Some(found)) if found != write.value => {
                     faults.push(format!("{} is {found:?}, a value that was never written", write.key));
                 }
-                (Fate::Failed(_), None) | (Fate::Unknown(_), _) => {}
+                (WriteOutcome::Failed(_), None) | (WriteOutcome::Unknown(_), _) => {}
             }
         }
         faults
@@ -158,15 +158,15 @@ impl History {
 mod tests {
     use super::*;
 
-    fn history(fates: impl IntoIterator<Item = Fate>) -> History {
+    fn history(fates: impl IntoIterator<Item = WriteOutcome>) -> History {
         let now = Instant::now();
-        let write = |(n, fate)| Written {
+        let write = |(n, outcome)| Written {
             key: format!("k{n}"),
             value: "v".to_owned(),
             via: "n1".to_owned(),
             started: now,
             ended: now,
-            fate,
+            outcome,
         };
         History { writes: fates.into_iter().enumerate().map(write).collect() }
     }
@@ -177,14 +177,14 @@ mod tests {
 
     #[test]
     fn the_check_finds_lost_and_refused_writes() {
-        let failed = || Fate::Failed(String::new());
-        let unknown = || Fate::Unknown(String::new());
-        let good = history([Fate::Acked(1), failed(), unknown(), unknown()]);
+        let failed = || WriteOutcome::Failed(String::new());
+        let unknown = || WriteOutcome::Unknown(String::new());
+        let good = history([WriteOutcome::Acked(1), failed(), unknown(), unknown()]);
         assert_eq!(good.faults(&there(&["k0", "k2"])), Vec::<String>::new());
         assert_eq!(good.faults(&there(&[])).len(), 1, "an acknowledged write is lost");
         assert_eq!(good.faults(&there(&["k0", "k1"])).len(), 1, "a refused write is present");
         assert_eq!(
-            history([Fate::Acked(1), Fate::Acked(1)]).faults(&there(&["k0", "k1"])).len(),
+            history([WriteOutcome::Acked(1), WriteOutcome::Acked(1)]).faults(&there(&["k0", "k1"])).len(),
             1,
             "one revision twice"
         );
@@ -195,9 +195,9 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_already_on_its_way_is_no_recovery() {
+    fn a_response_already_in_flight_is_no_recovery() {
         let event = Instant::now();
-        let mut history = history([Fate::Acked(1), Fate::Acked(2)]);
+        let mut history = history([WriteOutcome::Acked(1), WriteOutcome::Acked(2)]);
         let ms = Duration::from_millis;
         history.writes[0].started = event - ms(5);
         history.writes[0].ended = event + ms(1);

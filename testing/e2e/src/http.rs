@@ -30,7 +30,7 @@ pub struct Call {
 
 /// A complete response.
 #[derive(Debug, Clone)]
-pub struct Answer {
+pub struct Response {
     /// The status.
     pub status: u16,
     /// The body.
@@ -126,24 +126,25 @@ impl Call {
     }
 
     /// Sends the request.
-    pub async fn send(self) -> Result<Answer, Lost> {
-        let lost = |error: reqwest::Error| Lost { unsent: error.is_connect(), reason: whole(&error) };
+    pub async fn send(self) -> Result<Response, Lost> {
+        let lost = |error: reqwest::Error| Lost { unsent: error.is_connect(), reason: error_chain(&error) };
         let response = self.request.send().await.map_err(lost)?;
         let status = response.status().as_u16();
         let headers = response.headers().clone();
-        let body = response.bytes().await.map_err(|error| Lost { unsent: false, reason: whole(&error) })?.to_vec();
-        Ok(Answer { status, body, headers, shown: self.shown })
+        let body =
+            response.bytes().await.map_err(|error| Lost { unsent: false, reason: error_chain(&error) })?.to_vec();
+        Ok(Response { status, body, headers, shown: self.shown })
     }
 
     /// Sends the request and asserts the status.
     ///
     /// # Panics
     /// When the status differs or there is no response.
-    pub async fn expect(self, status: u16) -> Answer {
+    pub async fn expect(self, status: u16) -> Response {
         let shown = self.shown.clone();
         match self.send().await {
-            Ok(answer) if answer.status == status => answer,
-            Ok(answer) => panic!("{shown}: expected {status}, got {} {}", answer.status, answer.text()),
+            Ok(response) if response.status == status => response,
+            Ok(response) => panic!("{shown}: expected {status}, got {} {}", response.status, response.text()),
             Err(lost) => panic!("{shown}: expected {status}, got no answer: {}", lost.reason),
         }
     }
@@ -152,17 +153,17 @@ impl Call {
     ///
     /// # Panics
     /// When the status differs or there is no response.
-    pub async fn ok(self) -> Answer {
+    pub async fn ok(self) -> Response {
         let shown = self.shown.clone();
         match self.send().await {
-            Ok(answer) if answer.is_ok() => answer,
-            Ok(answer) => panic!("{shown}: expected success, got {} {}", answer.status, answer.text()),
+            Ok(response) if response.is_ok() => response,
+            Ok(response) => panic!("{shown}: expected success, got {} {}", response.status, response.text()),
             Err(lost) => panic!("{shown}: expected success, got no answer: {}", lost.reason),
         }
     }
 }
 
-fn whole(error: &dyn std::error::Error) -> String {
+fn error_chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
     while let Some(error) = cause {
@@ -172,7 +173,7 @@ fn whole(error: &dyn std::error::Error) -> String {
     text
 }
 
-impl Answer {
+impl Response {
     /// Whether the status is 2xx.
     pub fn is_ok(&self) -> bool {
         (200..300).contains(&self.status)
@@ -243,13 +244,13 @@ pub fn raw(to: SocketAddr, request: &[u8]) -> String {
     stream.set_read_timeout(Some(Duration::from_secs(1))).expect("a timeout");
     // The server may refuse the request and close the connection before it has read everything.
     let _ = stream.write_all(request);
-    let mut answer = Vec::new();
+    let mut response = Vec::new();
     let mut buffer = [0; 4096];
     while let Ok(read) = stream.read(&mut buffer) {
         if read == 0 {
             break;
         }
-        answer.extend_from_slice(&buffer[..read]);
+        response.extend_from_slice(&buffer[..read]);
     }
-    String::from_utf8_lossy(&answer).into_owned()
+    String::from_utf8_lossy(&response).into_owned()
 }

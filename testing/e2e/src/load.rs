@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use muster_client::Client;
 use tokio::task::JoinHandle;
 
-use crate::history::{Fate, History, Written};
+use crate::history::{History, WriteOutcome, Written};
 use crate::http::Http;
 
 /// 2 ms between two writes of a writer: enough to have writes in flight at any moment, few enough to check them all.
@@ -32,7 +32,7 @@ struct Shared {
 
 impl Shared {
     fn record(&self, write: Written) {
-        if matches!(write.fate, Fate::Acked(_)) {
+        if matches!(write.outcome, WriteOutcome::Acked(_)) {
             self.acked.fetch_add(1, Ordering::Relaxed);
         }
         self.history.lock().unwrap_or_else(PoisonError::into_inner).writes.push(write);
@@ -71,8 +71,8 @@ impl Load {
                     let started = Instant::now();
                     let call =
                         http.put(format!("{via}/kv/{key}"), value.clone()).query("timeout", &told).within(give_up);
-                    let fate = Fate::of(&call.send().await);
-                    shared.record(Written { key, value, via, started, ended: Instant::now(), fate });
+                    let outcome = WriteOutcome::of(&call.send().await);
+                    shared.record(Written { key, value, via, started, ended: Instant::now(), outcome });
                     n += 1;
                     tokio::time::sleep(PACE).await;
                 }
@@ -96,9 +96,9 @@ impl Load {
                     let value = format!("{writer}-{n}");
                     let started = Instant::now();
                     let result = client.put(key.clone(), value.clone()).await;
-                    let fate = Fate::of_client(result.as_ref().map(|done| done.revision));
+                    let outcome = WriteOutcome::of_client(result.as_ref().map(|done| done.revision));
                     let via = "client".to_owned();
-                    shared.record(Written { key, value, via, started, ended: Instant::now(), fate });
+                    shared.record(Written { key, value, via, started, ended: Instant::now(), outcome });
                     n += 1;
                     tokio::time::sleep(PACE).await;
                 }
@@ -117,7 +117,7 @@ impl Load {
         let reached = async || (self.shared.acked.load(Ordering::Relaxed) >= goal).then_some(());
         if crate::wait::until(within, reached).await.is_none() {
             let history = self.so_far();
-            let last: Vec<_> = history.writes.iter().rev().take(5).map(|write| (&write.via, &write.fate)).collect();
+            let last: Vec<_> = history.writes.iter().rev().take(5).map(|write| (&write.via, &write.outcome)).collect();
             panic!("not {count} more writes acked within {within:?}: {}; the last: {last:#?}", history.counts());
         }
     }

@@ -77,8 +77,10 @@ impl Net {
             let cable = cable(machine);
             let at = net.address(machine);
             ip(&format!("netns add {space}"))?;
-            let card = card(machine);
-            ip(&format!("link add {cable} netns {switch} type veth peer name eth0 address {card} netns {space}"))?;
+            let mac_address = mac_address(machine);
+            ip(&format!(
+                "link add {cable} netns {switch} type veth peer name eth0 address {mac_address} netns {space}"
+            ))?;
             ip(&format!("-n {switch} link set {cable} master bridge up"))?;
             ip(&format!("-n {space} addr add {at}/24 dev eth0"))?;
             ip(&format!("-n {space} link set lo up"))?;
@@ -96,7 +98,7 @@ impl Net {
         for machine in 0..self.machines {
             let others = (0..self.machines).filter(|&other| other != machine);
             let line = |other| {
-                format!("neigh replace {} lladdr {} dev eth0 nud permanent\n", self.address(other), card(other))
+                format!("neigh replace {} lladdr {} dev eth0 nud permanent\n", self.address(other), mac_address(other))
             };
             ip_batch(&self.namespace(machine), &others.map(line).collect::<String>())?;
         }
@@ -254,8 +256,8 @@ impl Net {
     ///
     /// # Errors
     /// When `ip` fails.
-    pub(crate) fn cut_in_two(&self, machine: usize) -> Result<Joint, String> {
-        let joint = Joint { switch: self.switch(), space: self.namespace(machine), machine };
+    pub(crate) fn cut_in_two(&self, machine: usize) -> Result<SplitCable, String> {
+        let joint = SplitCable { switch: self.switch(), space: self.namespace(machine), machine };
         let switch = &joint.switch;
         let near = cable(machine);
         let far = joint.far();
@@ -290,8 +292,8 @@ impl Net {
     ///
     /// # Panics
     /// When `nft` fails.
-    pub fn mend(&self, machine: usize) {
-        self.nft(machine, "delete table inet cut").expect("mend a cable");
+    pub fn heal_one_way(&self, machine: usize) {
+        self.nft(machine, "delete table inet cut").expect("reconnect a cable");
     }
 
     /// Silently drops this percentage of the packets that reach a machine, at random. They are dropped at the receiver,
@@ -312,7 +314,7 @@ impl Net {
     ///
     /// # Errors
     /// When no packets were being dropped.
-    pub fn lose_no_more(&self, machine: usize) -> Result<u64, String> {
+    pub fn stop_packet_loss(&self, machine: usize) -> Result<u64, String> {
         let told = self.nft(machine, "list table inet loss")?;
         let dropped = told.split("counter packets ").nth(1).and_then(|rest| rest.split(' ').next()?.parse().ok());
         self.nft(machine, "delete table inet loss")?;
@@ -343,7 +345,7 @@ impl Net {
         self.run(machine, &["tc"].into_iter().chain(args.split_whitespace()).collect::<Vec<_>>())
     }
 
-    /// Limits the bandwidth towards a machine until [`Net::widen`], with a queue of `latency_ms`.
+    /// Limits the bandwidth towards a machine until [`Net::remove_bandwidth_limit`], with a queue of `latency_ms`.
     ///
     /// # Errors
     /// When `tc` fails or cannot be started.
@@ -354,7 +356,7 @@ impl Net {
     }
 
     /// Removes the bandwidth limit.
-    pub fn widen(&self, machine: usize) {
+    pub fn remove_bandwidth_limit(&self, machine: usize) {
         // This fails if there is no limit.
         let _ = ip(&format!("netns exec {} tc qdisc del dev {} root", self.switch(), cable(machine)));
     }
@@ -385,19 +387,19 @@ pub enum Way {
 }
 
 /// MAC address of a machine.
-fn card(machine: usize) -> String {
+fn mac_address(machine: usize) -> String {
     format!("02:00:00:00:01:{machine:02x}")
 }
 
 /// A cable that is split in two. Dropping it restores the cable.
 #[derive(Debug)]
-pub(crate) struct Joint {
+pub(crate) struct SplitCable {
     switch: String,
     space: String,
     machine: usize,
 }
 
-impl Joint {
+impl SplitCable {
     /// The namespace of both ends.
     pub(crate) fn namespace(&self) -> &str {
         &self.switch
@@ -414,17 +416,17 @@ impl Joint {
     }
 }
 
-impl Drop for Joint {
+impl Drop for SplitCable {
     fn drop(&mut self) {
         // Run the remaining commands even if one of them fails.
         let _ = ip(&format!("-n {} link del {}", self.switch, self.far()));
-        let _ = ip(&format!("-n {} link set eth0 gso_max_segs {ALL_AT_ONCE}", self.space));
+        let _ = ip(&format!("-n {} link set eth0 gso_max_segs {UNLIMITED}", self.space));
         let _ = ip(&format!("-n {} link set {} master bridge", self.switch, self.near()));
     }
 }
 
 /// The kernel's default: no limit.
-const ALL_AT_ONCE: u32 = 65_535;
+const UNLIMITED: u32 = 65_535;
 
 /// Name of a machine's cable at the switch.
 fn cable(machine: usize) -> String {

@@ -24,9 +24,9 @@ const KEPT: usize = 50_000;
 /// 20 s for a server to become ready, which takes a fraction of a second unless the machine is overloaded.
 pub const READY_WITHIN: Duration = Duration::from_secs(20);
 /// Logged when a process had already ended before it was to be killed.
-pub const BY_ITSELF: &str = "it had ended by itself";
+pub const ALREADY_EXITED: &str = "it had ended by itself";
 /// 15 s for a process to end its own children: longer than the limit that it sets for them.
-const ITS_CHILDREN: Duration = Duration::from_secs(15);
+const CHILD_EXIT_TIMEOUT: Duration = Duration::from_secs(15);
 /// 2 s for a killed process to end. If it waits for a simulated disk, it ends only when the test has dropped that disk.
 const KILLED: Duration = Duration::from_secs(2);
 
@@ -126,7 +126,7 @@ impl Process {
         assert!(!self.is_running(), "{} runs already", self.name);
         self.tidy();
         let mut command = match &self.netns {
-            // `ip netns exec` replaces itself with the program, so the process id is that of the program.
+            // `ip netns exec` replaces itself with the program, so the program keeps the process id.
             Some(namespace) => {
                 let mut command = Command::new("ip");
                 command.args(["netns", "exec", namespace]).arg(&self.program);
@@ -165,7 +165,7 @@ impl Process {
 
     /// The `ready` line of the current run, if there is one.
     pub fn ready_now(&self) -> Option<Ready> {
-        // Use the last line: a node that sets its data aside restarts within the same process.
+        // Use the last line: a node that quarantines its data restarts within the same process.
         self.log.lines()[self.run_starts..].iter().rev().find_map(|line| ready::parse(line.get(11..)?))
     }
 
@@ -216,7 +216,7 @@ impl Process {
             None => self.signal(Signal::KILL),
             // [`Self::send_kill`] was called before.
             Some(status) if status.signal() == Some(Signal::KILL.as_raw()) => {}
-            Some(status) => _ = self.log.push(format!("--- {BY_ITSELF} ({status})")),
+            Some(status) => _ = self.log.push(format!("--- {ALREADY_EXITED} ({status})")),
         }
         self.child.as_mut().expect("it runs").wait().expect("wait for a child");
         self.tidy();
@@ -229,7 +229,7 @@ impl Process {
     }
 
     /// Blocks until the process has ended, or until the time is up.
-    fn give_time(&mut self, limit: Duration) {
+    fn wait_for_exit(&mut self, limit: Duration) {
         let deadline = Instant::now() + limit;
         while self.exited().is_none() && Instant::now() < deadline {
             thread::sleep(Duration::from_millis(2));
@@ -330,12 +330,12 @@ impl Drop for Process {
         // An instrumented program writes its profile only on a clean exit, not after SIGKILL.
         if (self.has_children || std::env::var_os("LLVM_PROFILE_FILE").is_some()) && self.is_running() {
             self.send_terminate();
-            self.give_time(ITS_CHILDREN);
+            self.wait_for_exit(CHILD_EXIT_TIMEOUT);
         }
         if let Some(child) = &mut self.child {
             // SIGKILL also ends a stopped process.
             let _ = child.kill();
-            self.give_time(KILLED);
+            self.wait_for_exit(KILLED);
         }
         self.tidy();
         if thread::panicking() {

@@ -65,7 +65,7 @@ pub async fn ended(sockets: &mut [TcpStream]) -> usize {
 }
 
 /// Everything that a connection receives until the other side closes it or stays silent for this long.
-pub async fn hears(socket: &mut TcpStream, silence: Duration) -> String {
+pub async fn read_until_silent(socket: &mut TcpStream, silence: Duration) -> String {
     let mut heard = Vec::new();
     let mut piece = [0; 4096];
     while let Ok(Ok(length @ 1..)) = tokio::time::timeout(silence, socket.read(&mut piece)).await {

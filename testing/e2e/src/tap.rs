@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep_until};
 /// Largest piece forwarded at once: larger than any datagram.
 const PIECE: usize = 65_536;
 /// Pieces of a connection in flight. When the queue is full, the proxy stops reading, and TCP slows the sender down.
-const UNDER_WAY: usize = 1_024;
+const IN_FLIGHT: usize = 1_024;
 
 /// Records TCP and UDP traffic until it is dropped.
 #[derive(Debug)]
@@ -68,18 +68,18 @@ async fn streams(listener: TcpListener, to: SocketAddr, way: Duration, heard: Ar
             let _ = (near.set_nodelay(true), far.set_nodelay(true));
             let (near_read, near_write) = near.into_split();
             let (far_read, far_write) = far.into_split();
-            tokio::join!(carry(near_read, far_write, way, &heard), carry(far_read, near_write, way, &heard));
+            tokio::join!(forward(near_read, far_write, way, &heard), forward(far_read, near_write, way, &heard));
         });
     }
 }
 
-async fn carry(
+async fn forward(
     mut from: impl AsyncRead + Unpin,
     mut to: impl AsyncWrite + Unpin,
     way: Duration,
     heard: &Mutex<Vec<u8>>,
 ) {
-    let (enter, mut under_way) = mpsc::channel::<(Instant, Vec<u8>)>(UNDER_WAY);
+    let (enter, mut in_flight) = mpsc::channel::<(Instant, Vec<u8>)>(IN_FLIGHT);
     let reading = async move {
         let mut piece = vec![0; PIECE];
         while let Ok(n @ 1..) = from.read(&mut piece).await {
@@ -90,7 +90,7 @@ async fn carry(
         }
     };
     let writing = async move {
-        while let Some((due, piece)) = under_way.recv().await {
+        while let Some((due, piece)) = in_flight.recv().await {
             sleep_until(due).await;
             if to.write_all(&piece).await.is_err() {
                 break;
@@ -101,7 +101,7 @@ async fn carry(
     tokio::join!(reading, writing);
 }
 
-/// Each sender gets its own socket, so that answers find their way back.
+/// Each sender gets its own socket, so that responses find their way back.
 async fn datagrams(udp: UdpSocket, to: SocketAddr, heard: Arc<Mutex<Vec<u8>>>) {
     let udp = Arc::new(udp);
     let mut onward: BTreeMap<SocketAddr, Arc<UdpSocket>> = BTreeMap::new();

@@ -90,13 +90,18 @@ impl Link {
         let mut server = TcpStream::connect(server).await?;
         let ((from_client, to_client), (from_server, to_server)) = (client.split(), server.split());
         tokio::select! {
-            result = self.carry(from_client, to_server, &self.up) => result,
-            result = self.carry(from_server, to_client, &self.down) => result,
+            result = self.forward(from_client, to_server, &self.up) => result,
+            result = self.forward(from_server, to_client, &self.down) => result,
             _ = is_down.wait_for(|is_down| *is_down) => Ok(()),
         }
     }
 
-    async fn carry(&self, mut from: ReadHalf<'_>, mut to: WriteHalf<'_>, direction: &Direction) -> std::io::Result<()> {
+    async fn forward(
+        &self,
+        mut from: ReadHalf<'_>,
+        mut to: WriteHalf<'_>,
+        direction: &Direction,
+    ) -> std::io::Result<()> {
         let mut piece = vec![0; 16_384];
         while let length @ 1.. = from.read(&mut piece).await? {
             if std::ptr::eq(direction, &self.up) && self.swallows_request.swap(false, Ordering::Relaxed) {

@@ -7,25 +7,25 @@ use std::time::{Duration, Instant};
 const MIN_PAUSE: Duration = Duration::from_millis(5);
 const MAX_PAUSE: Duration = Duration::from_millis(100);
 
-/// Calls `look` until it returns a value, and returns that.
+/// Calls `check` until it returns a value, and returns that.
 ///
 /// # Panics
 /// On a timeout. The message names the condition.
-pub async fn eventually<T>(what: &str, within: Duration, look: impl AsyncFnMut() -> Option<T>) -> T {
-    match until(within, look).await {
+pub async fn eventually<T>(what: &str, within: Duration, check: impl AsyncFnMut() -> Option<T>) -> T {
+    match until(within, check).await {
         Some(found) => found,
         None => panic!("timed out after {within:?} waiting for: {what}"),
     }
 }
 
-/// Calls `look` until it returns a value; `None` on a timeout.
-pub async fn until<T>(within: Duration, mut look: impl AsyncFnMut() -> Option<T>) -> Option<T> {
+/// Calls `check` until it returns a value; `None` on a timeout.
+pub async fn until<T>(within: Duration, mut check: impl AsyncFnMut() -> Option<T>) -> Option<T> {
     let began = Instant::now();
     loop {
         // Check the time first: if this process is delayed, an attempt that began before the deadline may end long
         // after it.
         let last = began.elapsed() >= within;
-        if let Some(found) = look().await {
+        if let Some(found) = check().await {
             return Some(found);
         }
         if last {

@@ -68,7 +68,7 @@ async fn agree(cluster: &Cluster, leader: usize) {
         }
         assert_eq!(cluster.http.get(node.url("/livez")).ok().await.status, 200);
         eventually("a node is ready", SOON, async || {
-            cluster.http.get(node.url("/readyz")).send().await.ok().filter(|answer| answer.status == 200)
+            cluster.http.get(node.url("/readyz")).send().await.ok().filter(|response| response.status == 200)
         })
         .await;
     }

@@ -140,7 +140,7 @@ async fn a_disk_that_fails_everywhere_or_briefly_is_not_corrupt() {
     let disk = Disk::mount().expect("this test needs root and /dev/fuse");
     let mut cluster = start_on(disk.path(), 3).await;
     wait_until_healed(&cluster).await;
-    disk.trouble(|trouble| trouble.reads_fail = true);
+    disk.faults(|faults| faults.reads_fail = true);
     let report = run(&cluster, "check").await.exits(1).out;
     assert!(!report.contains("corrupt"), "{report}");
     cluster.nodes[0].kill();
@@ -149,10 +149,10 @@ async fn a_disk_that_fails_everywhere_or_briefly_is_not_corrupt() {
 
     // Now only the tables fail, for a little more than a second.
     let before = disk.fault_counts().failed;
-    disk.trouble(|trouble| (trouble.reads_fail, trouble.unreadable) = (false, Some("tables/")));
+    disk.faults(|faults| (faults.reads_fail, faults.unreadable) = (false, Some("tables/")));
     cluster.nodes[0].spawn();
     eventually("several retries", SOON, async || (disk.fault_counts().failed >= before + 7).then_some(())).await;
-    disk.trouble(|trouble| trouble.unreadable = None);
+    disk.faults(|faults| faults.unreadable = None);
     cluster.nodes[0].ready().await;
     wait_until_healed(&cluster).await;
     assert!(!has_quarantine(&cluster, 0) && !cluster.nodes[0].process.has_logged("corrupt"));

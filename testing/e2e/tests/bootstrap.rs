@@ -45,7 +45,7 @@ impl Proxy {
         let bootstrap_node = Arc::clone(&proxy.bootstrap_node);
         tokio::spawn(async move {
             while let Ok((node, _)) = listener.accept().await {
-                tokio::spawn(carry(node, registry, Arc::clone(&stuck), Arc::clone(&bootstrap_node)));
+                tokio::spawn(forward(node, registry, Arc::clone(&stuck), Arc::clone(&bootstrap_node)));
             }
         });
         proxy
@@ -63,7 +63,7 @@ impl Proxy {
 
 /// Forwards the requests and responses of a connection until a bootstrap request gets stuck. Then it forwards nothing
 /// more.
-async fn carry(
+async fn forward(
     mut node: TcpStream,
     registry: SocketAddr,
     stuck: Arc<Mutex<Stuck>>,
@@ -156,8 +156,8 @@ async fn one_cluster(cluster: &mut Cluster) -> Uuid {
 async fn no_node_accepts_a_write(cluster: &mut Cluster) {
     for node in cluster.running() {
         let put = cluster.http.put(cluster.nodes[node].url("/kv/early"), "x").query("timeout", "1s");
-        let answer = put.send().await.expect("an answer");
-        assert_eq!(answer.status, 503, "{}", answer.text());
+        let response = put.send().await.expect("an answer");
+        assert_eq!(response.status, 503, "{}", response.text());
     }
 }
 

@@ -111,8 +111,8 @@ async fn the_cluster() {
     let endpoint = cluster.endpoint(0);
     let well = muster(&["doctor", "--endpoint", &endpoint, "--registry-address", &registry]).await;
     // The disk of a busy machine may be slow. No other warning is allowed.
-    let complaints = well.out.lines().filter(|line| line.starts_with("warning") || line.starts_with("critical"));
-    let other: Vec<&str> = complaints.filter(|line| !line.contains("is slow")).collect();
+    let reported_problems = well.out.lines().filter(|line| line.starts_with("warning") || line.starts_with("critical"));
+    let other: Vec<&str> = reported_problems.filter(|line| !line.contains("is slow")).collect();
     assert!(other.is_empty(), "{}{}", well.out, well.err);
     assert_eq!(well.status == Some(0), !well.out.contains("warning"), "{}{}", well.out, well.err);
 
@@ -413,7 +413,7 @@ async fn up() {
         }
         for url in &urls {
             let read = http.get(format!("{url}/kv/greeting?consistency=linearizable")).ok().await;
-            assert_eq!(read.text(), "hello", "the data is kept in the folder");
+            assert_eq!(read.text(), "hello", "the data is kept in the directory");
         }
         let status = up.terminate(Duration::from_secs(20)).await;
         assert_eq!(status.code(), Some(0), "{}", up.run_log());

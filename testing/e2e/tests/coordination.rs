@@ -200,14 +200,14 @@ async fn commands_run_for_each_change_and_under_a_lock() {
     assert!(first != second && second != third && first != third);
     run(&["lock", "backup"], "exit 42").await.exits(42);
 
-    let take_away = async {
+    let revoke_lock = async {
         eventually("the command runs", SOON, async || cluster.directory("held").exists().then_some(())).await;
         let holder = client.holder("backup").await.unwrap().unwrap();
         run(&["lock", "backup", "--wait", "0s"], "true").await.exits(4);
         client.revoke(holder.lease).await.unwrap();
     };
     let script = format!("mkdir {directory}; sleep 50; echo finished");
-    let (said, ()) = tokio::join!(run(&["lock", "backup"], &script), take_away);
+    let (said, ()) = tokio::join!(run(&["lock", "backup"], &script), revoke_lock);
     assert!(said.out.is_empty() && said.exits(1).err.contains("was lost"));
 }
 

@@ -28,7 +28,7 @@ const KEYS: usize = 5;
 const STRIDE: usize = 11;
 
 /// Do not count the syncs with which a node checks its disk, because their number depends on timing.
-const BUT: Option<&str> = Some("canary");
+const EXCLUDED_FILE: Option<&str> = Some("canary");
 
 /// A single node on a simulated disk, and the writes that it has acknowledged.
 struct SingleNode {
@@ -36,7 +36,7 @@ struct SingleNode {
     disk: Arc<Disk>,
     /// For each key, the last acknowledged value and the later unacknowledged ones, any of which may exist.
     sent: BTreeMap<String, (Option<String>, Vec<String>)>,
-    chance: StdRng,
+    rng: StdRng,
     /// Kill only the process, so that unsynced data survives.
     kept: bool,
     /// The files at whose syncs the node died.
@@ -60,14 +60,14 @@ impl SingleNode {
         let disk = Arc::new(Disk::mount().unwrap());
         std::os::unix::fs::symlink(disk.path(), cluster.nodes[0].dir()).unwrap();
         let sent = BTreeMap::new();
-        let chance = StdRng::seed_from_u64(seed);
+        let rng = StdRng::seed_from_u64(seed);
         let met = BTreeSet::new();
-        Self { cluster, disk, sent, chance, kept, met }
+        Self { cluster, disk, sent, rng, kept, met }
     }
 
     /// Starts the node, writes this many values of this length, and stops the node, unless it dies earlier.
     async fn live(&mut self, crash_point: Option<CrashPoint>, writes: usize, length: usize) -> End {
-        self.disk.trouble(|trouble| trouble.dies = crash_point);
+        self.disk.faults(|faults| faults.dies = crash_point);
         self.cluster.nodes[0].spawn();
         let went = self.go_on(writes, length).await;
         if went.is_some() {
@@ -80,7 +80,7 @@ impl SingleNode {
 
     /// Runs a command of `muster-node` on the data directory, unless it dies earlier.
     async fn run_command(&mut self, crash_point: Option<CrashPoint>, command: &[&str]) -> End {
-        self.disk.trouble(|trouble| trouble.dies = crash_point);
+        self.disk.faults(|faults| faults.dies = crash_point);
         let node = &mut self.cluster.nodes[0];
         let dir = node.dir().display().to_string();
         let args = command.iter().map(ToString::to_string).chain(["--data-dir".to_owned(), dir]).collect();
@@ -103,13 +103,13 @@ impl SingleNode {
         let path: String = died.path.display().to_string().chars().filter(|c| !c.is_ascii_digit()).collect();
         self.met.insert(path.split_inclusive(".tmp").next().unwrap_or_default().to_owned());
         self.cluster.nodes[0].process.send_kill();
-        self.disk.trouble(|trouble| trouble.dies = None);
+        self.disk.faults(|faults| faults.dies = None);
         self.cluster.nodes[0].kill();
         if self.kept {
             self.disk.go_on();
         } else {
-            let torn = self.chance.random_bool(0.5);
-            self.disk.power_off(torn.then_some(&mut self.chance));
+            let torn = self.rng.random_bool(0.5);
+            self.disk.power_off(torn.then_some(&mut self.rng));
         }
         End::Died
     }
@@ -152,7 +152,7 @@ impl SingleNode {
         }
         for n in 0..writes {
             let key = format!("key/{}", n % KEYS);
-            let value = format!("{} {}", self.chance.random::<u64>(), "x".repeat(length));
+            let value = format!("{} {}", self.rng.random::<u64>(), "x".repeat(length));
             self.sent.entry(key.clone()).or_default().1.push(value.clone());
             self.write(&key, &value).await?;
             self.sent.insert(key, (Some(value), Vec::new()));
@@ -163,13 +163,13 @@ impl SingleNode {
     /// Reads a key linearizably; `None` if the node dies meanwhile.
     async fn read(&mut self, key: &str) -> Option<Option<String>> {
         let url = self.cluster.nodes[0].url(&format!("/kv/{key}?consistency=linearizable"));
-        let answer = until(SOON, async || {
+        let response = until(SOON, async || {
             let call = self.cluster.http.get(url.clone()).within(Duration::from_millis(300));
-            let answer = call.send().await.ok().filter(|answer| matches!(answer.status, 200 | 404));
-            answer.map(Some).or_else(|| self.gone().then_some(None))
+            let response = call.send().await.ok().filter(|response| matches!(response.status, 200 | 404));
+            response.map(Some).or_else(|| self.gone().then_some(None))
         });
-        let answer = answer.await.expect("the node neither answered nor ended")?;
-        Some((answer.status == 200).then(|| answer.text()))
+        let response = response.await.expect("the node neither answered nor ended")?;
+        Some((response.status == 200).then(|| response.text()))
     }
 
     /// Writes until the node acknowledges; `None` if it dies meanwhile.
@@ -179,8 +179,8 @@ impl SingleNode {
         let acked = until(SOON, async || {
             let call = self.cluster.http.put(url.clone(), value.to_owned()).within(Duration::from_secs(1));
             match call.send().await {
-                Ok(answer) if answer.is_ok() => return Some(Some(())),
-                Ok(answer) => last = format!("{} {}", answer.status, answer.text()),
+                Ok(response) if response.is_ok() => return Some(Some(())),
+                Ok(response) => last = format!("{} {}", response.status, response.text()),
                 Err(lost) => last = lost.reason,
             }
             self.gone().then_some(None)
@@ -193,7 +193,7 @@ impl SingleNode {
 impl Drop for SingleNode {
     /// Restores the power, because a process that waits for its disk cannot be ended.
     fn drop(&mut self) {
-        self.disk.trouble(|trouble| trouble.dies = None);
+        self.disk.faults(|faults| faults.dies = None);
         self.disk.go_on();
     }
 }
@@ -212,7 +212,7 @@ async fn power_fails_during_a_first_start() {
         for sync in (1..).step_by(stride()) {
             eprintln!("sync {sync}, process only: {kept}");
             let mut node = SingleNode::new(sync, kept);
-            let end = node.live(Some(CrashPoint { sync, done: false, but: BUT }), 4, 10).await;
+            let end = node.live(Some(CrashPoint { sync, done: false, but: EXCLUDED_FILE }), 4, 10).await;
             met.append(&mut node.met);
             if end == End::Old {
                 return (sync - 1, met);
@@ -257,7 +257,7 @@ async fn power_fails_during_later_starts_and_log_rotation() {
         let mut node = SingleNode::new(u64::from(done), false);
         assert_eq!(node.live(None, 20, LONG).await, End::Old);
         let mut sync = 1;
-        while node.live(Some(CrashPoint { sync, done, but: BUT }), writes, length).await == End::Died {
+        while node.live(Some(CrashPoint { sync, done, but: EXCLUDED_FILE }), writes, length).await == End::Died {
             sync += stride() as u64;
         }
         (sync - 1, std::mem::take(&mut node.met))
@@ -279,7 +279,7 @@ async fn power_fails_during_a_quarantine_a_restore_and_its_bootstrap() {
     muster(&["-e", &node.cluster.endpoint(0), "backup", &backup]).await.exits(0);
     node.cluster.nodes[0].stop().await;
     for sync in (1..).step_by(stride()) {
-        let crash_point = Some(CrashPoint { sync, done: false, but: BUT });
+        let crash_point = Some(CrashPoint { sync, done: false, but: EXCLUDED_FILE });
         let mut ends = Vec::new();
         for command in [["rejoin", "--even-if-only-copy"], ["restore", &backup], ["restore", &backup]] {
             ends.push(node.run_command(crash_point, &command).await);

@@ -7,7 +7,7 @@ use std::process::Command;
 
 use muster_e2e::cli::{CommandOutput, muster};
 use muster_e2e::cluster::SOON;
-use muster_e2e::http::Answer;
+use muster_e2e::http::Response;
 use muster_e2e::process::Process;
 use muster_e2e::{Cluster, Load, Plan, eventually};
 
@@ -44,7 +44,7 @@ async fn run(cluster: &Cluster, node: usize, command: &str) -> CommandOutput {
 async fn assert_has_all_keys(cluster: &Cluster) {
     for node in &cluster.nodes {
         for (key, size) in KEYS {
-            let read = async || cluster.http.get(node.url(key)).send().await.ok().filter(Answer::is_ok);
+            let read = async || cluster.http.get(node.url(key)).send().await.ok().filter(Response::is_ok);
             assert!(eventually(key, SOON, read).await.body == vec![7; size], "{key}");
         }
         assert!(!node.process.whole_log().contains("/proc/self"), "{}", node.process.whole_log());
@@ -284,7 +284,7 @@ async fn a_follower_acknowledges_nothing_until_its_log_is_back() {
     fs::rename(follower.dir().join("log"), cluster.directory("moved")).unwrap();
     wait_for_log(&follower.process, "cannot rebuild itself").await;
     let put = async || {
-        cluster.http.put(cluster.nodes[leader].url("/kv/k?timeout=2s"), "").send().await.ok().filter(Answer::is_ok)
+        cluster.http.put(cluster.nodes[leader].url("/kv/k?timeout=2s"), "").send().await.ok().filter(Response::is_ok)
     };
     assert!(put().await.is_none());
     fs::rename(cluster.directory("moved"), follower.dir().join("log")).unwrap();

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use muster_e2e::cluster::SOON;
-use muster_e2e::disk::{Disk, Trouble};
+use muster_e2e::disk::{Disk, Faults};
 use muster_e2e::figures::figure;
 use muster_e2e::{Cluster, Plan, until};
 use serde_json::json;
@@ -22,8 +22,8 @@ async fn alone() -> (Disk, Cluster) {
     // Wait until the node has recorded on its disk that the bootstrap is complete. Otherwise it could not restart with
     // a full disk.
     let bootstrapped = until(SOON, async || {
-        let answer = cluster.http.get(cluster.nodes[0].url("/readyz")).within(Duration::from_secs(5)).send().await;
-        answer.ok().filter(|answer| answer.status == 200)
+        let response = cluster.http.get(cluster.nodes[0].url("/readyz")).within(Duration::from_secs(5)).send().await;
+        response.ok().filter(|response| response.status == 200)
     });
     assert!(bootstrapped.await.is_some(), "the node is not ready");
     (disk, cluster)
@@ -32,7 +32,7 @@ async fn alone() -> (Disk, Cluster) {
 /// Writes a key. Returns the status, or 0 without a response.
 async fn put(cluster: &Cluster, key: &str, value: &str) -> u16 {
     let call = cluster.http.put(cluster.nodes[0].url(&format!("/kv/{key}")), value.to_owned()).query("timeout", "1s");
-    call.within(Duration::from_secs(5)).send().await.map_or(0, |answer| answer.status)
+    call.within(Duration::from_secs(5)).send().await.map_or(0, |response| response.status)
 }
 
 fn is_taken(status: u16) -> bool {
@@ -40,8 +40,8 @@ fn is_taken(status: u16) -> bool {
 }
 
 async fn get(cluster: &Cluster, key: &str) -> Option<String> {
-    let answer = cluster.http.get(cluster.nodes[0].url(&format!("/kv/{key}"))).within(Duration::from_secs(5)).send();
-    answer.await.ok().filter(|answer| answer.status == 200).map(|answer| answer.text())
+    let response = cluster.http.get(cluster.nodes[0].url(&format!("/kv/{key}"))).within(Duration::from_secs(5)).send();
+    response.await.ok().filter(|response| response.status == 200).map(|response| response.text())
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -66,7 +66,7 @@ async fn a_node_with_a_full_disk_refuses_writes_and_serves_reads() {
 /// Another program can take the last bytes between two measurements.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root"]
-async fn a_value_that_does_not_fit_causes_no_damage() {
+async fn a_value_that_does_not_fit_causes_no_corruption() {
     let (disk, mut cluster) = alone().await;
     let process = cluster.nodes[0].process.pid();
     let long = "x".repeat(900_000);
@@ -85,7 +85,7 @@ async fn a_value_that_does_not_fit_causes_no_damage() {
         }
         failed
     });
-    assert_eq!(failed.await, Some(()), "the engine did not try to write to the full disk: {:?}", disk.fault_counts());
+    assert_eq!(failed.await, Some(()), "the LSM tree did not try to write to the full disk: {:?}", disk.fault_counts());
     let full = until(SOON, async || cluster.nodes[0].status(&cluster.http).await.filter(|status| status.disk.full));
     assert!(full.await.is_some(), "the node reports a full disk");
     assert_eq!(put(&cluster, "meanwhile", "?").await, 507);
@@ -166,8 +166,8 @@ async fn a_bootstrap_node_with_a_full_disk_waits_for_space() {
     disk.empty();
     cluster.usable().await;
     let ready = until(SOON, async || {
-        let answer = cluster.http.get(cluster.nodes[0].url("/readyz")).within(Duration::from_secs(5)).send().await;
-        answer.ok().filter(|answer| answer.status == 200)
+        let response = cluster.http.get(cluster.nodes[0].url("/readyz")).within(Duration::from_secs(5)).send().await;
+        response.ok().filter(|response| response.status == 200)
     });
     assert!(ready.await.is_some(), "the node is ready");
 }
@@ -184,15 +184,15 @@ async fn reads_that_wait_for_the_disk_hold_up_no_others() {
     cluster.nodes[0].stop().await;
     cluster.nodes[0].start().await;
     assert!(until(SOON, async || get(&cluster, "cached").await).await.is_some());
-    disk.trouble(|trouble| trouble.stalled = true);
+    disk.faults(|faults| faults.stalled = true);
     // So many connections reach every HTTP worker, and take every thread for reads.
     let reads = ["/kv/stored", "/kv?prefix=s"].repeat(32).into_iter().map(async |path| {
         let read = cluster.http.get(cluster.nodes[0].url(path)).query("timeout", "1s");
-        read.within(Duration::from_secs(10)).send().await.map(|answer| answer.error().message).ok()
+        read.within(Duration::from_secs(10)).send().await.map(|response| response.error().message).ok()
     });
     let errors = join_all(reads).await;
     let cached = get(&cluster, "cached").await;
-    disk.trouble(|trouble| trouble.stalled = false);
+    disk.faults(|faults| faults.stalled = false);
     let names_the_disk = |error: &Option<String>| error.as_ref().is_some_and(|text| text.contains("disk"));
     assert!(errors.iter().all(names_the_disk), "{errors:?}");
     assert!(cached.is_some(), "the node answers from memory");
@@ -206,7 +206,7 @@ async fn a_node_reports_a_stalled_disk_and_recovers() {
     let metric =
         async |cluster: &Cluster| cluster.nodes[0].metric::<f64>(&cluster.http, "muster_disk_stalled_seconds").await;
     assert_eq!(metric(&cluster).await, Some(0.0));
-    disk.trouble(|trouble| trouble.stalled = true);
+    disk.faults(|faults| faults.stalled = true);
     let said = until(SOON, async || {
         let ready =
             cluster.http.get(cluster.nodes[0].url("/readyz")).within(Duration::from_secs(5)).send().await.ok()?;
@@ -215,7 +215,7 @@ async fn a_node_reports_a_stalled_disk_and_recovers() {
     let said = said.await;
     let seconds = metric(&cluster).await;
     let status = cluster.nodes[0].status(&cluster.http).await;
-    disk.trouble(|trouble| trouble.stalled = false);
+    disk.faults(|faults| faults.stalled = false);
     assert_eq!(said, Some(()), "/readyz says so");
     assert!(seconds.is_some_and(|seconds| seconds >= 1.0), "{seconds:?}");
     assert!(
@@ -238,7 +238,7 @@ async fn a_write_that_is_repeated_while_the_ring_opens_succeeds() {
     let (disk, cluster) = alone().await;
     // The node must be older than the first attempt.
     tokio::time::sleep(Duration::from_millis(200)).await;
-    disk.trouble(|trouble| trouble.slow = Duration::from_millis(20));
+    disk.faults(|faults| faults.slow = Duration::from_millis(20));
     let write = cluster.http.put(cluster.nodes[0].url("/d/colour"), "red").header("idempotency-key", "first");
     write.query("sent_before", "100ms").query("timeout", "10s").within(SOON).ok().await;
 }
@@ -252,9 +252,9 @@ async fn requests_to_the_ring_end_while_the_disk_hangs() {
     for number in 0..12 {
         cluster.http.put(url(&format!("/d/{number}")), vec![b'x'; 1 << 20]).query("timeout", "20s").ok().await;
     }
-    disk.trouble(|trouble| trouble.stalled = true);
+    disk.faults(|faults| faults.stalled = true);
     let read = cluster.http.get(url("/d/0")).query("timeout", "300ms").within(SOON).send().await;
-    disk.trouble(|trouble| trouble.stalled = false);
+    disk.faults(|faults| faults.stalled = false);
     assert_eq!(read.expect("the worker is not blocked").status, 503);
     cluster.http.get(url("/d/0")).ok().await;
 }
@@ -266,7 +266,7 @@ async fn requests_to_the_ring_end_while_the_disk_hangs() {
 async fn a_single_node_with_a_slow_disk_leads_after_a_restart() {
     let (disk, mut cluster) = alone().await;
     assert!(cluster.nodes[0].stop().await.success());
-    disk.trouble(|trouble| trouble.slow = Duration::from_millis(500));
+    disk.faults(|faults| faults.slow = Duration::from_millis(500));
     cluster.nodes[0].start().await;
     let taken = until(SOON, async || is_taken(put(&cluster, "after", "taken").await).then_some(()));
     assert_eq!(taken.await, Some(()), "the node does not lead");
@@ -287,7 +287,11 @@ async fn a_registrys_record_survives_a_power_failure() {
     cluster.nodes[0].kill();
     cluster.registry.process.kill();
     disk.power_off(None);
-    assert!(data_dir.join("foundings").exists(), "the folder with a confirmed record is missing: {:?}", disk.files());
+    assert!(
+        data_dir.join("foundings").exists(),
+        "the directory with a confirmed record is missing: {:?}",
+        disk.files()
+    );
     cluster.registry.start().await;
     let clusters: serde_json::Value =
         cluster.http.get(format!("{}/clusters", cluster.registry.url())).ok().await.json();
@@ -301,7 +305,7 @@ async fn a_failed_sync_stops_the_node_without_data_loss() {
     let (disk, mut cluster) = alone().await;
     assert_eq!(put(&cluster, "before", "kept").await, 201);
     // The current segment. The next one, which is prepared in advance, is empty and could simply be created again.
-    disk.trouble(|trouble| trouble.sync_fails_once = Some("log/0000000001.seg"));
+    disk.faults(|faults| faults.sync_fails_once = Some("log/0000000001.seg"));
     assert_ne!(put(&cluster, "lost", "?").await, 201, "not acknowledged");
     let status = cluster.nodes[0].process.wait(SOON).await;
     assert_eq!((status.code(), disk.fault_counts().failed_syncs), (Some(1), 1));
@@ -317,9 +321,9 @@ async fn a_failed_sync_of_the_ring_stops_the_node() {
     let (disk, mut cluster) = alone().await;
     let url = cluster.nodes[0].url("/d/key");
     cluster.http.put(&url, "kept").ok().await;
-    disk.trouble(|trouble| trouble.sync_fails_once = Some("ring/log/0000000001.seg"));
-    let answer = cluster.http.put(&url, "?").query("timeout", "1s").send().await;
-    assert!(!answer.is_ok_and(|answer| is_taken(answer.status)), "not acknowledged");
+    disk.faults(|faults| faults.sync_fails_once = Some("ring/log/0000000001.seg"));
+    let response = cluster.http.put(&url, "?").query("timeout", "1s").send().await;
+    assert!(!response.is_ok_and(|response| is_taken(response.status)), "not acknowledged");
     let status = cluster.nodes[0].process.wait(SOON).await;
     assert_eq!((status.code(), disk.fault_counts().failed_syncs), (Some(1), 1));
 }
@@ -329,7 +333,7 @@ async fn a_failed_sync_of_the_ring_stops_the_node() {
 async fn acknowledged_writes_survive_a_power_failure() {
     let (disk, mut cluster) = alone().await;
     for lies in [false, true] {
-        disk.trouble(|trouble| *trouble = Trouble { lies, ..Trouble::default() });
+        disk.faults(|faults| *faults = Faults { lies, ..Faults::default() });
         let key = format!("lies-{lies}");
         assert_eq!(put(&cluster, &key, "acked").await, 201);
         cluster.nodes[0].kill();
@@ -355,7 +359,7 @@ async fn a_follower_with_a_stalled_disk_limits_its_memory() {
         assert_ne!(cluster.settled().await, 2);
     }
     let before = cluster.nodes[2].process.resident_bytes();
-    disk.trouble(|trouble| trouble.stalled = true);
+    disk.faults(|faults| faults.stalled = true);
     // More than a node queues for its disk, and less than the leader needs to purge its log.
     let writers: Vec<_> = (0..8)
         .map(|writer| {
@@ -377,7 +381,7 @@ async fn a_follower_with_a_stalled_disk_limits_its_memory() {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     assert!(disk.fault_counts().stalled > 0, "no call waited for the disk");
-    disk.trouble(|trouble| trouble.stalled = false);
+    disk.faults(|faults| faults.stalled = false);
     let mib = |bytes: u64| bytes >> 20;
     figure(
         "memory of a follower with a disk stalled for 15 s, 96 MiB written",
@@ -392,7 +396,7 @@ async fn a_follower_with_a_stalled_disk_limits_its_memory() {
     assert_eq!(all.len(), 8 * 24);
 }
 
-/// The state engine flushes on a separate thread. If that thread fails, the node must not wait for it for ever.
+/// The LSM tree flushes on a separate thread. If that thread fails, the node must not wait for it for ever.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root"]
 async fn a_table_that_cannot_be_synced_stops_the_node() {
@@ -411,9 +415,9 @@ async fn a_failed_sync_stops_the_node(directory: &'static str) {
     for n in 0..12 {
         assert_eq!(put(&cluster, &format!("long/{n}"), &long).await, 201);
     }
-    disk.trouble(|trouble| trouble.sync_fails_once = Some(directory));
+    disk.faults(|faults| faults.sync_fails_once = Some(directory));
     put(&cluster, "last", &long).await;
-    // The engine writes its memory to a table when it is idle, and also under load.
+    // The LSM tree writes its memory to a table when it is idle, and also under load.
     let ended = until(2 * SOON, async || {
         if disk.fault_counts().failed_syncs > 0 {
             put(&cluster, "after", "new").await;

@@ -8,9 +8,9 @@ use muster_e2e::cluster::SOON;
 use muster_e2e::figures::figure;
 use muster_e2e::{Load, Plan, eventually};
 
-/// 110 ms each way. The answer to a heartbeat arrives before the next one. A new connection needs two more round trips
-/// and is ready only after the next heartbeat is due.
-const WAY: Duration = Duration::from_millis(110);
+/// 110 ms each way. The response to a heartbeat arrives before the next one. A new connection needs two more round
+/// trips and is ready only after the next heartbeat is due.
+const ONE_WAY_DELAY: Duration = Duration::from_millis(110);
 const HEARTBEAT: &str = "400ms";
 const ELECTION_TIMEOUT: &str = "2400ms";
 /// A period without writes, in which only heartbeats identify the leader. It lasts several election timeouts.
@@ -24,7 +24,7 @@ async fn a_leader_stays_although_connections_open_slowly() {
     let mut taps = Vec::new();
     for _ in 0..3 {
         let times = ["--heartbeat", HEARTBEAT, "--election-timeout", ELECTION_TIMEOUT];
-        taps.push(cluster.add_behind_tap(WAY, &times).await);
+        taps.push(cluster.add_behind_tap(ONE_WAY_DELAY, &times).await);
     }
     let leader = cluster.start_all().await;
     let term = cluster.status(leader).await.term;

@@ -197,7 +197,7 @@ async fn an_unresponsive_successor_is_skipped() {
         cluster.nodes[to].process.pause();
         let told = Instant::now();
         let transfer = cluster.http.post(cluster.nodes[leader].url("/cluster/leader/transfer"), &json!({"to": wanted}));
-        let answer = transfer.send().await.unwrap();
+        let response = transfer.send().await.unwrap();
         load.more_acks(50, SOON).await;
         let now = cluster.leader_among(&[leader, third]).await;
         cluster.nodes[to].process.resume();
@@ -205,7 +205,7 @@ async fn an_unresponsive_successor_is_skipped() {
         let load = load.stop().await;
         let failed: Vec<_> = load.not_acked().collect();
         assert!(failed.is_empty(), "{failed:#?}");
-        assert_eq!((now, answer.status), (third, 409), "{}", answer.text());
+        assert_eq!((now, response.status), (third, 409), "{}", response.text());
         took.push(load.next_ack_after(told).expect("writes went on").max(load.slowest_ack()));
     }
     let (median, _, text) = distribution(&took);
@@ -237,19 +237,19 @@ async fn a_failed_transfer_ends_in_an_election_despite_reads() {
     });
     cluster.nodes[to].process.pause();
     let transfer = cluster.http.post(cluster.nodes[leader].url("/cluster/leader/transfer"), &json!({"to": wanted}));
-    // The consensus engine gives the successor half an election timeout.
+    // openraft gives the successor half an election timeout.
     let resume = async {
         tokio::time::sleep(Duration::from_millis(400)).await;
         cluster.nodes[to].process.resume();
     };
-    let (answer, ()) = tokio::join!(transfer.send(), resume);
+    let (response, ()) = tokio::join!(transfer.send(), resume);
     eventually("writes continue", SOON, async || {
-        cluster.http.put(&url, "v").query("timeout", "1s").send().await.ok().filter(muster_e2e::http::Answer::is_ok)
+        cluster.http.put(&url, "v").query("timeout", "1s").send().await.ok().filter(muster_e2e::http::Response::is_ok)
     })
     .await;
     reads.abort();
-    let answer = answer.unwrap();
-    figure("a failed transfer, response", &format!("{} {}", answer.status, answer.text()));
+    let response = response.unwrap();
+    figure("a failed transfer, response", &format!("{} {}", response.status, response.text()));
     cluster.start_all().await;
 }
 
@@ -269,9 +269,9 @@ async fn one_of_three_nodes_reports_the_missing_majority() {
     // The node must first notice the loss. Until then, a write may have an unknown outcome, but must not be
     // acknowledged.
     let refused = eventually("a write is refused without a majority", SOON, async || {
-        let answer = cluster.http.put(&url, "lost").query("timeout", "300ms").send().await.unwrap();
-        assert!(!answer.is_ok(), "a single node of three acknowledged a write: {}", answer.text());
-        (answer.status == 503).then_some(answer)
+        let response = cluster.http.put(&url, "lost").query("timeout", "300ms").send().await.unwrap();
+        assert!(!response.is_ok(), "a single node of three acknowledged a write: {}", response.text());
+        (response.status == 503).then_some(response)
     })
     .await;
     assert!(refused.header("retry-after").is_some());
@@ -289,8 +289,8 @@ async fn one_of_three_nodes_reports_the_missing_majority() {
     }
     let ready = cluster.nodes[leader].url("/readyz");
     eventually("the node reports that it is not ready", SOON, async || {
-        let answer = cluster.http.get(&ready).send().await.unwrap();
-        (answer.status == 503).then_some(())
+        let response = cluster.http.get(&ready).send().await.unwrap();
+        (response.status == 503).then_some(())
     })
     .await;
     eventually("the status explains why there is no leader", SOON, async || {
@@ -301,7 +301,7 @@ async fn one_of_three_nodes_reports_the_missing_majority() {
     cluster.start_all().await;
 }
 
-/// The consensus engine still names the last leader, even after a restart. The node must not report it.
+/// openraft still names the last leader, even after a restart. The node must not report it.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "runs before a release"]
 async fn an_isolated_follower_names_no_leader() {
@@ -311,9 +311,9 @@ async fn an_isolated_follower_names_no_leader() {
     cluster.nodes[(leader + 2) % 3].kill();
     cluster.nodes[leader].kill();
     eventually("the node reports that it is not ready", SOON, async || {
-        let answer = cluster.http.get(cluster.nodes[left].url("/readyz")).send().await.unwrap();
+        let response = cluster.http.get(cluster.nodes[left].url("/readyz")).send().await.unwrap();
         // A new node may also be unready for other reasons.
-        (answer.json::<serde_json::Value>()["checks"]["leader"]["ok"] == false).then_some(())
+        (response.json::<serde_json::Value>()["checks"]["leader"]["ok"] == false).then_some(())
     })
     .await;
     cluster.http.get(cluster.nodes[left].url("/cluster/leader")).expect(503).await;
@@ -344,8 +344,8 @@ async fn an_unresponsive_leader_is_not_reported_as_missing() {
         }
         let write = write.unwrap();
         let read = read.unwrap();
-        for answer in [&write, &read] {
-            assert!(!answer.is_ok() && !answer.text().contains("there is no leader"), "{}", answer.text());
+        for response in [&write, &read] {
+            assert!(!response.is_ok() && !response.text().contains("there is no leader"), "{}", response.text());
         }
         assert_eq!(read.status, 503, "{}", read.text());
         Some(())

@@ -40,7 +40,7 @@ async fn on_disks(args: &[&str]) -> (Vec<Disk>, Cluster) {
 /// Writes a key with a timeout of five seconds. Returns the status, or 0 without a response.
 async fn put(cluster: &Cluster, node: usize, key: &str) -> u16 {
     let call = cluster.http.put(cluster.nodes[node].url(&format!("/kv/{key}")), "new").query("timeout", "5s");
-    call.within(Duration::from_secs(10)).send().await.map_or(0, |answer| answer.status)
+    call.within(Duration::from_secs(10)).send().await.map_or(0, |response| response.status)
 }
 
 /// Reads a key, which must exist.
@@ -62,7 +62,7 @@ async fn becomes_leader(cluster: &Cluster, node: usize) {
     let to = cluster.nodes[node].id(&cluster.http).await;
     eventually("a node with free space again receives the leadership", SOON, async || {
         let call = cluster.http.post(cluster.nodes[node].url("/cluster/leader/transfer"), &json!({ "to": to }));
-        call.send().await.ok().filter(|answer| answer.is_ok())
+        call.send().await.ok().filter(|response| response.is_ok())
     })
     .await;
 }
@@ -235,7 +235,7 @@ async fn the_ring_bears_one_full_disk_and_reads_with_two() {
         }
     };
     eventually("all owners have created their files of the ring", SOON, async || {
-        cluster.http.get(url(0, 0)).query("r", "all").send().await.ok().filter(|answer| answer.status == 404)
+        cluster.http.get(url(0, 0)).query("r", "all").send().await.ok().filter(|response| response.status == 404)
     })
     .await;
     write_all("before", "all").await;
@@ -275,7 +275,7 @@ async fn the_ring_bears_one_full_disk_and_reads_with_two() {
 }
 
 /// Regression test: a full follower cannot apply entries, and the notifications about committed entries queued up.
-/// After a thousand of them, the consensus engine blocked as well.
+/// After a thousand of them, openraft blocked as well.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root"]
 async fn a_follower_that_is_full_for_long_still_votes() {

@@ -25,7 +25,7 @@ async fn voters(cluster: &Cluster, node: usize) -> BTreeSet<Uuid> {
     status.map(|status| status.voters.iter().map(|voter| voter.id).collect()).unwrap_or_default()
 }
 
-/// Restarts the registry at the same address with an empty folder.
+/// Restarts the registry at the same address with an empty directory.
 async fn forget_everything(cluster: &mut Cluster) {
     cluster.registry.process.kill();
     cluster.registry.wipe();
@@ -76,15 +76,15 @@ async fn a_cluster_grows_to_seven_nodes_and_replaces_voters() {
     for node in &cluster.nodes {
         ids.push(node.id(&cluster.http).await);
     }
-    // Two voters, including the leader, fail for good, and the learners replace them. Between the two failures, the
+    // Two voters, including the leader, fail permanently, and the learners replace them. Between the two failures, the
     // registry loses its data again.
     let leader = cluster.leader().await;
     let other = (0..7).find(|&node| node != leader && before.contains(&ids[node])).unwrap();
     let asked = (0..7).find(|&node| node != leader && node != other).unwrap();
     for (left, node) in [other, leader].into_iter().enumerate() {
         let url = cluster.nodes[asked].url(&format!("/cluster/members/{}/leave?timeout=20s", ids[node]));
-        let answer = cluster.http.post(url, &json!({})).within(LATER).send().await.unwrap();
-        assert!(answer.is_ok(), "{} {}", answer.status, answer.text());
+        let response = cluster.http.post(url, &json!({})).within(LATER).send().await.unwrap();
+        assert!(response.is_ok(), "{} {}", response.status, response.text());
         if left == 0 {
             forget_everything(&mut cluster).await;
         }

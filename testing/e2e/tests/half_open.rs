@@ -27,7 +27,13 @@ async fn writes_continue_through_every_node() {
     let began = Instant::now();
     for node in 0..3 {
         eventually("a write through every node", SOON, async || {
-            cluster.http.put(cluster.nodes[node].url("/kv/key"), "x").send().await.ok().filter(|answer| answer.is_ok())
+            cluster
+                .http
+                .put(cluster.nodes[node].url("/kv/key"), "x")
+                .send()
+                .await
+                .ok()
+                .filter(|response| response.is_ok())
         })
         .await;
     }
@@ -35,7 +41,7 @@ async fn writes_continue_through_every_node() {
         "all connections of the leader forgotten, writes through every node",
         &format!("{} ms", began.elapsed().as_millis()),
     );
-    assert!(firewall::caught(&net, leader) > 0, "packets were dropped");
+    assert!(firewall::matched_packets(&net, leader) > 0, "packets were dropped");
     cluster.settled().await;
 }
 
@@ -47,7 +53,7 @@ async fn linearizable_reads_continue_without_writes() {
     for node in 0..3 {
         eventually("a linearizable read through every node", SOON, async || {
             let read = cluster.http.get(cluster.nodes[node].url("/kv/none?consistency=linearizable")).send().await;
-            read.ok().filter(|answer| answer.status == 404)
+            read.ok().filter(|response| response.status == 404)
         })
         .await;
     }
@@ -55,7 +61,7 @@ async fn linearizable_reads_continue_without_writes() {
         "all connections of the leader forgotten, linearizable reads",
         &format!("{} ms", began.elapsed().as_millis()),
     );
-    assert!(firewall::caught(&net, leader) > 0, "packets were dropped");
+    assert!(firewall::matched_packets(&net, leader) > 0, "packets were dropped");
     cluster.settled().await;
 }
 
@@ -71,7 +77,7 @@ async fn the_cluster_keeps_a_leader_under_load() {
     figure("all connections of the leader forgotten, next write of plain HTTP", &format!("{} ms", gap.as_millis()));
     let settled = cluster.settled().await;
     load.stop().await.check(&cluster.everything(settled, "").await);
-    assert!(firewall::caught(&net, leader) > 0, "packets were dropped");
+    assert!(firewall::matched_packets(&net, leader) > 0, "packets were dropped");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -79,13 +85,13 @@ async fn the_cluster_keeps_a_leader_under_load() {
 async fn a_request_that_the_client_gave_up_does_not_arrive_later() {
     let net = Net::new(1).expect("this test needs root and network namespaces");
     let cluster = net.cluster().await;
-    let patience = Duration::from_secs(1);
-    let client = Client::builder().endpoints([cluster.endpoint(0)]).attempt_timeout(patience).timeout(patience);
+    let time_limit = Duration::from_secs(1);
+    let client = Client::builder().endpoints([cluster.endpoint(0)]).attempt_timeout(time_limit).timeout(time_limit);
     let client = client.build().unwrap();
     eventually("an open connection", SOON, async || client.put("first", "x").await.ok()).await;
     net.cut(0);
     client.put("late", "x").await.unwrap_err();
-    sleep(patience).await;
+    sleep(time_limit).await;
     net.heal(0);
     // TCP would send the request again 3 s and 6 s after the first time.
     sleep(Duration::from_secs(6)).await;

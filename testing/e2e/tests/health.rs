@@ -147,7 +147,7 @@ async fn a_voter_behind_a_slow_link_is_no_spare() {
     wait_for_readiness(&cluster, slow, 503).await;
     assert_eq!(cluster.status(leader).await.failures_tolerated, 0);
 
-    net.widen(slow);
+    net.remove_bandwidth_limit(slow);
     wait_for_readiness(&cluster, slow, 200).await;
     ask(&cluster, leader, &["wait", "safe-to-stop", "--timeout", "20s"]).await.exits(0);
 }

@@ -10,22 +10,22 @@ use muster_cluster::swim::wire::{ClusterHash, Preface, StreamKind};
 use muster_e2e::cluster::SOON;
 use muster_e2e::figures::{figure, summary};
 use muster_e2e::process::Process;
-use muster_e2e::raw_sockets::{connect, connect_from, ended, hears, open_files};
+use muster_e2e::raw_sockets::{connect, connect_from, ended, open_files, read_until_silent};
 use muster_e2e::{Cluster, Http, Plan, RegistryServer, binaries, eventually};
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use uuid::Uuid;
 
 /// The longest wait of a well-behaved client while others misbehave, on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A node reads 1 MiB of a body before it refuses it, and then discards up to 34 MiB more.
-const THROWN_AWAY: u64 = 35 << 20;
+const DISCARDED: u64 = 35 << 20;
 /// 12 MiB with a reserve: Linux accepts this much from a sender although nothing reads it, in the sender's buffer (4
 /// MiB) and the receiver's (6 MiB).
-const UNDER_WAY: u64 = 12 << 20;
+const IN_FLIGHT: u64 = 12 << 20;
 
-async fn lone() -> Cluster {
+async fn single_node() -> Cluster {
     let mut cluster = Plan::new(1).without_registry().lay();
     cluster.nodes[0].start().await;
     cluster.usable().await;
@@ -43,8 +43,8 @@ async fn works(http: &Http, url: &str, rounds: usize) -> Vec<Duration> {
         let url = format!("{url}/kv/works/{n}");
         let value = vec![b'v'; 20_000];
         let since = Instant::now();
-        http.put(&url, value.clone()).within(PATIENCE).ok().await;
-        let read = http.get(&url).query("consistency", "linearizable").within(PATIENCE).ok().await;
+        http.put(&url, value.clone()).within(TIMEOUT).ok().await;
+        let read = http.get(&url).query("consistency", "linearizable").within(TIMEOUT).ok().await;
         assert_eq!(read.body, value);
         times.push(since.elapsed());
     }
@@ -56,7 +56,7 @@ async fn works(http: &Http, url: &str, rounds: usize) -> Vec<Duration> {
 async fn ten_thousand_idle_connections_do_no_harm() {
     const MANY: usize = 10_000;
     open_files(MANY as u64 + 1_000).expect("this test needs many open files");
-    let cluster = lone().await;
+    let cluster = single_node().await;
     let node = &cluster.nodes[0];
     let registry = &mut registry_beside(&cluster);
     registry.start().await;
@@ -79,7 +79,7 @@ async fn ten_thousand_idle_connections_do_no_harm() {
     let at_rest = registry.process.resident_bytes();
     let mut idle = connect(address(registry), MANY, &ask("/nodes")).await;
     let since = Instant::now();
-    cluster.http.get(format!("{}/nodes", registry.url())).within(PATIENCE).ok().await;
+    cluster.http.get(format!("{}/nodes", registry.url())).within(TIMEOUT).ok().await;
     figure("an answer of a registry with as many idle connections", &format!("{} ms", since.elapsed().as_millis()));
     assert_eq!(ended(&mut idle).await, 0, "no connection is closed");
     let held = registry.process.resident_bytes();
@@ -99,7 +99,7 @@ fn address(registry: &RegistryServer) -> SocketAddr {
 #[ignore = "runs before a release"]
 async fn slow_and_greedy_clients_do_not_block_others() {
     const EACH: usize = 280;
-    let cluster = lone().await;
+    let cluster = single_node().await;
     let node = &cluster.nodes[0];
     cluster.http.put(node.url("/kv/large"), vec![b'x'; 1 << 20]).ok().await;
     works(&cluster.http, &node.endpoint(), 10).await;
@@ -130,7 +130,7 @@ async fn slow_and_greedy_clients_do_not_block_others() {
     );
     // Unread responses, pages under construction, and the cache.
     assert!(held < at_rest + (512 << 20), "{}", mib(held));
-    let refused = hears(&mut connect(node.http(), 1, large).await[0], Duration::from_secs(1)).await;
+    let refused = read_until_silent(&mut connect(node.http(), 1, large).await[0], Duration::from_secs(1)).await;
     assert!(
         refused.contains("HTTP/1.1 429") && refused.contains("retry-after: 1"),
         "{}",
@@ -151,9 +151,9 @@ async fn slow_and_greedy_clients_do_not_block_others() {
         most = most.max(socket.await.unwrap());
     }
     figure("bytes accepted of an endless body", &mib(most));
-    assert!(most < THROWN_AWAY + UNDER_WAY, "{}", mib(most));
+    assert!(most < DISCARDED + IN_FLIGHT, "{}", mib(most));
     // A client that reads its response late must still receive it.
-    assert!(hears(&mut unread[0], PATIENCE).await.starts_with("HTTP/1.1 200"));
+    assert!(read_until_silent(&mut unread[0], TIMEOUT).await.starts_with("HTTP/1.1 200"));
     drop(unread);
     eventually("the node releases the memory", SOON, async || (unread_bytes().await? == 0).then_some(())).await;
     cluster.http.get(node.url("/kv/large")).ok().await;
@@ -183,7 +183,7 @@ async fn never_ends(mut socket: TcpStream) -> u64 {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_wrong_content_length_is_refused() {
-    let cluster = lone().await;
+    let cluster = single_node().await;
     let node = &cluster.nodes[0];
     let put = |length: &str, body: &str| {
         format!("PUT /kv/lie HTTP/1.1\r\nHost: localhost\r\nContent-Length: {length}\r\n\r\n{body}").into_bytes()
@@ -191,16 +191,17 @@ async fn a_wrong_content_length_is_refused() {
     // The body is shorter than announced and the connection ends, so the node must not write anything.
     let mut socket = connect(node.http(), 1, &put("100", "short")).await.remove(0);
     socket.shutdown().await.unwrap();
-    let heard = hears(&mut socket, PATIENCE).await;
+    let heard = read_until_silent(&mut socket, TIMEOUT).await;
     assert!(heard.is_empty() || heard.starts_with("HTTP/1.1 400"), "{heard}");
     cluster.http.get(node.url("/kv/lie")).expect(404).await;
     // The body is longer than announced. The rest counts as the next request, which is invalid.
-    let heard = hears(&mut connect(node.http(), 1, &put("5", "12345garbage\r\n\r\n")).await[0], PATIENCE).await;
+    let heard =
+        read_until_silent(&mut connect(node.http(), 1, &put("5", "12345garbage\r\n\r\n")).await[0], TIMEOUT).await;
     assert!(heard.starts_with("HTTP/1.1 201") && heard.contains("HTTP/1.1 400"), "{heard}");
     assert_eq!(cluster.http.get(node.url("/kv/lie")).ok().await.body, b"12345");
     // A length above the limit, a length that is no 64-bit number, and two different lengths.
     for (length, status) in [("1048577", 413), ("18446744073709551616", 400), ("5\r\nContent-Length: 6", 400)] {
-        let heard = hears(&mut connect(node.http(), 1, &put(length, "12345")).await[0], PATIENCE).await;
+        let heard = read_until_silent(&mut connect(node.http(), 1, &put(length, "12345")).await[0], TIMEOUT).await;
         assert!(heard.starts_with(&format!("HTTP/1.1 {status}")), "{length}: {heard}");
     }
 }
@@ -211,7 +212,7 @@ async fn too_many_waiting_reads_are_refused_at_once() {
     const MANY: usize = 4_500;
     const BOUND: usize = 4_096;
     open_files(MANY as u64 * 2 + 1_000).expect("this test needs many open files");
-    let cluster = lone().await;
+    let cluster = single_node().await;
     let node = &cluster.nodes[0];
     let at_rest = node.process.resident_bytes();
     let written = cluster.http.put(node.url("/kv/crowd"), "1").ok().await.revision();
@@ -225,9 +226,9 @@ async fn too_many_waiting_reads_are_refused_at_once() {
     figure("memory of a node", &format!("{} before, {} with {BOUND} waiting reads", mib(at_rest), mib(held)));
     assert!(held < at_rest + (512 << 20), "{}", mib(held));
     // The waiting reads must not block other requests, including the write that they wait for.
-    cluster.http.get(node.url("/livez")).within(PATIENCE).ok().await;
-    assert_eq!(cluster.http.get(node.url("/kv/crowd")).within(PATIENCE).ok().await.body, b"1");
-    assert_eq!(cluster.http.put(node.url("/kv/crowd"), "2").within(PATIENCE).ok().await.revision(), next);
+    cluster.http.get(node.url("/livez")).within(TIMEOUT).ok().await;
+    assert_eq!(cluster.http.get(node.url("/kv/crowd")).within(TIMEOUT).ok().await.body, b"1");
+    assert_eq!(cluster.http.put(node.url("/kv/crowd"), "2").within(TIMEOUT).ok().await.revision(), next);
     let mut answered = BTreeSet::new();
     let mut heard = [0; 1024];
     eventually("the node answers all waiting reads", SOON, async || {
@@ -305,7 +306,7 @@ fn processor_time(process: &Process) -> Duration {
 }
 
 /// The start of a connection between nodes, sent by an arbitrary sender: the preface and a greeting.
-fn knock(kind: u8, cluster_id: Uuid, from: Uuid) -> Vec<u8> {
+fn peer_preface(kind: u8, cluster_id: Uuid, from: Uuid) -> Vec<u8> {
     let preface = Preface::new(StreamKind::from_byte(kind), ClusterHash::from_name("muster"), from, None);
     // `Hello { cluster_id: Some(..) }`, as described in docs/internals/wire.md.
     let hello = [&[1, 16][..], cluster_id.as_bytes()].concat();
@@ -334,14 +335,14 @@ async fn outsiders_at_the_peer_port_do_not_block_peers() {
     for n in 0..600_u16 {
         let [high, low] = n.to_be_bytes();
         let mut socket = connect_from(Ipv4Addr::new(127, 99, high, low), to).await.unwrap();
-        socket.write_all(&knock(17, cluster_id, id)[..usize::from(n % 48)]).await.unwrap();
+        socket.write_all(&peer_preface(17, cluster_id, id)[..usize::from(n % 48)]).await.unwrap();
         sockets.push(socket);
     }
     // Four kinds of connections: a valid preface without a greeting; a greeting followed by silence; the announcement
     // of a frame of 48 MiB; and an unknown frame.
     for n in 0..2_000_u128 {
         let kind = 16 + u8::try_from(n % 3).unwrap();
-        let mut said = knock(kind, cluster_id, Uuid::from_u128(n));
+        let mut said = peer_preface(kind, cluster_id, Uuid::from_u128(n));
         match n % 4 {
             0 => said.truncate(48),
             1 => {}

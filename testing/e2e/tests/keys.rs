@@ -13,7 +13,7 @@ use muster_cluster::keyring::Keyring;
 use muster_cluster::swim::wire::{ClusterHash, Preface, StreamKind};
 use muster_e2e::cli::{muster, system};
 use muster_e2e::cluster::SOON;
-use muster_e2e::history::Fate;
+use muster_e2e::history::WriteOutcome;
 use muster_e2e::keys::{new_key, write_keys_file};
 use muster_e2e::load::Load;
 use muster_e2e::{Cluster, Plan, Tap, eventually};
@@ -186,8 +186,8 @@ impl Writers {
         let plain = self.plain.stop().await;
         assert_eq!(program.not_acked().count(), 0, "{:#?}", program.not_acked().collect::<Vec<_>>());
         for write in plain.not_acked() {
-            let (Fate::Failed(why) | Fate::Unknown(why)) = &write.fate else { continue };
-            let gone = write.fate == Fate::Failed(why.clone()) || !why.starts_with("5");
+            let (WriteOutcome::Failed(why) | WriteOutcome::Unknown(why)) = &write.outcome else { continue };
+            let gone = write.outcome == WriteOutcome::Failed(why.clone()) || !why.starts_with("5");
             assert!(gone, "an avoidable failure: {write:#?}");
         }
     }
@@ -293,7 +293,7 @@ async fn forwarded_writes_survive_the_removal_of_a_key() {
         let url = cluster.nodes[followers[n % 2]].url(&format!("/kv/under-way/{n}"));
         tokio::spawn(cluster.http.put(url, n.to_string()).query("timeout", "15s").within(SOON).send())
     };
-    let under_way: Vec<_> = (0..40).map(write).collect();
+    let pending: Vec<_> = (0..40).map(write).collect();
     for node in &followers {
         eventually("the follower has accepted and forwarded all writes", SOON, async || {
             // 20 writes and this request.
@@ -306,10 +306,10 @@ async fn forwarded_writes_survive_the_removal_of_a_key() {
     change_keys(&cluster, &followers, &[&texts[1]]).await;
     cluster.nodes[leader].process.resume();
     let mut revisions = BTreeSet::new();
-    for written in under_way {
-        let answer = written.await.unwrap().unwrap();
-        assert!(answer.is_ok(), "{} {}", answer.status, answer.text());
-        revisions.insert(answer.revision());
+    for written in pending {
+        let response = written.await.unwrap().unwrap();
+        assert!(response.is_ok(), "{} {}", response.status, response.text());
+        revisions.insert(response.revision());
     }
     assert_eq!(revisions.len(), 40);
     assert_eq!(cluster.everything(followers[1], "under-way/").await.len(), 40);

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use muster_e2e::cluster::SOON;
 use muster_e2e::{Cluster, directory, eventually};
 
-/// All files and folders below `dir`.
+/// All files and directories below `dir`.
 fn parts(dir: &Path) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(dir).into_iter().flatten().map(|entry| entry.unwrap().path());
     entries.flat_map(|path| [parts(&path), vec![path]].concat()).collect()
@@ -57,9 +57,9 @@ async fn a_lone_node_with_a_corrupt_value_says_so_and_stays_ready() {
         let file = node.dir().join(directory).join(format!("1/values/{:020}", 0));
         // The cache does not keep a value of this size.
         cluster.http.put(node.url(key), vec![7; 1 << 20]).ok().await;
-        eventually("a read meets the damage", SOON, async || {
+        eventually("a read finds the corruption", SOON, async || {
             std::fs::File::options().write(true).open(&file).ok()?.write_all_at(b"rot", 1_000).unwrap();
-            cluster.http.get(node.url(key)).send().await.ok().filter(|answer| !answer.is_ok())
+            cluster.http.get(node.url(key)).send().await.ok().filter(|response| !response.is_ok())
         })
         .await;
         let checks = cluster.http.get(node.url("/readyz")).ok().await.text();

@@ -22,7 +22,7 @@ fn paths(prefix: &str) -> Vec<String> {
 async fn write(cluster: &Cluster, node: usize, prefix: &str) {
     for path in paths(prefix) {
         let put = async || cluster.http.put(cluster.nodes[node].url(&path), "x").send().await.ok();
-        eventually("a write succeeds", SOON, async || put().await.filter(|answer| answer.is_ok())).await;
+        eventually("a write succeeds", SOON, async || put().await.filter(|response| response.is_ok())).await;
     }
 }
 
@@ -31,9 +31,9 @@ async fn serves(cluster: &Cluster, node: usize, prefix: &str) -> bool {
     for path in paths(prefix) {
         let consistency = if path.starts_with("/kv") { "linearizable" } else { "quorum" };
         let get = cluster.http.get(cluster.nodes[node].url(&path)).query("consistency", consistency);
-        let Ok(answer) = get.send().await else { return false };
-        if !answer.is_ok() {
-            assert!(answer.status >= 500, "{path} at node {node}: {}", answer.text());
+        let Ok(response) = get.send().await else { return false };
+        if !response.is_ok() {
+            assert!(response.status >= 500, "{path} at node {node}: {}", response.text());
             return false;
         }
     }
@@ -166,7 +166,8 @@ async fn snapshots_that_are_far_apart_need_the_printed_procedure() {
         take_snapshots(&cluster, &[node]);
     }
     restore_snapshots(&mut cluster);
-    // The newest disk remembers more of both others. If it came last, they might confirm each other and heal by themselves.
+    // The newest disk remembers more of both others. If it came last, they might confirm each other and heal by
+    // themselves.
     for node in cluster.nodes.iter_mut().rev() {
         node.start().await;
     }
@@ -183,7 +184,7 @@ async fn the_procedure_keeps_the_writes_since_the_restore() {
     let mut acknowledged = Vec::new();
     for path in paths("new") {
         let put = cluster.http.put(cluster.nodes[0].url(&path), "x").query("timeout", "1s");
-        if put.send().await.is_ok_and(|answer| answer.is_ok()) {
+        if put.send().await.is_ok_and(|response| response.is_ok()) {
             acknowledged.push(path);
         }
     }

@@ -4,7 +4,7 @@
 use muster_e2e::{Cluster, binaries};
 use tokio::process::Command;
 
-/// Runs a page of `docs/operations` in an empty folder, against a cluster.
+/// Runs a page of `docs/operations` in an empty directory, against a cluster.
 async fn run(page: &str, endpoint: &str) {
     run_as_user(&format!("operations/{page}"), endpoint, "").await;
 }

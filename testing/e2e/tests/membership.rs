@@ -71,15 +71,15 @@ async fn clusters_grow_to_five_voters_and_then_add_learners() {
     assert_eq!(voters(&cluster, leader).await.len(), 5);
     assert_eq!(cluster.status(sixth).await.role, Some(Role::Learner));
     eventually("the sixth node serves reads", SOON, async || {
-        let answer = cluster.http.get(cluster.nodes[sixth].url("/kv/first")).send().await.ok()?;
-        (answer.text() == "1").then_some(())
+        let response = cluster.http.get(cluster.nodes[sixth].url("/kv/first")).send().await.ok()?;
+        (response.text() == "1").then_some(())
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "runs before a release"]
-async fn a_node_that_left_stays_away() {
+async fn a_node_that_left_does_not_rejoin() {
     let mut cluster = Cluster::start(4).await;
     let all = ids(&cluster).await;
     let leader = cluster.leader().await;
@@ -156,9 +156,9 @@ async fn only_the_dead_are_removed_and_never_the_majority() {
     let url = cluster.nodes[leader].url(&format!("/cluster/members/{}/remove", all[dead]));
     // The request fails with 409 until the cluster has detected the death.
     eventually("the dead node is removed", SOON, async || {
-        let answer = cluster.http.post(&url, &json!({})).send().await.unwrap();
-        assert!(matches!(answer.status, 200 | 409), "{} {}", answer.status, answer.text());
-        (answer.status == 200).then_some(())
+        let response = cluster.http.post(&url, &json!({})).send().await.unwrap();
+        assert!(matches!(response.status, 200 | 409), "{} {}", response.status, response.text());
+        (response.status == 200).then_some(())
     })
     .await;
     voters_become(&cluster, leader, &BTreeSet::from([all[leader], all[next]])).await;
@@ -213,7 +213,7 @@ async fn a_learner_takes_the_place_of_a_dead_voter() {
     let survivors: Vec<usize> = (0..4).filter(|&node| node != dead).collect();
     cluster.leader_among(&survivors).await;
     cluster.http.put(cluster.nodes[learner].url("/kv/after"), "x").ok().await;
-    // The dead voter returns. Its seat is taken, so it becomes a learner.
+    // The dead voter returns. It has been replaced, so it becomes a learner.
     cluster.nodes[dead].start().await;
     eventually("the returned node is a learner", SOON, async || {
         let status = cluster.nodes[dead].status(&cluster.http).await?;
@@ -238,7 +238,7 @@ async fn a_learner_replaces_a_voter_with_a_stalled_disk() {
     let hangs = (leader + 1) % 3;
     let mut healed: BTreeSet<Uuid> = ids(&cluster).await.into_iter().collect();
     healed.remove(&cluster.nodes[hangs].id(&cluster.http).await);
-    disks[hangs].trouble(|trouble| trouble.stalled = true);
+    disks[hangs].faults(|faults| faults.stalled = true);
     cluster.http.put(cluster.nodes[leader].url("/kv/key"), "a value that the stalled node cannot write").ok().await;
     let tolerated = async || cluster.status(leader).await.failures_tolerated;
     let said = until(SOON, async || (tolerated().await == 0).then_some(())).await;
@@ -247,7 +247,7 @@ async fn a_learner_replaces_a_voter_with_a_stalled_disk() {
     healed.insert(cluster.nodes[learner].id(&cluster.http).await);
     let replaced = until(LATER, async || (voters(&cluster, leader).await == healed).then_some(())).await;
     // A process that waits for a disk cannot be ended.
-    disks[hangs].trouble(|trouble| trouble.stalled = false);
+    disks[hangs].faults(|faults| faults.stalled = false);
     assert_eq!(
         (said, replaced),
         (Some(()), Some(())),
@@ -257,7 +257,7 @@ async fn a_learner_replaces_a_voter_with_a_stalled_disk() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "runs before a release"]
-async fn without_a_learner_a_dead_voter_keeps_its_seat() {
+async fn without_a_learner_a_dead_voter_keeps_its_vote() {
     let mut cluster = Plan::new(3).args(&["--replace-after", "1s"]).start().await;
     let all: BTreeSet<_> = ids(&cluster).await.into_iter().collect();
     let leader = cluster.leader().await;

@@ -8,7 +8,7 @@ use muster_e2e::{Cluster, binaries, until};
 
 /// Limit for a node with 10,000 keys of 256 bytes that is idle after a load. It leaves out the pages of the program,
 /// whose size depends on how it was compiled. A node has about 25 MiB right after the load, and 21 to 22 MiB at rest.
-const AT_REST: u64 = 23 << 20;
+const IDLE_LIMIT: u64 = 23 << 20;
 const KEYS: usize = 10_000;
 const WRITERS: usize = 32;
 
@@ -33,12 +33,12 @@ async fn ten_thousand_keys_at_rest() {
         writer.await.unwrap();
     }
     cluster.settled().await;
-    let weigh =
+    let measure_memory =
         |cluster: &Cluster| cluster.nodes.iter().map(|node| node.process.anonymous_bytes().unwrap()).max().unwrap();
-    let loaded = weigh(&cluster);
+    let loaded = measure_memory(&cluster);
     // The allocator returns freed memory to the system after a delay.
-    let rested = until(Duration::from_secs(20), async || (weigh(&cluster) < AT_REST).then_some(())).await;
-    let rest = weigh(&cluster);
+    let rested = until(Duration::from_secs(20), async || (measure_memory(&cluster) < IDLE_LIMIT).then_some(())).await;
+    let rest = measure_memory(&cluster);
     let mib = |bytes: u64| format!("{:.1} MiB", bytes as f64 / f64::from(1 << 20));
     figure(
         "anonymous memory of a node, 10,000 keys of 256 bytes",

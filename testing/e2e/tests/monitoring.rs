@@ -258,8 +258,8 @@ async fn an_idle_time_does_not_look_like_an_outage() {
     let cluster = Cluster::start(3).await;
     tokio::time::sleep(Duration::from_secs(15)).await;
     for node in &cluster.nodes {
-        let answer = cluster.http.get(node.url("/kv")).ok().await;
-        assert!(answer.needs("Muster-Staleness-Ms").parse::<u64>().unwrap() < 2_000, "{answer:?}");
+        let response = cluster.http.get(node.url("/kv")).ok().await;
+        assert!(response.needs("Muster-Staleness-Ms").parse::<u64>().unwrap() < 2_000, "{response:?}");
     }
 }
 

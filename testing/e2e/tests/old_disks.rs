@@ -223,7 +223,7 @@ async fn an_old_disk_of_the_bootstrap_node_does_not_fork_the_cluster() {
     while since.elapsed() < Duration::from_secs(4) {
         let key = format!("fork/{}", acknowledged.len());
         let call = cluster.http.put(cluster.nodes[0].url(&format!("/kv/{key}")), "x").query("timeout", "100ms");
-        if call.within(Duration::from_millis(500)).send().await.is_ok_and(|answer| answer.is_ok()) {
+        if call.within(Duration::from_millis(500)).send().await.is_ok_and(|response| response.is_ok()) {
             acknowledged.push(key);
         }
         // The ports change when the node restarts with a new identity.
@@ -302,7 +302,7 @@ async fn the_only_voter_continues_after_a_search_for_others() {
     assert!(early.text().contains("only voter"), "{}", early.text());
     eventually("the voter continues alone", LATER, async || {
         let call = cluster.http.put(cluster.nodes[0].url("/kv/late"), "x").query("timeout", "500ms");
-        call.send().await.ok().filter(|answer| answer.is_ok()).map(|_| ())
+        call.send().await.ok().filter(|response| response.is_ok()).map(|_| ())
     })
     .await;
     assert_eq!(cluster.everything(0, "kept").await.len(), 1);

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use muster_e2e::cluster::SOON;
 use muster_e2e::figures::{figure, summary};
-use muster_e2e::history::{Fate, Written};
+use muster_e2e::history::{WriteOutcome, Written};
 use muster_e2e::raw_sockets::open_files;
 use muster_e2e::{Cluster, History, Http, eventually};
 use tokio::task::JoinSet;
@@ -28,40 +28,40 @@ const WAITS: &str = "60s";
 const GIVES_UP: Duration = Duration::from_secs(70);
 
 /// A write and its response.
-struct Response {
+struct Attempt {
     write: Written,
     status: u16,
     /// The `Retry-After` header, which every refusal must have.
     after: Option<String>,
 }
 
-impl Response {
+impl Attempt {
     fn took(&self) -> Duration {
         self.write.ended - self.write.started
     }
 
     fn must_be_well_refused(&self) {
-        assert_eq!((self.status, self.after.as_deref()), (429, Some("1")), "{:?}", self.write.fate);
+        assert_eq!((self.status, self.after.as_deref()), (429, Some("1")), "{:?}", self.write.outcome);
         assert!(
-            matches!(self.write.fate, Fate::Failed(_)),
+            matches!(self.write.outcome, WriteOutcome::Failed(_)),
             "the client knows that it was not applied: {:?}",
-            self.write.fate
+            self.write.outcome
         );
     }
 }
 
-async fn write(http: Http, endpoint: String, key: String, value: String) -> Response {
+async fn write(http: Http, endpoint: String, key: String, value: String) -> Attempt {
     let started = Instant::now();
     let call = http.put(format!("{endpoint}/kv/{key}"), value.clone()).query("timeout", WAITS).within(GIVES_UP);
     let result = call.send().await;
-    let fate = Fate::of(&result);
+    let outcome = WriteOutcome::of(&result);
     let ended = Instant::now();
-    let answer = result.ok();
-    let after = answer.as_ref().and_then(|answer| answer.header("retry-after").map(str::to_owned));
-    Response {
-        status: answer.map_or(0, |answer| answer.status),
+    let response = result.ok();
+    let after = response.as_ref().and_then(|response| response.header("retry-after").map(str::to_owned));
+    Attempt {
+        status: response.map_or(0, |response| response.status),
         after,
-        write: Written { key, value, via: endpoint, started, ended, fate },
+        write: Written { key, value, via: endpoint, started, ended, outcome },
     }
 }
 
@@ -70,8 +70,8 @@ struct Overloaded {
     cluster: Cluster,
     leader: usize,
     at_rest: u64,
-    sent: JoinSet<Response>,
-    responses: Vec<Response>,
+    sent: JoinSet<Attempt>,
+    responses: Vec<Attempt>,
 }
 
 impl Overloaded {
@@ -139,7 +139,7 @@ impl Overloaded {
 
     /// Resumes the followers. The node must answer all writes in flight and then serve normal writes quickly. The store
     /// must contain all acknowledged writes and no refused ones. Returns the number of acknowledged writes.
-    async fn ends_well(mut self, what: &str) -> usize {
+    async fn assert_recovers(mut self, what: &str) -> usize {
         let since = Instant::now();
         self.followers().for_each(|node| self.cluster.nodes[node].process.resume());
         while let Some(response) = self.sent.join_next().await {
@@ -193,7 +193,7 @@ async fn thousands_of_surplus_writes_are_refused() {
     figure("a write beyond 4,096 in flight is refused", &took);
     figure("memory of a leader with 4,096 writes in flight", &format!("{} MiB more", grown >> 20));
     assert!(grown < MAX_GROWTH, "{} MiB", grown >> 20);
-    let acked = overloaded.ends_well("thousands of writes").await;
+    let acked = overloaded.assert_recovers("thousands of writes").await;
     assert!(acked > IN_FLIGHT / 2, "{acked} of {IN_FLIGHT} accepted writes were acknowledged");
 }
 
@@ -219,6 +219,6 @@ async fn long_values_beyond_the_memory_limit_are_refused() {
     figure("a long value beyond the limit of 64 MiB is refused", &took);
     figure("memory of a leader with 64 MiB of values in flight", &format!("{} MiB more", grown >> 20));
     assert!(grown < MAX_GROWTH, "{} MiB", grown >> 20);
-    let acked = overloaded.ends_well("long values").await;
+    let acked = overloaded.assert_recovers("long values").await;
     assert!(acked > FIT / 2, "{acked} of {FIT} accepted writes were acknowledged");
 }

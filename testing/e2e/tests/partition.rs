@@ -30,9 +30,10 @@ async fn a_leader_without_a_majority_refuses_writes() {
     // The nodes that stay connected, and the one that is disconnected with writes in flight.
     let stay: Vec<String> = others.iter().map(|&node| cluster.endpoint(node)).collect();
     let load = Load::plain(&cluster.http, &stay, "load", 3);
-    let doomed = Load::plain_within(&cluster.http, &[cluster.endpoint(leader)], "doomed", 3, Duration::from_secs(50));
+    let minority_load =
+        Load::plain_within(&cluster.http, &[cluster.endpoint(leader)], "minority", 3, Duration::from_secs(50));
     load.more_acks(30, SOON).await;
-    doomed.more_acks(30, SOON).await;
+    minority_load.more_acks(30, SOON).await;
     net.cut(leader);
     let cut = std::time::Instant::now();
     let successor = cluster.leader_among(&others).await;
@@ -64,14 +65,14 @@ async fn a_leader_without_a_majority_refuses_writes() {
     load.more_acks(30, SOON).await;
     // Stop the writers before reading the data. Otherwise the latest writes would appear to be lost.
     let history = load.stop().await;
-    let doomed = doomed.stop().await;
+    let minority_load = minority_load.stop().await;
     let read = cluster.http.get(cluster.nodes[leader].url("/kv/before?consistency=linearizable")).ok().await;
     assert_eq!(read.text(), "2");
     let there = cluster.everything(settled, "").await;
     history.check(&there);
-    doomed.check(&there);
+    minority_load.check(&there);
     // The leader had appended some of them. When it heard of its successor, it asked that node what became of them.
-    assert_eq!(doomed.not_acked().count(), 0, "{}", doomed.counts());
+    assert_eq!(minority_load.not_acked().count(), 0, "{}", minority_load.counts());
     assert!(!there.contains_key("minority"), "the refused write is absent");
 }
 
@@ -134,16 +135,16 @@ async fn a_resumed_leader_returns_no_outdated_data() {
         cluster.nodes[leader].process.resume();
 
         for read in reads {
-            let answer = read.await.unwrap().expect("an answer");
-            if answer.is_ok() {
-                assert_eq!(answer.text(), "new", "a linearizable read returned outdated data");
+            let response = read.await.unwrap().expect("an answer");
+            if response.is_ok() {
+                assert_eq!(response.text(), "new", "a linearizable read returned outdated data");
             } else {
-                assert_eq!(answer.status, 503, "{}", answer.text());
+                assert_eq!(response.status, 503, "{}", response.text());
             }
         }
         for swap in swaps {
-            let answer = swap.await.unwrap().expect("an answer");
-            assert!(!answer.is_ok(), "a condition on an old revision was accepted: {}", answer.text());
+            let response = swap.await.unwrap().expect("an answer");
+            assert!(!response.is_ok(), "a condition on an old revision was accepted: {}", response.text());
         }
         let mut acked = Vec::new();
         for (n, write) in writes.into_iter().enumerate() {
@@ -209,7 +210,7 @@ async fn a_resumed_follower_catches_up_without_an_election() {
 async fn one_way(way: Way, of_leader: bool) {
     let net = Net::new(3).and_then(|net| net.cut_one_way(0, way).map(|()| net));
     let net = net.expect("this test needs root, network namespaces and nft");
-    net.mend(0);
+    net.heal_one_way(0);
     let mut cluster = net.cluster().await;
     let leader = cluster.leader().await;
     let cut_off = if of_leader { leader } else { (leader + 1) % 3 };
@@ -217,9 +218,9 @@ async fn one_way(way: Way, of_leader: bool) {
     let term = cluster.status(leader).await.term;
     let stay: Vec<String> = others.iter().map(|&node| cluster.endpoint(node)).collect();
     let load = Load::plain(&cluster.http, &stay, "load", 3);
-    let doomed = Load::plain(&cluster.http, &[cluster.endpoint(cut_off)], "doomed", 3);
+    let minority_load = Load::plain(&cluster.http, &[cluster.endpoint(cut_off)], "minority", 3);
     load.more_acks(30, SOON).await;
-    doomed.more_acks(30, SOON).await;
+    minority_load.more_acks(30, SOON).await;
 
     net.cut_one_way(cut_off, way).expect("this worked before");
     let since = std::time::Instant::now();
@@ -250,14 +251,14 @@ async fn one_way(way: Way, of_leader: bool) {
     assert!(matches!(refused.status, Some(1 | 5 | 6)), "{refused:?}");
     assert!(refused.status != Some(1) || refused.err.contains("nothing was written"), "{refused:?}");
 
-    net.mend(cut_off);
+    net.heal_one_way(cut_off);
     let settled = cluster.settled().await;
     load.more_acks(30, SOON).await;
     let history = load.stop().await;
-    let doomed = doomed.stop().await;
+    let minority_load = minority_load.stop().await;
     let there = cluster.everything(settled, "").await;
     history.check(&there);
-    doomed.check(&there);
+    minority_load.check(&there);
 }
 
 #[tokio::test(flavor = "multi_thread")]

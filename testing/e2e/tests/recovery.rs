@@ -1,4 +1,4 @@
-//! A majority of the disks is lost for good. The cluster must continue from the remaining data after an operator
+//! A majority of the disks is lost permanently. The cluster must continue from the remaining data after an operator
 //! confirms the recovery. Disks that reappear later must do no harm.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a panic is the verdict of a test")]
 
@@ -27,7 +27,7 @@ pub(crate) async fn recover(dir: &Path, more: &[&str]) -> CommandOutput {
 
 async fn put(cluster: &Cluster, node: usize, key: &str, timeout: &str) -> (u16, String) {
     let call = cluster.http.put(cluster.nodes[node].url(&format!("/kv/{key}")), "x").query("timeout", timeout);
-    call.send().await.map_or((0, String::new()), |answer| (answer.status, answer.text()))
+    call.send().await.map_or((0, String::new()), |response| (response.status, response.text()))
 }
 
 async fn cluster_id(cluster: &Cluster, node: usize) -> Uuid {
@@ -35,7 +35,7 @@ async fn cluster_id(cluster: &Cluster, node: usize) -> Uuid {
 }
 
 /// Waits until the node reports that another cluster has replaced its own.
-async fn gives_way(cluster: &Cluster, node: usize, to: Uuid) {
+async fn wait_until_superseded(cluster: &Cluster, node: usize, to: Uuid) {
     eventually("a node of the old cluster yields to the new one", SOON, async || {
         let ready = cluster.http.get(cluster.nodes[node].url("/readyz")).send().await.ok()?;
         let text = ready.text();
@@ -168,7 +168,7 @@ async fn a_cluster_continues_from_one_of_three_disks() {
         }
     }
     for &node in &back {
-        gives_way(&cluster, node, new).await;
+        wait_until_superseded(&cluster, node, new).await;
     }
     load.more_acks(100, SOON).await;
     let load = load.stop().await;
@@ -270,7 +270,7 @@ async fn the_survivor_with_the_newer_log_can_be_identified() {
     // The other survivor must not take part until its disk has been emptied.
     let new = cluster_id(&cluster, ahead).await;
     cluster.nodes[behind].start().await;
-    gives_way(&cluster, behind, new).await;
+    wait_until_superseded(&cluster, behind, new).await;
     assert!(cluster.nodes[behind].stop().await.success());
     cluster.nodes[behind].wipe();
     cluster.nodes[behind].start().await;

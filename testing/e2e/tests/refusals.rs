@@ -16,7 +16,7 @@ use muster_e2e::figures::rounds;
 use muster_e2e::{Cluster, Load, Plan, Process, binaries, eventually};
 
 /// A single node that has been started once and has some data.
-async fn lone() -> Cluster {
+async fn single_node() -> Cluster {
     let mut cluster = Plan::new(1).without_registry().lay();
     cluster.nodes[0].start().await;
     cluster.usable().await;
@@ -34,7 +34,7 @@ async fn start(dir: &Path, more: &[&str]) -> CommandOutput {
 }
 
 /// The line that explains the refusal. It must be the only error and the last line.
-fn complaint(said: &CommandOutput) -> String {
+fn error_message(said: &CommandOutput) -> String {
     let everything = format!("{}{}", said.out, said.err);
     assert!(!everything.contains("panicked"), "{everything}");
     let errors: Vec<&str> =
@@ -51,9 +51,9 @@ fn names(line: &str, words: &[&str]) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn two_nodes_with_one_data_dir() {
-    let mut cluster = lone().await;
+    let mut cluster = single_node().await;
     let said = start(cluster.nodes[0].dir(), &[]).await.exits(1);
-    names(&complaint(&said), &[&cluster.nodes[0].dir().display().to_string(), "--data-dir"]);
+    names(&error_message(&said), &[&cluster.nodes[0].dir().display().to_string(), "--data-dir"]);
     assert!(cluster.nodes[0].is_running(), "the first node keeps running");
     cluster.usable().await;
 }
@@ -103,16 +103,16 @@ async fn variables_of_etcd_get_a_warning_without_their_values() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_data_dir_of_a_cluster_with_another_name() {
-    let mut cluster = lone().await;
+    let mut cluster = single_node().await;
     assert!(cluster.nodes[0].stop().await.success());
     let said = start(cluster.nodes[0].dir(), &["--cluster", "another"]).await.exits(1);
-    names(&complaint(&said), &["cluster", "--data-dir"]);
+    names(&error_message(&said), &["cluster", "--data-dir"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "runs before a release"]
 async fn clusters_with_the_same_name_never_merge() {
-    let mut other = lone().await;
+    let mut other = single_node().await;
     assert!(other.nodes[0].stop().await.success());
     let mut cluster = Cluster::start(3).await;
     let foreign = other.nodes[0].dir().to_owned();
@@ -150,7 +150,7 @@ async fn clusters_with_the_same_name_never_merge() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_data_dir_of_a_newer_format() {
-    let mut cluster = lone().await;
+    let mut cluster = single_node().await;
     assert!(cluster.nodes[0].stop().await.success());
     let path = cluster.nodes[0].dir().join("format");
     let mut known = 0;
@@ -160,7 +160,7 @@ async fn a_data_dir_of_a_newer_format() {
     };
     edit(&path, raise).unwrap();
     let said = start(cluster.nodes[0].dir(), &[]).await.exits(1);
-    names(&complaint(&said), &["format 99", "newer"]);
+    names(&error_message(&said), &["format 99", "newer"]);
     // The refusal must not have changed the data.
     edit(&path, |format| drop(format.insert("format".to_owned(), known.into()))).unwrap();
     cluster.nodes[0].start().await;
@@ -186,7 +186,7 @@ fn read_tree(dir: &Path) -> BTreeMap<PathBuf, Option<Vec<u8>>> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_data_dir_at_an_unsupported_cluster_version_is_left_untouched() {
-    let mut cluster = lone().await;
+    let mut cluster = single_node().await;
     cluster.nodes[0].kill();
     let dir = cluster.nodes[0].dir();
     // A start would also add the missing checksums, create the lock file, and replay the log into new tables.
@@ -197,7 +197,7 @@ async fn a_data_dir_at_an_unsupported_cluster_version_is_left_untouched() {
         let before = read_tree(dir);
         let started = start(dir, &[]).await.exits(1);
         let recovered = run("muster-node", &["recover", "--data-dir", &dir.display().to_string()], b"").await.exits(1);
-        for said in [complaint(&started), complaint(&recovered)] {
+        for said in [error_message(&started), error_message(&recovered)] {
             names(&said, &["release 3.8", advice, "nothing was changed"]);
             assert!(!said.contains("corrupt"), "{said}");
         }
@@ -248,8 +248,8 @@ fn flip(path: &Path, at: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_damaged_record_in_the_middle_of_the_log() {
-    let mut cluster = lone().await;
+async fn a_corrupt_record_in_the_middle_of_the_log() {
+    let mut cluster = single_node().await;
     cluster.nodes[0].kill();
     let segment = segments(cluster.nodes[0].dir()).pop().expect("a segment with records");
     let all = records(&segment);
@@ -258,20 +258,20 @@ async fn a_damaged_record_in_the_middle_of_the_log() {
     flip(&segment, begin + (end - begin) / 2);
     let said = start(cluster.nodes[0].dir(), &[]).await.exits(1);
     let file = segment.file_name().unwrap().to_string_lossy().into_owned();
-    names(&complaint(&said), &[&file, "disk"]);
+    names(&error_message(&said), &[&file, "disk"]);
     // The refusal must be permanent, because the node must not guess how to repair its data.
     start(cluster.nodes[0].dir(), &[]).await.exits(1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn damaged_small_files() {
+async fn corrupt_small_files() {
     for (file, word) in [("identity.json", "identity"), ("format", "format")] {
-        let mut cluster = lone().await;
+        let mut cluster = single_node().await;
         cluster.nodes[0].kill();
         let path = cluster.nodes[0].dir().join(file);
         fs::write(&path, b"\0\xff{").unwrap();
         let said = start(cluster.nodes[0].dir(), &[]).await.exits(1);
-        names(&complaint(&said), &[word]);
+        names(&error_message(&said), &[word]);
     }
 }
 
@@ -280,7 +280,7 @@ async fn damaged_small_files() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "runs before a release"]
 async fn small_files_with_a_flipped_bit() {
-    let mut cluster = lone().await;
+    let mut cluster = single_node().await;
     cluster.nodes[0].kill();
     for (file, of) in [("identity.json", "\"id\": \""), ("format", "\"cluster_id\": \"")] {
         let path = cluster.nodes[0].dir().join(file);
@@ -290,7 +290,7 @@ async fn small_files_with_a_flipped_bit() {
         turned[at] ^= 1;
         fs::write(&path, turned).unwrap();
         let said = start(cluster.nodes[0].dir(), &[]).await.exits(1);
-        names(&complaint(&said), &[file, "checksum"]);
+        names(&error_message(&said), &[file, "checksum"]);
         fs::write(&path, before).unwrap();
     }
     // A file that was edited by hand has no checksum, and gets it back.
@@ -308,21 +308,21 @@ async fn small_files_with_a_flipped_bit() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "runs before a release"]
 async fn rollback_data_of_a_newer_format() {
-    let mut cluster = lone().await;
+    let mut cluster = single_node().await;
     assert!(cluster.nodes[0].stop().await.success());
     let path = cluster.nodes[0].dir().join("witness");
     // The magic number, format 2 and unknown data.
     let newer = b"MUSTRWIT\x02\x00 and something else".to_vec();
     fs::write(&path, &newer).unwrap();
     let said = start(cluster.nodes[0].dir(), &[]).await.exits(1);
-    names(&complaint(&said), &["witness", "format 2", "newer release"]);
+    names(&error_message(&said), &["witness", "format 2", "newer release"]);
     assert_eq!(fs::read(&path).unwrap(), newer);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "runs before a release"]
 async fn invalid_peer_addresses_are_skipped_and_logged() {
-    let mut cluster = lone().await;
+    let mut cluster = single_node().await;
     assert!(cluster.nodes[0].stop().await.success());
     let path = cluster.nodes[0].dir().join("identity.json");
     let peers = serde_json::json!(["garbage", "10.0.0.1"]);
@@ -334,7 +334,7 @@ async fn invalid_peer_addresses_are_skipped_and_logged() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_incomplete_last_record_is_removed_and_logged() {
-    let mut cluster = lone().await;
+    let mut cluster = single_node().await;
     cluster.nodes[0].kill();
     let segment = segments(cluster.nodes[0].dir()).pop().expect("a segment with records");
     let (begin, end) = *records(&segment).last().expect("a record");
@@ -364,16 +364,16 @@ async fn ports_that_are_in_use() {
     let dir = dir.path().display().to_string();
     for (flag, other) in [("--http", "--peer"), ("--peer", "--http")] {
         let said = run("muster-node", &["--data-dir", &dir, flag, &address, other, "127.0.0.1:0"], b"").await.exits(1);
-        names(&complaint(&said), &[&address, flag]);
+        names(&error_message(&said), &[&address, flag]);
     }
     let said = run("muster-registry", &["--data-dir", &dir, "--http", &address], b"").await.exits(1);
-    names(&complaint(&said), &[&address, "--http"]);
+    names(&error_message(&said), &[&address, "--http"]);
     // A peer port also needs UDP.
     let taken = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
     let address = taken.local_addr().unwrap().to_string();
     let said =
         run("muster-node", &["--data-dir", &dir, "--peer", &address, "--http", "127.0.0.1:0"], b"").await.exits(1);
-    names(&complaint(&said), &[&address, "--peer"]);
+    names(&error_message(&said), &[&address, "--peer"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -383,9 +383,9 @@ async fn a_node_that_could_never_find_the_others() {
     let dir = dir.path().display().to_string();
     let at = ["--data-dir", &dir, "--http", "127.0.0.1:0", "--peer", "127.0.0.1:8066"];
     let said = run("muster-node", &[&at[..], &["--bootstrap-expect", "3"]].concat(), b"").await.exits(1);
-    names(&complaint(&said), &["--bootstrap-expect 3", "--registry-address", "--join"]);
+    names(&error_message(&said), &["--bootstrap-expect 3", "--registry-address", "--join"]);
     let said = run("muster-node", &[&at[..], &["--join", "127.0.0.1:8066"]].concat(), b"").await.exits(1);
-    names(&complaint(&said), &["--join 127.0.0.1:8066", "--bootstrap-expect"]);
+    names(&error_message(&said), &["--join 127.0.0.1:8066", "--bootstrap-expect"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -438,7 +438,7 @@ async fn flags_that_make_no_sense() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "runs before a release"]
 async fn a_killed_single_node_keeps_acknowledged_writes() {
-    let mut cluster = lone().await;
+    let mut cluster = single_node().await;
     let mut histories = Vec::new();
     for round in 0..rounds(4) {
         let load = Load::plain(&cluster.http, &[cluster.endpoint(0)], &format!("round{round}"), 6);
@@ -470,8 +470,8 @@ async fn an_orderly_stop_is_quick_and_answers_waiting_reads() {
     let took = since.elapsed();
     muster_e2e::figures::figure("time from SIGTERM to the end of a node", &format!("{} ms", took.as_millis()));
     assert!(took < Duration::from_secs(5), "{took:?}");
-    let answer = waiting.await.unwrap().expect("the waiting read is answered");
-    assert_eq!(answer.status, 503, "{}", answer.text());
+    let response = waiting.await.unwrap().expect("the waiting read is answered");
+    assert_eq!(response.status, 503, "{}", response.text());
     // The registry stops within a second, although the other nodes have idle connections to it.
     assert_eq!(cluster.registry.process.terminate(Duration::from_secs(1)).await.code(), Some(0));
 }
@@ -479,8 +479,8 @@ async fn an_orderly_stop_is_quick_and_answers_waiting_reads() {
 /// Each limit ends the start at another file.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "runs before a release"]
-async fn too_many_open_files_are_not_reported_as_damage() {
-    let mut cluster = lone().await;
+async fn too_many_open_files_are_not_reported_as_corruption() {
+    let mut cluster = single_node().await;
     assert!(cluster.nodes[0].stop().await.success());
     let mut refused = 0;
     for files in 8..=32 {

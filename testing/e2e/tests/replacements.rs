@@ -1,4 +1,4 @@
-//! An operator replaces and removes nodes, and trusts only readiness and the answers of the command line.
+//! An operator replaces and removes nodes, and trusts only readiness and the responses of the command line.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a panic is the verdict of a test")]
 
 use std::os::unix::fs::symlink;

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use muster_e2e::cluster::SOON;
-use muster_e2e::http::Answer;
+use muster_e2e::http::Response;
 use muster_e2e::{Cluster, Plan, eventually};
 
 use crate::findings::wait_for_output;
@@ -21,7 +21,7 @@ async fn start_with_replicas() -> Cluster {
     cluster.ready_all().await;
     for replica in [3, 4] {
         let url = cluster.nodes[replica].url("/readyz");
-        eventually("a ready replica", SOON, async || cluster.http.get(&url).send().await.ok().filter(Answer::is_ok))
+        eventually("a ready replica", SOON, async || cluster.http.get(&url).send().await.ok().filter(Response::is_ok))
             .await;
         for path in ["/kv/k", "/d/k"] {
             cluster.http.put(cluster.nodes[replica].url(path), "v").ok().await;

@@ -1,4 +1,4 @@
-//! Permissions and leases change while a request is under way.
+//! Permissions and leases change while a request is in flight.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a panic is the verdict of a test")]
 
 use std::io::{BufRead, BufReader, Write};
@@ -152,7 +152,7 @@ async fn a_waiter_that_loses_its_permission_leaves_the_queue() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "runs before a release"]
-async fn long_answers_end_with_their_permission() {
+async fn long_responses_end_with_their_permission() {
     let scene = Scene::start().await;
     scene.root_role("grant_role").await;
     // This is more than the buffers between the node and a client hold.

@@ -11,7 +11,7 @@ use muster_client::http::{RingContext, RingEntry};
 use muster_e2e::cli::run;
 use muster_e2e::cluster::SOON;
 use muster_e2e::figures::{figure, summary};
-use muster_e2e::http::Answer;
+use muster_e2e::http::Response;
 use muster_e2e::{Cluster, Plan, eventually};
 
 /// 60 s: a thousand slots move in several steps.
@@ -21,11 +21,11 @@ fn at(cluster: &Cluster, node: usize, path: &str) -> String {
     cluster.nodes[node].url(path)
 }
 
-async fn put(cluster: &Cluster, node: usize, key: &str, value: &str) -> Answer {
+async fn put(cluster: &Cluster, node: usize, key: &str, value: &str) -> Response {
     cluster.http.put(at(cluster, node, &format!("/d/{key}")), value).ok().await
 }
 
-async fn get(cluster: &Cluster, node: usize, key: &str) -> Answer {
+async fn get(cluster: &Cluster, node: usize, key: &str) -> Response {
     cluster.http.get(at(cluster, node, &format!("/d/{key}"))).send().await.unwrap()
 }
 
@@ -493,9 +493,9 @@ async fn a_node_leaves_after_its_data_has_moved() {
     let leaver = cluster.nodes[3].id(&cluster.http).await;
     eventually("the node has left", 3 * LATER, async || {
         let url = at(&cluster, 0, &format!("/cluster/members/{leaver}/leave"));
-        let answer = cluster.http.post(url, &serde_json::json!({})).query("timeout", "20s").send().await.ok()?;
+        let response = cluster.http.post(url, &serde_json::json!({})).query("timeout", "20s").send().await.ok()?;
         // If the first request has timed out, the second one may find no such member.
-        matches!(answer.status, 200 | 404).then_some(())
+        matches!(response.status, 200 | 404).then_some(())
     })
     .await;
     let ring = ring(&cluster).await;

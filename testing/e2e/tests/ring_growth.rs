@@ -38,7 +38,7 @@ const PACE: Duration = Duration::from_millis(10);
 /// Clients that write their own keys in turn, and read each value through another node. No request may fail.
 struct Load {
     http: Http,
-    /// Endpoints of the nodes that plain clients use. A request holds the lock until its answer.
+    /// Endpoints of the nodes that plain clients use. A request holds the lock until its response.
     open: Arc<RwLock<Vec<String>>>,
     seen: Arc<Mutex<Seen>>,
     stop: Arc<AtomicBool>,
@@ -71,10 +71,10 @@ impl Way {
                     Some(value) => http.put(&url, value),
                     None => http.get(&url),
                 };
-                let answer = call.query("timeout", format!("{}s", TIMEOUT.as_secs())).send().await;
-                let answer = answer.map_err(|lost| format!("{url}: {}", lost.reason))?;
-                let read = || value.map_or_else(|| answer.text(), str::to_owned);
-                answer.is_ok().then(read).ok_or_else(|| format!("{url}: {} {}", answer.status, answer.text()))
+                let response = call.query("timeout", format!("{}s", TIMEOUT.as_secs())).send().await;
+                let response = response.map_err(|lost| format!("{url}: {}", lost.reason))?;
+                let read = || value.map_or_else(|| response.text(), str::to_owned);
+                response.is_ok().then(read).ok_or_else(|| format!("{url}: {} {}", response.status, response.text()))
             }
             Self::Library(client) => match value {
                 Some(value) => client.ring().put(key, value).timeout(TIMEOUT).await.map(|_| value.to_owned()),
@@ -115,7 +115,10 @@ impl Load {
         let ready = format!("{endpoint}/readyz");
         let is_ready = async || self.http.get(&ready).send().await.ok()?.is_ok().then_some(());
         if until(LATER, is_ready).await.is_none() {
-            panic!("{}", self.http.get(&ready).send().await.map_or_else(|lost| lost.reason, |answer| answer.text()));
+            panic!(
+                "{}",
+                self.http.get(&ready).send().await.map_or_else(|lost| lost.reason, |response| response.text())
+            );
         }
         self.open.write().await.push(endpoint);
     }

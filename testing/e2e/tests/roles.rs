@@ -37,7 +37,7 @@ const TABLE: &[Row] = &[
         &[(Method::AuthStatus, "{}"), (Method::Authenticate, "{}"), (Method::HealthCheck, "{}"),
           (Method::HealthWatch, "{}")]),
     (USERS, &["GET /cluster/safe-to-stop", "GET /cluster/health", "GET /revision"], &[]),
-    // These answers depend on the caller: see monitoring.rs.
+    // These responses depend on the caller: see monitoring.rs.
     (USERS, &["GET /cluster/traffic", "GET /usage", "GET /leases", "GET /locks"], &[]),
     (OWNER, &[r#"POST /retention/pause {"prefix":"a/"}"#], &[]),
     (USERS, &["GET /dashboard/main.js"], &[]),
@@ -245,8 +245,8 @@ async fn users_hold_on_every_node_and_changes_end_tokens_and_watches() {
     cluster.nodes[new].start().await;
     let read = http.get(cluster.nodes[new].url("/kv?consistency=linearizable"));
     let write = http.put(cluster.nodes[new].url("/kv/a/k"), "x");
-    for answer in <[_; 2]>::from(tokio::join!(read.send(), write.send())) {
-        assert!(matches!(answer.as_ref().unwrap().status, 401 | 503), "{answer:?}");
+    for response in <[_; 2]>::from(tokio::join!(read.send(), write.send())) {
+        assert!(matches!(response.as_ref().unwrap().status, 401 | 503), "{response:?}");
     }
     for node in 0..4 {
         eventually("the token works", SOON, async || {
@@ -346,9 +346,9 @@ async fn a_node_that_lacks_the_users_shows_no_members() {
     cluster.nodes[new].start().await;
     for path in ["/cluster/members", "/cluster/state", "/cluster/health"] {
         eventually("the new node learns of the cluster", SOON, async || {
-            let answer = cluster.http.get(cluster.nodes[new].url(path)).send().await.unwrap();
-            assert!(!answer.text().contains(&cluster.nodes[1].http().to_string()), "{}", answer.text());
-            (!answer.is_ok()).then_some(())
+            let response = cluster.http.get(cluster.nodes[new].url(path)).send().await.unwrap();
+            assert!(!response.text().contains(&cluster.nodes[1].http().to_string()), "{}", response.text());
+            (!response.is_ok()).then_some(())
         })
         .await;
     }

@@ -148,7 +148,7 @@ async fn an_open_cluster_is_secured_and_rotated_under_load() {
             .send()
             .await
             .ok()
-            .filter(|answer| answer.text().contains("needs TLS"))
+            .filter(|response| response.text().contains("needs TLS"))
     })
     .await;
 
@@ -344,7 +344,11 @@ async fn hostile_strangers_take_little_memory() {
         figure(&format!("peak memory for 500 connections with {attack}"), &format!("{grown} MiB"));
         assert!(grown <= 64, "{attack}: {grown} MiB");
         let history = load.stop().await;
-        assert_eq!(Vec::from_iter(history.not_acked().map(|write| format!("{:?}", write.fate))), [""; 0], "{attack}");
+        assert_eq!(
+            Vec::from_iter(history.not_acked().map(|write| format!("{:?}", write.outcome))),
+            [""; 0],
+            "{attack}"
+        );
         figure(&format!("slowest write under {attack}"), &format!("{:.1?}", history.slowest_ack()));
     }
 }

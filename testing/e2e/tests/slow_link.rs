@@ -36,7 +36,7 @@ async fn a_returning_node_catches_up_over_a_slow_link() {
     figure("1 MB to one follower at 512 kbit/s", &format!("{} ms", took.as_millis()));
     assert!(took > Duration::from_secs(14), "the link was not slow");
     assert!(took < Duration::from_secs(28), "the value was sent twice: {took:?}");
-    net.widen(away);
+    net.remove_bandwidth_limit(away);
     cluster.settled().await;
 }
 
@@ -102,7 +102,7 @@ async fn writes_during_a_snapshot_do_not_cause_another() {
     let last = index(&cluster, leader, "last_log").await;
     // The leader checks its log every second. It must not purge the entries that follow the snapshot.
     tokio::time::sleep(Duration::from_secs(3)).await;
-    net.widen(away);
+    net.remove_bandwidth_limit(away);
     eventually("the follower has caught up", 2 * SOON, async || {
         let series = "muster_raft_applied_index";
         (cluster.nodes[away].metric::<u64>(&cluster.http, series).await? >= last).then_some(())
@@ -128,10 +128,10 @@ async fn a_follower_slower_than_the_writes_does_not_keep_the_log() {
         assert!(written < 100, "the leader has purged nothing of {written} MB");
         write(&cluster, leader, 0, &mut value).await;
         written += 1;
-        // The purge waits for the request that is under way, which takes 2 s. A fast machine writes 100 MB in less.
+        // The purge waits for the request that is in flight, which takes 2 s. A fast machine writes 100 MB in less.
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    net.widen(slow);
+    net.remove_bandwidth_limit(slow);
     cluster.settled().await;
 }
 
@@ -166,7 +166,7 @@ async fn a_snapshot_gets_through_a_slow_link() {
     let took = began.elapsed();
     figure("a snapshot with 1 MB at 256 kbit/s", &format!("{} ms", took.as_millis()));
     assert!(took > Duration::from_secs(31), "the link was not slow: {took:?}");
-    net.widen(away);
+    net.remove_bandwidth_limit(away);
     cluster.settled().await;
 }
 
@@ -196,7 +196,7 @@ async fn reads_do_not_wait_for_forwarded_values() {
     let reads = async {
         while began.elapsed() < 6 * second {
             match cluster.http.get(&url).within(second).send().await {
-                Ok(answer) if answer.status == 404 => in_time += 1,
+                Ok(response) if response.status == 404 => in_time += 1,
                 _ => late += 1,
             }
         }

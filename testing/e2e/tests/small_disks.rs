@@ -32,7 +32,7 @@ async fn alone_with(size: u64, args: &[&str]) -> (Disk, Cluster) {
     (disk, cluster)
 }
 
-/// The status and the text of the answer. Each value is different, so that no layer can compress or merge them.
+/// The status and the text of the response. Each value is different, so that no layer can compress or merge them.
 async fn put(cluster: &Cluster, key: &str, number: u64) -> (u16, String) {
     let mut state = number + 1;
     let value = std::iter::repeat_with(|| {
@@ -41,8 +41,8 @@ async fn put(cluster: &Cluster, key: &str, number: u64) -> (u16, String) {
     });
     let value: Vec<u8> = value.take(MB).collect();
     let call = cluster.http.put(cluster.nodes[0].url(&format!("/{key}")), value).query("timeout", "5s");
-    let answer = call.within(Duration::from_secs(10)).send().await.unwrap();
-    (answer.status, answer.text())
+    let response = call.within(Duration::from_secs(10)).send().await.unwrap();
+    (response.status, response.text())
 }
 
 async fn delete(cluster: &Cluster, key: &str) -> u16 {
@@ -51,8 +51,8 @@ async fn delete(cluster: &Cluster, key: &str) -> u16 {
 }
 
 fn value_bytes(cluster: &Cluster, directory: &str) -> u64 {
-    let engine = cluster.nodes[0].dir().join(directory).join("1");
-    let files = ["tables", "values"].into_iter().flat_map(|part| std::fs::read_dir(engine.join(part)).unwrap());
+    let tree = cluster.nodes[0].dir().join(directory).join("1");
+    let files = ["tables", "values"].into_iter().flat_map(|part| std::fs::read_dir(tree.join(part)).unwrap());
     files.filter_map(|file| Some(file.ok()?.metadata().ok()?.len())).sum()
 }
 
@@ -255,7 +255,7 @@ async fn short_writes_beside_large_siblings_leave_room_for_deletes() {
         (!before.full && before.free_bytes <= 72 << 20).then_some(())
     })
     .await;
-    // Each write of one byte stores 7 MB again, in the log and in the engine.
+    // Each write of one byte stores 7 MB again, in the log and in the LSM tree.
     join_all((0..16).map(|key| add_sibling(key, 1).send())).await;
     assert_deletes_work(&cluster, "d/0").await;
 }

@@ -64,12 +64,12 @@ fn mib(bytes: u64) -> String {
 }
 
 /// Waits until a process's memory no longer shrinks, and returns it.
-async fn at_rest(cluster: &Cluster, node: usize) -> u64 {
-    let weigh = || cluster.nodes[node].process.anonymous_bytes().expect("it runs");
-    let mut lowest = weigh();
+async fn settled_memory(cluster: &Cluster, node: usize) -> u64 {
+    let measure_memory = || cluster.nodes[node].process.anonymous_bytes().expect("it runs");
+    let mut lowest = measure_memory();
     let mut since = Instant::now();
     until(SOON, async || {
-        let now = weigh();
+        let now = measure_memory();
         if now < lowest - lowest / 50 {
             lowest = now;
             since = Instant::now();
@@ -102,7 +102,7 @@ async fn a_snapshot_needs_little_memory_at_both_ends() {
     for writer in writers {
         writer.await.unwrap();
     }
-    let sender_before = at_rest(&cluster, leader).await;
+    let sender_before = settled_memory(&cluster, leader).await;
     let newcomer = cluster.add(&[]);
     cluster.nodes[newcomer].spawn();
     let sender = Peak::watch(cluster.nodes[leader].process.pid());
@@ -119,9 +119,9 @@ async fn a_snapshot_needs_little_memory_at_both_ends() {
         if !sent {
             receiver_before = cluster.nodes[newcomer].process.anonymous_bytes()?;
         }
-        let answer = http.head(cluster.nodes[newcomer].url(&last)).send().await.ok()?;
-        assert_ne!(answer.status, 404, "a node without data reports that the key does not exist");
-        answer.is_ok().then_some(())
+        let response = http.head(cluster.nodes[newcomer].url(&last)).send().await.ok()?;
+        assert_ne!(response.status, 404, "a node without data reports that the key does not exist");
+        response.is_ok().then_some(())
     })
     .await;
     let took = since.elapsed();

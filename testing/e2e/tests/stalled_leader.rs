@@ -56,7 +56,7 @@ async fn write(http: Http, nodes: Vec<String>, acked: Arc<Acked>) {
         n += 1;
         let via = &nodes[n % nodes.len()];
         let call = http.put(format!("{via}/kv/n/{n}"), n.to_string()).query("timeout", "500ms").within(2 * ASKS);
-        if call.send().await.is_ok_and(|answer| answer.is_ok()) {
+        if call.send().await.is_ok_and(|response| response.is_ok()) {
             acked.newest.store(n as u64, Ordering::SeqCst);
             acked.at.lock().unwrap().push(Instant::now());
         }
@@ -64,8 +64,8 @@ async fn write(http: Http, nodes: Vec<String>, acked: Arc<Acked>) {
     }
 }
 
-/// Reads the last acknowledged key at a node, linearizably, until it is told to stop. Returns the number of answers and
-/// the outdated ones.
+/// Reads the last acknowledged key at a node, linearizably, until it is told to stop. Returns the number of responses
+/// and the outdated ones.
 async fn read(http: Http, node: String, acked: Arc<Acked>) -> (u64, Vec<String>) {
     let mut answered = 0;
     let mut old = Vec::new();
@@ -73,9 +73,9 @@ async fn read(http: Http, node: String, acked: Arc<Acked>) -> (u64, Vec<String>)
         let newest = acked.newest.load(Ordering::SeqCst);
         let call = http.get(format!("{node}/kv/n/{newest}")).query("consistency", "linearizable");
         if newest > 0
-            && let Ok(answer) = call.query("timeout", "500ms").within(2 * ASKS).send().await
+            && let Ok(response) = call.query("timeout", "500ms").within(2 * ASKS).send().await
         {
-            match answer.status {
+            match response.status {
                 200 => answered += 1,
                 404 => old.push(format!("n/{newest} was acknowledged but is missing")),
                 _ => {}
@@ -99,23 +99,23 @@ async fn led_by_one_of(cluster: &Cluster, nodes: &[usize]) {
     .await;
 }
 
-/// The answers of a node during a stall.
+/// The responses of a node during a stall.
 #[derive(Debug, Default)]
 struct Claims {
     /// When the node last claimed to lead.
     last: Option<Instant>,
-    /// Number of requests and of answers.
+    /// Number of requests and of responses.
     asked: u64,
     answered: u64,
 }
 
-/// Asks a node who leads until `over`. A missing answer does not count as a claim.
+/// Asks a node who leads until `over`. A missing response does not count as a claim.
 async fn claims(http: Http, endpoint: String, id: Uuid, over: Instant) -> Claims {
     let mut claims = Claims::default();
     while Instant::now() < over {
         claims.asked += 1;
-        let answer = http.get(format!("{endpoint}/cluster/status")).within(ASKS).send().await;
-        if let Some(status) = answer.ok().and_then(|answer| answer.parsed::<Status>()) {
+        let response = http.get(format!("{endpoint}/cluster/status")).within(ASKS).send().await;
+        if let Some(status) = response.ok().and_then(|response| response.parsed::<Status>()) {
             claims.answered += 1;
             if status.leader == Some(id) {
                 claims.last = Some(Instant::now());
@@ -143,7 +143,7 @@ async fn a_leader_with_a_stalled_disk_is_replaced() {
     };
     enough(20).await;
 
-    disks[leader].trouble(|trouble| trouble.stalled = true);
+    disks[leader].faults(|faults| faults.stalled = true);
     let since = Instant::now();
     let asking = tokio::spawn(claims(cluster.http.clone(), cluster.endpoint(leader), id, since + STALL));
     led_by_one_of(&cluster, &others).await;
@@ -151,13 +151,13 @@ async fn a_leader_with_a_stalled_disk_is_replaced() {
     let claims = asking.await.unwrap();
     let ends = Instant::now();
     let waited = disks[leader].fault_counts().stalled;
-    disks[leader].trouble(|trouble| trouble.stalled = false);
+    disks[leader].faults(|faults| faults.stalled = false);
     // The former leader must serve linearizable reads again, with all data.
     eventually("the former leader reads linearizably", SOON, async || {
         let newest = acked.newest.load(Ordering::SeqCst);
         let call = cluster.http.get(cluster.nodes[leader].url(&format!("/kv/n/{newest}")));
-        let answer = call.query("consistency", "linearizable").within(2 * ASKS).send().await;
-        answer.ok().filter(|answer| answer.status == 200)
+        let response = call.query("consistency", "linearizable").within(2 * ASKS).send().await;
+        response.ok().filter(|response| response.status == 200)
     })
     .await;
     let back = ends.elapsed();
@@ -214,7 +214,7 @@ async fn an_idle_leader_with_a_stalled_disk_transfers_leadership() {
     let others: Vec<usize> = (0..3).filter(|node| *node != leader).collect();
     let id = cluster.nodes[leader].id(&cluster.http).await;
     cluster.http.put(cluster.nodes[leader].url("/kv/key"), "old").ok().await;
-    disks[leader].trouble(|trouble| trouble.stalled = true);
+    disks[leader].faults(|faults| faults.stalled = true);
     let since = Instant::now();
     let asking = tokio::spawn(claims(cluster.http.clone(), cluster.endpoint(leader), id, since + STALL));
     led_by_one_of(&cluster, &others).await;
@@ -224,14 +224,14 @@ async fn an_idle_leader_with_a_stalled_disk_transfers_leadership() {
     let mut told = BTreeSet::new();
     while since.elapsed() < STALL {
         let call = cluster.http.get(cluster.nodes[leader].url("/kv/key")).query("consistency", "linearizable");
-        if let Ok(answer) = call.query("timeout", "500ms").within(2 * ASKS).send().await {
-            told.insert((answer.status, if answer.status == 200 { answer.text() } else { String::new() }));
+        if let Ok(response) = call.query("timeout", "500ms").within(2 * ASKS).send().await {
+            told.insert((response.status, if response.status == 200 { response.text() } else { String::new() }));
         }
     }
     let claims = asking.await.unwrap();
     let claimed = claims.last.map_or(Duration::ZERO, |last| last.duration_since(since));
     let waited = disks[leader].fault_counts().stalled;
-    disks[leader].trouble(|trouble| trouble.stalled = false);
+    disks[leader].faults(|faults| faults.stalled = false);
     figure(
         "stalled disk of an idle leader",
         &format!(

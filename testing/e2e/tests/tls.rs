@@ -14,7 +14,7 @@ use muster_e2e::cluster::SOON;
 use muster_e2e::etcd::etcdctl;
 use muster_e2e::{Http, Plan, eventually};
 
-/// Makes `NAME.pem` and `NAME.key`. Without a signer, it is an authority.
+/// Makes `NAME.pem` and `NAME.key`. Without a signer, it is a CA.
 fn certificate(dir: &Path, name: &str, signer: Option<&str>, ip: &str) {
     let mut args = format!(
         "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /O=test/CN={name} -keyout {name}.key \
@@ -134,9 +134,9 @@ async fn certificates_guard_nodes_and_registry_and_can_be_renewed() {
     assert!(etcd_by("ann", &["get", "k"]).await.exits(1).err.contains("permission denied"));
     Http::with(&ann).get(format!("{url}/kv/k")).expect(403).await;
 
-    // A damaged file changes nothing. A new authority replaces the old one without a restart.
+    // A corrupt file changes nothing. A new CA replaces the old one without a restart.
     fs::write(&cert, "half a file").unwrap();
-    eventually("the node has seen the damage", SOON, async || {
+    eventually("the node has noticed the corrupt file", SOON, async || {
         by("root", &["-e", &url, "--no-discovery", "status"]).await;
         cluster.nodes[0].process.has_logged("still using the previous content").then_some(())
     })

@@ -96,7 +96,7 @@ async fn the_checkers_find_missing_syncs() {
 #[ignore = "needs root"]
 async fn the_checkers_find_deliberate_defects() {
     Net::new(1).expect("this test needs root and network namespaces");
-    for control in [Control::StaleReads, Control::TwiceApplied, Control::TwiceUnsaid, Control::Minority] {
+    for control in [Control::StaleReads, Control::TwiceApplied, Control::TwiceUnreported, Control::Minority] {
         let length = Duration::from_secs(12);
         let faults = vec!["alone".to_owned()];
         let plan = Plan { seed: 3, length, faults, control: Some(control), ..Plan::default() };

@@ -1,6 +1,6 @@
 //! Nodes of the previous and the current release run together during a rolling upgrade.
 //!
-//! `MUSTER_OLD_BIN_DIR` names the folder with the binaries of the previous release.
+//! `MUSTER_OLD_BIN_DIR` names the directory with the binaries of the previous release.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a panic is the verdict of a test")]
 
 use std::path::PathBuf;
@@ -14,7 +14,7 @@ use muster_cluster::swim::Config;
 use muster_e2e::cli::{muster, system};
 use muster_e2e::cluster::{SOON, own_loopback};
 use muster_e2e::figures::figure;
-use muster_e2e::http::{Answer, Http};
+use muster_e2e::http::{Http, Response};
 use muster_e2e::{Cluster, History, Load, Plan, binaries, etcd, eventually};
 use muster_etcd_wire::messages::RangeRequest;
 use serde_json::json;
@@ -26,7 +26,7 @@ use uuid::Uuid;
 const STOP: Duration = Duration::from_secs(10);
 
 /// Long timeouts, because two sets of debug binaries share a busy machine. The tests check compatibility, not speed.
-const PATIENT: [&str; 4] = ["--heartbeat", "200ms", "--election-timeout", "1500ms"];
+const LONG_TIMEOUTS: [&str; 4] = ["--heartbeat", "200ms", "--election-timeout", "1500ms"];
 
 /// The cluster versions of the previous release and of this release.
 const PREVIOUS_VERSION: u16 = 5;
@@ -42,12 +42,13 @@ async fn old_cluster() -> Cluster {
 }
 
 async fn old_cluster_with(args: &[&str]) -> Cluster {
-    let mut cluster = Plan::new(3).args(&PATIENT).args(args).lay();
+    let mut cluster = Plan::new(3).args(&LONG_TIMEOUTS).args(args).lay();
     cluster.run_as(old);
     cluster.registry.start().await;
     cluster.start_all().await;
     for path in ["/kv/early", "/d/early"] {
-        let put = async || cluster.http.put(cluster.nodes[0].url(path), "old").send().await.ok().filter(Answer::is_ok);
+        let put =
+            async || cluster.http.put(cluster.nodes[0].url(path), "old").send().await.ok().filter(Response::is_ok);
         eventually("the previous release stores a key", SOON, put).await;
     }
     cluster
@@ -158,7 +159,7 @@ async fn serves_grpc_and_backups(cluster: &Cluster, new: usize, other: usize) {
 
 fn failed(histories: &[History]) -> Vec<String> {
     let failed = histories.iter().flat_map(History::not_acked);
-    failed.map(|write| format!("{} via {}: {:?}", write.key, write.via, write.fate)).collect()
+    failed.map(|write| format!("{} via {}: {:?}", write.key, write.via, write.outcome)).collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -233,7 +234,7 @@ async fn users_retries_and_locks_survive_a_rolling_upgrade() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs the previous release"]
 async fn the_previous_release_agrees_on_the_keys_after_a_large_delete() {
-    let mut cluster = Plan::new(3).args(&PATIENT).args(&["--hold-version"]).start().await;
+    let mut cluster = Plan::new(3).args(&LONG_TIMEOUTS).args(&["--hold-version"]).start().await;
     has_version(&cluster, PREVIOUS_VERSION).await;
     let client = etcd::connect(cluster.endpoint(0)).await.unwrap();
     etcd::put_all(&client, (0..50_000).map(|key| (format!("many/{}/{key}", key % 10 / 9), vec![7; 100].into()))).await;
@@ -276,9 +277,9 @@ async fn a_node_before_4_0_is_refused_and_told_why() {
     let mut calls = old_node.open_stream(node.peer(), 17).await.unwrap();
     // A frame of one byte: the hello of a node without a cluster.
     calls.write_all(&[1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]).await.unwrap();
-    let mut answer = Vec::new();
-    calls.read_to_end(&mut answer).await.unwrap();
-    assert!(answer.ends_with(ADVICE.as_bytes()), "{}", answer.escape_ascii());
+    let mut response = Vec::new();
+    calls.read_to_end(&mut response).await.unwrap();
+    assert!(response.ends_with(ADVICE.as_bytes()), "{}", response.escape_ascii());
 
     cluster.http.put(node.url("/kv/later"), "").ok().await;
     assert!(cluster.status(0).await.learners.is_empty());
@@ -459,7 +460,8 @@ async fn a_restore_that_the_previous_release_has_staged_starts() {
         for _ in 0..2 {
             cluster.nodes[0].start().await;
             for path in ["/kv/early", "/d/early"] {
-                let get = async || cluster.http.get(cluster.nodes[0].url(path)).send().await.ok().filter(Answer::is_ok);
+                let get =
+                    async || cluster.http.get(cluster.nodes[0].url(path)).send().await.ok().filter(Response::is_ok);
                 assert_eq!(eventually("the key is restored", SOON, get).await.text(), "old");
             }
             has_version(&cluster, NEW_VERSION).await;

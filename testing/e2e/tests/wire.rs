@@ -7,7 +7,7 @@ use std::net::{SocketAddr, UdpSocket};
 use std::time::{Duration, Instant};
 
 use muster_e2e::netns::Net;
-use muster_e2e::wire::{Flip, Flips, Forwarded, Trouble, Wire};
+use muster_e2e::wire::{Faults, Flip, Flips, Forwarded, Wire};
 use nix::sched::{CloneFlags, setns};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -81,8 +81,8 @@ fn text(number: u32) -> Vec<u8> {
     number.to_be_bytes().repeat(64)
 }
 
-fn mended(wire: Wire) -> Forwarded {
-    let forwarded = wire.mend().unwrap();
+fn heal_wire(wire: Wire) -> Forwarded {
+    let forwarded = wire.heal().unwrap();
     assert_eq!((forwarded.refused, forwarded.all().lost), (0, 0), "{forwarded:?}");
     forwarded
 }
@@ -92,12 +92,12 @@ fn mended(wire: Wire) -> Forwarded {
 fn a_cable_delays_both_directions_until_it_is_restored() {
     let net = net();
     let sockets = Sockets::of(&net);
-    let trouble = Trouble { delay: 100 * MS..120 * MS, ..Trouble::default() };
-    let wire = Wire::lay(&net, 1, &trouble, 1).unwrap();
+    let faults = Faults { delay: 100 * MS..120 * MS, ..Faults::default() };
+    let wire = Wire::lay(&net, 1, &faults, 1).unwrap();
     for _ in 0..5 {
         assert!(sockets.round_trip() >= 200 * MS);
     }
-    let forwarded = mended(wire);
+    let forwarded = heal_wire(wire);
     assert!(forwarded.out.delayed >= 5 && forwarded.into.delayed >= 5, "{forwarded:?}");
     // On a busy machine, at least one of several round trips must be fast.
     assert!((0..20).any(|_| sockets.round_trip() < 200 * MS));
@@ -110,10 +110,10 @@ fn delayed_datagrams_keep_their_order_unless_overtaking() {
     let sockets = Sockets::of(&net);
     let expected: Vec<_> = (0..150).map(text).collect();
     for overtaking in [false, true] {
-        let trouble = Trouble { delay: MS..60 * MS, overtaking, flips: None };
-        let wire = Wire::lay(&net, 1, &trouble, 2).unwrap();
+        let faults = Faults { delay: MS..60 * MS, overtaking, flips: None };
+        let wire = Wire::lay(&net, 1, &faults, 2).unwrap();
         let heard = sockets.say(150);
-        let forwarded = mended(wire);
+        let forwarded = heal_wire(wire);
         assert_eq!(heard != expected, overtaking);
         assert_eq!(heard.into_iter().collect::<BTreeSet<_>>(), expected.iter().cloned().collect());
         assert_eq!(forwarded.into.overtaken > 0, overtaking, "{forwarded:?}");
@@ -128,9 +128,9 @@ fn flipped_bits_arrive_only_with_a_valid_checksum() {
     let right: BTreeSet<_> = (0..150).map(text).collect();
     for kind in [Flip::Noticed, Flip::Unnoticed] {
         let flips = Some(Flips { one_in: 4, kind, spared: net.host() });
-        let wire = Wire::lay(&net, 1, &Trouble { flips, ..Trouble::default() }, 3).unwrap();
+        let wire = Wire::lay(&net, 1, &Faults { flips, ..Faults::default() }, 3).unwrap();
         let heard = sockets.say(150);
-        let flipped = mended(wire).into.flipped;
+        let flipped = heal_wire(wire).into.flipped;
         assert!(flipped > 10, "{flipped}");
         let wrong = heard.iter().filter(|text| !right.contains(*text)).count() as u64;
         match kind {
@@ -151,7 +151,7 @@ fn traffic_of_the_spared_address_is_unchanged() {
     let near = UdpSocket::bind((net.host(), 0)).unwrap();
     let far = far.unwrap();
     let flips = Some(Flips { one_in: 1, kind: Flip::Unnoticed, spared: net.host() });
-    let wire = Wire::lay(&net, 1, &Trouble { flips, ..Trouble::default() }, 4).unwrap();
+    let wire = Wire::lay(&net, 1, &Faults { flips, ..Faults::default() }, 4).unwrap();
     far.set_read_timeout(Some(SOON)).unwrap();
     for number in 0..20 {
         near.send_to(&text(number), far.local_addr().unwrap()).unwrap();
@@ -159,7 +159,7 @@ fn traffic_of_the_spared_address_is_unchanged() {
         let length = far.recv(&mut buffer).unwrap();
         assert_eq!(buffer[..length], text(number));
     }
-    assert_eq!(mended(wire).all().flipped, 0);
+    assert_eq!(heal_wire(wire).all().flipped, 0);
 }
 
 /// The kernel sends TCP data in large units without checksums. All of it must leave the cable as complete packets.
@@ -171,8 +171,8 @@ async fn a_long_stream_passes_the_cable_unchanged() {
     let listener = within(&net, 0, move || std::net::TcpListener::bind(at[0])).unwrap();
     listener.set_nonblocking(true).unwrap();
     let listener = TcpListener::from_std(listener).unwrap();
-    let trouble = Trouble { delay: Duration::ZERO..2 * MS, ..Trouble::default() };
-    let wire = Wire::lay(&net, 1, &trouble, 5).unwrap();
+    let faults = Faults { delay: Duration::ZERO..2 * MS, ..Faults::default() };
+    let wire = Wire::lay(&net, 1, &faults, 5).unwrap();
     let to = listener.local_addr().unwrap();
     let dialled = within(&net, 1, move || std::net::TcpStream::connect(to)).unwrap();
     dialled.set_nonblocking(true).unwrap();
@@ -188,5 +188,5 @@ async fn a_long_stream_passes_the_cable_unchanged() {
         assert!(heard == sent);
         std::mem::swap(&mut near, &mut far);
     }
-    mended(wire);
+    heal_wire(wire);
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use muster_api::kv::{DeletePrefixResponse, DeleteResponse, Page, PutResponse};
 use muster_api::{ErrorCode, Outcome, header};
 use muster_e2e::cluster::SOON;
-use muster_e2e::http::{Answer, raw};
+use muster_e2e::http::{Response, raw};
 use muster_e2e::{Cluster, Plan, binaries, eventually};
 use tokio::task::JoinSet;
 
@@ -121,8 +121,8 @@ async fn responses_match_the_description_of_the_api() {
 }
 
 /// Maximum staleness of a response in milliseconds; `None` for `unknown`.
-fn staleness(answer: &Answer) -> Option<u64> {
-    match answer.needs(header::STALENESS_MS) {
+fn staleness(response: &Response) -> Option<u64> {
+    match response.needs(header::STALENESS_MS) {
         header::UNKNOWN => None,
         bound => Some(bound.parse().expect("a number of milliseconds or `unknown`")),
     }
@@ -188,11 +188,11 @@ async fn conditions_decide_which_write_counts() {
     });
     let mut won = Vec::new();
     for (n, one) in tries.collect::<Vec<_>>().into_iter().enumerate() {
-        let answer = one.await.unwrap().expect("an answer");
-        match answer.status {
+        let response = one.await.unwrap().expect("an answer");
+        match response.status {
             201 => won.push(n),
             412 => {}
-            other => panic!("{other} {}", answer.text()),
+            other => panic!("{other} {}", response.text()),
         }
     }
     assert_eq!(won.len(), 1, "{won:?}");
@@ -254,7 +254,7 @@ async fn a_write_retried_on_another_node_is_applied_once() {
     let gone =
         cluster.http.delete(cluster.nodes[1].url("/kv/once")).header(header::IDEMPOTENCY_KEY, "cancel-17").ok().await;
     assert!(gone.json::<DeleteResponse>().existed);
-    // A retry after a change of the leader must get the same answer.
+    // A retry after a change of the leader must get the same response.
     let leader = cluster.leader().await;
     cluster.nodes[leader].kill();
     let left = cluster.running();
@@ -324,12 +324,12 @@ async fn keys_are_used_unchanged_and_bad_requests_are_refused() {
     let odd =
         ["/kv/a//b", "/kv/a/../b", "/kv/a/./b", "/kv//", "/kv/...", "/kv/a+b", "/kv/%C3%A4", "/kv/%25", "/kv/%3F%23"];
     for (n, path) in odd.iter().enumerate() {
-        let answer = put(path, &format!("odd {n}"));
-        assert!(answer.starts_with("HTTP/1.1 201"), "{path}: {answer}");
+        let response = put(path, &format!("odd {n}"));
+        assert!(response.starts_with("HTTP/1.1 201"), "{path}: {response}");
     }
     for (n, path) in odd.iter().enumerate() {
-        let answer = get(path);
-        assert!(answer.starts_with("HTTP/1.1 200") && answer.ends_with(&format!("odd {n}")), "{path}: {answer}");
+        let response = get(path);
+        assert!(response.starts_with("HTTP/1.1 200") && response.ends_with(&format!("odd {n}")), "{path}: {response}");
     }
     assert!(get("/kv/a%2Fb").starts_with("HTTP/1.1 404"), "a/b is not a//b");
     assert!(get("/kv/a%2F%2Fb").ends_with("odd 0"), "%2F is a slash");
@@ -361,10 +361,10 @@ async fn keys_are_used_unchanged_and_bad_requests_are_refused() {
              Content-Type: application/json\r\nContent-Length: {}\r\n\r\n{body}",
             body.len()
         );
-        let answer = raw(at, request.as_bytes());
-        assert!(answer.starts_with(&format!("HTTP/1.1 {status}")), "{method} {path}: {answer}");
-        assert!(answer.contains(&format!("\"code\":\"{code}\"")), "{method} {path}: {answer}");
-        assert!(status != 405 || answer.to_lowercase().contains("\nallow: "), "{method} {path}: {answer}");
+        let response = raw(at, request.as_bytes());
+        assert!(response.starts_with(&format!("HTTP/1.1 {status}")), "{method} {path}: {response}");
+        assert!(response.contains(&format!("\"code\":\"{code}\"")), "{method} {path}: {response}");
+        assert!(status != 405 || response.to_lowercase().contains("\nallow: "), "{method} {path}: {response}");
     }
     let url = cluster.nodes[0].url("/kv/k");
     for (name, value) in [("if-match", "5"), ("if-none-match", "\"5"), ("idempotency-key", "")] {

@@ -17,8 +17,8 @@ pub(crate) enum Arrival {
     },
     /// The acceptor's machine receives a connection request.
     Syn(Arc<Connection>),
-    /// The dialler's machine receives the answer: whether the connection was accepted.
-    SynAnswer(Arc<Connection>, bool),
+    /// The dialler's machine receives the response: whether the connection was accepted.
+    SynResponse(Arc<Connection>, bool),
     /// The first segments from this side are due.
     Segments(Arc<Connection>, Side),
     /// This side learns that the connection was reset.

@@ -153,7 +153,7 @@ impl Simulation {
     }
 
     /// Makes all blocks of a machine's disk readable again.
-    pub fn mend_blocks(&mut self, machine: usize) {
+    pub fn repair_blocks(&mut self, machine: usize) {
         with(|world| world.machines[machine].disk.bad_blocks.clear());
     }
 

@@ -29,7 +29,7 @@ pub(crate) struct World {
     pub(crate) queue: Queue,
     /// The machine that runs at the moment.
     pub(crate) current: Option<usize>,
-    /// The bytes that programs sent lately over connections, if the simulation collects them.
+    /// The bytes that programs sent recently over connections, if the simulation collects them.
     pub(crate) sent: Option<Vec<Sent>>,
     paths: BTreeMap<(usize, usize), Path>,
     trace: DefaultHasher,

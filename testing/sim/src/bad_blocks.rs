@@ -35,7 +35,7 @@ pub(crate) fn break_blocks(cluster: &mut Cluster, node: usize) {
 /// Checks that the victim has read all its data since `began`, knows no corruption, and has not rebuilt itself.
 pub(crate) fn check_healed(cluster: &Cluster, fault: &ActiveFault, began: Millis) -> Result<(), String> {
     let node = fault.on[0];
-    let status = cluster.look_at_parts(node, |parts| parts.status()).ok_or("the node is not running")?;
+    let status = cluster.inspect_parts(node, |parts| parts.status()).ok_or("the node is not running")?;
     let mut faults = status.health.iter().flat_map(|member| &member.faults);
     let is_corrupt = faults.any(|fault| fault.kind.name() == "corruption");
     let integrity = status.integrity.unwrap_or_default();

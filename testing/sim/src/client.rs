@@ -12,7 +12,7 @@ use tokio::sync::{mpsc, oneshot};
 use crate::recorder::Recorder;
 use crate::service::Request;
 
-/// How long a client waits for an answer.
+/// How long a client waits for a response.
 const TIMEOUT: Duration = Duration::from_secs(3);
 /// The pause between two operations. A shorter one would only make runs slower.
 const PACE: Duration = Duration::from_millis(25);
@@ -39,41 +39,41 @@ impl Nodes {
     /// Calls a node. If it is stopped, the operation certainly had no effect.
     pub async fn ask(&self, node: usize, call: Call) -> Seen {
         let writes = call.writes();
-        match self.send(node, |answer| Request::Log(call, answer)).await {
+        match self.send(node, |response| Request::Log(call, response)).await {
             Ok(seen) => seen,
-            Err(NoAnswer { why, may_apply: true }) if writes => Seen::Unknown(why.to_owned()),
-            Err(NoAnswer { why, .. }) => Seen::Failed(why.to_owned()),
+            Err(NoResponse { why, may_apply: true }) if writes => Seen::Unknown(why.to_owned()),
+            Err(NoResponse { why, .. }) => Seen::Failed(why.to_owned()),
         }
     }
 
     /// Makes a running node lose its record of a key of the ring.
     pub async fn lose_ring_record(&self, node: usize, key: &str) {
-        let lost = self.send(node, |answer| Request::RingLoss(key.to_owned(), answer)).await;
+        let lost = self.send(node, |response| Request::RingLoss(key.to_owned(), response)).await;
         lost.expect("the node answers").expect("the disk works");
     }
 
-    /// Sends a request to a node and waits for the answer.
+    /// Sends a request to a node and waits for the response.
     pub(crate) async fn send<T>(
         &self,
         node: usize,
         request: impl FnOnce(oneshot::Sender<T>) -> Request,
-    ) -> Result<T, NoAnswer> {
-        let (sender, answer) = oneshot::channel();
+    ) -> Result<T, NoResponse> {
+        let (sender, response) = oneshot::channel();
         let requests = self.0.lock().unwrap_or_else(PoisonError::into_inner).get(node).cloned().flatten();
         if !requests.is_some_and(|requests| requests.send(request(sender)).is_ok()) {
-            return Err(NoAnswer { why: "connection refused", may_apply: false });
+            return Err(NoResponse { why: "connection refused", may_apply: false });
         }
-        match tokio::time::timeout(TIMEOUT, answer).await {
-            Ok(Ok(answer)) => Ok(answer),
-            Ok(Err(_)) => Err(NoAnswer { why: "the connection was lost", may_apply: true }),
-            Err(_) => Err(NoAnswer { why: "no answer", may_apply: true }),
+        match tokio::time::timeout(TIMEOUT, response).await {
+            Ok(Ok(response)) => Ok(response),
+            Ok(Err(_)) => Err(NoResponse { why: "the connection was lost", may_apply: true }),
+            Err(_) => Err(NoResponse { why: "no answer", may_apply: true }),
         }
     }
 }
 
-/// Why a request has no answer.
+/// Why a request has no response.
 #[derive(Debug)]
-pub(crate) struct NoAnswer {
+pub(crate) struct NoResponse {
     pub(crate) why: &'static str,
     /// Whether the node may have received the request.
     pub(crate) may_apply: bool,
@@ -104,7 +104,7 @@ impl Executor for Worker {
     async fn perform(&self, call: &Call, behind: usize) -> Seen {
         let node = (self.number + behind) % self.nodes().max(1);
         let began = self.recorder.now();
-        let sent = self.control.map_or_else(|| call.clone(), |control| control.bend(call, behind, began));
+        let sent = self.control.map_or_else(|| call.clone(), |control| control.apply_defect(call, behind, began));
         let seen = self.nodes.ask(node, sent).await;
         self.recorder.ended(self.number, node, began, call.clone(), seen.clone());
         seen

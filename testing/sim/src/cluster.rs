@@ -25,7 +25,7 @@ use tokio::sync::{mpsc, watch};
 use uuid::Uuid;
 
 use crate::client::Nodes;
-use crate::layouts::{Layouts, is_at_rest};
+use crate::layouts::{Layouts, check_settled};
 use crate::recorder::Recorder;
 use crate::{service, watchdog};
 
@@ -44,7 +44,7 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The nodes and their simulation.
 pub struct Cluster {
-    /// The simulation. Its last machine is that of the clients, and the others are the nodes.
+    /// The simulation. Its last machine runs the clients, and the others are the nodes.
     pub sim: Simulation,
     /// The request queues of the nodes.
     pub requests: Nodes,
@@ -116,7 +116,7 @@ impl Cluster {
         let mut sim = Simulation::new(seed);
         let memory = PathBuf::from("/dev/shm");
         let directory =
-            if memory.is_dir() { tempfile::tempdir_in(memory) } else { tempfile::tempdir() }.expect("a folder");
+            if memory.is_dir() { tempfile::tempdir_in(memory) } else { tempfile::tempdir() }.expect("a directory");
         let node = |number: usize| Node {
             dir: directory.path().join(format!("n{number}")),
             starts: 0,
@@ -342,16 +342,16 @@ impl Cluster {
 
     /// The first running node that considers itself the leader.
     pub fn leader(&self) -> Option<usize> {
-        (0..self.count()).find(|&node| self.look(node, |replication| leads(replication).is_some()) == Some(true))
+        (0..self.count()).find(|&node| self.inspect(node, |replication| leads(replication).is_some()) == Some(true))
     }
 
     /// Inspects the replication of a node, if its process runs.
-    pub fn look<T>(&self, node: usize, inspect: impl FnOnce(&Arc<Replication>) -> T) -> Option<T> {
-        self.look_at_parts(node, |parts| inspect(&parts.replication))
+    pub fn inspect<T>(&self, node: usize, inspect: impl FnOnce(&Arc<Replication>) -> T) -> Option<T> {
+        self.inspect_parts(node, |parts| inspect(&parts.replication))
     }
 
     /// Inspects the parts of a node, if its process runs.
-    pub fn look_at_parts<T>(&self, node: usize, inspect: impl FnOnce(&Arc<NodeParts>) -> T) -> Option<T> {
+    pub fn inspect_parts<T>(&self, node: usize, inspect: impl FnOnce(&Arc<NodeParts>) -> T) -> Option<T> {
         if !self.sim.is_awake(node) {
             return None;
         }
@@ -372,17 +372,17 @@ impl Cluster {
     /// A description of the current state.
     pub fn is_complete(&self) -> Result<(), String> {
         let every = || 0..self.full_members();
-        let nodes: BTreeSet<_> = every().filter_map(|node| self.look(node, |it| it.view.me())).collect();
+        let nodes: BTreeSet<_> = every().filter_map(|node| self.inspect(node, |it| it.view.me())).collect();
         let leader = self.leader();
-        let voters = leader.and_then(|leader| self.look(leader, |it| it.view.voters()));
+        let voters = leader.and_then(|leader| self.inspect(leader, |it| it.view.voters()));
         // The number of failures tolerated would not do here, because the clocks stay wrong after their fault.
         let is_settled = |parts: &Arc<NodeParts>| {
             !parts.replication.view.is_membership_changing()
                 && parts.status().health.iter().filter(|it| it.up).count() >= self.count()
         };
-        let all_may_vote = every().all(|node| self.look(node, |it| it.view.may_vote()) == Some(true));
+        let all_may_vote = every().all(|node| self.inspect(node, |it| it.view.may_vote()) == Some(true));
         let all_vote = nodes.len() == self.full_members() && voters.as_ref() == Some(&nodes);
-        if all_may_vote && all_vote && leader.and_then(|leader| self.look_at_parts(leader, is_settled)) == Some(true) {
+        if all_may_vote && all_vote && leader.and_then(|leader| self.inspect_parts(leader, is_settled)) == Some(true) {
             return Ok(());
         }
         Err(format!("leader {leader:?}, voters {voters:?}, running nodes {nodes:?}"))
@@ -393,16 +393,16 @@ impl Cluster {
     ///
     /// # Errors
     /// A description of the current state.
-    pub fn is_ring_at_rest(&self, nodes: impl IntoIterator<Item = usize>) -> Result<(), String> {
+    pub fn is_ring_settled(&self, nodes: impl IntoIterator<Item = usize>) -> Result<(), String> {
         let ids = nodes.into_iter().map(|node| self.identity(node).ok_or_else(|| format!("n{node} does not run")));
         let ids = ids.collect::<Result<_, _>>()?;
-        self.layouts.latest().map_or(Ok(()), |layout| is_at_rest(layout, &ids))
+        self.layouts.latest().map_or(Ok(()), |layout| check_settled(layout, &ids))
     }
 
     /// Starts a transfer of the leadership to any node.
     pub fn transfer(&mut self) {
         let Some(leader) = self.leader() else { return };
-        let Some(replication) = self.look(leader, Arc::clone) else { return };
+        let Some(replication) = self.inspect(leader, Arc::clone) else { return };
         let transfers = self.transfers.clone();
         self.sim.spawn(leader, async move {
             // The transfer fails if no other node can lead.
@@ -429,7 +429,7 @@ impl Cluster {
 
     /// The id of a node, if its process runs.
     pub fn identity(&self, node: usize) -> Option<Uuid> {
-        self.look(node, |replication| replication.view.me())
+        self.inspect(node, |replication| replication.view.me())
     }
 
     /// Call this once the cluster is complete. From now on, a node with an empty disk joins it.
@@ -439,7 +439,9 @@ impl Cluster {
 
     /// The number of voters, according to the leader.
     pub fn voters(&self) -> usize {
-        self.leader().and_then(|leader| self.look(leader, |replication| replication.view.voters().len())).unwrap_or(0)
+        self.leader()
+            .and_then(|leader| self.inspect(leader, |replication| replication.view.voters().len()))
+            .unwrap_or(0)
     }
 
     /// Lets one millisecond pass. Restarts a node whenever the real process would.

@@ -75,8 +75,8 @@ impl Configuration {
 
     /// Checks that the features have taken effect.
     pub(crate) fn check(self, cluster: &Cluster) -> Result<(), String> {
-        let status = cluster.look_at_parts(0, |parts| parts.status()).ok_or("n0 is not running")?;
-        let has_keys = cluster.look_at_parts(0, |parts| !parts.gossip.keys().has_no_keys());
+        let status = cluster.inspect_parts(0, |parts| parts.status()).ok_or("n0 is not running")?;
+        let has_keys = cluster.inspect_parts(0, |parts| !parts.gossip.keys().has_no_keys());
         let found = Self {
             nodes: status.voters.len(),
             replicas: status.learners.len(),

@@ -114,7 +114,7 @@ impl Fault {
 
     /// Whether the fault needs a complete cluster without another fault. Acknowledged writes survive the loss of one
     /// disk, but not always of two. And a minority is certain only if all nodes vote.
-    pub fn comes_alone(self) -> bool {
+    pub fn is_exclusive(self) -> bool {
         matches!(self, Self::WipedDisk | Self::BadBlocks | Self::LostMajority | Self::LeaderInMinority)
     }
 
@@ -254,7 +254,7 @@ pub fn isolate(cluster: &mut Cluster, one: usize) {
 pub fn repair(cluster: &mut Cluster) {
     change_links(cluster, &|_, _| true, &|link| *link = Link::default());
     for node in 0..cluster.count() {
-        cluster.sim.mend_blocks(node);
+        cluster.sim.repair_blocks(node);
         if cluster.sim.runs(node) { cluster.sim.resume(node) } else { cluster.start(node) }
     }
 }

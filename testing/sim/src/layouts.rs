@@ -2,7 +2,7 @@
 //!
 //! | checker | property |
 //! |---|---|
-//! | `placed` | a slot has distinct owners, never fewer than before; [at rest](is_at_rest), nodes own equal parts |
+//! | `placed` | a slot has distinct owners, never fewer than before; [once settled](check_settled), nodes own equal parts |
 //! | `epochs` | a version names one layout, no node returns to an older one, and a slot takes only the allowed steps |
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -132,7 +132,7 @@ fn may_follow(was: &Slot, slot: &Slot) -> bool {
 ///
 /// # Errors
 /// The first difference.
-pub fn is_at_rest(layout: &Layout, nodes: &BTreeSet<Uuid>) -> Result<(), String> {
+pub fn check_settled(layout: &Layout, nodes: &BTreeSet<Uuid>) -> Result<(), String> {
     let copies = layout.copies.min(nodes.len());
     if let Some(slot) = layout.slots.iter().find(|slot| slot.next.is_some() || slot.owners.len() != copies) {
         return Err(format!("a slot is {slot:?}"));

@@ -72,8 +72,8 @@ mod simulated {
         /// Continue after a violation
         #[arg(long)]
         keep_going: bool,
-        /// Instead, record the scenes of the course into this folder
-        #[arg(long, value_name = "FOLDER")]
+        /// Instead, record the scenes of the course into this directory
+        #[arg(long, value_name = "DIR")]
         record: Option<PathBuf>,
     }
 
@@ -146,7 +146,7 @@ mod simulated {
 
     /// Returns whether the seed has passed.
     fn run_operator(seed: u64, arguments: &Arguments) -> bool {
-        let signals = if arguments.old_signals { Signals::AnswersOnly } else { Signals::Current };
+        let signals = if arguments.old_signals { Signals::ResponsesOnly } else { Signals::Current };
         let result = match arguments {
             Arguments { believing: true, .. } => operator::run_under_faults(seed, signals),
             Arguments { restoring: true, .. } => operator::run_with_restores(seed),

@@ -9,15 +9,15 @@ use muster_ring_core::quorum::Consistency;
 use muster_test_support::checkers::served;
 use muster_test_support::history::operation::Micros;
 use muster_test_support::history::record;
-use muster_test_support::history::ring::{RingAnswer, RingExecutor, RingOperation, RingWrite, play};
+use muster_test_support::history::ring::{RingExecutor, RingOperation, RingResponse, RingWrite, play};
 use uuid::Uuid;
 
-use crate::client::{NoAnswer, Nodes};
+use crate::client::{NoResponse, Nodes};
 use crate::cluster::Cluster;
 use crate::faults::Fault;
 use crate::layouts::Layouts;
 use crate::recorder::Recorder;
-use crate::scene::{Answer, spawn};
+use crate::scene::{Response, spawn};
 use crate::service::{Request, RingCopy};
 
 /// A client of the ring keyspace.
@@ -43,8 +43,8 @@ impl RingClient {
         Self { number, nodes, recorder, consistency: Consistency::Quorum, reads_one_copy: false }
     }
 
-    /// Reads a key through a node, or writes it, without waiting for the answer.
-    pub fn begin(&self, cluster: &Cluster, node: usize, key: &str, write: Option<RingWrite>) -> Answer<RingAnswer> {
+    /// Reads a key through a node, or writes it, without waiting for the response.
+    pub fn begin(&self, cluster: &Cluster, node: usize, key: &str, write: Option<RingWrite>) -> Response<RingResponse> {
         let client = self.clone();
         let key = key.to_owned();
         spawn(cluster, async move { client.perform(node, &key, write).await })
@@ -66,10 +66,10 @@ impl RingClient {
         }
     }
 
-    async fn read_copy(&self, node: usize, key: &str) -> RingAnswer {
+    async fn read_copy(&self, node: usize, key: &str) -> RingResponse {
         let records = self.copy(node).await.and_then(|copy| copy.records.ok());
         let record = records.and_then(|mut records| records.remove(key));
-        record.map_or_else(|| RingAnswer::Failed("the node has no copy".to_owned()), RingAnswer::Found)
+        record.map_or_else(|| RingResponse::Failed("the node has no copy".to_owned()), RingResponse::Found)
     }
 
     /// Asks a node for all records on its disk. Returns nothing if it does not answer.
@@ -91,26 +91,26 @@ impl RingExecutor for RingClient {
         self.nodes.count()
     }
 
-    async fn perform(&self, asked: usize, key: &str, write: Option<RingWrite>) -> RingAnswer {
+    async fn perform(&self, asked: usize, key: &str, write: Option<RingWrite>) -> RingResponse {
         let client = self.number;
         let key = key.to_owned();
         let began = self.recorder.now();
-        let answer = match self.reads_one_copy && write.is_none() {
+        let response = match self.reads_one_copy && write.is_none() {
             true => Ok(self.read_copy(asked, &key).await),
             false => {
                 self.nodes
-                    .send(asked, |answer| Request::Ring(key.clone(), write.clone(), self.consistency, answer))
+                    .send(asked, |response| Request::Ring(key.clone(), write.clone(), self.consistency, response))
                     .await
             }
         };
-        let answer = answer.unwrap_or_else(|NoAnswer { why, may_apply }| match may_apply && write.is_some() {
-            true => RingAnswer::Unknown(why.to_owned()),
-            false => RingAnswer::Failed(why.to_owned()),
+        let response = response.unwrap_or_else(|NoResponse { why, may_apply }| match may_apply && write.is_some() {
+            true => RingResponse::Unknown(why.to_owned()),
+            false => RingResponse::Failed(why.to_owned()),
         });
         let ended = self.recorder.now();
-        let done = RingOperation { client, asked: Some(asked), began, ended, key, write, answer: answer.clone() };
+        let done = RingOperation { client, asked: Some(asked), began, ended, key, write, response: response.clone() };
         self.recorder.with(|record| record.ring.push(done));
-        answer
+        response
     }
 }
 
@@ -166,7 +166,7 @@ pub fn are_equal(copies: &BTreeMap<Uuid, RingCopy>) -> Result<(), String> {
 }
 
 /// Faults that leave a majority of each key's owners in touch with each other and with the other nodes.
-const BEARABLE: [Fault; 11] = [
+const TOLERATED: [Fault; 11] = [
     Fault::Kill,
     Fault::PowerOff,
     Fault::Pause,
@@ -180,9 +180,9 @@ const BEARABLE: [Fault; 11] = [
     Fault::Transfer,
 ];
 
-/// See [`served`](muster_test_support::checkers::served). Requests to the victim of a [bearable](BEARABLE) fault do not
-/// count. A fault is bearable only in a steady ring: its creation needs a leader, and a move needs majorities of two
-/// groups. With fewer than three owners, a quorum needs them all.
+/// See [`served`](muster_test_support::checkers::served). Requests to the victim of a [tolerated](TOLERATED) fault do
+/// not count. A fault is tolerated only in a steady ring: its creation needs a leader, and a move needs majorities of
+/// two groups. With fewer than three owners, a quorum needs them all.
 pub fn unserved(record: &record::Record, layouts: &Layouts) -> Vec<String> {
     // The clocks stay wrong after their fault. If no majority of them agrees, a restarted node refuses writes for 3 s,
     // so the ring takes that long to recover from a restart of all nodes.
@@ -196,7 +196,7 @@ pub fn unserved(record: &record::Record, layouts: &Layouts) -> Vec<String> {
     let has_spare_owner = layouts.latest().is_some_and(|layout| layout.placement_candidates().len() > 2);
     served::unserved(&record, |fault, done| {
         has_spare_owner
-            && BEARABLE.iter().any(|bearable| format!("{bearable:?}") == fault.fault)
+            && TOLERATED.iter().any(|tolerated| format!("{tolerated:?}") == fault.fault)
             && done.asked.is_none_or(|node| fault.on != format!("n{node}"))
             && layouts.was_steady(done.began / 1_000..done.ended / 1_000)
     })

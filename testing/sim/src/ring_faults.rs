@@ -12,13 +12,13 @@ use std::collections::BTreeSet;
 use muster_ring_core::quorum::Consistency;
 use muster_ring_core::{Step, VersionVector};
 use muster_test_support::checkers::Violation;
-use muster_test_support::history::ring::{RingAnswer, RingWrite, text};
+use muster_test_support::history::ring::{RingResponse, RingWrite, text};
 
 use crate::cluster::Cluster;
 use crate::faults::{ActiveFault, Fault};
 use crate::recorder::Recorder;
 use crate::ring::{RingClient, copies};
-use crate::scene::Answer;
+use crate::scene::Response;
 use crate::service::RingCopy;
 
 /// Keys for each fault that are written with `consistency=one`. A side of a partition may have no owner of the first.
@@ -41,10 +41,10 @@ pub enum Situation {
 #[derive(Debug, Default)]
 pub(crate) struct RingFaults {
     pub(crate) situations: BTreeSet<Situation>,
-    /// The number of the present fault.
+    /// The number of the current fault.
     round: usize,
     writes: Vec<WriteToOne>,
-    delete: Answer<RingAnswer>,
+    delete: Response<RingResponse>,
 }
 
 /// A write with `consistency=one`. It replaces no value.
@@ -53,12 +53,12 @@ struct WriteToOne {
     round: usize,
     node: usize,
     key: String,
-    answer: Answer<RingAnswer>,
+    response: Response<RingResponse>,
 }
 
 impl WriteToOne {
     fn is_acked(&self) -> bool {
-        matches!(self.answer.seen(), Some(RingAnswer::Found(_)))
+        matches!(self.response.seen(), Some(RingResponse::Found(_)))
     }
 
     fn is_in(&self, copy: &RingCopy) -> bool {
@@ -87,8 +87,8 @@ impl RingFaults {
         for (node, number) in (0..cluster.count()).flat_map(|node| (0..KEYS).map(move |number| (node, number))) {
             let key = format!("one/{}/{number}", self.round);
             let write = RingWrite { value: Some(node.to_string()), context: Some(VersionVector::default()) };
-            let answer = client.begin(cluster, node, &key, Some(write));
-            self.writes.push(WriteToOne { round: self.round, node, key, answer });
+            let response = client.begin(cluster, node, &key, Some(write));
+            self.writes.push(WriteToOne { round: self.round, node, key, response });
         }
     }
 
@@ -117,7 +117,7 @@ impl RingFaults {
     pub(crate) fn note_recovery(&mut self, cluster: &mut Cluster) -> Result<(), String> {
         let key = self.deleted_key();
         if !self.situations.contains(&Situation::RepairMeetsDelete)
-            && matches!(self.delete.seen(), Some(RingAnswer::Found(_)))
+            && matches!(self.delete.seen(), Some(RingResponse::Found(_)))
             && copies(cluster)?.values().any(|copy| has(copy, &key, &key))
         {
             self.situations.insert(Situation::RepairMeetsDelete);
@@ -127,7 +127,7 @@ impl RingFaults {
 
     /// Wipes a disk. The values that only this disk has may be lost.
     pub(crate) fn wipe(&mut self, cluster: &mut Cluster) -> Result<ActiveFault, String> {
-        self.writes.iter().try_for_each(|write| write.answer.try_wait(cluster).map(drop))?;
+        self.writes.iter().try_for_each(|write| write.response.try_wait(cluster).map(drop))?;
         let mut others = copies(cluster)?;
         let begun = Fault::WipedDisk.begin(cluster);
         if let Some((id, wiped)) = begun.before.identity(begun.on[0]).and_then(|id| others.remove_entry(&id)) {
@@ -149,7 +149,7 @@ impl RingFaults {
         format!("deleted/{}", self.round)
     }
 
-    fn write_deleted_key(&self, cluster: &mut Cluster, value: Option<String>) -> Answer<RingAnswer> {
+    fn write_deleted_key(&self, cluster: &mut Cluster, value: Option<String>) -> Response<RingResponse> {
         let client = RingClient::new(cluster, cluster.count() + self.round);
         let node = cluster.sim.draw(0..cluster.count());
         client.begin(cluster, node, &self.deleted_key(), Some(RingWrite { value, context: None }))

@@ -69,14 +69,14 @@ impl Plan {
 /// A defect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Control {
-    /// Clients change their requests, so that the record looks like that of a defective server.
+    /// Clients change their requests, so that the record suggests a defective server.
     Client(ClientControl),
     /// The disks only pretend to sync.
     DisksDoNotSync,
     /// An operator recovers the cluster from an isolated node, although the others still run.
     WrongRecovery,
     /// The record calls each partition a fault of one node, so the requests that it fails have no excuse.
-    HalvesAreBearable,
+    HalvesAreTolerated,
 }
 
 /// The result of a run.
@@ -108,7 +108,7 @@ pub fn run(plan: &Plan) -> Report {
         vec![Violation { checker: "run", what }]
     });
     let mut record = run.cluster.recorder.with(std::mem::take);
-    if plan.control == Some(Control::HalvesAreBearable) {
+    if plan.control == Some(Control::HalvesAreTolerated) {
         record
             .injections
             .iter_mut()
@@ -205,19 +205,19 @@ impl Run {
         for number in 0..self.client_count() {
             let control = match plan.control {
                 Some(Control::Client(control)) => Some(control),
-                Some(Control::DisksDoNotSync | Control::WrongRecovery | Control::HalvesAreBearable) | None => None,
+                Some(Control::DisksDoNotSync | Control::WrongRecovery | Control::HalvesAreTolerated) | None => None,
             };
             let worker = Worker { control, ..self.worker(number) };
             self.cluster
                 .sim
                 .spawn(self.cluster.clients(), worker.work(Script::new(plan.seed, number), self.stop.clone()));
             if number < COORDINATORS && plan.control.is_none() {
-                let door = self.worker(number);
+                let transport = self.worker(number);
                 let seed = plan.seed;
                 let stop = self.stop.clone();
-                self.cluster
-                    .sim
-                    .spawn(self.cluster.clients(), async move { coordination::work(&door, seed, number, &stop).await });
+                self.cluster.sim.spawn(self.cluster.clients(), async move {
+                    coordination::work(&transport, seed, number, &stop).await
+                });
             }
             if self.configuration.ring {
                 let client = self.ring_client(number);
@@ -235,8 +235,9 @@ impl Run {
         self.stop_clients()?;
         self.wait_until_complete("all faults")?;
         if plan.control.is_none() {
-            let door = self.worker(self.client_count());
-            spawn(&self.cluster, async move { coordination::finish(&door).await }).try_wait(&mut self.cluster)??;
+            let transport = self.worker(self.client_count());
+            spawn(&self.cluster, async move { coordination::finish(&transport).await })
+                .try_wait(&mut self.cluster)??;
         }
         self.list_all_data()?;
         self.wait_until_at_rest()?;
@@ -259,7 +260,7 @@ impl Run {
         let ended = self.cluster.recorder.now();
         self.wait_until("a move", |cluster| fills(cluster).then_some(()).ok_or("no slot is copied".to_owned()))?;
         // The leader plans the move before the node has received its first entry.
-        let has_joined = |cluster: &Cluster| cluster.look(node, |node| !node.view.voters().is_empty()) == Some(true);
+        let has_joined = |cluster: &Cluster| cluster.inspect(node, |node| !node.view.voters().is_empty()) == Some(true);
         self.wait_until("the join", |cluster| has_joined(cluster).then_some(()).ok_or("no members".to_owned()))?;
         self.ring.situations.insert(Situation::NodeJoins);
         // This explains why requests to the node have failed so far.
@@ -307,7 +308,7 @@ impl Run {
         Ok(())
     }
 
-    /// Records all keys of all nodes. A write without an answer may still take effect meanwhile. Then their revisions
+    /// Records all keys of all nodes. A write without a response may still take effect meanwhile. Then their revisions
     /// differ, and the nodes are asked again.
     fn list_all_data(&mut self) -> Result<(), String> {
         for _ in 0..LIST_ATTEMPTS {
@@ -356,7 +357,7 @@ impl Run {
     /// Recovers the cluster from an isolated node while the others still run. An operator must never do this.
     fn recover_wrongly(&mut self) -> Result<(), String> {
         let one = self.cluster.sim.draw(0..self.cluster.count());
-        let cluster = self.cluster.look(one, |replication| replication.view.cluster_id()).flatten();
+        let cluster = self.cluster.inspect(one, |replication| replication.view.cluster_id()).flatten();
         let cluster = cluster.ok_or_else(|| format!("n{one} belongs to no cluster"))?;
         isolate(&mut self.cluster, one);
         self.log(format!("n{one} is isolated"));
@@ -378,7 +379,7 @@ impl Run {
         if faults.contains(&Fault::PowerOff) && fills(&self.cluster) && self.cluster.sim.draw(0..2) == 0 {
             first = Fault::PowerOff;
         }
-        if first.comes_alone() {
+        if first.is_exclusive() {
             self.wait_until_complete("the earlier faults")?;
         }
         if first == Fault::WipedDisk {
@@ -386,7 +387,7 @@ impl Run {
             self.wait_until_at_rest()?;
         }
         let second = (self.cluster.sim.draw(0..3) == 0).then(|| draw(&mut self.cluster));
-        let second = second.filter(|second| !first.comes_alone() && !second.comes_alone());
+        let second = second.filter(|second| !first.is_exclusive() && !second.is_exclusive());
         let began = self.cluster.recorder.now();
         let mut active = Vec::new();
         for fault in [Some(first), second].into_iter().flatten() {
@@ -449,12 +450,12 @@ impl Run {
             }
             return Ok(());
         };
-        // Answers of the majority may still be under way.
+        // Responses of the majority may still be in flight.
         self.run_for(IN_TRANSIT)?;
         let began = self.cluster.recorder.now();
         self.run_for(NOTICED_WITHIN.as_millis() as Millis + 1)?;
         let ended = self.cluster.recorder.now();
-        let has_leader = |node: &usize| self.cluster.look(*node, |it| it.view.leader()).flatten().is_some();
+        let has_leader = |node: &usize| self.cluster.inspect(*node, |it| it.view.leader()).flatten().is_some();
         let claims = minority.into_iter().filter(has_leader).map(|node| (ended, format!("n{node} names a leader")));
         let is_outage = active.fault == Fault::LostMajority;
         let minority = Minority { began, ended, is_outage, claims: claims.collect() };
@@ -490,7 +491,7 @@ impl Run {
     }
 
     fn wait_until_at_rest(&mut self) -> Result<(), String> {
-        self.wait_until("a ring at rest", |cluster| cluster.is_ring_at_rest(0..cluster.full_members()))
+        self.wait_until("a settled ring", |cluster| cluster.is_ring_settled(0..cluster.full_members()))
     }
 
     fn wait_until(&mut self, what: &str, check: impl Fn(&Cluster) -> Result<(), String>) -> Result<(), String> {
@@ -521,11 +522,12 @@ impl Run {
         RingClient { reads_one_copy, ..RingClient::new(&self.cluster, number) }
     }
 
-    /// Waits until every node has recently passed a scrub and a comparison, and has needed no repair without a bad block.
+    /// Waits until every node has recently passed a scrub and a comparison, and has needed no repair without a bad
+    /// block.
     fn wait_until_verified(&mut self) -> Result<(), String> {
         self.wait_until("verified replicas", |cluster| {
             for node in 0..cluster.count() {
-                let Some(status) = cluster.look_at_parts(node, |parts| parts.status()) else { continue };
+                let Some(status) = cluster.inspect_parts(node, |parts| parts.status()) else { continue };
                 let is_corrupt = status
                     .health
                     .iter()

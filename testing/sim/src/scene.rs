@@ -11,23 +11,23 @@ use crate::cluster::Cluster;
 /// The limit for every wait.
 pub const LIMIT: Millis = 20_000;
 
-/// The pending answer to a call.
+/// The pending response to a call.
 #[derive(Debug, Clone)]
-pub struct Answer<T = Seen>(Arc<Mutex<Option<T>>>);
+pub struct Response<T = Seen>(Arc<Mutex<Option<T>>>);
 
-impl<T> Default for Answer<T> {
+impl<T> Default for Response<T> {
     fn default() -> Self {
         Self(Arc::default())
     }
 }
 
-impl<T: Clone> Answer<T> {
-    /// The answer, if it has arrived.
+impl<T: Clone> Response<T> {
+    /// The response, if it has arrived.
     pub fn seen(&self) -> Option<T> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Waits for the answer.
+    /// Waits for the response.
     pub fn wait(&self, cluster: &mut Cluster) -> T {
         until(cluster, "an answer", |_| self.seen())
     }
@@ -44,7 +44,7 @@ impl<T: Clone> Answer<T> {
 }
 
 /// Starts a task on the clients' machine.
-pub fn spawn<T: Send + 'static>(cluster: &Cluster, task: impl Future<Output = T> + Send + 'static) -> Answer<T> {
+pub fn spawn<T: Send + 'static>(cluster: &Cluster, task: impl Future<Output = T> + Send + 'static) -> Response<T> {
     spawn_on(cluster, cluster.clients(), task)
 }
 
@@ -53,18 +53,18 @@ pub fn spawn_on<T: Send + 'static>(
     cluster: &Cluster,
     machine: usize,
     task: impl Future<Output = T> + Send + 'static,
-) -> Answer<T> {
-    let answer = Answer::default();
-    let result = answer.0.clone();
+) -> Response<T> {
+    let response = Response::default();
+    let result = response.0.clone();
     cluster.sim.spawn(machine, async move {
         let seen = task.await;
         *result.lock().unwrap_or_else(PoisonError::into_inner) = Some(seen);
     });
-    answer
+    response
 }
 
-/// Calls a node without waiting for the answer.
-pub fn ask(cluster: &Cluster, node: usize, call: Call) -> Answer {
+/// Calls a node without waiting for the response.
+pub fn ask(cluster: &Cluster, node: usize, call: Call) -> Response {
     let nodes = cluster.requests.clone();
     spawn(cluster, async move { nodes.ask(node, call).await })
 }
@@ -106,7 +106,7 @@ pub fn start_cluster(seed: u64, count: usize) -> Cluster {
 /// # Errors
 /// If the first node does not accept the setting.
 pub fn set_check_interval(cluster: &mut Cluster, interval: &'static str) -> Result<(), String> {
-    let keyspace = cluster.look_at_parts(0, |parts| parts.keyspace.clone()).ok_or("n0 is not running")?;
+    let keyspace = cluster.inspect_parts(0, |parts| parts.keyspace.clone()).ok_or("n0 is not running")?;
     let set = async move {
         let timeout = std::time::Duration::from_secs(10);
         keyspace.set_cluster_setting(settings::CHECK_INTERVAL.name, interval, &Author::Node, timeout).await

@@ -12,12 +12,12 @@ use muster_node::startup::parts::SimulatedRing;
 use muster_ring_core::quorum::Consistency;
 use muster_ring_core::{Layout, Record};
 use muster_sim_runtime::disk;
-use muster_test_support::history::coordination::{self, Ask, Message, Reply};
+use muster_test_support::history::coordination::{self, Invocation, Message, Reply};
 use muster_test_support::history::operation::{Call, Condition, Found, Freshness, Seen};
-use muster_test_support::history::ring::{RingAnswer, RingWrite};
+use muster_test_support::history::ring::{RingResponse, RingWrite};
 use tokio::sync::{mpsc, oneshot};
 
-use crate::door;
+use crate::transport;
 
 /// The timeout of each request, as in the torture test.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(2);
@@ -25,17 +25,17 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(2);
 /// The size of a page in a list.
 const PAGE: usize = 1_000;
 
-/// A request, and the channel for its answer.
+/// A request, and the channel for its response.
 #[derive(Debug)]
 pub enum Request {
     /// Uses the log keyspace.
     Log(Call, oneshot::Sender<Seen>),
     /// Uses a transaction, a lease or a lock.
-    Coordinate(Ask, oneshot::Sender<Reply>),
+    Coordinate(Invocation, oneshot::Sender<Reply>),
     /// Watches a prefix from a revision on.
     Watch(String, u64, oneshot::Sender<mpsc::Receiver<Message>>),
     /// Reads a key of the ring keyspace, or writes it.
-    Ring(String, Option<RingWrite>, Consistency, oneshot::Sender<RingAnswer>),
+    Ring(String, Option<RingWrite>, Consistency, oneshot::Sender<RingResponse>),
     /// Asks for the ring keyspace on the node's disk.
     RingCopy(oneshot::Sender<RingCopy>),
     /// Removes a record of the ring keyspace from the node's disk.
@@ -58,26 +58,28 @@ pub async fn serve(keyspace: Arc<Keyspace>, ring: SimulatedRing, mut requests: m
         let ring = ring.clone();
         tokio::spawn(async move {
             match request {
-                Request::Log(call, answer) => send(answer, perform(&keyspace, call).await),
-                Request::Coordinate(ask, answer) => send(answer, door::perform(&keyspace, ask).await),
-                Request::Watch(prefix, from, answer) => send(answer, door::watch(keyspace, prefix, from)),
-                Request::Ring(key, write, consistency, answer) => {
-                    send(answer, perform_on_ring(&ring, &key, write, consistency).await)
+                Request::Log(call, response) => send(response, perform(&keyspace, call).await),
+                Request::Coordinate(invocation, response) => {
+                    send(response, transport::perform(&keyspace, invocation).await)
                 }
-                Request::RingLoss(key, answer) => send(answer, ring.erase_local_record(&key).await),
-                Request::RingCopy(answer) => {
+                Request::Watch(prefix, from, response) => send(response, transport::watch(keyspace, prefix, from)),
+                Request::Ring(key, write, consistency, response) => {
+                    send(response, perform_on_ring(&ring, &key, write, consistency).await)
+                }
+                Request::RingLoss(key, response) => send(response, ring.erase_local_record(&key).await),
+                Request::RingCopy(response) => {
                     let records = ring.records().await.map(BTreeMap::from_iter);
-                    send(answer, RingCopy { layout: ring.layout(), records });
+                    send(response, RingCopy { layout: ring.layout(), records });
                 }
             }
         });
     }
 }
 
-/// Sends an answer. A machine without power sends none.
-fn send<T>(to: oneshot::Sender<T>, answer: T) {
+/// Sends a response. A machine without power sends none.
+fn send<T>(to: oneshot::Sender<T>, response: T) {
     if !disk::is_lost() {
-        let _: Result<(), T> = to.send(answer);
+        let _: Result<(), T> = to.send(response);
     }
 }
 
@@ -86,13 +88,13 @@ async fn perform_on_ring(
     key: &str,
     write: Option<RingWrite>,
     consistency: Consistency,
-) -> RingAnswer {
+) -> RingResponse {
     let is_write = write.is_some();
     let change = write.map(|write| (write.context, write.value.map(Bytes::from)));
     match ring.request(key, change, consistency, TIMEOUT).await {
-        Ok(record) => RingAnswer::Found(record),
-        Err((why, true)) if is_write => RingAnswer::Unknown(why),
-        Err((why, _)) => RingAnswer::Failed(why),
+        Ok(record) => RingResponse::Found(record),
+        Err((why, true)) if is_write => RingResponse::Unknown(why),
+        Err((why, _)) => RingResponse::Failed(why),
     }
 }
 

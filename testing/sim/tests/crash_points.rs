@@ -144,7 +144,7 @@ fn script(seed: u64, count: usize, crash: Option<Crash>) -> (Record, Vec<u64>) {
         }
     });
     run.until("all nodes are voters", |cluster| cluster.is_complete().is_ok());
-    let purged = |cluster: &Cluster, node| cluster.look(node, |it| it.view.raft_metrics().purged_index) > Some(0);
+    let purged = |cluster: &Cluster, node| cluster.inspect(node, |it| it.view.raft_metrics().purged_index) > Some(0);
     run.until("all logs are purged", |cluster| (0..count).all(|node| purged(cluster, node)));
     for node in 0..count {
         let worker = run.worker();

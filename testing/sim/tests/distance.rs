@@ -26,7 +26,7 @@ fn recovers(cluster: &mut Cluster, node: usize, case: &str) {
     }
     println!("{case}: a write after {} ms", now() - began);
     assert!(now() - began < 10_000, "{case}");
-    let leadership = |cluster: &Cluster| cluster.look(node, |it| (it.view.leader(), it.view.raft_metrics().term));
+    let leadership = |cluster: &Cluster| cluster.inspect(node, |it| (it.view.leader(), it.view.raft_metrics().term));
     let first = leadership(cluster);
     for _ in 0..60 {
         run_for(cluster, 100);
@@ -55,7 +55,7 @@ fn busy_nodes_300_ms_apart_stay_ready() {
         ask(&cluster, step % 3, put("value"));
         run_for(&mut cluster, 50);
         for node in 0..3 {
-            let seen = cluster.look_at_parts(node, |parts| (parts.why_not_ready(), parts.status().failures_tolerated));
+            let seen = cluster.inspect_parts(node, |parts| (parts.why_not_ready(), parts.status().failures_tolerated));
             assert_eq!(seen, Some((Vec::new(), 1)), "n{node} at step {step}");
         }
     }

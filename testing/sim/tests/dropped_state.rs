@@ -9,12 +9,12 @@ fn a_leader_with_a_complete_log_restores_a_dropped_state() {
     let mut cluster = start_cluster(1, 3);
     let leader = cluster.leader().unwrap();
     let follower = (leader + 1) % 3;
-    assert_eq!(cluster.look(leader, |replication| replication.view.raft_metrics().purged_index), Some(0));
-    cluster.look_at_parts(follower, |parts| parts.simulate_dropped_state()).unwrap().unwrap();
+    assert_eq!(cluster.inspect(leader, |replication| replication.view.raft_metrics().purged_index), Some(0));
+    cluster.inspect_parts(follower, |parts| parts.simulate_dropped_state()).unwrap().unwrap();
     ask(&cluster, leader, put("value")).wait(&mut cluster);
 
     until(&mut cluster, "a snapshot", |cluster| {
-        cluster.look(follower, |replication| replication.view.has_dropped_state()).filter(|is_dropped| !is_dropped)
+        cluster.inspect(follower, |replication| replication.view.has_dropped_state()).filter(|is_dropped| !is_dropped)
     });
     let get = || Call::Get { key: "key".to_owned(), freshness: Freshness::Linearizable };
     let restored = ask(&cluster, follower, get()).wait(&mut cluster);

@@ -16,18 +16,18 @@ fn a_silent_member_doubles_the_heartbeats() {
     let mut cluster = start_cluster(1, 3);
     let [leader, follower, silent] = [0, 1, 2].map(|offset| (cluster.leader().unwrap() + offset) % 3);
     run_for(&mut cluster, 5_000);
-    let calm = count_messages(&mut cluster, leader, follower);
+    let healthy = count_messages(&mut cluster, leader, follower);
     cluster.sim.pause(silent);
-    let hurried = count_messages(&mut cluster, leader, follower);
+    let degraded = count_messages(&mut cluster, leader, follower);
     // Both counts include about 60 pings, probes and reports. A missing member also causes a few checks of addresses.
-    assert!((150..180).contains(&calm) && (250..310).contains(&hurried), "{calm} and {hurried} messages");
+    assert!((150..180).contains(&healthy) && (250..310).contains(&degraded), "{healthy} and {degraded} messages");
 }
 
 #[test]
 fn an_idle_leader_survives_a_pause_of_280_ms() {
     let mut cluster = start_cluster(1, 3);
     let leader = cluster.leader().unwrap();
-    let term = |cluster: &Cluster| cluster.look(leader, |node| node.view.raft_metrics().term);
+    let term = |cluster: &Cluster| cluster.inspect(leader, |node| node.view.raft_metrics().term);
     let before = term(&cluster);
     // The pauses begin at different times between two heartbeats.
     for delay in (0..100).step_by(10) {

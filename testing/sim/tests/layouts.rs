@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use muster_ring_core::Step::{Fill, Switch};
 use muster_ring_core::{Layout, Member, Move, NodeNumber, Slot, Step};
-use muster_sim::layouts::{Layouts, is_at_rest};
+use muster_sim::layouts::{Layouts, check_settled};
 use uuid::Uuid;
 
 fn id(node: u32) -> Uuid {
@@ -27,7 +27,7 @@ fn layout(version: u64, slots: &[Slot]) -> Arc<Layout> {
 }
 
 /// The checkers that object if a node uses these versions of a slot.
-fn objections(versions: [(u64, Slot); 2]) -> Vec<&'static str> {
+fn violations(versions: [(u64, Slot); 2]) -> Vec<&'static str> {
     let mut layouts = Layouts::default();
     versions.into_iter().for_each(|(version, slot)| layouts.note(id(0), &layout(version, &[slot]), 0));
     layouts.check().iter().map(|violation| violation.checker).collect()
@@ -51,19 +51,19 @@ fn only_the_allowed_steps_pass() {
         (&fill, moving(2, Switch, &[0, 3]), Some("epochs")),
         (&switch, stable(2, &[0, 1]), Some("epochs")),
     ] {
-        assert_eq!(objections([(1, was.clone()), (2, slot.clone())]), checker.as_slice(), "{was:?} to {slot:?}");
+        assert_eq!(violations([(1, was.clone()), (2, slot.clone())]), checker.as_slice(), "{was:?} to {slot:?}");
     }
 }
 
 #[test]
 fn a_changed_or_older_version_is_rejected() {
-    assert_eq!(objections([(1, stable(1, &[0, 1])), (1, stable(1, &[0, 2]))]), ["epochs"]);
-    assert_eq!(objections([(2, stable(1, &[0, 1])), (1, stable(1, &[0, 1]))]), ["epochs"]);
+    assert_eq!(violations([(1, stable(1, &[0, 1])), (1, stable(1, &[0, 2]))]), ["epochs"]);
+    assert_eq!(violations([(2, stable(1, &[0, 1])), (1, stable(1, &[0, 1]))]), ["epochs"]);
 }
 
 #[test]
 fn an_uneven_ring_is_not_at_rest() {
-    let rests = |slot| is_at_rest(&layout(1, &[stable(1, &[0, 2]), slot]), &(0..3).map(id).collect()).is_ok();
+    let rests = |slot| check_settled(&layout(1, &[stable(1, &[0, 2]), slot]), &(0..3).map(id).collect()).is_ok();
     assert!(rests(stable(1, &[0, 1])));
     for slot in [stable(1, &[0, 2]), stable(1, &[1, 3]), stable(1, &[1]), moving(1, Fill, &[1, 2])] {
         assert!(!rests(slot.clone()), "{slot:?}");

@@ -6,14 +6,15 @@ use muster_sim::cluster::Cluster;
 use muster_sim::faults::{Fault, isolate, repair};
 use muster_sim::scene::{ask, put, run_for, spawn, start_cluster, until};
 use muster_sim_runtime::Millis;
-use muster_test_support::history::coordination::{Ask, Door, Reply, TTL};
+use muster_test_support::history::coordination::{Invocation, Reply, TTL, Transport};
 use muster_test_support::history::operation::{Call, Freshness, Seen};
 
 const LIFE: Millis = TTL.as_millis() as Millis;
 
-fn send(cluster: &mut Cluster, node: usize, ask: Ask) -> Reply {
-    let door = Worker { number: 0, nodes: cluster.requests.clone(), recorder: cluster.recorder.clone(), control: None };
-    spawn(cluster, async move { door.send(node, &ask).await }).wait(cluster)
+fn send(cluster: &mut Cluster, node: usize, invocation: Invocation) -> Reply {
+    let transport =
+        Worker { number: 0, nodes: cluster.requests.clone(), recorder: cluster.recorder.clone(), control: None };
+    spawn(cluster, async move { transport.send(node, &invocation).await }).wait(cluster)
 }
 
 fn has_key(cluster: &mut Cluster, node: usize, freshness: Freshness) -> bool {
@@ -24,7 +25,7 @@ fn has_key(cluster: &mut Cluster, node: usize, freshness: Freshness) -> bool {
 }
 
 fn working_leader(cluster: &Cluster) -> Option<usize> {
-    (0..cluster.count()).find(|&node| cluster.look(node, |it| it.view.is_active_leader()) == Some(true))
+    (0..cluster.count()).find(|&node| cluster.inspect(node, |it| it.view.is_active_leader()) == Some(true))
 }
 
 #[test]
@@ -34,13 +35,17 @@ fn a_minority_with_the_leader_notices_within_3_s() {
     assert_eq!(minority.len(), 2);
     run_for(&mut cluster, 3_000);
     for &node in &minority {
-        assert_eq!(cluster.look(node, |it| it.view.leader()), Some(None), "n{node}");
+        assert_eq!(cluster.inspect(node, |it| it.view.leader()), Some(None), "n{node}");
     }
     let successor = working_leader(&cluster).unwrap();
-    let term = cluster.look(successor, |it| it.view.raft_metrics().term);
+    let term = cluster.inspect(successor, |it| it.view.raft_metrics().term);
     repair(&mut cluster);
     until(&mut cluster, "a complete cluster", |cluster| cluster.is_complete().ok());
-    assert_eq!(cluster.look(successor, |it| it.view.raft_metrics().term), term, "the minority deposed the successor");
+    assert_eq!(
+        cluster.inspect(successor, |it| it.view.raft_metrics().term),
+        term,
+        "the minority deposed the successor"
+    );
 }
 
 /// The outages are shorter and longer than the time after which the leader steps down. Each begins so late that the
@@ -50,14 +55,14 @@ fn a_lease_gets_the_time_of_an_outage_back() {
     let mut cluster = start_cluster(1, 3);
     for fault in [Fault::LostMajority, Fault::PauseAll] {
         for outage in [700, 1_500, 7_000] {
-            let Reply::Granted(lease) = send(&mut cluster, 0, Ask::Grant) else { panic!("no lease") };
-            assert_eq!(send(&mut cluster, 0, Ask::Attach("key".to_owned(), Some(lease))), Reply::Done);
-            assert_eq!(send(&mut cluster, 0, Ask::Renew(lease)), Reply::Done);
+            let Reply::Granted(lease) = send(&mut cluster, 0, Invocation::Grant) else { panic!("no lease") };
+            assert_eq!(send(&mut cluster, 0, Invocation::Attach("key".to_owned(), Some(lease))), Reply::Done);
+            assert_eq!(send(&mut cluster, 0, Invocation::Renew(lease)), Reply::Done);
             run_for(&mut cluster, LIFE - 200);
             fault.begin(&mut cluster);
             run_for(&mut cluster, outage);
             repair(&mut cluster);
-            assert_eq!(send(&mut cluster, 0, Ask::Renew(lease)), Reply::Done, "{fault:?} for {outage} ms");
+            assert_eq!(send(&mut cluster, 0, Invocation::Renew(lease)), Reply::Done, "{fault:?} for {outage} ms");
             assert!(has_key(&mut cluster, 0, Freshness::Linearizable));
             run_for(&mut cluster, 2 * LIFE);
             assert!(!has_key(&mut cluster, 0, Freshness::Linearizable), "the lease must still end");
@@ -69,7 +74,7 @@ fn a_lease_gets_the_time_of_an_outage_back() {
 #[test]
 fn a_key_with_a_ttl_gets_the_time_of_an_outage_back() {
     let mut cluster = start_cluster(1, 3);
-    assert_eq!(send(&mut cluster, 0, Ask::Attach("key".to_owned(), None)), Reply::Done);
+    assert_eq!(send(&mut cluster, 0, Invocation::Attach("key".to_owned(), None)), Reply::Done);
     Fault::LostMajority.begin(&mut cluster);
     run_for(&mut cluster, 7_000);
     repair(&mut cluster);

@@ -36,7 +36,7 @@ fn an_operator_who_believes_the_signals_loses_nothing() {
 
 #[test]
 fn with_the_signals_of_3_8_that_operator_stops_the_writes() {
-    let story = (1..=20).find_map(|seed| run_under_faults(seed, Signals::AnswersOnly).err()).expect("a seed fails");
+    let story = (1..=20).find_map(|seed| run_under_faults(seed, Signals::ResponsesOnly).err()).expect("a seed fails");
     assert!(story.ends_with("for new writes: /kv takes none"), "{story}");
 }
 
@@ -63,12 +63,12 @@ fn a_node_that_joined_shortly_before_a_death_takes_over_at_once() {
     let write = RingWrite { value: Some("value".to_owned()), context: None };
     RingClient::new(&cluster, 0).begin(&cluster, 0, "key", Some(write)).wait(&mut cluster);
     cluster.start(3);
-    until(&mut cluster, "four owners", |cluster| cluster.is_ring_at_rest(0..4).ok());
+    until(&mut cluster, "four owners", |cluster| cluster.is_ring_settled(0..4).ok());
     run_for(&mut cluster, 10_000);
     cluster.stop(0, true);
-    until(&mut cluster, "three owners", |cluster| cluster.is_ring_at_rest(1..4).ok());
+    until(&mut cluster, "three owners", |cluster| cluster.is_ring_settled(1..4).ok());
     until(&mut cluster, "the end of the dead member", |cluster| {
-        let status = cluster.look_at_parts(1, |parts| parts.status())?;
+        let status = cluster.inspect_parts(1, |parts| parts.status())?;
         (status.health.len() == 3 && status.failures_tolerated == 1).then_some(())
     });
 }
@@ -84,7 +84,7 @@ fn a_new_node_stays_unready_while_slots_have_no_quorum() {
     (3..5).for_each(|node| cluster.stop(node, false));
     cluster.start(5);
     run_for(&mut cluster, 50_000);
-    let why_not_ready = |cluster: &Cluster| cluster.look_at_parts(5, |parts| parts.why_not_ready()).unwrap();
+    let why_not_ready = |cluster: &Cluster| cluster.inspect_parts(5, |parts| parts.why_not_ready()).unwrap();
     let failed = why_not_ready(&cluster);
     let [(_, why)] = &failed[..] else { panic!("{failed:?}") };
     assert!(why.contains("no quorum without the disks of n3 (") && why.contains("), n4 ("), "{why}");
@@ -101,7 +101,7 @@ fn nodes_that_stopped_first_name_the_last_voters() {
     (2..5).for_each(|node| cluster.stop(node, false));
     (0..3).for_each(|node| cluster.start(node));
     until(&mut cluster, "the names of the missing voters", |cluster| {
-        let why = cluster.look(0, |it| it.view.no_leader_reason())?;
+        let why = cluster.inspect(0, |it| it.view.no_leader_reason())?;
         (why == "1 of 3 voters are up, 2 are needed; not seen: n3, n4").then_some(())
     });
     cluster.start(3);
@@ -137,7 +137,7 @@ fn a_dead_node_without_slots_holds_up_no_move() {
     let owner = (leader + 2) % 5;
     let id = cluster.identity(owner).unwrap();
     cluster.stop(owner, false);
-    let parts = cluster.look_at_parts(leader, Arc::clone).unwrap();
+    let parts = cluster.inspect_parts(leader, Arc::clone).unwrap();
     let removal = spawn_on(&cluster, leader, async move {
         while !parts.lifecycle.check_safe_to_stop(None).await.ok {
             let deadline = Instant::now() + Duration::from_secs(1);

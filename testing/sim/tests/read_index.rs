@@ -47,7 +47,7 @@ fn a_follower_in_a_minority_does_not_confirm_its_leader() {
         }
     }
     until(&mut cluster, "a new leader", |cluster| {
-        others.into_iter().find(|other| cluster.look(*other, |node| node.view.is_active_leader()) == Some(true))
+        others.into_iter().find(|other| cluster.inspect(*other, |node| node.view.is_active_leader()) == Some(true))
     });
     write(&mut cluster, others[0], "new");
     let seen = read(&mut cluster, loyal);

@@ -76,7 +76,7 @@ fn a_snapshot_replaces_no_committed_entries() {
         run_for(&mut it.cluster, 100);
     }
     let leader = it.cluster.leader().unwrap();
-    let purged = it.cluster.look(leader, |node| node.view.raft_metrics().purged_index).unwrap();
+    let purged = it.cluster.inspect(leader, |node| node.view.raft_metrics().purged_index).unwrap();
     assert!(purged > 100, "the leader still has the entries: {purged}");
     assert_one_diverged(start_newest_disk(it));
 }

@@ -143,7 +143,7 @@ fn disks_that_do_not_sync_are_detected() {
 
 #[test]
 fn unserved_requests_are_detected() {
-    detects(&[Fault::Halves], Control::HalvesAreBearable, &["served"]);
+    detects(&[Fault::Halves], Control::HalvesAreTolerated, &["served"]);
 }
 
 #[test]

@@ -14,7 +14,7 @@ fn write_for(cluster: &mut Cluster, node: usize, time: Millis) {
 }
 
 fn term(cluster: &Cluster, node: usize) -> u64 {
-    cluster.look(node, |it| it.view.raft_metrics().term).unwrap()
+    cluster.inspect(node, |it| it.view.raft_metrics().term).unwrap()
 }
 
 #[test]

@@ -1,11 +1,11 @@
-//! Slow or distant machines, where an answer takes several heartbeats, elect a leader and keep it.
+//! Slow or distant machines, where a response takes several heartbeats, elect a leader and keep it.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests")]
 
 use muster_sim::cluster::Cluster;
 use muster_sim::scene::{ask, put, run_for, start_cluster, until};
 use muster_test_support::history::operation::Seen;
 
-/// The delay in milliseconds. An answer takes 80 to 200 ms, and a lease is 300 ms.
+/// The delay in milliseconds. A response takes 80 to 200 ms, and a lease is 300 ms.
 const DELAY: std::ops::RangeInclusive<u64> = 40..=100;
 /// A time in milliseconds without writes, so that only heartbeats keep the leader.
 const IDLE: u64 = 10_000;

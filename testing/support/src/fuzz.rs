@@ -61,38 +61,38 @@ pub fn run_all(targets: &[Target], inputs: impl Fn(&str) -> Vec<Vec<u8>>, few: i
 /// Runs a target with mutated inputs.
 fn run_mutated(target: &str, run: fn(&[u8]), inputs: &[Vec<u8>], runs: u64) {
     let seed = std::env::var("MUSTER_FUZZ_SEED").map_or(1, |value| value.parse().expect("a number"));
-    let mut chance = Xoshiro256PlusPlus::seed_from_u64(seed);
+    let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
     let mut bytes: Vec<u8> = Vec::new();
     for round in 0..runs {
         bytes.clear();
-        bytes.extend_from_slice(&inputs[chance.random_range(0..inputs.len())]);
-        for _ in 0..chance.random_range(1..6) {
-            mutate(&mut bytes, inputs, &mut chance);
+        bytes.extend_from_slice(&inputs[rng.random_range(0..inputs.len())]);
+        for _ in 0..rng.random_range(1..6) {
+            mutate(&mut bytes, inputs, &mut rng);
         }
         let caught = std::panic::catch_unwind(|| run(&bytes));
         assert!(caught.is_ok(), "{target}, seed {seed}, round {round}: {bytes:?}");
     }
 }
 
-fn mutate(bytes: &mut Vec<u8>, inputs: &[Vec<u8>], chance: &mut Xoshiro256PlusPlus) {
+fn mutate(bytes: &mut Vec<u8>, inputs: &[Vec<u8>], rng: &mut Xoshiro256PlusPlus) {
     /// Typical limits of lengths and counts.
     const EDGES: [u8; 8] = [0, 1, 2, 127, 128, 254, 255, 16];
     if bytes.is_empty() {
-        bytes.push(chance.random());
+        bytes.push(rng.random());
         return;
     }
-    let at = chance.random_range(0..bytes.len());
-    match chance.random_range(0..8) {
-        0 | 1 => bytes[at] ^= 1 << chance.random_range(0..8),
-        2 => bytes[at] = chance.random(),
-        3 => bytes[at] = EDGES[chance.random_range(0..EDGES.len())],
-        4 => bytes[at] = bytes[at].wrapping_add(chance.random_range(0..5)).wrapping_sub(2),
+    let at = rng.random_range(0..bytes.len());
+    match rng.random_range(0..8) {
+        0 | 1 => bytes[at] ^= 1 << rng.random_range(0..8),
+        2 => bytes[at] = rng.random(),
+        3 => bytes[at] = EDGES[rng.random_range(0..EDGES.len())],
+        4 => bytes[at] = bytes[at].wrapping_add(rng.random_range(0..5)).wrapping_sub(2),
         5 => bytes.truncate(at),
-        6 => bytes.insert(at, chance.random()),
+        6 => bytes.insert(at, rng.random()),
         _ => {
-            let other = &inputs[chance.random_range(0..inputs.len())];
-            let from = chance.random_range(0..=other.len());
-            let to = chance.random_range(from..=other.len());
+            let other = &inputs[rng.random_range(0..inputs.len())];
+            let from = rng.random_range(0..=other.len());
+            let to = rng.random_range(from..=other.len());
             if bytes.len() + to - from < 8_192 {
                 let tail = bytes.split_off(at);
                 bytes.extend_from_slice(&other[from..to]);

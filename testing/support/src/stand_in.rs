@@ -1,4 +1,4 @@
-//! A stand-in for a node. It hangs, closes the connection, or sends any answer, as the test says.
+//! A stand-in for a node. It hangs, closes the connection, or sends any response, as the test says.
 //!
 //! It forces failures that a real cluster shows only rarely. The behaviour of a healthy cluster is tested with real
 //! nodes, in `testing/e2e/`.
@@ -43,13 +43,13 @@ pub enum Action {
     Answer(u16, Vec<(&'static str, String)>, String),
     /// Never answer.
     Hang,
-    /// Close the connection without an answer.
+    /// Close the connection without a response.
     BreakOff,
     /// Wait before the reaction.
     Late(Duration, Box<Action>),
 }
 
-/// An answer of the node with the id `node`.
+/// A response of the node with the id `node`.
 pub fn answer(status: u16, node: u128, body: &str) -> Action {
     Action::Answer(status, vec![("Muster-Node", id(node))], body.to_owned())
 }
@@ -65,12 +65,12 @@ pub fn id(node: u128) -> String {
     uuid::Uuid::from_u128(node).to_string()
 }
 
-/// The answer to a put.
+/// The response to a put.
 pub fn put(revision: u64) -> Action {
     answer(200, 1, &format!(r#"{{"key":"k","revision":{revision},"created":false}}"#))
 }
 
-/// The answer to a get.
+/// The response to a get.
 pub fn value(body: &str, revision: u64) -> Action {
     let headers = vec![
         ("Muster-Node", id(1)),
@@ -81,7 +81,7 @@ pub fn value(body: &str, revision: u64) -> Action {
     Action::Answer(200, headers, body.to_owned())
 }
 
-/// The answer to a request for a key of the ring that has `siblings` values. Its context is `seen`.
+/// The response to a request for a key of the ring that has `siblings` values. Its context is `seen`.
 pub fn ring(status: u16, siblings: usize, body: &str) -> Action {
     let headers = vec![
         ("Muster-Node", id(1)),

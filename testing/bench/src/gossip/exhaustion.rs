@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use muster_cluster::sim::{Latency, TimeSlices};
 
-use super::lifeguard::{COMPLETE, Count, ENOUGH, Trouble, check, share, suffer, variants};
+use super::lifeguard::{COMPLETE, Count, ENOUGH, Experiment, check, run_experiment, share, variants};
 use crate::options::Options;
 use crate::report::Section;
 
@@ -19,7 +19,7 @@ const SLICE: Duration = Duration::from_millis(4);
 /// The number of other processes that use the processor.
 const OTHERS: u32 = 128;
 
-/// The processor time for a packet with a cold cache, with a log line and the answer.
+/// The processor time for a packet with a cold cache, with a log line and the response.
 const WORK: Duration = Duration::from_millis(1);
 
 /// The variation of the waiting times, because other virtual machines use the same host: the 99th percentile is 18
@@ -90,7 +90,7 @@ pub(crate) fn measure(options: &Options) -> Section {
     let slow = slow[slow.len() - 1];
     let mut count = Count::default();
     for run in 0..runs {
-        count.add(suffer(*plain, &trouble(options, slow, idle), options.seed + run));
+        count.add(run_experiment(*plain, &experiment(options, slow, idle), options.seed + run));
     }
     section.note(format!(
         "For comparison: if packets took no processor time, plain SWIM with {slow} overloaded members would have {} \
@@ -100,8 +100,8 @@ pub(crate) fn measure(options: &Options) -> Section {
     section
 }
 
-fn trouble(options: &Options, slow: usize, slices: TimeSlices) -> Trouble {
-    Trouble { members: 100, slow, slices, length: options.duration(SECONDS) }
+fn experiment(options: &Options, slow: usize, slices: TimeSlices) -> Experiment {
+    Experiment { members: 100, slow, slices, length: options.duration(SECONDS) }
 }
 
 fn compare(options: &Options, section: &mut Section, model: Model, slow: &[usize], runs: u64) {
@@ -114,7 +114,7 @@ fn compare(options: &Options, section: &mut Section, model: Model, slow: &[usize
         for slow in slow {
             let mut count = Count::default();
             for run in 0..runs {
-                count.add(suffer(parameters, &trouble(options, *slow, model.slices), options.seed + run));
+                count.add(run_experiment(parameters, &experiment(options, *slow, model.slices), options.seed + run));
             }
             row.push(format!("{} / {}", count.wrong, count.wrong_at_healthy));
             all.add(count);

@@ -74,7 +74,7 @@ impl Count {
 }
 
 /// An experiment with slow members.
-pub(crate) struct Trouble {
+pub(crate) struct Experiment {
     pub(crate) members: usize,
     pub(crate) slow: usize,
     pub(crate) slices: TimeSlices,
@@ -100,7 +100,7 @@ fn slow_members(options: &Options, section: &mut Section) {
     let members = if options.quick { 16 } else { 128 };
     let duration = options.duration(120);
     let pauses = [16, 1_024];
-    let mut troubles = Vec::new();
+    let mut faults = Vec::new();
     for slow in slow {
         for length in lengths {
             for pause in pauses {
@@ -110,7 +110,7 @@ fn slow_members(options: &Options, section: &mut Section) {
                     mute: true,
                     work: Duration::ZERO,
                 };
-                troubles.push(Trouble { members, slow: *slow, slices, length: duration });
+                faults.push(Experiment { members, slow: *slow, slices, length: duration });
             }
         }
     }
@@ -119,20 +119,20 @@ fn slow_members(options: &Options, section: &mut Section) {
          receive for {lengths:?} ms and work normally for {pauses:?} ms, all at the same time, for {duration:?}. \
          Their timers continue. There are {} combinations with {} run each. The paper has up to nine values for \
          each of the three numbers.",
-        troubles.len(),
+        faults.len(),
         options.rounds(1)
     ));
-    compare(options, section, &troubles, options.rounds(1));
+    compare(options, section, &faults, options.rounds(1));
 }
 
-fn compare(options: &Options, section: &mut Section, troubles: &[Trouble], runs: u64) {
+fn compare(options: &Options, section: &mut Section, faults: &[Experiment], runs: u64) {
     let mut rows = Vec::new();
     let mut plain = Count::default();
     for (number, (name, parameters, paper)) in variants().into_iter().enumerate() {
         let mut count = Count::default();
-        for trouble in troubles {
+        for experiment in faults {
             for run in 0..runs {
-                count.add(suffer(parameters, trouble, options.seed + run));
+                count.add(run_experiment(parameters, experiment, options.seed + run));
             }
         }
         if number == 0 {
@@ -187,19 +187,19 @@ pub(crate) fn share(of: u64, all: u64) -> f64 {
     100.0 * of as f64 / all.max(1) as f64
 }
 
-pub(crate) fn suffer(parameters: Parameters, trouble: &Trouble, seed: u64) -> Count {
-    let mut sim = group(parameters, trouble.members, seed);
+pub(crate) fn run_experiment(parameters: Parameters, experiment: &Experiment, seed: u64) -> Count {
+    let mut sim = group(parameters, experiment.members, seed);
     sim.run(Duration::from_secs(15));
-    let mut hosts: Vec<usize> = (0..trouble.members).collect();
+    let mut hosts: Vec<usize> = (0..experiment.members).collect();
     hosts.shuffle(sim.rng());
-    let slow: HashSet<usize> = hosts.into_iter().take(trouble.slow).collect();
+    let slow: HashSet<usize> = hosts.into_iter().take(experiment.slow).collect();
     sim.observer = Observer { since: sim.time(), ..Observer::default() };
     let mut ordered: Vec<usize> = slow.iter().copied().collect();
     ordered.sort_unstable();
     for host in &ordered {
-        sim.set_time_slices(*host, Some(trouble.slices));
+        sim.set_time_slices(*host, Some(experiment.slices));
     }
-    sim.run(trouble.length);
+    sim.run(experiment.length);
     let sick: HashSet<Uuid> = slow.iter().map(|host| sim.host(*host).id).collect();
     let mut count =
         Count { sent: sim.observer.sent, bytes: sim.observer.bytes, steps: sim.step_count(), ..Count::default() };

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use muster_cluster::sim::{Latency, Recorder, Sim};
 use muster_cluster::swim::Event;
-use muster_e2e::gossip::{Detection, FalsePositives, Seen, Settings, What, detection, false_positives, joined};
+use muster_e2e::gossip::{Detection, EventKind, FalsePositives, Seen, Settings, detection, false_positives, joined};
 
 /// Time for a packet to pass two cables and a switch on one machine, and for its receiver to be scheduled.
 const LATENCY: Latency = Latency::Uniform(Duration::from_micros(50), Duration::from_micros(500));
@@ -35,14 +35,14 @@ impl Members {
         events
             .filter_map(|(at, by, event)| {
                 let (what, member) = match event {
-                    Event::Joined(member) => (What::Joined, member),
-                    Event::Suspected(member) => (What::Suspected, member),
-                    Event::Refuted(member) => (What::Refuted, member),
-                    Event::Failed(member) => (What::Failed, member),
+                    Event::Joined(member) => (EventKind::Joined, member),
+                    Event::Suspected(member) => (EventKind::Suspected, member),
+                    Event::Refuted(member) => (EventKind::Refuted, member),
+                    Event::Failed(member) => (EventKind::Failed, member),
                     _ => return None,
                 };
-                let whom = usize::try_from(member.id.as_u128() - 1).ok()?;
-                Some(Seen { at: *at, by: *by, what, whom, life: member.incarnation.to_bits() })
+                let subject = usize::try_from(member.id.as_u128() - 1).ok()?;
+                Some(Seen { at: *at, by: *by, what, subject, life: member.incarnation.to_bits() })
             })
             .collect()
     }

@@ -196,7 +196,7 @@ fn crash_of(members: usize, seed: u64) -> Crash {
         suspected: periods(first.saturating_sub(crashed)),
         median: median(&heard),
         last: largest(&heard),
-        // That of the first member. The others learn the result from it.
+        // The first member's timeout. The others learn the result from it.
         time_out: largest(&time_outs),
     }
 }

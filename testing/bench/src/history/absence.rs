@@ -15,7 +15,7 @@ use crate::options::Options;
 use crate::report::{Section, count, millis};
 use crate::workload::{PODS, Workload};
 
-const PATIENCE: Duration = Duration::from_secs(600);
+const TIMEOUT: Duration = Duration::from_secs(600);
 
 pub(crate) async fn measure(options: &Options) -> Section {
     let pods = options.keys(PODS);
@@ -58,10 +58,10 @@ pub(crate) async fn measure(options: &Options) -> Section {
 async fn catch_up(cluster: &mut Cluster, node: usize, leader: usize) -> String {
     cluster.nodes[node].start().await;
     let mut shown = BTreeSet::new();
-    eventually("the node is ready", PATIENCE, async || {
+    eventually("the node is ready", TIMEOUT, async || {
         let learners = cluster.nodes[leader].status(&cluster.http).await?.learners;
         shown.extend(learners.iter().filter_map(|learner| learner.snapshot_percent));
-        cluster.http.get(cluster.nodes[node].url("/readyz")).send().await.ok().filter(|answer| answer.status == 200)
+        cluster.http.get(cluster.nodes[node].url("/readyz")).send().await.ok().filter(|response| response.status == 200)
     })
     .await;
     match cluster.nodes[node].process.run_log().matches("receiving a snapshot").count() {

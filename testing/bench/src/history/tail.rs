@@ -10,7 +10,7 @@ use crate::options::Options;
 use crate::report::{Section, after};
 
 /// The log of this many writes exceeds the 128 MiB that a leader keeps, so a new node needs a snapshot. They also fill
-/// more than 16 memtables, after which the engine merges.
+/// more than 16 memtables, after which the LSM tree merges.
 const KEYS: u64 = 500_000;
 
 pub(crate) async fn measure(options: &Options) -> Section {

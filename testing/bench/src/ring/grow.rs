@@ -83,7 +83,7 @@ pub(crate) async fn measure(options: &Options) -> Section {
     let keys = options.keys(50_000);
     let nodes = if options.quick { 3 } else { 10 };
     let joining = if options.quick { 2 } else { 22 };
-    let calm_seconds = options.duration(6).as_secs().max(1);
+    let baseline_seconds = options.duration(6).as_secs().max(1);
     let mut cluster = Cluster::start(nodes).await;
     let target = target(&cluster.nodes, keys, options);
     target.each_once(Operation::Write).await;
@@ -92,7 +92,7 @@ pub(crate) async fn measure(options: &Options) -> Section {
     let start = Instant::now();
     let mut load = steady_load(&target);
     let mut timeline = Timeline::default();
-    for _ in 0..calm_seconds {
+    for _ in 0..baseline_seconds {
         timeline.sample(&mut cluster, start).await;
     }
     let before = load.take_tally();
@@ -114,7 +114,7 @@ pub(crate) async fn measure(options: &Options) -> Section {
         timeline.sample(&mut cluster, start).await;
         cleaned = (timeline.copies() == COPIES * keys).then(|| began.elapsed());
     }
-    for _ in 0..calm_seconds {
+    for _ in 0..baseline_seconds {
         timeline.sample(&mut cluster, start).await;
     }
 

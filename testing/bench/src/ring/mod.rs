@@ -56,7 +56,7 @@ async fn layout(cluster: &Cluster) -> Option<Ring> {
     cluster.http.get(cluster.nodes[0].url("/cluster/ring")).send().await.ok()?.parsed()
 }
 
-/// Whether this many nodes own the ring, and no slot has yet to move.
+/// Whether this many nodes own the ring, and no slot is waiting to move.
 fn is_settled(ring: &Ring, nodes: usize) -> bool {
     ring.moving + ring.waiting == 0 && ring.nodes.iter().filter(|node| node.slots > 0).count() == nodes
 }

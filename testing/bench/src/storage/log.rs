@@ -89,7 +89,7 @@ impl Appender {
 
     /// Appends several batches at once, and waits until all are durable.
     fn batches(&mut self, entries: usize, in_flight: usize) {
-        let (sender, answers) = mpsc::channel();
+        let (sender, responses) = mpsc::channel();
         for _ in 0..in_flight {
             let records = (0..entries as u64)
                 .map(|at| Record {
@@ -102,7 +102,7 @@ impl Appender {
             self.log.append(records, Box::new(move |result| sender.send(result).unwrap())).unwrap();
         }
         for _ in 0..in_flight {
-            answers.recv().unwrap().unwrap();
+            responses.recv().unwrap().unwrap();
         }
         if self.next.is_multiple_of(4096) {
             // A node also purges, so that the log reuses its segments.

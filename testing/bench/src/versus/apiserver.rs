@@ -19,7 +19,7 @@ use crate::report::{Section, count};
 use crate::requests::{CLIENTS, random_value};
 
 const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
-const PATIENCE: Duration = Duration::from_secs(300);
+const TIMEOUT: Duration = Duration::from_secs(300);
 /// With only the metadata in a list, the API server spends less time on JSON. It still reads the whole objects.
 const METADATA: &str = "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1";
 
@@ -129,7 +129,7 @@ impl ApiClient {
     }
 
     async fn wait_for(&self, path: &str) {
-        eventually(path, PATIENCE, async || self.request(Method::GET, path).send().await.ok()?.error_for_status().ok())
+        eventually(path, TIMEOUT, async || self.request(Method::GET, path).send().await.ok()?.error_for_status().ok())
             .await;
     }
 

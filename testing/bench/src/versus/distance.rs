@@ -15,14 +15,14 @@ use crate::requests::{CLIENTS, Operation, measure_load};
 use crate::statistics::median;
 
 /// The timers of a relay add about a millisecond to this.
-const WAY: Duration = Duration::from_millis(14);
+const ONE_WAY_DELAY: Duration = Duration::from_millis(14);
 
 pub(crate) async fn measure(options: &Options) -> Section {
     let keys = options.keys(10_000);
     let value_size = options.value_size(256);
     let rounds = options.rounds(3);
     let duration = options.duration(3);
-    let topology = Topology { nodes: 3, way: Some(WAY) };
+    let topology = Topology { nodes: 3, way: Some(ONE_WAY_DELAY) };
     let mut comparison = Comparison::start_in(options, &[System::Grpc, System::Etcd], topology).await;
     let round_trip = round_trip_millis().await.expect("the relay works");
     for (node, title) in ["median write at the leader", "median write at a follower"].into_iter().enumerate() {
@@ -50,7 +50,7 @@ async fn round_trip_millis() -> std::io::Result<f64> {
     let listener = TcpListener::bind((own_loopback(), 0)).await?;
     let behind = listener.local_addr()?;
     let front = (own_loopback(), behind.port()).into();
-    let _tap = Tap::at_a_distance(front, behind, WAY).await;
+    let _tap = Tap::at_a_distance(front, behind, ONE_WAY_DELAY).await;
     let mut near = TcpStream::connect(front).await?;
     let (mut far, _) = listener.accept().await?;
     let mut times = Vec::new();

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! cargo run -p muster-e2e --release -- --seed 7 --minutes 2 --nodes 5
-//! cargo run -p muster-e2e --release -- --check FOLDER/history.jsonl
+//! cargo run -p muster-e2e --release -- --check DIR/history.jsonl
 //! ```
 //!
 //! It needs root, `ip`, `nft`, `tc`, `ss` and the programs (`cargo build --release --workspace --bins`). `--disks` also
@@ -48,7 +48,7 @@ struct Options {
     /// Encrypt all traffic between the nodes.
     #[arg(long)]
     keys: bool,
-    /// Start all nodes with the `muster-node` of an earlier release in this folder, and include the fault `upgrade`.
+    /// Start all nodes with the `muster-node` of an earlier release in this directory, and include the fault `upgrade`.
     #[arg(long)]
     from: Option<PathBuf>,
     /// Use only this fault; repeatable [default: all that are possible].
@@ -61,7 +61,7 @@ struct Options {
     /// Add the Python client to the workload. This interpreter must be able to import `muster_client`.
     #[arg(long, value_name = "INTERPRETER", conflicts_with = "control")]
     python: Option<PathBuf>,
-    /// Output folder for the history and the logs of a run with violations.
+    /// Output directory for the history and the logs of a run with violations.
     #[arg(long, default_value = "target/torture")]
     out: PathBuf,
     /// Keep the history and the logs of a successful run too.
@@ -112,7 +112,7 @@ fn keep(options: &Options, report: &Report) {
     }
 }
 
-/// The folder named after the seed, or the next free one, so that the results of earlier runs are kept.
+/// The directory named after the seed, or the next free one, so that the results of earlier runs are kept.
 fn free(out: &Path, seed: u64) -> PathBuf {
     let mut directory = out.join(seed.to_string());
     let mut run = 1;

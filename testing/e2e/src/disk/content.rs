@@ -36,7 +36,7 @@ impl Content {
     }
 
     /// Bytes of disk space that the file occupies.
-    pub(super) fn room(&self) -> u64 {
+    pub(super) fn allocated_bytes(&self) -> u64 {
         self.blocks.len() as u64 * BLOCK
     }
 

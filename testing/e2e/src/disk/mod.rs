@@ -1,8 +1,8 @@
 //! A simulated disk in memory, mounted by FUSE. Tests can switch its faults on and off while it is in use.
 //!
 //! ```text
-//! muster-node ── kernel ── mount (system calls) ── trouble (current faults)
-//!                               └── platter (files, and their unsynced changes)
+//! muster-node ── kernel ── mount (system calls) ── faults (current faults)
+//!                               └── file_system (files, and their unsynced changes)
 //! ```
 //!
 //! The kernel caches nothing (direct I/O, no attributes), so every read and write arrives here. A test simulates a
@@ -10,19 +10,19 @@
 //! read.
 
 mod content;
+mod faults;
+mod file_system;
 mod mount;
-mod platter;
-mod trouble;
 
 use std::io;
 use std::path::{Path, PathBuf};
 
+pub use faults::{CrashPoint, Crashed, FaultCounts, Faults};
+pub use file_system::Lost;
 use fuser::{BackgroundSession, Config, MountOption};
 use mount::Drive;
-pub use platter::Lost;
 use rand::rngs::StdRng;
 use tempfile::TempDir;
-pub use trouble::{CrashPoint, Crashed, FaultCounts, Trouble};
 
 /// 1 GiB: a node stores a few hundred MiB in a run of some minutes. Memory is allocated only as the disk fills.
 const CAPACITY: u64 = 1 << 30;
@@ -37,7 +37,7 @@ pub struct Disk {
 }
 
 impl Disk {
-    /// Mounts an empty disk in a temporary folder.
+    /// Mounts an empty disk in a temporary directory.
     ///
     /// # Errors
     /// Without root or `/dev/fuse`.
@@ -56,7 +56,7 @@ impl Disk {
     }
 
     /// Changes the current faults.
-    pub fn trouble(&self, change: impl FnOnce(&mut Trouble)) {
+    pub fn faults(&self, change: impl FnOnce(&mut Faults)) {
         self.drive.0.switch.set(change);
     }
 
@@ -65,10 +65,10 @@ impl Disk {
         self.drive.0.switch.fault_counts()
     }
 
-    /// Simulates a power failure: discards all unsynced changes. With `chance`, some writes survive in whole or in
+    /// Simulates a power failure: discards all unsynced changes. With `rng`, some writes survive in whole or in
     /// part. The processes that used the disk must be dead.
-    pub fn power_off(&self, chance: Option<&mut StdRng>) -> Lost {
-        let lost = self.drive.0.platter().power_off(chance);
+    pub fn power_off(&self, rng: Option<&mut StdRng>) -> Lost {
+        let lost = self.drive.0.file_system().power_off(rng);
         self.drive.0.switch.revive();
         lost
     }
@@ -85,32 +85,32 @@ impl Disk {
 
     /// Reduces the free space to this many bytes, as if other data filled the disk. Returns the number of bytes in use.
     pub fn fill(&self, left: u64) -> u64 {
-        let mut platter = self.drive.0.platter();
-        let used = platter.used();
-        platter.capacity = used + left;
+        let mut file_system = self.drive.0.file_system();
+        let used = file_system.used();
+        file_system.capacity = used + left;
         used
     }
 
     /// Restores the full capacity.
     pub fn empty(&self) {
-        self.drive.0.platter().capacity = CAPACITY;
+        self.drive.0.file_system().capacity = CAPACITY;
     }
 
     /// Paths of all files, relative to the disk.
     pub fn files(&self) -> Vec<PathBuf> {
-        self.drive.0.platter().files().into_iter().map(|(path, _)| path).collect()
+        self.drive.0.file_system().files().into_iter().map(|(path, _)| path).collect()
     }
 
     /// Changes the content of a file without the knowledge of the kernel; `None` if there is no such file.
     pub fn rot<T>(&self, path: &Path, change: impl FnOnce(&mut Vec<u8>) -> T) -> Option<T> {
-        self.drive.0.platter().rot(path, change)
+        self.drive.0.file_system().rot(path, change)
     }
 }
 
 impl Drop for Disk {
     fn drop(&mut self) {
         // A process that waits for the disk cannot even be killed, so remove all faults first.
-        self.trouble(|trouble| *trouble = Trouble::default());
+        self.faults(|faults| *faults = Faults::default());
         // Unmount without waiting. A network namespace created in the meantime has a copy of the mount, and may exist
         // for long.
         drop(self.session.take());

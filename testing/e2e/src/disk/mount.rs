@@ -11,31 +11,31 @@ use fuser::{
 };
 
 use super::content::{BLOCK, Content};
-use super::platter::{Node, Platter};
-use super::trouble::{Kind, Switch, Sync};
+use super::faults::{Kind, Switch, Sync};
+use super::file_system::{FileSystem, Node};
 
 /// Disables the kernel's caches, so that the effects of power failures and corruption are visible at once.
 const FRESH: Duration = Duration::ZERO;
 
-/// A platter and its current faults. Clones share both.
+/// A file system and its current faults. Clones share both.
 #[derive(Debug, Clone)]
 pub(super) struct Drive(pub(super) Arc<Parts>);
 
 #[derive(Debug)]
 pub(super) struct Parts {
-    platter: Mutex<Platter>,
+    file_system: Mutex<FileSystem>,
     pub(super) switch: Switch,
 }
 
 impl Drive {
     pub(super) fn new(capacity: u64) -> Self {
-        Self(Arc::new(Parts { platter: Mutex::new(Platter::new(capacity)), switch: Switch::default() }))
+        Self(Arc::new(Parts { file_system: Mutex::new(FileSystem::new(capacity)), switch: Switch::default() }))
     }
 
     /// Performs a call on this thread, or on a separate thread if it may have to wait. Calls that are cancelled by a
     /// power failure return EIO.
     fn perform(&self, kind: Kind, call: impl FnOnce(&Parts) + Send + 'static) {
-        if !self.0.switch.holds_up(kind) {
+        if !self.0.switch.may_block(kind) {
             return call(&self.0);
         }
         let parts = self.0.clone();
@@ -49,28 +49,28 @@ impl Drive {
 }
 
 impl Parts {
-    pub(super) fn platter(&self) -> MutexGuard<'_, Platter> {
-        self.platter.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(super) fn file_system(&self) -> MutexGuard<'_, FileSystem> {
+        self.file_system.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn path_contains(&self, number: u64, part: &str) -> bool {
-        self.platter().path(number).is_some_and(|path| path.to_string_lossy().contains(part))
+        self.file_system().path(number).is_some_and(|path| path.to_string_lossy().contains(part))
     }
 
     fn sync_file(&self, number: u64) -> Result<(), Errno> {
         let has = |part: &str| self.path_contains(number, part);
-        match self.switch.sync(|| self.platter().place(number).unwrap_or_default(), has) {
-            Sync::Done => self.platter().sync(number),
+        match self.switch.sync(|| self.file_system().path_of(number).unwrap_or_default(), has) {
+            Sync::Done => self.file_system().sync(number),
             Sync::Lied => {}
             Sync::Died { done } => {
                 if done {
-                    self.platter().sync(number);
+                    self.file_system().sync(number);
                 }
                 self.switch.wait(Kind::Sync);
                 return Err(Errno::EIO);
             }
             Sync::Failed => {
-                self.platter().drop_unsynced(number);
+                self.file_system().drop_unsynced(number);
                 return Err(Errno::EIO);
             }
         }
@@ -79,8 +79,8 @@ impl Parts {
 
     fn write(&self, number: u64, at: u64, new: &[u8]) -> Result<(), Errno> {
         self.switch.check(Kind::Write, |_| false)?;
-        // Release the platter first: a sync locks the switch before the platter.
-        let written = self.platter().write(number, at, new);
+        // Release the file system first: a sync locks the switch before the file system.
+        let written = self.file_system().write(number, at, new);
         if written == Err(Errno::ENOSPC) {
             self.switch.note_full();
         }
@@ -88,10 +88,10 @@ impl Parts {
     }
 }
 
-fn attributes(platter: &Platter, number: u64) -> Result<FileAttr, Errno> {
-    let (kind, size, perm, nlink) = match platter.get(number)? {
+fn attributes(file_system: &FileSystem, number: u64) -> Result<FileAttr, Errno> {
+    let (kind, size, perm, nlink) = match file_system.get(number)? {
         Node::File(content) => (FileType::RegularFile, content.bytes.len() as u64, 0o644, 1),
-        Node::Folder(_) => (FileType::Directory, BLOCK, 0o755, 2),
+        Node::Directory(_) => (FileType::Directory, BLOCK, 0o755, 2),
     };
     Ok(FileAttr {
         ino: INodeNo(number),
@@ -112,7 +112,7 @@ fn attributes(platter: &Platter, number: u64) -> Result<FileAttr, Errno> {
     })
 }
 
-fn answer(result: Result<(), Errno>, reply: ReplyEmpty) {
+fn response(result: Result<(), Errno>, reply: ReplyEmpty) {
     match result {
         Ok(()) => reply.ok(),
         Err(error) => reply.error(error),
@@ -135,12 +135,12 @@ fn attribute(result: Result<FileAttr, Errno>, reply: ReplyAttr) {
 
 impl Filesystem for Drive {
     fn lookup(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        let platter = self.0.platter();
-        entry(platter.find(parent.0, name).and_then(|number| attributes(&platter, number)), reply);
+        let file_system = self.0.file_system();
+        entry(file_system.find(parent.0, name).and_then(|number| attributes(&file_system, number)), reply);
     }
 
     fn getattr(&self, _: &Request, ino: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
-        attribute(attributes(&self.0.platter(), ino.0), reply);
+        attribute(attributes(&self.0.file_system(), ino.0), reply);
     }
 
     fn setattr(
@@ -162,29 +162,29 @@ impl Filesystem for Drive {
         reply: ReplyAttr,
     ) {
         self.perform(Kind::Write, move |parts| {
-            let mut platter = parts.platter();
-            let set = size.map_or(Ok(()), |size| platter.set_length(ino.0, size));
-            attribute(set.and_then(|()| attributes(&platter, ino.0)), reply);
+            let mut file_system = parts.file_system();
+            let set = size.map_or(Ok(()), |size| file_system.set_length(ino.0, size));
+            attribute(set.and_then(|()| attributes(&file_system, ino.0)), reply);
         });
     }
 
     fn mkdir(&self, _: &Request, parent: INodeNo, name: &OsStr, _: u32, _: u32, reply: ReplyEntry) {
         let name = name.to_owned();
         self.perform(Kind::Name, move |parts| {
-            let mut platter = parts.platter();
-            let made = platter.create(parent.0, &name, Node::Folder(Default::default()));
-            entry(made.and_then(|number| attributes(&platter, number)), reply);
+            let mut file_system = parts.file_system();
+            let made = file_system.create(parent.0, &name, Node::Directory(Default::default()));
+            entry(made.and_then(|number| attributes(&file_system, number)), reply);
         });
     }
 
     fn unlink(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let name = name.to_owned();
-        self.perform(Kind::Name, move |parts| answer(parts.platter().remove(parent.0, &name), reply));
+        self.perform(Kind::Name, move |parts| response(parts.file_system().remove(parent.0, &name), reply));
     }
 
     fn rmdir(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let name = name.to_owned();
-        self.perform(Kind::Name, move |parts| answer(parts.platter().remove(parent.0, &name), reply));
+        self.perform(Kind::Name, move |parts| response(parts.file_system().remove(parent.0, &name), reply));
     }
 
     fn rename(
@@ -200,23 +200,23 @@ impl Filesystem for Drive {
         let name = name.to_owned();
         let new = new.to_owned();
         self.perform(Kind::Name, move |parts| {
-            answer(parts.platter().rename((parent.0, &name), (into.0, &new)), reply);
+            response(parts.file_system().rename((parent.0, &name), (into.0, &new)), reply);
         });
     }
 
     fn open(&self, _: &Request, ino: INodeNo, _: OpenFlags, reply: ReplyOpen) {
-        self.0.platter().open(ino.0);
+        self.0.file_system().open(ino.0);
         reply.opened(FileHandle(0), FopenFlags::FOPEN_DIRECT_IO);
     }
 
     fn create(&self, _: &Request, parent: INodeNo, name: &OsStr, _: u32, _: u32, _: i32, reply: ReplyCreate) {
         let name = name.to_owned();
         self.perform(Kind::Name, move |parts| {
-            let mut platter = parts.platter();
-            let made = platter.create(parent.0, &name, Node::File(Content::default()));
-            match made.and_then(|number| attributes(&platter, number)) {
+            let mut file_system = parts.file_system();
+            let made = file_system.create(parent.0, &name, Node::File(Content::default()));
+            match made.and_then(|number| attributes(&file_system, number)) {
                 Ok(made) => {
-                    platter.open(made.ino.0);
+                    file_system.open(made.ino.0);
                     reply.created(&FRESH, &made, Generation(0), FileHandle(0), FopenFlags::FOPEN_DIRECT_IO);
                 }
                 Err(error) => reply.error(error),
@@ -237,8 +237,8 @@ impl Filesystem for Drive {
     ) {
         self.perform(Kind::Read, move |parts| {
             let checked = parts.switch.check(Kind::Read, |part| parts.path_contains(ino.0, part));
-            let platter = parts.platter();
-            match checked.and_then(|()| platter.read(ino.0, offset, size as usize)) {
+            let file_system = parts.file_system();
+            match checked.and_then(|()| file_system.read(ino.0, offset, size as usize)) {
                 Ok(bytes) => reply.data(bytes),
                 Err(error) => reply.error(error),
             }
@@ -261,7 +261,7 @@ impl Filesystem for Drive {
             Ok(()) => reply.written(length as u32),
             Err(error) => reply.error(error),
         };
-        if !self.0.switch.holds_up(Kind::Write) {
+        if !self.0.switch.may_block(Kind::Write) {
             return done(self.0.write(ino.0, offset, data), data.len(), reply);
         }
         let data = data.to_vec();
@@ -282,12 +282,12 @@ impl Filesystem for Drive {
         _: bool,
         reply: ReplyEmpty,
     ) {
-        self.0.platter().close(ino.0);
+        self.0.file_system().close(ino.0);
         reply.ok();
     }
 
     fn fsync(&self, _: &Request, ino: INodeNo, _: FileHandle, _: bool, reply: ReplyEmpty) {
-        self.perform(Kind::Sync, move |parts| answer(parts.sync_file(ino.0), reply));
+        self.perform(Kind::Sync, move |parts| response(parts.sync_file(ino.0), reply));
     }
 
     fn fsyncdir(&self, request: &Request, ino: INodeNo, handle: FileHandle, data: bool, reply: ReplyEmpty) {
@@ -295,14 +295,14 @@ impl Filesystem for Drive {
     }
 
     fn readdir(&self, _: &Request, ino: INodeNo, _: FileHandle, offset: u64, mut reply: ReplyDirectory) {
-        let platter = self.0.platter();
-        let names = match platter.names(ino.0) {
+        let file_system = self.0.file_system();
+        let names = match file_system.names(ino.0) {
             Ok(names) => names,
             Err(error) => return reply.error(error),
         };
         for (next, (name, number)) in (1..).zip(names).skip(offset as usize) {
-            let kind = match platter.get(*number) {
-                Ok(Node::Folder(_)) => FileType::Directory,
+            let kind = match file_system.get(*number) {
+                Ok(Node::Directory(_)) => FileType::Directory,
                 Ok(Node::File(_)) | Err(_) => FileType::RegularFile,
             };
             if reply.add(INodeNo(*number), next, kind, name) {
@@ -313,9 +313,9 @@ impl Filesystem for Drive {
     }
 
     fn statfs(&self, _: &Request, _: INodeNo, reply: ReplyStatfs) {
-        let platter = self.0.platter();
-        let all = platter.capacity / BLOCK;
-        let free = platter.free() / BLOCK;
+        let file_system = self.0.file_system();
+        let all = file_system.capacity / BLOCK;
+        let free = file_system.free() / BLOCK;
         reply.statfs(all, free, free, 1 << 20, 1 << 20, BLOCK as u32, 255, BLOCK as u32);
     }
 }

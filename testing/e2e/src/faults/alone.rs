@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use super::{Injecting, hold_walls_around, wall_between};
+use super::{Injecting, block_between, hold_partition_around};
 use crate::firewall::Kind;
 use crate::torture::World;
 
@@ -11,7 +11,7 @@ pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
     Box::pin(async move {
         let leader = world.leader().await?;
         let others = world.others(&[leader]);
-        wall_between(world, &[leader], &others, Kind::All)?;
-        hold_walls_around(world, &others, world.names(&[leader]), hold).await
+        block_between(world, &[leader], &others, Kind::All)?;
+        hold_partition_around(world, &others, world.names(&[leader]), hold).await
     })
 }

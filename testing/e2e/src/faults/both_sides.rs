@@ -4,8 +4,8 @@
 
 use std::time::Duration;
 
-use super::ring_keys::{Key, OLD, patiently};
-use super::{Injected, Injecting, hold_walls, wall_between};
+use super::ring_keys::{Key, OLD, with_retries};
+use super::{Injected, Injecting, block_between, hold_partition};
 use crate::firewall::Kind;
 use crate::torture::World;
 
@@ -19,7 +19,7 @@ pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
         let right = other[0];
         let on_both = |owners: &[usize]| owners.contains(&left) && owners.iter().any(|owner| other.contains(owner));
         let keys = Key::some(world, KEYS, on_both).await?;
-        wall_between(world, one, other, Kind::All)?;
+        block_between(world, one, other, Kind::All)?;
         for key in &keys {
             let old = key.has(world, left, "one", &[OLD]).await?;
             key.write(world, right, "one", Some("right"), Some(&old)).await?;
@@ -27,10 +27,10 @@ pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
         }
         for key in &keys {
             // Another owner of this side may have acknowledged the write.
-            patiently(async || key.has(world, left, "one", &["left"]).await).await?;
+            with_retries(async || key.has(world, left, "one", &["left"]).await).await?;
         }
         let on = format!("{} | {}", world.names(one), world.names(other));
-        let Injected { on, evidence } = hold_walls(world, on, hold / 2).await?;
+        let Injected { on, evidence } = hold_partition(world, on, hold / 2).await?;
         for key in &keys {
             let both = key.settles(world, right, &["left", "right"]).await?;
             key.write(world, left, "quorum", Some("resolved"), Some(&both)).await?;

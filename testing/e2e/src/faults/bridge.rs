@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use super::{Injecting, hold_walls_around, wall_between};
+use super::{Injecting, block_between, hold_partition_around};
 use crate::firewall::Kind;
 use crate::torture::World;
 
@@ -12,8 +12,8 @@ pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
         let nodes = world.shuffled();
         let (bridge, sides) = nodes.split_first().ok_or("there are no nodes")?;
         let (one, other) = sides.split_at(sides.len() / 2);
-        wall_between(world, one, other, Kind::All)?;
+        block_between(world, one, other, Kind::All)?;
         let on = format!("{} | {} | {}", world.names(one), world.names(&[*bridge]), world.names(other));
-        hold_walls_around(world, &[*bridge], on, hold).await
+        hold_partition_around(world, &[*bridge], on, hold).await
     })
 }

@@ -34,7 +34,7 @@ pub(super) fn inject_all(world: &mut World, hold: Duration) -> Injecting<'_> {
 }
 
 async fn drift(world: &mut World, hold: Duration, nodes: Vec<usize>) -> Result<Injected, String> {
-    let fast: Vec<bool> = nodes.iter().map(|_| world.chance.random_bool(0.5)).collect();
+    let fast: Vec<bool> = nodes.iter().map(|_| world.rng.random_bool(0.5)).collect();
     let since = Instant::now();
     let mut looked = Instant::now();
     let mut reported: Vec<Option<ReportedTime>> = vec![None; nodes.len()];

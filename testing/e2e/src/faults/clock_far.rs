@@ -21,12 +21,12 @@ pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
     Box::pin(async move {
         let victim = world.victim().await?;
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-        let shift = if world.chance.random_bool(0.25) {
+        let shift = if world.rng.random_bool(0.25) {
             // The first day of 1970, because a clock cannot show an earlier time.
-            Shift::Behind(now - Duration::from_secs(world.chance.random_range(60..86_400)))
+            Shift::Behind(now - Duration::from_secs(world.rng.random_range(60..86_400)))
         } else {
             // Further ahead than an incarnation that an earlier jump by a year may have left on the disk.
-            Shift::Ahead(YEAR * world.chance.random_range(FOLLOWED + 2..FARTHEST))
+            Shift::Ahead(YEAR * world.rng.random_range(FOLLOWED + 2..FARTHEST))
         };
         let mut injected = jump(world, hold, vec![(victim, shift)], Some(victim)).await?;
         let id = world.cluster.nodes[victim].id(&world.http).await;

@@ -21,7 +21,7 @@ pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
     Box::pin(async move {
         let victim = world.victim().await?;
         let shifts = vec![(victim, any(world))];
-        let restarted = world.chance.random_bool(0.5).then_some(victim);
+        let restarted = world.rng.random_bool(0.5).then_some(victim);
         jump(world, hold, shifts, restarted).await
     })
 }
@@ -30,15 +30,15 @@ pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
 pub(super) fn inject_all(world: &mut World, hold: Duration) -> Injecting<'_> {
     Box::pin(async move {
         let shifts: Vec<(usize, Shift)> = world.all().into_iter().map(|node| (node, any(world))).collect();
-        let restarted = if world.chance.random_bool(0.5) { Some(world.victim().await?) } else { None };
+        let restarted = if world.rng.random_bool(0.5) { Some(world.victim().await?) } else { None };
         jump(world, hold, shifts, restarted).await
     })
 }
 
 /// A random offset. Hours are as likely as seconds and months.
 pub(super) fn any(world: &mut World) -> Shift {
-    let by = Duration::from_secs_f64(world.chance.random_range(MIN_JUMP.ln()..YEAR.ln()).exp());
-    if world.chance.random_bool(0.5) { Shift::Ahead(by) } else { Shift::Behind(by) }
+    let by = Duration::from_secs_f64(world.rng.random_range(MIN_JUMP.ln()..YEAR.ln()).exp());
+    if world.rng.random_bool(0.5) { Shift::Ahead(by) } else { Shift::Behind(by) }
 }
 
 /// Sets clocks, holds the offsets, checks the times that the nodes report, and corrects the clocks.

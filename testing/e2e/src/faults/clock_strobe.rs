@@ -40,11 +40,11 @@ async fn strobe(world: &mut World, hold: Duration, nodes: Vec<usize>) -> Result<
             ));
         }
         for (node, shift) in nodes.iter().zip(&shifts) {
-            let away = world.chance.random_bool(0.5);
+            let away = world.rng.random_bool(0.5);
             world.clock(*node)?.set(if away { *shift } else { Shift::NONE });
             jumps += 1;
         }
-        tokio::time::sleep(Duration::from_millis(world.chance.random_range(20..150))).await;
+        tokio::time::sleep(Duration::from_millis(world.rng.random_range(20..150))).await;
         for ((node, shift), seen) in nodes.iter().zip(&shifts).zip(&mut seen) {
             if let Some(reported) = clock::ask(&world.http, &world.cluster.nodes[*node]).await {
                 seen.0 |= !reported.is_wrong();

@@ -9,17 +9,17 @@ use rand::RngExt;
 
 use super::{Injected, Injecting, hold_wire};
 use crate::torture::World;
-use crate::wire::{Flip, Flips, Trouble};
+use crate::wire::{Faults, Flip, Flips};
 
 pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
     Box::pin(async move {
         let victim = world.victim().await?;
-        let one_in = world.chance.random_range(5..100);
+        let one_in = world.rng.random_range(5..100);
         let on = format!("{}, one packet in {one_in}", world.names(&[victim]));
         let before = noticed(world)?;
         let flips = Flips { one_in, kind: Flip::Noticed, spared: world.net.host() };
-        let trouble = Trouble { flips: Some(flips), ..Trouble::default() };
-        let counts = hold_wire(world, victim, &trouble, hold).await?.all();
+        let faults = Faults { flips: Some(flips), ..Faults::default() };
+        let counts = hold_wire(world, victim, &faults, hold).await?.all();
         let noticed = noticed(world)? - before;
         let evidence = format!("{} of {} packets corrupted, {noticed} detected", counts.flipped, counts.left);
         let happened = counts.flipped > 0 && noticed > 0;

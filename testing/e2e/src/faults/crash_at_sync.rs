@@ -1,12 +1,12 @@
 //! A machine loses power at an exact sync: either just before the data is durable, or just after, before the process
-//! gets an answer. Unsynced data is lost; in half of the cases some of it survives in part. Evidence: the disk reports
+//! gets a response. Unsynced data is lost; in half of the cases some of it survives in part. Evidence: the disk reports
 //! the sync and the file, and a new process becomes ready afterwards.
 
 use std::time::Duration;
 
 use rand::RngExt;
 
-use super::unsynced_lost::told;
+use super::unsynced_lost::describe_losses;
 use super::{Injected, Injecting};
 use crate::cluster::SOON;
 use crate::disk::CrashPoint;
@@ -19,17 +19,17 @@ const SYNCS: u64 = 12;
 pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
     Box::pin(async move {
         let victim = world.victim().await?;
-        let sync = world.chance.random_range(1..=SYNCS);
-        let done = world.chance.random_bool(0.5);
+        let sync = world.rng.random_range(1..=SYNCS);
+        let done = world.rng.random_bool(0.5);
         let crash_point = CrashPoint { sync, done, but: None };
-        let torn = world.chance.random_bool(0.5);
+        let torn = world.rng.random_bool(0.5);
         let before = world.cluster.nodes[victim].process.pid();
-        world.disk(victim)?.trouble(|trouble| trouble.dies = Some(crash_point));
+        world.disk(victim)?.faults(|faults| faults.dies = Some(crash_point));
         let died = until(SOON, async || world.disks[victim].died()).await;
-        // Kill the process first, so that it cannot act on the disk's answers.
+        // Kill the process first, so that it cannot act on the disk's responses.
         world.net.power_off(victim);
         world.cluster.nodes[victim].process.send_kill();
-        world.disk(victim)?.trouble(|trouble| trouble.dies = None);
+        world.disk(victim)?.faults(|faults| faults.dies = None);
         let lost = world.lose_power(victim, torn)?;
         tokio::time::sleep(hold).await;
         world.net.power_on(victim);
@@ -40,7 +40,7 @@ pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
         }
         let side = if crash_point.done { "after" } else { "before" };
         let path = died.path.display();
-        let evidence = format!("just {side} sync {} of {path}: {}", crash_point.sync, told(lost));
+        let evidence = format!("just {side} sync {} of {path}: {}", crash_point.sync, describe_losses(lost));
         Ok(Injected { on: world.names(&[victim]), evidence })
     })
 }

@@ -9,9 +9,9 @@ use super::{Injecting, flipped_bit};
 use crate::torture::World;
 
 pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
-    flipped_bit::damage(world, hold, |bytes, chance| {
+    flipped_bit::corrupt(world, hold, |bytes, rng| {
         let before = bytes.len();
-        bytes.truncate(chance.random_range(0..before.max(1)));
+        bytes.truncate(rng.random_range(0..before.max(1)));
         (bytes.len() < before).then(|| format!("truncated from {before} to {} bytes", bytes.len()))
     })
 }

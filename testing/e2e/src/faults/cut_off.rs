@@ -12,11 +12,11 @@ pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
         world.net.cut(victim);
         let without = hold_without(world, victim, hold).await;
         let url = world.cluster.nodes[victim].url("/livez");
-        let answer = world.http.get(url).within(Duration::from_millis(300)).send().await;
+        let response = world.http.get(url).within(Duration::from_millis(300)).send().await;
         world.net.heal(victim);
         let on = world.names(&[victim]);
         let evidence = format!("no answer{}", without?);
-        answer
+        response
             .is_err()
             .then_some(Injected { on, evidence })
             .ok_or_else(|| "the node answers although it is disconnected".to_owned())

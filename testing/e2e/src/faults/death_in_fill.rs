@@ -7,7 +7,7 @@ use rand::RngExt;
 
 use super::growth::{leaves, replicates};
 use super::ring_keys::{Key, OLD, SETTLES, member};
-use super::{Injected, Injecting, open_walls, wall_between};
+use super::{Injected, Injecting, block_between, clear_firewalls};
 use crate::firewall::Kind;
 use crate::torture::World;
 
@@ -21,22 +21,22 @@ pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
         let owner = world.victim().await?;
         let other = world.one_of(&world.others(&[owner]));
         let new = world.add().ok_or("no spare machine")?;
-        let victim = if world.chance.random_bool(0.3) { new } else { owner };
+        let victim = if world.rng.random_bool(0.3) { new } else { owner };
         // The new node needs the copies of two owners and reaches only one. So no fill ends before the kill.
-        wall_between(world, &[new], &world.others(&[new, leader]), Kind::Streams)?;
+        block_between(world, &[new], &world.others(&[new, leader]), Kind::Streams)?;
         world.start(new).await;
         let id = world.cluster.nodes[new].id(&world.http).await;
         member(world, other, id, "copies slots", |node| node.filling > 0).await?;
         tokio::time::sleep(hold / 4).await;
         world.cluster.nodes[victim].kill();
         let filling = member(world, other, id, "still copies slots", |node| node.filling > 0).await?.filling;
-        open_walls(world);
+        clear_firewalls(world);
         tokio::time::sleep(hold).await;
         for key in &keys {
             key.has(world, other, "quorum", &[OLD]).await?;
         }
         world.start(victim).await;
-        world.whole(SETTLES).await?;
+        world.wait_until_healthy(SETTLES).await?;
         for key in &keys {
             // The new node answers from its own copy if it owns the key.
             key.has(world, new, "one", &[OLD]).await?;

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use super::ring_keys::{Key, OLD, member};
-use super::{Injected, Injecting, hold_walls, wall_between};
+use super::{Injected, Injecting, block_between, hold_partition};
 use crate::firewall::Kind;
 use crate::torture::World;
 
@@ -24,7 +24,7 @@ pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
         let other = world.one_of(&others);
         let keys = Key::some(world, 2 * EARLY + LATE, |owners| owners.contains(&victim)).await?;
         let (late, early) = keys.split_at(LATE);
-        wall_between(world, &[victim], &others, Kind::All)?;
+        block_between(world, &[victim], &others, Kind::All)?;
         for key in late {
             key.write(world, other, "quorum", Some("missed"), None).await?;
         }
@@ -34,7 +34,7 @@ pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
             pair[1].write(world, victim, "one", None, None).await?;
             pair[1].has(world, other, "quorum", &[OLD]).await?;
         }
-        let Injected { on, evidence } = hold_walls(world, world.names(&[victim]), hold / 2).await?;
+        let Injected { on, evidence } = hold_partition(world, world.names(&[victim]), hold / 2).await?;
         member(world, other, id, "is back", |node| node.alive).await?;
         let mut unrepaired = 0;
         for key in late {

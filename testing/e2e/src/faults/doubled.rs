@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{Injecting, hold_walls};
+use super::{Injecting, hold_partition};
 use crate::firewall;
 use crate::torture::World;
 
@@ -11,6 +11,6 @@ pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
         for machine in world.all() {
             firewall::double(&world.net, machine)?;
         }
-        hold_walls(world, "all".to_owned(), hold).await
+        hold_partition(world, "all".to_owned(), hold).await
     })
 }

@@ -17,12 +17,12 @@ pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
         let victim = world.victim().await?;
         let before = world.disk(victim)?.fault_counts().failed_syncs;
         let ended = until(SOON, async || {
-            world.disk(victim).ok()?.trouble(|trouble| trouble.sync_fails_once = Some("log/"));
+            world.disk(victim).ok()?.faults(|faults| faults.sync_fails_once = Some("log/"));
             world.cluster.nodes[victim].process.exited()
         })
         .await;
         let failed = world.disk(victim)?.fault_counts().failed_syncs - before;
-        world.disk(victim)?.trouble(|trouble| trouble.sync_fails_once = None);
+        world.disk(victim)?.faults(|faults| faults.sync_fails_once = None);
         let said = world.cluster.nodes[victim].process.has_logged("the log failed");
         let status = ended.and_then(|status| status.code());
         if ended.is_none() {

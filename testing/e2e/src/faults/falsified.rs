@@ -9,7 +9,7 @@ use rand::RngExt;
 
 use super::{Injected, Injecting, hold_wire};
 use crate::torture::World;
-use crate::wire::{Flip, Flips, Trouble};
+use crate::wire::{Faults, Flip, Flips};
 
 /// Reasons for rejection: checksums, or authentication tags if the traffic is encrypted.
 const REASONS: [&str; 3] = ["damaged", "bad_seal", "malformed_preface"];
@@ -28,12 +28,12 @@ async fn refused(world: &World) -> u64 {
 pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
     Box::pin(async move {
         let victim = world.victim().await?;
-        let one_in = world.chance.random_range(5..100);
+        let one_in = world.rng.random_range(5..100);
         let on = format!("{}, one packet in {one_in}", world.names(&[victim]));
         let flips = Flips { one_in, kind: Flip::Unnoticed, spared: world.net.host() };
-        let trouble = Trouble { flips: Some(flips), ..Trouble::default() };
+        let faults = Faults { flips: Some(flips), ..Faults::default() };
         let before = refused(world).await;
-        let counts = hold_wire(world, victim, &trouble, hold).await?.all();
+        let counts = hold_wire(world, victim, &faults, hold).await?.all();
         let refused = refused(world).await.saturating_sub(before);
         let evidence = format!("{} of {} packets corrupted, {refused} rejections", counts.flipped, counts.left);
         (counts.flipped > 0).then_some(Injected { on, evidence }).ok_or_else(|| "nothing was falsified".to_owned())

@@ -14,27 +14,27 @@ use crate::torture::World;
 use crate::until;
 
 pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
-    damage(world, hold, |bytes, chance| flip(bytes, chance))
+    corrupt(world, hold, |bytes, rng| flip(bytes, rng))
 }
 
 /// Flips a random bit and describes the change.
-pub(super) fn flip(bytes: &mut [u8], chance: &mut StdRng) -> Option<String> {
+pub(super) fn flip(bytes: &mut [u8], rng: &mut StdRng) -> Option<String> {
     // Skip zeros: they are mostly unused space, which is never read.
     let written: Vec<usize> = (0..bytes.len()).filter(|at| bytes[*at] != 0).collect();
-    let at = *written.get(chance.random_range(0..written.len().max(1)))?;
+    let at = *written.get(rng.random_range(0..written.len().max(1)))?;
     let before = bytes[at];
-    bytes[at] ^= 1 << chance.random_range(0..8);
+    bytes[at] ^= 1 << rng.random_range(0..8);
     Some(format!("byte {at} changed from {before:#04x} to {:#04x}", bytes[at]))
 }
 
 type Change = fn(&mut Vec<u8>, &mut StdRng) -> Option<String>;
 
 /// Corrupts a file of a stopped node, and waits until the node has healed.
-pub(super) fn damage(world: &mut World, hold: Duration, change: Change) -> Injecting<'_> {
+pub(super) fn corrupt(world: &mut World, hold: Duration, change: Change) -> Injecting<'_> {
     Box::pin(async move {
         let victim = world.victim().await?;
         world.cluster.nodes[victim].kill();
-        let (file, what) = damage_one(world, victim, change)?;
+        let (file, what) = corrupt_one_file(world, victim, change)?;
         tokio::time::sleep(hold / 4).await;
         world.introduce(victim);
         world.cluster.nodes[victim].spawn();
@@ -44,20 +44,21 @@ pub(super) fn damage(world: &mut World, hold: Duration, change: Change) -> Injec
     })
 }
 
-/// Damages a random file. Returns its path and a description of the damage.
-pub(super) fn damage_one(world: &mut World, node: usize, change: Change) -> Result<(PathBuf, String), String> {
+/// Corrupts a random file. Returns its path and a description of the corruption.
+pub(super) fn corrupt_one_file(world: &mut World, node: usize, change: Change) -> Result<(PathBuf, String), String> {
     let disk = world.disks.get(node).ok_or("this node has no simulated disk")?;
     let mut files = disk.files();
     while !files.is_empty() {
-        let file = files.swap_remove(world.chance.random_range(0..files.len()));
-        if let Some(what) = disk.rot(&file, |bytes| change(bytes, &mut world.chance)).flatten() {
+        let file = files.swap_remove(world.rng.random_range(0..files.len()));
+        if let Some(what) = disk.rot(&file, |bytes| change(bytes, &mut world.rng)).flatten() {
             return Ok((file, what));
         }
     }
-    Err("there is no data to damage".to_owned())
+    Err("there is no data to corrupt".to_owned())
 }
 
-/// Runs checks until the corrupt node passes one, and describes what it did. The checkers check the data that it serves.
+/// Runs checks until the corrupt node passes one, and describes what it did. The checkers check the data that it
+/// serves.
 pub(super) async fn wait_until_healed(world: &mut World, node: usize) -> Result<String, String> {
     let other = world.cluster.endpoint(world.others(&[node])[0]);
     let mut report = String::new();

@@ -9,12 +9,12 @@ use rand::RngExt;
 
 use super::{Injected, Injecting};
 use crate::torture::World;
-use crate::torture::ballast::Flood;
+use crate::torture::filler::Flood;
 
 /// 6,000: more than a node deletes in one batch.
 const KEYS: usize = 6_000;
 /// 200 ms: the approximate duration of the deletion.
-const AMID: Duration = Duration::from_millis(200);
+const DELETE_DURATION: Duration = Duration::from_millis(200);
 
 pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
     Box::pin(async move {
@@ -26,7 +26,7 @@ pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
         let remover = world.prober(through);
         let reader = world.prober(at);
         flood.read(&reader, Freshness::Linearizable).await;
-        let dies = world.chance.random_bool(0.5).then(|| AMID.mul_f64(world.chance.random_range(0.0..1.0)));
+        let dies = world.rng.random_bool(0.5).then(|| DELETE_DURATION.mul_f64(world.rng.random_range(0.0..1.0)));
         let done = Cell::new(false);
         let removal = async {
             let removed = flood.remove(&remover).await;

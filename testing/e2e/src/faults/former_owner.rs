@@ -5,9 +5,9 @@
 
 use std::time::Duration;
 
-use super::growth::{goes, leaves, replicates};
+use super::growth::{leaves, replicates, retire};
 use super::ring_keys::{Key, OLD, SETTLES, member};
-use super::{Injected, Injecting, hold_walls, wall_between};
+use super::{Injected, Injecting, block_between, hold_partition};
 use crate::firewall::Kind;
 use crate::torture::World;
 use crate::until;
@@ -34,13 +34,13 @@ async fn inject(world: &mut World, hold: Duration, is_replaced: bool) -> Result<
     let keys = Key::some(world, 2 * KEYS, |owners| owners.contains(&victim)).await?;
     let (written, deleted) = keys.split_at(KEYS);
     let new = if is_replaced { Some(world.add().ok_or("no spare machine")?) } else { None };
-    wall_between(world, &[victim], &world.others(&[victim]), Kind::All)?;
+    block_between(world, &[victim], &world.others(&[victim]), Kind::All)?;
     for key in deleted {
         key.write(world, other, "quorum", None, None).await?;
     }
     match new {
         Some(new) => world.start(new).await,
-        None => goes(world, other, id, "remove").await?,
+        None => retire(world, other, id, "remove").await?,
     }
     member(world, other, id, "owns no slot", |node| node.slots == 0).await?;
     for (written, deleted) in written.iter().zip(deleted) {
@@ -48,7 +48,7 @@ async fn inject(world: &mut World, hold: Duration, is_replaced: bool) -> Result<
         written.has(world, other, "all", &[OLD]).await?;
         deleted.has(world, victim, "one", &[OLD]).await?;
     }
-    let Injected { on, evidence } = hold_walls(world, world.names(&[victim]), hold / 2).await?;
+    let Injected { on, evidence } = hold_partition(world, world.names(&[victim]), hold / 2).await?;
     if let Some(new) = new {
         member(world, other, id, "is a member again", |node| node.target > 0).await?;
         let new = world.cluster.nodes[new].id(&world.http).await;
@@ -66,7 +66,7 @@ async fn inject(world: &mut World, hold: Duration, is_replaced: bool) -> Result<
         world.wipe(victim);
         world.start(victim).await;
     }
-    world.whole(SETTLES).await?;
+    world.wait_until_healthy(SETTLES).await?;
     for (written, deleted) in written.iter().zip(deleted) {
         written.settles(world, other, &[STRANDED]).await?;
         deleted.settles(world, other, &[]).await?;

@@ -18,9 +18,9 @@ use super::stalled_disk::led_by_one_of;
 use super::{Injected, Injecting};
 use crate::cluster::SOON;
 use crate::directory::{copy, replace};
-use crate::http::Answer;
+use crate::http::Response;
 use crate::torture::World;
-use crate::torture::ballast::Flood;
+use crate::torture::filler::Flood;
 use crate::until;
 
 /// 512 MiB: enough for the data of a run of some minutes.
@@ -30,8 +30,8 @@ const SIZE: &str = "size=512m";
 const BLOCK: u64 = 4096;
 /// 16 MiB: a quarter of the node's reserve.
 const SOME: u64 = 16 << 20;
-/// 3 s: longer than the other nodes wait for an answer.
-const ASLEEP: Duration = Duration::from_secs(3);
+/// 3 s: longer than the other nodes wait for a response.
+const PAUSE_DURATION: Duration = Duration::from_secs(3);
 /// 2,000 keys of 1,000 characters, which still fit into the log.
 const MANY: usize = 2_000;
 
@@ -39,7 +39,7 @@ pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
     fill_up(world, hold, SOME)
 }
 
-pub(super) fn inject_to_the_brim(world: &mut World, hold: Duration) -> Injecting<'_> {
+pub(super) fn inject_completely_full(world: &mut World, hold: Duration) -> Injecting<'_> {
     fill_up(world, hold, 0)
 }
 
@@ -48,18 +48,18 @@ fn fill_up(world: &mut World, hold: Duration, left: u64) -> Injecting<'_> {
         let victim = world.victim().await?;
         let led = world.leader().await? == victim;
         let directory = world.cluster.nodes[victim].dir().to_owned();
-        let aside = world.cluster.directory("aside");
+        let saved = world.cluster.directory("aside");
         world.cluster.nodes[victim].kill();
-        replace(&directory, &aside).map_err(|error| error.to_string())?;
+        replace(&directory, &saved).map_err(|error| error.to_string())?;
         system("mount", &["-t", "tmpfs", "-o", SIZE, "none"], &directory)?;
-        let injected = on_its_own(world, Victim { node: victim, led }, &aside, hold, left).await;
+        let injected = inject_on_tmpfs(world, Victim { node: victim, led }, &saved, hold, left).await;
         // Unmount the file system in any case.
         if world.cluster.nodes[victim].is_running() {
             world.cluster.nodes[victim].kill();
         }
-        let moved = replace(&directory, &aside);
+        let moved = replace(&directory, &saved);
         system("umount", &[], &directory)?;
-        moved.and_then(|()| replace(&aside, &directory)).map_err(|error| error.to_string())?;
+        moved.and_then(|()| replace(&saved, &directory)).map_err(|error| error.to_string())?;
         world.start(victim).await;
         injected.map(|evidence| Injected { on: world.names(&[victim]), evidence })
     })
@@ -72,7 +72,7 @@ struct Victim {
     led: bool,
 }
 
-async fn on_its_own(
+async fn inject_on_tmpfs(
     world: &mut World,
     Victim { node: victim, led }: Victim,
     from: &Path,
@@ -82,20 +82,20 @@ async fn on_its_own(
     let directory = world.cluster.nodes[victim].dir().to_owned();
     copy(from, &directory).map_err(|error| error.to_string())?;
     world.start(victim).await;
-    world.whole(SOON).await?;
+    world.wait_until_healthy(SOON).await?;
     if led {
-        world.hand_to(victim).await?;
+        world.transfer_leadership(victim).await?;
     }
     // Write a key through this node, which it must be able to return later.
     let known = world.cluster.nodes[victim].url(&format!("/kv/probe/{victim}"));
     let wrote = world.writes_through(&[victim], RESUMES_WITHIN).await;
-    let has = until(SOON, async || world.http.get(&known).send().await.ok().filter(Answer::is_ok));
+    let has = until(SOON, async || world.http.get(&known).send().await.ok().filter(Response::is_ok));
     if !wrote || has.await.is_none() {
         return Err("a key written through the node is missing".to_owned());
     }
-    let ballast = directory.join("ballast");
+    let filler = directory.join("filler");
     let process = world.cluster.nodes[victim].process.pid();
-    let filled = fill(&ballast, left).map_err(|error| error.to_string())?;
+    let filled = fill(&filler, left).map_err(|error| error.to_string())?;
     let said = until(SOON, async || is_full(world, victim).await.filter(|full| *full));
     let said = said.await.is_some();
     let since = Instant::now();
@@ -104,20 +104,20 @@ async fn on_its_own(
     tokio::time::sleep(hold.saturating_sub(since.elapsed())).await;
     let went_on = world.writes_through(&others, RESUMES_WITHIN).await;
     let read = world.http.get(&known).within(Duration::from_secs(5)).send().await;
-    let (then, meanwhile) = if world.chance.random_bool(0.5) {
+    let (then, meanwhile) = if world.rng.random_bool(0.5) {
         world.cluster.nodes[victim].process.pause();
-        tokio::time::sleep(ASLEEP).await;
+        tokio::time::sleep(PAUSE_DURATION).await;
         world.cluster.nodes[victim].process.resume();
         ("the node was paused", Ok(()))
     } else {
         ("the leader died", much_is_written_and_the_leader_dies(world, victim).await)
     };
-    std::fs::remove_file(&ballast).map_err(|error| error.to_string())?;
+    std::fs::remove_file(&filler).map_err(|error| error.to_string())?;
     let over = until(SOON, async || is_full(world, victim).await.filter(|full| !full));
     let over = over.await.is_some();
     // Check this before any restart, because a restart would clear a blocked write.
     let resumed = world.writes_everywhere(RESUMES_WITHIN).await;
-    let whole = world.whole(SOON).await;
+    let whole = world.wait_until_healthy(SOON).await;
     let lives = world.cluster.nodes[victim].is_running() && world.cluster.nodes[victim].process.pid() == process;
     let Some(another) = another else { return Err(format!("no other node led within {RESUMES_WITHIN:?}")) };
     let wrong = [
@@ -125,7 +125,7 @@ async fn on_its_own(
         (!said, "the node did not report a full disk"),
         (!went_on, "no writes through the other nodes while one disk is full"),
         (
-            !read.is_ok_and(|answer| answer.is_ok()),
+            !read.is_ok_and(|response| response.is_ok()),
             "the node with the full disk did not answer a read of existing data",
         ),
         (!over, "the node still reports a full disk although there is space"),

@@ -3,14 +3,14 @@
 
 use std::time::Duration;
 
-use super::{Injecting, hold_walls, wall_between};
+use super::{Injecting, block_between, hold_partition};
 use crate::firewall::Kind;
 use crate::torture::World;
 
 pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
     Box::pin(async move {
         let victim = world.victim().await?;
-        wall_between(world, &[victim], &world.others(&[victim]), Kind::Datagrams)?;
-        hold_walls(world, world.names(&[victim]), hold).await
+        block_between(world, &[victim], &world.others(&[victim]), Kind::Datagrams)?;
+        hold_partition(world, world.names(&[victim]), hold).await
     })
 }

@@ -3,18 +3,18 @@
 
 use std::time::Duration;
 
-use super::{Injected, Injecting, hold_walls, if_built};
+use super::{Injected, Injecting, clear_firewalls_on_error, hold_partition};
 use crate::firewall;
 use crate::torture::World;
 
 pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
     Box::pin(async move {
         let victim = world.victim().await?;
-        let streams = if_built(world, firewall::forget(&world.net, victim))?;
+        let streams = clear_firewalls_on_error(world, firewall::forget(&world.net, victim))?;
         if streams == 0 {
             return Err(format!("{} had no connections", world.names(&[victim])));
         }
-        let Injected { on, evidence } = hold_walls(world, world.names(&[victim]), hold).await?;
+        let Injected { on, evidence } = hold_partition(world, world.names(&[victim]), hold).await?;
         Ok(Injected { on, evidence: format!("{streams} connections forgotten, {evidence}") })
     })
 }

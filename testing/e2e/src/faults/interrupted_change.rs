@@ -1,5 +1,5 @@
 //! The leader is killed or disconnected while the voters are being changed. A new node joins and leaves again. If all
-//! seats are taken, a new node instead replaces one with a lost disk. Evidence: just before the fault, the leader
+//! votes are taken, a new node instead replaces one with a lost disk. Evidence: just before the fault, the leader
 //! reported an unfinished change: the new node was still a learner, or the leaving node was still a replica. Or a later
 //! leader found a joint configuration and completed the change.
 
@@ -9,7 +9,7 @@ use muster_api::cluster::Role;
 use rand::RngExt;
 use uuid::Uuid;
 
-use super::growth::{SEATS, WITHIN, replicates};
+use super::growth::{MAX_VOTERS, WITHIN, replicates};
 use super::{Injected, Injecting};
 use crate::cluster::SOON;
 use crate::torture::World;
@@ -31,10 +31,10 @@ pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
         let joint = finished(world);
         let mut met = Vec::new();
         for _ in 0..TRIES {
-            let told = if world.all().len() < SEATS {
+            let told = if world.all().len() < MAX_VOTERS {
                 join_and_leave(world, hold).await?
             } else {
-                take_a_place(world, hold).await?
+                replace_voter(world, hold).await?
             };
             met.extend(told);
             if !met.is_empty() {
@@ -60,19 +60,19 @@ async fn join_and_leave(world: &mut World, hold: Duration) -> Result<Vec<String>
     let id = world.cluster.nodes[node].id(&world.http).await;
     let mut met = Vec::new();
     until(SOON, async || seen(world, id).await?).await.ok_or("the new node is no replica")?;
-    met.extend(interrupt(world, hold, PROMOTED, id, Place::Learns).await?);
+    met.extend(interrupt(world, hold, PROMOTED, id, MemberRole::Learner).await?);
     replicates(world, 0, id, true).await?;
     let leaving = tokio::spawn(leave(world, id));
-    met.extend(interrupt(world, hold, GONE, id, Place::Votes).await?);
+    met.extend(interrupt(world, hold, GONE, id, MemberRole::Voter).await?);
     // The request may have been lost with the leader. A change that has begun continues; otherwise the loop below
     // repeats the request.
     let _ = leaving.await;
     let gone = until(WITHIN, async || {
-        let place = seen(world, id).await?;
-        if place.is_some() {
+        let role = seen(world, id).await?;
+        if role.is_some() {
             leave(world, id).await;
         }
-        place.is_none().then_some(())
+        role.is_none().then_some(())
     });
     gone.await.ok_or("the node could not leave")?;
     replicates(world, 0, id, false).await?;
@@ -80,9 +80,9 @@ async fn join_and_leave(world: &mut World, hold: Duration) -> Result<Vec<String>
     Ok(met)
 }
 
-async fn take_a_place(world: &mut World, hold: Duration) -> Result<Vec<String>, String> {
+async fn replace_voter(world: &mut World, hold: Duration) -> Result<Vec<String>, String> {
     // An earlier attempt has wiped a disk, too. The ring needs its third copies back before the next one.
-    world.whole(2 * WITHIN).await?;
+    world.wait_until_healthy(2 * WITHIN).await?;
     let victim = world.follower().await?;
     world.cluster.nodes[victim].kill();
     world.wipe(victim);
@@ -90,7 +90,7 @@ async fn take_a_place(world: &mut World, hold: Duration) -> Result<Vec<String>, 
     let id = world.cluster.nodes[victim].id(&world.http).await;
     until(SOON, async || seen(world, id).await?).await.ok_or("the new node is no replica")?;
     // The previous node is replaced after it has been dead for three seconds.
-    let met = interrupt(world, hold, PROMOTED + Duration::from_secs(1), id, Place::Learns).await?;
+    let met = interrupt(world, hold, PROMOTED + Duration::from_secs(1), id, MemberRole::Learner).await?;
     replicates(world, 0, id, true).await?;
     Ok(met.into_iter().collect())
 }
@@ -99,34 +99,34 @@ async fn take_a_place(world: &mut World, hold: Duration) -> Result<Vec<String>, 
 fn leave(world: &World, id: Uuid) -> impl Future<Output = bool> + use<> {
     let call =
         world.http.post(world.cluster.nodes[0].url(&format!("/cluster/members/{id}/leave")), &serde_json::json!({}));
-    async move { call.send().await.is_ok_and(|answer| answer.is_ok()) }
+    async move { call.send().await.is_ok_and(|response| response.is_ok()) }
 }
 
 /// Role of a node according to the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Place {
-    Learns,
-    Votes,
+enum MemberRole {
+    Learner,
+    Voter,
 }
 
 /// Role of a node according to the current leader. The outer `None` means that no leader answers.
-async fn seen(world: &World, id: Uuid) -> Option<Option<Place>> {
+async fn seen(world: &World, id: Uuid) -> Option<Option<MemberRole>> {
     for node in world.all() {
-        if let Some(place) = seen_by(world, node, id).await {
-            return Some(place);
+        if let Some(role) = seen_by(world, node, id).await {
+            return Some(role);
         }
     }
     None
 }
 
-async fn seen_by(world: &World, leader: usize, id: Uuid) -> Option<Option<Place>> {
+async fn seen_by(world: &World, leader: usize, id: Uuid) -> Option<Option<MemberRole>> {
     let status = world.cluster.nodes[leader].status(&world.http).await?;
     if status.role != Some(Role::Leader) {
         return None;
     }
     let among = |replicas: &[muster_api::cluster::Replica]| replicas.iter().any(|replica| replica.id == id);
-    let votes = among(&status.voters).then_some(Place::Votes);
-    Some(votes.or_else(|| among(&status.learners).then_some(Place::Learns)))
+    let votes = among(&status.voters).then_some(MemberRole::Voter);
+    Some(votes.or_else(|| among(&status.learners).then_some(MemberRole::Learner)))
 }
 
 /// Interrupts the leader at a random time within `within`, or as soon as a learner becomes a voter. Describes the
@@ -136,23 +136,23 @@ async fn interrupt(
     hold: Duration,
     within: Duration,
     id: Uuid,
-    still: Place,
+    still: MemberRole,
 ) -> Result<Option<String>, String> {
     let leader = world.leader().await?;
     let joint = finished(world);
-    let at_sight = still == Place::Learns && world.chance.random_bool(0.7);
-    let place = if at_sight {
+    let when_listed = still == MemberRole::Learner && world.rng.random_bool(0.7);
+    let role = if when_listed {
         // In a joint configuration, the leader reports the voters of both halves. So a learner appears as a voter in
         // the middle of the change.
         let deadline = Instant::now() + within + SOON;
-        while seen_by(world, leader, id).await == Some(Some(Place::Learns)) && Instant::now() < deadline {}
+        while seen_by(world, leader, id).await == Some(Some(MemberRole::Learner)) && Instant::now() < deadline {}
         None
     } else {
-        let wait = within.mul_f64(world.chance.random_range(0.0..1.0));
+        let wait = within.mul_f64(world.rng.random_range(0.0..1.0));
         tokio::time::sleep(wait).await;
         seen_by(world, leader, id).await
     };
-    let how = if world.chance.random_bool(0.5) {
+    let how = if world.rng.random_bool(0.5) {
         world.cluster.nodes[leader].kill();
         tokio::time::sleep(hold).await;
         world.start(leader).await;
@@ -164,14 +164,14 @@ async fn interrupt(
         "cut off"
     };
     // The change may have been complete when the node appeared as a voter. Then no later leader has to complete it.
-    let met = match at_sight {
+    let met = match when_listed {
         true => until(FINISHES, async || (finished(world) > joint).then_some(())).await.is_some(),
-        false => place == Some(Some(still)),
+        false => role == Some(Some(still)),
     };
     let doing = match still {
-        Place::Learns if at_sight => "a node was being promoted",
-        Place::Learns => "a node was waiting for its promotion",
-        Place::Votes => "a node was leaving",
+        MemberRole::Learner if when_listed => "a node was being promoted",
+        MemberRole::Learner => "a node was waiting for its promotion",
+        MemberRole::Voter => "a node was leaving",
     };
     Ok(met.then(|| format!("{} {how} while {doing}", world.names(&[leader]))))
 }

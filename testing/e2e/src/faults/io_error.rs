@@ -12,10 +12,10 @@ pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
     Box::pin(async move {
         let victim = world.victim().await?;
         let before = world.disk(victim)?.fault_counts().failed;
-        world.disk(victim)?.trouble(|trouble| trouble.writes_fail = true);
+        world.disk(victim)?.faults(|faults| faults.writes_fail = true);
         let ended = until(SOON, async || world.cluster.nodes[victim].process.exited()).await;
         let failed = world.disk(victim)?.fault_counts().failed - before;
-        world.disk(victim)?.trouble(|trouble| trouble.writes_fail = false);
+        world.disk(victim)?.faults(|faults| faults.writes_fail = false);
         let status = ended.and_then(|status| status.code());
         if ended.is_none() {
             world.cluster.nodes[victim].kill();

@@ -10,7 +10,7 @@ use rand::RngExt;
 use super::{Injected, Injecting};
 use crate::cluster::SOON;
 use crate::torture::World;
-use crate::torture::ballast::Ballast;
+use crate::torture::filler::Filler;
 use crate::until;
 
 /// 40 MiB: more than two log segments (only whole ones are purged) and the entries kept after the last snapshot.
@@ -32,7 +32,7 @@ pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
         let received = |world: &World| world.cluster.nodes[victim].process.whole_log().matches(RECEIVES).count();
         let before = received(world);
         let ways = ["cut off", "asleep", "stopped", "slow"];
-        let way = ways[world.chance.random_range(0..ways.len())];
+        let way = ways[world.rng.random_range(0..ways.len())];
         match way {
             "cut off" => world.net.cut(victim),
             "asleep" => world.cluster.nodes[victim].process.pause(),
@@ -40,38 +40,38 @@ pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
             _ => drop(world.cluster.nodes[victim].stop().await),
         }
         let since = Instant::now();
-        let mut ballast = Ballast::default();
+        let mut filler = Filler::default();
         let others = world.others(&[victim]);
         let through = world.one_of(&others);
         let left =
             until(SOON, async || index(world, &others, "last_log").await).await.map_or(u64::MAX, |(_, last)| last);
         let gone = async |world: &World| index(world, &others, "purged").await.is_some_and(|(least, _)| least > left);
-        while ballast.bytes < ENOUGH || since.elapsed() < MIN_CUT.max(hold) || !gone(world).await {
+        while filler.bytes < ENOUGH || since.elapsed() < MIN_CUT.max(hold) || !gone(world).await {
             if since.elapsed() > WITHIN {
                 break;
             }
-            ballast.add(world, through).await;
+            filler.add(world, through).await;
         }
         let gone = gone(world).await;
         let away = since.elapsed();
         match way {
             "cut off" => world.net.heal(victim),
             "asleep" => world.cluster.nodes[victim].process.resume(),
-            "slow" => world.net.widen(victim),
+            "slow" => world.net.remove_bandwidth_limit(victim),
             _ => world.start(victim).await,
         }
         let told = async || (received(world) > before || way == "slow").then_some(());
         let told = until(WITHIN, told).await;
-        let written = ballast.bytes >> 20;
-        ballast.remove(world, through).await?;
+        let written = filler.bytes >> 20;
+        filler.remove(world, through).await?;
         let snapshots = received(world) - before;
-        let story = format!("{way} for {:.1} s and {written} MiB", away.as_secs_f64());
+        let summary = format!("{way} for {:.1} s and {written} MiB", away.as_secs_f64());
         match (gone, told) {
             (true, Some(())) => {
-                Ok(Injected { on: world.names(&[victim]), evidence: format!("{story}, sent {snapshots} snapshots") })
+                Ok(Injected { on: world.names(&[victim]), evidence: format!("{summary}, sent {snapshots} snapshots") })
             }
-            (true, None) => Err(format!("{story}, but no snapshot")),
-            (false, _) => Err(format!("{story}, but another node still has the log entries")),
+            (true, None) => Err(format!("{summary}, but no snapshot")),
+            (false, _) => Err(format!("{summary}, but another node still has the log entries")),
         }
     })
 }

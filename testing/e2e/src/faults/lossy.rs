@@ -4,15 +4,15 @@ use std::time::Duration;
 
 use rand::RngExt;
 
-use super::{Injecting, hold_walls, if_built};
+use super::{Injecting, clear_firewalls_on_error, hold_partition};
 use crate::firewall;
 use crate::torture::World;
 
 pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
     Box::pin(async move {
-        let percent = world.chance.random_range(5..40);
+        let percent = world.rng.random_range(5..40);
         let lose = |machine| firewall::lose(&world.net, machine, &world.others(&[machine]), percent);
-        if_built(world, world.all().into_iter().try_for_each(lose))?;
-        hold_walls(world, format!("all, {percent} %"), hold).await
+        clear_firewalls_on_error(world, world.all().into_iter().try_for_each(lose))?;
+        hold_partition(world, format!("all, {percent} %"), hold).await
     })
 }

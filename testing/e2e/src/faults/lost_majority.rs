@@ -6,9 +6,9 @@ use std::time::Duration;
 use muster_test_support::checkers::minority::NOTICED_WITHIN;
 use muster_test_support::history::record::Minority;
 
-use super::growth::SEATS;
+use super::growth::MAX_VOTERS;
 use super::pause::is_stopped;
-use super::{Injected, Injecting, hold_walls, wall_between};
+use super::{Injected, Injecting, block_between, hold_partition};
 use crate::firewall::Kind;
 use crate::torture::World;
 
@@ -29,10 +29,10 @@ pub(super) fn inject_pause(world: &mut World, _: Duration) -> Injecting<'_> {
 pub(super) fn inject_partition(world: &mut World, _: Duration) -> Injecting<'_> {
     Box::pin(async move {
         let minority = leader_with_minority(world).await?;
-        wall_between(world, &minority, &world.others(&minority), Kind::All)?;
+        block_between(world, &minority, &world.others(&minority), Kind::All)?;
         let observed = observe(world, &minority).await?;
         world.recorder.so_far().minorities.push(observed);
-        hold_walls(world, world.names(&minority), Duration::ZERO).await
+        hold_partition(world, world.names(&minority), Duration::ZERO).await
     })
 }
 
@@ -41,7 +41,7 @@ async fn leader_with_minority(world: &mut World) -> Result<Vec<usize>, String> {
     let leader = world.leader().await?;
     let mut nodes = world.shuffled();
     nodes.sort_by_key(|node| *node != leader);
-    nodes.truncate((nodes.len().min(SEATS) - 1) / 2);
+    nodes.truncate((nodes.len().min(MAX_VOTERS) - 1) / 2);
     Ok(nodes)
 }
 

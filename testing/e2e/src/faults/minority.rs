@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use muster_test_support::checkers::live::RESUMES_WITHIN;
 
-use super::{Injected, Injecting, wall_between};
+use super::{Injected, Injecting, block_between};
 use crate::binaries;
 use crate::firewall::Kind;
 use crate::torture::World;
@@ -18,7 +18,7 @@ pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
         let others = world.others(&[alone]);
         let status = world.cluster.nodes[alone].status(&world.http).await.ok_or("the follower does not answer")?;
         let cluster = status.cluster_id.ok_or("the follower is in no cluster")?.to_string();
-        wall_between(world, &[alone], &others, Kind::All)?;
+        block_between(world, &[alone], &others, Kind::All)?;
         world.cluster.nodes[alone].kill();
         // Run the command on the disconnected machine. Where the other nodes answer, it refuses to work.
         let mut recover = Command::new("ip");

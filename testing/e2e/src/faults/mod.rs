@@ -71,7 +71,7 @@ use rand::RngExt;
 
 use crate::cluster::SOON;
 use crate::torture::World;
-use crate::wire::{Forwarded, Trouble, Wire};
+use crate::wire::{Faults, Forwarded, Wire};
 use crate::{firewall, until};
 
 /// 2 s: during a shorter fault, a new leader may not be elected.
@@ -182,7 +182,7 @@ pub const FAULTS: [Fault; 65] = [
     Fault { needs: Needs::Registry, ..fault("registry-wiped", 1, registry_wiped::inject) },
     fault("wiped-disk", 3, wiped_disk::inject),
     fault("full-disk", 3, full_disk::inject),
-    fault("brim-full-disk", 3, full_disk::inject_to_the_brim),
+    fault("brim-full-disk", 3, full_disk::inject_completely_full),
     fault("old-disk", 3, old_disk::inject),
     fault("new-address", 3, new_address::inject),
     fault("growth", 3, growth::inject),
@@ -221,7 +221,7 @@ pub const FAULTS: [Fault; 65] = [
 
 impl Context {
     /// The missing requirement of a fault, if any.
-    fn lack(&self, fault: &Fault) -> Option<String> {
+    fn missing_requirement(&self, fault: &Fault) -> Option<String> {
         match fault.needs {
             _ if fault.nodes > self.nodes => Some(format!("{} nodes", fault.nodes)),
             Needs::Registry if !self.registry => Some("a registry".to_owned()),
@@ -244,42 +244,45 @@ pub fn need_registry(names: &[String]) -> bool {
 /// When a name is unknown, or the environment lacks a requirement.
 pub fn chosen(names: &[String], context: Context) -> Result<Vec<Fault>, String> {
     if names.is_empty() {
-        return Ok(FAULTS.into_iter().filter(|fault| context.lack(fault).is_none()).collect());
+        return Ok(FAULTS.into_iter().filter(|fault| context.missing_requirement(fault).is_none()).collect());
     }
     let named = |name: &String| {
         let found = FAULTS.into_iter().find(|fault| fault.name == name);
         let known = || FAULTS.map(|fault| fault.name).join(", ");
         let found = found.ok_or_else(|| format!("unknown fault {name}; expected one of: {}", known()))?;
-        context.lack(&found).map_or(Ok(found), |lack| Err(format!("{name} requires {lack}")))
+        context
+            .missing_requirement(&found)
+            .map_or(Ok(found), |missing_requirement| Err(format!("{name} requires {missing_requirement}")))
     };
     names.iter().map(named).collect()
 }
 
 /// Keeps the current firewall rules for a while, counts the dropped packets and removes the rules.
-async fn hold_walls(world: &World, on: String, hold: Duration) -> Result<Injected, String> {
+async fn hold_partition(world: &World, on: String, hold: Duration) -> Result<Injected, String> {
     tokio::time::sleep(hold).await;
     // There may have been no gossip to drop so far.
-    let caught = until(SOON, async || {
-        let caught = (0..world.net.machines()).map(|machine| firewall::caught(&world.net, machine)).sum::<u64>();
-        (caught > 0).then_some(caught)
+    let matched_packets = until(SOON, async || {
+        let matched_packets =
+            (0..world.net.machines()).map(|machine| firewall::matched_packets(&world.net, machine)).sum::<u64>();
+        (matched_packets > 0).then_some(matched_packets)
     });
-    let caught = caught.await.unwrap_or(0);
-    open_walls(world);
-    match caught {
+    let matched_packets = matched_packets.await.unwrap_or(0);
+    clear_firewalls(world);
+    match matched_packets {
         0 => Err(format!("no packets were dropped on {on}")),
-        caught => Ok(Injected { on, evidence: format!("{caught} packets dropped") }),
+        matched_packets => Ok(Injected { on, evidence: format!("{matched_packets} packets dropped") }),
     }
 }
 
-/// Like [`hold_walls`], for a partition that leaves these nodes with a majority.
-async fn hold_walls_around(
+/// Like [`hold_partition`], for a partition that leaves these nodes with a majority.
+async fn hold_partition_around(
     world: &mut World,
     majority: &[usize],
     on: String,
     hold: Duration,
 ) -> Result<Injected, String> {
     let went_on = hold_with(world, majority, hold).await;
-    let Injected { on, evidence } = hold_walls(world, on, Duration::ZERO).await?;
+    let Injected { on, evidence } = hold_partition(world, on, Duration::ZERO).await?;
     Ok(Injected { on, evidence: format!("{evidence}{}", went_on?) })
 }
 
@@ -315,10 +318,10 @@ async fn leader_dies(world: &mut World, hold: Duration) -> Result<String, String
 }
 
 /// Makes a machine's cable faulty for a while. Returns the counters of its frames.
-async fn hold_wire(world: &mut World, machine: usize, trouble: &Trouble, hold: Duration) -> Result<Forwarded, String> {
-    let wire = Wire::lay(&world.net, machine, trouble, world.chance.random())?;
+async fn hold_wire(world: &mut World, machine: usize, faults: &Faults, hold: Duration) -> Result<Forwarded, String> {
+    let wire = Wire::lay(&world.net, machine, faults, world.rng.random())?;
     tokio::time::sleep(hold).await;
-    let forwarded = wire.mend()?;
+    let forwarded = wire.heal()?;
     match forwarded.refused {
         0 => Ok(forwarded),
         refused => Err(format!("{refused} frames could not be forwarded: {forwarded:?}")),
@@ -326,18 +329,21 @@ async fn hold_wire(world: &mut World, machine: usize, trouble: &Trouble, hold: D
 }
 
 /// Drops all packets between two groups of nodes.
-fn wall_between(world: &World, one: &[usize], other: &[usize], kind: firewall::Kind) -> Result<(), String> {
+fn block_between(world: &World, one: &[usize], other: &[usize], kind: firewall::Kind) -> Result<(), String> {
     let mut pairs = one.iter().map(|machine| (machine, other)).chain(other.iter().map(|machine| (machine, one)));
-    if_built(world, pairs.try_for_each(|(&machine, those)| firewall::deafen(&world.net, machine, those, kind)))
+    clear_firewalls_on_error(
+        world,
+        pairs.try_for_each(|(&machine, those)| firewall::block_incoming(&world.net, machine, those, kind)),
+    )
 }
 
 /// Removes all firewall rules after an error, so that no half-built partition remains.
-fn if_built<T>(world: &World, built: Result<T, String>) -> Result<T, String> {
-    built.inspect_err(|_| open_walls(world))
+fn clear_firewalls_on_error<T>(world: &World, built: Result<T, String>) -> Result<T, String> {
+    built.inspect_err(|_| clear_firewalls(world))
 }
 
 /// Removes the firewall rules of all machines.
-pub(crate) fn open_walls(world: &World) {
+pub(crate) fn clear_firewalls(world: &World) {
     (0..world.net.machines()).for_each(|machine| firewall::open(&world.net, machine));
 }
 

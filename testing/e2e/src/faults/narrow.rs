@@ -13,7 +13,7 @@ use crate::until;
 pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
     Box::pin(async move {
         let victim = world.victim().await?;
-        let rate = world.chance.random_range(64..512);
+        let rate = world.rng.random_range(64..512);
         world.net.tc(victim, &format!("qdisc add dev eth0 root tbf rate {rate}kbit burst 4kb latency 200ms"))?;
         tokio::time::sleep(hold).await;
         let waited = until(SOON, async || {
@@ -22,7 +22,7 @@ pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
             if waited != Ok(0) {
                 return Some(waited);
             }
-            // On a busy machine, the clients may stay below the limit. This answer is longer than the allowed burst.
+            // On a busy machine, the clients may stay below the limit. This response is longer than the allowed burst.
             let _ = world.http.get(world.cluster.nodes[victim].url("/metrics")).send().await;
             None
         });

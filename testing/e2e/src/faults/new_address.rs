@@ -16,7 +16,7 @@ pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
         let other = world.one_of(&world.others(&[victim]));
         let id = world.cluster.nodes[victim].id(&world.http).await;
         let ways = ["while it was down", "while it ran", "after it had started"];
-        let way = ways[world.chance.random_range(0..ways.len())];
+        let way = ways[world.rng.random_range(0..ways.len())];
         if way != "while it ran" {
             world.cluster.nodes[victim].kill();
             tokio::time::sleep(hold / 4).await;

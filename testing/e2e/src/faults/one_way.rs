@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use rand::RngExt;
 
-use super::{Injecting, hold_walls_around};
+use super::{Injecting, hold_partition_around};
 use crate::firewall::{self, Kind};
 use crate::torture::World;
 
@@ -12,10 +12,10 @@ pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
     Box::pin(async move {
         let victim = world.victim().await?;
         let others = world.others(&[victim]);
-        let deaf = world.chance.random_bool(0.5);
-        let wall = if deaf { firewall::deafen } else { firewall::silence };
-        wall(&world.net, victim, &others, Kind::All)?;
+        let deaf = world.rng.random_bool(0.5);
+        let block = if deaf { firewall::block_incoming } else { firewall::block_outgoing };
+        block(&world.net, victim, &others, Kind::All)?;
         let way = if deaf { "deaf" } else { "mute" };
-        hold_walls_around(world, &others, format!("{}, {way}", world.names(&[victim])), hold).await
+        hold_partition_around(world, &others, format!("{}, {way}", world.names(&[victim])), hold).await
     })
 }

@@ -16,7 +16,7 @@ pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
         let stopped = world.all().into_iter().filter(|&node| is_stopped(world, node)).count();
         for node in world.shuffled() {
             world.cluster.nodes[node].process.resume();
-            tokio::time::sleep(Duration::from_millis(world.chance.random_range(0..300))).await;
+            tokio::time::sleep(Duration::from_millis(world.rng.random_range(0..300))).await;
         }
         let evidence = format!("{stopped} in state T");
         (stopped == world.all().len())

@@ -12,7 +12,7 @@ pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
         let victim = world.victim().await?;
         world.net.power_off(victim);
         let url = world.cluster.nodes[victim].url("/livez");
-        let answer = world.http.get(url).within(Duration::from_millis(300)).send().await;
+        let response = world.http.get(url).within(Duration::from_millis(300)).send().await;
         let before = world.cluster.nodes[victim].process.pid();
         let ran = world.cluster.nodes[victim].is_running();
         world.cluster.nodes[victim].kill();
@@ -23,7 +23,7 @@ pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
         let after = world.cluster.nodes[victim].process.pid();
         let evidence =
             format!("process {before} ran without answering, and {id} answers from process {after}{}", without?);
-        match answer {
+        match response {
             Ok(_) => Err("the node answered without power".to_owned()),
             Err(_) if !ran => Err("the process had already ended".to_owned()),
             Err(_) if before == after => Err("the same process".to_owned()),

@@ -13,7 +13,7 @@ pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
     Box::pin(async move {
         let victim = world.victim().await?;
         let before = world.disk(victim)?.fault_counts().failed;
-        world.disk(victim)?.trouble(|trouble| trouble.reads_fail = true);
+        world.disk(victim)?.faults(|faults| faults.reads_fail = true);
         tokio::time::sleep(hold).await;
         let process = &mut world.cluster.nodes[victim].process;
         let running = process.is_running();
@@ -23,7 +23,7 @@ pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
         }
         let ended = until(SOON, async || world.cluster.nodes[victim].process.exited()).await;
         let failed = world.disk(victim)?.fault_counts().failed - before;
-        world.disk(victim)?.trouble(|trouble| trouble.reads_fail = false);
+        world.disk(victim)?.faults(|faults| faults.reads_fail = false);
         let status = ended.and_then(|status| status.code());
         if ended.is_none() {
             world.cluster.nodes[victim].kill();

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use super::growth::WITHIN;
-use super::{Injecting, hold_walls, wall_between};
+use super::{Injecting, block_between, hold_partition};
 use crate::firewall::Kind;
 use crate::torture::World;
 use crate::until;
@@ -14,7 +14,7 @@ pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
         let nodes = world.shuffled();
         let alone = nodes[0];
         let others = world.others(&[nodes[0]]);
-        wall_between(world, &[alone], &others, Kind::All)?;
+        block_between(world, &[alone], &others, Kind::All)?;
         tokio::time::sleep(hold / 2).await;
         let lost = world.one_of(&others);
         world.cluster.nodes[lost].kill();
@@ -27,7 +27,7 @@ pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
         });
         let votes = votes.await;
         let on = format!("{}, and {} with its disk", world.names(&[alone]), world.names(&[lost]));
-        let mut injected = hold_walls(world, on, hold / 2).await?;
+        let mut injected = hold_partition(world, on, hold / 2).await?;
         injected.evidence.push_str("; the new node had become a voter");
         votes
             .map(|()| injected)

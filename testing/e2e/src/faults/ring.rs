@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use super::{Injecting, hold_walls, wall_between};
+use super::{Injecting, block_between, hold_partition};
 use crate::firewall::Kind;
 use crate::torture::World;
 
@@ -13,10 +13,10 @@ pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
         for (at, &one) in nodes.iter().enumerate() {
             for (far, &other) in nodes.iter().enumerate().skip(at + 2) {
                 if at != 0 || far != nodes.len() - 1 {
-                    wall_between(world, &[one], &[other], Kind::All)?;
+                    block_between(world, &[one], &[other], Kind::All)?;
                 }
             }
         }
-        hold_walls(world, world.names(&nodes), hold).await
+        hold_partition(world, world.names(&nodes), hold).await
     })
 }

@@ -8,7 +8,7 @@ use muster_api::header;
 use muster_api::ring::{KeyOwners, RingNode, Siblings};
 use uuid::Uuid;
 
-use crate::http::{Answer, Call};
+use crate::http::{Call, Response};
 use crate::torture::World;
 use crate::torture::ring_client::value;
 use crate::until;
@@ -31,7 +31,7 @@ impl Key {
         let now = world.recorder.now();
         for number in 0..100 * count {
             let key = Self(format!("fault/{now}/{number}"));
-            let names = patiently(async || key.owners(world, 0).await).await?.owners;
+            let names = with_retries(async || key.owners(world, 0).await).await?.owners;
             let mut owners = world.all();
             owners.retain(|node| names.contains(&world.names(&[*node])));
             if fit(&owners) {
@@ -55,7 +55,7 @@ impl Key {
         context: Option<&str>,
     ) -> Result<(), String> {
         let url = self.url(world, node);
-        patiently(async || {
+        with_retries(async || {
             let call = value.map_or_else(|| world.http.delete(&url), |value| world.http.put(&url, value));
             let call = if let Some(context) = context { call.header(header::CONTEXT, context) } else { call };
             self.send(call.query("w", w), &[200, 201]).await.map(drop)
@@ -63,23 +63,23 @@ impl Key {
         .await
     }
 
-    /// Checks that the first answer of `r` owners has exactly these values. Returns its context.
+    /// Checks that the first response of `r` owners has exactly these values. Returns its context.
     pub(super) async fn has(&self, world: &World, node: usize, r: &str, values: &[&str]) -> Result<String, String> {
         let read = || world.http.get(self.url(world, node)).query("siblings", "all").query("r", r);
-        let answer = patiently(async || self.send(read(), &[200, 404]).await).await?;
-        let siblings = if answer.is_ok() { answer.json::<Siblings>().siblings } else { Vec::new() };
+        let response = with_retries(async || self.send(read(), &[200, 404]).await).await?;
+        let siblings = if response.is_ok() { response.json::<Siblings>().siblings } else { Vec::new() };
         // A write that was sent again after a time-out may be there twice.
         let found: BTreeSet<String> = siblings.into_iter().filter_map(value).collect();
         if found != values.iter().map(ToString::to_string).collect() {
             return Err(format!("{} has {found:?} instead of {values:?} at {} (r={r})", self.0, world.names(&[node])));
         }
-        Ok(answer.needs(header::CONTEXT).to_owned())
+        Ok(response.needs(header::CONTEXT).to_owned())
     }
 
     /// Waits until all owners have exactly these values, and returns their context. The key is read only once the
     /// owners agree, because a read would repair them.
     pub(super) async fn settles(&self, world: &World, node: usize, values: &[&str]) -> Result<String, String> {
-        patiently(async || {
+        with_retries(async || {
             let owners = self.owners(world, node).await?;
             if !(owners.behind.is_empty() && owners.silent.is_empty()) {
                 return Err(format!("the owners do not agree: {owners:?}"));
@@ -99,10 +99,10 @@ impl Key {
         world.cluster.nodes[node].url(&format!("/d/{}", self.0))
     }
 
-    async fn send(&self, call: Call, expected: &[u16]) -> Result<Answer, String> {
+    async fn send(&self, call: Call, expected: &[u16]) -> Result<Response, String> {
         match call.send().await {
-            Ok(answer) if expected.contains(&answer.status) => Ok(answer),
-            Ok(answer) => Err(format!("{}: {} {}", self.0, answer.status, answer.text())),
+            Ok(response) if expected.contains(&response.status) => Ok(response),
+            Ok(response) => Err(format!("{}: {} {}", self.0, response.status, response.text())),
             Err(lost) => Err(format!("{}: {}", self.0, lost.reason)),
         }
     }
@@ -116,7 +116,7 @@ pub(super) async fn member(
     expected: &str,
     is: impl Fn(&RingNode) -> bool,
 ) -> Result<RingNode, String> {
-    patiently(async || {
+    with_retries(async || {
         let nodes = world.ring(says).await.map(|ring| ring.nodes).unwrap_or_default();
         let found = nodes.iter().find(|node| node.id == id && is(node)).cloned();
         found.ok_or_else(|| format!("expected that {id} {expected}: {nodes:?}"))
@@ -125,7 +125,7 @@ pub(super) async fn member(
 }
 
 /// Repeats an attempt until it succeeds. Returns the last error after [`SETTLES`].
-pub(super) async fn patiently<T>(mut attempt: impl AsyncFnMut() -> Result<T, String>) -> Result<T, String> {
+pub(super) async fn with_retries<T>(mut attempt: impl AsyncFnMut() -> Result<T, String>) -> Result<T, String> {
     let mut why = String::new();
     let done = until(SETTLES, async || {
         let done = attempt().await.map_err(|error| why = error).ok();

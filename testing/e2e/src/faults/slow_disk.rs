@@ -10,13 +10,13 @@ use crate::torture::World;
 
 pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
     Box::pin(async move {
-        let all = world.chance.random_bool(0.5);
+        let all = world.rng.random_bool(0.5);
         let victims = if all { world.all() } else { vec![world.victim().await?] };
-        let slow = Duration::from_millis(world.chance.random_range(20..200));
+        let slow = Duration::from_millis(world.rng.random_range(20..200));
         let slowed = |world: &World| world.disks.iter().map(|disk| disk.fault_counts().slowed).sum::<u64>();
         let before = slowed(world);
         for &victim in &victims {
-            world.disk(victim)?.trouble(|trouble| trouble.slow = slow);
+            world.disk(victim)?.faults(|faults| faults.slow = slow);
         }
         let without = if all {
             leader_dies(world, hold).await
@@ -25,7 +25,7 @@ pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
             Ok(String::new())
         };
         for &victim in &victims {
-            world.disk(victim)?.trouble(|trouble| trouble.slow = Duration::ZERO);
+            world.disk(victim)?.faults(|faults| faults.slow = Duration::ZERO);
         }
         let slowed = slowed(world) - before;
         let evidence = format!("{slowed} syncs took {slow:?} longer");

@@ -14,14 +14,14 @@ pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
     Box::pin(async move {
         let victim = world.victim().await?;
         let before = world.disk(victim)?.fault_counts().stalled;
-        world.disk(victim)?.trouble(|trouble| trouble.stalled = true);
+        world.disk(victim)?.faults(|faults| faults.stalled = true);
         let since = Instant::now();
         let others = world.others(&[victim]);
         let led = until(RESUMES_WITHIN, async || led_by_one_of(world, &others).await.then(|| since.elapsed())).await;
         tokio::time::sleep(hold.saturating_sub(since.elapsed())).await;
         let went_on = world.writes_through(&others, RESUMES_WITHIN).await;
         let waited = world.disk(victim)?.fault_counts().stalled - before;
-        world.disk(victim)?.trouble(|trouble| trouble.stalled = false);
+        world.disk(victim)?.faults(|faults| faults.stalled = false);
         let Some(led) = led else { return Err(format!("no other node led within {RESUMES_WITHIN:?}")) };
         let evidence = format!("{waited} calls waited, another node led after {} ms", led.as_millis());
         match (waited, went_on) {

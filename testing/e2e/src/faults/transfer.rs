@@ -18,8 +18,8 @@ pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
                 .http
                 .post(world.cluster.nodes[leader].url("/cluster/leader/transfer"), &serde_json::json!({"to": to}));
             match call.send().await {
-                Ok(answer) if answer.is_ok() => done += 1,
-                Ok(answer) => refused = answer.text(),
+                Ok(response) if response.is_ok() => done += 1,
+                Ok(response) => refused = response.text(),
                 Err(lost) => refused = lost.reason,
             }
             if since.elapsed() > Duration::from_secs(30) {

@@ -27,11 +27,11 @@ pub(super) fn lose(world: &mut World, hold: Duration, torn: bool) -> Injecting<'
 /// Requires some loss. A node always has unsynced data, such as log marks.
 pub(super) fn evidence(lost: Lost) -> Result<String, String> {
     let some = lost.writes + lost.torn + lost.names > 0;
-    some.then(|| told(lost)).ok_or_else(|| "everything was synced".to_owned())
+    some.then(|| describe_losses(lost)).ok_or_else(|| "everything was synced".to_owned())
 }
 
 /// Describes the losses.
-pub(super) fn told(lost: Lost) -> String {
+pub(super) fn describe_losses(lost: Lost) -> String {
     let Lost { writes, torn, names } = lost;
     format!("{writes} writes and {names} names lost, {torn} writes torn")
 }

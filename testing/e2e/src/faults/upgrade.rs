@@ -19,7 +19,7 @@ pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
             victim = world.one_of(&earlier);
         }
         let before = runs(world, victim)?;
-        let how = if world.chance.random_bool(0.5) {
+        let how = if world.rng.random_bool(0.5) {
             let status = world.cluster.nodes[victim].stop().await;
             status.success().then_some("SIGTERM").ok_or_else(|| format!("exit status after SIGTERM: {status}"))?
         } else {

@@ -1,5 +1,5 @@
 //! A node loses its disk and starts with an empty one. The cluster sees a new node with the same name, which receives
-//! all data and takes the seat of the lost one. Evidence: a new identity.
+//! all data and takes the vote of the lost one. Evidence: a new identity.
 
 use std::time::Duration;
 

@@ -54,8 +54,8 @@ async fn shout(cluster: Cluster) -> Result<(), RequestError> {
 
 fn tell(what: &str, member: Option<&Member>) {
     let micros = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_micros();
-    let (whom, life) = member.map_or((0, 0), |member| (member.id.as_u128() - 1, member.incarnation.to_bits()));
-    println!("{micros} {what} {whom} {life}");
+    let (subject, life) = member.map_or((0, 0), |member| (member.id.as_u128() - 1, member.incarnation.to_bits()));
+    println!("{micros} {what} {subject} {life}");
 }
 
 /// Runs the member until the process is killed.

@@ -53,7 +53,7 @@ impl Settings {
 
 /// An event that one member reports about another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum What {
+pub enum EventKind {
     /// The member joined.
     Joined,
     /// The member did not answer.
@@ -72,9 +72,9 @@ pub struct Seen {
     /// Number of the member that reports the event.
     pub by: usize,
     /// The event.
-    pub what: What,
+    pub what: EventKind,
     /// Number of the member concerned.
-    pub whom: usize,
+    pub subject: usize,
     /// Incarnation of the member concerned.
     pub life: u64,
 }
@@ -96,15 +96,15 @@ pub struct Detection {
 /// because of a refutation that it sent just before it died, and be declared failed again. Counting the first
 /// declaration would make the detection look too fast. A member restarted in between would also not be seen to join.
 pub fn detection(seen: &[Seen], victim: usize, since: Duration, survivors: &BTreeSet<usize>) -> Option<Detection> {
-    let of = || seen.iter().filter(|seen| seen.whom == victim && survivors.contains(&seen.by));
+    let of = || seen.iter().filter(|seen| seen.subject == victim && survivors.contains(&seen.by));
     let gave_up = |by: usize| {
         let last = of().filter(|seen| seen.by == by).max_by_key(|seen| seen.at)?;
-        (last.what == What::Failed && last.at >= since).then_some(last.at)
+        (last.what == EventKind::Failed && last.at >= since).then_some(last.at)
     };
     let all: Vec<Duration> = survivors.iter().map(|by| gave_up(*by)).collect::<Option<_>>()?;
     let failed = *all.iter().min()?;
     let known = *all.iter().max()?;
-    let suspicions = of().filter(|seen| seen.what == What::Suspected && seen.at >= since);
+    let suspicions = of().filter(|seen| seen.what == EventKind::Suspected && seen.at >= since);
     // A failure may be reported without a previous suspicion. Then both times are the same.
     let suspected = suspicions.map(|seen| seen.at).min().unwrap_or(failed).min(failed);
     Some(Detection { suspected: suspected - since, failed: failed - since, known: known - since })
@@ -121,20 +121,21 @@ pub struct FalsePositives {
 
 /// Counts false accusations from `since` on. Each incarnation counts once, however many members report it.
 pub fn false_positives(seen: &[Seen], since: Duration) -> FalsePositives {
-    let lives = |what: What| -> usize {
+    let lives = |what: EventKind| -> usize {
         let hits = seen.iter().filter(|seen| seen.what == what && seen.at >= since);
-        hits.map(|seen| (seen.whom, seen.life)).collect::<BTreeSet<_>>().len()
+        hits.map(|seen| (seen.subject, seen.life)).collect::<BTreeSet<_>>().len()
     };
-    FalsePositives { suspected: lives(What::Suspected), failed: lives(What::Failed) }
+    FalsePositives { suspected: lives(EventKind::Suspected), failed: lives(EventKind::Failed) }
 }
 
 /// When the last of `members` had seen all others, counting from `since`; `None` if one of them has not.
 pub fn joined(seen: &[Seen], members: usize, since: Duration) -> Option<Duration> {
     let mut last = since;
     for by in 0..members {
-        for whom in (0..members).filter(|whom| *whom != by) {
-            let hit =
-                |seen: &&Seen| seen.what == What::Joined && seen.by == by && seen.whom == whom && seen.at >= since;
+        for subject in (0..members).filter(|subject| *subject != by) {
+            let hit = |seen: &&Seen| {
+                seen.what == EventKind::Joined && seen.by == by && seen.subject == subject && seen.at >= since
+            };
             last = last.max(seen.iter().find(hit)?.at);
         }
     }
@@ -148,19 +149,19 @@ mod tests {
     #[test]
     fn a_death_is_detected_when_it_is_the_last_event_of_all() {
         let survivors = BTreeSet::from([0, 1]);
-        let word = |millis, by, what, life| Seen { at: Duration::from_millis(millis), by, what, whom: 2, life };
+        let word = |millis, by, what, life| Seen { at: Duration::from_millis(millis), by, what, subject: 2, life };
         let since = Duration::from_millis(1_000);
         let mut seen = vec![
-            word(10, 0, What::Joined, 1),
-            word(10, 1, What::Joined, 1),
-            word(900, 0, What::Suspected, 1),
+            word(10, 0, EventKind::Joined, 1),
+            word(10, 1, EventKind::Joined, 1),
+            word(900, 0, EventKind::Suspected, 1),
             // The victim was killed at 1,000, after it had refuted this. Member 1 receives the refutation at 1,500.
-            word(1_400, 0, What::Failed, 1),
-            word(1_410, 1, What::Failed, 1),
-            word(1_500, 1, What::Joined, 2),
+            word(1_400, 0, EventKind::Failed, 1),
+            word(1_410, 1, EventKind::Failed, 1),
+            word(1_500, 1, EventKind::Joined, 2),
         ];
         assert!(detection(&seen, 2, since, &survivors).is_none(), "member 1 considers it alive");
-        seen.extend([word(2_400, 1, What::Suspected, 2), word(3_000, 1, What::Failed, 2)]);
+        seen.extend([word(2_400, 1, EventKind::Suspected, 2), word(3_000, 1, EventKind::Failed, 2)]);
         let death = detection(&seen, 2, since, &survivors).unwrap();
         assert_eq!((death.failed.as_millis(), death.known.as_millis()), (400, 2_000));
         assert!(detection(&seen[..4], 2, since, &survivors).is_none(), "member 1 has not reported it");

@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tempfile::TempDir;
 
-use super::{Detection, FalsePositives, Seen, Settings, What, detection, false_positives, joined};
+use super::{Detection, EventKind, FalsePositives, Seen, Settings, detection, false_positives, joined};
 use crate::netns::Net;
 
 /// The port of every agent.
@@ -74,7 +74,7 @@ impl Agents {
     fn spawn(&mut self, agent: usize) -> io::Result<()> {
         let journal: File = OpenOptions::new().create(true).append(true).open(self.journal(agent))?;
         let mut command = Command::new("ip");
-        // `ip netns exec` replaces itself with the program, so the process id is that of the program.
+        // `ip netns exec` replaces itself with the program, so the program keeps the process id.
         command.args(["netns", "exec", &self.net.namespace(agent)]).arg(&self.program).args(self.args);
         command.args(["--number", &agent.to_string(), "--bind", &format!("{}:{PORT}", self.net.address(agent))]);
         command.args(["--join", &format!("{}:{PORT}", self.net.address(0))]);
@@ -102,13 +102,13 @@ impl Agents {
             let mut words = line.split(' ');
             let at = Duration::from_micros(words.next()?.parse().ok()?);
             let what = match words.next()? {
-                "joined" => What::Joined,
-                "suspected" => What::Suspected,
-                "refuted" => What::Refuted,
-                "failed" => What::Failed,
+                "joined" => EventKind::Joined,
+                "suspected" => EventKind::Suspected,
+                "refuted" => EventKind::Refuted,
+                "failed" => EventKind::Failed,
                 _ => return None,
             };
-            Some(Seen { at, by, what, whom: words.next()?.parse().ok()?, life: words.next()?.parse().ok()? })
+            Some(Seen { at, by, what, subject: words.next()?.parse().ok()?, life: words.next()?.parse().ok()? })
         };
         // The last line may be incomplete.
         text.split_inclusive('\n')
@@ -127,21 +127,21 @@ impl Agents {
         (0..self.count()).map(ready).collect::<Option<Vec<_>>>()?.into_iter().max()
     }
 
-    fn wait<T>(&self, what: &str, mut look: impl FnMut(&Self) -> Option<T>) -> Result<T, String> {
+    fn wait<T>(&self, what: &str, mut check: impl FnMut(&Self) -> Option<T>) -> Result<T, String> {
         let began = now();
         loop {
-            if let Some(found) = look(self) {
+            if let Some(found) = check(self) {
                 return Ok(found);
             }
             if now() > began + DEADLINE {
-                return Err(format!("timed out after {DEADLINE:?} waiting for: {what}\n{}", self.last_words()));
+                return Err(format!("timed out after {DEADLINE:?} waiting for: {what}\n{}", self.last_log_lines()));
             }
             std::thread::sleep(PAUSE);
         }
     }
 
     /// The last lines of each agent, for error messages.
-    fn last_words(&self) -> String {
+    fn last_log_lines(&self) -> String {
         let words = |agent| {
             let text = std::fs::read_to_string(self.journal(agent)).unwrap_or_default();
             let last: Vec<&str> = text.lines().rev().take(8).collect();
@@ -192,13 +192,13 @@ impl Agents {
             self.wait("the restarted agents are ready", |agents| agents.ready().filter(|ready| *ready > again))?;
         let back = self.wait("all agents see the restarted ones", |agents| {
             let seen = agents.seen();
-            let back = |by, whom| {
-                let hit = |s: &&Seen| s.what == What::Joined && (s.by, s.whom) == (by, whom) && s.at > again;
+            let back = |by, subject| {
+                let hit = |s: &&Seen| s.what == EventKind::Joined && (s.by, s.subject) == (by, subject) && s.at > again;
                 seen.iter().find(hit).map(|seen| seen.at)
             };
             let all: Option<Vec<Duration>> = (left..agents.count())
-                .flat_map(|whom| (0..left).map(move |by| (by, whom)))
-                .map(|(by, whom)| back(by, whom))
+                .flat_map(|subject| (0..left).map(move |by| (by, subject)))
+                .map(|(by, subject)| back(by, subject))
                 .collect();
             all?.into_iter().max()
         })?;
@@ -220,7 +220,7 @@ impl Agents {
         let mut dropped = 0;
         if percent > 0 {
             for machine in 0..self.count() {
-                dropped += self.net.lose_no_more(machine)?;
+                dropped += self.net.stop_packet_loss(machine)?;
             }
             if dropped == 0 {
                 return Err("no packet was dropped".to_owned());

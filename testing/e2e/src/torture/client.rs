@@ -15,16 +15,16 @@ use muster_test_support::history::script::{Executor, Script};
 use serde_json::json;
 
 use super::python::Python;
-use crate::history::Fate;
-use crate::http::{Answer, Call as Request, Http, Lost};
+use crate::history::WriteOutcome;
+use crate::http::{Call as Request, Http, Lost, Response};
 
 /// The server gives up after 2 s, the client after 3 s, so that a paused or unreachable node cannot block a client for
 /// longer.
-pub(super) const SERVER_GIVES_UP: &str = "2s";
+pub(super) const SERVER_TIMEOUT: &str = "2s";
 /// 200 ms for the server if a control is active. A server with that defect would answer at once, where a correct one
 /// waits in vain for the others. A client that waits for the correct one would perform too few operations to reveal the
 /// defect.
-const WRONG_SERVER_GIVES_UP: &str = "200ms";
+const CONTROL_SERVER_TIMEOUT: &str = "200ms";
 pub(super) const GIVE_UP: Duration = Duration::from_secs(3);
 /// 10 ms between two operations. The checkers need concurrent operations, not a high load.
 const PACE: Duration = Duration::from_millis(10);
@@ -97,12 +97,12 @@ impl Executor for Worker {
     /// Performs a call. A plain client uses its own node, or the one `behind` places after it.
     async fn perform(&self, call: &Call, behind: usize) -> Seen {
         let began = self.recorder.now();
-        let sent = self.control.map_or_else(|| call.clone(), |control| control.bend(call, behind, began));
+        let sent = self.control.map_or_else(|| call.clone(), |control| control.apply_defect(call, behind, began));
         let (node, seen) = match &self.way {
             Way::Plain(http, own) => {
                 let node = (own + behind) % self.nodes().max(1);
-                let patience = if self.control.is_some() { WRONG_SERVER_GIVES_UP } else { SERVER_GIVES_UP };
-                (Some(node), send(http, &self.addresses.of(node), &sent, patience).await)
+                let time_limit = if self.control.is_some() { CONTROL_SERVER_TIMEOUT } else { SERVER_TIMEOUT };
+                (Some(node), send(http, &self.addresses.of(node), &sent, time_limit).await)
             }
             Way::Library(client) => (None, library(client, &sent).await),
             Way::Python(python) => {
@@ -110,8 +110,8 @@ impl Executor for Worker {
                 (None, result.unwrap_or_else(|error| error.into_outcome(Seen::Failed, Seen::Unknown)))
             }
         };
-        let unsaid = call.again().filter(|_| self.control == Some(Control::TwiceUnsaid));
-        let seen = unsaid.and_then(|again| self.recorder.first_answer(again)).unwrap_or(seen);
+        let unreported = call.again().filter(|_| self.control == Some(Control::TwiceUnreported));
+        let seen = unreported.and_then(|again| self.recorder.first_response(again)).unwrap_or(seen);
         self.recorder.ended(self.number, node, began, call.clone(), seen.clone());
         seen
     }
@@ -125,7 +125,7 @@ impl Worker {
 }
 
 /// Sends a call to a node and returns what the client may conclude.
-pub(super) async fn send(http: &Http, endpoint: &str, call: &Call, patience: &str) -> Seen {
+pub(super) async fn send(http: &Http, endpoint: &str, call: &Call, time_limit: &str) -> Seen {
     let conditional = |request: Request, condition: &Condition| match condition {
         Condition::Always => request,
         Condition::Absent => request.header("if-none-match", "*"),
@@ -158,50 +158,52 @@ pub(super) async fn send(http: &Http, endpoint: &str, call: &Call, patience: &st
             fresh(request, freshness)
         }
     };
-    let result = request.query("timeout", patience).within(GIVE_UP).send().await;
-    let read = |answer: &Answer| answer.header(header::REVISION).is_some() && matches!(answer.status, 200 | 404);
+    let result = request.query("timeout", time_limit).within(GIVE_UP).send().await;
+    let read =
+        |response: &Response| response.header(header::REVISION).is_some() && matches!(response.status, 200 | 404);
     match (call, result) {
-        (Call::Put { .. } | Call::Delete { .. }, Ok(answer)) if answer.status == 412 => {
-            Seen::Refused { current: answer.header("etag").and_then(|tag| tag.trim_matches('"').parse().ok()) }
+        (Call::Put { .. } | Call::Delete { .. }, Ok(response)) if response.status == 412 => {
+            Seen::Refused { current: response.header("etag").and_then(|tag| tag.trim_matches('"').parse().ok()) }
         }
-        (Call::Put { .. }, Ok(answer)) if answer.is_ok() => {
-            let done: PutResponse = answer.json();
+        (Call::Put { .. }, Ok(response)) if response.is_ok() => {
+            let done: PutResponse = response.json();
             Seen::Wrote { revision: done.revision, existed: !done.created }
         }
-        (Call::Delete { .. }, Ok(answer)) if answer.is_ok() => {
-            let done: DeleteResponse = answer.json();
+        (Call::Delete { .. }, Ok(response)) if response.is_ok() => {
+            let done: DeleteResponse = response.json();
             Seen::Wrote { revision: done.revision, existed: done.existed }
         }
-        (Call::DeletePrefix { .. }, Ok(answer)) if answer.is_ok() => {
-            let done: DeletePrefixResponse = answer.json();
+        (Call::DeletePrefix { .. }, Ok(response)) if response.is_ok() => {
+            let done: DeletePrefixResponse = response.json();
             Seen::Cleared { revision: done.revision, deleted: done.deleted }
         }
-        (Call::Put { .. } | Call::Delete { .. } | Call::DeletePrefix { .. }, result) => match Fate::of(&result) {
-            Fate::Failed(why) => Seen::Failed(why),
-            Fate::Unknown(why) => Seen::Unknown(why),
-            Fate::Acked(_) => unreachable!("read above"),
+        (Call::Put { .. } | Call::Delete { .. } | Call::DeletePrefix { .. }, result) => match WriteOutcome::of(&result)
+        {
+            WriteOutcome::Failed(why) => Seen::Failed(why),
+            WriteOutcome::Unknown(why) => Seen::Unknown(why),
+            WriteOutcome::Acked(_) => unreachable!("read above"),
         },
-        (Call::Get { .. }, Ok(answer)) if read(&answer) => {
-            let (applied, staleness) = quality(&answer);
-            let etag = || answer.needs("etag").trim_matches('"').parse().expect("a tag of ours is a revision");
-            let found = (answer.status == 200).then(|| Found { value: answer.text(), revision: etag() });
+        (Call::Get { .. }, Ok(response)) if read(&response) => {
+            let (applied, staleness) = quality(&response);
+            let etag = || response.needs("etag").trim_matches('"').parse().expect("a tag of ours is a revision");
+            let found = (response.status == 200).then(|| Found { value: response.text(), revision: etag() });
             Seen::Read { found, applied, staleness }
         }
-        (Call::List { .. }, Ok(answer)) if read(&answer) => {
-            let (_, staleness) = quality(&answer);
-            let page: Page = answer.json();
+        (Call::List { .. }, Ok(response)) if read(&response) => {
+            let (_, staleness) = quality(&response);
+            let page: Page = response.json();
             assert!(page.next.is_none(), "all keys fit on a page");
             Seen::Listed { found: found_on(&page), applied: Some(page.revision), staleness }
         }
         (Call::Get { .. } | Call::List { .. }, result) => Seen::Failed(match result {
-            Ok(answer) => format!("{} {}", answer.status, answer.text()),
+            Ok(response) => format!("{} {}", response.status, response.text()),
             Err(Lost { reason, .. }) => reason,
         }),
     }
 }
 
-fn quality(answer: &Answer) -> (Option<u64>, Option<u64>) {
-    let number = |name| answer.header(name).and_then(|text| text.parse().ok());
+fn quality(response: &Response) -> (Option<u64>, Option<u64>) {
+    let number = |name| response.header(name).and_then(|text| text.parse().ok());
     (number(header::REVISION), number(header::STALENESS_MS))
 }
 

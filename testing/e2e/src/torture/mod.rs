@@ -6,16 +6,16 @@
 //!                                                                                         Record ──> checkers/
 //! ```
 
-pub(crate) mod ballast;
 mod caches;
 pub mod client;
-mod door;
-mod grpc_door;
+pub(crate) mod filler;
+mod final_status;
+mod grpc_transport;
 mod python;
 mod replay;
 pub(crate) mod ring_client;
 mod run;
-mod standing;
+mod transport;
 mod watch;
 pub mod world;
 

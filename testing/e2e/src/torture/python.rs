@@ -12,7 +12,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use muster_test_support::history::coordination::{ACCOUNTS, Ask, Coordination, Door, LOCK, Message, Reply, TTL, WAIT};
+use muster_test_support::history::coordination::{
+    ACCOUNTS, Coordination, Invocation, LOCK, Message, Reply, TTL, Transport, WAIT,
+};
 use muster_test_support::history::operation::Micros;
 use muster_test_support::history::record::{FailedCall, Recorder};
 use serde::Deserialize;
@@ -21,7 +23,7 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::net::UnixStream;
 
-use super::door::HttpDoor;
+use super::transport::HttpTransport;
 use super::world::World;
 use crate::process::READY_WITHIN;
 use crate::{Process, until};
@@ -123,14 +125,14 @@ impl Exception {
     }
 }
 
-/// The [`Door`] through the Python client.
-pub(super) struct PythonDoor {
+/// The [`Transport`] through the Python client.
+pub(super) struct PythonTransport {
     pub(super) python: Python,
     /// Sends compactions, because the Python client leaves administration to the command line.
-    pub(super) plain: HttpDoor,
+    pub(super) plain: HttpTransport,
 }
 
-impl Door for PythonDoor {
+impl Transport for PythonTransport {
     fn now(&self) -> Micros {
         self.plain.now()
     }
@@ -139,32 +141,36 @@ impl Door for PythonDoor {
         self.plain.record(change)
     }
 
-    async fn send(&self, node: usize, ask: &Ask) -> Reply {
-        let request = match ask {
-            Ask::Txn(expected, writes) => {
+    async fn send(&self, node: usize, invocation: &Invocation) -> Reply {
+        let request = match invocation {
+            Invocation::Txn(expected, writes) => {
                 json!({ "method": "transact", "prefix": ACCOUNTS, "expected": expected, "writes": writes })
             }
-            Ask::ListAt(0) => return Reply::Failed("revisions begin at 1".to_owned()),
-            Ask::ListAt(revision) => json!({ "method": "list_at", "prefix": ACCOUNTS, "revision": revision }),
-            Ask::Lock => {
+            Invocation::ListAt(0) => return Reply::Failed("revisions begin at 1".to_owned()),
+            Invocation::ListAt(revision) => json!({ "method": "list_at", "prefix": ACCOUNTS, "revision": revision }),
+            Invocation::Lock => {
                 json!({ "method": "lock", "name": LOCK, "ttl": TTL.as_secs_f64(), "wait": WAIT.as_secs_f64() })
             }
             // The lock renews itself.
-            Ask::Renew(lease) => json!({ "method": "check_lock", "lease": lease }),
-            Ask::Unlock(token) => json!({ "method": "unlock", "token": token }),
-            Ask::Compact(_) => return self.plain.send(node, ask).await,
-            Ask::Grant | Ask::GrantLasting | Ask::Attach(..) | Ask::LockWithin(..) | Ask::Release(..) => {
-                unreachable!("`work_through_library` does not send {ask:?}")
+            Invocation::Renew(lease) => json!({ "method": "check_lock", "lease": lease }),
+            Invocation::Unlock(token) => json!({ "method": "unlock", "token": token }),
+            Invocation::Compact(_) => return self.plain.send(node, invocation).await,
+            Invocation::Grant
+            | Invocation::GrantLasting
+            | Invocation::Attach(..)
+            | Invocation::LockWithin(..)
+            | Invocation::Release(..) => {
+                unreachable!("`work_through_library` does not send {invocation:?}")
             }
         };
         self.python.call(request).await.unwrap_or_else(|error| error.into_outcome(Reply::Failed, Reply::Unknown))
     }
 
-    async fn watch(&self, _node: usize, prefix: &str, from: u64, mut tell: impl FnMut(Message) + Send) {
+    async fn watch(&self, _node: usize, prefix: &str, from: u64, mut emit: impl FnMut(Message) + Send) {
         let mut messages = self.python.send(json!({ "method": "watch", "prefix": prefix, "start": from })).await;
         while let Ok(message) = messages.next().await {
             let is_last = matches!(message, Message::Compacted(_));
-            tell(message);
+            emit(message);
             if is_last {
                 return;
             }

@@ -1,6 +1,6 @@
 //! Checks that every node remembers recent idempotency keys. Acknowledged writes are sent again through every node,
-//! while each voter leads in turn. Nodes do not show the remembered keys, only their effect on the answers. The retries
-//! are recorded, and the checker `once` compares them with the first answers.
+//! while each voter leads in turn. Nodes do not show the remembered keys, only their effect on the responses. The
+//! retries are recorded, and the checker `once` compares them with the first responses.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -27,7 +27,7 @@ pub(super) async fn replay(world: &mut World) -> Result<usize, String> {
     let calls = remembered(world);
     let mut sent = 0;
     for leader in voters(world).await? {
-        world.hand_to(leader).await?;
+        world.transfer_leadership(leader).await?;
         for node in world.cluster.running() {
             let worker = world.prober(node);
             for call in &calls {

@@ -1,6 +1,6 @@
 //! The clients of the ring keyspace. Each uses plain HTTP with one node, or the client library with all nodes.
 //!
-//! Answers over HTTP show the values of a key, but do not name their versions. All values of a run differ, so the
+//! Responses over HTTP show the values of a key, but do not name their versions. All values of a run differ, so the
 //! clients name each version after its value.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,13 +18,13 @@ use muster_client::http::Consistency;
 use muster_ring_core::{Actor, Dot, Version, VersionVector};
 use muster_test_support::history::control::Control;
 use muster_test_support::history::operation::Micros;
-use muster_test_support::history::ring::{RingAnswer, RingExecutor, RingOperation, RingWrite, play, record};
+use muster_test_support::history::ring::{RingExecutor, RingOperation, RingResponse, RingWrite, play, record};
 use serde::Deserialize;
 use serde_json::json;
 
-use super::client::{GIVE_UP, SERVER_GIVES_UP, Way, Worker, reason};
+use super::client::{GIVE_UP, SERVER_TIMEOUT, Way, Worker, reason};
 use super::world::World;
-use crate::history::Fate;
+use crate::history::WriteOutcome;
 use crate::http::Http;
 use crate::until;
 
@@ -43,13 +43,13 @@ pub(super) struct RingWorker {
 /// The versions of a key that a client has read.
 #[derive(Debug, Default)]
 struct Read {
-    /// The context of the last answer.
+    /// The context of the last response.
     context: String,
-    /// The versions in all answers so far.
+    /// The versions in all responses so far.
     versions: VersionVector,
 }
 
-/// An answer before its versions are named.
+/// A response before its versions are named.
 #[derive(Debug, PartialEq, Eq, Deserialize)]
 enum Reply {
     /// The context and all values, the latest first. `None` is a delete.
@@ -97,7 +97,7 @@ impl RingWorker {
         read.get(key).map_or("none", |read| read.context.as_str()).to_owned()
     }
 
-    fn answer(&self, key: &str, write: Option<&RingWrite>, reply: Reply) -> RingAnswer {
+    fn response(&self, key: &str, write: Option<&RingWrite>, reply: Reply) -> RingResponse {
         match reply {
             Reply::Read(context, values) => {
                 let versions: Vec<Version> = values.into_iter().map(version).collect();
@@ -106,11 +106,11 @@ impl RingWorker {
                 let values = versions.iter().filter(|version| version.value.is_some());
                 read.versions.merge(&values.map(|version| (version.dot.actor, version.dot.timestamp)).collect());
                 read.context = context;
-                RingAnswer::Found(record(&read.versions, &versions))
+                RingResponse::Found(record(&read.versions, &versions))
             }
-            Reply::Stored => RingAnswer::Stored(dot(write.and_then(|write| write.value.as_deref()))),
-            Reply::Failed(why) => RingAnswer::Failed(why),
-            Reply::Unknown(why) => RingAnswer::Unknown(why),
+            Reply::Stored => RingResponse::Stored(dot(write.and_then(|write| write.value.as_deref()))),
+            Reply::Failed(why) => RingResponse::Failed(why),
+            Reply::Unknown(why) => RingResponse::Unknown(why),
         }
     }
 }
@@ -128,17 +128,17 @@ impl RingExecutor for RingWorker {
         self.worker.addresses.all().len().max(1)
     }
 
-    async fn perform(&self, asked: usize, key: &str, write: Option<RingWrite>) -> RingAnswer {
+    async fn perform(&self, asked: usize, key: &str, write: Option<RingWrite>) -> RingResponse {
         let began = self.now();
         let reply = self.send(asked, key, write.as_ref()).await;
         let ended = self.now();
-        let answer = self.answer(key, write.as_ref(), reply);
+        let response = self.response(key, write.as_ref(), reply);
         let asked = matches!(self.worker.way, Way::Plain(..)).then_some(asked);
         let client = self.worker.number;
         let key = key.to_owned();
-        let done = RingOperation { client, asked, began, ended, key, write, answer: answer.clone() };
+        let done = RingOperation { client, asked, began, ended, key, write, response: response.clone() };
         self.worker.recorder.so_far().ring.push(done);
-        answer
+        response
     }
 }
 
@@ -175,18 +175,18 @@ async fn plain(
     if consistency == Consistency::One {
         request = request.query("consistency", "one");
     }
-    let result = request.query("timeout", SERVER_GIVES_UP).within(GIVE_UP).send().await;
+    let result = request.query("timeout", SERVER_TIMEOUT).within(GIVE_UP).send().await;
     match &result {
-        Ok(answer) if write.is_some() && answer.is_ok() => Reply::Stored,
+        Ok(response) if write.is_some() && response.is_ok() => Reply::Stored,
         // Also a missing key has a context.
-        Ok(answer) if write.is_none() && answer.header(header::CONTEXT).is_some() => {
-            let found = if answer.is_ok() { answer.json::<Siblings>().siblings } else { Vec::new() };
-            Reply::Read(answer.needs(header::CONTEXT).to_owned(), found.into_iter().map(value).collect())
+        Ok(response) if write.is_none() && response.header(header::CONTEXT).is_some() => {
+            let found = if response.is_ok() { response.json::<Siblings>().siblings } else { Vec::new() };
+            Reply::Read(response.needs(header::CONTEXT).to_owned(), found.into_iter().map(value).collect())
         }
-        _ => match Fate::of(&result) {
-            Fate::Failed(why) => Reply::Failed(why),
-            Fate::Unknown(why) => Reply::Unknown(why),
-            Fate::Acked(_) => unreachable!("read above"),
+        _ => match WriteOutcome::of(&result) {
+            WriteOutcome::Failed(why) => Reply::Failed(why),
+            WriteOutcome::Unknown(why) => Reply::Unknown(why),
+            WriteOutcome::Acked(_) => unreachable!("read above"),
         },
     }
 }
@@ -269,7 +269,7 @@ pub(super) async fn read_all(world: &mut World) -> Result<(), String> {
     for node in running {
         let reader = RingWorker::new(world.prober(node));
         for key in &keys {
-            if let RingAnswer::Failed(why) | RingAnswer::Unknown(why) = reader.perform(node, key, None).await {
+            if let RingResponse::Failed(why) | RingResponse::Unknown(why) = reader.perform(node, key, None).await {
                 return Err(format!("{} cannot read {key}: {why}", world.names(&[node])));
             }
         }

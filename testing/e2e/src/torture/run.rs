@@ -27,17 +27,17 @@ use tokio::task::{JoinError, JoinHandle};
 
 use super::caches::{record_python_cache, record_rust_cache};
 use super::client::{Way, Worker};
-use super::door::HttpDoor;
-use super::grpc_door::GrpcDoor;
-use super::python::{CLASSES, Python, PythonDoor};
+use super::final_status::final_statuses;
+use super::grpc_transport::GrpcTransport;
+use super::python::{CLASSES, Python, PythonTransport};
 use super::replay::replay;
 use super::ring_client::{RingWorker, read_all};
-use super::standing::standings;
+use super::transport::HttpTransport;
 use super::watch::watch;
 use super::world::World;
 use crate::clock::Clock;
 use crate::faults::{self, Context, Fault};
-use crate::process::BY_ITSELF;
+use crate::process::ALREADY_EXITED;
 use crate::until;
 
 /// Number of clients that use the library. In addition, there is a plain client for each node. Each keyspace has its
@@ -47,7 +47,7 @@ const LIBRARIES: usize = 2;
 const COORDINATORS: usize = 3;
 /// 60 s until all nodes vote again after a fault. A lost disk must be refilled and its voter replaced before the next
 /// fault.
-const WHOLE_WITHIN: Duration = Duration::from_secs(60);
+const HEALTHY_WITHIN: Duration = Duration::from_secs(60);
 
 /// Options of a run.
 #[derive(Debug, Clone)]
@@ -66,7 +66,7 @@ pub struct Plan {
     pub disks: bool,
     /// Whether the traffic between the nodes is encrypted.
     pub keys: bool,
-    /// Folder with the programs of an earlier release, if all nodes start with that release.
+    /// Directory with the programs of an earlier release, if all nodes start with that release.
     pub from: Option<PathBuf>,
     /// A deliberate defect that the checkers must find.
     pub control: Option<Control>,
@@ -102,12 +102,12 @@ pub struct Report {
     pub logs: Vec<(String, String)>,
 }
 
-/// Runs the plan and reports each step through `tell`.
+/// Runs the plan and reports each step through `emit`.
 ///
 /// # Errors
 /// When the machine lacks a requirement, or a fault is unknown. A fault that took no effect ends the run; the report
 /// contains it as a violation.
-pub async fn run(plan: &Plan, tell: &(dyn Fn(&str) + Send + Sync)) -> Result<Report, String> {
+pub async fn run(plan: &Plan, emit: &(dyn Fn(&str) + Send + Sync)) -> Result<Report, String> {
     if plan.control == Some(Control::Unsynced) && !plan.disks {
         return Err("the control `unsynced` requires simulated disks (--disks)".to_owned());
     }
@@ -122,12 +122,12 @@ pub async fn run(plan: &Plan, tell: &(dyn Fn(&str) + Send + Sync)) -> Result<Rep
     faults::chosen(&plan.faults, context).map_err(|why| with_reason(why, &library))?;
     let mut world = World::new(plan, registry).await?;
     if !registry {
-        tell("no registry: nodes get each other's addresses");
+        emit("no registry: nodes get each other's addresses");
     }
-    let clocks = library.and_then(|path| world.hooked().map(|()| path));
+    let clocks = library.and_then(|path| world.has_fake_clock().map(|()| path));
     match &clocks {
-        Ok(path) => tell(&format!("every node has a simulated clock ({})", path.display())),
-        Err(why) => tell(&format!("{why}: no clock faults")),
+        Ok(path) => emit(&format!("every node has a simulated clock ({})", path.display())),
+        Err(why) => emit(&format!("{why}: no clock faults")),
     }
     let context = Context { clocks: clocks.is_ok(), ..context };
     let catalogue = match plan.control {
@@ -135,7 +135,7 @@ pub async fn run(plan: &Plan, tell: &(dyn Fn(&str) + Send + Sync)) -> Result<Rep
         _ => faults::chosen(&plan.faults, context).map_err(|why| with_reason(why, &clocks))?,
     };
     if plan.control == Some(Control::Unsynced) {
-        world.disks.iter().for_each(|disk| disk.trouble(|trouble| trouble.lies = true));
+        world.disks.iter().for_each(|disk| disk.faults(|faults| faults.lies = true));
     }
     // The processes end when they are dropped.
     let mut python_processes = Vec::new();
@@ -149,7 +149,7 @@ pub async fn run(plan: &Plan, tell: &(dyn Fn(&str) + Send + Sync)) -> Result<Rep
     }
     let clients = Clients::start(&world, plan, &pythons).await;
     let since = Instant::now();
-    let mut deck: Vec<Fault> = Vec::new();
+    let mut remaining: Vec<Fault> = Vec::new();
     let mut gave_up = None;
     let mut violations = Vec::new();
     // Each fault gets its own random generator. How often a fault draws depends on timing, and must not influence the
@@ -158,21 +158,21 @@ pub async fn run(plan: &Plan, tell: &(dyn Fn(&str) + Send + Sync)) -> Result<Rep
     let mut dealt = 0;
     let named = if plan.faults.is_empty() { 0 } else { catalogue.len() };
     while (since.elapsed() < plan.length || dealt < named.max(plan.count)) && gave_up.is_none() {
-        if deck.is_empty() {
+        if remaining.is_empty() {
             // Use every fault once before repeating any.
-            deck.clone_from(&catalogue);
+            remaining.clone_from(&catalogue);
         }
-        let fault = deck.swap_remove(order.random_range(0..deck.len()));
+        let fault = remaining.swap_remove(order.random_range(0..remaining.len()));
         dealt += 1;
-        world.chance = StdRng::seed_from_u64(order.random());
+        world.rng = StdRng::seed_from_u64(order.random());
         // The cluster never recovers from this control, so do not wait for it.
-        let patience = if plan.control == Some(Control::Minority) { Duration::ZERO } else { WHOLE_WITHIN };
-        let injected = surviving(one(&mut world, &fault, patience, tell)).await;
+        let time_limit = if plan.control == Some(Control::Minority) { Duration::ZERO } else { HEALTHY_WITHIN };
+        let injected = catch_panic(one(&mut world, &fault, time_limit, emit)).await;
         let injection = match injected.and_then(|injection| world.all_run().map(|()| injection)) {
             Ok(injection) => injection,
             Err(what) => {
                 // Remove an unfinished partition, so that it does not influence the final state of the nodes.
-                faults::open_walls(&world);
+                faults::clear_firewalls(&world);
                 violations.push(Violation { checker: "faults", what });
                 break;
             }
@@ -183,7 +183,7 @@ pub async fn run(plan: &Plan, tell: &(dyn Fn(&str) + Send + Sync)) -> Result<Rep
             // Check the record now, so that the report shows how long the checkers needed.
             let found = early(&world.recorder.so_far().clone());
             if let Some(violation) = found {
-                tell(&format!("{} found: {violation}", clock(world.recorder.now())));
+                emit(&format!("{} found: {violation}", clock(world.recorder.now())));
                 break;
             }
         }
@@ -197,48 +197,48 @@ pub async fn run(plan: &Plan, tell: &(dyn Fn(&str) + Send + Sync)) -> Result<Rep
     }
     // Wait for the leases even after a violation. Otherwise a key could expire while the nodes are compared.
     if gave_up.is_none() && coordinates(plan) {
-        let finished = surviving(coordination::finish(&door(&world, None))).await;
+        let finished = catch_panic(coordination::finish(&transport(&world, None))).await;
         violations.extend(finished.err().map(|what| Violation { checker: "leases", what }));
     }
     // With a control, the recorded requests differ from those that were sent, so they cannot be repeated.
     if violations.is_empty() && gave_up.is_none() && plan.control.is_none() {
-        match surviving(replay(&mut world)).await {
-            Ok(sent) => tell(&format!("{} {sent} writes repeated", clock(world.recorder.now()))),
+        match catch_panic(replay(&mut world)).await {
+            Ok(sent) => emit(&format!("{} {sent} writes repeated", clock(world.recorder.now()))),
             Err(what) => violations.push(Violation { checker: "once", what }),
         }
     }
     // Two separate clusters never reach the same state.
     if plan.control != Some(Control::Minority) {
-        match surviving(world.copies()).await {
+        match catch_panic(world.copies()).await {
             Ok(copies) => recorder.so_far().copies = copies,
             Err(what) => violations.push(Violation { checker: "replicas", what }),
         }
-        match surviving(standings(&mut world)).await {
-            Ok(standings) => recorder.so_far().standings = standings,
+        match catch_panic(final_statuses(&mut world)).await {
+            Ok(final_statuses) => recorder.so_far().final_statuses = final_statuses,
             Err(what) => violations.push(Violation { checker: "replicas", what }),
         }
-        if let Err(what) = surviving(read_all(&mut world)).await {
+        if let Err(what) = catch_panic(read_all(&mut world)).await {
             violations.push(Violation { checker: "equal", what });
         }
     }
     let mut logs = world.logs();
     logs.extend(python_processes.iter().map(|process| (process.name().to_owned(), process.whole_log())));
-    violations.extend(logs.iter().flat_map(|(name, log)| accidents(name, log)));
+    violations.extend(logs.iter().flat_map(|(name, log)| forbidden_log_lines(name, log)));
     let record = recorder.so_far().clone();
-    tell(&format!("{}, {} requests to the ring", record.counts(), record.ring.len()));
+    emit(&format!("{}, {} requests to the ring", record.counts(), record.ring.len()));
     for Cached { client, snapshots } in &record.coordination.caches {
-        tell(&format!("the cache of {client} showed {} snapshots", snapshots.len()));
+        emit(&format!("the cache of {client} showed {} snapshots", snapshots.len()));
     }
     for python in &pythons {
-        tell(&python.summary());
+        emit(&python.summary());
     }
-    served::unserved(&record, is_bearable).iter().for_each(|line| tell(&format!("ring, {line}")));
+    served::unserved(&record, is_tolerated).iter().for_each(|line| emit(&format!("ring, {line}")));
     violations.extend(checkers::check(&record));
     Ok(Report { record, violations, logs })
 }
 
 /// Faults that leave a majority of each key's owners in touch with each other and with the other nodes.
-const BEARABLE: [&str; 15] = [
+const TOLERATED: [&str; 15] = [
     "kill",
     "kill-leader",
     "pause",
@@ -257,22 +257,22 @@ const BEARABLE: [&str; 15] = [
 ];
 
 /// Whether a request to the ring should succeed in spite of this fault. Requests to its victim need not.
-fn is_bearable(fault: &Injection, done: &RingOperation) -> bool {
+fn is_tolerated(fault: &Injection, done: &RingOperation) -> bool {
     // The name may have an addition, as in "n2, deaf".
     let is_victim = |node: usize| fault.on.split(", ").any(|name| name == format!("n{}", node + 1));
-    BEARABLE.contains(&fault.fault.as_str()) && !done.asked.is_some_and(is_victim)
+    TOLERATED.contains(&fault.fault.as_str()) && !done.asked.is_some_and(is_victim)
 }
 
 /// Finds log lines that no process may write, not even during a fault.
-fn accidents(name: &str, log: &str) -> Vec<Violation> {
-    let accident = |line: &&str| line.contains("panicked at") || line.contains(BY_ITSELF);
+fn forbidden_log_lines(name: &str, log: &str) -> Vec<Violation> {
+    let accident = |line: &&str| line.contains("panicked at") || line.contains(ALREADY_EXITED);
     let told = |line: &str| Violation { checker: "processes", what: format!("{name}: {}", line.trim()) };
     log.lines().filter(accident).map(told).collect()
 }
 
 /// Runs `work` and converts a panic to an error with its first line. So a node that does not become ready is a
 /// violation like any other, with its history and logs.
-async fn surviving<T>(work: impl Future<Output = Result<T, String>>) -> Result<T, String> {
+async fn catch_panic<T>(work: impl Future<Output = Result<T, String>>) -> Result<T, String> {
     let mut work = pin!(work);
     poll_fn(|context| {
         let polled = catch_unwind(AssertUnwindSafe(|| work.as_mut().poll(context)));
@@ -304,33 +304,33 @@ fn early(record: &Record) -> Option<Violation> {
 async fn one(
     world: &mut World,
     fault: &Fault,
-    patience: Duration,
-    tell: &(dyn Fn(&str) + Send + Sync),
+    time_limit: Duration,
+    emit: &(dyn Fn(&str) + Send + Sync),
 ) -> Result<Injection, String> {
-    let hold = Duration::from_millis(world.chance.random_range(500..4_000));
+    let hold = Duration::from_millis(world.rng.random_range(500..4_000));
     let began = world.recorder.now();
-    tell(&format!("{} {} for {:.1} s", clock(began), fault.name, hold.as_secs_f64()));
+    emit(&format!("{} {} for {:.1} s", clock(began), fault.name, hold.as_secs_f64()));
     let injected = (fault.inject)(world, hold).await.map_err(|why| format!("{}: {why}", fault.name))?;
     let ended = world.recorder.now();
     let recovered = world.writes_everywhere(RESUMES_WITHIN).await.then(|| world.recorder.now());
     let took = recovered.map_or("NEVER".to_owned(), |at| format!("{} ms", (at - ended) / 1_000));
-    tell(&format!(
+    emit(&format!(
         "{} {} on {} over ({}); writes everywhere after {took}",
         clock(ended),
         fault.name,
         injected.on,
         injected.evidence
     ));
-    let whole = world.whole(patience).await;
-    if let Err(why) = &whole {
-        tell(&format!(
-            "{} cluster not recovered {patience:?} after {}: {why}",
+    let healthy = world.wait_until_healthy(time_limit).await;
+    if let Err(why) = &healthy {
+        emit(&format!(
+            "{} cluster not recovered {time_limit:?} after {}: {why}",
             clock(world.recorder.now()),
             fault.name
         ));
     }
     let fault = fault.name.to_owned();
-    let recovered = recovered.filter(|_| whole.is_ok());
+    let recovered = recovered.filter(|_| healthy.is_ok());
     Ok(Injection { fault, on: injected.on, began, ended, recovered, evidence: injected.evidence })
 }
 
@@ -343,8 +343,13 @@ fn coordinates(plan: &Plan) -> bool {
     plan.control.is_none()
 }
 
-fn door(world: &World, library: Option<Client>) -> HttpDoor {
-    HttpDoor { http: world.http.clone(), addresses: world.addresses.clone(), recorder: world.recorder.clone(), library }
+fn transport(world: &World, library: Option<Client>) -> HttpTransport {
+    HttpTransport {
+        http: world.http.clone(),
+        addresses: world.addresses.clone(),
+        recorder: world.recorder.clone(),
+        library,
+    }
 }
 
 struct Clients {
@@ -391,8 +396,8 @@ impl Clients {
         }));
         for client in (0..COORDINATORS).filter(|_| coordinates(plan)) {
             let library = Client::builder().endpoints(world.addresses.all()).build().expect("a client");
-            let plain = door(world, None);
-            let library = door(world, Some(library));
+            let plain = transport(world, None);
+            let library = transport(world, Some(library));
             let seed = plan.seed;
             let stop = Arc::clone(&stop);
             tasks.push(tokio::spawn(async move {
@@ -406,24 +411,24 @@ impl Clients {
         if coordinates(plan) {
             let library = Client::builder().endpoints(world.addresses.all()).build().expect("a client");
             caches.push(tokio::spawn(record_rust_cache(library, recorder.clone())));
-            let grpc = GrpcDoor(door(world, None));
+            let grpc = GrpcTransport(transport(world, None));
             let seed = plan.seed;
             let stop = Arc::clone(&stop);
             tasks.push(tokio::spawn(async move { coordination::work(&grpc, seed, COORDINATORS, &stop).await }));
         }
         for (client, python) in (COORDINATORS + 1..).zip(pythons) {
             caches.push(tokio::spawn(record_python_cache(python.clone(), recorder.clone())));
-            let door = PythonDoor { python: python.clone(), plain: door(world, None) };
+            let transport = PythonTransport { python: python.clone(), plain: transport(world, None) };
             let seed = plan.seed;
             let stop = Arc::clone(&stop);
-            tasks.push(tokio::spawn(
-                async move { coordination::work_through_library(&door, seed, client, &stop).await },
-            ));
+            tasks.push(tokio::spawn(async move {
+                coordination::work_through_library(&transport, seed, client, &stop).await
+            }));
         }
         Self { stop, tasks, caches, recorder }
     }
 
-    /// Stops the clients. A client that received an invalid answer has panicked before, which is a violation.
+    /// Stops the clients. A client that received an invalid response has panicked before, which is a violation.
     async fn stop(self, violations: &mut Vec<Violation>) -> Recorder {
         self.stop.store(true, Ordering::Relaxed);
         let mut results = join_all(self.tasks).await;
@@ -441,7 +446,7 @@ impl Clients {
 }
 
 impl Report {
-    /// Writes the history and the logs to a folder.
+    /// Writes the history and the logs to a directory.
     ///
     /// # Errors
     /// When a file cannot be written.
@@ -464,7 +469,7 @@ mod tests {
     fn a_process_that_panics_or_ends_by_itself_is_found() {
         let log = "0.1s ready\n1.0s thread 'main' panicked at node/src/main.rs:1:2:\n  \
                    1.2s --- it had ended by itself (exit status: 101)";
-        let found: Vec<String> = accidents("n1", log).iter().map(ToString::to_string).collect();
+        let found: Vec<String> = forbidden_log_lines("n1", log).iter().map(ToString::to_string).collect();
         assert_eq!(found.len(), 2, "{found:?}");
         assert_eq!(found[1], "processes: n1: 1.2s --- it had ended by itself (exit status: 101)");
     }
@@ -476,8 +481,8 @@ mod tests {
             let node = "n1";
             panic!("{node} ended instead of getting ready:\nits log");
         };
-        let ended: Result<(), String> = surviving(panics).await;
+        let ended: Result<(), String> = catch_panic(panics).await;
         assert_eq!(ended, Err("n1 ended instead of getting ready:".to_owned()));
-        assert_eq!(surviving(async { Ok(1) }).await, Ok(1));
+        assert_eq!(catch_panic(async { Ok(1) }).await, Ok(1));
     }
 }

@@ -17,7 +17,7 @@ use uuid::Uuid;
 use super::client::{Addresses, Way, Worker, found_on};
 use crate::clock::Clock;
 use crate::cluster::SOON;
-use crate::disk::{Disk, Lost, Trouble};
+use crate::disk::{Disk, Faults, Lost};
 use crate::keys::{new_key, write_keys_file};
 use crate::netns::Net;
 use crate::{Cluster, Http, Node, Plan, RegistryServer, until};
@@ -52,7 +52,7 @@ pub struct World {
     /// Nodes that still run an earlier release.
     pub earlier: BTreeSet<usize>,
     /// Random generator of the current fault.
-    pub chance: StdRng,
+    pub rng: StdRng,
     /// A plain HTTP client.
     pub http: Http,
     /// Client endpoints of the nodes.
@@ -87,7 +87,7 @@ impl World {
             has_registry,
             keys: None,
             earlier: BTreeSet::new(),
-            chance: StdRng::seed_from_u64(seed),
+            rng: StdRng::seed_from_u64(seed),
             http: Http::default(),
             addresses: Addresses::default(),
             recorder: Recorder::default(),
@@ -128,7 +128,7 @@ impl World {
         let least = ["--snapshot-every", MIN_SIZE, "--log-keep", MIN_SIZE, "--cache-size", MIN_SIZE];
         let args = bootstrap_flags.iter().copied().chain(args).chain(least).chain(keys);
         let host = IpAddr::V4(self.net.address(machine));
-        // The data directory is a subfolder of the disk, so that it can be removed.
+        // The data directory is a subdirectory of the disk, so that it can be removed.
         let directory =
             self.disks.get(machine).map_or_else(|| self.cluster.directory(&name), |disk| disk.path().join(&name));
         let mut node = Node::new(&name, &directory, args.map(str::to_owned)).on(self.net.namespace(machine), host);
@@ -226,9 +226,10 @@ impl World {
     ///
     /// # Errors
     /// When a node does not.
-    pub fn hooked(&self) -> Result<(), String> {
-        let hooked = |node: usize| self.clock(node).is_ok_and(|clock| clock.is_in(&self.cluster.nodes[node].process));
-        let without = self.all().into_iter().find(|node| !hooked(*node));
+    pub fn has_fake_clock(&self) -> Result<(), String> {
+        let has_fake_clock =
+            |node: usize| self.clock(node).is_ok_and(|clock| clock.is_in(&self.cluster.nodes[node].process));
+        let without = self.all().into_iter().find(|node| !has_fake_clock(*node));
         without.map_or(Ok(()), |node| {
             Err(format!("{} did not load libfaketime (is it linked statically?)", self.names(&[node])))
         })
@@ -241,7 +242,7 @@ impl World {
     pub fn lose_power(&mut self, node: usize, torn: bool) -> Result<Lost, String> {
         self.cluster.nodes[node].kill();
         let disk = self.disks.get(node).ok_or("this node has no simulated disk")?;
-        Ok(disk.power_off(torn.then_some(&mut self.chance)))
+        Ok(disk.power_off(torn.then_some(&mut self.rng)))
     }
 
     /// Numbers of all nodes.
@@ -279,13 +280,13 @@ impl World {
     /// Transfers the leadership to this node, which must be a running voter.
     ///
     /// # Errors
-    /// On a timeout, with the last answer.
-    pub async fn hand_to(&mut self, node: usize) -> Result<(), String> {
+    /// On a timeout, with the last response.
+    pub async fn transfer_leadership(&mut self, node: usize) -> Result<(), String> {
         let to = serde_json::json!({ "to": self.cluster.nodes[node].id(&self.http).await });
         let mut why = String::new();
         let handed = until(SOON, async || {
             let call = self.http.post(self.cluster.nodes[node].url("/cluster/leader/transfer"), &to);
-            why = call.send().await.map_or_else(|lost| lost.reason, |answer| answer.text());
+            why = call.send().await.map_or_else(|lost| lost.reason, |response| response.text());
             let status = self.cluster.nodes[node].status(&self.http).await?;
             (status.leader == Some(status.id)).then_some(())
         });
@@ -307,19 +308,19 @@ impl World {
     /// # Errors
     /// When there is no leader.
     pub async fn victim(&mut self) -> Result<usize, String> {
-        if self.chance.random_bool(0.5) { self.leader().await } else { self.follower().await }
+        if self.rng.random_bool(0.5) { self.leader().await } else { self.follower().await }
     }
 
     /// A random one of these nodes.
     pub fn one_of(&mut self, nodes: &[usize]) -> usize {
-        nodes[self.chance.random_range(0..nodes.len())]
+        nodes[self.rng.random_range(0..nodes.len())]
     }
 
     /// All nodes in random order.
     pub fn shuffled(&mut self) -> Vec<usize> {
         let mut nodes = self.all();
         for at in (1..nodes.len()).rev() {
-            nodes.swap(at, self.chance.random_range(0..=at));
+            nodes.swap(at, self.rng.random_range(0..=at));
         }
         nodes
     }
@@ -385,10 +386,10 @@ impl World {
     ///
     /// # Errors
     /// On a timeout, with the reason.
-    pub async fn whole(&mut self, within: Duration) -> Result<(), String> {
+    pub async fn wait_until_healthy(&mut self, within: Duration) -> Result<(), String> {
         let running = self.cluster.running();
         let mut why = String::new();
-        let done = until(within, async || match self.is_whole(&running).await {
+        let done = until(within, async || match self.check_health(&running).await {
             Ok(()) => Some(()),
             Err(reason) => {
                 why = reason;
@@ -400,7 +401,7 @@ impl World {
         done.ok_or(why)
     }
 
-    async fn is_whole(&self, running: &[usize]) -> Result<(), String> {
+    async fn check_health(&self, running: &[usize]) -> Result<(), String> {
         let mut ids = Vec::new();
         let mut views: BTreeMap<Uuid, Members> = BTreeMap::new();
         for &node in running {
@@ -444,8 +445,8 @@ impl World {
 
     /// The ring according to a node; `None` when the node does not answer or knows no ring.
     pub async fn ring(&self, node: usize) -> Option<Ring> {
-        let answer = self.http.get(self.cluster.nodes[node].url("/cluster/ring")).send().await.ok()?;
-        answer.parsed().filter(|ring: &Ring| ring.version > 0)
+        let response = self.http.get(self.cluster.nodes[node].url("/cluster/ring")).send().await.ok()?;
+        response.parsed().filter(|ring: &Ring| ring.version > 0)
     }
 
     /// Data of every running node, after all have applied the same revision.
@@ -497,8 +498,8 @@ impl World {
             if let Some(after) = &after {
                 call = call.query("start_after", after);
             }
-            let answer = call.send().await.map_err(|lost| lost.reason)?;
-            let page: Page = answer.parsed().ok_or_else(|| answer.text())?;
+            let response = call.send().await.map_err(|lost| lost.reason)?;
+            let page: Page = response.parsed().ok_or_else(|| response.text())?;
             copy.revision = page.revision;
             copy.found.extend(found_on(&page).into_iter().filter(|(key, _)| {
                 !key.starts_with(OWN) && !key.starts_with(muster_test_support::history::coordination::ALL)
@@ -515,7 +516,7 @@ impl Drop for World {
     /// Ends all disk faults, because a process that waits for a disk cannot be ended.
     fn drop(&mut self) {
         for disk in &self.disks {
-            disk.trouble(|trouble| *trouble = Trouble::default());
+            disk.faults(|faults| *faults = Faults::default());
         }
     }
 }

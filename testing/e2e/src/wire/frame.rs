@@ -54,7 +54,7 @@ impl Parts {
     }
 
     /// Completes the checksum of a frame.
-    pub fn make_whole(&self, frame: &mut [u8]) {
+    pub fn complete_checksum(&self, frame: &mut [u8]) {
         let field = self.sum..self.sum + 2;
         // The checksum of a UDP datagram is optional.
         if self.protocol == UDP && frame[field.clone()] == [0, 0] {
@@ -126,14 +126,14 @@ pub(super) mod tests {
             let mut frame = datagram(1, 2, payload);
             assert!(!is_right(&frame));
             let parts = Parts::of(&frame).unwrap();
-            parts.make_whole(&mut frame);
+            parts.complete_checksum(&mut frame);
             assert!(is_right(&frame));
             for bit in parts.payload_bits() {
                 let mut flipped = frame.clone();
                 flip(&mut flipped, bit);
                 assert!(!is_right(&flipped));
                 assert_ne!(flipped[parts.payload..], frame[parts.payload..]);
-                parts.make_whole(&mut flipped);
+                parts.complete_checksum(&mut flipped);
                 assert!(is_right(&flipped), "the checksum matches the corrupted payload");
             }
         }
@@ -162,7 +162,7 @@ pub(super) mod tests {
         let mut frame = datagram(1, 2, b"text");
         frame[40..42].fill(0);
         let before = frame.clone();
-        Parts::of(&frame).unwrap().make_whole(&mut frame);
+        Parts::of(&frame).unwrap().complete_checksum(&mut frame);
         assert_eq!(frame, before);
     }
 }

@@ -5,11 +5,12 @@
 //! ```
 //!
 //! This replaces `netem`, which many kernels lack. A machine's cable is split at the switch. A thread of this process
-//! forwards each frame from one end to the other through raw sockets, with a [`Passage`] for each direction. Dropping
-//! the wire restores the cable. If the process dies, the ends remain in a namespace that must be removed anyway.
+//! forwards each frame from one end to the other through raw sockets, with a [`FrameQueue`] for each direction.
+//! Dropping the wire restores the cable. If the process dies, the ends remain in a namespace that must be removed
+//! anyway.
 
 mod frame;
-mod passage;
+mod frame_queue;
 
 use std::fs::File;
 use std::io;
@@ -20,12 +21,12 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 pub use frame::{Parts, flip};
+pub use frame_queue::{Counts, Faults, Flip, Flips, FrameQueue};
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::socket::{LinkAddr, MsgFlags, recvfrom, send};
-pub use passage::{Counts, Flip, Flips, Passage, Trouble};
 
-use crate::netns::{Joint, Net};
+use crate::netns::{Net, SplitCable};
 
 /// 64 KiB and a header: longer than any frame.
 const MAX_FRAME: usize = 66_000;
@@ -41,7 +42,7 @@ pub struct Wire {
     stop: Arc<AtomicBool>,
     carrier: Option<JoinHandle<Forwarded>>,
     // Dropped after the thread has ended.
-    _joint: Joint,
+    _joint: SplitCable,
 }
 
 /// Counters of the forwarded frames.
@@ -67,13 +68,13 @@ impl Wire {
     ///
     /// # Errors
     /// When the cable cannot be split, or the raw sockets cannot be opened.
-    pub fn lay(net: &Net, machine: usize, trouble: &Trouble, seed: u64) -> Result<Self, String> {
+    pub fn lay(net: &Net, machine: usize, faults: &Faults, seed: u64) -> Result<Self, String> {
         let joint = net.cut_in_two(machine)?;
         let path = format!("/run/netns/{}", joint.namespace());
         let namespace = File::open(&path).map_err(|error| format!("{path}: {error}"))?;
         let ends = [joint.near(), joint.far()];
         // Each direction has its own random sequence.
-        let passages = [seed, !seed].map(|seed| Passage::new(trouble.clone(), seed));
+        let frame_queues = [seed, !seed].map(|seed| FrameQueue::new(faults.clone(), seed));
         let stop = Arc::new(AtomicBool::new(false));
         let (tell, told) = mpsc::channel();
         let stopped = Arc::clone(&stop);
@@ -82,7 +83,7 @@ impl Wire {
             match ends {
                 Ok(ends) => {
                     let _ = tell.send(Ok(()));
-                    carry(&ends, passages, &stopped)
+                    forward(&ends, frame_queues, &stopped)
                 }
                 Err(error) => {
                     let _ = tell.send(Err(format!("raw sockets: {error}")));
@@ -99,7 +100,7 @@ impl Wire {
     ///
     /// # Errors
     /// When the thread has panicked.
-    pub fn mend(mut self) -> Result<Forwarded, String> {
+    pub fn heal(mut self) -> Result<Forwarded, String> {
         self.end().ok_or_else(|| "the forwarding thread has panicked".to_owned())
     }
 
@@ -168,26 +169,26 @@ impl End {
 }
 
 /// Forwards frames until it is told to stop.
-fn carry(ends: &[End; 2], mut passages: [Passage; 2], stop: &AtomicBool) -> Forwarded {
+fn forward(ends: &[End; 2], mut frame_queues: [FrameQueue; 2], stop: &AtomicBool) -> Forwarded {
     let mut buffer = vec![0; MAX_FRAME];
     let since = Instant::now();
     let mut refused = 0;
     while !stop.load(Ordering::Relaxed) {
-        for ((from, to), passage) in [(0, 1), (1, 0)].into_iter().zip(&mut passages) {
+        for ((from, to), frame_queue) in [(0, 1), (1, 0)].into_iter().zip(&mut frame_queues) {
             while let Some(frame) = ends[from].next(&mut buffer) {
-                passage.enter(since.elapsed(), frame);
+                frame_queue.enter(since.elapsed(), frame);
             }
-            while let Some(frame) = passage.leave(since.elapsed()) {
+            while let Some(frame) = frame_queue.leave(since.elapsed()) {
                 refused += u64::from(!ends[to].send(&frame));
             }
         }
-        let due = passages.iter().filter_map(Passage::next_due).min();
+        let due = frame_queues.iter().filter_map(FrameQueue::next_due).min();
         let wait = due.map_or(ROUND, |due| due.saturating_sub(since.elapsed()).min(ROUND));
         let mut sockets = [&ends[0], &ends[1]].map(|end| PollFd::new(end.socket.as_fd(), PollFlags::POLLIN));
         // Round up, to avoid polling repeatedly within the last millisecond.
         let wait = PollTimeout::try_from(wait + Duration::from_micros(999)).unwrap_or(PollTimeout::MAX);
         let _ = poll(&mut sockets, wait);
     }
-    let [out, into] = passages.map(|passage| passage.counts());
+    let [out, into] = frame_queues.map(|frame_queue| frame_queue.counts());
     Forwarded { out, into, refused }
 }

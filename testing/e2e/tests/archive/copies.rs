@@ -119,7 +119,7 @@ async fn a_drill_is_harmless(server: &S3Server) {
     drill.put("test-data", "1").await;
     assert!(drill.run("archive snapshot").await.exits(1).err.contains("does not archive"));
 
-    // Production stops for good, and the drill remembers it through a restart.
+    // Production stops permanently, and the drill remembers it through a restart.
     it.cluster.nodes[0].stop().await;
     drill.cluster.nodes[0].stop().await;
     drill.cluster.start_all().await;
@@ -246,8 +246,8 @@ async fn doctor_warns_about_the_plain_timeline_of_a_cluster_that_was_secured() {
     it.cluster.nodes[0].start().await;
     it.wait_for_log(&format!("--secret {secret}`")).await;
     for path in ["/readyz", "/readyz?verbose", "/readyz/ring", "/health", "/kv/key", "/cluster/leader", "/metrics"] {
-        let answer = it.cluster.http.get(it.cluster.nodes[0].url(path)).send().await.unwrap();
-        assert!(!answer.text().contains(&it.url), "{path}: {}", answer.text());
+        let response = it.cluster.http.get(it.cluster.nodes[0].url(path)).send().await.unwrap();
+        assert!(!response.text().contains(&it.url), "{path}: {}", response.text());
     }
     assert!(it.run("doctor").await.out.contains(&it.url));
 }

@@ -16,7 +16,7 @@ use rand::rngs::StdRng;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
-use super::requests::Dice;
+use super::requests::Generator;
 
 /// Watches stay open for so many requests. Compactions come between these rounds.
 const ROUND: usize = 250;
@@ -35,7 +35,7 @@ enum Responses {
 
 struct Trial {
     servers: [Server; 2],
-    dice: Dice,
+    generator: Generator,
     seed: u64,
     compacted: i64,
     /// How often each method had each result.
@@ -51,8 +51,8 @@ async fn etcd_and_muster_give_the_same_responses() {
     // The test compacts by itself.
     cluster.client().set_config("history_keep", "1000h").await.unwrap();
     let servers = [Server::new(etcd.endpoint()).await, Server::new(cluster.endpoint(0)).await];
-    let dice = Dice { random: StdRng::seed_from_u64(seed), revision: 1 };
-    let mut trial = Trial { servers, dice, seed, compacted: 0, seen: BTreeMap::new() };
+    let generator = Generator { random: StdRng::seed_from_u64(seed), revision: 1 };
+    let mut trial = Trial { servers, generator, seed, compacted: 0, seen: BTreeMap::new() };
     for _ in 0..setting("MUSTER_ETCD_REQUESTS").unwrap_or(3_000) as usize / ROUND {
         trial.round().await;
     }
@@ -66,7 +66,7 @@ impl Trial {
     async fn round(&mut self) {
         let mut watches = Vec::new();
         for _ in 0..4 {
-            let create = self.dice.watch();
+            let create = self.generator.watch();
             // At the compaction revision, etcd 3.5 has lost the deletes. Muster has them, as 3.6 does.
             if create.start_revision != self.compacted || self.compacted == 0 {
                 watches.extend(self.watch(create).await);
@@ -78,7 +78,7 @@ impl Trial {
         for (create, [mut etcd, mut muster]) in watches {
             // With any filter, one of these is the last event that the watch must get.
             let key = create.key.clone();
-            let before = self.dice.revision;
+            let before = self.generator.revision;
             self.both::<PutResponse>(Method::Put, PutRequest { key: key.clone(), ..Default::default() }).await;
             self.both::<DeleteRangeResponse>(Method::DeleteRange, DeleteRangeRequest { key, ..Default::default() })
                 .await;
@@ -86,7 +86,7 @@ impl Trial {
             let events = tokio::join!(etcd.events(last), muster.events(last));
             self.compare(Method::Watch, &create, [events.0, events.1]);
         }
-        let revision = self.dice.revision();
+        let revision = self.generator.revision();
         let compacted = self.both::<Done>(Method::Compact, CompactionRequest { revision, physical: true }).await;
         if compacted.get("code").is_none() {
             self.compacted = revision;
@@ -94,28 +94,28 @@ impl Trial {
     }
 
     async fn request(&mut self) -> Value {
-        let dice = &mut self.dice;
-        let id = dice.lease();
-        let name = dice.name();
-        let role = dice.name();
+        let generator = &mut self.generator;
+        let id = generator.lease();
+        let name = generator.name();
+        let role = generator.name();
         macro_rules! both {
             ($method:ident, $request:expr => $response:ty) => {{
                 let request = $request;
                 self.both::<$response>(Method::$method, request).await
             }};
         }
-        match dice.below(200) {
-            0..40 => both!(Put, dice.put() => PutResponse),
-            40..80 => both!(Range, dice.range() => RangeResponse),
-            80..90 => both!(DeleteRange, dice.delete() => DeleteRangeResponse),
-            90..170 => both!(Txn, dice.txn(2, true) => TxnResponse),
+        match generator.below(200) {
+            0..40 => both!(Put, generator.put() => PutResponse),
+            40..80 => both!(Range, generator.range() => RangeResponse),
+            80..90 => both!(DeleteRange, generator.delete() => DeleteRangeResponse),
+            90..170 => both!(Txn, generator.txn(2, true) => TxnResponse),
             170..176 => {
-                let ttl = [100_000, 200_000, i64::MAX][dice.below(3) as usize];
+                let ttl = [100_000, 200_000, i64::MAX][generator.below(3) as usize];
                 both!(LeaseGrant, LeaseGrantRequest { id, ttl } => LeaseResponse)
             }
             176..178 => both!(LeaseRevoke, Lease { id } => Done),
             178..182 => {
-                both!(LeaseTimeToLive, LeaseTimeToLiveRequest { id, keys: dice.one_in(2) } => LeaseTimeToLiveResponse)
+                both!(LeaseTimeToLive, LeaseTimeToLiveRequest { id, keys: generator.one_in(2) } => LeaseTimeToLiveResponse)
             }
             182..184 => both!(LeaseKeepAlive, Lease { id } => LeaseResponse),
             184 => both!(LeaseLeases, Empty {} => LeaseLeasesResponse),
@@ -134,10 +134,10 @@ impl Trial {
             193 => both!(RoleGet, RoleRequest { role: role.replace("root", "ann") } => RoleGetResponse),
             194 => both!(RoleList, Empty {} => RolesResponse),
             195 | 196 => {
-                both!(RoleGrantPermission, RoleGrantPermissionRequest { name, perm: Some(dice.permission()) } => Done)
+                both!(RoleGrantPermission, RoleGrantPermissionRequest { name, perm: Some(generator.permission()) } => Done)
             }
             197 => {
-                let Permission { key, range_end, .. } = dice.permission();
+                let Permission { key, range_end, .. } = generator.permission();
                 both!(RoleRevokePermission, RoleRevokePermissionRequest { role, key, range_end } => Done)
             }
             _ => both!(Leader, LeaderRequest { name: "a".into() } => LeaderResponse),
@@ -145,18 +145,18 @@ impl Trial {
     }
 
     async fn both<R: Message>(&mut self, method: Method, request: impl Message) -> Value {
-        let over_json = self.dice.one_in(3);
+        let over_json = self.generator.one_in(3);
         let ask = async |server: &Server| server.ask(method, &request, over_json).await.only::<R>().await;
         let (etcd, muster) = tokio::join!(ask(&self.servers[0]), ask(&self.servers[1]));
-        self.dice.revision =
-            etcd["header"]["revision"].as_str().map_or(self.dice.revision, |text| text.parse().unwrap());
+        self.generator.revision =
+            etcd["header"]["revision"].as_str().map_or(self.generator.revision, |text| text.parse().unwrap());
         self.compare(method, &request, [etcd, muster])
     }
 
     /// Creates a watch on both servers. Returns it unless they have refused it.
     async fn watch(&mut self, create: WatchCreateRequest) -> Option<(WatchCreateRequest, [Responses; 2])> {
         let request = WatchRequest { create_request: Some(create.clone()), ..Default::default() };
-        let over_json = self.dice.one_in(2);
+        let over_json = self.generator.one_in(2);
         let mut etcd = self.servers[0].ask(Method::Watch, &request, over_json).await;
         let mut muster = self.servers[1].ask(Method::Watch, &request, over_json).await;
         for _ in 0..1 + usize::from((1..self.compacted).contains(&create.start_revision)) {
@@ -170,7 +170,7 @@ impl Trial {
 
     fn compare(&mut self, method: Method, request: &impl Json, mut responses: [Value; 2]) -> Value {
         responses.iter_mut().for_each(|response| without_ids(method, response));
-        // Of several errors in a transaction, etcd 3.5 reports that of a put first. Muster reports the first, as 3.6
+        // Of several errors in a transaction, etcd 3.5 reports a put's error first. Muster reports the first, as 3.6
         // does.
         let is_of_a_put =
             [Status::NO_LEASE, Status::NO_KEY].iter().any(|status| responses[0]["message"] == *status.message);
@@ -218,7 +218,7 @@ impl Server {
 }
 
 impl Responses {
-    /// The next response or error as JSON. That of the gateway is as it came, with its HTTP status if that is an error.
+    /// The next response or error as JSON. The gateway's JSON is unchanged, with its HTTP status if that is an error.
     async fn next<R: Message>(&mut self) -> Option<Value> {
         match self {
             Self::Grpc(stream) => match stream.next::<R>().await {

@@ -1,4 +1,4 @@
-//! A client that is slow, greedy or without credentials harms no other client, and long answers are complete.
+//! A client that is slow, greedy or without credentials harms no other client, and long responses are complete.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::fs::PermissionsExt;
@@ -207,14 +207,14 @@ async fn few_requests_without_credentials_wait_for_a_leader() {
     cluster.nodes[2].kill();
     let node = &cluster.nodes[0];
     eventually("requests wait for a leader", SOON, async || {
-        let answer = cluster.http.delete(node.url("/kv?timeout=10ms")).send().await.ok()?;
-        (answer.status == 503).then_some(())
+        let response = cluster.http.delete(node.url("/kv?timeout=10ms")).send().await.ok()?;
+        (response.status == 503).then_some(())
     })
     .await;
     let request = b"DELETE /kv?timeout=60s HTTP/1.1\r\nHost: localhost\r\n\r\n";
     let mut crowd = raw_sockets::connect(node.http(), 1_025, request).await;
-    let answers = crowd.iter_mut().map(|socket| Box::pin(read_until(socket, "}}")));
-    let first = futures_util::future::select_all(answers).await.0;
+    let responses = crowd.iter_mut().map(|socket| Box::pin(read_until(socket, "}}")));
+    let first = futures_util::future::select_all(responses).await.0;
     assert!(first.starts_with("HTTP/1.1 429"), "{first}");
     cluster.http.get(node.url("/kv")).header("Authorization", "Basic cm9vdDpzZWNyZXQ=").ok().await;
 }
@@ -246,7 +246,7 @@ async fn a_stream_is_refused_after_its_first_request() {
     assert_eq!(stream.next_bytes().await, Err(Status::EMPTY_USER));
 }
 
-/// Opens connections that get one answer, and then send the first byte of another request.
+/// Opens connections that get one response, and then send the first byte of another request.
 async fn crowd(to: SocketAddr) -> Vec<TcpStream> {
     let mut crowd = Vec::new();
     for _ in 0..200 {

@@ -16,7 +16,7 @@ use tokio::time::{sleep, timeout};
 
 use super::watch;
 
-/// A client repeats a call that has no answer after a second.
+/// A client repeats a call that has no response after a second.
 const ATTEMPT: Duration = Duration::from_secs(1);
 
 /// A member of etcd, or a node of Muster.

@@ -160,7 +160,7 @@ async fn every_kind_of_client_can_give_up() {
     ];
     for (call, watches) in calls {
         tokio::select! {
-            answer = call.send() => panic!("the call did not wait: {answer:?}"),
+            response = call.send() => panic!("the call did not wait: {response:?}"),
             () = until_watches(&cluster, 0, watches) => {}
         }
         until_watches(&cluster, 0, 0).await;

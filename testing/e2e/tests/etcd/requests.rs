@@ -11,13 +11,13 @@ use rand::rngs::StdRng;
 const KEYS: [&[u8]; 6] = [b"\0", b"a", b"a/1", b"a\xff", b"b", b"\xff\xff"];
 const ENDS: [&[u8]; 6] = [b"a", b"a\0", b"a0", b"b", b"c", b"\xff\xff\0"];
 
-pub(super) struct Dice {
+pub(super) struct Generator {
     pub(super) random: StdRng,
     /// The revision of both stores.
     pub(super) revision: i64,
 }
 
-impl Dice {
+impl Generator {
     pub(super) fn below(&mut self, limit: i64) -> i64 {
         self.random.random_range(0..limit)
     }
@@ -27,7 +27,7 @@ impl Dice {
     }
 
     /// A value, or else its default.
-    fn seldom<T: Default>(&mut self, times: i64, value: impl FnOnce(&mut Self) -> T) -> T {
+    fn sometimes<T: Default>(&mut self, times: i64, value: impl FnOnce(&mut Self) -> T) -> T {
         if self.one_in(times) { value(self) } else { T::default() }
     }
 
@@ -40,7 +40,7 @@ impl Dice {
     }
 
     fn end(&mut self) -> Bytes {
-        self.seldom(2, |dice| ENDS[dice.below(6) as usize].into())
+        self.sometimes(2, |generator| ENDS[generator.below(6) as usize].into())
     }
 
     fn open_end(&mut self) -> Bytes {
@@ -72,23 +72,23 @@ impl Dice {
     }
 
     pub(super) fn range(&mut self) -> RangeRequest {
-        let sort_target = self.seldom(2, |dice| dice.below(5) as i32);
-        let limit = self.seldom(3, |dice| dice.below(5) - 1);
+        let sort_target = self.sometimes(2, |generator| generator.below(5) as i32);
+        let limit = self.sometimes(3, |generator| generator.below(5) - 1);
         RangeRequest {
             key: self.key_or_none(),
             range_end: self.open_end(),
             limit,
-            revision: self.seldom(3, Self::revision),
+            revision: self.sometimes(3, Self::revision),
             // With a target and a limit but no order, etcd sorts only the first keys.
             sort_order: if sort_target != 0 && limit > 0 { 1 + self.below(2) } else { self.below(3) } as i32,
             sort_target,
             serializable: self.one_in(3),
             keys_only: self.one_in(5),
             count_only: self.one_in(8),
-            min_mod_revision: self.seldom(8, Self::revision),
-            max_mod_revision: self.seldom(8, Self::revision),
-            min_create_revision: self.seldom(8, Self::revision),
-            max_create_revision: self.seldom(8, Self::revision),
+            min_mod_revision: self.sometimes(8, Self::revision),
+            max_mod_revision: self.sometimes(8, Self::revision),
+            min_create_revision: self.sometimes(8, Self::revision),
+            max_create_revision: self.sometimes(8, Self::revision),
         }
     }
 
@@ -96,7 +96,7 @@ impl Dice {
         PutRequest {
             key: self.key_or_none(),
             value: self.value(),
-            lease: self.seldom(4, Self::lease),
+            lease: self.sometimes(4, Self::lease),
             prev_kv: self.one_in(2),
             ignore_value: self.one_in(15),
             ignore_lease: self.one_in(10),
@@ -106,14 +106,14 @@ impl Dice {
     pub(super) fn delete(&mut self) -> DeleteRangeRequest {
         DeleteRangeRequest {
             key: self.key_or_none(),
-            range_end: self.seldom(3, Self::open_end),
+            range_end: self.sometimes(3, Self::open_end),
             prev_kv: self.one_in(2),
         }
     }
 
     fn compare(&mut self) -> Compare {
         let key = self.key_or_none();
-        let range_end = self.seldom(3, Self::open_end);
+        let range_end = self.sometimes(3, Self::open_end);
         let result = self.below(4) as i32;
         let target = self.below(5) as i32;
         let revision = if self.one_in(3) { -self.below(2) } else { self.revision() };
@@ -140,7 +140,9 @@ impl Dice {
         let operation = |_| match self.below(100) {
             0 => RequestOp::default(),
             1..40 => self.put().into(),
-            40..55 if may_delete => DeleteRangeRequest { range_end: self.seldom(2, Self::end), ..self.delete() }.into(),
+            40..55 if may_delete => {
+                DeleteRangeRequest { range_end: self.sometimes(2, Self::end), ..self.delete() }.into()
+            }
             55..70 if depth > 0 => self.txn(depth - 1, std::mem::take(&mut nested_may_delete)).into(),
             _ => self.range().into(),
         };
@@ -152,9 +154,9 @@ impl Dice {
             key: self.key(),
             range_end: self.open_end(),
             start_revision: if self.one_in(4) { 0 } else { self.revision() },
-            filters: self.seldom(3, |dice| vec![dice.below(2) as i32]),
+            filters: self.sometimes(3, |generator| vec![generator.below(2) as i32]),
             prev_kv: self.one_in(2),
-            watch_id: self.seldom(3, |dice| dice.below(9)),
+            watch_id: self.sometimes(3, |generator| generator.below(9)),
             ..WatchCreateRequest::default()
         }
     }

@@ -152,15 +152,15 @@ async fn progress_is_neither_ahead_of_events_nor_behind_them() {
     });
     // Every revision from 2 on has one event, so progress must be the number of events so far, plus one.
     let mut events = 0;
-    let mut answers = 0;
+    let mut responses = 0;
     let ask = WatchRequest { progress_request: Some(Empty {}), ..Default::default() };
-    while answers < 100 {
+    while responses < 100 {
         stream.send(&ask);
         let response: WatchResponse = next(&mut stream).await;
         events += response.events.len() as i64;
         if response.watch_id == -1 {
             assert_eq!(revision(&response.header), events + 1);
-            answers += usize::from(events > 20);
+            responses += usize::from(events > 20);
         }
     }
     writes.abort();

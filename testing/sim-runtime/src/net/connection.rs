@@ -37,8 +37,8 @@ impl Side {
 
 /// The state of a connection request.
 #[derive(Debug, Default)]
-pub(super) struct Dialling {
-    pub(super) answer: Option<bool>,
+pub(super) struct Connecting {
+    pub(super) response: Option<bool>,
     pub(super) dialler: Option<Waker>,
     /// The dialler no longer waits.
     pub(super) cancelled: bool,
@@ -47,7 +47,7 @@ pub(super) struct Dialling {
 #[derive(Debug)]
 pub(crate) struct Connection {
     ends: [(usize, SocketAddr); 2],
-    pub(super) dialling: Mutex<Dialling>,
+    pub(super) connecting: Mutex<Connecting>,
     /// The direction from each side.
     directions: [Mutex<Direction>; 2],
 }
@@ -121,7 +121,7 @@ impl Connection {
         let target = world.find(to.ip())?;
         let connection = Arc::new(Self {
             ends: [(source, from), (target, to)],
-            dialling: Mutex::default(),
+            connecting: Mutex::default(),
             directions: [Mutex::default(), Mutex::default()],
         });
         let at = world.now + world.delay(source, target);
@@ -142,8 +142,8 @@ impl Connection {
         self.directions[index(side)].lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn dialling(&self) -> MutexGuard<'_, Dialling> {
-        self.dialling.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(super) fn connecting(&self) -> MutexGuard<'_, Connecting> {
+        self.connecting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Sends bytes. The caller has checked that there is room.
@@ -204,7 +204,7 @@ impl Connection {
 
 /// The acceptor's machine receives a connection request.
 pub(super) fn handle_request(connection: &Arc<Connection>) {
-    if connection.dialling().cancelled {
+    if connection.connecting().cancelled {
         return;
     }
     let from = connection.machine(Side::Dialler);
@@ -216,7 +216,7 @@ pub(super) fn handle_request(connection: &Arc<Connection>) {
         }
         world.note(("syn", connection.ends));
         let listener = world.machines[to].listeners.get(&connection.address(Side::Acceptor).port()).cloned();
-        answer(world, connection, listener.is_some());
+        response(world, connection, listener.is_some());
         listener
     });
     if let Some(listener) = listener {
@@ -224,32 +224,32 @@ pub(super) fn handle_request(connection: &Arc<Connection>) {
     }
 }
 
-fn answer(world: &mut World, connection: &Arc<Connection>, accepted: bool) {
+fn response(world: &mut World, connection: &Arc<Connection>, accepted: bool) {
     let from = connection.machine(Side::Acceptor);
     let to = connection.machine(Side::Dialler);
     let pause = if world.segment_passes(from, to) { 0 } else { SYN_RETRY };
     let at = world.now + pause + world.delay(from, to);
-    world.put(at, Arrival::SynAnswer(connection.clone(), accepted));
+    world.put(at, Arrival::SynResponse(connection.clone(), accepted));
 }
 
-/// The dialler's machine receives the answer to its request.
-pub(super) fn handle_answer(connection: &Arc<Connection>, accepted: bool) {
+/// The dialler's machine receives the response to its request.
+pub(super) fn handle_response(connection: &Arc<Connection>, accepted: bool) {
     let from = connection.machine(Side::Acceptor);
     let to = connection.machine(Side::Dialler);
     if !with(|world| world.segment_passes(from, to)) {
-        return with(|world| world.put(world.now + SYN_RETRY, Arrival::SynAnswer(connection.clone(), accepted)));
+        return with(|world| world.put(world.now + SYN_RETRY, Arrival::SynResponse(connection.clone(), accepted)));
     }
-    let mut dialling = connection.dialling();
-    if dialling.cancelled {
-        drop(dialling);
+    let mut connecting = connection.connecting();
+    if connecting.cancelled {
+        drop(connecting);
         if accepted {
             connection.send_reset(Side::Acceptor);
         }
         return;
     }
-    dialling.answer = Some(accepted);
-    if let Some(waker) = dialling.dialler.take() {
-        drop(dialling);
+    connecting.response = Some(accepted);
+    if let Some(waker) = connecting.dialler.take() {
+        drop(connecting);
         waker.wake();
     }
 }

@@ -55,7 +55,7 @@ pub(crate) fn deliver() {
         match arrival {
             Arrival::Datagram { from, to, bytes } => deliver_datagram(from, to, &bytes),
             Arrival::Syn(connection) => connection::handle_request(&connection),
-            Arrival::SynAnswer(connection, accepted) => connection::handle_answer(&connection, accepted),
+            Arrival::SynResponse(connection, accepted) => connection::handle_response(&connection, accepted),
             Arrival::Segments(connection, side) => connection::handle_segments(&connection, side),
             Arrival::Reset(connection, side) => connection::handle_reset(&connection, side),
         }

@@ -42,7 +42,7 @@ struct Request {
 impl Drop for Request {
     fn drop(&mut self) {
         if !self.done {
-            self.connection.dialling().cancelled = true;
+            self.connection.connecting().cancelled = true;
         }
     }
 }
@@ -66,11 +66,11 @@ impl TcpStream {
         let Some(connection) = requested else { return std::future::pending().await };
         let mut request = Request { connection: connection.clone(), done: false };
         let accepted = poll_fn(|context| {
-            let mut dialling = connection.dialling();
-            match dialling.answer {
+            let mut connecting = connection.connecting();
+            match connecting.response {
                 Some(accepted) => Poll::Ready(accepted),
                 None => {
-                    dialling.dialler = Some(context.waker().clone());
+                    connecting.dialler = Some(context.waker().clone());
                     Poll::Pending
                 }
             }

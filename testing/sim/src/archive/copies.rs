@@ -18,7 +18,7 @@ use muster_node::flags::Restore;
 use muster_sim_runtime::{Millis, disk, now};
 use muster_test_support::history::operation::{Call, Condition};
 
-use super::{HEARTBEAT, drop_rivals};
+use super::{HEARTBEAT, resolve_fork};
 use crate::cluster::Cluster;
 use crate::configuration::Configuration;
 use crate::scene::{ask, run_for, spawn, until};
@@ -58,13 +58,13 @@ struct Scenario {
     /// Seconds by the right clock, with the keys of production at their start.
     marks: Vec<(u64, Keys)>,
     has_clock_jumped: bool,
-    story: Vec<String>,
+    transcript: Vec<String>,
 }
 
-/// Runs one seed, and returns its story.
+/// Runs one seed, and returns its transcript.
 ///
 /// # Errors
-/// The story, with the violation as its last part.
+/// The transcript, with the violation as its last part.
 pub fn run(seed: u64, configuration: Configuration) -> Result<String, String> {
     let size = if configuration.nodes == 3 { 3 } else { 1 };
     let mut cluster = Configuration { nodes: 2 * size, replicas: 0, ..configuration }.create_cluster(seed);
@@ -82,11 +82,11 @@ pub fn run(seed: u64, configuration: Configuration) -> Result<String, String> {
         last_clone: None,
         marks: Vec::new(),
         has_clock_jumped: false,
-        story: Vec::new(),
+        transcript: Vec::new(),
     };
     let result = this.play_all();
-    let story = this.story.join(", ");
-    result.map(|()| story.clone()).map_err(|violation| format!("{story}: {violation}"))
+    let transcript = this.transcript.join(", ");
+    result.map(|()| transcript.clone()).map_err(|violation| format!("{transcript}: {violation}"))
 }
 
 impl Scenario {
@@ -97,7 +97,7 @@ impl Scenario {
         for _ in 0..2 {
             let scenes = [Scene::Clone, Scene::Clone, Scene::Clone, Scene::Drill, Scene::ClockJump, Scene::Restart];
             let scene = scenes[self.cluster.sim.draw(0..scenes.len())];
-            self.story.push(format!("{scene:?}"));
+            self.transcript.push(format!("{scene:?}"));
             self.play(scene)?;
             self.mark_time();
             self.check_plain_restore()?;
@@ -155,8 +155,8 @@ impl Scenario {
                 return Err(format!("none of {branches:?} has {:?}", side.archived));
             }
         }
-        let had_fork = drop_rivals(&mut self.cluster, &self.keys, |cluster| leader_among(cluster, 0..size))?;
-        self.story.push(format!("{} branches{}", branches.len(), if had_fork { ", forked" } else { "" }));
+        let had_fork = resolve_fork(&mut self.cluster, &self.keys, |cluster| leader_among(cluster, 0..size))?;
+        self.transcript.push(format!("{} branches{}", branches.len(), if had_fork { ", forked" } else { "" }));
         self.last_clone = None;
         match self.restore(None, None)? {
             Ok(keys) if keys == self.sides[0].written => Ok(()),
@@ -181,7 +181,8 @@ impl Scenario {
         self.sides[0].healthy_since = None;
         self.cluster.start_alone(machine);
         run_for(&mut self.cluster, 3 * HEARTBEAT);
-        let own = self.cluster.look(machine, |it| it.view.cluster_id()).flatten().ok_or("the drill has no cluster")?;
+        let own =
+            self.cluster.inspect(machine, |it| it.view.cluster_id()).flatten().ok_or("the drill has no cluster")?;
         let branches = self.wait(simulated::list_branches(self.keys.clone()))?.map_err(|error| error.to_string())?;
         if branches.iter().any(|(_, cluster)| *cluster == own) {
             return Err(format!("the drill has written to the archive: {branches:?}"));
@@ -214,7 +215,7 @@ impl Scenario {
     fn observe(&mut self, side: usize) {
         let side = &mut self.sides[side];
         let leader = leader_among(&self.cluster, side.machines.clone());
-        let status = leader.and_then(|node| self.cluster.look_at_parts(node, |parts| parts.status().archive)?);
+        let status = leader.and_then(|node| self.cluster.inspect_parts(node, |parts| parts.status().archive)?);
         if status.as_ref().is_some_and(|status| status.lag_ms == Some(0)) {
             side.archived.clone_from(&side.written);
         }
@@ -248,7 +249,7 @@ impl Scenario {
         let newest = self.marks.last().map_or(0, |(time, _)| *time);
         for (time, expected) in self.marks.clone() {
             match self.restore(None, Some(time))? {
-                Ok(keys) if keys == expected => self.story.push("a time matches".to_owned()),
+                Ok(keys) if keys == expected => self.transcript.push("a time matches".to_owned()),
                 // The newest mark is certainly within the retention, and only a jump of the clock excuses a refusal.
                 Err(ArchiveError::NotCovered(..) | ArchiveError::Ambiguous(_)) if time != newest => {}
                 // The cluster's clock follows the correction of a jump only after the nodes have compared their clocks.
@@ -266,7 +267,7 @@ impl Scenario {
         machines.clone().for_each(|node| start(&mut self.cluster, node));
         until(&mut self.cluster, "all voters", |cluster| {
             cluster
-                .look(leader_among(cluster, machines.clone())?, |it| it.view.voters().len() == machines.len())?
+                .inspect(leader_among(cluster, machines.clone())?, |it| it.view.voters().len() == machines.len())?
                 .then_some(())
         });
     }
@@ -296,7 +297,7 @@ impl Scenario {
     fn wait_until_archived(&mut self) {
         let machines = self.sides[0].machines.clone();
         until(&mut self.cluster, "a complete archive", |cluster| {
-            let status = cluster.look_at_parts(leader_among(cluster, machines.clone())?, |parts| parts.status())?;
+            let status = cluster.inspect_parts(leader_among(cluster, machines.clone())?, |parts| parts.status())?;
             status.archive.filter(|archive| archive.lag_ms == Some(0))
         });
         self.observe(0);
@@ -313,5 +314,5 @@ impl Scenario {
 }
 
 fn leader_among(cluster: &Cluster, mut machines: Range<usize>) -> Option<usize> {
-    machines.find(|node| cluster.look(*node, |it| it.view.is_active_leader()) == Some(true))
+    machines.find(|node| cluster.inspect(*node, |it| it.view.is_active_leader()) == Some(true))
 }

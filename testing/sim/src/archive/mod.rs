@@ -45,7 +45,7 @@ impl ArchiveChecker {
         self.late_uploads += simulated::deliver_late_uploads();
         self.compare_samples(cluster)?;
         let node = cluster.sim.draw(0..cluster.count());
-        self.samples.extend(cluster.look_at_parts(node, |parts| parts.state_digest()).flatten());
+        self.samples.extend(cluster.inspect_parts(node, |parts| parts.state_digest()).flatten());
         FAILURE_PERCENT.set([0, 20, 20, 50, 100][cluster.sim.draw(0..5_usize)]);
         Ok(())
     }
@@ -58,12 +58,12 @@ impl ArchiveChecker {
         write_for_a_while(cluster, "rolled back");
         restart_all(cluster, |dir| disk::restore(dir, false));
         write_for_a_while(cluster, "kept");
-        // An upload from before the rollback that arrives only now looks like that of a live copy.
+        // An upload from before the rollback that arrives only now looks like a live copy's upload.
         FAILURE_PERCENT.set(0);
         let late_uploads = simulated::deliver_late_uploads();
         if late_uploads > 0 {
             self.late_uploads += late_uploads;
-            drop_rivals(cluster, &self.keys, |cluster| cluster.leader())?;
+            resolve_fork(cluster, &self.keys, |cluster| cluster.leader())?;
         }
         self.catch_up(cluster)?;
         Ok(format!("{} replays matched, {} uploads were late", self.replays, self.late_uploads))
@@ -75,7 +75,7 @@ impl ArchiveChecker {
         // An idle cluster would defer its last entries.
         ask(cluster, 0, put("last")).wait(cluster);
         let (index, digest) = until(cluster, "a complete archive", |cluster| {
-            cluster.look_at_parts(cluster.leader()?, |parts| {
+            cluster.inspect_parts(cluster.leader()?, |parts| {
                 let archive = parts.status().archive?;
                 let is_complete = archive.lag_ms == Some(0) && archive.snapshot_age_ms.is_some();
                 if is_complete { parts.state_digest() } else { None }
@@ -124,14 +124,14 @@ impl ArchiveChecker {
 }
 
 /// Waits until the leader must have noticed any fork, and then follows its advice. Returns whether there was a fork.
-fn drop_rivals(
+fn resolve_fork(
     cluster: &mut Cluster,
     keys: &Keyring,
     leader: impl Fn(&Cluster) -> Option<usize>,
 ) -> Result<bool, String> {
     run_for(cluster, 2 * HEARTBEAT);
     let advice = until(cluster, "a healthy archive, or advice", |cluster| {
-        let archive = cluster.look_at_parts(leader(cluster)?, |parts| parts.status().archive)??;
+        let archive = cluster.inspect_parts(leader(cluster)?, |parts| parts.status().archive)??;
         let advice = archive.error.as_ref().map_or(Some(""), |error| Some(error.split_once("archive drop")?.1))?;
         archive.snapshot_age_ms.map(|_| advice.trim_end_matches('`').to_owned())
     });

@@ -13,7 +13,7 @@ mod scenes;
 
 use std::path::Path;
 
-/// Records all scenes into a folder. The result is always the same.
+/// Records all scenes into a directory. The result is always the same.
 ///
 /// # Panics
 /// If the file cannot be written.
@@ -26,5 +26,5 @@ pub fn record(directory: &Path) {
     ];
     let scenes = scenes.map(|(name, scene)| format!("{name}: {},\n", scene.into_script())).concat();
     let script = format!("// Written by `testing/sim/cargo run -- --record`.\nconst recordings = {{\n{scenes}}}\n");
-    std::fs::write(directory.join("recordings.js"), script).expect("the folder can be written");
+    std::fs::write(directory.join("recordings.js"), script).expect("the directory can be written");
 }

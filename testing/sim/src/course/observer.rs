@@ -11,11 +11,11 @@ use serde_json::{Value, json};
 use super::connections::Connections;
 use super::recording::Recording;
 use crate::cluster::Cluster;
-use crate::scene::{self, Answer, LIMIT};
+use crate::scene::{self, LIMIT, Response};
 
 /// How long each message travels.
 const FLIGHT: Millis = 10;
-/// A time in which a new cluster comes to rest.
+/// A time in which a new cluster settles.
 const REST: Millis = 5_000;
 
 /// Runs a cluster, and records it.
@@ -33,8 +33,8 @@ pub(super) struct Observer {
     arriving: Vec<(Millis, usize, Vec<Entry>)>,
     /// Whether heartbeats are recorded at the moment.
     heartbeats: bool,
-    /// The clients that wait for an answer, and their nodes.
-    calls: Vec<(usize, usize, Answer)>,
+    /// The clients that wait for a response, and their nodes.
+    calls: Vec<(usize, usize, Response)>,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -85,7 +85,7 @@ impl Observer {
             connections.read(&sent);
         }
         let names = (1..=nodes).map(|node| format!("n{node}")).chain(clients.iter().map(|&name| name.to_owned()));
-        let raft = cluster.look(0, |node| node.view.raft_metrics()).expect("it leads");
+        let raft = cluster.inspect(0, |node| node.view.raft_metrics()).expect("it leads");
         let entry = Entry { number: 1, term: raft.term, value: "blue".to_owned() };
         let node = Node { log: vec![entry], told: 1, ..Node::default() };
         let mut this = Self {
@@ -178,21 +178,21 @@ impl Observer {
         }
         let time = self.time();
         for sent in self.cluster.sim.sent() {
-            let Some((request, answer)) = self.connections.read(&sent) else { continue };
+            let Some((request, response)) = self.connections.read(&sent) else { continue };
             let from = sent.from.0;
             let to = sent.to.0;
             let mut is_lost = false;
             self.cluster.sim.link(from, to, |link| is_lost = link.cut);
-            let label = match answer {
+            let label = match response {
                 None => self.read_request((from, to), is_lost, &request),
-                Some(answer) => self.read_answer(&request, &answer),
+                Some(response) => self.read_response(&request, &response),
             };
             if let Some(label) = label {
                 self.recording.send(time, (from, to), &label, is_lost);
             }
         }
-        for (client, node, answer) in self.calls.extract_if(.., |(.., answer)| answer.seen().is_some()) {
-            let label = if matches!(answer.seen(), Some(Seen::Wrote { .. })) { "done" } else { "no answer" };
+        for (client, node, response) in self.calls.extract_if(.., |(.., response)| response.seen().is_some()) {
+            let label = if matches!(response.seen(), Some(Seen::Wrote { .. })) { "done" } else { "no answer" };
             self.recording.send(time, (node, client), label, false);
             self.recording.set(time + FLIGHT, client, json!({ "role": label }));
         }
@@ -244,13 +244,13 @@ impl Observer {
         Some(label)
     }
 
-    /// The label of an answer. Returns nothing if a recording leaves it out.
-    fn read_answer(&self, request: &Value, answer: &Value) -> Option<String> {
+    /// The label of a response. Returns nothing if a recording leaves it out.
+    fn read_response(&self, request: &Value, response: &Value) -> Option<String> {
         let label = if request.get("Vote").is_some() {
-            if answer.pointer("/Vote/vote_granted")?.as_bool()? { "yes" } else { "no" }
-        } else if answer.pointer("/Write/Ok").is_some() {
+            if response.pointer("/Vote/vote_granted")?.as_bool()? { "yes" } else { "no" }
+        } else if response.pointer("/Write/Ok").is_some() {
             "done"
-        } else if answer == "Success" && !self.read_entries(request).is_empty() {
+        } else if response == "Success" && !self.read_entries(request).is_empty() {
             "stored"
         } else {
             return None;
@@ -263,7 +263,7 @@ impl Observer {
         for number in 0..self.nodes.len() {
             let node = &self.nodes[number];
             let mut state = node.state.clone();
-            if let Some(raft) = self.cluster.look(number, |node| node.view.raft_metrics()) {
+            if let Some(raft) = self.cluster.inspect(number, |node| node.view.raft_metrics()) {
                 let role = match raft.role {
                     Some(RaftRole::Leader) => "leader",
                     _ if node.candidate == raft.term => "candidate",

@@ -37,10 +37,10 @@ enum Fault {
     ClockBehind,
 }
 
-/// Runs one seed, and returns its story.
+/// Runs one seed, and returns its transcript.
 ///
 /// # Errors
-/// The story, with the violation as its last line.
+/// The transcript, with the violation as its last line.
 pub fn run_under_faults(seed: u64, signals: Signals) -> Result<String, String> {
     run_with(seed, signals, Operator::work_under_faults)
 }
@@ -72,7 +72,7 @@ impl Operator {
         let mut kinds = vec![Fault::SlowLink, Fault::FullDisk, Fault::CorruptFile, clock];
         let mut times: &[Millis] = &[0, 1_500, 4_000, 12_000, 20_000];
         // The old signals fail only after a long lag, which few seeds would reach by chance.
-        if self.signals == Signals::AnswersOnly {
+        if self.signals == Signals::ResponsesOnly {
             (kinds, times) = (vec![Fault::SlowLink], &[20_000]);
         }
         let mut faults = Vec::new();
@@ -118,7 +118,7 @@ impl Operator {
                     self.cluster.sim.link(from, node, |link| link.stream_rate = is_on.then_some(SLOW_LINK_RATE));
                 }
             }
-            Fault::FullDisk => drop(self.cluster.look_at_parts(node, |parts| parts.simulate_full_disk(is_on))),
+            Fault::FullDisk => drop(self.cluster.inspect_parts(node, |parts| parts.simulate_full_disk(is_on))),
             Fault::CorruptFile if is_on => self.corrupt(node)?,
             Fault::CorruptFile => {}
             Fault::ClockAhead => self.cluster.sim.move_clock(node, jump),
@@ -156,7 +156,7 @@ impl Operator {
     }
 
     fn may_stop(&mut self, node: usize) -> Result<bool, String> {
-        if self.signals == Signals::AnswersOnly {
+        if self.signals == Signals::ResponsesOnly {
             return Ok(true);
         }
         let names_node = self.pick(&[true, false]);
@@ -168,7 +168,7 @@ impl Operator {
         let id = about.and_then(|node| self.cluster.identity(node));
         let asked = self.pick(&self.running());
         self.note(format!("n{asked} is asked for safe-to-stop"));
-        let parts = self.cluster.look_at_parts(asked, Arc::clone).ok_or("the node is starting")?;
+        let parts = self.cluster.inspect_parts(asked, Arc::clone).ok_or("the node is starting")?;
         let check = spawn_on(&self.cluster, asked, async move { parts.lifecycle.check_safe_to_stop(id).await });
         Ok(check.try_wait(&mut self.cluster)?.ok)
     }
@@ -176,7 +176,7 @@ impl Operator {
     /// Checks that each node tells of its fault. A slow link is left out, because a leader does not lag behind one.
     fn check_detection(&self, faults: &[(usize, Fault)]) -> Result<(), String> {
         for (node, fault) in faults {
-            let status = self.cluster.look_at_parts(*node, |parts| parts.status()).ok_or("the node has stopped")?;
+            let status = self.cluster.inspect_parts(*node, |parts| parts.status()).ok_or("the node has stopped")?;
             let is_known = status.health_of(status.id).is_some_and(|health| !health.faults.is_empty());
             let has_healed = *fault == Fault::CorruptFile && status.integrity.is_some_and(|it| !it.repairs.is_empty());
             require(
@@ -190,7 +190,7 @@ impl Operator {
     fn wait_until_green(&mut self) -> Result<(), String> {
         self.wait_within(RECOVERY_LIMIT, "green signals", |this| {
             for node in this.running() {
-                let seen = this.cluster.look_at_parts(node, |parts| (parts.why_not_ready(), parts.status()));
+                let seen = this.cluster.inspect_parts(node, |parts| (parts.why_not_ready(), parts.status()));
                 let (failed, status) = seen.ok_or("a node is starting")?;
                 require(failed.is_empty(), format!("n{node} is not ready: {failed:?}"))?;
                 let is_green =

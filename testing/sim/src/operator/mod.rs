@@ -14,7 +14,7 @@ use std::time::Duration;
 use muster_node::model::Author;
 use muster_sim_runtime::{Millis, now};
 use muster_test_support::history::operation::{Call, Condition, Freshness, Seen};
-use muster_test_support::history::ring::{RingAnswer, RingExecutor, RingWrite};
+use muster_test_support::history::ring::{RingExecutor, RingResponse, RingWrite};
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
@@ -40,7 +40,7 @@ pub enum Signals {
     /// Those of this release.
     Current,
     /// Those of release 3.8: any node may stop while all nodes answer and no disk is full. Runs under faults must fail.
-    AnswersOnly,
+    ResponsesOnly,
     /// Those of release 3.3: a new node is ready once it has caught up. Runs with them must fail.
     CatchUpOnly,
 }
@@ -71,13 +71,13 @@ struct Operator {
     /// The node that has stopped last, until the cluster says that another one may stop.
     gone: Option<(usize, Uuid)>,
     acked: Arc<Mutex<Acked>>,
-    story: Vec<String>,
+    transcript: Vec<String>,
 }
 
-/// Runs one seed, and returns its story.
+/// Runs one seed, and returns its transcript.
 ///
 /// # Errors
-/// The story, with the violation as its last line.
+/// The transcript, with the violation as its last line.
 pub fn run(seed: u64, signals: Signals) -> Result<String, String> {
     run_with(seed, signals, Operator::work)
 }
@@ -91,17 +91,17 @@ fn run_with(seed: u64, signals: Signals, work: fn(&mut Operator) -> Result<(), S
     if cluster.sim.draw(0..3) == 0 {
         cluster.zones = "aaabbcc".chars().collect();
     }
-    let story = vec![format!(
+    let transcript = vec![format!(
         "{} voters, replace-after {}, zones {:?}",
         cluster.wanted_voters, cluster.replace_after, cluster.zones
     )];
     let mut operator =
-        Operator { cluster, signals, removes, parked: BTreeSet::new(), gone: None, acked: Arc::default(), story };
+        Operator { cluster, signals, removes, parked: BTreeSet::new(), gone: None, acked: Arc::default(), transcript };
     let result = work(&mut operator);
-    let story = operator.story.join("\n");
+    let transcript = operator.transcript.join("\n");
     match result {
-        Ok(()) => Ok(story),
-        Err(violation) => Err(format!("{story}\n{violation}")),
+        Ok(()) => Ok(transcript),
+        Err(violation) => Err(format!("{transcript}\n{violation}")),
     }
 }
 
@@ -208,7 +208,7 @@ impl Operator {
 
     fn wait_until_ready(&mut self, node: usize) -> Result<(), String> {
         self.wait_for(&format!("the readiness of n{node}"), |this| {
-            let mut failed = this.cluster.look_at_parts(node, |parts| parts.why_not_ready()).ok_or("it is starting")?;
+            let mut failed = this.cluster.inspect_parts(node, |parts| parts.why_not_ready()).ok_or("it is starting")?;
             failed.retain(|(check, _)| this.signals != Signals::CatchUpOnly || check != "takeover");
             require(failed.is_empty(), format!("{failed:?}"))
         })
@@ -222,7 +222,7 @@ impl Operator {
         }
         self.wait_for("safe-to-stop", |this| {
             let node = this.pick(&this.running());
-            let parts = this.cluster.look_at_parts(node, Arc::clone).ok_or("the node is starting")?;
+            let parts = this.cluster.inspect_parts(node, Arc::clone).ok_or("the node is starting")?;
             let asking = spawn_on(&this.cluster, node, async move {
                 let replication = &parts.replication;
                 if removes && !replication.view.is_removed(id) {
@@ -263,7 +263,7 @@ impl Operator {
             for number in 0.. {
                 let key = number.to_string();
                 let write = RingWrite { value: Some(key.clone()), context: None };
-                if let RingAnswer::Found(_) = client.perform(number % MACHINES, &key, Some(write)).await {
+                if let RingResponse::Found(_) = client.perform(number % MACHINES, &key, Some(write)).await {
                     acked.lock().unwrap().ring.insert(key);
                 }
                 sleep(PACE).await;
@@ -291,7 +291,7 @@ impl Operator {
         for key in &acked.ring {
             let record = self.wait_for("a read of the ring", |this| {
                 match client.begin(&this.cluster, node, key, None).try_wait(&mut this.cluster)? {
-                    RingAnswer::Found(record) => Ok(record),
+                    RingResponse::Found(record) => Ok(record),
                     other => Err(format!("{other:?}")),
                 }
             })?;
@@ -312,19 +312,19 @@ impl Operator {
         })
     }
 
-    fn wait_for<T>(&mut self, what: &str, look: impl Fn(&mut Self) -> Result<T, String>) -> Result<T, String> {
-        self.wait_within(LIMIT, what, look)
+    fn wait_for<T>(&mut self, what: &str, inspect: impl Fn(&mut Self) -> Result<T, String>) -> Result<T, String> {
+        self.wait_within(LIMIT, what, inspect)
     }
 
     fn wait_within<T>(
         &mut self,
         limit: Millis,
         what: &str,
-        look: impl Fn(&mut Self) -> Result<T, String>,
+        inspect: impl Fn(&mut Self) -> Result<T, String>,
     ) -> Result<T, String> {
         let deadline = now() + limit;
         loop {
-            match look(self) {
+            match inspect(self) {
                 Ok(found) => return Ok(found),
                 Err(why) if now() >= deadline => return Err(format!("waited {limit} ms for {what}: {why}")),
                 Err(_) => self.run_for(POLL_INTERVAL)?,
@@ -363,7 +363,7 @@ impl Operator {
 
     fn note(&mut self, what: String) {
         log::info!("{:>6} ms: {what}", now());
-        self.story.push(format!("{:>6} ms: {what}", now()));
+        self.transcript.push(format!("{:>6} ms: {what}", now()));
     }
 }
 

@@ -12,7 +12,7 @@ use muster_test_support::history::operation::{Call, Condition, Freshness, Seen};
 use uuid::Uuid;
 
 use super::{LIMIT, Operator, Signals, Stop, require, run_with};
-use crate::scene::{Answer, ask, put, spawn_on};
+use crate::scene::{Response, ask, put, spawn_on};
 
 const ROUNDS: usize = 2;
 /// The pause between two writes through the same node.
@@ -38,15 +38,15 @@ struct Drill<'a> {
     /// The keys that the cluster must have under `saved/`.
     keys: BTreeSet<String>,
     /// The writes in flight, each with the cluster of its node and the time when it was sent.
-    writes: Vec<(Uuid, Millis, Answer)>,
+    writes: Vec<(Uuid, Millis, Response)>,
     /// The clusters that have acknowledged writes, each with the time when it first did, oldest first.
     served: Vec<(Uuid, Millis)>,
 }
 
-/// Runs one seed, and returns its story.
+/// Runs one seed, and returns its transcript.
 ///
 /// # Errors
-/// The story, with the violation as its last line.
+/// The transcript, with the violation as its last line.
 pub fn run_with_restores(seed: u64) -> Result<String, String> {
     run_with(seed, Signals::Current, |operator| Drill::run(operator, false))
 }
@@ -164,7 +164,7 @@ impl Drill<'_> {
 
     fn back_up(&mut self) -> Result<(), String> {
         let cluster = &mut self.operator.cluster;
-        let parts = cluster.look_at_parts(0, Arc::clone).ok_or("the node is starting")?;
+        let parts = cluster.inspect_parts(0, Arc::clone).ok_or("the node is starting")?;
         let backup =
             spawn_on(cluster, 0, async move { parts.simulate_backup().await.map_err(|error| error.to_string()) });
         std::fs::write(&self.restore.file, backup.try_wait(cluster)??).map_err(|error| error.to_string())
@@ -195,7 +195,7 @@ impl Drill<'_> {
         loop {
             self.run_for(5 * WRITE_INTERVAL)?;
             let cluster = &self.operator.cluster;
-            let reasons = self.nodes.iter().map(|node| cluster.look_at_parts(*node, |parts| parts.why_not_ready()));
+            let reasons = self.nodes.iter().map(|node| cluster.inspect_parts(*node, |parts| parts.why_not_ready()));
             let reasons: Vec<_> = reasons.collect();
             let clusters: BTreeSet<_> = self.nodes.iter().map(|node| self.cluster_of(*node)).collect();
             let newest = self.served.last().map(|(id, _)| *id);
@@ -207,7 +207,7 @@ impl Drill<'_> {
     }
 
     fn cluster_of(&self, node: usize) -> Option<Uuid> {
-        self.operator.cluster.look(node, |replication| replication.view.cluster_id())?
+        self.operator.cluster.inspect(node, |replication| replication.view.cluster_id())?
     }
 
     fn pause(&mut self) -> Result<(), String> {

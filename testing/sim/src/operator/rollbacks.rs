@@ -55,7 +55,7 @@ pub struct Rollback {
     /// The cluster.
     pub cluster: Cluster,
     stop: Arc<AtomicBool>,
-    story: String,
+    transcript: String,
 }
 
 impl Rollback {
@@ -64,7 +64,7 @@ impl Rollback {
         watchdog::begin(seed);
         let mut cluster = start_cluster(seed, count);
         cluster.set_bootstrapped();
-        let mut this = Self { cluster, stop: Arc::default(), story: format!("{count} nodes\n") };
+        let mut this = Self { cluster, stop: Arc::default(), transcript: format!("{count} nodes\n") };
         this.start_clients("before");
         run_for(&mut this.cluster, 2_000);
         this
@@ -103,7 +103,7 @@ impl Rollback {
 
     /// Returns the term and the index of the last entry of a running node.
     pub fn end_of_log(&self, node: usize) -> Option<(u64, u64)> {
-        self.cluster.look_at_parts(node, |parts| parts.end_of_log())
+        self.cluster.inspect_parts(node, |parts| parts.end_of_log())
     }
 
     /// Waits for full strength, following the cluster's advice if it gives any, and checks all requests.
@@ -112,8 +112,8 @@ impl Rollback {
     /// What happened, and the violation.
     pub fn finish(&mut self) -> Result<String, String> {
         match self.heal().and_then(|how| Ok(format!("{how}; {}", self.check_requests()?))) {
-            Ok(summary) => Ok(format!("{}{summary}", self.story)),
-            Err(violation) => Err(format!("{}{violation}", self.story)),
+            Ok(summary) => Ok(format!("{}{summary}", self.transcript)),
+            Err(violation) => Err(format!("{}{violation}", self.transcript)),
         }
     }
 
@@ -126,7 +126,7 @@ impl Rollback {
             return Ok("recovered as advised".to_owned());
         }
         self.wait_until(|cluster| cluster.is_complete().and_then(|()| are_equal(&copies(cluster)?)))?;
-        let statuses = (0..self.cluster.count()).filter_map(|node| self.cluster.look_at_parts(node, |it| it.status()));
+        let statuses = (0..self.cluster.count()).filter_map(|node| self.cluster.inspect_parts(node, |it| it.status()));
         let diverged: usize = statuses.filter_map(|it| it.integrity).map(|it| it.diverged_quarantines.len()).sum();
         Ok(format!("healed itself, {diverged} diverged"))
     }
@@ -135,7 +135,7 @@ impl Rollback {
     fn recover(&mut self) -> Result<(), String> {
         let count = self.cluster.count();
         let newest = (0..count).max_by_key(|node| self.end_of_log(*node)).expect("there are nodes");
-        let id = self.cluster.look(newest, |it| it.view.cluster_id()).flatten().ok_or("no cluster id")?;
+        let id = self.cluster.inspect(newest, |it| it.view.cluster_id()).flatten().ok_or("no cluster id")?;
         self.note(&format!("the operator recovers from n{newest}"));
         self.stop_all();
         self.cluster.recover(newest, id)?;
@@ -146,7 +146,7 @@ impl Rollback {
         }
         self.wait_until(|cluster| {
             cluster.is_complete()?;
-            let layout = cluster.look_at_parts(newest, |it| it.simulated_ring().layout()).ok_or("it does not run")?;
+            let layout = cluster.inspect_parts(newest, |it| it.simulated_ring().layout()).ok_or("it does not run")?;
             match layout.members.values().find(|member| member.left.is_some() && member.may_have_data()) {
                 Some(former) => Err(format!("the ring still lists {former:?}")),
                 None => Ok(()),
@@ -248,7 +248,7 @@ impl Rollback {
         let deadline = muster_sim_runtime::now() + LIMIT;
         while let Err(why) = check(&mut self.cluster) {
             if muster_sim_runtime::now() > deadline {
-                return Err(format!("no full strength: {why}; the nodes say {:#?}", complaints(&self.cluster)));
+                return Err(format!("no full strength: {why}; the nodes say {:#?}", reported_problems(&self.cluster)));
             }
             (0..500).try_for_each(|_| self.cluster.step())?;
         }
@@ -256,7 +256,7 @@ impl Rollback {
     }
 
     fn note(&mut self, what: &str) {
-        writeln!(self.story, "{} ms: {what}", muster_sim_runtime::now()).expect("a string takes any text");
+        writeln!(self.transcript, "{} ms: {what}", muster_sim_runtime::now()).expect("a string takes any text");
     }
 }
 
@@ -265,11 +265,11 @@ fn worker(cluster: &Cluster, number: usize) -> Worker {
 }
 
 /// Why the nodes have no leader, or cannot rebuild themselves.
-fn complaints(cluster: &Cluster) -> Vec<String> {
-    let statuses = (0..cluster.count()).filter_map(|node| cluster.look_at_parts(node, |parts| parts.status()));
+fn reported_problems(cluster: &Cluster) -> Vec<String> {
+    let statuses = (0..cluster.count()).filter_map(|node| cluster.inspect_parts(node, |parts| parts.status()));
     statuses.flat_map(|it| [it.no_leader_reason, it.integrity.and_then(|it| it.rebuild_blocker)]).flatten().collect()
 }
 
 fn advises_recovery(cluster: &Cluster) -> bool {
-    complaints(cluster).iter().any(|text| text.contains("muster-node recover"))
+    reported_problems(cluster).iter().any(|text| text.contains("muster-node recover"))
 }

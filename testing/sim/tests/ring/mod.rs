@@ -14,11 +14,11 @@ use muster_ring_core::quorum::Consistency;
 use muster_ring_core::{Layout, Record, Slot};
 use muster_sim::cluster::Cluster;
 use muster_sim::ring::{RingClient, are_equal, copies};
-use muster_sim::scene::{Answer, run_for, spawn, until};
+use muster_sim::scene::{Response, run_for, spawn, until};
 use muster_sim::service::RingCopy;
 use muster_sim_runtime::Millis;
 use muster_test_support::checkers::{atomic, gone, kept};
-use muster_test_support::history::ring::{RingAnswer, RingWrite, text};
+use muster_test_support::history::ring::{RingResponse, RingWrite, text};
 
 /// Long enough for the owners to compare their records, to report that, and to remove tombstones.
 const ROUNDS: Millis = 45_000;
@@ -34,7 +34,7 @@ fn start_with(nodes: usize, voters: usize, replace_after: &'static str) -> Clust
     cluster.wanted_voters = voters;
     (0..nodes).for_each(|node| cluster.start(node));
     until(&mut cluster, "all members", |cluster| {
-        let learners = cluster.look(0, |it| it.view.learners().len())?;
+        let learners = cluster.inspect(0, |it| it.view.learners().len())?;
         (cluster.voters() == voters && voters + learners == nodes).then_some(())
     });
     cluster.set_bootstrapped();
@@ -51,7 +51,7 @@ fn put(value: &str) -> Option<RingWrite> {
 const DELETE: Option<RingWrite> = Some(RingWrite { value: None, context: None });
 
 /// Begins to read a key through a node, or to write it.
-fn begin(cluster: &Cluster, node: usize, key: &str, write: Option<RingWrite>) -> Answer<RingAnswer> {
+fn begin(cluster: &Cluster, node: usize, key: &str, write: Option<RingWrite>) -> Response<RingResponse> {
     RingClient::new(cluster, node).begin(cluster, node, key, write)
 }
 
@@ -59,7 +59,7 @@ fn begin(cluster: &Cluster, node: usize, key: &str, write: Option<RingWrite>) ->
 #[track_caller]
 fn perform(cluster: &mut Cluster, node: usize, key: &str, write: Option<RingWrite>) -> Vec<String> {
     match begin(cluster, node, key, write).wait(cluster) {
-        RingAnswer::Found(record) => values(&record),
+        RingResponse::Found(record) => values(&record),
         other => panic!("{key} through n{node}: {other:?}"),
     }
 }
@@ -125,7 +125,7 @@ fn eventually(cluster: &mut Cluster, check: impl Fn(&mut Cluster) -> Result<(), 
 #[track_caller]
 fn settle(cluster: &mut Cluster) {
     eventually(cluster, |cluster| {
-        cluster.is_ring_at_rest((0..cluster.count()).filter(|node| cluster.sim.runs(*node)))?;
+        cluster.is_ring_settled((0..cluster.count()).filter(|node| cluster.sim.runs(*node)))?;
         are_equal(&copies(cluster)?)
     });
     assert_eq!(cluster.layouts.check(), []);

@@ -28,7 +28,7 @@ fn a_power_failure_takes_no_layout_back() {
     }
 }
 
-/// The new owner copies them from a majority. The former owners only compare theirs with those of the present owners.
+/// The new owner copies them from a majority. The former owners only compare their copies with the current owners.
 #[test]
 fn a_move_sends_the_records_only_to_the_new_owner() {
     const KEYS: usize = 200;
@@ -99,9 +99,9 @@ fn replace_slowly() -> (Vec<String>, bool) {
     for key in 0..100 {
         begin(cluster, key % 2, &key.to_string(), put("value"));
         run_for(cluster, 100);
-        is_reported |= cluster.look_at_parts(0, |parts| parts.replication.unavailable_slot_count()) > Some(0);
+        is_reported |= cluster.inspect_parts(0, |parts| parts.replication.unavailable_slot_count()) > Some(0);
     }
-    assert_eq!(cluster.look_at_parts(3, |parts| parts.status().applied_index), Some(0), "n3 has caught up");
+    assert_eq!(cluster.inspect_parts(3, |parts| parts.status().applied_index), Some(0), "n3 has caught up");
     let violations = cluster.recorder.with(|record| unserved(record, &cluster.layouts));
     if violations.is_empty() {
         cluster.sim.link(0, 3, |link| link.stream_rate = None);
@@ -154,17 +154,17 @@ fn a_replaced_node_hands_off_what_only_it_has() {
     perform_all(cluster, 0, 0..16, &put("old"));
     settle(cluster);
     isolate(cluster, 1);
-    eventually(cluster, |cluster| cluster.is_ring_at_rest([0, 2, 3]));
+    eventually(cluster, |cluster| cluster.is_ring_settled([0, 2, 3]));
     let client = client(cluster, Consistency::Count(1));
     let keys = records(cluster, 1).into_keys().collect::<Vec<_>>();
     let (written, deleted) = keys.split_at(keys.len() / 2);
     for key in written {
-        let answer = client.begin(cluster, 1, key, put("new")).wait(cluster);
-        assert!(matches!(answer, RingAnswer::Found(_)), "{answer:?}");
+        let response = client.begin(cluster, 1, key, put("new")).wait(cluster);
+        assert!(matches!(response, RingResponse::Found(_)), "{response:?}");
     }
     deleted.iter().for_each(|key| drop(perform(cluster, 0, key, DELETE)));
     cluster.start(4);
-    eventually(cluster, |cluster| cluster.is_ring_at_rest([0, 2, 3, 4]));
+    eventually(cluster, |cluster| cluster.is_ring_settled([0, 2, 3, 4]));
     run_for(cluster, ROUNDS);
 
     repair(cluster);
@@ -208,12 +208,12 @@ fn a_move_ends_although_an_owner_is_lost() {
         during_a_join(|cluster| {
             wait_for_step(cluster, Step::Fill);
             cluster.stop(victim, true);
-            eventually(cluster, |cluster| cluster.is_ring_at_rest((0..4).filter(|node| *node != victim)));
+            eventually(cluster, |cluster| cluster.is_ring_settled((0..4).filter(|node| *node != victim)));
         });
     }
 }
 
-/// Starts a ring with some keys. Then n1 dies for good.
+/// Starts a ring with some keys. Then n1 dies permanently.
 fn lose_a_node(nodes: usize, voters: usize) -> Cluster {
     let mut cluster = start(nodes, voters);
     perform_all(&mut cluster, 0, 0..8, &put("value"));

@@ -27,7 +27,7 @@ fn wait_for_records(cluster: &mut Cluster, node: usize, count: usize) {
     });
 }
 
-/// Deletes keys while an owner is away for 40 days by all clocks. Returns their values after it has returned.
+/// Deletes keys while an owner is down for 40 days by all clocks. Returns their values after it has returned.
 fn delete_without_an_owner(nodes: usize) -> Vec<String> {
     let cluster = &mut start(nodes, 3);
     perform_all(cluster, 0, 0..8, &put("old"));
@@ -79,7 +79,7 @@ fn late_write_back() -> Vec<String> {
 
     set_delay(cluster, reader, behind, 20);
     let read = begin(cluster, reader, "key", None);
-    // The reader has asked for the copy, and has no answer yet.
+    // The reader has asked for the copy, and has no response yet.
     run_for(cluster, 15);
     set_delay(cluster, reader, behind, LATE);
     run_for(cluster, 30);

@@ -43,10 +43,10 @@ fn a_write_counts_once_if_its_coordinator_dies() {
         client(cluster, Consistency::All).begin(cluster, coordinator, "key", None).wait(cluster);
         let value = format!("{asked}-{time}");
         let write = RingWrite { value: Some(value.clone()), context: Some(VersionVector::default()) };
-        let answer = begin(cluster, asked, "key", Some(write));
+        let response = begin(cluster, asked, "key", Some(write));
         run_for(cluster, time);
         cluster.stop(coordinator, true);
-        let is_acked = matches!(answer.wait(cluster), RingAnswer::Found(_));
+        let is_acked = matches!(response.wait(cluster), RingResponse::Found(_));
         cluster.start(coordinator);
         run_for(cluster, 1_000);
         let has_it = [coordinator, other].map(|node| stored(cluster, node).contains(&value));
@@ -77,14 +77,14 @@ fn a_repeated_write_succeeds_while_the_silent_owner_writes_the_key() {
         set_delay(cluster, one, other, delay);
         set_delay(cluster, other, one, delay);
     }
-    let answer = begin(cluster, second, "key", put("repeated"));
+    let response = begin(cluster, second, "key", put("repeated"));
     let end = muster_sim_runtime::now() + 900;
     while muster_sim_runtime::now() < end {
         perform(cluster, first, "key", put("other"));
     }
     cluster.stop(first, true);
-    let answer = answer.wait(cluster);
-    assert!(matches!(answer, RingAnswer::Found(_)), "{answer:?}");
+    let response = response.wait(cluster);
+    assert!(matches!(response, RingResponse::Found(_)), "{response:?}");
 }
 
 /// The only voter is dead for ten times `replace-after`, and a new node waits to join.

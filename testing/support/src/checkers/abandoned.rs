@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use muster_api::lease::LeaseId;
 
-use crate::history::coordination::{Ask, Change, Exchange, Reply};
+use crate::history::coordination::{Change, Exchange, Invocation, Reply};
 use crate::history::operation::Micros;
 use crate::history::record::{Injection, Record};
 
@@ -30,15 +30,15 @@ pub fn check(record: &Record) -> Vec<String> {
         by_client.entry(lock_and_lease(&change.key)).or_default().push(change);
     }
     // The history has all writes that were complete when one of these transactions began.
-    let is_in_history = |done: &&Exchange| match (&done.ask, &done.reply) {
-        (Ask::Txn(..), Reply::Listed(_, revision, _)) => *revision <= history.until,
+    let is_in_history = |done: &&Exchange| match (&done.invocation, &done.reply) {
+        (Invocation::Txn(..), Reply::Listed(_, revision, _)) => *revision <= history.until,
         _ => false,
     };
     let known_until = exchanges.iter().filter(is_in_history).map(|done| done.began).max().unwrap_or(0);
     let mut holders = BTreeMap::new();
     let mut wrong = Vec::new();
     for done in exchanges {
-        let Ask::LockWithin(name, lease, _) = &done.ask else { continue };
+        let Invocation::LockWithin(name, lease, _) = &done.invocation else { continue };
         let changes = by_client.get(&Some((name.as_str(), *lease))).map_or(&[][..], Vec::as_slice);
         if let Reply::Held(token) = done.reply {
             holders.insert(name, lease);
@@ -64,8 +64,8 @@ fn lock_and_lease(key: &str) -> Option<(&str, LeaseId)> {
 }
 
 fn may_be_released(exchanges: &[Exchange], name: &str, token: u64) -> bool {
-    let release = Ask::Release(name.to_owned(), token);
-    exchanges.iter().any(|done| done.ask == release && done.reply != Reply::Gone)
+    let release = Invocation::Release(name.to_owned(), token);
+    exchanges.iter().any(|done| done.invocation == release && done.reply != Reply::Gone)
 }
 
 /// The time at which the key of a call must be gone. `None`: its node may have died before that.
@@ -92,20 +92,21 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::checkers::story::CoordinationStory;
+    use crate::checkers::builder::CoordinationBuilder;
 
-    fn lock(lease: &str) -> Ask {
-        Ask::LockWithin("a".to_owned(), lease.parse().unwrap(), Duration::ZERO)
+    fn lock(lease: &str) -> Invocation {
+        Invocation::LockWithin("a".to_owned(), lease.parse().unwrap(), Duration::ZERO)
     }
 
-    fn held() -> CoordinationStory {
-        CoordinationStory::default().changed(0, 2, &[("_locks/a/1", Some(""))]).asked(0, lock("1"), Reply::Held(2))
+    fn held() -> CoordinationBuilder {
+        CoordinationBuilder::default().changed(0, 2, &[("_locks/a/1", Some(""))]).asked(0, lock("1"), Reply::Held(2))
     }
 
     #[test]
     fn a_holder_that_loses_its_lock_is_found() {
-        let deleted = |story: CoordinationStory| check(&story.changed(2, 3, &[("_locks/a/1", None)]).record).len();
-        let released = |reply| held().asked(1, Ask::Release("a".to_owned(), 2), reply);
+        let deleted =
+            |builder: CoordinationBuilder| check(&builder.changed(2, 3, &[("_locks/a/1", None)]).record).len();
+        let released = |reply| held().asked(1, Invocation::Release("a".to_owned(), 2), reply);
         assert_eq!(deleted(held().asked(1, lock("1"), Reply::GaveUp)), 1);
         assert_eq!(deleted(released(Reply::Gone)), 1);
         assert_eq!(deleted(released(Reply::Done)), 0);
@@ -114,14 +115,17 @@ mod tests {
     #[test]
     fn a_key_that_stays_behind_is_found() {
         let gave_up = || held().changed(1, 3, &[("_locks/a/2", Some(""))]).asked(1, lock("2"), Reply::GaveUp);
-        let violations = |story: CoordinationStory, end| {
-            check(&story.asked(end, Ask::Txn(Vec::new(), Vec::new()), Reply::Listed(true, 3, Vec::new())).record).len()
+        let violations = |builder: CoordinationBuilder, end| {
+            check(
+                &builder.asked(end, Invocation::Txn(Vec::new(), Vec::new()), Reply::Listed(true, 3, Vec::new())).record,
+            )
+            .len()
         };
         let during = |fault: &str| {
-            let mut story = gave_up();
+            let mut builder = gave_up();
             let (on, evidence) = Default::default();
             let recovered = Some(5_000_000);
-            story.record.injections.push(Injection {
+            builder.record.injections.push(Injection {
                 fault: fault.into(),
                 on,
                 began: 0,
@@ -129,7 +133,7 @@ mod tests {
                 recovered,
                 evidence,
             });
-            story
+            builder
         };
         assert_eq!([violations(gave_up(), 2), violations(gave_up(), 4)], [0, 1]);
         assert_eq!(violations(gave_up().changed(2, 4, &[("_locks/a/2", None)]), 4), 0);

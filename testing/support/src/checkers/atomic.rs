@@ -1,9 +1,9 @@
-//! The ring keyspace: the operations of each key must fit into one order that respects real time, as those of a single
+//! The ring keyspace: the operations of each key must fit into one order that respects real time, as for a single
 //! register would. Of several concurrent values, the latest counts.
 
 use super::search::{Found, Span, search};
 use crate::history::record::Record;
-use crate::history::ring::{RingAnswer, RingOperation, text};
+use crate::history::ring::{RingOperation, RingResponse, text};
 
 /// 1,000,000 steps per key. A correct history needs little more steps than it has operations.
 const BUDGET: usize = 1_000_000;
@@ -46,10 +46,10 @@ fn of_key(key: &str, operations: &[&RingOperation]) -> Option<String> {
 
 /// `None`: the operation says nothing about the key.
 fn step(done: &RingOperation) -> Option<(Span, Step)> {
-    let ended = match (&done.write, &done.answer) {
-        (_, RingAnswer::Found(_) | RingAnswer::Stored(_)) => Some(done.ended),
-        (Some(_), RingAnswer::Unknown(_)) => None,
-        (_, RingAnswer::Failed(_)) | (None, RingAnswer::Unknown(_)) => return None,
+    let ended = match (&done.write, &done.response) {
+        (_, RingResponse::Found(_) | RingResponse::Stored(_)) => Some(done.ended),
+        (Some(_), RingResponse::Unknown(_)) => None,
+        (_, RingResponse::Failed(_)) | (None, RingResponse::Unknown(_)) => return None,
     };
     let step = match &done.write {
         Some(write) => Step::Writes(write.value.clone()),
@@ -61,16 +61,16 @@ fn step(done: &RingOperation) -> Option<(Span, Step)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::checkers::story::RingStory;
+    use crate::checkers::builder::RingBuilder;
 
     #[test]
     fn a_correct_history_has_an_order() {
-        let story = RingStory::default()
+        let builder = RingBuilder::default()
             .put("a", 0..10)
             .read(&["a"], 11..12)
             .lost("b", 20..30)
             .read(&["a"], 31..32)
-            // The answer was lost, but the value is read later.
+            // The response was lost, but the value is read later.
             .read(&["b"], 33..34)
             .refused("c", 40..41)
             .read(&["b"], 42..43)
@@ -78,21 +78,21 @@ mod tests {
             .read(&[], 61..62)
             .stored("d", 70..80)
             .read(&["d"], 81..82);
-        assert_eq!(check(&story.record), Vec::<String>::new());
+        assert_eq!(check(&builder.record), Vec::<String>::new());
     }
 
-    fn bites(story: RingStory) {
-        assert_eq!(check(&story.record).len(), 1, "{:#?}", story.record.ring);
+    fn assert_rejected(builder: RingBuilder) {
+        assert_eq!(check(&builder.record).len(), 1, "{:#?}", builder.record.ring);
     }
 
     #[test]
     fn old_and_invented_values_are_found() {
-        bites(RingStory::default().put("a", 0..1).put("b", 2..3).read(&["a"], 4..5));
-        bites(RingStory::default().put("a", 0..1).read(&[], 4..5));
-        bites(RingStory::default().stored("a", 0..1).read(&[], 4..5));
-        bites(RingStory::default().put("a", 0..1).delete(2..3).read(&["a"], 4..5));
-        bites(RingStory::default().refused("a", 0..1).read(&["a"], 4..5));
+        assert_rejected(RingBuilder::default().put("a", 0..1).put("b", 2..3).read(&["a"], 4..5));
+        assert_rejected(RingBuilder::default().put("a", 0..1).read(&[], 4..5));
+        assert_rejected(RingBuilder::default().stored("a", 0..1).read(&[], 4..5));
+        assert_rejected(RingBuilder::default().put("a", 0..1).delete(2..3).read(&["a"], 4..5));
+        assert_rejected(RingBuilder::default().refused("a", 0..1).read(&["a"], 4..5));
         // The second read goes back.
-        bites(RingStory::default().put("a", 0..1).put("b", 2..9).read(&["b"], 3..4).read(&["a"], 5..6));
+        assert_rejected(RingBuilder::default().put("a", 0..1).put("b", 2..9).read(&["b"], 3..4).read(&["a"], 5..6));
     }
 }

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::history::coordination::{ACCOUNTS, Ask, Cached, Reply};
+use crate::history::coordination::{ACCOUNTS, Cached, Invocation, Reply};
 use crate::history::operation::{Found, Micros};
 use crate::history::record::Record;
 
@@ -59,8 +59,8 @@ fn find_lag(cache: &Cached, record: &Record) -> Option<String> {
 
 /// Returns the revision of the last write to the cached keys, and the time of its response.
 fn last_acknowledged_write(record: &Record) -> Option<(u64, Micros)> {
-    let writes = record.coordination.exchanges.iter().filter_map(|done| match (&done.ask, &done.reply) {
-        (Ask::Txn(_, writes), Reply::Listed(true, revision, _)) => {
+    let writes = record.coordination.exchanges.iter().filter_map(|done| match (&done.invocation, &done.reply) {
+        (Invocation::Txn(_, writes), Reply::Listed(true, revision, _)) => {
             writes.iter().any(|(key, _)| key.starts_with(ACCOUNTS)).then_some((*revision, done.ended))
         }
         _ => None,
@@ -71,7 +71,7 @@ fn last_acknowledged_write(record: &Record) -> Option<(u64, Micros)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::checkers::story::{CoordinationStory, found};
+    use crate::checkers::builder::{CoordinationBuilder, found};
     use crate::history::coordination::Snapshot;
     use crate::history::record::Injection;
 
@@ -79,9 +79,9 @@ mod tests {
 
     /// Revision 2 writes two keys, and revision 4 is about another prefix. Each snapshot has a time in seconds, a
     /// revision and keys.
-    fn story(snapshots: &[(u64, u64, &[&str])]) -> Record {
-        let write = Ask::Txn(Vec::new(), vec![("_t/0".into(), Some("a".into()))]);
-        let mut record = CoordinationStory::default()
+    fn builder(snapshots: &[(u64, u64, &[&str])]) -> Record {
+        let write = Invocation::Txn(Vec::new(), vec![("_t/0".into(), Some("a".into()))]);
+        let mut record = CoordinationBuilder::default()
             .asked(1, write, Reply::Listed(true, 2, Vec::new()))
             .changed(1, 2, &[("_t/0", Some("a")), ("_t/2", Some("a"))])
             .changed(2, 4, &[("_l/a", Some(""))])
@@ -96,7 +96,7 @@ mod tests {
 
     #[test]
     fn each_wrong_snapshot_is_found() {
-        let violations = |snapshots| check(&story(snapshots)).len();
+        let violations = |snapshots| check(&builder(snapshots)).len();
         assert_eq!(violations(&[(0, 1, &[]), (1, 2, BOTH), (2, 4, BOTH)]), 0);
         assert_eq!(violations(&[(1, 2, &["_t/0"])]), 1, "half a revision");
         assert_eq!(violations(&[(1, 1, BOTH), (1, 2, BOTH)]), 1, "the keys are ahead of the revision");
@@ -106,9 +106,9 @@ mod tests {
 
     #[test]
     fn a_cache_that_stays_behind_is_found() {
-        assert_eq!(check(&story(&[])).len(), 1, "never ready");
-        assert_eq!(check(&story(&[(0, 1, &[])])).len(), 1, "stuck");
-        let mut late = story(&[(12, 2, BOTH)]);
+        assert_eq!(check(&builder(&[])).len(), 1, "never ready");
+        assert_eq!(check(&builder(&[(0, 1, &[])])).len(), 1, "stuck");
+        let mut late = builder(&[(12, 2, BOTH)]);
         assert_eq!(check(&late).len(), 1, "late");
         let (fault, on, evidence) = Default::default();
         late.injections.push(Injection { fault, on, began: 0, ended: 0, recovered: Some(3_000_000), evidence });

@@ -1,10 +1,10 @@
-//! A read must show the key as it was at the revision that the answer names. A local read may be outdated, but it must
-//! match a real state of the store. So there must be no other write of the key between the write that it found and the
-//! named revision.
+//! A read must show the key as it was at the revision that the response names. A local read may be outdated, but it
+//! must match a real state of the store. So there must be no other write of the key between the write that it found and
+//! the named revision.
 
 use std::collections::BTreeMap;
 
-use super::write::{Fate, Write, by_key};
+use super::write::{Write, WriteOutcome, by_key};
 use crate::history::operation::Operation;
 use crate::history::record::Record;
 
@@ -30,8 +30,9 @@ fn of_read(key: &str, read: &Operation, writes: &[Write<'_>], of: &BTreeMap<u64,
     let what = format!("client {} read {key} at {} with applied revision {applied}", read.client, read.began);
     match (found, last) {
         (None, Some((revision, Write { value: Some(value), .. }))) => {
-            let deletes =
-                |write: &Write<'_>| write.value.is_none() && write.fate == Fate::Unknown && write.began < read.ended;
+            let deletes = |write: &Write<'_>| {
+                write.value.is_none() && write.outcome == WriteOutcome::Unknown && write.began < read.ended
+            };
             let excused = writes.iter().any(deletes);
             (!excused).then(|| format!("{what}: absent, but {value} was put at {revision}"))
         }
@@ -52,14 +53,20 @@ fn of_read(key: &str, read: &Operation, writes: &[Write<'_>], of: &BTreeMap<u64,
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::checkers::story::Story;
+    use crate::checkers::builder::HistoryBuilder;
     use crate::history::operation::Freshness::Local;
 
     #[test]
     fn impossible_reads_are_found() {
-        let told =
-            || Story::default().put("k", "a", 0..1, Some(1)).put("k", "b", 2..3, Some(3)).delete("k", 4..5, Some(6));
-        let read = |what, applied| check(&told().get_at("k", what, applied, None, 7..8, Local).record).len();
+        let count_violations = || {
+            HistoryBuilder::default().put("k", "a", 0..1, Some(1)).put("k", "b", 2..3, Some(3)).delete(
+                "k",
+                4..5,
+                Some(6),
+            )
+        };
+        let read =
+            |what, applied| check(&count_violations().get_at("k", what, applied, None, 7..8, Local).record).len();
         assert_eq!((read(None, 0), read(Some(("a", 1)), 2), read(Some(("b", 3)), 5), read(None, 9)), (0, 0, 0, 0));
         assert_eq!(read(Some(("a", 1)), 3), 1, "older than the named revision");
         assert_eq!(read(None, 3), 1, "lost");
@@ -72,7 +79,7 @@ mod tests {
     #[test]
     fn a_partly_visible_deletion_is_found() {
         let read = |what, applied| {
-            let both = Story::default().put("p/1", "a", 0..1, Some(1)).put("p/2", "b", 2..3, Some(2));
+            let both = HistoryBuilder::default().put("p/1", "a", 0..1, Some(1)).put("p/2", "b", 2..3, Some(2));
             let removed = both.clear("p/", 4..5, Some((3, 2)));
             check(&removed.get_at("p/2", what, applied, None, 4..5, Local).record).len()
         };

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::write::{Fate, Write, by_key};
+use super::write::{Write, WriteOutcome, by_key};
 use crate::history::operation::Found;
 use crate::history::record::Record;
 
@@ -29,7 +29,7 @@ fn of_key(writes: &[Write<'_>], there: Option<&Found>) -> Option<String> {
     let last = writes.iter().filter_map(|write| Some((write.revision()?, write))).max_by_key(|(revision, _)| *revision);
     match (there, last) {
         (None, Some((revision, Write { value: Some(value), .. }))) => {
-            let excused = writes.iter().any(|write| write.value.is_none() && write.fate == Fate::Unknown);
+            let excused = writes.iter().any(|write| write.value.is_none() && write.outcome == WriteOutcome::Unknown);
             (!excused).then(|| format!("{value}, acknowledged at revision {revision}, is lost"))
         }
         (None, _) => None,
@@ -49,12 +49,12 @@ fn of_key(writes: &[Write<'_>], there: Option<&Found>) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::checkers::story::{Story, found};
+    use crate::checkers::builder::{HistoryBuilder, found};
     use crate::history::operation::Seen;
     use crate::history::record::Copy;
 
-    fn at_the_end(story: Story, there: &[(&str, &str, u64)]) -> usize {
-        let mut record = story.record;
+    fn at_the_end(builder: HistoryBuilder, there: &[(&str, &str, u64)]) -> usize {
+        let mut record = builder.record;
         let found = there.iter().map(|(key, value, revision)| ((*key).to_owned(), found(value, *revision))).collect();
         record.copies.push(Copy { node: 0, revision: 9, found });
         check(&record).len()
@@ -62,7 +62,7 @@ mod tests {
 
     #[test]
     fn lost_and_unexpected_data_is_found() {
-        let put = || Story::default().put("k", "a", 0..1, Some(1));
+        let put = || HistoryBuilder::default().put("k", "a", 0..1, Some(1));
         assert_eq!(at_the_end(put(), &[("k", "a", 1)]), 0);
         assert_eq!(at_the_end(put(), &[]), 1, "lost");
         assert_eq!(at_the_end(put(), &[("k", "a", 2)]), 1, "written again");
@@ -73,7 +73,7 @@ mod tests {
             0,
             "the outcome of the put is unknown"
         );
-        let refused = Story::default().put_as("k", "a", 0..1, Seen::Failed(String::new()));
+        let refused = HistoryBuilder::default().put_as("k", "a", 0..1, Seen::Failed(String::new()));
         assert_eq!(at_the_end(refused, &[("k", "a", 1)]), 1, "refused and there");
         assert_eq!(at_the_end(put(), &[("k", "a", 1), ("x", "x", 2)]), 1, "from nowhere");
         assert_eq!(check(&put().record).len(), 1, "no data was recorded");

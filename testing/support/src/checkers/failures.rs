@@ -1,8 +1,8 @@
-//! No answer may have status 500, which stands for a defect or a broken disk, except during a disk fault.
+//! No response may have status 500, which stands for a defect or a broken disk, except during a disk fault.
 
 use crate::history::operation::Seen;
 use crate::history::record::{Injection, Record};
-use crate::history::ring::RingAnswer;
+use crate::history::ring::RingResponse;
 
 /// The faults that break disks.
 const BROKEN: [&str; 6] = ["failed-sync", "io-error", "read-error", "flipped-bit", "rot", "cut-file"];
@@ -16,11 +16,11 @@ pub fn check(record: &Record) -> Vec<String> {
         Seen::Failed(why) | Seen::Unknown(why) => Some((done.began, done.ended, done.client, done.node, why)),
         _ => None,
     });
-    let ring = record.ring.iter().filter_map(|done| match &done.answer {
-        RingAnswer::Failed(why) | RingAnswer::Unknown(why) => {
+    let ring = record.ring.iter().filter_map(|done| match &done.response {
+        RingResponse::Failed(why) | RingResponse::Unknown(why) => {
             Some((done.began, done.ended, done.client, done.asked, why))
         }
-        RingAnswer::Found(_) | RingAnswer::Stored(_) => None,
+        RingResponse::Found(_) | RingResponse::Stored(_) => None,
     });
     for (began, ended, client, node, why) in log.chain(ring) {
         let excused = broken.iter().any(|injection| began <= injection.ended && injection.began <= ended);
@@ -34,12 +34,12 @@ pub fn check(record: &Record) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::checkers::story::Story;
+    use crate::checkers::builder::HistoryBuilder;
 
     #[test]
     fn a_failure_without_a_disk_fault_is_found() {
-        let told = |why: &str, fault: &str| {
-            let mut record = Story::default().put_as("k", "a", 5..6, Seen::Unknown(why.to_owned())).record;
+        let count_violations = |why: &str, fault: &str| {
+            let mut record = HistoryBuilder::default().put_as("k", "a", 5..6, Seen::Unknown(why.to_owned())).record;
             let (on, evidence) = Default::default();
             record.injections.push(Injection {
                 fault: fault.to_owned(),
@@ -51,6 +51,13 @@ mod tests {
             });
             check(&record).len()
         };
-        assert_eq!([told("500 it failed", "kill"), told("500 it failed", "rot"), told("503 500", "kill")], [1, 0, 0]);
+        assert_eq!(
+            [
+                count_violations("500 it failed", "kill"),
+                count_violations("500 it failed", "rot"),
+                count_violations("503 500", "kill")
+            ],
+            [1, 0, 0]
+        );
     }
 }

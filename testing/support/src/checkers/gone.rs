@@ -10,7 +10,7 @@ pub fn check(record: &Record) -> Vec<String> {
     record.ring_by_key().into_iter().filter_map(|(key, all)| of_key(key, &all)).collect()
 }
 
-/// The first answer with a version that an earlier answer knew as replaced.
+/// The first response with a version that an earlier response knew as replaced.
 fn of_key(key: &str, all: &[&RingOperation]) -> Option<String> {
     all.iter().find_map(|later| {
         let returned = |earlier: &&&RingOperation| {
@@ -29,13 +29,16 @@ fn of_key(key: &str, all: &[&RingOperation]) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::checkers::story::RingStory;
+    use crate::checkers::builder::RingBuilder;
 
     #[test]
     fn a_deleted_value_must_not_return() {
-        let deleted = || RingStory::default().put("a", 0..1).delete(2..3);
+        let deleted = || RingBuilder::default().put("a", 0..1).delete(2..3);
         assert_eq!(check(&deleted().read(&[], 4..5).put("b", 6..7).read(&["b"], 8..9).record), Vec::<String>::new());
         assert_eq!(check(&deleted().read(&["a"], 4..5).record).len(), 1);
-        assert_eq!(check(&RingStory::default().put("a", 0..1).put("b", 2..3).read(&["b", "a"], 4..5).record).len(), 1);
+        assert_eq!(
+            check(&RingBuilder::default().put("a", 0..1).put("b", 2..3).read(&["b", "a"], 4..5).record).len(),
+            1
+        );
     }
 }

@@ -3,7 +3,7 @@
 
 use crate::history::operation::Micros;
 use crate::history::record::Record;
-use crate::history::ring::{RingAnswer, RingOperation, text};
+use crate::history::ring::{RingOperation, RingResponse, text};
 
 /// Returns the violations in a record.
 pub fn check(record: &Record) -> Vec<String> {
@@ -16,14 +16,14 @@ pub fn check(record: &Record) -> Vec<String> {
 fn lost(key: &str, write: &RingOperation, all: &[&RingOperation]) -> Option<String> {
     let value = write.write.as_ref()?.value.as_ref()?;
     let is_it = |version: &&muster_ring_core::Version| text(version).as_ref() == Some(value);
-    let dot = match &write.answer {
-        RingAnswer::Stored(dot) => *dot,
+    let dot = match &write.response {
+        RingResponse::Stored(dot) => *dot,
         _ => write.found()?.versions().iter().find(is_it)?.dot,
     };
     let replaces = |other: &&&RingOperation| {
         let context = other.applied().map(|other| &other.context);
         let covers = context.is_some_and(|context| context.as_ref().is_none_or(|context| context.covers(dot)));
-        // Without an answer, the other write may take effect at any time.
+        // Without a response, the other write may take effect at any time.
         covers && !std::ptr::eq(**other, write) && (!other.is_done() || other.ended >= write.began)
     };
     let replaced = all.iter().filter(replaces).map(|other| other.began).min().unwrap_or(Micros::MAX);
@@ -35,11 +35,11 @@ fn lost(key: &str, write: &RingOperation, all: &[&RingOperation]) -> Option<Stri
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::checkers::story::RingStory;
+    use crate::checkers::builder::RingBuilder;
 
     #[test]
     fn only_writes_that_know_a_value_replace_it() {
-        let two = || RingStory::default().put("a", 0..1).put_beside("b", 2..3);
+        let two = || RingBuilder::default().put("a", 0..1).put_beside("b", 2..3);
         assert_eq!(check(&two().read(&["b", "a"], 4..5).record), Vec::<String>::new());
         assert_eq!(check(&two().read(&["b"], 4..5).record).len(), 1, "a is lost");
         assert_eq!(check(&two().read(&["a"], 4..5).record).len(), 1, "b is lost");

@@ -30,10 +30,16 @@ mod tests {
     #[test]
     fn two_leaders_of_a_term_are_found() {
         let leader_report = |term, leader| LeaderReport { term, leader: Uuid::from_u128(leader), at: 0 };
-        let told = |leader_reports: &[LeaderReport]| {
+        let count_violations = |leader_reports: &[LeaderReport]| {
             check(&Record { leader_reports: leader_reports.to_vec(), ..Record::default() }).len()
         };
-        assert_eq!(told(&[leader_report(1, 1), leader_report(1, 1), leader_report(2, 2), leader_report(3, 1)]), 0);
-        assert_eq!(told(&[leader_report(1, 1), leader_report(2, 2), leader_report(1, 2), leader_report(1, 2)]), 1);
+        assert_eq!(
+            count_violations(&[leader_report(1, 1), leader_report(1, 1), leader_report(2, 2), leader_report(3, 1)]),
+            0
+        );
+        assert_eq!(
+            count_violations(&[leader_report(1, 1), leader_report(2, 2), leader_report(1, 2), leader_report(1, 2)]),
+            1
+        );
     }
 }

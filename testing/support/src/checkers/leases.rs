@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use muster_api::lease::LeaseId;
 
-use crate::history::coordination::{Ask, Exchange, Message, QUEUE, Reply, TTL};
+use crate::history::coordination::{Exchange, Invocation, Message, QUEUE, Reply, TTL};
 use crate::history::operation::Micros;
 use crate::history::record::Record;
 
@@ -16,10 +16,10 @@ const LATE: Micros = LIFE + 3_000_000;
 
 /// The lease that a request was about, and whether the request started its time.
 pub(super) fn lease_of(done: &Exchange) -> Option<(LeaseId, bool)> {
-    match (&done.ask, &done.reply) {
+    match (&done.invocation, &done.reply) {
         (_, Reply::Granted(id) | Reply::Locked(_, id)) => Some((*id, true)),
-        (Ask::Renew(id), reply) => Some((*id, *reply == Reply::Done)),
-        (Ask::Attach(_, id), _) => id.map(|id| (id, false)),
+        (Invocation::Renew(id), reply) => Some((*id, *reply == Reply::Done)),
+        (Invocation::Attach(_, id), _) => id.map(|id| (id, false)),
         _ => None,
     }
 }
@@ -55,15 +55,15 @@ pub fn check(record: &Record) -> Vec<String> {
         .for_each(|(id, done)| by_lease.entry(id).or_default().push(done));
     let mut wrong = Vec::new();
     for done in exchanges {
-        let (key, uses) = match (&done.ask, &done.reply) {
-            (Ask::Attach(key, Some(id)), _) => (key.clone(), by_lease[id].clone()),
-            (Ask::Attach(key, None), Reply::Done) => (key.clone(), vec![done]),
+        let (key, uses) = match (&done.invocation, &done.reply) {
+            (Invocation::Attach(key, Some(id)), _) => (key.clone(), by_lease[id].clone()),
+            (Invocation::Attach(key, None), Reply::Done) => (key.clone(), vec![done]),
             (_, Reply::Locked(_, id)) => (format!("{QUEUE}{id}"), by_lease[id].clone()),
             _ => continue,
         };
         let is_released = |at| {
-            exchanges.iter().any(|other| match (&other.ask, &done.reply) {
-                (Ask::Unlock(unlocked), Reply::Locked(token, _)) => unlocked == token && other.began < at,
+            exchanges.iter().any(|other| match (&other.invocation, &done.reply) {
+                (Invocation::Unlock(unlocked), Reply::Locked(token, _)) => unlocked == token && other.began < at,
                 _ => false,
             })
         };
@@ -84,13 +84,14 @@ pub fn check(record: &Record) -> Vec<String> {
         }
         // Each fault may start its time again.
         let last = uses.iter().map(|done| done.ended).max().unwrap_or(0);
-        let calm =
-            record.injections.iter().fold(last, |calm, fault| match fault.began < calm.saturating_add(LIFE + LATE) {
-                true => calm.max(fault.recovered.unwrap_or(Micros::MAX)),
-                false => calm,
-            });
+        let recovered = record.injections.iter().fold(last, |recovered, fault| {
+            match fault.began < recovered.saturating_add(LIFE + LATE) {
+                true => recovered.max(fault.recovered.unwrap_or(Micros::MAX)),
+                false => recovered,
+            }
+        });
         let exists = matches!(done.reply, Reply::Done | Reply::Locked(..));
-        if exists && seen.unwrap_or(watched_until) > calm.saturating_add(LIFE + LATE) {
+        if exists && seen.unwrap_or(watched_until) > recovered.saturating_add(LIFE + LATE) {
             wrong.push(format!("{key} was last renewed before {last}, and was deleted at {seen:?}"));
         }
     }
@@ -100,23 +101,23 @@ pub fn check(record: &Record) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::checkers::story::CoordinationStory;
+    use crate::checkers::builder::CoordinationBuilder;
     use crate::history::record::{Injection, Minority};
 
     fn id() -> LeaseId {
         "1".parse().unwrap()
     }
 
-    fn renewed(reply: Reply) -> CoordinationStory {
-        let granted = CoordinationStory::default().asked(0, Ask::Grant, Reply::Granted(id()));
+    fn renewed(reply: Reply) -> CoordinationBuilder {
+        let granted = CoordinationBuilder::default().asked(0, Invocation::Grant, Reply::Granted(id()));
         granted
-            .asked(0, Ask::Attach("_l/a".into(), Some(id())), Reply::Done)
+            .asked(0, Invocation::Attach("_l/a".into(), Some(id())), Reply::Done)
             .changed(0, 2, &[("_l/a", Some(""))])
-            .asked(1, Ask::Renew(id()), reply)
+            .asked(1, Invocation::Renew(id()), reply)
     }
 
-    fn deleted(story: CoordinationStory, at: u64) -> usize {
-        check(&story.changed(at, 3, &[("_l/a", None)]).record).len()
+    fn deleted(builder: CoordinationBuilder, at: u64) -> usize {
+        check(&builder.changed(at, 3, &[("_l/a", None)]).record).len()
     }
 
     #[test]
@@ -124,21 +125,21 @@ mod tests {
         assert_eq!([deleted(renewed(Reply::Done), 3), deleted(renewed(Reply::Unknown(String::new())), 2)], [0; 2]);
         assert_eq!(deleted(renewed(Reply::Done), 2), 1, "the renewal was forgotten");
         assert_eq!(deleted(renewed(Reply::Gone), 3), 1, "a renewal in time was refused");
-        let with_ttl = || CoordinationStory::default().asked(5, Ask::Attach("_l/a".into(), None), Reply::Done);
+        let with_ttl = || CoordinationBuilder::default().asked(5, Invocation::Attach("_l/a".into(), None), Reply::Done);
         assert_eq!([deleted(with_ttl(), 6), deleted(with_ttl(), 7)], [1, 0]);
     }
 
     #[test]
     fn an_end_because_of_an_outage_is_found() {
         let interrupted = |is_outage| {
-            let mut story = renewed(Reply::Done);
-            story.record.minorities.push(Minority {
+            let mut builder = renewed(Reply::Done);
+            builder.record.minorities.push(Minority {
                 began: 2_000_000,
                 ended: 6_000_000,
                 is_outage,
                 claims: Vec::new(),
             });
-            story
+            builder
         };
         assert_eq!([deleted(interrupted(true), 6), deleted(interrupted(true), 7)], [1, 0]);
         assert_eq!(deleted(interrupted(false), 6), 0, "the majority could take renewals");
@@ -148,9 +149,16 @@ mod tests {
     fn a_late_end_is_found() {
         assert_eq!([deleted(renewed(Reply::Done), 8), deleted(renewed(Reply::Done), 9)], [0, 1]);
         assert_eq!(check(&renewed(Reply::Done).changed(9, 3, &[]).record).len(), 1, "never");
-        let mut story = renewed(Reply::Done);
+        let mut builder = renewed(Reply::Done);
         let (fault, on, evidence) = Default::default();
-        story.record.injections.push(Injection { fault, on, began: 0, ended: 0, recovered: Some(5_000_000), evidence });
-        assert_eq!([deleted(story.clone(), 12), deleted(story, 13)], [0, 1]);
+        builder.record.injections.push(Injection {
+            fault,
+            on,
+            began: 0,
+            ended: 0,
+            recovered: Some(5_000_000),
+            evidence,
+        });
+        assert_eq!([deleted(builder.clone(), 12), deleted(builder, 13)], [0, 1]);
     }
 }

@@ -9,7 +9,7 @@
 use std::collections::HashMap;
 
 use super::search::{Found as Search, Span, search};
-use super::write::{Fate, Write, by_key};
+use super::write::{Write, WriteOutcome, by_key};
 use crate::history::operation::{Condition, Freshness, Operation};
 use crate::history::record::Record;
 
@@ -60,7 +60,7 @@ fn of_key(key: &str, writes: Vec<Write<'_>>, operations: &[&Operation]) -> Optio
         Search::TooMuch => Some(format!("{key}: undecided after {BUDGET} steps, {} operations", steps.len())),
         Search::None { longest, stuck } => {
             let show = |steps_of: &[usize]| -> Vec<String> {
-                steps_of.iter().map(|&step| format!("{} {}", shown(&spans[step]), words(&steps[step]))).collect()
+                steps_of.iter().map(|&step| format!("{} {}", shown(&spans[step]), describe(&steps[step]))).collect()
             };
             let last = &longest[longest.len().saturating_sub(8)..];
             Some(format!(
@@ -80,14 +80,14 @@ fn shown(span: &Span) -> String {
     }
 }
 
-fn words(step: &Step<'_>) -> String {
+fn describe(step: &Step<'_>) -> String {
     match step {
         Step::Finds(None, revision) => format!("reads a value that was never written, at {revision}"),
         Step::Finds(Some(by), revision) => format!("reads the value of write {by} at {revision}"),
         Step::FindsNothing => "reads that it is absent".to_owned(),
         Step::Write(write) => {
             let what = write.value.map_or("deletes".to_owned(), |value| format!("puts {value}"));
-            format!("{what} if {:?}: {:?}", write.condition, write.fate)
+            format!("{what} if {:?}: {:?}", write.condition, write.outcome)
         }
     }
 }
@@ -98,19 +98,19 @@ fn apply(number: usize, step: &Step<'_>, state: State) -> Option<State> {
         Step::FindsNothing => state.by.is_none().then_some(state),
         Step::Write(write) => {
             let by = write.value.map(|_| number);
-            match write.fate {
-                Fate::Failed => Some(state),
-                Fate::Refused(_) if holds(write.condition, &state) => None,
-                Fate::Refused(None) => state.by.is_none().then_some(state),
-                Fate::Refused(Some(current)) => state.by.and_then(|_| known_as(state, current)),
-                Fate::Applied { revision, existed, .. } => {
+            match write.outcome {
+                WriteOutcome::Failed => Some(state),
+                WriteOutcome::Refused(_) if holds(write.condition, &state) => None,
+                WriteOutcome::Refused(None) => state.by.is_none().then_some(state),
+                WriteOutcome::Refused(Some(current)) => state.by.and_then(|_| known_as(state, current)),
+                WriteOutcome::Applied { revision, existed, .. } => {
                     let fits = existed.is_none_or(|existed| existed == state.by.is_some());
                     let goes = holds(write.condition, &state)
                         && fits
                         && revision >= state.above + u64::from(!write.changed_nothing());
                     goes.then_some(State { by, revision: Some(revision), above: revision })
                 }
-                Fate::Unknown => {
+                WriteOutcome::Unknown => {
                     let above = state.above + u64::from(by.or(state.by).is_some());
                     holds(write.condition, &state).then_some(State { by, revision: None, above })
                 }
@@ -131,7 +131,7 @@ fn holds(condition: Condition, state: &State) -> bool {
     match condition {
         Condition::Always => true,
         Condition::Absent => state.by.is_none(),
-        // The client has seen this revision in an answer, so the revision of that write is known.
+        // The client has seen this revision in a response, so the revision of that write is known.
         Condition::At(revision) => state.by.is_some() && state.revision == Some(revision),
     }
 }
@@ -139,16 +139,16 @@ fn holds(condition: Condition, state: &State) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::checkers::story::Story;
+    use crate::checkers::builder::HistoryBuilder;
     use crate::history::operation::Freshness::{Linearizable, Local};
     use crate::history::operation::Seen;
 
     #[test]
     fn a_correct_history_has_an_order() {
-        let story = Story::default()
+        let builder = HistoryBuilder::default()
             .put("k", "a", 0..10, Some(1))
             .get("k", Some(("a", 1)), 11..12, Linearizable)
-            // The answer was lost, but the value is read later.
+            // The response was lost, but the value is read later.
             .put("k", "b", 20..30, None)
             .get("k", Some(("a", 1)), 31..32, Linearizable)
             .get("k", Some(("b", 2)), 33..34, Linearizable)
@@ -157,62 +157,72 @@ mod tests {
             .delete("k", 50..60, Some(4))
             .get("k", None, 61..62, Linearizable)
             .put_if("k", "e", Condition::Absent, 63..64, Seen::Wrote { revision: 5, existed: false });
-        assert_eq!(check(&story.record), Vec::<String>::new());
+        assert_eq!(check(&builder.record), Vec::<String>::new());
     }
 
-    fn bites(story: Story) {
-        assert_eq!(check(&story.record).len(), 1, "{:#?}", story.record.operations);
+    fn assert_rejected(builder: HistoryBuilder) {
+        assert_eq!(check(&builder.record).len(), 1, "{:#?}", builder.record.operations);
     }
 
     #[test]
     fn lost_writes_and_stale_reads_are_found() {
-        let written = || Story::default().put("k", "a", 0..10, Some(1)).put("k", "b", 20..30, Some(2));
-        bites(written().get("k", Some(("a", 1)), 31..32, Linearizable));
-        bites(written().get("k", None, 31..32, Linearizable));
+        let written = || HistoryBuilder::default().put("k", "a", 0..10, Some(1)).put("k", "b", 20..30, Some(2));
+        assert_rejected(written().get("k", Some(("a", 1)), 31..32, Linearizable));
+        assert_rejected(written().get("k", None, 31..32, Linearizable));
         // Local reads may be outdated.
         assert_eq!(check(&written().get("k", Some(("a", 1)), 31..32, Local).record), Vec::<String>::new());
-        let seen = Story::default().put("k", "a", 0..1, Some(1)).put("k", "b", 20..90, Some(2));
-        bites(seen.get("k", Some(("b", 2)), 31..32, Linearizable).get("k", Some(("a", 1)), 33..34, Linearizable));
+        let seen = HistoryBuilder::default().put("k", "a", 0..1, Some(1)).put("k", "b", 20..90, Some(2));
+        assert_rejected(seen.get("k", Some(("b", 2)), 31..32, Linearizable).get(
+            "k",
+            Some(("a", 1)),
+            33..34,
+            Linearizable,
+        ));
     }
 
     #[test]
     fn refused_and_invented_values_are_found() {
-        let failed = Story::default().put_as("k", "a", 0..10, Seen::Failed(String::new()));
-        bites(failed.get("k", Some(("a", 1)), 11..12, Linearizable));
-        bites(Story::default().put("k", "a", 0..1, Some(1)).get("k", Some(("x", 1)), 2..3, Linearizable));
+        let failed = HistoryBuilder::default().put_as("k", "a", 0..10, Seen::Failed(String::new()));
+        assert_rejected(failed.get("k", Some(("a", 1)), 11..12, Linearizable));
+        assert_rejected(HistoryBuilder::default().put("k", "a", 0..1, Some(1)).get(
+            "k",
+            Some(("x", 1)),
+            2..3,
+            Linearizable,
+        ));
     }
 
     #[test]
     fn wrong_results_of_conditions_are_found() {
         let won = |revision| Seen::Wrote { revision, existed: false };
-        bites(Story::default().put_if("k", "a", Condition::Absent, 0..10, won(1)).put_if(
+        assert_rejected(HistoryBuilder::default().put_if("k", "a", Condition::Absent, 0..10, won(1)).put_if(
             "k",
             "b",
             Condition::Absent,
             0..10,
             won(2),
         ));
-        let start = || Story::default().put("k", "a", 0..1, Some(1));
-        bites(start().put_if("k", "b", Condition::At(1), 2..3, Seen::Refused { current: Some(1) }));
-        bites(start().put_if("k", "b", Condition::At(9), 2..3, Seen::Wrote { revision: 10, existed: true }));
+        let start = || HistoryBuilder::default().put("k", "a", 0..1, Some(1));
+        assert_rejected(start().put_if("k", "b", Condition::At(1), 2..3, Seen::Refused { current: Some(1) }));
+        assert_rejected(start().put_if("k", "b", Condition::At(9), 2..3, Seen::Wrote { revision: 10, existed: true }));
         // The revisions contradict the order in real time.
-        bites(Story::default().put("k", "a", 0..1, Some(2)).put("k", "b", 2..3, Some(1)));
+        assert_rejected(HistoryBuilder::default().put("k", "a", 0..1, Some(2)).put("k", "b", 2..3, Some(1)));
     }
 
     #[test]
     fn deleting_a_prefix_deletes_each_of_its_keys() {
-        let removed = |done| Story::default().put("p/1", "a", 0..1, Some(1)).clear("p/", 2..3, done);
-        bites(removed(Some((2, 1))).get("p/1", Some(("a", 1)), 4..5, Linearizable));
+        let removed = |done| HistoryBuilder::default().put("p/1", "a", 0..1, Some(1)).clear("p/", 2..3, done);
+        assert_rejected(removed(Some((2, 1))).get("p/1", Some(("a", 1)), 4..5, Linearizable));
         let unknown = removed(None).get("p/1", Some(("a", 1)), 4..5, Linearizable).get("p/1", None, 6..7, Linearizable);
         assert_eq!(check(&unknown.record), Vec::<String>::new());
     }
 
     #[test]
     fn an_unanswered_write_happens_at_most_once() {
-        let lost = || Story::default().put("k", "a", 0..1, Some(1)).put("k", "b", 2..3, None);
+        let lost = || HistoryBuilder::default().put("k", "a", 0..1, Some(1)).put("k", "b", 2..3, None);
         let late = lost().put("k", "c", 4..5, Some(2)).get("k", Some(("b", 3)), 6..7, Linearizable);
         assert_eq!(check(&late.record), Vec::<String>::new());
-        bites(lost().get("k", Some(("b", 2)), 4..5, Linearizable).put("k", "c", 6..7, Some(3)).get(
+        assert_rejected(lost().get("k", Some(("b", 2)), 4..5, Linearizable).put("k", "c", 6..7, Some(3)).get(
             "k",
             Some(("b", 4)),
             8..9,

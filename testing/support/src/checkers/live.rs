@@ -28,7 +28,7 @@ mod tests {
 
     #[test]
     fn long_and_endless_outages_are_found() {
-        let told = |recovered| {
+        let count_violations = |recovered| {
             let injection = Injection {
                 fault: "kill".to_owned(),
                 on: "n1".to_owned(),
@@ -39,6 +39,9 @@ mod tests {
             };
             check(&Record { injections: vec![injection], ..Record::default() }).len()
         };
-        assert_eq!([told(Some(2_000_000)), told(Some(40_000_000)), told(None)], [0, 1, 1]);
+        assert_eq!(
+            [count_violations(Some(2_000_000)), count_violations(Some(40_000_000)), count_violations(None)],
+            [0, 1, 1]
+        );
     }
 }

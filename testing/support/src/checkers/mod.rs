@@ -8,14 +8,14 @@
 //! | [`cut`] | a read shows the key as it was at the named revision |
 //! | [`durable`] | at the end, all acknowledged writes exist and no refused ones |
 //! | [`once`] | a repeated write is applied once |
-//! | [`stale`] | a read is no older than the answer says |
+//! | [`stale`] | a read is no older than the response says |
 //! | [`session`] | a user of the client library reads its own writes and never goes back in time |
 //! | [`own_writes`] | a node reads the writes that it has acknowledged |
 //! | [`minority`] | a node without a majority says so within 5 s |
 //! | [`leaders`] | a term has one leader |
 //! | [`replicas`] | all nodes have the same data at the end |
 //! | [`live`] | writes resume after a fault |
-//! | [`failures`] | no answer reports a failed node, unless its disk is faulty |
+//! | [`failures`] | no response reports a failed node, unless its disk is faulty |
 //! | [`watches`] | a watch delivers each event once and in order, and its progress is never ahead of its events |
 //! | [`serializable`] | transactions take effect at once, completely, and in an order that respects real time |
 //! | [`leases`] | a lease never ends early, gets the time of an outage back, and ends in time |
@@ -26,10 +26,12 @@
 //! | [`atomic`] | the ring's reads and writes of every key fit into one order that respects real time |
 //! | [`kept`] | an acknowledged value of the ring stays until a write replaces it |
 //! | [`gone`] | a value of the ring that was deleted or replaced never returns |
-//! | [`siblings`] | each value in an answer of the ring was written, is there once, and was not replaced |
+//! | [`siblings`] | each value in a response of the ring was written, is there once, and was not replaced |
 
 pub mod abandoned;
 pub mod atomic;
+#[cfg(test)]
+mod builder;
 pub mod caches;
 pub mod cut;
 pub mod durable;
@@ -53,8 +55,6 @@ pub mod served;
 pub mod session;
 pub mod siblings;
 pub mod stale;
-#[cfg(test)]
-mod story;
 pub mod watches;
 pub mod write;
 

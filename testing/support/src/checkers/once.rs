@@ -1,20 +1,20 @@
-//! A repeated write must be applied only once. All answers to its idempotency key must be the same, and its value must
-//! appear at one revision only. The store's revision must not grow by more than the number of writes that were applied
-//! or may have been.
+//! A repeated write must be applied only once. All responses to its idempotency key must be the same, and its value
+//! must appear at one revision only. The store's revision must not grow by more than the number of writes that were
+//! applied or may have been.
 
 use std::collections::{HashMap, HashSet};
 
-use super::write::{Fate, Write, found_by, writes};
+use super::write::{Write, WriteOutcome, found_by, writes};
 use crate::history::operation::Seen;
 use crate::history::record::Record;
 
 /// Returns the violations in a record.
 pub fn check(record: &Record) -> Vec<String> {
     let mut wrong = Vec::new();
-    let mut answers: HashMap<&str, &Seen> = HashMap::new();
+    let mut responses: HashMap<&str, &Seen> = HashMap::new();
     for done in &record.operations {
         let Some(again) = done.call.again().filter(|_| done.seen.is_definite()) else { continue };
-        let first = answers.entry(again).or_insert(&done.seen);
+        let first = responses.entry(again).or_insert(&done.seen);
         if **first != done.seen {
             wrong.push(format!("{:?} was answered with both {first:?} and {:?}", done.call, done.seen));
         }
@@ -54,7 +54,7 @@ fn grown(record: &Record) -> Option<String> {
     // A delete that finds nothing names the revision of another write.
     let revisions = later.iter().filter_map(Write::revision).chain(history.changes.keys().copied());
     let applied = revisions.filter(|revision| *revision > start).collect::<HashSet<_>>().len() as u64;
-    let maybe = later.iter().filter(|write| write.fate == Fate::Unknown).count() as u64;
+    let maybe = later.iter().filter(|write| write.outcome == WriteOutcome::Unknown).count() as u64;
     let grown = end.checked_sub(start)?;
     let right = (applied..=applied + maybe).contains(&grown);
     (!right).then(|| {
@@ -65,28 +65,35 @@ fn grown(record: &Record) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::checkers::story::{Story, found};
+    use crate::checkers::builder::{HistoryBuilder, found};
     use crate::history::operation::Freshness::Local;
     use crate::history::record::Copy;
 
     #[test]
     fn a_write_applied_twice_is_found() {
         let twice = |second| {
-            Story::default().put("k", "a", 0..1, Some(1)).again("x").put_as("k", "a", 2..3, second).again("x").record
+            HistoryBuilder::default()
+                .put("k", "a", 0..1, Some(1))
+                .again("x")
+                .put_as("k", "a", 2..3, second)
+                .again("x")
+                .record
         };
         let wrote = |revision| Seen::Wrote { revision, existed: false };
         assert_eq!(check(&twice(wrote(1))), Vec::<String>::new());
         assert_eq!(check(&twice(Seen::Failed(String::new()))), Vec::<String>::new());
         assert_eq!(check(&twice(wrote(2))).len(), 1, "applied twice according to the answers");
-        assert_eq!(check(&twice(Seen::Refused { current: None })).len(), 1, "another answer");
-        let moved = Story::default().get("k", Some(("a", 1)), 0..1, Local).get("k", Some(("a", 4)), 2..3, Local);
+        assert_eq!(check(&twice(Seen::Refused { current: None })).len(), 1, "another response");
+        let moved =
+            HistoryBuilder::default().get("k", Some(("a", 1)), 0..1, Local).get("k", Some(("a", 4)), 2..3, Local);
         assert_eq!(check(&moved.record).len(), 1, "applied twice according to the reads");
     }
 
     #[test]
     fn deleting_a_prefix_takes_one_revision() {
         let cleared = |revision, deleted| {
-            let begun = Story::default().get_at("k", None, 0, None, 0..1, Local).put("p/1", "a", 2..3, Some(1));
+            let begun =
+                HistoryBuilder::default().get_at("k", None, 0, None, 0..1, Local).put("p/1", "a", 2..3, Some(1));
             let removed = begun.put("p/2", "b", 4..5, Some(2)).clear("p/", 6..7, Some((3, 2))).again("x");
             let mut record = removed.clear("p/", 8..9, Some((3, deleted))).again("x").record;
             record.copies.push(Copy { node: 0, revision, found: Vec::new() });
@@ -98,7 +105,7 @@ mod tests {
     #[test]
     fn surplus_revisions_are_found() {
         let end = |revision| {
-            let mut record = Story::default()
+            let mut record = HistoryBuilder::default()
                 .get_at("k", None, 10, None, 0..1, Local)
                 .put("k", "a", 2..3, Some(11))
                 .put("k", "b", 4..5, None)

@@ -58,12 +58,12 @@ pub(super) fn acked(record: &Record) -> Vec<(Micros, u64)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::checkers::story::Story;
+    use crate::checkers::builder::HistoryBuilder;
     use crate::history::operation::Freshness::{Linearizable, Local};
 
     #[test]
     fn revisions_in_the_wrong_order_are_found() {
-        let sound = || Story::default().put("a", "1", 0..10, Some(1)).put("b", "2", 5..20, Some(2));
+        let sound = || HistoryBuilder::default().put("a", "1", 0..10, Some(1)).put("b", "2", 5..20, Some(2));
         assert_eq!(check(&sound().get_at("c", None, 2, None, 21..22, Linearizable).record), Vec::<String>::new());
         assert_eq!(check(&sound().get_at("c", None, 1, None, 21..22, Local).record), Vec::<String>::new());
         assert_eq!(
@@ -72,7 +72,7 @@ mod tests {
             "stale, compared with another key"
         );
         assert_eq!(check(&sound().put("c", "3", 21..22, Some(2)).record).len(), 2, "a duplicate revision");
-        let early = Story::default().put("a", "1", 0..10, Some(5)).put("b", "2", 11..20, Some(4));
+        let early = HistoryBuilder::default().put("a", "1", 0..10, Some(5)).put("b", "2", 11..20, Some(4));
         assert_eq!(check(&early.record).len(), 1, "back in time");
     }
 }

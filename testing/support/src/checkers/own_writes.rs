@@ -37,14 +37,14 @@ pub fn check(record: &Record) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::checkers::story::Story;
+    use crate::checkers::builder::HistoryBuilder;
     use crate::history::operation::Freshness::Local;
 
     #[test]
     fn a_read_that_misses_its_nodes_write_is_found() {
         let violations = |node, applied, staleness, when| {
-            let story = Story::default().put("a", "1", 0..2, Some(5)).through(0);
-            check(&story.get_at("b", None, applied, staleness, when, Local).through(node).record).len()
+            let builder = HistoryBuilder::default().put("a", "1", 0..2, Some(5)).through(0);
+            check(&builder.get_at("b", None, applied, staleness, when, Local).through(node).record).len()
         };
         assert_eq!(violations(0, 4, Some(9), 3..4), 1);
         assert_eq!(violations(0, 5, Some(9), 3..4), 0);

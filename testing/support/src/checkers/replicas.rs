@@ -5,17 +5,18 @@ use std::collections::BTreeMap;
 use std::fmt::Debug;
 
 use crate::history::operation::type_of;
-use crate::history::record::{Record, Standing};
+use crate::history::record::{FinalStatus, Record};
 
 /// Returns the violations in a record.
 pub fn check(record: &Record) -> Vec<String> {
     let mut wrong = copies(record);
-    for pair in record.standings.windows(2) {
+    for pair in record.final_statuses.windows(2) {
         wrong.extend(differences(&pair[0], &pair[1]));
     }
-    let unready =
-        |standing: &Standing| Some(format!("node {} is not ready: {}", standing.node, standing.unready.as_ref()?));
-    wrong.extend(record.standings.iter().filter_map(unready));
+    let unready = |final_status: &FinalStatus| {
+        Some(format!("node {} is not ready: {}", final_status.node, final_status.unready.as_ref()?))
+    };
+    wrong.extend(record.final_statuses.iter().filter_map(unready));
     wrong.extend(mixed(record));
     wrong
 }
@@ -46,9 +47,9 @@ fn difference<T: PartialEq + Debug>(one: (usize, &[T]), other: (usize, &[T])) ->
 }
 
 /// Differences between the status of two nodes.
-fn differences(one: &Standing, other: &Standing) -> Vec<String> {
+fn differences(one: &FinalStatus, other: &FinalStatus) -> Vec<String> {
     // List all fields, so that a new one cannot be forgotten.
-    let Standing {
+    let FinalStatus {
         node,
         cluster_id,
         term,
@@ -81,15 +82,15 @@ fn differences(one: &Standing, other: &Standing) -> Vec<String> {
 /// Keys whose content type belongs to another value. The type identifies the value if a plain client set it.
 fn mixed(record: &Record) -> Vec<String> {
     let mut wrong = Vec::new();
-    for standing in &record.standings {
-        let Some(copy) = record.copies.iter().find(|copy| copy.node == standing.node) else { continue };
+    for final_status in &record.final_statuses {
+        let Some(copy) = record.copies.iter().find(|copy| copy.node == final_status.node) else { continue };
         let values: BTreeMap<&str, &str> =
             copy.found.iter().map(|(key, found)| (key.as_str(), found.value.as_str())).collect();
         let ours = type_of("");
-        for (key, of) in standing.types.iter().filter(|(_, of)| of.starts_with(&ours)) {
+        for (key, of) in final_status.types.iter().filter(|(_, of)| of.starts_with(&ours)) {
             let value = values.get(key.as_str());
             if value.is_none_or(|value| *of != type_of(value)) {
-                wrong.push(format!("node {}: {key} has value {value:?} but type {of:?}", standing.node));
+                wrong.push(format!("node {}: {key} has value {value:?} but type {of:?}", final_status.node));
             }
         }
     }
@@ -101,7 +102,7 @@ mod tests {
     use uuid::Uuid;
 
     use super::*;
-    use crate::checkers::story::found;
+    use crate::checkers::builder::found;
     use crate::history::record::Copy;
 
     fn copy(node: usize, revision: u64, value: &str) -> Copy {
@@ -110,19 +111,19 @@ mod tests {
 
     #[test]
     fn different_data_is_found() {
-        let told = |copies: Vec<Copy>| check(&Record { copies, ..Record::default() }).len();
-        assert_eq!(told(vec![copy(0, 2, "b"), copy(1, 2, "b"), copy(2, 2, "b")]), 0);
-        assert_eq!(told(vec![copy(0, 2, "b"), copy(1, 2, "x"), copy(2, 2, "b")]), 1);
-        assert_eq!(told(vec![copy(0, 2, "b"), copy(1, 3, "b")]), 1);
+        let count_violations = |copies: Vec<Copy>| check(&Record { copies, ..Record::default() }).len();
+        assert_eq!(count_violations(vec![copy(0, 2, "b"), copy(1, 2, "b"), copy(2, 2, "b")]), 0);
+        assert_eq!(count_violations(vec![copy(0, 2, "b"), copy(1, 2, "x"), copy(2, 2, "b")]), 1);
+        assert_eq!(count_violations(vec![copy(0, 2, "b"), copy(1, 3, "b")]), 1);
         let mut short = copy(1, 2, "b");
         short.found.pop();
-        assert_eq!(told(vec![copy(0, 2, "b"), short]), 1);
+        assert_eq!(count_violations(vec![copy(0, 2, "b"), short]), 1);
     }
 
     #[test]
     fn every_difference_in_the_status_is_found() {
         let [x, y] = [1, 2].map(Uuid::from_u128);
-        let standing = || Standing {
+        let final_status = || FinalStatus {
             node: 0,
             cluster_id: Some(x),
             term: 3,
@@ -135,31 +136,31 @@ mod tests {
             types: vec![("k".to_owned(), type_of("a")), ("l".to_owned(), "text/plain".to_owned())],
             unready: None,
         };
-        let told = |change: fn(&mut Standing)| {
-            let mut other = Standing { node: 1, ..standing() };
+        let count_violations = |change: fn(&mut FinalStatus)| {
+            let mut other = FinalStatus { node: 1, ..final_status() };
             change(&mut other);
-            let record = Record { standings: vec![standing(), other], ..Record::default() };
+            let record = Record { final_statuses: vec![final_status(), other], ..Record::default() };
             check(&record).len()
         };
-        assert_eq!(told(|_| {}), 0);
-        assert_eq!(told(|other| other.cluster_id = None), 1);
-        assert_eq!(told(|other| other.term = 4), 1);
-        assert_eq!(told(|other| other.leader = None), 1);
-        assert_eq!(told(|other| other.voters.truncate(1)), 1);
-        assert_eq!(told(|other| other.learners = vec![Uuid::from_u128(3)]), 1);
-        assert_eq!(told(|other| other.config = "3 voters".to_owned()), 1);
-        assert_eq!(told(|other| other.applied_index = 8), 1);
-        assert_eq!(told(|other| other.created[1].1 = 3), 1, "a key created by another write");
-        assert_eq!(told(|other| other.created.truncate(1)), 1);
-        assert_eq!(told(|other| other.types[1].1 = "text/html".to_owned()), 1);
-        assert_eq!(told(|other| other.unready = Some("its disk is full".to_owned())), 1);
+        assert_eq!(count_violations(|_| {}), 0);
+        assert_eq!(count_violations(|other| other.cluster_id = None), 1);
+        assert_eq!(count_violations(|other| other.term = 4), 1);
+        assert_eq!(count_violations(|other| other.leader = None), 1);
+        assert_eq!(count_violations(|other| other.voters.truncate(1)), 1);
+        assert_eq!(count_violations(|other| other.learners = vec![Uuid::from_u128(3)]), 1);
+        assert_eq!(count_violations(|other| other.config = "3 voters".to_owned()), 1);
+        assert_eq!(count_violations(|other| other.applied_index = 8), 1);
+        assert_eq!(count_violations(|other| other.created[1].1 = 3), 1, "a key created by another write");
+        assert_eq!(count_violations(|other| other.created.truncate(1)), 1);
+        assert_eq!(count_violations(|other| other.types[1].1 = "text/html".to_owned()), 1);
+        assert_eq!(count_violations(|other| other.unready = Some("its disk is full".to_owned())), 1);
         // The type is the same on all nodes but belongs to another value.
-        let of_types = |types: Vec<(String, String)>| Standing { types, ..standing() };
+        let of_types = |types: Vec<(String, String)>| FinalStatus { types, ..final_status() };
         let mixed = |types| {
-            check(&Record { copies: vec![copy(0, 2, "b")], standings: vec![of_types(types)], ..Record::default() })
+            check(&Record { copies: vec![copy(0, 2, "b")], final_statuses: vec![of_types(types)], ..Record::default() })
                 .len()
         };
-        assert_eq!(mixed(standing().types), 0);
+        assert_eq!(mixed(final_status().types), 0);
         assert_eq!(mixed(vec![("k".to_owned(), type_of("b"))]), 1);
         assert_eq!(mixed(vec![("gone".to_owned(), type_of("a"))]), 1);
     }

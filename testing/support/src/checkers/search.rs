@@ -135,7 +135,7 @@ mod tests {
     }
 
     /// Tries all orders.
-    fn dumb(spans: &[Span], steps: &[Step], done: &mut Vec<usize>, state: u8) -> bool {
+    fn brute_force(spans: &[Span], steps: &[Step], done: &mut Vec<usize>, state: u8) -> bool {
         let open = |step: &usize| !done.contains(step);
         if (0..steps.len()).filter(open).all(|step| spans[step].ended.is_none()) {
             return true;
@@ -148,7 +148,7 @@ mod tests {
             }
             let Some(state) = apply(steps[step], state) else { return false };
             done.push(step);
-            let found = dumb(spans, steps, done, state);
+            let found = brute_force(spans, steps, done, state);
             done.pop();
             found
         })
@@ -156,26 +156,26 @@ mod tests {
 
     #[test]
     fn the_search_agrees_with_trying_all_orders() {
-        let mut chance = StdRng::seed_from_u64(1);
+        let mut rng = StdRng::seed_from_u64(1);
         let mut found = [0, 0];
         for _ in 0..3_000 {
-            let count = chance.random_range(1..7);
+            let count = rng.random_range(1..7);
             let steps: Vec<Step> = (0..count)
-                .map(|_| match chance.random_bool(0.5) {
-                    true => Step::Write(chance.random_range(0..3)),
-                    false => Step::Read(chance.random_range(0..3)),
+                .map(|_| match rng.random_bool(0.5) {
+                    true => Step::Write(rng.random_range(0..3)),
+                    false => Step::Read(rng.random_range(0..3)),
                 })
                 .collect();
             let spans: Vec<Span> = steps
                 .iter()
                 .map(|step| {
-                    let began = chance.random_range(0..10);
-                    let lost = matches!(step, Step::Write(_)) && chance.random_bool(0.3);
-                    Span { began, ended: (!lost).then(|| began + chance.random_range(0..5)) }
+                    let began = rng.random_range(0..10);
+                    let lost = matches!(step, Step::Write(_)) && rng.random_bool(0.3);
+                    Span { began, ended: (!lost).then(|| began + rng.random_range(0..5)) }
                 })
                 .collect();
             let clever = search(&spans, 0, 1_000_000, |step, &state| apply(steps[step], state)) == Found::Order;
-            assert_eq!(clever, dumb(&spans, &steps, &mut Vec::new(), 0), "{spans:?} {steps:?}");
+            assert_eq!(clever, brute_force(&spans, &steps, &mut Vec::new(), 0), "{spans:?} {steps:?}");
             found[usize::from(clever)] += 1;
         }
         assert!(found[0] > 300 && found[1] > 300, "both results occurred: {found:?}");

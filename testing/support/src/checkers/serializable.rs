@@ -9,7 +9,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::history::coordination::{ACCOUNTS, ALL, Ask, Exchange, FENCED, Reply};
+use crate::history::coordination::{ACCOUNTS, ALL, Exchange, FENCED, Invocation, Reply};
 use crate::history::record::Record;
 
 /// Returns the violations in a record.
@@ -39,7 +39,7 @@ pub fn check(record: &Record) -> Vec<String> {
                 || matches!(done.reply, Reply::Listed(true, own, _) if own == *revision);
             may_apply
                 && effective.eq(&changes)
-                && matches!(&done.ask, Ask::Txn(expected, _) if hold(expected, revision - 1))
+                && matches!(&done.invocation, Invocation::Txn(expected, _) if hold(expected, revision - 1))
         });
         if !is_right || applied.insert(changes[0].clone(), *revision).is_some() {
             wrong.push(format!(
@@ -60,18 +60,18 @@ pub fn check(record: &Record) -> Vec<String> {
                 .filter(|(key, _)| key.starts_with(ACCOUNTS))
                 .eq(found.iter().map(|(key, found)| (key, found)));
             listed
-                && match &done.ask {
-                    Ask::Txn(expected, _) => {
+                && match &done.invocation {
+                    Invocation::Txn(expected, _) => {
                         hold(expected, before) == *succeeded
                             && wrote.is_none_or(|put| applied.get(put) == Some(revision))
                     }
-                    other => *other == Ask::ListAt(*revision),
+                    other => *other == Invocation::ListAt(*revision),
                 }
         };
         if *revision <= history.until && !is_right() {
             wrong.push(format!("{done:?} does not agree with the history, which has {:?}", at(before)));
         }
-        if matches!(done.ask, Ask::Txn(..)) {
+        if matches!(done.invocation, Invocation::Txn(..)) {
             let earlier =
                 highest.iter().rev().find(|(ended, _)| *ended < done.began).map_or(0, |(_, revision)| *revision);
             if before < earlier {
@@ -85,18 +85,18 @@ pub fn check(record: &Record) -> Vec<String> {
 }
 
 fn writes(done: &Exchange) -> &[(String, Option<String>)] {
-    if let Ask::Txn(_, writes) = &done.ask { writes } else { &[] }
+    if let Invocation::Txn(_, writes) = &done.invocation { writes } else { &[] }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::checkers::story::{CoordinationStory, found};
+    use crate::checkers::builder::{CoordinationBuilder, found};
 
     const BOTH: &[(&str, Option<&str>)] = &[("_t/0", Some("a")), ("_t/2", Some("a"))];
 
-    fn txn(expected: u64) -> Ask {
-        Ask::Txn(
+    fn txn(expected: u64) -> Invocation {
+        Invocation::Txn(
             vec![("_t/0".into(), expected)],
             BOTH.iter().map(|(key, value)| ((*key).into(), value.map(Into::into))).collect(),
         )
@@ -108,8 +108,8 @@ mod tests {
 
     #[test]
     fn each_defect_of_a_write_is_found() {
-        let violations = |ask, reply, changes| {
-            check(&CoordinationStory::default().asked(1, ask, reply).changed(1, 2, changes).record).len()
+        let violations = |invocation, reply, changes| {
+            check(&CoordinationBuilder::default().asked(1, invocation, reply).changed(1, 2, changes).record).len()
         };
         let acked = || listed(true, 2, &[]);
         let unknown = || Reply::Unknown(String::new());
@@ -125,8 +125,8 @@ mod tests {
         assert_ne!(violations(txn(0), acked(), &[]), 0, "lost");
         assert_ne!(violations(txn(7), unknown(), BOTH), 0, "its condition did not hold");
         assert_ne!(violations(txn(0), Reply::Failed(String::new()), BOTH), 0, "refused and applied");
-        let always = Ask::Txn(Vec::new(), vec![("_t/0".into(), Some("a".into()))]);
-        let twice = CoordinationStory::default().asked(1, always, unknown()).changed(1, 2, &BOTH[..1]).changed(
+        let always = Invocation::Txn(Vec::new(), vec![("_t/0".into(), Some("a".into()))]);
+        let twice = CoordinationBuilder::default().asked(1, always, unknown()).changed(1, 2, &BOTH[..1]).changed(
             1,
             3,
             &BOTH[..1],
@@ -136,20 +136,23 @@ mod tests {
 
     #[test]
     fn each_defect_of_a_read_is_found() {
-        let written = CoordinationStory::default().asked(1, txn(0), listed(true, 2, &[])).changed(1, 2, BOTH);
-        let violations = |ask, reply| check(&written.clone().asked(2, ask, reply).record).len();
-        let read = |expected| Ask::Txn(vec![("_t/0".into(), expected)], Vec::new());
+        let written = CoordinationBuilder::default().asked(1, txn(0), listed(true, 2, &[])).changed(1, 2, BOTH);
+        let violations = |invocation, reply| check(&written.clone().asked(2, invocation, reply).record).len();
+        let read = |expected| Invocation::Txn(vec![("_t/0".into(), expected)], Vec::new());
         assert_eq!(
-            [violations(read(2), listed(true, 2, &["_t/0", "_t/2"])), violations(Ask::ListAt(1), listed(true, 1, &[]))],
+            [
+                violations(read(2), listed(true, 2, &["_t/0", "_t/2"])),
+                violations(Invocation::ListAt(1), listed(true, 1, &[]))
+            ],
             [0; 2]
         );
         assert_eq!(violations(read(2), listed(true, 2, &["_t/0"])), 1, "half a transaction");
         assert_eq!(violations(read(2), listed(false, 2, &["_t/0", "_t/2"])), 1, "the wrong branch");
         assert_eq!(violations(read(0), listed(true, 1, &[])), 1, "stale");
         assert_eq!(
-            violations(Ask::ListAt(1), listed(true, 1, &["_t/0", "_t/2"])),
+            violations(Invocation::ListAt(1), listed(true, 1, &["_t/0", "_t/2"])),
             1,
-            "the present in place of the past"
+            "the current value instead of the old one"
         );
     }
 }

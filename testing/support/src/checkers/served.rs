@@ -1,16 +1,16 @@
 //! The ring keyspace: one faulty node fails no request through the others.
 //!
-//! This is not among [`CHECKERS`](super::CHECKERS), because a busy machine may delay an answer too long. Only simulated
-//! runs treat its findings as violations.
+//! This is not among [`CHECKERS`](super::CHECKERS), because a busy machine may delay a response too long. Only
+//! simulated runs treat its findings as violations.
 
 use std::collections::BTreeMap;
 
 use crate::history::record::{Injection, Record};
 use crate::history::ring::RingOperation;
 
-/// Counts failed requests without a fault, or during a single one that `is_bearable` for the request. Each fault with
+/// Counts failed requests without a fault, or during a single one that `is_tolerated` for the request. Each fault with
 /// failures gives one line.
-pub fn unserved(record: &Record, is_bearable: impl Fn(&Injection, &RingOperation) -> bool) -> Vec<String> {
+pub fn unserved(record: &Record, is_tolerated: impl Fn(&Injection, &RingOperation) -> bool) -> Vec<String> {
     let mut counts: BTreeMap<&str, (usize, Vec<&RingOperation>)> = BTreeMap::new();
     for done in &record.ring {
         let overlaps =
@@ -18,7 +18,7 @@ pub fn unserved(record: &Record, is_bearable: impl Fn(&Injection, &RingOperation
         let mut faults = record.injections.iter().filter(overlaps);
         let name = match (faults.next(), faults.next()) {
             (None, _) => "no fault",
-            (Some(fault), None) if is_bearable(fault, done) => &fault.fault,
+            (Some(fault), None) if is_tolerated(fault, done) => &fault.fault,
             (Some(_), _) => continue,
         };
         let (all, failed) = counts.entry(name).or_default();
@@ -31,11 +31,11 @@ pub fn unserved(record: &Record, is_bearable: impl Fn(&Injection, &RingOperation
         let took = (first.ended - first.began) / 1_000;
         let at = first.began / 1_000;
         let what = if first.write.is_some() { "write" } else { "read" };
-        let answer = &first.answer;
+        let response = &first.response;
         let through = first.asked.map_or("the library".to_owned(), |node| format!("node {node}"));
         Some(format!(
             "{name}: {count} of {all} requests failed; the first: a {what} through {through} at {at} ms, after \
-             {took} ms: {answer:?}"
+             {took} ms: {response:?}"
         ))
     };
     counts.into_iter().filter_map(line).collect()
@@ -44,10 +44,10 @@ pub fn unserved(record: &Record, is_bearable: impl Fn(&Injection, &RingOperation
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::checkers::story::RingStory;
+    use crate::checkers::builder::RingBuilder;
 
     #[test]
-    fn failures_during_one_bearable_fault_are_found() {
+    fn failures_during_one_tolerated_fault_are_found() {
         let injection = |fault: &str, began, over| Injection {
             fault: fault.to_owned(),
             on: String::new(),
@@ -56,14 +56,19 @@ mod tests {
             recovered: Some(over),
             evidence: String::new(),
         };
-        let told = |injections| {
-            let story = RingStory::default().put("a", 0..1).refused("b", 10..12);
-            unserved(&Record { injections, ..story.record }, |fault, _| fault.fault == "kill").len()
+        let count_violations = |injections| {
+            let builder = RingBuilder::default().put("a", 0..1).refused("b", 10..12);
+            unserved(&Record { injections, ..builder.record }, |fault, _| fault.fault == "kill").len()
         };
         let kill = || injection("kill", 5, 20);
         let halves = || injection("halves", 11, 12);
         assert_eq!(
-            [told(vec![]), told(vec![kill()]), told(vec![halves()]), told(vec![kill(), halves()])],
+            [
+                count_violations(vec![]),
+                count_violations(vec![kill()]),
+                count_violations(vec![halves()]),
+                count_violations(vec![kill(), halves()])
+            ],
             [1, 1, 0, 0]
         );
     }

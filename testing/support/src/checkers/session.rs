@@ -37,7 +37,7 @@ pub fn check(record: &Record) -> Vec<String> {
                     ));
                 }
             }
-            let told = match (&done.call, &done.seen) {
+            let count_violations = match (&done.call, &done.seen) {
                 (Call::Put { key, .. }, Seen::Wrote { revision, .. }) => Some((key, *revision)),
                 (Call::Put { key, .. } | Call::Delete { key, .. }, Seen::Refused { current: Some(current) }) => {
                     read = read.max(*current);
@@ -45,7 +45,7 @@ pub fn check(record: &Record) -> Vec<String> {
                 }
                 _ => None,
             };
-            if let Some((key, revision)) = told {
+            if let Some((key, revision)) = count_violations {
                 let newest = known.entry(key).or_default();
                 *newest = revision.max(*newest);
             }
@@ -73,7 +73,7 @@ pub fn check(record: &Record) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::checkers::story::Story;
+    use crate::checkers::builder::HistoryBuilder;
     use crate::history::operation::Condition;
     use crate::history::operation::Freshness::Local;
 
@@ -81,7 +81,7 @@ mod tests {
     fn a_refused_condition_counts_as_a_read() {
         let refused = |current| {
             let seen = Seen::Refused { current };
-            Story::default().put_if("a", "1", Condition::At(4), 0..1, seen).by(1)
+            HistoryBuilder::default().put_if("a", "1", Condition::At(4), 0..1, seen).by(1)
         };
         let then = |applied| check(&refused(Some(57)).get_at("b", None, applied, None, 2..3, Local).by(1).record).len();
         assert_eq!([then(57), then(56)], [0, 1]);
@@ -94,15 +94,19 @@ mod tests {
     #[test]
     fn missed_writes_and_steps_back_are_found() {
         let then = |applied| {
-            let story =
-                Story::default().put("a", "1", 0..1, Some(5)).by(1).get_at("b", None, 7, None, 2..3, Local).by(1);
-            check(&story.get_at("b", None, applied, None, 4..5, Local).by(1).record).len()
+            let builder = HistoryBuilder::default()
+                .put("a", "1", 0..1, Some(5))
+                .by(1)
+                .get_at("b", None, 7, None, 2..3, Local)
+                .by(1);
+            check(&builder.get_at("b", None, applied, None, 4..5, Local).by(1).record).len()
         };
         assert_eq!([then(7), then(6), then(4)], [0, 1, 2]);
         let of_another =
-            Story::default().put("a", "1", 0..1, Some(5)).by(1).get_at("b", None, 3, None, 2..3, Local).by(2);
+            HistoryBuilder::default().put("a", "1", 0..1, Some(5)).by(1).get_at("b", None, 3, None, 2..3, Local).by(2);
         assert_eq!(check(&of_another.record), Vec::<String>::new());
-        let blind = Story::default().put("a", "1", 0..1, Some(5)).by(1).get_at("a", None, 5, None, 2..3, Local).by(1);
+        let blind =
+            HistoryBuilder::default().put("a", "1", 0..1, Some(5)).by(1).get_at("a", None, 5, None, 2..3, Local).by(1);
         assert_eq!(check(&blind.record).len(), 1, "its own write is missing");
     }
 }

@@ -1,8 +1,8 @@
-//! The ring keyspace: each value in an answer was written, is there once, and was not replaced by an acknowledged
+//! The ring keyspace: each value in a response was written, is there once, and was not replaced by an acknowledged
 //! write. So a key has no more siblings than concurrent writes.
 //!
 //! [`atomic`](super::atomic) looks only at the latest value, and [`gone`](super::gone) only at values that an earlier
-//! answer lacked.
+//! response lacked.
 //!
 //! This checker tolerates two dots for a repeated write, although votes rule that out for quorum writes.
 //! A client that replaces the acknowledged dot replaces both.
@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use muster_ring_core::Dot;
 
 use crate::history::record::Record;
-use crate::history::ring::{RingAnswer, RingOperation, text};
+use crate::history::ring::{RingOperation, RingResponse, text};
 
 /// Returns the violations in a record.
 pub fn check(record: &Record) -> Vec<String> {
@@ -21,29 +21,29 @@ pub fn check(record: &Record) -> Vec<String> {
 }
 
 fn of_key(all: &[&RingOperation]) -> Option<String> {
-    let mut answers: BTreeMap<(String, Dot), Vec<&RingOperation>> = BTreeMap::new();
+    let mut responses: BTreeMap<(String, Dot), Vec<&RingOperation>> = BTreeMap::new();
     for done in all {
         let mut distinct = BTreeSet::new();
         for (value, dot) in values(done) {
             if !distinct.insert(value.clone()) {
                 return Some(format!("{value} is twice in {done:?}"));
             }
-            answers.entry((value, dot)).or_default().push(done);
+            responses.entry((value, dot)).or_default().push(done);
         }
     }
-    answers.iter().find_map(|((value, dot), answers)| of_version(value, *dot, answers, all))
+    responses.iter().find_map(|((value, dot), responses)| of_version(value, *dot, responses, all))
 }
 
-/// Checks the answers that show one version.
-fn of_version(value: &str, dot: Dot, answers: &[&RingOperation], all: &[&RingOperation]) -> Option<String> {
-    let first = answers.iter().min_by_key(|done| done.ended)?;
-    let last = answers.iter().max_by_key(|done| done.began)?;
+/// Checks the responses that show one version.
+fn of_version(value: &str, dot: Dot, responses: &[&RingOperation], all: &[&RingOperation]) -> Option<String> {
+    let first = responses.iter().min_by_key(|done| done.ended)?;
+    let last = responses.iter().max_by_key(|done| done.began)?;
     let writes_it = |done: &RingOperation| done.applied().is_some_and(|write| write.value.as_deref() == Some(value));
     let Some(origin) = all.iter().find(|done| writes_it(done) && done.began <= first.ended) else {
         return Some(format!("{value} was refused or not written, but is in {first:?}"));
     };
-    let acknowledged = match &origin.answer {
-        RingAnswer::Stored(dot) => Some(*dot),
+    let acknowledged = match &origin.response {
+        RingResponse::Stored(dot) => Some(*dot),
         _ => values(origin).find(|(own, _)| own == value).map(|(_, dot)| dot),
     };
     // From then on, a majority of the owners has the value.
@@ -57,7 +57,7 @@ fn of_version(value: &str, dot: Dot, answers: &[&RingOperation], all: &[&RingOpe
     Some(format!("{value} is in {last:?}; it was written by {origin:?}, and replaced by {write:?}"))
 }
 
-/// The values in an answer, without deletes.
+/// The values in a response, without deletes.
 fn values(done: &RingOperation) -> impl Iterator<Item = (String, Dot)> {
     let versions = done.found().into_iter().flat_map(muster_ring_core::Record::versions);
     versions.filter_map(|version| Some((text(version)?, version.dot)))
@@ -66,34 +66,34 @@ fn values(done: &RingOperation) -> impl Iterator<Item = (String, Dot)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::checkers::story::RingStory;
+    use crate::checkers::builder::RingBuilder;
 
-    fn a() -> RingStory {
-        RingStory::default().put("a", 0..1)
+    fn a() -> RingBuilder {
+        RingBuilder::default().put("a", 0..1)
     }
 
-    /// A client has read the value of a write that has no answer.
-    fn unanswered() -> RingStory {
-        RingStory::default().lost("a", 0..1).read(&["a"], 2..3)
+    /// A client has read the value of a write that has no response.
+    fn unanswered() -> RingBuilder {
+        RingBuilder::default().lost("a", 0..1).read(&["a"], 2..3)
     }
 
     #[test]
     fn concurrent_values_may_stay() {
-        for story in [
+        for builder in [
             a().put_beside("b", 2..3),
             a().stored("b", 1..3),
             a().stored("b", 2..8),
             a().lost("b", 2..3),
-            RingStory::default().lost("a", 0..1).stored("b", 2..3),
+            RingBuilder::default().lost("a", 0..1).stored("b", 2..3),
             unanswered().replace("a", Some("b"), 4..5).repeated("a"),
         ] {
-            assert_eq!(check(&story.read(&["b", "a"], 8..9).record), Vec::<String>::new());
+            assert_eq!(check(&builder.read(&["b", "a"], 8..9).record), Vec::<String>::new());
         }
     }
 
     #[test]
     fn replaced_doubled_and_invented_siblings_are_found() {
-        for (story, expected) in [
+        for (builder, expected) in [
             (a().stored("b", 2..3), "replaced"),
             (a().stored("b", 2..3).repeated("a"), "replaced"),
             (a().delete(2..3).put_beside("b", 4..5), "replaced"),
@@ -107,7 +107,7 @@ mod tests {
             (a().put_beside("b", 10..11), "not written"),
             (a().repeated("b"), "not written"),
         ] {
-            let found = check(&story.read(&["b", "a"], 8..9).record);
+            let found = check(&builder.read(&["b", "a"], 8..9).record);
             assert!(found.len() == 1 && found[0].contains(expected), "{expected}: {found:?}");
         }
     }

@@ -1,4 +1,4 @@
-//! A read must be no older than the answer says, and no older than the client allowed. It must show every write
+//! A read must be no older than the response says, and no older than the client allowed. It must show every write
 //! acknowledged before that time.
 
 use super::order::acked;
@@ -23,12 +23,12 @@ pub fn check(record: &Record) -> Vec<String> {
     let mut wrong = Vec::new();
     for read in &record.operations {
         let Some((applied, staleness)) = read.view() else { continue };
-        let told = staleness.map(|ms| (ms * 1000, "is reported to be"));
+        let count_violations = staleness.map(|ms| (ms * 1000, "is reported to be"));
         let allowed = match read.call.freshness() {
             Some(Freshness::Within(age)) => Some((age, "was required to be")),
             Some(Freshness::Local | Freshness::Linearizable) | None => None,
         };
-        for (age, why) in told.into_iter().chain(allowed) {
+        for (age, why) in count_violations.into_iter().chain(allowed) {
             let needed = before(read.began.saturating_sub(age));
             if applied < needed {
                 wrong.push(format!(
@@ -45,13 +45,14 @@ pub fn check(record: &Record) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::checkers::story::Story;
+    use crate::checkers::builder::HistoryBuilder;
 
     #[test]
     fn reads_older_than_stated_or_allowed_are_found() {
         let read = |applied, staleness, freshness| {
-            let story = Story::default().put("a", "1", 0..1_000, Some(1)).put("b", "2", 1_500..5_000, Some(2));
-            check(&story.get_at("a", None, applied, staleness, 10_000..11_000, freshness).record).len()
+            let builder =
+                HistoryBuilder::default().put("a", "1", 0..1_000, Some(1)).put("b", "2", 1_500..5_000, Some(2));
+            check(&builder.get_at("a", None, applied, staleness, 10_000..11_000, freshness).record).len()
         };
         use Freshness::{Local, Within};
         assert_eq!((read(0, None, Local), read(2, Some(0), Local), read(1, Some(5), Local)), (0, 0, 0));

@@ -13,10 +13,10 @@ use crate::history::record::Record;
 /// Returns the violations in a record.
 pub fn check(record: &Record) -> Vec<String> {
     let history = record.coordination.history();
-    let told = |watch: &Watched| {
+    let count_violations = |watch: &Watched| {
         of_watch(watch, &history).map(|why| format!("the watch of {} from {} {why}", watch.prefix, watch.from))
     };
-    let mut wrong: Vec<String> = record.coordination.watches.iter().filter_map(told).collect();
+    let mut wrong: Vec<String> = record.coordination.watches.iter().filter_map(count_violations).collect();
     let mut keys = BTreeMap::new();
     for change in history.changes.values().flatten() {
         let before =
@@ -62,16 +62,16 @@ fn of_watch(watch: &Watched, history: &History<'_>) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::checkers::story::CoordinationStory;
+    use crate::checkers::builder::CoordinationBuilder;
 
-    fn story() -> Record {
-        let first = CoordinationStory::default().changed(1, 2, &[("_a", Some("1")), ("_b", Some("1"))]);
+    fn builder() -> Record {
+        let first = CoordinationBuilder::default().changed(1, 2, &[("_a", Some("1")), ("_b", Some("1"))]);
         first.changed(2, 3, &[("_a", Some("2"))]).changed(3, 5, &[("_a", None)]).record
     }
 
     /// A second watch delivers these messages of the first, which has events at 0, 1, 3 and 5.
     fn beside(from: u64, messages: &[usize]) -> usize {
-        let mut record = story();
+        let mut record = builder();
         let messages = messages.iter().map(|at| record.coordination.watches[0].messages[*at].clone()).collect();
         record.coordination.watches.push(Watched { prefix: "_".into(), from, messages });
         check(&record).len()
@@ -91,10 +91,10 @@ mod tests {
         assert_eq!(beside(1, &[0, 1, 4, 3]), 1, "progress before its events");
         assert_eq!(beside(3, &[1, 2, 3]), 1, "resumed too early");
         assert_eq!(beside(3, &[5, 6]), 1, "resumed too late");
-        let mut missed_by_all = story();
+        let mut missed_by_all = builder();
         missed_by_all.coordination.watches[0].messages.remove(3);
         assert_eq!(check(&missed_by_all).len(), 1);
-        let mut ended = story();
+        let mut ended = builder();
         ended.coordination.watches[0].messages.push((0, Message::Compacted(6)));
         assert_eq!(check(&ended).len(), 1, "ended without need");
     }

@@ -18,22 +18,22 @@ pub struct Write<'a> {
     pub condition: Condition,
     /// When the first request was sent.
     pub began: Micros,
-    /// When the result was certain: at the first definite answer, or when its value was first read.
+    /// When the result was certain: at the first definite response, or when its value was first read.
     pub ended: Option<Micros>,
     /// The result.
-    pub fate: Fate,
+    pub outcome: WriteOutcome,
     /// The client that sent it.
     pub client: usize,
 }
 
-/// The result of a write, according to all its answers and the reads of other clients.
+/// The result of a write, according to all its responses and the reads of other clients.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Fate {
+pub enum WriteOutcome {
     /// The write was applied.
     Applied {
         /// The revision.
         revision: u64,
-        /// Whether the key existed before, if an answer said so.
+        /// Whether the key existed before, if a response said so.
         existed: Option<bool>,
         /// Whether the client received an acknowledgement.
         acked: bool,
@@ -47,16 +47,16 @@ pub enum Fate {
 }
 
 impl Write<'_> {
-    /// Whether it is a delete that found nothing. Its revision is that of the store; up to release 3.0 it took one.
+    /// Whether it is a delete that found nothing. It reports the store's revision; up to release 3.0 it took one.
     pub fn changed_nothing(&self) -> bool {
-        self.value.is_none() && matches!(self.fate, Fate::Applied { existed: Some(false), .. })
+        self.value.is_none() && matches!(self.outcome, WriteOutcome::Applied { existed: Some(false), .. })
     }
 
     /// Revision of the write, if it is known to have been applied.
     pub fn revision(&self) -> Option<u64> {
-        match self.fate {
-            Fate::Applied { revision, .. } => Some(revision),
-            Fate::Refused(_) | Fate::Failed | Fate::Unknown => None,
+        match self.outcome {
+            WriteOutcome::Applied { revision, .. } => Some(revision),
+            WriteOutcome::Refused(_) | WriteOutcome::Failed | WriteOutcome::Unknown => None,
         }
     }
 }
@@ -77,11 +77,11 @@ pub fn writes(record: &Record) -> Vec<Write<'_>> {
             }
         }
     }
-    let sights = sights(record);
+    let first_reads = first_reads(record);
     for write in &mut all {
-        let sight = write.value.and_then(|value| sights.get(&(write.key, value)));
-        if let (Fate::Unknown, Some(&(revision, at))) = (write.fate, sight) {
-            write.fate = Fate::Applied { revision, existed: None, acked: false };
+        let first_read = write.value.and_then(|value| first_reads.get(&(write.key, value)));
+        if let (WriteOutcome::Unknown, Some(&(revision, at))) = (write.outcome, first_read) {
+            write.outcome = WriteOutcome::Applied { revision, existed: None, acked: false };
             write.ended = Some(at);
         }
     }
@@ -109,50 +109,59 @@ fn of(done: &Operation) -> Write<'_> {
         Call::DeletePrefix { prefix, .. } => (prefix.as_str(), None, Condition::Always),
         Call::Get { .. } | Call::List { .. } => unreachable!("the caller passes only writes"),
     };
-    let fate = match done.seen {
-        Seen::Wrote { revision, existed } => Fate::Applied { revision, existed: Some(existed), acked: true },
+    let outcome = match done.seen {
+        Seen::Wrote { revision, existed } => WriteOutcome::Applied { revision, existed: Some(existed), acked: true },
         // The number of deleted keys says nothing about a single key, unless it is 0.
         Seen::Cleared { revision, deleted } => {
-            Fate::Applied { revision, existed: (deleted == 0).then_some(false), acked: true }
+            WriteOutcome::Applied { revision, existed: (deleted == 0).then_some(false), acked: true }
         }
-        Seen::Refused { current } => Fate::Refused(current),
-        Seen::Failed(_) => Fate::Failed,
-        Seen::Unknown(_) | Seen::Read { .. } | Seen::Listed { .. } => Fate::Unknown,
+        Seen::Refused { current } => WriteOutcome::Refused(current),
+        Seen::Failed(_) => WriteOutcome::Failed,
+        Seen::Unknown(_) | Seen::Read { .. } | Seen::Listed { .. } => WriteOutcome::Unknown,
     };
-    let ended = (fate != Fate::Unknown).then_some(done.ended);
+    let ended = (outcome != WriteOutcome::Unknown).then_some(done.ended);
     let wide = matches!(done.call, Call::DeletePrefix { .. });
-    Write { key, wide, value, condition, began: done.began, ended, fate, client: done.client }
+    Write { key, wide, value, condition, began: done.began, ended, outcome, client: done.client }
 }
 
-/// Adds a retry. A definite answer to any request holds for the whole write. A failure only concerns a single request.
+/// Adds a retry. A definite response to any request holds for the whole write. A failure only concerns a single
+/// request.
 fn join(first: &mut Write<'_>, again: &Write<'_>) {
-    match (first.fate, again.fate) {
-        (Fate::Applied { .. } | Fate::Refused(_), Fate::Applied { .. } | Fate::Refused(_)) => {
-            // The checker `once` checks that the answers agree.
+    match (first.outcome, again.outcome) {
+        (
+            WriteOutcome::Applied { .. } | WriteOutcome::Refused(_),
+            WriteOutcome::Applied { .. } | WriteOutcome::Refused(_),
+        ) => {
+            // The checker `once` checks that the responses agree.
             first.ended = first.ended.min(again.ended);
         }
-        (_, Fate::Applied { .. } | Fate::Refused(_)) => (first.fate, first.ended) = (again.fate, again.ended),
-        (Fate::Failed, Fate::Unknown) => (first.fate, first.ended) = (Fate::Unknown, None),
-        (Fate::Failed, Fate::Failed) => first.ended = first.ended.max(again.ended),
-        (Fate::Applied { .. } | Fate::Refused(_) | Fate::Unknown, Fate::Failed | Fate::Unknown) => {}
+        (_, WriteOutcome::Applied { .. } | WriteOutcome::Refused(_)) => {
+            (first.outcome, first.ended) = (again.outcome, again.ended)
+        }
+        (WriteOutcome::Failed, WriteOutcome::Unknown) => (first.outcome, first.ended) = (WriteOutcome::Unknown, None),
+        (WriteOutcome::Failed, WriteOutcome::Failed) => first.ended = first.ended.max(again.ended),
+        (
+            WriteOutcome::Applied { .. } | WriteOutcome::Refused(_) | WriteOutcome::Unknown,
+            WriteOutcome::Failed | WriteOutcome::Unknown,
+        ) => {}
     }
 }
 
 /// The revision at which each value of each key was read, and the time of the first such read.
-fn sights(record: &Record) -> HashMap<(&str, &str), (u64, Micros)> {
-    let mut sights: HashMap<(&str, &str), (u64, Micros)> = HashMap::new();
+fn first_reads(record: &Record) -> HashMap<(&str, &str), (u64, Micros)> {
+    let mut first_reads: HashMap<(&str, &str), (u64, Micros)> = HashMap::new();
     for done in &record.operations {
         for (key, found) in found_by(done) {
-            let sight = sights.entry((key, &found.value)).or_insert((found.revision, done.ended));
-            sight.1 = sight.1.min(done.ended);
+            let first_read = first_reads.entry((key, &found.value)).or_insert((found.revision, done.ended));
+            first_read.1 = first_read.1.min(done.ended);
         }
     }
     for copy in &record.copies {
         for (key, found) in &copy.found {
-            sights.entry((key, &found.value)).or_insert((found.revision, Micros::MAX));
+            first_reads.entry((key, &found.value)).or_insert((found.revision, Micros::MAX));
         }
     }
-    sights
+    first_reads
 }
 
 /// The existing keys that an operation returned.

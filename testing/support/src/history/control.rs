@@ -11,8 +11,8 @@ pub enum Control {
     StaleReads,
     /// Sends each retry as a new write, like a server that applies retries again.
     TwiceApplied,
-    /// Like `TwiceApplied`, but the client reports the first answer, so that only the data reveals the defect.
-    TwiceUnsaid,
+    /// Like `TwiceApplied`, but the client reports the first response, so that only the data reveals the defect.
+    TwiceUnreported,
     /// Disks ignore syncs but report success, like a server that skips the fsync. A power failure reveals it.
     Unsynced,
     /// A disconnected node is recovered as the only survivor, and continues alone while the majority does so too. This
@@ -26,7 +26,7 @@ impl Control {
         match name {
             "stale-reads" => Some(Self::StaleReads),
             "twice-applied" => Some(Self::TwiceApplied),
-            "twice-unsaid" => Some(Self::TwiceUnsaid),
+            "twice-unsaid" => Some(Self::TwiceUnreported),
             "unsynced" => Some(Self::Unsynced),
             "minority" => Some(Self::Minority),
             _ => None,
@@ -37,20 +37,20 @@ impl Control {
     pub fn is_found_by(self, checker: &str) -> bool {
         match self {
             Self::StaleReads | Self::Minority => matches!(checker, "order" | "linearizable"),
-            Self::TwiceApplied | Self::TwiceUnsaid => matches!(checker, "once" | "linearizable"),
+            Self::TwiceApplied | Self::TwiceUnreported => matches!(checker, "once" | "linearizable"),
             Self::Unsynced => matches!(checker, "order" | "durable" | "linearizable"),
         }
     }
 
     /// Replaces a call that began at `began` by a defective one.
-    pub fn bend(self, call: &Call, behind: usize, began: Micros) -> Call {
+    pub fn apply_defect(self, call: &Call, behind: usize, began: Micros) -> Call {
         let mut bent = call.clone();
         match (self, &mut bent) {
             (Self::StaleReads, Call::Get { freshness, .. } | Call::List { freshness, .. }) => {
                 *freshness = Freshness::Local;
             }
             (
-                Self::TwiceApplied | Self::TwiceUnsaid,
+                Self::TwiceApplied | Self::TwiceUnreported,
                 Call::Put { again: Some(again), .. }
                 | Call::Delete { again: Some(again), .. }
                 | Call::DeletePrefix { again: Some(again), .. },

@@ -1,5 +1,5 @@
 //! The clients that use transactions, leases, locks and watches, and their record. The torture and the simulation run
-//! the same ones, each through a [`Door`] of its own.
+//! the same ones, each through a [`Transport`] of its own.
 //!
 //! | keys | use |
 //! |---|---|
@@ -41,7 +41,7 @@ const PACE: Duration = Duration::from_millis(100);
 
 /// A request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Ask {
+pub enum Invocation {
     /// Lists [`ACCOUNTS`]. Then, if the keys are at these revisions (0: absent), puts or deletes some.
     Txn(Vec<(String, u64)>, Vec<(String, Option<String>)>),
     /// Lists [`ACCOUNTS`] at an earlier revision.
@@ -75,9 +75,10 @@ pub enum Reply {
     Granted(LeaseId),
     /// The client holds the lock with this token and lease.
     Locked(u64, LeaseId),
-    /// [`Ask::LockWithin`] has got the lock, with this token.
+    /// [`Invocation::LockWithin`] has got the lock, with this token.
     Held(u64),
-    /// A library that renews the lease by itself has responded to [`Ask::Renew`] that it holds the lock for this long.
+    /// A library that renews the lease by itself has responded to [`Invocation::Renew`] that it holds the lock for this
+    /// long.
     Remaining(Micros),
     /// The client has hung up.
     GaveUp,
@@ -99,7 +100,8 @@ pub struct Exchange {
     /// When the client had the result.
     pub ended: Micros,
     /// The request.
-    pub ask: Ask,
+    #[serde(alias = "ask")]
+    pub invocation: Invocation,
     /// The result.
     pub reply: Reply,
 }
@@ -207,7 +209,7 @@ impl Coordination {
     /// The successful requests and the events, for messages.
     pub fn counts(&self) -> String {
         let count = |of: fn(&Exchange) -> bool| self.exchanges.iter().filter(|done| of(done)).count();
-        let txns = count(|done| matches!((&done.ask, &done.reply), (Ask::Txn(..), Reply::Listed(..))));
+        let txns = count(|done| matches!((&done.invocation, &done.reply), (Invocation::Txn(..), Reply::Listed(..))));
         let leases = count(|done| matches!(done.reply, Reply::Granted(_)));
         let locks = count(|done| matches!(done.reply, Reply::Locked(..)));
         let events = self
@@ -256,114 +258,116 @@ impl History<'_> {
     }
 }
 
-/// The way to the nodes, and to the record.
-pub trait Door: Sync {
+/// Sends a client's requests to the nodes, and gives access to the record.
+pub trait Transport: Sync {
     /// The time of the run.
     fn now(&self) -> Micros;
     /// Changes the record.
     fn record<T>(&self, change: impl FnOnce(&mut Coordination) -> T) -> T;
     /// Sends a request. `node` may be any number, and is taken modulo the number of nodes.
-    fn send(&self, node: usize, ask: &Ask) -> impl Future<Output = Reply> + Send;
+    fn send(&self, node: usize, invocation: &Invocation) -> impl Future<Output = Reply> + Send;
     /// Passes on the messages of a watch with previous values, until it ends.
     fn watch(
         &self,
         node: usize,
         prefix: &str,
         from: u64,
-        tell: impl FnMut(Message) + Send,
+        emit: impl FnMut(Message) + Send,
     ) -> impl Future<Output = ()> + Send;
 }
 
-pub(super) async fn ask(door: &impl Door, node: usize, ask: Ask) -> Reply {
-    let began = door.now();
-    let reply = door.send(node, &ask).await;
-    let exchange = Exchange { began, ended: door.now(), ask, reply: reply.clone() };
-    door.record(|record| record.exchanges.push(exchange));
+pub(super) async fn ask(transport: &impl Transport, node: usize, invocation: Invocation) -> Reply {
+    let began = transport.now();
+    let reply = transport.send(node, &invocation).await;
+    let exchange = Exchange { began, ended: transport.now(), invocation, reply: reply.clone() };
+    transport.record(|record| record.exchanges.push(exchange));
     reply
 }
 
 /// Runs one client of each kind until `stop` is set.
-pub async fn work(door: &impl Door, seed: u64, client: usize, stop: &AtomicBool) {
+pub async fn work(transport: &impl Transport, seed: u64, client: usize, stop: &AtomicBool) {
     let goes_on = || !stop.load(Ordering::Relaxed);
     let watching = async {
-        let mut dice = dice(seed, client, 1);
+        let mut rng = rng(seed, client, 1);
         let mut from = 1;
         while goes_on() {
-            let node = dice.random_range(0..60);
-            let time = Duration::from_millis(dice.random_range(200..3_000));
-            from = follow(door, node, [ALL, ACCOUNTS][client % 2], from, time).await;
+            let node = rng.random_range(0..60);
+            let time = Duration::from_millis(rng.random_range(200..3_000));
+            from = follow(transport, node, [ALL, ACCOUNTS][client % 2], from, time).await;
         }
     };
     tokio::join!(
-        transact(door, client, dice(seed, client, 2), goes_on),
-        lease(door, client, dice(seed, client, 3), goes_on),
-        lock(door, client, dice(seed, client, 4), goes_on),
-        super::impatient::work(door, client, dice(seed, client, 9), goes_on),
+        transact(transport, client, rng(seed, client, 2), goes_on),
+        lease(transport, client, rng(seed, client, 3), goes_on),
+        lock(transport, client, rng(seed, client, 4), goes_on),
+        super::impatient::work(transport, client, rng(seed, client, 9), goes_on),
         watching
     );
 }
 
 /// Runs transactions, competes for the lock and watches until `stop` is set. Unlike [`work`], it leaves leases and the
-/// resumption of its watch to the client library behind the door.
-pub async fn work_through_library(door: &impl Door, seed: u64, client: usize, stop: &AtomicBool) {
+/// resumption of its watch to the client library behind the transport.
+pub async fn work_through_library(transport: &impl Transport, seed: u64, client: usize, stop: &AtomicBool) {
     let goes_on = || !stop.load(Ordering::Relaxed);
-    let transactions = transact(door, client, dice(seed, client, 2), goes_on);
-    let locks = lock(door, client, dice(seed, client, 4), goes_on);
+    let transactions = transact(transport, client, rng(seed, client, 2), goes_on);
+    let locks = lock(transport, client, rng(seed, client, 4), goes_on);
     tokio::select! {
         _ = async { tokio::join!(transactions, locks) } => {}
-        () = watch_throughout(door) => {}
+        () = watch_throughout(transport) => {}
     }
 }
 
 /// Returns the random generator for one kind of work of a client.
-fn dice(seed: u64, client: usize, kind: u64) -> StdRng {
+fn rng(seed: u64, client: usize, kind: u64) -> StdRng {
     StdRng::seed_from_u64(seed ^ ((client as u64 + 1) << 40) ^ (kind << 56))
 }
 
-/// Watches all keys until it is dropped, and leaves it to the door to resume.
-pub async fn watch_throughout(door: &impl Door) {
+/// Watches all keys until it is dropped, and leaves it to the transport to resume.
+pub async fn watch_throughout(transport: &impl Transport) {
     let mut from = 1;
     loop {
-        from = follow(door, 0, ALL, from, Duration::MAX).await;
+        from = follow(transport, 0, ALL, from, Duration::MAX).await;
     }
 }
 
 /// Watches for some time, and returns the revision from which to resume.
-async fn follow(door: &impl Door, node: usize, prefix: &str, from: u64, time: Duration) -> u64 {
-    let at = door.record(|record| {
+async fn follow(transport: &impl Transport, node: usize, prefix: &str, from: u64, time: Duration) -> u64 {
+    let at = transport.record(|record| {
         record.watches.push(Watched { prefix: prefix.to_owned(), from, messages: Vec::new() });
         record.watches.len() - 1
     });
-    let tell = |message| {
-        let now = door.now();
-        door.record(|record| record.watches[at].messages.push((now, message)));
+    let emit = |message| {
+        let now = transport.now();
+        transport.record(|record| record.watches[at].messages.push((now, message)));
     };
-    if timeout(time, door.watch(node, prefix, from, tell)).await.is_ok() {
+    if timeout(time, transport.watch(node, prefix, from, emit)).await.is_ok() {
         sleep(PACE).await;
     }
-    door.record(|record| match record.watches[at].messages.last() {
+    transport.record(|record| match record.watches[at].messages.last() {
         Some((_, Message::Compacted(oldest))) => *oldest,
         _ => record.watches[at].completed() + 1,
     })
 }
 
-async fn transact(door: &impl Door, client: usize, mut dice: StdRng, goes_on: impl Fn() -> bool) {
+async fn transact(transport: &impl Transport, client: usize, mut rng: StdRng, goes_on: impl Fn() -> bool) {
     let mut known = BTreeMap::<String, Found>::new();
     let mut latest = 1_u64;
     for number in (0..).take_while(|_| goes_on()) {
-        let [one, other] = [0, 1].map(|half| format!("{ACCOUNTS}{}", 2 * half + dice.random_range(0..2)));
+        let [one, other] = [0, 1].map(|half| format!("{ACCOUNTS}{}", 2 * half + rng.random_range(0..2)));
         let expected = [&one, &other].map(|key| (key.clone(), known.get(key).map_or(0, |found| found.revision)));
         let value = Some(format!("{client}-{number}"));
-        let wanted = match dice.random_range(0..40) {
+        let wanted = match rng.random_range(0..40) {
             // Other watches may be behind, and then have to start again.
-            0 => Ask::Compact(door.record(|record| record.joined().1).saturating_sub(dice.random_range(0..200))),
-            1..8 => Ask::ListAt(latest.saturating_sub(dice.random_range(0..100))),
-            8..20 => Ask::Txn(expected.into(), Vec::new()),
-            kind => Ask::Txn(expected.into(), vec![(one, value.clone()), (other, value.filter(|_| kind > 23))]),
+            0 => Invocation::Compact(
+                transport.record(|record| record.joined().1).saturating_sub(rng.random_range(0..200)),
+            ),
+            1..8 => Invocation::ListAt(latest.saturating_sub(rng.random_range(0..100))),
+            8..20 => Invocation::Txn(expected.into(), Vec::new()),
+            kind => Invocation::Txn(expected.into(), vec![(one, value.clone()), (other, value.filter(|_| kind > 23))]),
         };
-        let is_txn = matches!(wanted, Ask::Txn(..));
+        let is_txn = matches!(wanted, Invocation::Txn(..));
         if let (Reply::Listed(_, revision, found), true) =
-            (ask(door, client + dice.random_range(0..2), wanted).await, is_txn)
+            (ask(transport, client + rng.random_range(0..2), wanted).await, is_txn)
         {
             known = found.into_iter().collect();
             latest = revision;
@@ -372,38 +376,39 @@ async fn transact(door: &impl Door, client: usize, mut dice: StdRng, goes_on: im
     }
 }
 
-async fn lease(door: &impl Door, client: usize, mut dice: StdRng, goes_on: impl Fn() -> bool) {
+async fn lease(transport: &impl Transport, client: usize, mut rng: StdRng, goes_on: impl Fn() -> bool) {
     for number in (0..).take_while(|_| goes_on()) {
-        let lease = match dice.random_ratio(1, 3) {
+        let lease = match rng.random_ratio(1, 3) {
             true => None,
             false => {
-                if let Reply::Granted(id) = ask(door, client, Ask::Grant).await {
+                if let Reply::Granted(id) = ask(transport, client, Invocation::Grant).await {
                     Some(id)
                 } else {
                     None
                 }
             }
         };
-        ask(door, client, Ask::Attach(format!("{LEASED}{client}-{number}"), lease)).await;
-        for _ in (0..dice.random_range(1..5)).take_while(|_| goes_on()) {
-            sleep(TTL.mul_f64(dice.random_range(0.05..0.6))).await;
+        ask(transport, client, Invocation::Attach(format!("{LEASED}{client}-{number}"), lease)).await;
+        for _ in (0..rng.random_range(1..5)).take_while(|_| goes_on()) {
+            sleep(TTL.mul_f64(rng.random_range(0.05..0.6))).await;
             if let Some(id) = lease {
-                ask(door, dice.random_range(0..60), Ask::Renew(id)).await;
+                ask(transport, rng.random_range(0..60), Invocation::Renew(id)).await;
             }
         }
     }
 }
 
-async fn lock(door: &impl Door, client: usize, mut dice: StdRng, goes_on: impl Fn() -> bool) {
+async fn lock(transport: &impl Transport, client: usize, mut rng: StdRng, goes_on: impl Fn() -> bool) {
     while goes_on() {
-        if let Reply::Locked(token, lease) = ask(door, client, Ask::Lock).await {
+        if let Reply::Locked(token, lease) = ask(transport, client, Invocation::Lock).await {
             // Now and then the holder is paused until it has lost the lock.
-            let is_paused = dice.random_ratio(1, 12);
+            let is_paused = rng.random_ratio(1, 12);
             sleep(if is_paused { TTL + 3 * PACE } else { PACE }).await;
-            ask(door, client, Ask::Renew(lease)).await;
+            ask(transport, client, Invocation::Renew(lease)).await;
             let held = (format!("{QUEUE}{lease}"), token);
-            ask(door, client, Ask::Txn(vec![held], vec![(FENCED.to_owned(), Some(token.to_string()))])).await;
-            ask(door, client, Ask::Unlock(token)).await;
+            ask(transport, client, Invocation::Txn(vec![held], vec![(FENCED.to_owned(), Some(token.to_string()))]))
+                .await;
+            ask(transport, client, Invocation::Unlock(token)).await;
         }
         sleep(3 * PACE).await;
     }
@@ -413,13 +418,15 @@ async fn lock(door: &impl Door, client: usize, mut dice: StdRng, goes_on: impl F
 ///
 /// # Errors
 /// When a key with a lease is left after 30 s.
-pub async fn finish(door: &impl Door) -> Result<(), String> {
-    let mut from = door.record(|record| record.joined().1) + 1;
+pub async fn finish(transport: &impl Transport) -> Result<(), String> {
+    let mut from = transport.record(|record| record.joined().1) + 1;
     let mut left = Vec::new();
     for node in 0..60 {
-        let Reply::Listed(_, revision, _) = ask(door, node, Ask::Txn(Vec::new(), Vec::new())).await else { continue };
-        from = follow(door, node, ALL, from, 5 * PACE).await;
-        let is_done = door.record(|record| {
+        let Reply::Listed(_, revision, _) = ask(transport, node, Invocation::Txn(Vec::new(), Vec::new())).await else {
+            continue;
+        };
+        from = follow(transport, node, ALL, from, 5 * PACE).await;
+        let is_done = transport.record(|record| {
             let history = record.history();
             let last = |prefix| history.states(prefix).pop_last().unwrap_or_default().1.into_keys();
             left = last(LEASED).chain(last(QUEUE)).collect();

@@ -109,7 +109,7 @@ pub enum Seen {
     },
     /// The condition was not met.
     Refused {
-        /// Revision of the key; `None` if the key does not exist or the answer did not include it.
+        /// Revision of the key; `None` if the key does not exist or the response did not include it.
         current: Option<u64>,
     },
     /// A key was read.

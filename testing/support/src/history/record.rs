@@ -27,7 +27,7 @@ pub struct Record {
     /// Data of each node at the end.
     pub copies: Vec<Copy>,
     /// Status of each node at the end.
-    pub standings: Vec<Standing>,
+    pub final_statuses: Vec<FinalStatus>,
     /// Faults.
     pub injections: Vec<Injection>,
     /// The times in which a fault left the leader with a minority.
@@ -84,7 +84,7 @@ pub struct Copy {
 
 /// Status of a node at the end of the run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Standing {
+pub struct FinalStatus {
     /// The node's number.
     pub node: usize,
     /// The cluster.
@@ -197,7 +197,7 @@ impl Record {
         for line in self.copies.iter().map(serde_json::to_string) {
             writeln!(file, "{}", line?)?;
         }
-        for line in self.standings.iter().map(serde_json::to_string) {
+        for line in self.final_statuses.iter().map(serde_json::to_string) {
             writeln!(file, "{}", line?)?;
         }
         writeln!(file, "{}", serde_json::to_string(&self.coordination)?)?;
@@ -224,7 +224,7 @@ impl Record {
                 Line::Minority(minority) => record.minorities.push(minority),
                 Line::FailedCall(call) => record.failed_calls.push(call),
                 Line::Copy(copy) => record.copies.push(copy),
-                Line::Standing(standing) => record.standings.push(standing),
+                Line::FinalStatus(final_status) => record.final_statuses.push(final_status),
             }
         }
         Ok(record)
@@ -240,7 +240,7 @@ enum Line {
     Minority(Minority),
     FailedCall(FailedCall),
     Copy(Copy),
-    Standing(Standing),
+    FinalStatus(FinalStatus),
     Coordination(Coordination),
 }
 
@@ -268,8 +268,8 @@ impl Recorder {
         self.record.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The first definite answer to a write with this idempotency key.
-    pub fn first_answer(&self, again: &str) -> Option<Seen> {
+    /// The first definite response to a write with this idempotency key.
+    pub fn first_response(&self, again: &str) -> Option<Seen> {
         let so_far = self.so_far();
         let mut answered = so_far.operations.iter().filter(|done| done.seen.is_definite());
         answered.find(|done| done.call.again() == Some(again)).map(|done| done.seen.clone())

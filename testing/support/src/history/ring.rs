@@ -34,7 +34,8 @@ pub struct RingOperation {
     /// The change, or `None` for a read.
     pub write: Option<RingWrite>,
     /// The result.
-    pub answer: RingAnswer,
+    #[serde(alias = "answer")]
+    pub response: RingResponse,
 }
 
 /// A change of a key.
@@ -48,10 +49,10 @@ pub struct RingWrite {
 
 /// The result of a request, as far as the client knows it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum RingAnswer {
+pub enum RingResponse {
     /// The key after the request.
     Found(Record),
-    /// The write was acknowledged as this version. The answer does not show the key's other versions.
+    /// The write was acknowledged as this version. The response does not show the key's other versions.
     Stored(Dot),
     /// The request had no effect.
     Failed(String),
@@ -60,22 +61,22 @@ pub enum RingAnswer {
 }
 
 impl RingOperation {
-    /// The key after the request, if the answer shows it.
+    /// The key after the request, if the response shows it.
     pub fn found(&self) -> Option<&Record> {
-        match &self.answer {
-            RingAnswer::Found(record) => Some(record),
-            RingAnswer::Stored(_) | RingAnswer::Failed(_) | RingAnswer::Unknown(_) => None,
+        match &self.response {
+            RingResponse::Found(record) => Some(record),
+            RingResponse::Stored(_) | RingResponse::Failed(_) | RingResponse::Unknown(_) => None,
         }
     }
 
     /// Whether the request has succeeded.
     pub fn is_done(&self) -> bool {
-        matches!(self.answer, RingAnswer::Found(_) | RingAnswer::Stored(_))
+        matches!(self.response, RingResponse::Found(_) | RingResponse::Stored(_))
     }
 
     /// The write, unless it certainly had no effect.
     pub fn applied(&self) -> Option<&RingWrite> {
-        self.write.as_ref().filter(|_| !matches!(self.answer, RingAnswer::Failed(_)))
+        self.write.as_ref().filter(|_| !matches!(self.response, RingResponse::Failed(_)))
     }
 }
 
@@ -84,7 +85,7 @@ pub fn text(version: &Version) -> Option<String> {
     version.value.as_ref().map(|value| String::from_utf8_lossy(value).into_owned())
 }
 
-/// A key as an answer shows it, with the latest version first.
+/// A key as a response shows it, with the latest version first.
 ///
 /// # Panics
 /// When the format of a record has changed.
@@ -105,7 +106,7 @@ pub trait RingExecutor: Sync {
     fn nodes(&self) -> usize;
 
     /// Reads a key through a node, or writes it.
-    fn perform(&self, asked: usize, key: &str, write: Option<RingWrite>) -> impl Future<Output = RingAnswer> + Send;
+    fn perform(&self, asked: usize, key: &str, write: Option<RingWrite>) -> impl Future<Output = RingResponse> + Send;
 }
 
 /// Reads, writes and deletes keys until `stop` is set.
@@ -128,8 +129,8 @@ pub async fn play(client: &impl RingExecutor, seed: u64, stop: &AtomicBool) {
             _ => write(None),
         };
         let elsewhere = if random.random_bool(0.2) { random.random_range(0..client.nodes()) } else { 0 };
-        let answer = client.perform((number + elsewhere) % client.nodes(), &key, write).await;
-        if let RingAnswer::Found(record) = answer {
+        let response = client.perform((number + elsewhere) % client.nodes(), &key, write).await;
+        if let RingResponse::Found(record) = response {
             contexts.insert(key, record.version_vector().clone());
         }
         tokio::time::sleep(PACE).await;

@@ -15,17 +15,17 @@ const AGE: Micros = 4_000_000;
 /// 4 keys at a time, so that the clients often use the same ones.
 const KEYS: u32 = 4;
 
-/// 10,000 random bytes. The state engine stores such a value separately, and a power failure may lose sectors in the
+/// 10,000 random bytes. The LSM tree stores such a value separately, and a power failure may lose sectors in the
 /// middle of it.
 const LONG: usize = 10_000;
 /// One in 8 of a client's own keys has such a value. More would overload slow links.
-const SELDOM: u64 = 8;
+const LARGE_ONE_IN: u64 = 8;
 
 /// The random choices of one client.
 #[derive(Debug)]
 pub struct Script {
     client: usize,
-    chance: StdRng,
+    rng: StdRng,
     /// Counter that makes values and idempotency keys unique.
     next: u64,
     /// The last known revision of each key.
@@ -58,8 +58,8 @@ pub trait Executor: Sync {
 impl Script {
     /// The same seed and client number give the same actions, as long as the results are the same.
     pub fn new(seed: u64, client: usize) -> Self {
-        let chance = StdRng::seed_from_u64(seed ^ (client as u64 + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15));
-        Self { client, chance, next: 0, seen: BTreeMap::new() }
+        let rng = StdRng::seed_from_u64(seed ^ (client as u64 + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15));
+        Self { client, rng, next: 0, seen: BTreeMap::new() }
     }
 
     /// Performs actions with a pause after each, until it is told to stop. Then it completes the current action.
@@ -96,18 +96,18 @@ impl Script {
     /// Chooses an action for the current time.
     fn next_action(&mut self, now: Micros) -> Action {
         let prefix = format!("reg/{}/", now / AGE);
-        let key = format!("{prefix}{}", self.chance.random_range(0..KEYS));
+        let key = format!("{prefix}{}", self.rng.random_range(0..KEYS));
         self.next += 1;
         let n = self.next;
         let value = format!("{}-{n}", self.client);
         let known = self.seen.get(&key).copied();
         let again = format!("torture-{}-{n}", self.client);
-        let freshness = match self.chance.random_range(0..10) {
+        let freshness = match self.rng.random_range(0..10) {
             0..5 => Freshness::Linearizable,
             5..9 => Freshness::Local,
             _ => Freshness::Within(500_000),
         };
-        let condition = match (self.chance.random_range(0..3), known) {
+        let condition = match (self.rng.random_range(0..3), known) {
             (0, _) => Condition::Absent,
             (1, Some(revision)) => Condition::At(revision),
             _ => Condition::Always,
@@ -116,16 +116,16 @@ impl Script {
         let removal = if condition == Condition::Absent { Condition::Always } else { condition };
         let own = format!("own/{}/{}", self.client, n % 3);
         let put = |key, condition, again| Call::Put { key, value: value.clone(), condition, again };
-        match self.chance.random_range(0..100) {
+        match self.rng.random_range(0..100) {
             0..22 => Action::Once(put(key, condition, None)),
             22..28 => Action::Once(put(key, condition, Some(again))),
-            28..38 => Action::Twice(put(key, condition, Some(again)), self.chance.random_range(0..20_000)),
+            28..38 => Action::Twice(put(key, condition, Some(again)), self.rng.random_range(0..20_000)),
             38..43 => Action::Once(Call::Delete { key, condition: removal, again: None }),
             43..46 => Action::Twice(Call::Delete { key, condition: removal, again: Some(again) }, 1_000),
             46..56 => Action::Once(put(format!("once/{}/{n}", self.client), Condition::Absent, None)),
             56..61 => {
-                let more = if n.is_multiple_of(SELDOM) { LONG } else { 0 };
-                let more = (0..more).map(|_| char::from(self.chance.random_range(b' '..=b'~')));
+                let more = if n.is_multiple_of(LARGE_ONE_IN) { LONG } else { 0 };
+                let more = (0..more).map(|_| char::from(self.rng.random_range(b' '..=b'~')));
                 let value = value.chars().chain(more).collect();
                 Action::ReadBack(Call::Put { key: own, value, condition: Condition::Always, again: None })
             }
@@ -145,7 +145,7 @@ impl Script {
 
     /// A random number below `end`.
     fn below(&mut self, end: usize) -> usize {
-        self.chance.random_range(0..end)
+        self.rng.random_range(0..end)
     }
 }
 

@@ -21,7 +21,7 @@ use super::script::{Packet, asked, digest_in};
 const GOSSIP_EVERY: Duration = Duration::from_millis(62);
 
 /// A member that missed all updates notices it after this time.
-const STRAGGLES: Duration = Duration::from_secs(30);
+const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A future event.
 #[derive(Debug)]
@@ -139,8 +139,8 @@ impl World {
         let began = HlcTimestamp::from_wall(Wall::from_millis(EPOCH_MS));
         let all: Vec<Identity> =
             self.others.iter().map(|other| Identity { last_timestamp: began, ..other.clone() }).collect();
-        let parameters = Parameters { exchange_interval: STRAGGLES, ..self.quiet() };
-        let began = at(self.time.saturating_sub(2 * STRAGGLES));
+        let parameters = Parameters { exchange_interval: STRAGGLER_TIMEOUT, ..self.quiet() };
+        let began = at(self.time.saturating_sub(2 * STRAGGLER_TIMEOUT));
         Swim::with_known_members(config(parameters), all[1].clone(), 7, began, &KnownMembers::new(&all)).expect("sound")
     }
 
@@ -159,8 +159,8 @@ impl World {
         let ping = Packet::new(cluster, self.others[1].id).ping(1, id).bytes();
         let from = self.others[1].address;
         server.handle(at(self.time), Input::Datagram { from, bytes: ping }).expect("never refused");
-        let answers = std::iter::from_fn(|| server.poll());
-        let sum = answers.filter_map(|output| match output {
+        let responses = std::iter::from_fn(|| server.poll());
+        let sum = responses.filter_map(|output| match output {
             Output::Datagram { bytes, .. } => digest_in(&bytes),
             _ => None,
         });
@@ -321,20 +321,20 @@ impl World {
         let StreamId::Dialled(number) = stream else { panic!("the core opens this stream") };
         let theirs = StreamId::Accepted(number);
         server.handle(at(self.time), Input::Frame { stream: theirs, bytes: frame }).expect("never refused");
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         while let Some(output) = server.poll() {
             match output {
                 Output::SendFrame { frame, last, .. } => {
-                    answers.push(Input::Frame { stream, bytes: frame });
+                    responses.push(Input::Frame { stream, bytes: frame });
                     if last {
-                        answers.push(Input::StreamClosed { stream });
+                        responses.push(Input::StreamClosed { stream });
                     }
                 }
-                Output::CloseStream { .. } => answers.push(Input::StreamClosed { stream }),
+                Output::CloseStream { .. } => responses.push(Input::StreamClosed { stream }),
                 _ => {}
             }
         }
-        answers.into_iter().for_each(|input| self.put(after, Due::Input(input)));
+        responses.into_iter().for_each(|input| self.put(after, Due::Input(input)));
     }
 
     fn probed(&mut self) {

@@ -17,7 +17,7 @@ const WAITING: usize = 16_384;
 
 /// The faults of a cable.
 #[derive(Debug, Clone, Default)]
-pub struct Trouble {
+pub struct Faults {
     /// Range of the random delay of each frame. Empty for no delay.
     pub delay: Range<Duration>,
     /// Whether frames with a shorter delay overtake others. Otherwise the order is kept.
@@ -80,9 +80,9 @@ impl std::ops::Add for Counts {
 
 /// One direction of a cable.
 #[derive(Debug)]
-pub struct Passage {
-    trouble: Trouble,
-    chance: StdRng,
+pub struct FrameQueue {
+    faults: Faults,
+    rng: StdRng,
     waiting: BinaryHeap<Reverse<Held>>,
     entered: u64,
     /// When the most recently received frame is due.
@@ -101,12 +101,12 @@ struct Held {
     frame: Vec<u8>,
 }
 
-impl Passage {
+impl FrameQueue {
     /// An empty queue.
-    pub fn new(trouble: Trouble, seed: u64) -> Self {
+    pub fn new(faults: Faults, seed: u64) -> Self {
         Self {
-            trouble,
-            chance: StdRng::seed_from_u64(seed),
+            faults,
+            rng: StdRng::seed_from_u64(seed),
             waiting: BinaryHeap::new(),
             entered: 0,
             last_due: Duration::ZERO,
@@ -122,19 +122,19 @@ impl Passage {
             return;
         }
         if let Some(parts) = Parts::of(&frame) {
-            parts.make_whole(&mut frame);
+            parts.complete_checksum(&mut frame);
             self.may_flip(&parts, &mut frame);
         }
-        let range = self.trouble.delay.clone();
-        let delay = if range.is_empty() { range.start } else { self.chance.random_range(range) };
-        let due = if self.trouble.overtaking { now + delay } else { (now + delay).max(self.last_due) };
+        let range = self.faults.delay.clone();
+        let delay = if range.is_empty() { range.start } else { self.rng.random_range(range) };
+        let due = if self.faults.overtaking { now + delay } else { (now + delay).max(self.last_due) };
         self.last_due = due;
         self.waiting.push(Reverse(Held { due, number: self.entered, since: now, frame }));
         self.entered += 1;
     }
 
     fn may_flip(&mut self, parts: &Parts, frame: &mut [u8]) {
-        let Some(flips) = self.trouble.flips else { return };
+        let Some(flips) = self.faults.flips else { return };
         let bits = match flips.kind {
             Flip::Noticed => parts.bits(),
             Flip::Unnoticed => parts.payload_bits(),
@@ -142,12 +142,12 @@ impl Passage {
         if [parts.from, parts.to].contains(&flips.spared) || bits.is_empty() {
             return;
         }
-        if !self.chance.random_ratio(1, flips.one_in) {
+        if !self.rng.random_ratio(1, flips.one_in) {
             return;
         }
-        flip(frame, self.chance.random_range(bits));
+        flip(frame, self.rng.random_range(bits));
         if flips.kind == Flip::Unnoticed {
-            parts.make_whole(frame);
+            parts.complete_checksum(frame);
         }
         self.counts.flipped += 1;
     }
@@ -164,7 +164,7 @@ impl Passage {
         }
         let Reverse(held) = self.waiting.pop()?;
         self.counts.left += 1;
-        if !self.trouble.delay.end.is_zero() {
+        if !self.faults.delay.end.is_zero() {
             self.counts.delayed += 1;
             self.counts.delays += now.saturating_sub(held.since);
         }
@@ -192,29 +192,29 @@ mod tests {
 
     /// Sends a thousand datagrams, one per millisecond. Returns the forwarded frames with the millisecond in which each
     /// left.
-    fn pass(trouble: &Trouble, seed: u64) -> (Vec<(u64, Vec<u8>)>, Counts) {
-        let mut passage = Passage::new(trouble.clone(), seed);
+    fn pass(faults: &Faults, seed: u64) -> (Vec<(u64, Vec<u8>)>, Counts) {
+        let mut frame_queue = FrameQueue::new(faults.clone(), seed);
         let mut left = Vec::new();
         for now in 0..2_000_u32 {
             if now < 1_000 {
-                passage.enter(MS * now, datagram(1, 2, &now.to_be_bytes()));
+                frame_queue.enter(MS * now, datagram(1, 2, &now.to_be_bytes()));
             }
-            while let Some(frame) = passage.leave(MS * now) {
+            while let Some(frame) = frame_queue.leave(MS * now) {
                 left.push((u64::from(now), frame));
             }
         }
-        (left, passage.counts())
+        (left, frame_queue.counts())
     }
 
     fn right(number: u32) -> Vec<u8> {
         let mut frame = datagram(1, 2, &number.to_be_bytes());
-        Parts::of(&frame).unwrap().make_whole(&mut frame);
+        Parts::of(&frame).unwrap().complete_checksum(&mut frame);
         frame
     }
 
     #[test]
     fn without_faults_frames_leave_at_once_with_valid_checksums() {
-        let (left, counts) = pass(&Trouble::default(), 1);
+        let (left, counts) = pass(&Faults::default(), 1);
         let expected: Vec<_> = (0..1_000).map(|now| (u64::from(now), right(now))).collect();
         assert_eq!(left, expected);
         assert_eq!(counts, Counts { left: 1_000, ..Counts::default() });
@@ -222,8 +222,8 @@ mod tests {
 
     #[test]
     fn delayed_frames_keep_their_order_and_delay_limits() {
-        let trouble = Trouble { delay: 20 * MS..80 * MS, ..Trouble::default() };
-        let (left, counts) = pass(&trouble, 2);
+        let faults = Faults { delay: 20 * MS..80 * MS, ..Faults::default() };
+        let (left, counts) = pass(&faults, 2);
         assert_eq!(left.len(), 1_000);
         for (number, (at, frame)) in (0..).zip(&left) {
             assert_eq!(text(frame), number);
@@ -231,14 +231,14 @@ mod tests {
         }
         assert_eq!((counts.delayed, counts.overtaken), (1_000, 0));
         assert!(counts.delays >= 20 * MS * 1_000, "{counts:?}");
-        assert_eq!(pass(&trouble, 2).0, left, "the same seed gives the same result");
-        assert_ne!(pass(&trouble, 3).0, left);
+        assert_eq!(pass(&faults, 2).0, left, "the same seed gives the same result");
+        assert_ne!(pass(&faults, 3).0, left);
     }
 
     #[test]
     fn frames_overtake_if_allowed() {
-        let trouble = Trouble { delay: MS..30 * MS, overtaking: true, flips: None };
-        let (left, counts) = pass(&trouble, 4);
+        let faults = Faults { delay: MS..30 * MS, overtaking: true, flips: None };
+        let (left, counts) = pass(&faults, 4);
         let mut numbers: Vec<u32> = left.iter().map(|(_, frame)| text(frame)).collect();
         let mut highest = 0;
         let behind = numbers.iter().filter(|number| {
@@ -256,13 +256,13 @@ mod tests {
     fn one_bit_flips_in_the_configured_share_of_frames() {
         for kind in [Flip::Noticed, Flip::Unnoticed] {
             let flips = Flips { one_in: 10, kind, spared: Ipv4Addr::LOCALHOST };
-            let (left, counts) = pass(&Trouble { flips: Some(flips), ..Trouble::default() }, 5);
+            let (left, counts) = pass(&Faults { flips: Some(flips), ..Faults::default() }, 5);
             let mut hit = 0;
             for (number, (_, frame)) in (0..).zip(&left) {
                 let before = right(number);
                 let mut again = frame.clone();
                 if let Some(parts) = Parts::of(frame) {
-                    parts.make_whole(&mut again);
+                    parts.complete_checksum(&mut again);
                 }
                 let different = |from: usize| -> u32 {
                     before.iter().zip(frame).skip(from).map(|(before, now)| (before ^ now).count_ones()).sum()
@@ -282,14 +282,14 @@ mod tests {
     fn frames_of_the_spared_address_are_never_changed() {
         for spared in [Ipv4Addr::new(10, 0, 0, 1), Ipv4Addr::new(10, 0, 0, 2)] {
             let flips = Flips { one_in: 1, kind: Flip::Unnoticed, spared };
-            assert_eq!(pass(&Trouble { flips: Some(flips), ..Trouble::default() }, 6).1.flipped, 0);
+            assert_eq!(pass(&Faults { flips: Some(flips), ..Faults::default() }, 6).1.flipped, 0);
         }
     }
 
     #[test]
     fn frames_beyond_the_queue_limit_are_lost_and_counted() {
-        let mut passage = Passage::new(Trouble { delay: MS..2 * MS, ..Trouble::default() }, 7);
-        (0..WAITING + 3).for_each(|_| passage.enter(Duration::ZERO, vec![0; 60]));
-        assert_eq!(passage.counts().lost, 3);
+        let mut frame_queue = FrameQueue::new(Faults { delay: MS..2 * MS, ..Faults::default() }, 7);
+        (0..WAITING + 3).for_each(|_| frame_queue.enter(Duration::ZERO, vec![0; 60]));
+        assert_eq!(frame_queue.counts().lost, 3);
     }
 }

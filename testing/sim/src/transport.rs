@@ -1,4 +1,4 @@
-//! Transactions, leases, locks and watches on simulated nodes: the clients' [`Door`], and the nodes' side of it.
+//! Transactions, leases, locks and watches on simulated nodes: the clients' [`Transport`], and the nodes' side of it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,13 +12,13 @@ use muster_node::service::kv::Keyspace;
 use muster_node::service::lock::{LockLease, LockName, LockRequest};
 use muster_sim_runtime::disk;
 use muster_test_support::history::coordination::{
-    ACCOUNTS, Ask, Change, Coordination, Door, LOCK, Message, Reply, TTL, WAIT,
+    ACCOUNTS, Change, Coordination, Invocation, LOCK, Message, Reply, TTL, Transport, WAIT,
 };
 use muster_test_support::history::impatient::LASTING;
 use muster_test_support::history::operation::Micros;
 use tokio::sync::mpsc;
 
-use crate::client::{NoAnswer, Worker};
+use crate::client::{NoResponse, Worker};
 use crate::service::{Request, TIMEOUT, found};
 
 /// How often an idle watch reports its progress.
@@ -26,7 +26,7 @@ const PROGRESS: Duration = Duration::from_millis(200);
 /// Messages that wait for a client, as in the buffer of a socket.
 const BUFFER: usize = 64;
 
-impl Door for Worker {
+impl Transport for Worker {
     fn now(&self) -> Micros {
         self.recorder.now()
     }
@@ -35,27 +35,31 @@ impl Door for Worker {
         self.recorder.with(|record| change(&mut record.coordination))
     }
 
-    async fn send(&self, node: usize, ask: &Ask) -> Reply {
-        match self.nodes.send(node % self.nodes.count(), |answer| Request::Coordinate(ask.clone(), answer)).await {
+    async fn send(&self, node: usize, invocation: &Invocation) -> Reply {
+        match self
+            .nodes
+            .send(node % self.nodes.count(), |response| Request::Coordinate(invocation.clone(), response))
+            .await
+        {
             Ok(reply) => reply,
-            Err(NoAnswer { why, may_apply: true }) => Reply::Unknown(why.to_owned()),
-            Err(NoAnswer { why, .. }) => Reply::Failed(why.to_owned()),
+            Err(NoResponse { why, may_apply: true }) => Reply::Unknown(why.to_owned()),
+            Err(NoResponse { why, .. }) => Reply::Failed(why.to_owned()),
         }
     }
 
-    async fn watch(&self, node: usize, prefix: &str, from: u64, mut tell: impl FnMut(Message) + Send) {
+    async fn watch(&self, node: usize, prefix: &str, from: u64, mut emit: impl FnMut(Message) + Send) {
         let opened =
-            self.nodes.send(node % self.nodes.count(), |answer| Request::Watch(prefix.to_owned(), from, answer));
+            self.nodes.send(node % self.nodes.count(), |response| Request::Watch(prefix.to_owned(), from, response));
         let Ok(mut messages) = opened.await else { return };
         while let Some(message) = messages.recv().await {
-            tell(message);
+            emit(message);
         }
     }
 }
 
 /// Carries a request out.
-pub(crate) async fn perform(keyspace: &Arc<Keyspace>, ask: Ask) -> Reply {
-    match try_to_perform(keyspace, ask).await {
+pub(crate) async fn perform(keyspace: &Arc<Keyspace>, invocation: Invocation) -> Reply {
+    match try_to_perform(keyspace, invocation).await {
         Ok(reply) => reply,
         Err(
             WriteError::Rejected(Rejection::NoLease(_)) | WriteError::Read(ReadError::Rejected(Rejection::NoLease(_))),
@@ -65,11 +69,11 @@ pub(crate) async fn perform(keyspace: &Arc<Keyspace>, ask: Ask) -> Reply {
     }
 }
 
-async fn try_to_perform(keyspace: &Arc<Keyspace>, ask: Ask) -> Result<Reply, WriteError> {
+async fn try_to_perform(keyspace: &Arc<Keyspace>, invocation: Invocation) -> Result<Reply, WriteError> {
     let accounts = PageQuery::from(Keys::Prefix(ACCOUNTS.into()));
     let listed = |page: &Page| page.items.iter().map(|(key, versioned)| (text(key), found(versioned))).collect();
-    Ok(match ask {
-        Ask::Txn(expected, writes) => {
+    Ok(match invocation {
+        Invocation::Txn(expected, writes) => {
             let compare = |(key, revision): (String, u64)| Compare {
                 keys: Keys::One(key.into()),
                 relation: Relation::Equal,
@@ -89,36 +93,38 @@ async fn try_to_perform(keyspace: &Arc<Keyspace>, ask: Ask) -> Result<Reply, Wri
             let StepResult::Read(page) = &done.results[0] else { panic!("no listing in {done:?}") };
             Reply::Listed(done.path[0], done.revision, listed(page))
         }
-        Ask::ListAt(revision) => {
+        Invocation::ListAt(revision) => {
             let page = keyspace
                 .list(PageQuery { revision: Some(revision), ..accounts }, Freshness::default(), TIMEOUT)
                 .await?
                 .data;
             Reply::Listed(true, page.revision, listed(&page))
         }
-        Ask::Compact(revision) => keyspace.compact(revision, &Author::Node, TIMEOUT).await.map(|()| Reply::Done)?,
-        Ask::Grant => Reply::Granted(keyspace.grant_lease(None, TTL, Origin::NODE, TIMEOUT).await?),
-        Ask::Attach(key, lease) => {
+        Invocation::Compact(revision) => {
+            keyspace.compact(revision, &Author::Node, TIMEOUT).await.map(|()| Reply::Done)?
+        }
+        Invocation::Grant => Reply::Granted(keyspace.grant_lease(None, TTL, Origin::NODE, TIMEOUT).await?),
+        Invocation::Attach(key, lease) => {
             let lifetime = lease.map_or(Lifetime::Ttl(TTL.as_millis() as u64), Lifetime::Lease);
             keyspace
                 .write(Put { lifetime, ..Put::new(key, "") }.into(), Origin::NODE, TIMEOUT)
                 .await
                 .map(|_| Reply::Done)?
         }
-        Ask::Renew(lease) => keyspace.renew_lease(lease, TIMEOUT).await.map(|_| Reply::Done)?,
-        Ask::Lock => match keyspace.acquire_lock(&lock_request(LOCK, LockLease::New(TTL), Some(WAIT))).await? {
+        Invocation::Renew(lease) => keyspace.renew_lease(lease, TIMEOUT).await.map(|_| Reply::Done)?,
+        Invocation::Lock => match keyspace.acquire_lock(&lock_request(LOCK, LockLease::New(TTL), Some(WAIT))).await? {
             Some(holder) => Reply::Locked(holder.token, holder.lease),
             None => Reply::Failed("the lock is taken".to_owned()),
         },
-        Ask::Unlock(token) => unlock(keyspace, LOCK, token).await?,
-        Ask::GrantLasting => Reply::Granted(keyspace.grant_lease(None, LASTING, Origin::NODE, TIMEOUT).await?),
-        Ask::LockWithin(name, lease, patience) => {
+        Invocation::Unlock(token) => unlock(keyspace, LOCK, token).await?,
+        Invocation::GrantLasting => Reply::Granted(keyspace.grant_lease(None, LASTING, Origin::NODE, TIMEOUT).await?),
+        Invocation::LockWithin(name, lease, time_limit) => {
             // Both APIs drop the future when their client hangs up.
             let request = lock_request(&name, LockLease::Given(lease), None);
-            let locked = tokio::time::timeout(patience, keyspace.acquire_lock(&request)).await;
+            let locked = tokio::time::timeout(time_limit, keyspace.acquire_lock(&request)).await;
             locked.unwrap_or(Ok(None))?.map_or(Reply::GaveUp, |holder| Reply::Held(holder.token))
         }
-        Ask::Release(name, token) => unlock(keyspace, &name, token).await?,
+        Invocation::Release(name, token) => unlock(keyspace, &name, token).await?,
     })
 }
 
@@ -135,15 +141,15 @@ async fn unlock(keyspace: &Keyspace, name: &str, token: u64) -> Result<Reply, Wr
 pub(crate) fn watch(keyspace: Arc<Keyspace>, prefix: String, from: u64) -> mpsc::Receiver<Message> {
     let (client, messages) = mpsc::channel(BUFFER);
     tokio::spawn(async move {
-        let tell = async |message| !disk::is_lost() && client.send(message).await.is_ok();
+        let emit = async |message| !disk::is_lost() && client.send(message).await.is_ok();
         let follow = async {
             let mut watcher =
                 keyspace.watch(Keys::Prefix(prefix.into()), Some(from), Freshness::default(), TIMEOUT).await?;
-            while tell(Message::Completed(watcher.delivered_revision())).await {
+            while emit(Message::Completed(watcher.delivered_revision())).await {
                 for event in tokio::time::timeout(PROGRESS, watcher.next_events()).await.unwrap_or(Ok(Vec::new()))? {
                     let value = event.current.as_ref().map(|current| text(&current.value));
                     let previous = event.previous.as_ref().map(found);
-                    if !tell(Message::Event(Change {
+                    if !emit(Message::Event(Change {
                         revision: event.at.revision,
                         key: text(&event.key),
                         value,
@@ -158,7 +164,7 @@ pub(crate) fn watch(keyspace: Arc<Keyspace>, prefix: String, from: u64) -> mpsc:
             Ok(())
         };
         if let Err(ReadError::Rejected(Rejection::Compacted { oldest })) = follow.await {
-            tell(Message::Compacted(oldest)).await;
+            emit(Message::Compacted(oldest)).await;
         }
     });
     messages

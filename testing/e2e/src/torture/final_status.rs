@@ -3,7 +3,7 @@
 
 use muster_api::cluster::{Config, Replica, Status};
 use muster_api::kv::Page;
-use muster_test_support::history::record::Standing;
+use muster_test_support::history::record::FinalStatus;
 use uuid::Uuid;
 
 use super::world::{OWN, World};
@@ -17,29 +17,30 @@ const TYPES: usize = 200;
 ///
 /// # Errors
 /// When a node does not answer.
-pub(super) async fn standings(world: &mut World) -> Result<Vec<Standing>, String> {
+pub(super) async fn final_statuses(world: &mut World) -> Result<Vec<FinalStatus>, String> {
     let running = world.cluster.running();
-    let mut standings = Vec::new();
+    let mut final_statuses = Vec::new();
     // The last fault may have caused changes that have not reached every node yet.
     let _ = until(SOON, async || {
-        standings.clear();
+        final_statuses.clear();
         for &node in &running {
-            standings.push(of_cluster(world, node).await?);
+            final_statuses.push(of_cluster(world, node).await?);
         }
-        let same = standings.windows(2).all(|pair| Standing { node: pair[1].node, ..pair[0].clone() } == pair[1]);
-        (same && standings.iter().all(|standing| standing.unready.is_none())).then_some(())
+        let same =
+            final_statuses.windows(2).all(|pair| FinalStatus { node: pair[1].node, ..pair[0].clone() } == pair[1]);
+        (same && final_statuses.iter().all(|final_status| final_status.unready.is_none())).then_some(())
     })
     .await;
-    if standings.len() < running.len() {
-        return Err(format!("{} does not report its status", world.names(&running[standings.len()..])));
+    if final_statuses.len() < running.len() {
+        return Err(format!("{} does not report its status", world.names(&running[final_statuses.len()..])));
     }
-    for standing in &mut standings {
-        of_keys(world, standing).await?;
+    for final_status in &mut final_statuses {
+        of_keys(world, final_status).await?;
     }
-    Ok(standings)
+    Ok(final_statuses)
 }
 
-async fn of_cluster(world: &World, node: usize) -> Option<Standing> {
+async fn of_cluster(world: &World, node: usize) -> Option<FinalStatus> {
     let status = world.cluster.nodes[node].status(&world.http).await?;
     let failures_tolerated = status.spare_voters();
     let Status { cluster_id, term, leader, voters, learners, applied_index, .. } = status;
@@ -62,30 +63,42 @@ async fn of_cluster(world: &World, node: usize) -> Option<Standing> {
     let learners = ids(learners);
     let (created, types) = Default::default();
     let config = format!("{seats} voters, replaced after {replace_after}");
-    Some(Standing { node, cluster_id, term, leader, voters, learners, config, applied_index, created, types, unready })
+    Some(FinalStatus {
+        node,
+        cluster_id,
+        term,
+        leader,
+        voters,
+        learners,
+        config,
+        applied_index,
+        created,
+        types,
+        unready,
+    })
 }
 
-async fn of_keys(world: &World, standing: &mut Standing) -> Result<(), String> {
-    let node = &world.cluster.nodes[standing.node];
+async fn of_keys(world: &World, final_status: &mut FinalStatus) -> Result<(), String> {
+    let node = &world.cluster.nodes[final_status.node];
     let mut after: Option<String> = None;
     loop {
         let mut call = world.http.get(node.url("/kv")).query("limit", 1000).query("keys_only", true);
         if let Some(after) = &after {
             call = call.query("start_after", after);
         }
-        let answer = call.send().await.map_err(|lost| lost.reason)?;
-        let page: Page = answer.parsed().ok_or_else(|| answer.text())?;
+        let response = call.send().await.map_err(|lost| lost.reason)?;
+        let page: Page = response.parsed().ok_or_else(|| response.text())?;
         let checked = page.items.into_iter().filter(|item| !item.key.to_string().starts_with(OWN));
-        standing.created.extend(checked.map(|item| (item.key.to_string(), item.create_revision)));
+        final_status.created.extend(checked.map(|item| (item.key.to_string(), item.create_revision)));
         after = page.next.map(|key| key.to_string());
         if after.is_none() {
             break;
         }
     }
-    let every = standing.created.len().div_ceil(TYPES).max(1);
-    for (key, _) in standing.created.iter().step_by(every) {
-        let answer = world.http.head(node.url(&format!("/kv/{key}"))).send().await.map_err(|lost| lost.reason)?;
-        standing.types.push((key.clone(), answer.header("content-type").unwrap_or_default().to_owned()));
+    let every = final_status.created.len().div_ceil(TYPES).max(1);
+    for (key, _) in final_status.created.iter().step_by(every) {
+        let response = world.http.head(node.url(&format!("/kv/{key}"))).send().await.map_err(|lost| lost.reason)?;
+        final_status.types.push((key.clone(), response.header("content-type").unwrap_or_default().to_owned()));
     }
     Ok(())
 }

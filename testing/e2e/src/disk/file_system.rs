@@ -1,7 +1,8 @@
-//! Files and folders of a simulated disk, in memory. Every unsynced change is recorded with the data needed to undo it.
+//! Files and directories of a simulated disk, in memory. Every unsynced change is recorded with the data needed to undo
+//! it.
 //!
 //! It follows a strict reading of POSIX: written data is durable only after its file was synced, and a new name only
-//! after its folder was synced. Real file systems often keep more, but a program must not rely on that.
+//! after its directory was synced. Real file systems often keep more, but a program must not rely on that.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
@@ -16,17 +17,17 @@ use super::content::Content;
 /// 512 bytes: a disk writes a sector completely or not at all.
 const SECTOR: usize = 512;
 
-/// Number of the root folder.
-pub(super) const TOP: u64 = 1;
+/// Number of the root directory.
+pub(super) const ROOT: u64 = 1;
 
-/// Files and folders by number.
+/// Files and directories by number.
 #[derive(Debug)]
-pub(super) struct Platter {
+pub(super) struct FileSystem {
     nodes: BTreeMap<u64, Node>,
     last: u64,
-    /// Unsynced changes by file or folder, with the newest last.
+    /// Unsynced changes by file or directory, with the newest last.
     unsynced: BTreeMap<u64, Vec<Undo>>,
-    /// The old and the new parent of each folder whose move is not synced.
+    /// The old and the new parent of each directory whose move is not synced.
     moves: Vec<[u64; 2]>,
     /// Number of open handles. A deleted file exists as long as it is open.
     opened: BTreeMap<u64, usize>,
@@ -37,7 +38,7 @@ pub(super) struct Platter {
 #[derive(Debug)]
 pub(super) enum Node {
     File(Content),
-    Folder(BTreeMap<OsString, u64>),
+    Directory(BTreeMap<OsString, u64>),
 }
 
 #[derive(Debug)]
@@ -59,10 +60,10 @@ pub struct Lost {
     pub names: usize,
 }
 
-impl Platter {
+impl FileSystem {
     pub(super) fn new(capacity: u64) -> Self {
-        let nodes = BTreeMap::from([(TOP, Node::Folder(BTreeMap::new()))]);
-        Self { nodes, last: TOP, unsynced: BTreeMap::new(), moves: Vec::new(), opened: BTreeMap::new(), capacity }
+        let nodes = BTreeMap::from([(ROOT, Node::Directory(BTreeMap::new()))]);
+        Self { nodes, last: ROOT, unsynced: BTreeMap::new(), moves: Vec::new(), opened: BTreeMap::new(), capacity }
     }
 
     pub(super) fn get(&self, number: u64) -> Result<&Node, Errno> {
@@ -71,7 +72,7 @@ impl Platter {
 
     pub(super) fn names(&self, directory: u64) -> Result<&BTreeMap<OsString, u64>, Errno> {
         match self.get(directory)? {
-            Node::Folder(names) => Ok(names),
+            Node::Directory(names) => Ok(names),
             Node::File(_) => Err(Errno::ENOTDIR),
         }
     }
@@ -83,11 +84,11 @@ impl Platter {
     fn file(&mut self, number: u64) -> Result<&mut Content, Errno> {
         match self.nodes.get_mut(&number).ok_or(Errno::ENOENT)? {
             Node::File(content) => Ok(content),
-            Node::Folder(_) => Err(Errno::EISDIR),
+            Node::Directory(_) => Err(Errno::EISDIR),
         }
     }
 
-    /// Creates a file or folder.
+    /// Creates a file or directory.
     pub(super) fn create(&mut self, directory: u64, name: &OsStr, node: Node) -> Result<u64, Errno> {
         if self.names(directory)?.contains_key(name) {
             return Err(Errno::EEXIST);
@@ -100,7 +101,7 @@ impl Platter {
 
     /// Removes a name.
     pub(super) fn remove(&mut self, directory: u64, name: &OsStr) -> Result<(), Errno> {
-        if let Node::Folder(names) = self.get(self.find(directory, name)?)?
+        if let Node::Directory(names) = self.get(self.find(directory, name)?)?
             && !names.is_empty()
         {
             return Err(Errno::ENOTEMPTY);
@@ -113,7 +114,7 @@ impl Platter {
         if self.find(to.0, to.1).is_ok() {
             self.remove(to.0, to.1)?;
         }
-        if from.0 != to.0 && matches!(self.get(moved)?, Node::Folder(_)) {
+        if from.0 != to.0 && matches!(self.get(moved)?, Node::Directory(_)) {
             self.moves.push([from.0, to.0]);
         }
         self.name(from.0, from.1, None)?;
@@ -121,7 +122,7 @@ impl Platter {
     }
 
     fn name(&mut self, directory: u64, name: &OsStr, now: Option<u64>) -> Result<(), Errno> {
-        let Some(Node::Folder(names)) = self.nodes.get_mut(&directory) else { return Err(Errno::ENOTDIR) };
+        let Some(Node::Directory(names)) = self.nodes.get_mut(&directory) else { return Err(Errno::ENOTDIR) };
         let before = match now {
             Some(number) => names.insert(name.to_owned(), number),
             None => names.remove(name),
@@ -137,7 +138,7 @@ impl Platter {
                 let from = (at as usize).min(bytes.len());
                 Ok(&bytes[from..from.saturating_add(length).min(bytes.len())])
             }
-            Node::Folder(_) => Err(Errno::EISDIR),
+            Node::Directory(_) => Err(Errno::EISDIR),
         }
     }
 
@@ -166,13 +167,13 @@ impl Platter {
         Ok(())
     }
 
-    /// Makes all changes to a file or folder durable.
+    /// Makes all changes to a file or directory durable.
     pub(super) fn sync(&mut self, number: u64) {
-        // No file system lets a folder have two parents, so its move becomes durable in both at once.
+        // No file system lets a directory have two parents, so its move becomes durable in both at once.
         for parent in Vec::from_iter(self.moves.extract_if(.., |parents| parents.contains(&number)).flatten()) {
             self.unsynced.remove(&parent);
         }
-        if self.unsynced.remove(&number).is_some() && matches!(self.nodes.get(&number), Some(Node::Folder(_))) {
+        if self.unsynced.remove(&number).is_some() && matches!(self.nodes.get(&number), Some(Node::Directory(_))) {
             self.collect();
         }
     }
@@ -184,9 +185,9 @@ impl Platter {
         }
     }
 
-    /// Discards all unsynced changes. With `chance`, each write may survive in whole or in part, because disks reorder
+    /// Discards all unsynced changes. With `rng`, each write may survive in whole or in part, because disks reorder
     /// writes.
-    pub(super) fn power_off(&mut self, mut chance: Option<&mut StdRng>) -> Lost {
+    pub(super) fn power_off(&mut self, mut rng: Option<&mut StdRng>) -> Lost {
         let mut lost = Lost::default();
         self.opened.clear();
         self.moves.clear();
@@ -208,14 +209,14 @@ impl Platter {
                 }
                 self.undo(number, undo);
             }
-            let (Some(chance), Some(Node::File(content))) = (chance.as_deref_mut(), self.nodes.get_mut(&number)) else {
+            let (Some(rng), Some(Node::File(content))) = (rng.as_deref_mut(), self.nodes.get_mut(&number)) else {
                 continue;
             };
             for (at, new) in done.into_iter().rev() {
                 let sectors = new.len().div_ceil(SECTOR);
-                let kept = match chance.random_range(0..3) {
+                let kept = match rng.random_range(0..3) {
                     0 => continue,
-                    1 => chance.random_range(0..=sectors) * SECTOR,
+                    1 => rng.random_range(0..=sectors) * SECTOR,
                     _ => new.len(),
                 };
                 let kept = kept.min(new.len());
@@ -234,7 +235,7 @@ impl Platter {
                 content.bytes.resize(length, 0);
                 content.bytes[at.min(length)..][..old.len()].copy_from_slice(&old);
             }
-            (Some(Node::Folder(names)), Undo::Name { name, before }) => {
+            (Some(Node::Directory(names)), Undo::Name { name, before }) => {
                 match before {
                     Some(before) => names.insert(name, before),
                     None => names.remove(&name),
@@ -258,17 +259,17 @@ impl Platter {
         }
     }
 
-    /// Removes files and folders that are unreachable and would remain so after a power failure.
+    /// Removes files and directories that are unreachable and would remain so after a power failure.
     fn collect(&mut self) {
         let undone = self.unsynced.values().flatten().filter_map(|undo| match undo {
             Undo::Name { before, .. } => *before,
             Undo::Bytes { .. } => None,
         });
-        let mut next: Vec<u64> = undone.chain(self.opened.keys().copied()).chain([TOP]).collect();
+        let mut next: Vec<u64> = undone.chain(self.opened.keys().copied()).chain([ROOT]).collect();
         let mut reached = BTreeSet::new();
         while let Some(number) = next.pop() {
             if reached.insert(number)
-                && let Some(Node::Folder(names)) = self.nodes.get(&number)
+                && let Some(Node::Directory(names)) = self.nodes.get(&number)
             {
                 next.extend(names.values());
             }
@@ -280,8 +281,8 @@ impl Platter {
     /// Bytes in use.
     pub(super) fn used(&self) -> u64 {
         let taken = |node: &Node| match node {
-            Node::File(content) => content.room(),
-            Node::Folder(_) => 0,
+            Node::File(content) => content.allocated_bytes(),
+            Node::Directory(_) => 0,
         };
         self.nodes.values().map(taken).sum()
     }
@@ -293,23 +294,23 @@ impl Platter {
 
     /// All files with their paths.
     pub(super) fn files(&self) -> Vec<(PathBuf, u64)> {
-        let mut files = self.places();
+        let mut files = self.paths();
         files.retain(|(_, number)| matches!(self.nodes.get(number), Some(Node::File(_))));
         files
     }
 
-    /// All files and folders with their paths.
-    fn places(&self) -> Vec<(PathBuf, u64)> {
-        let mut places = Vec::new();
-        let mut next = vec![(PathBuf::new(), TOP)];
+    /// All files and directories with their paths.
+    fn paths(&self) -> Vec<(PathBuf, u64)> {
+        let mut paths = Vec::new();
+        let mut next = vec![(PathBuf::new(), ROOT)];
         while let Some((path, number)) = next.pop() {
-            if let Some(Node::Folder(names)) = self.nodes.get(&number) {
+            if let Some(Node::Directory(names)) = self.nodes.get(&number) {
                 next.extend(names.iter().map(|(name, number)| (path.join(name), *number)));
             }
-            places.push((path, number));
+            paths.push((path, number));
         }
-        places.sort();
-        places
+        paths.sort();
+        paths
     }
 
     /// Path of a file.
@@ -317,9 +318,9 @@ impl Platter {
         self.files().into_iter().find_map(|(path, known)| (known == number).then_some(path))
     }
 
-    /// Path of a file or folder.
-    pub(super) fn place(&self, number: u64) -> Option<PathBuf> {
-        self.places().into_iter().find_map(|(path, known)| (known == number).then_some(path))
+    /// Path of a file or directory.
+    pub(super) fn path_of(&self, number: u64) -> Option<PathBuf> {
+        self.paths().into_iter().find_map(|(path, known)| (known == number).then_some(path))
     }
 
     /// Changes the content of a file, as corruption on the disk would.
@@ -346,19 +347,19 @@ mod tests {
 
     #[test]
     fn a_power_failure_discards_only_unsynced_changes() {
-        let mut disk = Platter::new(1 << 20);
-        let kept = disk.create(TOP, name("kept"), file()).unwrap();
+        let mut disk = FileSystem::new(1 << 20);
+        let kept = disk.create(ROOT, name("kept"), file()).unwrap();
         disk.write(kept, 0, b"one two").unwrap();
         disk.sync(kept);
-        disk.sync(TOP);
+        disk.sync(ROOT);
         disk.write(kept, 4, b"three").unwrap();
         disk.write(kept, 20, b"far").unwrap();
         disk.set_length(kept, 2).unwrap();
-        let fresh = disk.create(TOP, name("fresh"), file()).unwrap();
+        let fresh = disk.create(ROOT, name("fresh"), file()).unwrap();
         disk.write(fresh, 0, b"x").unwrap();
-        disk.rename((TOP, name("kept")), (TOP, name("moved"))).unwrap();
+        disk.rename((ROOT, name("kept")), (ROOT, name("moved"))).unwrap();
         assert_eq!(disk.power_off(None), Lost { writes: 4, torn: 0, names: 3 });
-        assert_eq!(disk.names(TOP).unwrap().keys().collect::<Vec<_>>(), ["kept"]);
+        assert_eq!(disk.names(ROOT).unwrap().keys().collect::<Vec<_>>(), ["kept"]);
         assert_eq!(disk.read(kept, 0, 100).unwrap(), b"one two");
         assert!(disk.get(fresh).is_err(), "the file is unreachable");
     }
@@ -368,11 +369,11 @@ mod tests {
         let mut torn = 0;
         let mut whole = 0;
         for seed in 0..50 {
-            let mut disk = Platter::new(1 << 20);
-            let number = disk.create(TOP, name("file"), file()).unwrap();
+            let mut disk = FileSystem::new(1 << 20);
+            let number = disk.create(ROOT, name("file"), file()).unwrap();
             disk.write(number, 0, &[1; 4096]).unwrap();
             disk.sync(number);
-            disk.sync(TOP);
+            disk.sync(ROOT);
             disk.write(number, 0, &[2; 2048]).unwrap();
             disk.write(number, 2048, &[3; 2048]).unwrap();
             let lost = disk.power_off(Some(&mut StdRng::seed_from_u64(seed)));
@@ -389,9 +390,9 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_sync_discards_the_data_for_good() {
-        let mut disk = Platter::new(1 << 20);
-        let number = disk.create(TOP, name("file"), file()).unwrap();
+    fn a_failed_sync_discards_the_data_permanently() {
+        let mut disk = FileSystem::new(1 << 20);
+        let number = disk.create(ROOT, name("file"), file()).unwrap();
         disk.write(number, 0, b"old").unwrap();
         disk.sync(number);
         disk.write(number, 0, b"new").unwrap();
@@ -402,8 +403,8 @@ mod tests {
 
     #[test]
     fn holes_use_no_space_and_a_full_disk_allows_overwriting() {
-        let mut disk = Platter::new(2 * BLOCK);
-        let number = disk.create(TOP, name("file"), file()).unwrap();
+        let mut disk = FileSystem::new(2 * BLOCK);
+        let number = disk.create(ROOT, name("file"), file()).unwrap();
         disk.set_length(number, 1 << 20).unwrap();
         assert_eq!(disk.used(), 0);
         disk.write(number, 10 * BLOCK, &[1; 2 * BLOCK as usize]).unwrap();
@@ -415,11 +416,11 @@ mod tests {
 
     #[test]
     fn a_deleted_file_exists_while_it_is_open() {
-        let mut disk = Platter::new(1 << 20);
-        let number = disk.create(TOP, name("file"), file()).unwrap();
+        let mut disk = FileSystem::new(1 << 20);
+        let number = disk.create(ROOT, name("file"), file()).unwrap();
         disk.open(number);
-        disk.remove(TOP, name("file")).unwrap();
-        disk.sync(TOP);
+        disk.remove(ROOT, name("file")).unwrap();
+        disk.sync(ROOT);
         disk.write(number, 0, b"x").unwrap();
         disk.close(number);
         assert!(disk.get(number).is_err());

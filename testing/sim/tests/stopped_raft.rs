@@ -1,6 +1,6 @@
-//! Requests at a node whose raft engine stops, for example because of a failed disk, are answered at once.
+//! Requests at a node whose Raft core stops, for example because of a failed disk, are answered at once.
 //!
-//! If a waiting request asked the engine again and again without a pause, the node would never become idle. The
+//! If a waiting request asked the Raft core again and again without a pause, the node would never become idle. The
 //! watchdog detects that.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests")]
 
@@ -11,7 +11,7 @@ use muster_sim::watchdog;
 use muster_test_support::history::operation::{Call, Freshness, Seen};
 
 #[test]
-fn requests_end_when_the_engine_stops() {
+fn requests_end_when_raft_stops() {
     watchdog::begin(1);
     let mut cluster = start_cluster(1, 3);
     let follower = (cluster.leader().unwrap() + 1) % 3;
@@ -21,13 +21,13 @@ fn requests_end_when_the_engine_stops() {
         cluster.sim.link(other, follower, |link| link.cut = true);
     }
     let get = Call::Get { key: "key".to_owned(), freshness: Freshness::Linearizable };
-    let answers = [put("value"), get].map(|call| ask(&cluster, follower, call));
+    let responses = [put("value"), get].map(|call| ask(&cluster, follower, call));
     run_for(&mut cluster, 50);
-    assert!(answers.iter().all(|answer| answer.seen().is_none()), "a request did not wait");
-    let replication = cluster.look(follower, Arc::clone).unwrap();
+    assert!(responses.iter().all(|response| response.seen().is_none()), "a request did not wait");
+    let replication = cluster.inspect(follower, Arc::clone).unwrap();
     cluster.sim.spawn(follower, async move { replication.shutdown().await });
-    // The node itself also reports that its engine has stopped, which this test ignores.
+    // The node itself also reports that its Raft core has stopped, which this test ignores.
     (0..100).for_each(|_| drop(cluster.step()));
-    let answers = answers.map(|answer| answer.seen());
-    assert!(answers.iter().all(|seen| matches!(seen, Some(Seen::Failed(_) | Seen::Unknown(_)))), "{answers:?}");
+    let responses = responses.map(|response| response.seen());
+    assert!(responses.iter().all(|seen| matches!(seen, Some(Seen::Failed(_) | Seen::Unknown(_)))), "{responses:?}");
 }

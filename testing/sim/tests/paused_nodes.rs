@@ -1,5 +1,5 @@
-//! Nodes that were paused or suspended. Old answers must not prove that such a node still leads, and its data is older
-//! by the pause.
+//! Nodes that were paused or suspended. Old responses must not prove that such a node still leads, and its data is
+//! older by the pause.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests")]
 
 use muster_sim::cluster::Cluster;
@@ -7,7 +7,7 @@ use muster_sim::scene::{LIMIT, ask, put, run_for, start_cluster, until};
 use muster_test_support::history::operation::{Call, Freshness, Seen};
 
 #[test]
-fn answers_from_before_a_pause_do_not_confirm_a_leader() {
+fn responses_from_before_a_pause_do_not_confirm_a_leader() {
     let mut cluster = start_cluster(1, 3);
     let leader = cluster.leader().unwrap();
     let [quick, late] = [1, 2].map(|offset| (leader + offset) % 3);
@@ -15,8 +15,8 @@ fn answers_from_before_a_pause_do_not_confirm_a_leader() {
     assert!(matches!(first.wait(&mut cluster), Seen::Wrote { .. }));
     run_for(&mut cluster, 100);
 
-    // Both followers store one more entry at once, but their answers arrive after the leader's pause. With the first
-    // answer the leader commits the entry and sends a heartbeat. It could take the second answer for a reply to that
+    // Both followers store one more entry at once, but their responses arrive after the leader's pause. With the first
+    // answer the leader commits the entry and sends a heartbeat. It could take the second response for a reply to that
     // heartbeat.
     let pause_end = 1_700;
     for (other, after) in [(quick, 20), (late, 60)] {
@@ -40,7 +40,7 @@ fn answers_from_before_a_pause_do_not_confirm_a_leader() {
     match read.wait(&mut cluster) {
         Seen::Read { found, .. } => assert_eq!(found.unwrap().value, "new", "a stale read"),
         Seen::Failed(_) => {}
-        other => panic!("wrong answer to a read: {other:?}"),
+        other => panic!("wrong response to a read: {other:?}"),
     }
 }
 

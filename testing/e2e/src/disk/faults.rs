@@ -8,7 +8,7 @@ use fuser::Errno;
 
 /// The current faults; none by default.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Trouble {
+pub struct Faults {
     /// All calls that touch the disk wait until this is reset.
     pub stalled: bool,
     /// Additional duration of every sync.
@@ -34,7 +34,7 @@ pub struct Trouble {
 pub struct CrashPoint {
     /// Number of the sync, counted from now; 1 is the next one.
     pub sync: u64,
-    /// Whether the sync becomes durable. The process gets no answer in either case.
+    /// Whether the sync becomes durable. The process gets no response in either case.
     pub done: bool,
     /// Ignore syncs of files whose path contains this text.
     pub but: Option<&'static str>,
@@ -45,7 +45,7 @@ pub struct CrashPoint {
 pub struct Crashed {
     /// The configured power failure.
     pub crash_point: CrashPoint,
-    /// The file or folder that was being synced.
+    /// The file or directory that was being synced.
     pub path: PathBuf,
 }
 
@@ -81,7 +81,7 @@ pub(super) enum Sync {
     Done,
     Failed,
     Lied,
-    /// The power failed before or after the data became durable. The process gets no answer.
+    /// The power failed before or after the data became durable. The process gets no response.
     Died {
         done: bool,
     },
@@ -96,7 +96,7 @@ pub(super) struct Switch {
 
 #[derive(Debug, Default)]
 struct State {
-    trouble: Trouble,
+    faults: Faults,
     counts: FaultCounts,
     /// Number of syncs since a power failure was configured.
     syncs: u64,
@@ -108,11 +108,11 @@ impl Switch {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn set(&self, change: impl FnOnce(&mut Trouble)) {
+    pub(super) fn set(&self, change: impl FnOnce(&mut Faults)) {
         let mut state = self.lock();
-        let before = state.trouble.dies;
-        change(&mut state.trouble);
-        if state.trouble.dies != before {
+        let before = state.faults.dies;
+        change(&mut state.faults);
+        if state.faults.dies != before {
             state.syncs = 0;
         }
         self.changed.notify_all();
@@ -130,7 +130,7 @@ impl Switch {
     pub(super) fn revive(&self) {
         let mut state = self.lock();
         state.died = None;
-        state.trouble.dies = None;
+        state.faults.dies = None;
     }
 
     pub(super) fn note_full(&self) {
@@ -138,25 +138,25 @@ impl Switch {
     }
 
     /// Whether a call of this kind may have to wait now.
-    pub(super) fn holds_up(&self, kind: Kind) -> bool {
-        let State { trouble, died, .. } = &*self.lock();
-        let sync = !trouble.slow.is_zero() || trouble.dies.is_some();
-        trouble.stalled || died.is_some() || (kind == Kind::Sync && sync)
+    pub(super) fn may_block(&self, kind: Kind) -> bool {
+        let State { faults, died, .. } = &*self.lock();
+        let sync = !faults.slow.is_zero() || faults.dies.is_some();
+        faults.stalled || died.is_some() || (kind == Kind::Sync && sync)
     }
 
     /// Waits as long as the faults require. Returns whether the call is to be performed afterwards.
     pub(super) fn wait(&self, kind: Kind) -> bool {
         let mut state = self.lock();
-        if state.trouble.stalled {
+        if state.faults.stalled {
             state.counts.stalled += 1;
         }
-        while state.trouble.stalled || (state.died.is_some() && state.trouble.dies.is_some()) {
+        while state.faults.stalled || (state.died.is_some() && state.faults.dies.is_some()) {
             state = self.changed.wait(state).unwrap_or_else(PoisonError::into_inner);
         }
         if state.died.is_some() {
             return false;
         }
-        let slow = state.trouble.slow;
+        let slow = state.faults.slow;
         if kind == Kind::Sync && !slow.is_zero() {
             state.counts.slowed += 1;
             drop(state);
@@ -167,10 +167,10 @@ impl Switch {
 
     /// Fails a read or a write if the current faults require it. `has` is as for [`Self::sync`].
     pub(super) fn check(&self, kind: Kind, has: impl Fn(&str) -> bool) -> Result<(), Errno> {
-        let State { trouble, counts, .. } = &mut *self.lock();
+        let State { faults, counts, .. } = &mut *self.lock();
         let fails = match kind {
-            Kind::Read => trouble.reads_fail || trouble.unreadable.is_some_and(has),
-            Kind::Write => trouble.writes_fail,
+            Kind::Read => faults.reads_fail || faults.unreadable.is_some_and(has),
+            Kind::Write => faults.writes_fail,
             Kind::Sync | Kind::Name => false,
         };
         counts.failed += u64::from(fails);
@@ -179,11 +179,11 @@ impl Switch {
 
     /// Decides the result of a sync. `has` tells whether the path of the file contains a text.
     pub(super) fn sync(&self, path: impl FnOnce() -> PathBuf, has: impl Fn(&str) -> bool) -> Sync {
-        let State { trouble, counts, syncs, died } = &mut *self.lock();
+        let State { faults, counts, syncs, died } = &mut *self.lock();
         if died.is_some() {
             return Sync::Died { done: false };
         }
-        if let Some(crash_point) = trouble.dies
+        if let Some(crash_point) = faults.dies
             && !crash_point.but.is_some_and(&has)
         {
             *syncs += 1;
@@ -192,11 +192,11 @@ impl Switch {
                 return Sync::Died { done: crash_point.done };
             }
         }
-        if trouble.sync_fails_once.is_some_and(has) {
-            trouble.sync_fails_once = None;
+        if faults.sync_fails_once.is_some_and(has) {
+            faults.sync_fails_once = None;
             counts.failed_syncs += 1;
             Sync::Failed
-        } else if trouble.lies {
+        } else if faults.lies {
             counts.lies += 1;
             Sync::Lied
         } else {

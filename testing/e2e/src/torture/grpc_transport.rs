@@ -1,4 +1,5 @@
-//! The [`Door`] of the torture for etcd's API over gRPC. Keys with a TTL and releases by token exist only over HTTP.
+//! The [`Transport`] of the torture for etcd's API over gRPC. Keys with a TTL and releases by token exist only over
+//! HTTP.
 
 use std::num::NonZeroU64;
 use std::time::Duration;
@@ -8,20 +9,20 @@ use muster_api::lease::LeaseId;
 use muster_etcd_wire::messages::*;
 use muster_etcd_wire::{Client, Method, Status};
 use muster_test_support::history::coordination::{
-    ACCOUNTS, Ask, Change, Coordination, Door, Message, QUEUE, Reply, TTL, WAIT,
+    ACCOUNTS, Change, Coordination, Invocation, Message, QUEUE, Reply, TTL, Transport, WAIT,
 };
 use muster_test_support::history::operation::{Found, Micros};
 use tokio::time::{interval, timeout};
 
 use super::client::GIVE_UP;
-use super::door::HttpDoor;
+use super::transport::HttpTransport;
 use crate::etcd::{connect, prefix, revision};
 
 /// A client of the nodes. Each request has a connection of its own.
 #[derive(Debug, Clone)]
-pub(super) struct GrpcDoor(pub(super) HttpDoor);
+pub(super) struct GrpcTransport(pub(super) HttpTransport);
 
-impl GrpcDoor {
+impl GrpcTransport {
     async fn connect(&self, node: usize) -> Option<Client> {
         let mut client = timeout(GIVE_UP, connect(self.0.url(node, ""))).await.ok()?.ok()?;
         client.metadata.insert("grpc-timeout", "2S".parse().ok()?);
@@ -29,7 +30,7 @@ impl GrpcDoor {
     }
 }
 
-impl Door for GrpcDoor {
+impl Transport for GrpcTransport {
     fn now(&self) -> Micros {
         self.0.now()
     }
@@ -38,13 +39,16 @@ impl Door for GrpcDoor {
         self.0.record(change)
     }
 
-    async fn send(&self, node: usize, ask: &Ask) -> Reply {
-        if matches!(ask, Ask::Attach(_, None) | Ask::Unlock(_) | Ask::GrantLasting | Ask::Release(..)) {
-            return self.0.send(node, ask).await;
+    async fn send(&self, node: usize, invocation: &Invocation) -> Reply {
+        if matches!(
+            invocation,
+            Invocation::Attach(_, None) | Invocation::Unlock(_) | Invocation::GrantLasting | Invocation::Release(..)
+        ) {
+            return self.0.send(node, invocation).await;
         }
         let Some(client) = self.connect(node).await else { return Reply::Failed("no connection".to_owned()) };
         let refusals = [Status::NO_LEADER, Status::COMPACTED, Status::FUTURE, Status::OVERLOADED, Status::NO_SPACE];
-        match timeout(GIVE_UP, call(&client, ask)).await.unwrap_or(Err(Status::TIMEOUT)) {
+        match timeout(GIVE_UP, call(&client, invocation)).await.unwrap_or(Err(Status::TIMEOUT)) {
             Ok(reply) => reply,
             Err(status) if status == Status::NO_LEASE => Reply::Gone,
             Err(status) if refusals.contains(&status) => Reply::Failed(status.to_string()),
@@ -52,7 +56,7 @@ impl Door for GrpcDoor {
         }
     }
 
-    async fn watch(&self, node: usize, of: &str, from: u64, mut tell: impl FnMut(Message) + Send) {
+    async fn watch(&self, node: usize, of: &str, from: u64, mut emit: impl FnMut(Message) + Send) {
         let Some(client) = self.connect(node).await else { return };
         let Ok(mut stream) = client.start_bidi_stream(Method::Watch).await else { return };
         let RangeRequest { key, range_end, .. } = prefix(of);
@@ -71,18 +75,18 @@ impl Door for GrpcDoor {
             };
             match response {
                 Ok(Some(response)) if response.canceled => {
-                    return tell(Message::Compacted(response.compact_revision as u64));
+                    return emit(Message::Compacted(response.compact_revision as u64));
                 }
                 Ok(Some(response)) if response.created => {}
                 // The events of the compaction revision have no previous values. Kubernetes reacts in the same way.
                 Ok(Some(response)) if response.events.iter().any(|event| lacks_previous(event, from)) => {
-                    return tell(Message::Compacted(from + 1));
+                    return emit(Message::Compacted(from + 1));
                 }
                 Ok(Some(response)) => {
-                    response.events.iter().map(change).for_each(&mut tell);
+                    response.events.iter().map(change).for_each(&mut emit);
                     // While a watch catches up, the header is ahead of its events.
                     let last = response.events.last().and_then(|event| event.kv.as_ref());
-                    tell(Message::Completed(last.map_or(revision(&response.header), |kv| kv.mod_revision) as u64));
+                    emit(Message::Completed(last.map_or(revision(&response.header), |kv| kv.mod_revision) as u64));
                 }
                 Ok(None) | Err(_) => return,
             }
@@ -90,12 +94,12 @@ impl Door for GrpcDoor {
     }
 }
 
-async fn call(client: &Client, ask: &Ask) -> Result<Reply, Status> {
+async fn call(client: &Client, invocation: &Invocation) -> Result<Reply, Status> {
     let ttl = TTL.as_secs() as i64;
     let number = |lease: &LeaseId| lease.0.get() as i64;
     let lease = |id: i64| LeaseId(NonZeroU64::new(id as u64).expect("a lease has an id"));
-    Ok(match ask {
-        Ask::Txn(expected, writes) => {
+    Ok(match invocation {
+        Invocation::Txn(expected, writes) => {
             let compare = |(key, revision): &(String, u64)| Compare {
                 key: key.clone().into(),
                 target: CompareTarget::MOD,
@@ -114,30 +118,30 @@ async fn call(client: &Client, ask: &Ask) -> Result<Reply, Status> {
             Reply::Listed(response.succeeded, revision(&response.header) as u64, listed(listing))
         }
         // The revision 0 would mean the latest.
-        Ask::ListAt(0) => return Err(Status::COMPACTED),
-        Ask::ListAt(at) => {
+        Invocation::ListAt(0) => return Err(Status::COMPACTED),
+        Invocation::ListAt(at) => {
             let request = RangeRequest { revision: *at as i64, serializable: true, ..prefix(ACCOUNTS) };
             Reply::Listed(true, *at, listed(&client.call_unary(Method::Range, &request).await?))
         }
-        Ask::Compact(at) => {
+        Invocation::Compact(at) => {
             let request = CompactionRequest { revision: *at as i64, physical: false };
             client.call_unary::<Done>(Method::Compact, &request).await.map(|_| Reply::Done)?
         }
-        Ask::Grant => Reply::Granted(lease(
+        Invocation::Grant => Reply::Granted(lease(
             client.call_unary::<LeaseResponse>(Method::LeaseGrant, &LeaseGrantRequest { ttl, id: 0 }).await?.id,
         )),
-        Ask::Attach(key, id) => {
+        Invocation::Attach(key, id) => {
             let put =
                 PutRequest { key: key.clone().into(), lease: id.as_ref().map_or(0, number), ..Default::default() };
             client.call_unary::<PutResponse>(Method::Put, &put).await.map(|_| Reply::Done)?
         }
-        Ask::Renew(id) => {
+        Invocation::Renew(id) => {
             match client.call_unary::<LeaseResponse>(Method::LeaseKeepAlive, &Lease { id: number(id) }).await?.ttl {
                 0 => Reply::Gone,
                 _ => Reply::Done,
             }
         }
-        Ask::Lock => {
+        Invocation::Lock => {
             // With sixteen digits, the key has the same name as over HTTP. So both kinds of clients share the lock.
             let id = (uuid::Uuid::new_v4().as_u64_pair().0 >> 2 | 1 << 62) as i64;
             client.call_unary::<LeaseResponse>(Method::LeaseGrant, &LeaseGrantRequest { ttl, id }).await?;
@@ -145,15 +149,15 @@ async fn call(client: &Client, ask: &Ask) -> Result<Reply, Status> {
             let won = timeout(WAIT, client.call_unary::<CampaignResponse>(Method::Campaign, &campaign)).await;
             Reply::Locked(won.map_err(|_| Status::TIMEOUT)??.leader.expect("a key").rev as u64, lease(id))
         }
-        Ask::LockWithin(name, id, patience) => {
+        Invocation::LockWithin(name, id, time_limit) => {
             let campaign =
                 CampaignRequest { name: format!("_locks/{name}").into(), lease: number(id), value: Bytes::new() };
-            match timeout(*patience, client.call_unary::<CampaignResponse>(Method::Campaign, &campaign)).await {
+            match timeout(*time_limit, client.call_unary::<CampaignResponse>(Method::Campaign, &campaign)).await {
                 Ok(won) => Reply::Held(won?.leader.expect("a key").rev as u64),
                 Err(_) => Reply::GaveUp,
             }
         }
-        Ask::Unlock(_) | Ask::GrantLasting | Ask::Release(..) => unreachable!("it goes over HTTP"),
+        Invocation::Unlock(_) | Invocation::GrantLasting | Invocation::Release(..) => unreachable!("it goes over HTTP"),
     })
 }
 

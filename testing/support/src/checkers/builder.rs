@@ -5,14 +5,14 @@ use std::ops::Range;
 
 use muster_ring_core::{Actor, Dot, Version, VersionVector};
 
-use crate::history::coordination::{ALL, Ask, Change, Exchange, Message, Reply, Watched};
+use crate::history::coordination::{ALL, Change, Exchange, Invocation, Message, Reply, Watched};
 use crate::history::operation::{Call, Condition, Found, Freshness, Micros, Operation, Seen};
 use crate::history::record::Record;
-use crate::history::ring::{RingAnswer, RingOperation, RingWrite, record};
+use crate::history::ring::{RingOperation, RingResponse, RingWrite, record};
 
-/// A history under construction. Every operation has its own client, unless [`Story::by`] sets one.
+/// A history under construction. Every operation has its own client, unless [`HistoryBuilder::by`] sets one.
 #[derive(Debug, Default)]
-pub(super) struct Story {
+pub(super) struct HistoryBuilder {
     pub(super) record: Record,
 }
 
@@ -20,7 +20,7 @@ pub(super) fn found(value: &str, revision: u64) -> Found {
     Found { value: value.to_owned(), revision }
 }
 
-impl Story {
+impl HistoryBuilder {
     pub(super) fn add(mut self, call: Call, seen: Seen, when: Range<Micros>) -> Self {
         let client = self.record.operations.len();
         self.record.operations.push(Operation { client, node: None, began: when.start, ended: when.end, call, seen });
@@ -103,7 +103,7 @@ impl Story {
 
 /// A history of one key of the ring keyspace. Every operation has its own client.
 #[derive(Debug, Default)]
-pub(super) struct RingStory {
+pub(super) struct RingBuilder {
     pub(super) record: Record,
     written: BTreeMap<String, Version>,
     /// The versions that the owners know.
@@ -111,13 +111,13 @@ pub(super) struct RingStory {
     live: Vec<Version>,
 }
 
-impl RingStory {
-    fn add(mut self, write: Option<RingWrite>, answer: RingAnswer, when: Range<Micros>) -> Self {
+impl RingBuilder {
+    fn add(mut self, write: Option<RingWrite>, response: RingResponse, when: Range<Micros>) -> Self {
         let client = self.record.ring.len();
         let key = "k".to_owned();
         let began = when.start;
         let ended = when.end;
-        self.record.ring.push(RingOperation { client, asked: Some(0), began, ended, key, write, answer });
+        self.record.ring.push(RingOperation { client, asked: Some(0), began, ended, key, write, response });
         self
     }
 
@@ -135,28 +135,28 @@ impl RingStory {
         version
     }
 
-    fn found(&mut self) -> RingAnswer {
+    fn found(&mut self) -> RingResponse {
         self.vector.merge(&self.live.iter().map(|version| (version.dot.actor, version.dot.timestamp)).collect());
-        RingAnswer::Found(record(&self.vector, &self.live))
+        RingResponse::Found(record(&self.vector, &self.live))
     }
 
     fn write(mut self, value: Option<&str>, context: Option<VersionVector>, when: Range<Micros>) -> Self {
         let version = self.version(value);
         self.live.retain(|live| context.as_ref().is_some_and(|context| !context.covers(live.dot)));
         self.live.insert(0, version);
-        let answer = self.found();
-        self.add(Some(RingWrite { value: value.map(str::to_owned), context }), answer, when)
+        let response = self.found();
+        self.add(Some(RingWrite { value: value.map(str::to_owned), context }), response, when)
     }
 
     pub(super) fn put(self, value: &str, when: Range<Micros>) -> Self {
         self.write(Some(value), None, when)
     }
 
-    /// A put whose answer does not show the key.
+    /// A put whose response does not show the key.
     pub(super) fn stored(mut self, value: &str, when: Range<Micros>) -> Self {
         let dot = self.version(Some(value)).dot;
         let write = RingWrite { value: Some(value.to_owned()), context: None };
-        self.add(Some(write), RingAnswer::Stored(dot), when)
+        self.add(Some(write), RingResponse::Stored(dot), when)
     }
 
     /// Adds a value without replacing any.
@@ -180,35 +180,35 @@ impl RingStory {
         self
     }
 
-    /// A put without an answer.
+    /// A put without a response.
     pub(super) fn lost(mut self, value: &str, when: Range<Micros>) -> Self {
         self.version(Some(value));
         let write = RingWrite { value: Some(value.to_owned()), context: None };
-        self.add(Some(write), RingAnswer::Unknown(String::new()), when)
+        self.add(Some(write), RingResponse::Unknown(String::new()), when)
     }
 
     /// A put that certainly had no effect.
     pub(super) fn refused(mut self, value: &str, when: Range<Micros>) -> Self {
         self.version(Some(value));
         let write = RingWrite { value: Some(value.to_owned()), context: None };
-        self.add(Some(write), RingAnswer::Failed(String::new()), when)
+        self.add(Some(write), RingResponse::Failed(String::new()), when)
     }
 
     /// A read that finds these values, the latest first.
     pub(super) fn read(mut self, values: &[&str], when: Range<Micros>) -> Self {
         self.live = values.iter().map(|value| self.written[*value].clone()).collect();
-        let answer = self.found();
-        self.add(None, answer, when)
+        let response = self.found();
+        self.add(None, response, when)
     }
 }
 
 /// Builds the record of transactions, leases, locks and watches. It has one watch of all keys, and times in seconds.
 #[derive(Clone)]
-pub(super) struct CoordinationStory {
+pub(super) struct CoordinationBuilder {
     pub(super) record: Record,
 }
 
-impl Default for CoordinationStory {
+impl Default for CoordinationBuilder {
     fn default() -> Self {
         let mut record = Record::default();
         record.coordination.watches.push(Watched { prefix: ALL.to_owned(), from: 1, messages: Vec::new() });
@@ -216,10 +216,10 @@ impl Default for CoordinationStory {
     }
 }
 
-impl CoordinationStory {
-    pub(super) fn asked(mut self, began: u64, ask: Ask, reply: Reply) -> Self {
+impl CoordinationBuilder {
+    pub(super) fn asked(mut self, began: u64, invocation: Invocation, reply: Reply) -> Self {
         let began = began * 1_000_000;
-        self.record.coordination.exchanges.push(Exchange { began, ended: began + 1, ask, reply });
+        self.record.coordination.exchanges.push(Exchange { began, ended: began + 1, invocation, reply });
         self
     }
 

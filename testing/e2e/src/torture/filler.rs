@@ -1,5 +1,5 @@
 //! Large amounts of data, as a few large values or thousands of small ones. They make the log grow, and the state
-//! engine flush and merge its tables.
+//! LSM tree flush and merge its tables.
 //!
 //! The record contains only the name of each value, not its text. No other client reads these keys, and all are deleted
 //! at the end.
@@ -21,7 +21,7 @@ use crate::until;
 /// Half of the maximum length of a value.
 const LARGE: usize = 512 << 10;
 /// How long the server waits for a leader during a put.
-const PATIENCE: &str = "2s";
+const TIMEOUT: &str = "2s";
 /// 32 concurrent writes: as many as fit into one batch without long waits.
 const WRITERS: usize = 32;
 /// 1,000 characters: four values fill a block of a table.
@@ -31,10 +31,10 @@ const PAGE: usize = 1_000;
 /// Maximum number of attempts per put, at least half a second apart.
 const TRIES: usize = 40;
 
-/// Random text, longer than a large value, that the state engine cannot compress.
+/// Random text, longer than a large value, that the LSM tree cannot compress.
 static NOISE: LazyLock<String> = LazyLock::new(|| {
-    let mut chance = StdRng::seed_from_u64(0);
-    (0..2 * LARGE).map(|_| char::from(chance.random_range(b'!'..=b'~'))).collect()
+    let mut rng = StdRng::seed_from_u64(0);
+    (0..2 * LARGE).map(|_| char::from(rng.random_range(b'!'..=b'~'))).collect()
 });
 
 /// A part of the text, with this many characters.
@@ -45,15 +45,15 @@ fn noise(from: usize, characters: usize) -> &'static str {
 
 /// Large values that exist until they are removed.
 #[derive(Debug, Default)]
-pub(crate) struct Ballast {
+pub(crate) struct Filler {
     /// Number of acknowledged bytes.
     pub(crate) bytes: usize,
 }
 
-impl Ballast {
+impl Filler {
     /// Overwrites the same few keys through a node, so that the log grows but the data does not.
     pub(crate) async fn add(&mut self, world: &World, node: usize) {
-        let put = |n| put(world.prober(node), n, format!("ballast/{n}"), noise(n, LARGE));
+        let put = |n| put(world.prober(node), n, format!("filler/{n}"), noise(n, LARGE));
         let done = tokio::join!(put(0), put(1), put(2), put(3));
         self.bytes += LARGE * [done.0, done.1, done.2, done.3].into_iter().filter(|done| *done).count();
     }
@@ -63,7 +63,7 @@ impl Ballast {
     /// # Errors
     /// When the deletion is not acknowledged.
     pub(crate) async fn remove(self, world: &World, node: usize) -> Result<(), String> {
-        remove(&world.prober(node), "ballast/").await.map(drop)
+        remove(&world.prober(node), "filler/").await.map(drop)
     }
 }
 
@@ -116,7 +116,7 @@ impl Flood {
         let Way::Plain(http, node) = &worker.way else { unreachable!("a prober is a plain client") };
         let began = worker.recorder.now();
         let list = Call::List { prefix: format!("{}{}", self.prefix, self.keys / PAGE / 2), freshness };
-        let mut seen = send(http, &worker.addresses.of(*node), &list, PATIENCE).await;
+        let mut seen = send(http, &worker.addresses.of(*node), &list, TIMEOUT).await;
         if let Seen::Listed { found, .. } = &mut seen {
             found.iter_mut().for_each(|(key, found)| self.shorten(key, found));
         }
@@ -149,9 +149,9 @@ impl Flood {
 async fn put(worker: Worker, n: usize, key: String, text: &str) -> bool {
     let Way::Plain(http, node) = &worker.way else { unreachable!("a prober is a plain client") };
     let began = worker.recorder.now();
-    let name = format!("ballast-{n}-{began}");
+    let name = format!("filler-{n}-{began}");
     let put = |value| Call::Put { key: key.clone(), value, condition: Condition::Always, again: None };
-    let seen = send(http, &worker.addresses.of(*node), &put(format!("{name} {text}")), PATIENCE).await;
+    let seen = send(http, &worker.addresses.of(*node), &put(format!("{name} {text}")), TIMEOUT).await;
     let done = seen.is_acked();
     // Each concurrent write needs its own client number, because a client performs one operation at a time.
     worker.recorder.ended(PROBER + 1 + n, Some(*node), began, put(name), seen);
