@@ -90,13 +90,18 @@ course *lessons:
 # Make the tags of releases and lessons
 [group('documents')]
 tags:
-    docs/tutorial/tag-releases
-    course/tag-lessons
+    docs/tutorial/make-tags
 
-# Run each chapter of the tutorial with its release
+# Run each tagged step of the tutorial with its release
 [group('documents')]
 tutorial:
     docs/tutorial/run-all
+
+# Run the labs of the tutorial on the current build
+[group('documents')]
+labs *numbers:
+    cargo build --workspace --bins
+    docs/tutorial/run-labs "$@"
 
 # Run all checks that the gate leaves out (Linux, as root)
 [group('release')]
