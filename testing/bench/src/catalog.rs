@@ -113,6 +113,11 @@ pub(crate) const BENCHMARKS: &[Benchmark] = &[
         measure: |options| block_on(background::archive::measure_restore(options)),
     },
     Benchmark {
+        name: "background/soak",
+        about: "Whether every resource levels off in two hours of a mixed load",
+        measure: |options| block_on(background::soak::measure(options)),
+    },
+    Benchmark {
         name: "ring/grow",
         about: "22 nodes join 10 at once",
         measure: |options| block_on(ring::grow::measure(options)),

@@ -1,7 +1,7 @@
 //! The conditions of a measurement, and the resources that processes use. Most of this needs Linux.
 
-use std::os::unix::fs::FileExt;
-use std::path::Path;
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 use std::{fs, io, thread};
@@ -10,6 +10,8 @@ use muster_e2e::process::status_bytes;
 use rustix::fs::{major, minor};
 
 use crate::statistics::median;
+
+pub(crate) const MIB: f64 = 1_048_576.0;
 
 pub(crate) fn cores() -> usize {
     thread::available_parallelism().map_or(1, usize::from)
@@ -86,8 +88,26 @@ pub(crate) fn disk_bytes() -> Option<u64> {
     Some(sectors * 512)
 }
 
+/// Returns the disk space of all files below a directory, in MiB.
+pub(crate) fn directory_mib(directory: &Path) -> f64 {
+    files_in(directory).iter().map(|(_, bytes)| bytes).sum::<u64>() as f64 / MIB
+}
+
+/// Returns all files below a directory, each with its disk space in bytes. Skips files that are deleted meanwhile.
+pub(crate) fn files_in(directory: &Path) -> Vec<(PathBuf, u64)> {
+    let mut files = Vec::new();
+    for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
+        match entry.metadata() {
+            Ok(metadata) if metadata.is_dir() => files.extend(files_in(&entry.path())),
+            Ok(metadata) => files.push((entry.path(), metadata.blocks() * 512)),
+            Err(_) => {}
+        }
+    }
+    files
+}
+
 fn status_mib(pid: u32, field: &str) -> f64 {
-    status_bytes(pid, field).expect("the process runs") as f64 / f64::from(1 << 20)
+    status_bytes(pid, field).expect("the process runs") as f64 / MIB
 }
 
 fn read_proc(file: &str) -> String {

@@ -1,7 +1,8 @@
-//! What the archive and the scrub cost three nodes. The load comes from `muster bench`.
+//! What the archive and the scrub cost three nodes under the load of `muster bench`, and the soak test.
 
 pub(crate) mod archive;
 pub(crate) mod scrub;
+pub(crate) mod soak;
 
 use muster_e2e::Cluster;
 use muster_e2e::cli::{CommandOutput, muster};
