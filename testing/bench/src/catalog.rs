@@ -2,7 +2,7 @@
 
 use crate::options::Options;
 use crate::report::Section;
-use crate::{background, gossip, history, machine, ring, versus};
+use crate::{aging, background, gossip, history, machine, ring, versus};
 
 pub(crate) struct Benchmark {
     /// `GROUP/NAME`. The group is a directory of this package.
@@ -56,6 +56,46 @@ pub(crate) const BENCHMARKS: &[Benchmark] = &[
         name: "versus/apiserver",
         about: "A real kube-apiserver with 100,000 objects, compared with etcd",
         measure: |options| block_on(versus::apiserver::measure(options)),
+    },
+    Benchmark {
+        name: "versus/batches",
+        about: "Writes in transactions of 10 and 100, compared with etcd",
+        measure: |options| block_on(versus::writes::measure_batches(options)),
+    },
+    Benchmark {
+        name: "versus/fsync",
+        about: "Writes with an fsync of 3 ms, compared with etcd (needs strace)",
+        measure: |options| block_on(versus::writes::measure_slow_fsync(options)),
+    },
+    Benchmark {
+        name: "aging/churn",
+        about: "Listing and locking an empty prefix that has seen 100,000 keys",
+        measure: |options| block_on(aging::churn::measure(options)),
+    },
+    Benchmark {
+        name: "aging/revisions",
+        about: "Counting and listing keys as they were before rewrites or a delete",
+        measure: |options| block_on(aging::revisions::measure(options)),
+    },
+    Benchmark {
+        name: "aging/deletes",
+        about: "Large revokes, expiries and deletes, and how long they delay a renewal",
+        measure: |options| block_on(aging::deletes::measure(options)),
+    },
+    Benchmark {
+        name: "aging/growth",
+        about: "Writes, disk bytes and reads with up to 3 million values of 1 KiB",
+        measure: |options| block_on(aging::growth::measure_large(options)),
+    },
+    Benchmark {
+        name: "aging/overwrites",
+        about: "The same, followed by overwrites with garbage collection",
+        measure: |options| block_on(aging::growth::measure_overwrites(options)),
+    },
+    Benchmark {
+        name: "aging/small",
+        about: "The same with 100,000 keys",
+        measure: |options| block_on(aging::growth::measure_small(options)),
     },
     Benchmark {
         name: "history/absence",
@@ -136,6 +176,11 @@ pub(crate) const BENCHMARKS: &[Benchmark] = &[
         name: "ring/kill",
         about: "One of three nodes is killed under load",
         measure: |options| block_on(ring::outage::measure_kill(options)),
+    },
+    Benchmark {
+        name: "ring/freeze",
+        about: "The slowest write after an owner freezes, compared with a frozen leader",
+        measure: |options| block_on(ring::freeze::measure(options)),
     },
     Benchmark {
         name: "gossip/swim",

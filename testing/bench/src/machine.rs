@@ -88,6 +88,12 @@ pub(crate) fn disk_bytes() -> Option<u64> {
     Some(sectors * 512)
 }
 
+/// Like [`disk_bytes`], but flushes the page cache first. Returns NaN if the kernel does not count the bytes.
+pub(crate) fn synced_disk_bytes() -> f64 {
+    rustix::fs::sync();
+    disk_bytes().map_or(f64::NAN, |bytes| bytes as f64)
+}
+
 /// Returns the disk space of all files below a directory, in MiB.
 pub(crate) fn directory_mib(directory: &Path) -> f64 {
     files_in(directory).iter().map(|(_, bytes)| bytes).sum::<u64>() as f64 / MIB

@@ -7,6 +7,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a benchmark panics if it cannot continue")]
 #![expect(clippy::print_stdout, reason = "a benchmark is a program for a terminal")]
 
+mod aging;
 mod background;
 mod catalog;
 mod chart;

@@ -37,9 +37,13 @@ pub(crate) struct Options {
     #[arg(long, value_enum, value_delimiter = ',', help_heading = "versus")]
     systems: Vec<System>,
 
-    /// Measure only the loads whose title contains this text
+    /// Measure only the loads whose title contains this text. May be repeated
     #[arg(long, value_name = "TEXT", help_heading = "versus")]
-    pub(crate) only: Option<String>,
+    only: Vec<String>,
+
+    /// Measure only the first system in later rounds. This saves time where each round fills a new store
+    #[arg(long, help_heading = "versus")]
+    pub(crate) others_once: bool,
 
     /// The program etcd [default: the one that `testing/e2e/programs/install etcd` installs]
     #[arg(long, env = "ETCD", value_name = "FILE", help_heading = "versus")]
@@ -86,6 +90,11 @@ impl Options {
             assert!(*system == System::Old || supported.contains(system), "this benchmark cannot measure {system:?}");
         }
         if self.systems.is_empty() { supported } else { &self.systems }
+    }
+
+    /// Returns whether `--only` allows the load with this title.
+    pub(crate) fn selects(&self, title: &str) -> bool {
+        self.only.is_empty() || self.only.iter().any(|text| title.contains(text))
     }
 
     pub(crate) fn rounds(&self, default: u64) -> u64 {

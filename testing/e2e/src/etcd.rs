@@ -9,7 +9,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use muster_etcd_wire::messages::{
-    Header, PutRequest, PutResponse, RangeRequest, RangeResponse, TxnRequest, TxnResponse, range_end_for_prefix,
+    Header, PutRequest, PutResponse, RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse,
+    range_end_for_prefix,
 };
 use muster_etcd_wire::{Client, Code, Method, Status};
 use serde_json::{Value, json};
@@ -66,7 +67,12 @@ pub async fn put(client: &Client, key: impl Into<Bytes>, value: impl Into<Bytes>
 /// Puts many keys, in transactions of the largest size that etcd allows by default.
 pub async fn put_all(client: &Client, pairs: impl Iterator<Item = (String, Bytes)>) {
     let puts = pairs.map(|(key, value)| PutRequest { key: key.into(), value, ..PutRequest::default() }.into());
-    let written = stream::iter(puts).chunks(128).for_each_concurrent(8, async |success| {
+    write_all(client, puts).await;
+}
+
+/// Like [`put_all`], for any operations. They are applied in no particular order.
+pub async fn write_all(client: &Client, operations: impl Iterator<Item = RequestOp>) {
+    let written = stream::iter(operations).chunks(128).for_each_concurrent(8, async |success| {
         let txn = TxnRequest { success, ..TxnRequest::default() };
         let _: TxnResponse = client.call_unary(Method::Txn, &txn).await.expect("a transaction");
     });

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use muster_api::session::{PARAMETER, Session, Ticket};
 use muster_etcd_wire::Method;
 use muster_etcd_wire::grpc::encode_frame;
-use muster_etcd_wire::messages::{PutRequest, RangeRequest};
+use muster_etcd_wire::messages::{PutRequest, RangeRequest, TxnRequest};
 use muster_load::{Connection, Load, Outcome, Parser, Tally, Worker, http};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
@@ -121,6 +121,15 @@ pub(crate) fn random_value(size: usize) -> Bytes {
     let mut value = vec![0; size];
     SmallRng::seed_from_u64(rand::random()).fill_bytes(&mut value);
     value.into()
+}
+
+/// Returns a transaction that puts a random value at each of these keys.
+pub(crate) fn put_transaction(mut keys: Vec<u64>, value_size: usize) -> TxnRequest {
+    // etcd rejects a transaction that writes a key twice.
+    keys.sort_unstable();
+    keys.dedup();
+    let put = |key| PutRequest { key: key_name(key).into(), value: random_value(value_size), ..Default::default() };
+    TxnRequest { success: keys.into_iter().map(|key| put(key).into()).collect(), ..Default::default() }
 }
 
 /// A worker with its own connection to one server.

@@ -1,5 +1,6 @@
 //! How the ring keyspace (`/d`) moves and repairs its data.
 
+pub(crate) mod freeze;
 pub(crate) mod grow;
 pub(crate) mod join;
 pub(crate) mod outage;

@@ -22,7 +22,7 @@ pub(crate) async fn measure(options: &Options) -> Section {
     let value_size = options.value_size(256);
     let rounds = options.rounds(3);
     let duration = options.duration(3);
-    let topology = Topology { nodes: 3, way: Some(ONE_WAY_DELAY) };
+    let topology = Topology { way: Some(ONE_WAY_DELAY), ..Topology::new(3) };
     let mut comparison = Comparison::start_in(options, &[System::Grpc, System::Etcd], topology).await;
     let round_trip = round_trip_millis().await.expect("the relay works");
     for (node, title) in ["median write at the leader", "median write at a follower"].into_iter().enumerate() {

@@ -9,29 +9,23 @@ use muster_etcd_wire::Method;
 use muster_etcd_wire::messages::{PutRequest, PutResponse};
 use tokio::time::{interval, sleep};
 
-use super::{Results, Row, Sample, Store, Topology, Unit};
-use crate::options::{Options, System};
+use super::{Results, Sample, Store, Unit, compare_new_stores};
+use crate::options::Options;
 use crate::report::Section;
 
 const WRITE_INTERVAL: Duration = Duration::from_millis(10);
 
 pub(crate) async fn measure(options: &Options) -> Section {
     let rounds = options.rounds(5);
-    let systems = options.systems(&[System::Grpc, System::Etcd]);
-    let mut results = Results { names: vec![String::new(); systems.len()], rows: Vec::new() };
+    let mut results = Results::default();
     for (title, fault) in
         [("the leader is killed", Process::send_kill as fn(&_)), ("the leader freezes", Process::pause)]
     {
-        let mut row = Row::new(title, Unit::Milliseconds, systems.len());
-        for _ in 0..rounds {
-            for (column, system) in systems.iter().enumerate() {
-                let store = Store::start(*system, System::Grpc, Topology { nodes: 3, way: None }, options).await;
-                sleep(options.duration(2)).await;
-                row.samples[column].push(Sample::time(time_until_next_write(&store, fault).await));
-                results.names[column].clone_from(&store.name);
-            }
-        }
-        results.rows.push(row);
+        let measure = async |store: &Store| {
+            sleep(options.duration(2)).await;
+            vec![(title.to_owned(), Unit::Milliseconds, Sample::time(time_until_next_write(store, fault).await))]
+        };
+        results.append(compare_new_stores(options, 3, rounds, measure).await);
     }
     let mut section = Section::new("Failover");
     section.note(format!(

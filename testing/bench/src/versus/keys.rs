@@ -12,9 +12,9 @@ use muster_etcd_wire::messages::*;
 use muster_etcd_wire::{Client, Method};
 use tokio::time::sleep;
 
-use super::{Results, Row, Sample, Store, Topology, Unit};
+use super::{Results, Sample, Store, Unit, compare_new_stores};
 use crate::chart::{Chart, Line};
-use crate::options::{Options, System};
+use crate::options::Options;
 use crate::report::{Section, count};
 use crate::requests::{CLIENTS, PREFIX, SHUFFLE, key_name, random_value};
 use crate::statistics::median;
@@ -62,23 +62,14 @@ pub(crate) async fn measure(options: &Options) -> Section {
 }
 
 async fn compare(options: &Options, rounds: u64, keys: u64, value_size: usize) -> Results {
-    let systems = options.systems(&[System::Grpc, System::Etcd]);
-    let mut names = vec![String::new(); systems.len()];
-    let mut rows = ROWS.map(|(title, unit, _)| Row::new(title, unit, systems.len()));
-    for round in 1..=rounds {
-        for (column, system) in systems.iter().enumerate() {
-            let store = Store::start(*system, System::Grpc, Topology { nodes: 1, way: None }, options).await;
-            let pairs = (0..keys).map(|number| (key_name(number * SHUFFLE % keys), random_value(value_size)));
-            put_all(&store.connect().await, pairs).await;
-            sleep(options.duration(3)).await;
-            for (row, sample) in rows.iter_mut().zip(measure_store(&store, keys, value_size).await) {
-                eprintln!("{}, round {round}, {}: {}", row.title, store.name, row.unit.show(sample.value));
-                row.samples[column].push(sample);
-            }
-            names[column].clone_from(&store.name);
-        }
-    }
-    Results { names, rows: rows.into() }
+    let measure = async |store: &Store| {
+        let pairs = (0..keys).map(|number| (key_name(number * SHUFFLE % keys), random_value(value_size)));
+        put_all(&store.connect().await, pairs).await;
+        sleep(options.duration(3)).await;
+        let samples = measure_store(store, keys, value_size).await;
+        ROWS.into_iter().zip(samples).map(|((title, unit, _), sample)| (title.to_owned(), unit, sample)).collect()
+    };
+    compare_new_stores(options, 1, rounds, measure).await
 }
 
 fn lines_by_size(by_size: &[(u64, Results)], row: usize) -> Vec<Line> {

@@ -159,7 +159,7 @@ async fn event_rate(store: &Store, watches: u64, puts: u64, value_size: usize) -
     let (written, ()) =
         tokio::join!(muster_load::send_each_key_once(writers, puts, drop), receive(&mut stream, events));
     let errors = written.expect("the puts succeed").errors;
-    Sample { value: events as f64 / began.elapsed().as_secs_f64(), details: None, errors }
+    Sample { errors, ..Sample::of(events as f64 / began.elapsed().as_secs_f64()) }
 }
 
 /// Opens a stream with this many watches on all keys.

@@ -1,6 +1,6 @@
 //! Compares Muster with etcd, or with its previous release, under the same load.
 //!
-//! Each system has its own cluster, and all clusters run all the time. They take turns within each round.
+//! Each system has its own cluster, and the clusters take turns within each round.
 
 pub(crate) mod apiserver;
 pub(crate) mod control_plane;
@@ -11,13 +11,48 @@ pub(crate) mod keys;
 pub(crate) mod kubernetes;
 pub(crate) mod large;
 mod results;
+mod slow_fsync;
 pub(crate) mod small;
+mod stopwatch;
 mod store;
+pub(crate) mod writes;
 
-use results::{Results, Row, Sample, Unit};
-use store::{Store, Topology};
+use results::Row;
+pub(crate) use results::{Results, Sample, Unit};
+pub(crate) use stopwatch::Stopwatch;
+pub(crate) use store::Store;
+use store::Topology;
 
 use crate::options::{Options, System};
+
+/// The title and the unit of a row, with the sample of one store in one round.
+pub(crate) type Figure = (String, Unit, Sample);
+
+/// Starts a new store for each system and round, one at a time. `measure` must always return the same rows.
+pub(crate) async fn compare_new_stores(
+    options: &Options,
+    nodes: usize,
+    rounds: u64,
+    measure: impl AsyncFn(&Store) -> Vec<Figure>,
+) -> Results {
+    let systems = options.systems(&[System::Grpc, System::Etcd]);
+    let mut results = Results { names: vec![String::new(); systems.len()], rows: Vec::new() };
+    for round in 1..=rounds {
+        let measured = if round > 1 && options.others_once { &systems[..1] } else { systems };
+        for (column, system) in measured.iter().enumerate() {
+            let store = Store::start(*system, System::Grpc, Topology::new(nodes), options).await;
+            for (index, (title, unit, sample)) in measure(&store).await.into_iter().enumerate() {
+                eprintln!("{title}, round {round}, {}: {}", store.name, unit.show(sample.value));
+                if index == results.rows.len() {
+                    results.rows.push(Row::new(&title, unit, systems.len()));
+                }
+                results.rows[index].samples[column].push(sample);
+            }
+            results.names[column].clone_from(&store.name);
+        }
+    }
+    results
+}
 
 /// Running stores, and their results so far.
 struct Comparison<'a> {
@@ -29,7 +64,7 @@ struct Comparison<'a> {
 impl<'a> Comparison<'a> {
     /// Starts the systems that the flags name, or else `default`. Each gets this many nodes.
     async fn start(options: &'a Options, default: &[System], nodes: usize) -> Self {
-        Self::start_in(options, default, Topology { nodes, way: None }).await
+        Self::start_in(options, default, Topology::new(nodes)).await
     }
 
     async fn start_in(options: &'a Options, default: &[System], topology: Topology) -> Self {
@@ -44,7 +79,7 @@ impl<'a> Comparison<'a> {
 
     /// Measures every store in each round, and adds a row.
     async fn measure(&mut self, title: &str, unit: Unit, rounds: u64, measure: impl AsyncFn(&Store) -> Sample) {
-        if self.options.only.as_ref().is_some_and(|text| !title.contains(text)) {
+        if !self.options.selects(title) {
             return;
         }
         let count = self.stores.len();

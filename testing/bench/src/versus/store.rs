@@ -1,22 +1,27 @@
 //! A running cluster of Muster or of etcd.
 
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use muster_e2e::etcd::{self, Etcd};
 use muster_e2e::tap::Tap;
 use muster_e2e::{Cluster, Node, Plan, Process, binaries};
 use muster_etcd_wire::Client;
+use tempfile::TempDir;
+use tokio::time::sleep;
 
+use super::{Stopwatch, slow_fsync};
 use crate::machine;
 use crate::options::{Options, System};
 use crate::requests::{Api, Target};
 
 /// With its default quota, etcd refuses writes after 2 GB.
 pub(super) const ETCD_QUOTA: &str = "--quota-backend-bytes=68719476736";
+const IDLE_WINDOW: Duration = Duration::from_millis(500);
+const MAX_IDLE_WINDOWS: usize = 40;
 
-pub(super) struct Store {
+pub(crate) struct Store {
     /// The heading of its column, with the version.
     pub(super) name: String,
     /// The path of `muster-node` or `etcd`.
@@ -24,6 +29,7 @@ pub(super) struct Store {
     api: Api,
     pub(super) servers: Servers,
     _taps: Vec<Tap>,
+    _scripts: TempDir,
 }
 
 /// The shape of a cluster.
@@ -32,6 +38,19 @@ pub(super) struct Topology {
     pub(super) nodes: usize,
     /// The one-way delay between the nodes.
     pub(super) way: Option<Duration>,
+    /// The time that is added to each fsync.
+    pub(super) fsync_delay: Option<Duration>,
+}
+
+impl Topology {
+    pub(super) fn new(nodes: usize) -> Self {
+        Self { nodes, way: None, fsync_delay: None }
+    }
+
+    /// Returns the command that runs a server, which may be a new script in `scripts`.
+    fn command(self, program: &Path, scripts: &TempDir) -> PathBuf {
+        self.fsync_delay.map_or(program.to_owned(), |delay| slow_fsync::wrap(program, delay, scripts.path()))
+    }
 }
 
 pub(super) enum Servers {
@@ -46,18 +65,23 @@ impl Store {
             System::Http | System::Grpc | System::Ring => Self::start_muster(system, topology, binaries::program).await,
             System::Old => {
                 let program = |name: &str| binaries::old_program(name).expect("MUSTER_OLD_BIN_DIR is set");
-                Self::start_muster(first, topology, program).await
+                let store = Self::start_muster(first, topology, program).await;
+                // Two builds may report the same version.
+                Self { name: format!("{} (old)", store.name), ..store }
             }
             System::Etcd => {
                 let program = options.etcd.clone().unwrap_or_else(|| etcd::program("etcd"));
                 let name = format!("etcd {}", machine::version(&program));
-                let etcd = Etcd::start_apart(program.clone(), topology.nodes, topology.way, &[ETCD_QUOTA]).await;
+                let scripts = TempDir::new().expect("a temporary directory");
+                let command = topology.command(&program, &scripts);
+                let etcd = Etcd::start_apart(command, topology.nodes, topology.way, &[ETCD_QUOTA]).await;
                 Self {
                     name,
                     program,
                     api: Api::Grpc,
                     servers: Servers::Etcd(etcd.expect("etcd starts")),
                     _taps: Vec::new(),
+                    _scripts: scripts,
                 }
             }
         }
@@ -80,15 +104,16 @@ impl Store {
                 cluster.add(&[]);
             }
         }
-        cluster.run_as(program);
+        let scripts = TempDir::new().expect("a temporary directory");
+        cluster.run_as(|name| topology.command(&program(name), &scripts));
         cluster.registry.start().await;
         cluster.start_all().await;
         let program = program("muster-node");
         let name = format!("Muster {}, {label}", machine::version(&program));
-        Self { name, program, api, servers: Servers::Muster(Box::new(cluster)), _taps: taps }
+        Self { name, program, api, servers: Servers::Muster(Box::new(cluster)), _taps: taps, _scripts: scripts }
     }
 
-    pub(super) fn pids(&self) -> Vec<u32> {
+    pub(crate) fn pids(&self) -> Vec<u32> {
         match &self.servers {
             Servers::Muster(cluster) => cluster.nodes.iter().map(|node| node.process.pid()).collect(),
             Servers::Etcd(etcd) => etcd.pids(),
@@ -104,17 +129,36 @@ impl Store {
         }
     }
 
-    pub(super) fn peak_mib(&self) -> f64 {
+    pub(crate) fn peak_mib(&self) -> f64 {
         self.pids().into_iter().map(machine::peak_mib).fold(0.0, f64::max)
     }
 
+    /// Returns the disk use of the first node.
+    pub(crate) fn disk_mib(&self) -> f64 {
+        match &self.servers {
+            Servers::Muster(cluster) => machine::directory_mib(cluster.nodes[0].dir()),
+            Servers::Etcd(etcd) => machine::directory_mib(&etcd.data_dir()),
+        }
+    }
+
+    /// Waits for up to 20 s, until the servers use less than a tenth of a core.
+    pub(crate) async fn wait_until_idle(&self) {
+        for _ in 0..MAX_IDLE_WINDOWS {
+            let stopwatch = Stopwatch::start(self);
+            sleep(IDLE_WINDOW).await;
+            if stopwatch.processor_millis() < IDLE_WINDOW.as_millis() as f64 / 10.0 {
+                return;
+            }
+        }
+    }
+
     /// All nodes, with the current leader first.
-    pub(super) async fn target(&self, keys: u64, value_size: usize) -> Target {
+    pub(crate) async fn target(&self, keys: u64, value_size: usize) -> Target {
         Target { api: self.api, servers: self.addresses().await, keys, value_size }
     }
 
     /// Opens a gRPC connection to the leader.
-    pub(super) async fn connect(&self) -> Client {
+    pub(crate) async fn connect(&self) -> Client {
         etcd::connect(self.addresses().await[0]).await.expect("the leader accepts connections")
     }
 
