@@ -1,7 +1,7 @@
 //! The benchmarks of Muster. `README.md` says how to run them and how to add one.
 //!
 //! ```text
-//! catalog ──> versus, history, ring, gossip, storage ──> Section (report, chart) ──> terminal and files
+//! catalog ──> versus, aging, history, ring, gossip, storage ──> Section (report, chart) ──> terminal and files
 //!                └── requests ── muster-load ──> servers, started by muster-e2e
 //! ```
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a benchmark panics if it cannot continue")]
@@ -21,6 +21,7 @@ mod ring;
 mod statistics;
 #[cfg(feature = "storage")]
 mod storage;
+mod summary;
 mod versus;
 mod workload;
 
@@ -57,6 +58,8 @@ enum Command {
     },
     /// Run the benchmarks of docs/benchmarks/README.md, and replace their sections there
     Page(Options),
+    /// Redraw the first chart of docs/benchmarks/README.md from the tables on that page
+    Chart,
     /// A child process of `gossip/deaths` and `gossip/accuracy`
     #[command(hide = true)]
     Agent(agent::Flags),
@@ -80,11 +83,13 @@ fn execute(command: Command) -> Result<(), Box<dyn Error>> {
         Command::List => BENCHMARKS.iter().for_each(|benchmark| println!("{:20}{}", benchmark.name, benchmark.about)),
         Command::Run { names, options } => run(&catalog::select(&names)?, &options, &target().join("bench"))?,
         Command::Page(options) => {
-            let page = root().join("docs/benchmarks");
+            let page = page_directory();
             let names = report::section_names(&fs::read_to_string(page.join(report::FILE))?);
             let directory = if options.quick { target().join("bench") } else { page };
             run(&catalog::select(&names)?, &options, &directory)?;
+            redraw_summary()?;
         }
+        Command::Chart => redraw_summary()?,
         Command::Agent(flags) => agent::run(flags)?,
         Command::Member { seed } => gossip::scale::process::run_member(seed),
     }
@@ -130,6 +135,15 @@ fn restart_with_dist_binaries() -> Result<(), Box<dyn Error>> {
     let mut this_program = process::Command::new(env::current_exe()?);
     this_program.args(env::args_os().skip(1)).env("MUSTER_BIN_DIR", target().join("dist"));
     Err(this_program.exec().into())
+}
+
+fn redraw_summary() -> std::io::Result<()> {
+    let page = fs::read_to_string(page_directory().join(report::FILE))?;
+    fs::write(page_directory().join(summary::FILE), summary::draw(&page))
+}
+
+fn page_directory() -> PathBuf {
+    root().join("docs/benchmarks")
 }
 
 fn root() -> &'static Path {
