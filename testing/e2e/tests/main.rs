@@ -32,6 +32,7 @@ mod half_open;
 mod healing;
 mod health;
 mod hostile;
+mod http_reference;
 mod javascript;
 mod keys;
 mod lifecycle;

@@ -1,22 +1,35 @@
 //! Runs the `console` blocks of pages of the manual.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a panic is the verdict of a test")]
 
-use muster_e2e::{Cluster, binaries};
+use std::fs;
+
+use muster_e2e::{Cluster, Plan, binaries};
 use tokio::process::Command;
 
 /// Runs a page of `docs/operations` in an empty directory, against a cluster.
 async fn run(page: &str, endpoint: &str) {
-    run_as_user(&format!("operations/{page}"), endpoint, "").await;
+    run_with(&format!("operations/{page}"), endpoint, &[]).await;
 }
 
-async fn run_as_user(page: &str, endpoint: &str, user: &str) {
+fn read_page(page: &str, endpoint: &str) -> String {
+    let text = fs::read_to_string(format!("{}/../../docs/{page}.md", env!("CARGO_MANIFEST_DIR"))).unwrap();
+    text.replace("http://127.0.0.1:8050", endpoint)
+}
+
+async fn run_with(page: &str, endpoint: &str, variables: &[(&str, &str)]) {
+    run_text(&read_page(page, endpoint), endpoint, variables).await;
+}
+
+async fn run_text(text: &str, endpoint: &str, variables: &[(&str, &str)]) {
     let directory = tempfile::tempdir().unwrap();
+    fs::write(directory.path().join("page.md"), text).unwrap();
     let programs = binaries::program("muster").parent().unwrap().canonicalize().unwrap();
     let output = Command::new(env!("CARGO_BIN_EXE_tutorial"))
-        .arg(format!("{}/../../docs/{page}.md", env!("CARGO_MANIFEST_DIR")))
+        .arg("page.md")
         .env("PATH", format!("{}:{}", programs.display(), std::env::var("PATH").unwrap()))
         .env("MUSTER_ENDPOINT", endpoint)
-        .env("MUSTER_USER", user)
+        .env_remove("MUSTER_USER")
+        .envs(variables.iter().copied())
         .env("MUSTER_NO_DISCOVERY", "true")
         .current_dir(&directory)
         .output()
@@ -54,5 +67,31 @@ async fn monitoring() {
 async fn configuration() {
     let cluster = Cluster::start_empty().await;
     crate::monitoring::add_reader(&cluster).await;
-    run_as_user("guide/configuration", &cluster.endpoint(0), "root:secret").await;
+    run_with("guide/configuration", &cluster.endpoint(0), &[("MUSTER_USER", "root:secret")]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Linux, curl and jq"]
+async fn guides_with_curl() {
+    for page in ["guide/keys", "guide/leases", "guide/locks", "guide/transactions"] {
+        run_with(page, &Cluster::start_empty().await.endpoint(0), &[]).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Linux, curl and jq"]
+async fn http_reference() {
+    let archive = tempfile::tempdir().unwrap();
+    let mut cluster = Plan::new(4).args(&["--archive", archive.path().to_str().unwrap()]).start().await;
+    let live = cluster.nodes[2].id(&cluster.http).await.to_string();
+    let dead = cluster.nodes[3].id(&cluster.http).await.to_string();
+    let endpoint = cluster.endpoint(0);
+    let prepare = async |commands: &str| {
+        run_text(&format!("```console\n$ {commands}; echo $?\n...\n0\n```"), &endpoint, &[]).await;
+    };
+    // The examples need a working archive, and a member that is down and owns slots of the ring.
+    prepare("muster ring put first 1 && muster wait safe-to-stop").await;
+    cluster.nodes[3].stop().await;
+    prepare("muster wait down=n4 && muster archive snapshot").await;
+    run_with("reference/http", &endpoint, &[("LIVE_ID", &live), ("DEAD_ID", &dead)]).await;
 }

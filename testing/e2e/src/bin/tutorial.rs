@@ -155,6 +155,11 @@ impl Shell {
         loop {
             match self.lines.recv_timeout(timeout) {
                 Ok(line) if line == MARK => return Ok(output),
+                // The output had no final newline, as is usual for curl.
+                Ok(line) if line.ends_with(MARK) => {
+                    output.push(line.replace(MARK, ""));
+                    return Ok(output);
+                }
                 Ok(line) => output.push(line),
                 Err(error) => return Err(format!("`{command}`: {error}, after\n{}", indent(&output))),
             }

@@ -4,8 +4,9 @@
 //! To add a call:
 //!
 //! 1. Write its handler, with a `utoipa::path` attribute like its neighbours. The tests do not compile without it.
-//! 2. Add a row to the table, and one to `docs/reference/http.md`.
+//! 2. Add a row to the table, and a heading with an example to `docs/reference/http.md`.
 //! 3. Run `UPDATE=1 cargo test --lib openapi`, and review the change of `node/openapi.json`.
+//! 4. Run `UPDATE=1 cargo test --workspace --test servers http_reference`, which completes the page.
 
 mod archive;
 mod cluster;
@@ -301,16 +302,5 @@ mod tests {
             assert_eq!(Route::match_path(nowhere), None, "{nowhere}");
         }
         assert_eq!(Route::match_path("/cluster/members/{id}/leave"), Some((Route::Leave, "{id}")));
-    }
-
-    #[test]
-    fn the_reference_names_every_call() {
-        let text = include_str!("../../../../../docs/reference/http.md");
-        for route in Route::ALL {
-            let path = route.template();
-            for (method, _) in route.methods().iter().filter(|(method, _)| *method != "HEAD") {
-                assert!(text.contains(&format!("| `{method} {path}`")), "{method} {path}");
-            }
-        }
     }
 }
