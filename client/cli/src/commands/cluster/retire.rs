@@ -162,8 +162,10 @@ pub(crate) async fn leave(client: &Client, member: &Member, format: Format) -> R
 /// Says that a node that is down was removed, and whether its disk is still needed.
 pub(crate) async fn report_removal(client: &Client, name: &str, id: Uuid, format: Format) -> Result<(), Failure> {
     let ring = client.ring().layout().await.ok();
-    let next = if ring.is_none_or(|ring| ring.nodes.iter().any(|node| node.id == id && node.slots > 0)) {
-        "was removed from the cluster. Keep its disk until `muster status ring` shows that its slots have moved."
+    // After a recovery, a former member has no slots, but may have the last copy of some ring keys.
+    let next = if ring.is_none_or(|ring| ring.nodes.iter().any(|node| node.id == id)) {
+        "was removed from the cluster. Keep its disk until `muster status ring` shows that its slots have moved. After \
+         a recovery, first run `muster-node rejoin` on that disk, which may have the last copy of ring data."
     } else {
         "was removed from the cluster. Delete its data dir or volume before you start a node there again."
     };
