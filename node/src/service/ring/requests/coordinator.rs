@@ -171,7 +171,10 @@ impl Coordinator {
                 if let Some(change) = &mut request.change {
                     change.sent_before = retries.effect.first_attempt_age_at(now);
                 }
-                let may_fail_over_early = retries.may_fail_over_early();
+                // Without a majority, both attempts of a write could get enough votes.
+                let is_safe_to_repeat = request.change.is_none() || 2 * quorum > owners.len();
+                let may_fail_over_early = is_safe_to_repeat && retries.may_fail_over_early();
+                // Wait even if this attempt cannot fail over, so that later requests avoid a silent owner.
                 let give_up = async {
                     self.shared.silence.wait_until_silent(owner, &owners, quorum).await;
                     may_fail_over_early && !needs_two_quorums(&self.shared.layout(), &request)
