@@ -76,6 +76,10 @@ impl Leases {
         // Only applying a revocation shows whether it was permitted. Wait just once, because otherwise a stream of
         // forbidden revocations could block the renewals.
         if let Some(end) = self.log.last_entry_ending_lease(id) {
+            if renew {
+                // If the revocation is denied, the lease must not have expired during the wait.
+                self.use_lessor(|lessor, now, _| lessor.renew(id, now))?;
+            }
             self.wait_until_applied(end).await?;
         }
         let decide = |lessor: &mut Lessor, now, _| {
