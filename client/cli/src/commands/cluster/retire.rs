@@ -1,6 +1,5 @@
 //! `muster cluster retire`, which removes a node permanently.
 
-use std::io::{self, Write};
 use std::time::Duration;
 
 use clap::Args;
@@ -73,7 +72,8 @@ impl Retire {
         }
         // Gossip takes seconds to notice a failure, so let the leader decide: it probes the node, and refuses this
         // request if the node is up.
-        if let Some(member) = members.iter().find(|member| member.id == id && is_in_use)
+        if is_in_use
+            && let Some(member) = members.iter().find(|member| member.id == id)
             && let Err(error) = client.remove(id).await
         {
             if error.code() == Some(ErrorCode::Conflict) && responds_to_probe(client, id).await? {
@@ -147,10 +147,9 @@ pub(crate) async fn leave(client: &Client, member: &Member, format: Format) -> R
             return Err(error.into());
         }
         let name = output::escape_bytes(member.name.as_bytes());
-        let _ = writeln!(
-            io::stderr(),
+        output::print_to_stderr(&format!(
             "muster: waiting for other nodes to copy the data of {name}; `muster status ring` shows the progress"
-        );
+        ));
         while client.members().await?.members.iter().any(|now| now.id == member.id && now.role.is_some()) {
             sleep(POLL_INTERVAL).await;
         }

@@ -22,7 +22,7 @@ use crate::storage::state::{RowIter, Snapshot, StateError};
 /// A delete continues in bulk after this many keys. For fewer, the extra flush would cost more than it saves.
 const MIN_KEYS: usize = if cfg!(any(test, simulated)) { 2 } else { 8_192 };
 /// The memory for the rows of one part, which is enough for about 100,000 short keys. Each part becomes a table, so with
-/// smaller parts the delete would have to wait for merges. While a part is prepared, two more may await their flush.
+/// smaller parts the delete would have to wait for merges.
 const MAX_PART_BYTES: usize = if cfg!(test) { 4 << 10 } else { memory::BULK_DELETE_PART.unscaled };
 /// The memory that a part needs for each of its leases, apart from the keys.
 const LEASE_BYTES: usize = 128;
@@ -31,7 +31,7 @@ const ROWS_PER_LOOKUP: usize = if cfg!(any(test, simulated)) { 1 } else { 16 };
 
 /// The rows that one part of a bulk delete changes.
 #[derive(Default)]
-struct Part {
+struct BulkPart {
     deletions: SortedRows,
     /// The tombstones for the rows of the keys.
     tombstones: SortedRows,
@@ -66,21 +66,21 @@ impl Applier<'_> {
             if !self.batch.rows.is_empty() {
                 self.commit_partial_entry()?;
             }
-            let part = self.prepare_next_part(prefix, &mut range)?;
-            self.batch.bytes += part.memory_bytes();
-            self.batch.bulk_rows = Some(part.into_rows());
+            let bulk = self.prepare_next_part(prefix, &mut range)?;
+            self.batch.bytes += bulk.memory_bytes();
+            self.batch.bulk_rows = Some(bulk.into_rows());
             self.commit_partial_entry()?;
         }
         Ok(std::mem::take(&mut self.part.deleted))
     }
 
     /// Records the deletes for the first part of `range`, and advances `range` past it.
-    fn prepare_next_part(&mut self, prefix: &[u8], range: &mut Range<Vec<u8>>) -> Result<Part, StateError> {
+    fn prepare_next_part(&mut self, prefix: &[u8], range: &mut Range<Vec<u8>>) -> Result<BulkPart, StateError> {
         let snapshot = self.generation.engine()?.snapshot();
         let mut latest_rows = SortedLookups::new(&snapshot, KEY);
         let mut earlier_deletes = SortedLookups::new(&snapshot, DELETED);
         let limit = memory::scale_to_memory_limit(MAX_PART_BYTES);
-        let mut part = Part::default();
+        let mut bulk = BulkPart::default();
         for row in snapshot.scan_range(range) {
             let (name, row) = row?;
             let key = &name[prefix.len()..];
@@ -92,12 +92,12 @@ impl Applier<'_> {
             let (head, _) =
                 rows::parse_key_row_header(&previous).ok_or_else(|| self.generation.corrupt_row_error(&name))?;
             if let Some(id) = head.lease {
-                self.detach_key_in_bulk(&mut part, key, id)?;
+                self.detach_key_in_bulk(&mut bulk, key, id)?;
             }
             if let Some(deletion) = self.record_delete(key, earlier_deletes.get(key)?.as_deref(), &previous) {
-                part.deletions.push(&[DELETED], key, &deletion.encode());
+                bulk.deletions.push(&[DELETED], key, &deletion.encode());
             }
-            part.tombstones.push(&[KEY], key, &[]);
+            bulk.tombstones.push(&[KEY], key, &[]);
             self.part.deleted += 1;
 
             // Events hold the deleted values, so pass them on long before the part is full.
@@ -107,32 +107,32 @@ impl Applier<'_> {
                 self.applier_state.unflushed_bytes += std::mem::take(&mut self.batch.bytes);
                 must_trim_history = self.state.emergency_revision_to_trim_to().is_some();
             }
-            if part.memory_bytes() + self.batch.rows.len() * LEASE_BYTES > limit || must_trim_history {
+            if bulk.memory_bytes() + self.batch.rows.len() * LEASE_BYTES > limit || must_trim_history {
                 range.start = [&name[..], &[0]].concat();
-                return Ok(part);
+                return Ok(bulk);
             }
         }
         range.start.clone_from(&range.end);
-        Ok(part)
+        Ok(bulk)
     }
 
     /// Detaches a key from its lease. A lease with many keys is read only once for each part.
-    fn detach_key_in_bulk(&mut self, part: &mut Part, key: &[u8], id: LeaseId) -> Result<(), StateError> {
-        if !part.leased.contains_key(&id) {
+    fn detach_key_in_bulk(&mut self, bulk: &mut BulkPart, key: &[u8], id: LeaseId) -> Result<(), StateError> {
+        if !bulk.leased.contains_key(&id) {
             let Some(lease) = self.read_lease(id)? else { return Ok(()) };
             if lease.is_key_ttl || lease.keys != LeaseKeys::InRows {
                 return self.detach_key(key, id, lease);
             }
         }
-        let tombstones = part.leased.entry(id).or_default();
+        let tombstones = bulk.leased.entry(id).or_default();
         let before = tombstones.memory_bytes();
         tombstones.push(&rows::lease_keys_prefix(id), key, &[]);
-        part.leased_bytes += tombstones.memory_bytes() - before;
+        bulk.leased_bytes += tombstones.memory_bytes() - before;
         Ok(())
     }
 }
 
-impl Part {
+impl BulkPart {
     fn memory_bytes(&self) -> usize {
         let leases = self.leased_bytes + self.leased.len() * LEASE_BYTES;
         self.deletions.memory_bytes() + self.tombstones.memory_bytes() + leases

@@ -22,7 +22,7 @@ use lsm_tree::Slice;
 
 use super::memtable::RowSet;
 
-/// The memory limit, which is enough for about 2,000 ranges. When it is reached, all ranges are forgotten.
+/// The memory limit, enough for about 2,000 ranges. All ranges are forgotten at this limit, or at half of it in a flush.
 const MAX_BYTES: usize = 256 << 10;
 /// The memory of a range, in addition to its bounds.
 const OVERHEAD: usize = 64;

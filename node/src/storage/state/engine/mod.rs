@@ -362,7 +362,7 @@ impl Engine {
         #[cfg(simulated)]
         {
             self.collect_value_garbage(crate::storage::DiskState { free_bytes: u64::MAX, ..Default::default() })?;
-            self.value_log().set_key_count(if all.batches % 2 == 0 { 0 } else { u64::MAX });
+            self.value_log().set_key_count(if all.batches.is_multiple_of(2) { 0 } else { u64::MAX });
         }
         Ok(all.position)
     }

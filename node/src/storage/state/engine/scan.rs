@@ -13,7 +13,7 @@ use super::memtable::Memtable;
 use super::view::{Range, RawTableRows, View};
 use crate::storage::state::StateError;
 
-/// A scan looks for a dead range after this many deleted rows in a row. Reading them takes about as long as a seek.
+/// A scan looks for a dead range after this many consecutive deleted rows, which cost about as much as a seek.
 const ROWS_PER_SEEK: usize = if cfg!(any(test, simulated)) { 2 } else { 32 };
 
 /// An iterator over the names and values of rows. A row in a memtable shadows the same row in a table.
@@ -96,7 +96,7 @@ impl TableRows {
     }
 
     fn read_next_row(&mut self) -> lsm_tree::Result<Option<(Slice, Slice)>> {
-        let mut deleted = 0;
+        let mut deleted: usize = 0;
         let found = loop {
             let Some(row) = self.rows.next().transpose()? else { break None };
             if !row.is_tombstone() && !self.is_deleted_in_memory(&row.key.user_key) {
@@ -104,10 +104,10 @@ impl TableRows {
             }
             deleted += 1;
             // Under heavy writes, a long scan may never end before the next flush. The next scan can then resume here.
-            if deleted % (ROWS_PER_SEEK * ROWS_PER_SEEK) == 0 {
+            if deleted.is_multiple_of(ROWS_PER_SEEK * ROWS_PER_SEEK) {
                 self.remember_dead_range(row.key.user_key.clone());
             }
-            if deleted % ROWS_PER_SEEK == 0
+            if deleted.is_multiple_of(ROWS_PER_SEEK)
                 && let Some(end) = self.view.dead_ranges.find_end(&row.key.user_key)
             {
                 self.rows = self.view.tables.scan(end.clone(), self.range.1.clone());

@@ -11,7 +11,7 @@ use crate::storage::state::rows::{self, KEY};
 
 impl Reader {
     /// Returns ranges that cover the latest rows of the keys in `keys` that sort after `after`. They leave out what a
-    /// large delete has emptied, because a scan would spend seconds on its tombstones.
+    /// large delete has emptied, because the first scan would spend seconds on its tombstones.
     pub(in crate::storage::state) fn find_row_ranges_to_scan(
         &self,
         keys: &Keys,

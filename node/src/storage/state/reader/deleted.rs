@@ -88,8 +88,10 @@ impl<'a> DeletedKeys<'a> {
     }
 
     fn read_next_row(&mut self) -> Result<Option<DeletionRow>, ReadError> {
+        if let Some(row) = self.peeked.take() {
+            return Ok(Some(row));
+        }
         let rows = match &mut self.source {
-            _ if self.peeked.is_some() => return Ok(self.peeked.take()),
             Source::Rows(rows) => rows,
             Source::Events(found) => return Ok(found.pop_first()),
             Source::Finished => return Ok(None),

@@ -96,8 +96,10 @@ impl<'a> VersionReader<'a> {
                 return visit(self, row).map(Some);
             }
         }
+        if self.reader.history().last_delete <= revision {
+            return Ok(None);
+        }
         let mut deletion = match latest {
-            _ if self.reader.history().last_delete <= revision => return Ok(None),
             Latest::Deleted(deletion) => deletion,
             Latest::Row(_) | Latest::Absent => self.read_last_deletion(key)?,
         };
