@@ -76,10 +76,15 @@ impl Retire {
             && let Some(member) = members.iter().find(|member| member.id == id)
             && let Err(error) = client.remove(id).await
         {
-            if error.code() == Some(ErrorCode::Conflict) && responds_to_probe(client, id).await? {
-                return leave(client, member, format).await;
+            if error.code() != Some(ErrorCode::Conflict) {
+                return Err(error.into());
             }
-            return Err(error.into());
+            let left = leave(client, member, format).await;
+            // If both requests were refused, report the refusal that applies to the node's state.
+            if left.is_err() && responds_to_probe(client, id).await == Ok(false) {
+                return Err(error.into());
+            }
+            return left;
         }
         report_removal(client, name, id, format).await
     }
