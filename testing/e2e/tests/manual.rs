@@ -74,7 +74,7 @@ async fn configuration() {
 #[ignore = "needs Linux, curl and jq"]
 async fn guides_with_curl() {
     for page in ["guide/keys", "guide/leases", "guide/locks", "guide/transactions"] {
-        run_with(page, &Cluster::start_empty().await.endpoint(0), &[]).await;
+        run_with(page, &crate::etcd::empty(1).await.endpoint(0), &[]).await;
     }
 }
 

@@ -16,7 +16,7 @@ use muster_etcd_wire::messages::{WatchCreateRequest, WatchRequest, WatchResponse
 use muster_etcd_wire::{Client, Message, Method, Stream};
 
 /// Starts a cluster without the write by which [`Cluster::start`] tries it. So the store is at revision 1.
-async fn empty(nodes: usize) -> Cluster {
+pub(crate) async fn empty(nodes: usize) -> Cluster {
     let mut cluster = Plan::new(nodes).lay();
     cluster.registry.start().await;
     cluster.spawn_all();
