@@ -48,6 +48,9 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long an in-process restart waits for the old runtime's threads. This is longer than [`STOP_TIMEOUT`], because no
 /// old thread may still be using the data directory afterwards.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long an idle blocking thread lives. tokio wakes these threads in turn, so with its default of 10 s, a few tasks
+/// per second would keep all threads of the largest burst alive, together with their heaps.
+const IDLE_THREAD_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Returns the number of worker threads for the main runtime: one thread per two cores. A write passes through half a
 /// dozen tasks in sequence, and with more threads each step would wake another thread. HTTP has its own threads, one
@@ -89,7 +92,11 @@ pub fn run_node(flags: Flags) -> Result<(), StartError> {
 
 fn build_runtime(threads: usize) -> io::Result<Runtime> {
     muster_listener::check_file_limit(1)?;
-    tokio::runtime::Builder::new_multi_thread().worker_threads(threads).enable_all().build()
+    tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(threads)
+        .thread_keep_alive(IDLE_THREAD_TIMEOUT)
+        .enable_all()
+        .build()
 }
 
 /// Passes each stop signal to the supervisor. If no node is running and the supervisor does not react, ends the process:
