@@ -570,7 +570,11 @@ async fn a_check_accepts_replicas_that_lowered_the_threshold_of_the_value_log_at
     for _ in 0..1_310 {
         write(100, 1).await;
     }
-    // Each node notices on its own that the store has become large. A row begins with its create revision.
+    // Each node looks at its number of keys every two seconds. Shift that moment on one node, by freezing it for longer.
+    cluster.nodes[2].process.pause();
+    tokio::time::sleep(std::time::Duration::from_secs(3)).await;
+    cluster.nodes[2].process.resume();
+    // A row begins with its create revision.
     let first_moved_rows = || -> Option<Vec<_>> {
         cluster
             .nodes
