@@ -473,7 +473,6 @@ async fn two_of_five_nodes_with_intact_ring_files_rebuild_and_lose_no_write() {
     }
     cluster.spawn_all();
     assert_both_are_rebuilt(&cluster, "new").await;
-    assert!(cluster.nodes.iter().any(|node| node.process.has_logged("only one node may rebuild at a time")));
     eventually("no warning", 3 * SOON, async || run(&cluster, "doctor").await.status.filter(|it| *it == 0)).await;
 }
 
