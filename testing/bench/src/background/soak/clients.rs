@@ -145,7 +145,8 @@ impl Worker {
             }
             Activity::Session => {
                 let key = format!("session/{number}");
-                let value = random_value(rand::random_range(1..8 << 10));
+                // The ring's log has no flag for its size. With these values, it is purged every four minutes.
+                let value = random_value(rand::random_range(1..128 << 10));
                 client.ring().put(&key, value).ttl(SESSION_TTL).await?;
                 client.ring().get(&key).await?;
                 Ok(2)
