@@ -244,7 +244,7 @@ impl Branch {
     }
 
     /// Returns the index after which entries may be from the second `wanted` or later. Fails if the cluster's clock has
-    /// passed the start of that second more than once.
+    /// jumped past the start of that second.
     pub(crate) async fn check_time(&self, wanted: u64) -> Result<u64, ArchiveError> {
         let mut segments: Vec<SegmentName> = Vec::new();
         for snapshot in &self.manifest.snapshots {
@@ -258,7 +258,7 @@ impl Branch {
         let mut snapshots = Vec::from_iter(self.manifest.snapshots.iter().map(|it| (it.index, it.point.time)));
         if let Some(late) = first_late {
             let position = snapshots.partition_point(|(index, _)| *index <= late.last);
-            snapshots.insert(position, (late.last, late.point.time));
+            snapshots.insert(position, (late.last, wanted));
         }
         check_time_is_unique(wanted, snapshots.into_iter().map(|(_, time)| time))?;
         Ok(first_late.map_or(u64::MAX, |late| late.first.saturating_sub(1)))

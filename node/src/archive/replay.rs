@@ -14,6 +14,7 @@ use std::pin::pin;
 
 use futures_util::{StreamExt, stream};
 use muster_api::time::Time;
+use muster_cluster::world;
 use muster_common::progress::Progress;
 use tempfile::TempDir;
 
@@ -200,16 +201,20 @@ impl Replay {
     /// Fails if the entry at which the replay has stopped owes its time to a jump of the clock. The names of the segments
     /// miss a jump that is corrected between two uploads, so this reads up to the first upload after `wanted`.
     async fn check_clock_stays_after(&self, branch: &Branch, wanted: u64) -> Result<(), ArchiveError> {
-        let mut times = Vec::new();
+        // The entries before these segments are earlier than `wanted`.
+        let mut times = vec![0];
         for name in branch.next_segments(self.index).await? {
             for (index, (term, payload)) in (name.first..).zip(branch.timeline.read_segment(name).await?.entries) {
                 let entry = offline::decode_entry(Position { term, index }, &payload);
                 times.extend(entry.ok().as_ref().and_then(recorded_time));
             }
             if name.point.time >= wanted {
+                times.push(name.point.time);
                 break;
             }
         }
+        // If the archive ends while the cluster's clock is ahead, only this machine's clock reveals the jump.
+        times.push(world::wall_clock().as_secs().max(wanted));
         check_time_is_unique(wanted, times.into_iter())
     }
 
@@ -292,7 +297,7 @@ impl Replay {
     }
 }
 
-/// Fails if a clock that has shown `times`, in this order, has jumped backwards past `wanted`.
+/// Fails if a clock that has shown `times`, in this order, has jumped past `wanted`.
 pub(super) fn check_time_is_unique(
     wanted: u64,
     times: impl DoubleEndedIterator<Item = u64>,

@@ -7,6 +7,10 @@
 
 use muster_api::time::Time;
 
+/// How far a later time may be below an earlier one before the earlier one counts as a jump of the clock, in seconds.
+/// The clocks of two leaders always differ a little.
+const MAX_STEP_BACK: u64 = 10;
+
 /// Why a time does not map to exactly one revision.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[allow(missing_docs, reason = "the messages document the variants")]
@@ -15,7 +19,7 @@ pub enum UnknownTime {
     Future,
     #[error("this time is before the history begins; use a time after {0}")]
     TooEarly(Time),
-    #[error("this time is ambiguous, because the leader's clock jumped backwards past it; use a revision")]
+    #[error("this time is ambiguous, because the leader's clock jumped past it; use a revision")]
     Ambiguous,
     #[error("the history has no timestamps yet (releases before 3.8 did not record them); use a revision")]
     NoTimes,
@@ -25,13 +29,15 @@ pub enum UnknownTime {
 #[derive(Debug)]
 pub struct TimeSearch {
     wanted: u64,
+    /// The lowest of the times that were recorded so far.
+    lowest: u64,
     result: Result<u64, UnknownTime>,
 }
 
 impl TimeSearch {
     /// Starts a search for the time `wanted`, in seconds since 1970.
     pub fn new(wanted: u64) -> Self {
-        Self { wanted, result: Err(UnknownTime::NoTimes) }
+        Self { wanted, lowest: u64::MAX, result: Err(UnknownTime::NoTimes) }
     }
 
     /// Records that the store was at `revision` during `second`. Calls must be ordered from the newest revision to the
@@ -41,9 +47,14 @@ impl TimeSearch {
         self.result = match (self.result, is_earlier) {
             (Ok(found), true) => Ok(found),
             (Ok(_), false) | (Err(UnknownTime::Ambiguous), _) => Err(UnknownTime::Ambiguous),
+            // The clock was ahead during the next writes, so they may have happened before the wanted time.
+            (Err(UnknownTime::TooEarly(Time::At(next))), true) if next - self.lowest > MAX_STEP_BACK => {
+                Err(UnknownTime::Ambiguous)
+            }
             (Err(_), true) => Ok(revision),
             (Err(_), false) => Err(UnknownTime::TooEarly(Time::At(second))),
         };
+        self.lowest = self.lowest.min(second);
     }
 
     /// Returns the result of the search. Call this after passing all recorded times to [`Self::record_revision_time`].
@@ -74,5 +85,13 @@ mod tests {
     fn only_the_times_that_came_twice_are_ambiguous() {
         let facts = [(100, 7), (110, 9), (105, 12), (120, 13)];
         assert_eq!([105, 106, 111].map(|wanted| find(wanted, &facts)), [Ok(7), Err(UnknownTime::Ambiguous), Ok(12)]);
+    }
+
+    #[test]
+    fn the_times_during_which_the_clock_was_ahead_are_ambiguous() {
+        let facts = [(100, 7), (102, 8), (3_703, 9), (106, 12)];
+        assert_eq!(find(102, &facts), Ok(7));
+        assert_eq!([103, 106].map(|wanted| find(wanted, &facts)), [Err(UnknownTime::Ambiguous); 2]);
+        assert_eq!(find(106, &facts[..3]), Ok(8), "an idle hour is not a jump");
     }
 }
