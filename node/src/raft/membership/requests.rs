@@ -74,7 +74,7 @@ impl MembershipRequests {
 
     /// Retries until a leader accepts the request.
     async fn route_to_leader(&self, call: AdminCall, author: &Author, deadline: Instant) -> Result<(), AdminRefusal> {
-        let last_try = deadline.min(Instant::now() + LEADER_TIMEOUT);
+        let mut first_response = None;
         loop {
             // Try the last known leader even if it has been silent recently, because it may still be reachable.
             let leader = self.view.subscribe_leadership().borrow().leader;
@@ -85,6 +85,8 @@ impl MembershipRequests {
                 Some(leader) => self.forward_to_leader(leader, call.clone(), author, deadline).await,
                 None => Err(AdminRefusal::NotLeader(None)),
             };
+            // The first attempt does not count as waiting, because a leader that leaves uses it for its handover.
+            let last_try = deadline.min(*first_response.get_or_insert_with(Instant::now) + LEADER_TIMEOUT);
             match result {
                 Err(AdminRefusal::NotLeader(_)) if Instant::now() < last_try => {
                     sleep_until(last_try.min(Instant::now() + RETRY_DELAY)).await;
