@@ -224,8 +224,10 @@ impl Cluster {
         let mut last = String::new();
         let done = until(SOON, async || {
             turn += 1;
-            let call = self.http.put(&urls[turn % urls.len()], "usable").query("timeout", "200ms");
-            match call.within(Duration::from_secs(1)).send().await {
+            // The timeout grows, because a quorum of distant or busy nodes needs longer.
+            let timeout = format!("{}ms", 200 * turn.min(10));
+            let call = self.http.put(&urls[turn % urls.len()], "usable").query("timeout", &timeout);
+            match call.within(Duration::from_secs(3)).send().await {
                 Ok(response) if response.is_ok() => Some(()),
                 Ok(response) => {
                     last = format!("{} {}", response.status, response.text());
