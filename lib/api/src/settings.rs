@@ -126,7 +126,11 @@ impl FromStr for Switch {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        matches!(text, "on" | "off").then_some(Self(text == "on")).ok_or("expected `on` or `off`")
+        match text {
+            "on" => Ok(Self(true)),
+            "off" => Ok(Self(false)),
+            _ => Err("expected `on` or `off`"),
+        }
     }
 }
 
