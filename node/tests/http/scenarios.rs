@@ -11,15 +11,11 @@
 //!
 //! The ids of leases are shown as `L1`, `L2` and so on, and requests may name them so.
 
-#![allow(clippy::unwrap_used, reason = "the panic of a test is its verdict")]
-
-mod support;
-
 use std::collections::HashMap;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 
-use support::{Node, until};
+use crate::support::{Node, until};
 
 struct Run {
     node: Node,

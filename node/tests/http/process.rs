@@ -1,14 +1,13 @@
 //! The client port but for `/kv`, and how the process starts and ends.
 
-mod support;
-
 use std::io::{BufRead, BufReader, Read, Write};
 use std::process::{Command, Stdio};
 
 use clap::CommandFactory;
 use muster_api::cluster::{Config, Leader, Members, Role, State, Status};
 use muster_api::health::Health;
-use support::{Node, command, wait};
+
+use crate::support::{Node, command, wait};
 
 #[test]
 fn every_answer_names_the_node_and_unknown_paths_and_methods_are_json() {

@@ -1,10 +1,8 @@
 //! `/kv` over a real socket: each sentence of its description.
 
-mod support;
-
 use std::io::Write;
 
-use support::{Node, read};
+use crate::support::{Node, read, until};
 
 #[test]
 fn a_reader_that_asks_gets_a_proof_of_how_fresh_the_answer_is() {
@@ -14,7 +12,7 @@ fn a_reader_that_asks_gets_a_proof_of_how_fresh_the_answer_is() {
         let staleness = node.get("/kv/k").header("muster-staleness-ms").map(str::to_owned);
         staleness.and_then(|staleness| staleness.parse::<u64>().ok())
     };
-    support::until("a proof", || proved().is_some());
+    until("a proof", || proved().is_some());
     let linearizable = node.get("/kv/k?consistency=linearizable");
     assert!(linearizable.header("muster-staleness-ms").unwrap().parse::<u64>().is_ok());
 }
