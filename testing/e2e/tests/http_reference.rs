@@ -1,6 +1,6 @@
-//! Generates `docs/reference/http.md` from the node's OpenAPI description. `UPDATE=1` rewrites the page.
+//! Generates the HTTP references of nodes and registries from their OpenAPI descriptions. `UPDATE=1` rewrites the pages.
 //!
-//! The page supplies the order of the calls, and an example of each, which `manual.rs` runs:
+//! A page supplies the order of the calls, and an example of each, which `manual.rs` runs:
 //!
 //! ````text
 //! ### `GET /kv/{key}`       written by hand
@@ -15,8 +15,7 @@ use std::fs;
 use muster_test_support::transcript;
 use serde_json::Value;
 
-const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/http.md");
-const OPENAPI: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../node/openapi.json");
+const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
 const HEADERS_HEADING: &str = "\n## Response headers\n";
 
 struct Generator<'a> {
@@ -30,7 +29,7 @@ impl<'a> Generator<'a> {
     fn render(api: &'a Value, page: &str) -> Result<String, String> {
         let mut generator = Self { api, explained: BTreeMap::new() };
         let mut missing = generator.calls();
-        let (page, _) = page.split_once(HEADERS_HEADING).ok_or("the page must end with the response headers")?;
+        let page = page.split(HEADERS_HEADING).next().unwrap();
         let mut sections = page.split("\n### `");
         let mut output = sections.next().unwrap().to_owned();
         for section in sections {
@@ -44,8 +43,11 @@ impl<'a> Generator<'a> {
         if let Some(call) = missing.first() {
             return Err(format!("{call} needs a heading and an example"));
         }
-        output += &format!("{HEADERS_HEADING}\n");
-        for (name, header) in members(&api["components"]["headers"]) {
+        let headers = &api["components"]["headers"];
+        if !headers.is_null() {
+            output += &format!("{HEADERS_HEADING}\n");
+        }
+        for (name, header) in members(headers) {
             output += &format!("- `{name}`: {}\n", prose(&header["description"]));
         }
         Ok(output)
@@ -205,15 +207,18 @@ fn elements(array: &Value) -> impl Iterator<Item = &Value> {
 }
 
 #[test]
-fn the_page_matches_the_openapi_description() {
-    let api = serde_json::from_slice(&fs::read(OPENAPI).unwrap()).unwrap();
-    transcript::assert_matches(PAGE, &Generator::render(&api, &fs::read_to_string(PAGE).unwrap()).unwrap());
+fn the_pages_match_the_openapi_descriptions() {
+    for (server, page) in [("node", "http"), ("registry", "registry")] {
+        let api = serde_json::from_slice(&fs::read(format!("{ROOT}/{server}/openapi.json")).unwrap()).unwrap();
+        let page = format!("{ROOT}/docs/reference/{page}.md");
+        transcript::assert_matches(&page, &Generator::render(&api, &fs::read_to_string(&page).unwrap()).unwrap());
+    }
 }
 
 #[test]
 fn every_call_needs_one_section_with_an_example() {
     let api = serde_json::json!({"paths": {"/a": {"get": {}, "head": {}}}});
-    let render = |calls: &str| Generator::render(&api, &format!("{calls}{HEADERS_HEADING}"));
+    let render = |calls: &str| Generator::render(&api, calls);
     assert!(render("\n### `GET /a`\n```console\n").is_ok());
     assert_eq!(render("").unwrap_err(), "GET /a needs a heading and an example");
     assert_eq!(render("\n### `GET /a`\n").unwrap_err(), "GET /a has no example");

@@ -95,3 +95,11 @@ async fn http_reference() {
     prepare("muster wait down=n4 && muster archive snapshot").await;
     run_with("reference/http", &endpoint, &[("LIVE_ID", &live), ("DEAD_ID", &dead)]).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Linux, curl and jq"]
+async fn registry_reference() {
+    let cluster = Cluster::start(1).await;
+    let page = read_page("reference/registry", "").replace("http://127.0.0.1:8080", &cluster.registry.url());
+    run_text(&page, "", &[]).await;
+}
