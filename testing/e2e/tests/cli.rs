@@ -218,6 +218,8 @@ async fn one_command_retires_a_node_that_is_up_or_down() {
     let refused = run(&cluster, "cluster retire n4 --abandon-data").await.exits(1);
     assert!(refused.err.contains("n4 is still up"), "{refused:?}");
     run(&cluster, "remove n4").await.exits(1);
+    let id = cluster.nodes[3].id(&cluster.http).await.to_string();
+    run(&cluster, &format!("cluster retire {}", &id[..3])).await.exits(2);
     run(&cluster, "cluster transfer-leader n4").await.exits(0);
     assert!(run(&cluster, "cluster retire n4").await.exits(0).out.contains("has left the cluster"));
     cluster.nodes[3].kill();

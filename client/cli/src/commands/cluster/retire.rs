@@ -17,6 +17,8 @@ use crate::output::{self, Format};
 
 /// How often `leave` checks whether the node has left.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// A shorter prefix of an id is more likely a mistyped name, such as `3` for `n3`.
+const MIN_ID_PREFIX: usize = 4;
 
 /// Permanently remove a node from the cluster, whether it is up or down
 ///
@@ -54,6 +56,11 @@ impl Retire {
         let ring = client.ring().layout().await?.nodes;
         let candidates = self.list_candidates(&members, &ring);
         let &Candidate { id, name, is_in_use, .. } = node::find_by_name_or_id(&self.node, &candidates)?;
+        if self.node != name && self.node.len() < MIN_ID_PREFIX {
+            let why =
+                format!("use a node's name, or at least {MIN_ID_PREFIX} characters of its id. Nothing was changed");
+            return Err(Failure::new(Status::Usage, why));
+        }
 
         if self.abandon_data && responds_to_probe(client, id).await? {
             let name = output::escape_bytes(name.as_bytes());
@@ -159,7 +166,8 @@ pub(crate) async fn leave(client: &Client, member: &Member, format: Format) -> R
             sleep(POLL_INTERVAL).await;
         }
     }
-    let next = "has left the cluster. Now stop its process or container, and delete its data dir or volume.";
+    let next = "has left the cluster. Now stop its process or container, and delete its data dir or volume. \
+                If it was your --endpoint, use another node from now on.";
     print_removal(&member.name, member.id, next, format)
 }
 
@@ -168,8 +176,9 @@ pub(crate) async fn report_removal(client: &Client, name: &str, id: Uuid, format
     let ring = client.ring().layout().await.ok();
     // After a recovery, a former member has no slots, but may have the last copy of some ring keys.
     let next = if ring.is_none_or(|ring| ring.nodes.iter().any(|node| node.id == id)) {
-        "was removed from the cluster. Keep its disk until `muster status ring` shows that its slots have moved. After \
-         a recovery, first run `muster-node rejoin` on that disk, which may have the last copy of ring data."
+        "was removed from the cluster. Keep its disk until `muster status ring` shows that its slots have moved. If \
+         you have used `muster-node recover`, that disk may have the last copy of ring data, so first run \
+         `muster-node rejoin` on it."
     } else {
         "was removed from the cluster. Delete its data dir or volume before you start a node there again."
     };
