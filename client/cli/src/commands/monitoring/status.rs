@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use muster_client::api::cluster::{Disk, Link, Member, Members, Replica, Role, Status as NodeStatus};
+use muster_client::api::cluster::{Disk, Link, Member, MemberState, Members, Replica, Role, Status as NodeStatus};
 use muster_client::api::health::MemberHealth;
 use muster_doctor::views::{self, NodeView, current_members, nodes_reachable_only_via_peers};
 
@@ -128,6 +128,9 @@ fn unreachable_member_failure(member: &Member, views: &[NodeView]) -> Failure {
     let why = view.and_then(|view| view.status.as_ref().err()).map_or(String::new(), |why| format!(": {why}"));
     let name = output::escape_bytes(member.name.as_bytes());
     let address = &member.http;
+    if matches!(member.state, MemberState::Failed | MemberState::Left) {
+        return Failure::new(Exit::Unavailable, format!("{name} ({address}) is down{why}"));
+    }
     let hint = "If this address is not reachable from here, specify another with --endpoint.";
     Failure::new(Exit::Unavailable, format!("failed to reach {name} ({address}){why}\n{hint}"))
 }
