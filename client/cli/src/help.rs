@@ -39,17 +39,22 @@ pub(crate) fn print_and_exit_if_requested(program: fn() -> Command) {
     }
 }
 
-/// Adds tips to the usage error for `muster keys`, which earlier releases had.
-pub(crate) fn add_tips_for_removed_command(mut error: clap::Error) -> clap::Error {
-    if matches!(error.get(ContextKind::InvalidSubcommand), Some(ContextValue::String(name)) if name == "keys") {
-        let tips = vec![
-            "to list the keys in the store, run `muster list`".into(),
-            "to create a peer key, run `openssl rand -base64 32`".into(),
-            "to rotate peer keys, edit the --keys-file of each node; see docs/operations/peer-keys.md".into(),
-        ];
-        error.remove(ContextKind::SuggestedSubcommand);
-        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(tips));
-    }
+/// Replaces clap's guess for an unknown command, if people know its name from earlier releases or from other stores.
+pub(crate) fn add_tips_for_unknown_command(mut error: clap::Error) -> clap::Error {
+    let Some(ContextValue::String(name)) = error.get(ContextKind::InvalidSubcommand) else { return error };
+    let tips: &[&str] = match name.as_str() {
+        "keys" => &[
+            "to list the keys in the store, run `muster list`",
+            "to create a peer key, run `openssl rand -base64 32`",
+            "to rotate peer keys, edit the --keys-file of each node; see docs/operations/peer-keys.md",
+        ],
+        "member" | "members" | "retire" | "leave" => {
+            &["to list the nodes, run `muster status members`", "to remove a node, run `muster cluster retire NODE`"]
+        }
+        _ => return error,
+    };
+    error.remove(ContextKind::SuggestedSubcommand);
+    error.insert(ContextKind::Suggested, ContextValue::StyledStrs(tips.iter().map(Into::into).collect()));
     error
 }
 

@@ -131,7 +131,7 @@ fn main() -> ExitCode {
     }
     help::print_and_exit_if_requested(Cli::command);
     let cli: Cli =
-        flags::try_parse(std::env::args_os()).unwrap_or_else(|error| help::add_tips_for_removed_command(error).exit());
+        flags::try_parse(std::env::args_os()).unwrap_or_else(|error| help::add_tips_for_unknown_command(error).exit());
     logging::init_logger(log::LevelFilter::Warn, logging::LogFormat::Text);
     let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
         Ok(runtime) => runtime,

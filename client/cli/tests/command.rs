@@ -135,6 +135,14 @@ async fn the_removed_keys_command_names_its_replacements() {
 }
 
 #[tokio::test]
+async fn commands_of_other_stores_get_a_tip() {
+    for args in [["member", "list"], ["retire", "n3"], ["cluster", "leave"]] {
+        let error = String::from_utf8(run(&args).await.stderr).unwrap();
+        assert!(error.contains("muster cluster retire"), "{error}");
+    }
+}
+
+#[tokio::test]
 async fn exit_statuses_tell_what_happened() {
     let node = StandIn::start(|request| match request.path() {
         "/kv/absent" => error(404, "not_found", "null"),
