@@ -44,10 +44,11 @@ async fn write_large_value(cluster: &mut Cluster) {
     cluster.same_everywhere("large").await;
 }
 
-/// Corrupts the log of some nodes, which only a rebuild can repair, and lets a check find that.
+/// Corrupts the control file of some nodes, which only a rebuild or an election repairs, and lets a check find that.
 async fn corrupt(cluster: &Cluster, nodes: &[usize]) {
     for node in nodes {
-        std::fs::remove_file(cluster.nodes[*node].dir().join("log/control")).unwrap();
+        let control = cluster.nodes[*node].dir().join("log/control");
+        std::fs::write(&control, vec![1; control.metadata().unwrap().len() as usize]).unwrap();
     }
     ask(cluster, 0, &["check"]).await.exits(1);
 }
@@ -60,12 +61,11 @@ async fn run_advised_wait(cluster: &Cluster, node: usize, advice: &str, timeout:
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn a_corrupt_leader_hands_over_and_is_replaced_as_advised() {
     let mut cluster = Cluster::start(3).await;
     write_large_value(&mut cluster).await;
     let corrupt_node = cluster.leader().await;
-    let [healthy, killed] = [1, 2].map(|offset| (corrupt_node + offset) % 3);
     ask(&cluster, 0, &["config", "auto-rebuild", "off"]).await.exits(0);
     corrupt(&cluster, &[corrupt_node]).await;
 
@@ -75,6 +75,10 @@ async fn a_corrupt_leader_hands_over_and_is_replaced_as_advised() {
         status.leader.filter(|leader| *leader != status.id)
     })
     .await;
+    // An election rewrites the corrupt file, so corrupt it again, and keep the new leader.
+    let healthy = cluster.leader().await;
+    let killed = (0..3).find(|node| ![corrupt_node, healthy].contains(node)).unwrap();
+    corrupt(&cluster, &[corrupt_node]).await;
     only_problem(&cluster, healthy, "has corrupt data in log/control").await;
     cluster.http.get(cluster.nodes[corrupt_node].url("/readyz/data_corruption")).expect(503).await;
     let metric = cluster.nodes[corrupt_node].metric(&cluster.http, "muster_fault{kind=\"corruption\"}").await;
@@ -113,7 +117,7 @@ async fn a_corrupt_leader_hands_over_and_is_replaced_as_advised() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn three_corrupt_nodes_stay_ready_and_none_may_stop() {
     let mut cluster = Cluster::start(3).await;
     write_large_value(&mut cluster).await;
@@ -181,7 +185,7 @@ async fn saturating_writes_raise_no_false_alarm() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn five_voters_that_must_remain_refuse_a_write_on_two_disks() {
     let mut cluster = Cluster::start(5).await;
     ask(&cluster, 0, &["config", "min-voters", "6"]).await.exits(1);
