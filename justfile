@@ -24,6 +24,11 @@ install:
 test *args:
     cargo test --workspace "$@"
 
+# Run the unit tests whose names contain the filter
+[group('test')]
+quick filter:
+    cargo test --workspace --lib "$1"
+
 # Run the checks that a change must pass (Linux, as root)
 [group('test')]
 gate:
