@@ -44,7 +44,7 @@ fn views_agree_after_faults_2() {
 
 /// `MUSTER_SEEDS` is the number of seeds, or their range. `MUSTER_SEED` repeats one seed.
 #[test]
-#[ignore = "runs before a release"]
+#[ignore = "runs many seeds"]
 fn views_agree_with_more_seeds() {
     let number = |text: &str| -> u64 { text.parse().expect("a number") };
     if let Ok(seed) = std::env::var("MUSTER_SEED") {

@@ -91,7 +91,7 @@ async fn the_registry_in_the_middle() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn a_fourth_node_joins_later_and_receives_all_data() {
     let mut cluster = Cluster::start(3).await;
     let client = cluster.client();
@@ -223,7 +223,7 @@ async fn clusters_of_different_names_never_mix() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn nodes_return_to_a_wiped_registry_as_the_same_cluster() {
     let mut cluster = Cluster::start(3).await;
     cluster.http.put(cluster.nodes[0].url("/kv/kept"), "yes").ok().await;
@@ -243,7 +243,7 @@ async fn nodes_return_to_a_wiped_registry_as_the_same_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn nodes_find_each_other_after_all_addresses_changed() {
     let mut cluster = Cluster::start(3).await;
     cluster.http.put(cluster.nodes[0].url("/kv/kept"), "yes").ok().await;
@@ -449,7 +449,6 @@ async fn a_bootstrap_node_on_the_registrys_machine_is_found() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
 async fn a_new_node_with_a_peer_joins_without_the_registry() {
     let mut cluster = Cluster::start(1).await;
     cluster.registry.process.kill();
@@ -468,7 +467,6 @@ async fn a_new_node_with_a_peer_joins_without_the_registry() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
 async fn the_advertised_name_is_listed_for_a_bound_client_port() {
     let mut cluster = Plan::new(1).args(&["--advertise", "localhost"]).lay();
     cluster.registry.start().await;

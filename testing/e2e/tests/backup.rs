@@ -54,7 +54,6 @@ async fn fill(client: &Client) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
 async fn a_restore_has_keys_users_and_leases_and_never_goes_back() {
     let mut cluster = Cluster::start(1).await;
     let url = cluster.endpoint(0);
@@ -210,7 +209,7 @@ async fn the_data_dir_of_etcd_is_refused_with_working_advice() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "needs etcd"]
 async fn an_import_follows_etcd_and_loses_no_write() {
     let (mut etcd, mut cluster) = tokio::join!(Etcd::single(), Cluster::start(3));
     let from = etcd.endpoint();
@@ -291,7 +290,7 @@ async fn leases_and_order(client: &Client) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "needs etcd"]
 async fn an_import_keeps_the_leases_and_the_order_of_creation() {
     let (etcd, cluster) = tokio::join!(Etcd::single(), Cluster::start(1));
     let source = connect(etcd.endpoint()).await.unwrap();
@@ -336,7 +335,7 @@ async fn an_import_keeps_the_leases_and_the_order_of_creation() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "needs etcd"]
 async fn an_import_names_the_key_whose_value_is_too_large() {
     let (etcd, cluster) = tokio::join!(Etcd::single(), Plan::new(1).args(&["--max-value-size", "64KiB"]).start());
     let source = connect(etcd.endpoint()).await.unwrap();
@@ -352,7 +351,7 @@ async fn an_import_names_the_key_whose_value_is_too_large() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn a_backup_under_load_survives_a_death_and_has_the_ring() {
     let mut cluster = Cluster::start(4).await;
     let client = cluster.client();
@@ -411,7 +410,7 @@ async fn a_backup_under_load_survives_a_death_and_has_the_ring() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn a_backup_fails_while_a_slot_has_no_majority() {
     let mut cluster = Cluster::start(5).await;
     cluster.client().ring().put("k", "v").await.unwrap();
@@ -466,7 +465,7 @@ async fn a_survivor_makes_stale_backups_that_evict_no_others() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "takes minutes"]
 async fn a_backup_waits_for_a_reader_that_pauses_for_minutes() {
     let cluster = Cluster::start(1).await;
     // This is more than the buffers between the node and the reader hold.

@@ -162,7 +162,7 @@ async fn no_node_accepts_a_write(cluster: &mut Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn a_bootstrap_node_killed_before_the_record_returns_at_once() {
     let (mut cluster, proxy, bootstrap_node) = bootstrap_node_killed(Stuck::Before).await;
     assert!(recorded(&cluster).await.is_empty());
@@ -172,7 +172,7 @@ async fn a_bootstrap_node_killed_before_the_record_returns_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn a_bootstrap_node_killed_before_the_record_joins_another_cluster() {
     let (mut cluster, proxy, bootstrap_node) = bootstrap_node_killed(Stuck::Before).await;
     proxy.let_pass();
@@ -184,7 +184,6 @@ async fn a_bootstrap_node_killed_before_the_record_joins_another_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
 async fn a_bootstrap_node_killed_after_the_record_returns_at_once() {
     let (mut cluster, proxy, bootstrap_node) = bootstrap_node_killed(Stuck::After).await;
     let ids = recorded(&cluster).await;
@@ -195,7 +194,7 @@ async fn a_bootstrap_node_killed_after_the_record_returns_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn nodes_wait_for_a_bootstrap_node_killed_after_the_record() {
     let (mut cluster, proxy, bootstrap_node) = bootstrap_node_killed(Stuck::After).await;
     let ids = recorded(&cluster).await;
@@ -213,7 +212,7 @@ async fn nodes_wait_for_a_bootstrap_node_killed_after_the_record() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn an_operator_gives_up_a_bootstrap_node_with_a_lost_disk() {
     let (mut cluster, proxy, bootstrap_node) = bootstrap_node_killed(Stuck::After).await;
     let lost = recorded(&cluster).await;
@@ -232,7 +231,7 @@ async fn an_operator_gives_up_a_bootstrap_node_with_a_lost_disk() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn a_waiting_node_bootstraps_no_cluster_for_a_wiped_registry() {
     let mut cluster = Cluster::start(1).await;
     let ids = recorded(&cluster).await;
@@ -255,7 +254,7 @@ async fn a_waiting_node_bootstraps_no_cluster_for_a_wiped_registry() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn of_two_registries_the_first_is_enough_to_bootstrap() {
     let mut cluster = Plan::new(0).without_registry().lay();
     let other_at = SocketAddr::from((cluster.ip, 8081));
@@ -313,7 +312,7 @@ fn add_named(cluster: &mut Cluster, more: &[&str]) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn nodes_that_join_each_other_bootstrap_one_cluster() {
     for more in [&[][..], &["--bootstrap-expect", "3"]] {
         let mut cluster = Plan::new(0).without_registry().lay();
@@ -346,7 +345,7 @@ async fn nodes_that_join_each_other_bootstrap_one_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn a_bootstrap_node_killed_at_once_without_a_registry_is_awaited() {
     let mut cluster = Plan::new(0).without_registry().lay();
     (0..3).for_each(|_| _ = add_named(&mut cluster, &[]));
@@ -366,7 +365,6 @@ async fn a_bootstrap_node_killed_at_once_without_a_registry_is_awaited() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
 async fn a_node_with_a_peer_bootstraps_no_cluster_for_a_new_registry() {
     let mut cluster = Plan::new(1).without_registry().lay();
     cluster.nodes[0].start().await;
@@ -382,7 +380,6 @@ async fn a_node_with_a_peer_bootstraps_no_cluster_for_a_new_registry() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
 async fn two_clusters_that_meet_report_it_without_a_registry() {
     let mut one = Plan::new(1).without_registry().lay();
     let mut two = Plan::new(1).without_registry().lay();

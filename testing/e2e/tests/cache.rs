@@ -137,7 +137,7 @@ async fn all_pages_of_a_listing_have_one_revision() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn a_cache_shows_whole_revisions_while_leaders_are_killed() {
     let mut cluster = Cluster::start(3).await;
     let client = cluster.client();
@@ -163,7 +163,7 @@ async fn a_cache_shows_whole_revisions_while_leaders_are_killed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "asserts a duration"]
 async fn a_cache_keeps_its_contents_through_an_outage_and_reports_what_a_compaction_hid() {
     let mut cluster = Cluster::start(3).await;
     let follower = (cluster.leader().await + 1) % 3;

@@ -56,7 +56,7 @@ async fn data() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn the_cluster() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
@@ -275,7 +275,7 @@ async fn retiring_two_owners_of_a_slot_needs_the_flag() {
 
 /// Gossip forgets dead members, at the latest when all others have restarted. Their votes remain.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn a_dead_voter_forgotten_by_gossip_can_be_removed() {
     let mut cluster = Cluster::start(3).await;
     cluster.nodes[2].kill();
@@ -342,7 +342,7 @@ async fn an_unknown_outcome_is_reported() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn bench() {
     let cluster = Cluster::start(3).await;
     for mix in ["write", "read", "mixed"] {
@@ -378,7 +378,7 @@ async fn start_up(dir: &tempfile::TempDir) -> (Process, Vec<serde_json::Value>) 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "needs Linux"]
 async fn up_continues_without_a_node_that_left() {
     let dir = tempfile::tempdir().unwrap();
     let (mut up, processes) = start_up(&dir).await;
@@ -402,7 +402,6 @@ async fn up_continues_without_a_node_that_left() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
 async fn up() {
     let dir = tempfile::tempdir().unwrap();
     let http = Http::default();

@@ -54,7 +54,7 @@ async fn a_watch_yields_each_event_once_while_every_node_is_killed_in_turn() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn a_leader_keeps_its_office_when_a_node_dies_and_loses_it_when_it_stops_renewing() {
     const TTL: Duration = Duration::from_secs(4);
     let mut cluster = Cluster::start(3).await;
@@ -161,7 +161,7 @@ async fn a_mirror_gets_whole_pages_resumes_and_starts_over_after_a_compaction() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "depends on short timeouts"]
 async fn a_mirror_ends_if_its_node_stays_without_a_leader() {
     let mut cluster = Cluster::start(3).await;
     let node = cluster.client().at(cluster.endpoint(0)).unwrap();
@@ -212,7 +212,7 @@ async fn commands_run_for_each_change_and_under_a_lock() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "depends on short timeouts"]
 async fn a_signal_ends_a_command_and_its_children() {
     let cluster = Cluster::start(1).await;
     let client = cluster.client();
@@ -244,7 +244,7 @@ async fn a_signal_ends_a_command_and_its_children() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "depends on short timeouts"]
 async fn a_holder_that_is_cut_off_stops_before_its_lease_ends() {
     let cluster = Cluster::start(1).await;
     let node = cluster.nodes[0].process.pid();

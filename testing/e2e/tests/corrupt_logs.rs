@@ -53,7 +53,7 @@ async fn assert_lost_nothing(cluster: &mut Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn one_or_two_nodes_start_with_a_corrupt_entry_that_is_applied() {
     for nodes in [1, 2] {
         let mut cluster = Cluster::start(nodes).await;
@@ -70,7 +70,7 @@ async fn one_or_two_nodes_start_with_a_corrupt_entry_that_is_applied() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn running_nodes_that_are_all_corrupt_need_no_peer() {
     for nodes in [1, 3] {
         let mut cluster = Cluster::start(nodes).await;
@@ -89,7 +89,7 @@ async fn running_nodes_that_are_all_corrupt_need_no_peer() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn a_follower_that_needs_the_corrupt_entry_gets_a_snapshot() {
     let mut cluster = Cluster::start(1).await;
     fill(&mut cluster).await;
@@ -102,7 +102,7 @@ async fn a_follower_that_needs_the_corrupt_entry_gets_a_snapshot() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn an_archive_that_needs_the_corrupt_entry_continues_from_a_snapshot() {
     let dir = tempfile::tempdir().unwrap();
     let (archive, away) = (dir.path().join("archive"), dir.path().join("away"));
@@ -131,7 +131,7 @@ async fn recover(cluster: &Cluster, flags: &[&str]) -> CommandOutput {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn recover_salvages_an_only_voter_that_needs_a_corrupt_entry() {
     for flags in [&[][..], &["--keep-later-entries"]] {
         let mut cluster = Cluster::start(1).await;

@@ -292,7 +292,7 @@ async fn a_follower_acknowledges_nothing_until_its_log_is_back() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "depends on short timeouts"]
 async fn no_write_is_lost_to_a_replaced_value_file_or_an_emptied_log() {
     let mut cluster = Cluster::start_without_registry().await;
     let dir = cluster.nodes[0].dir().to_owned();

@@ -45,7 +45,7 @@ async fn a_draining_node_serves_requests_and_closes_their_connections() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn a_removed_node_is_never_ready_on_its_old_volume() {
     let mut cluster = Cluster::start(4).await;
     cluster.nodes[3].stop().await;

@@ -17,7 +17,7 @@ const ELECTION_TIMEOUT: &str = "2400ms";
 const QUIET: Duration = Duration::from_secs(10);
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn a_leader_stays_although_connections_open_slowly() {
     let mut cluster = Plan::new(0).expect(3).lay();
     cluster.registry.start().await;
@@ -41,7 +41,7 @@ async fn a_leader_stays_although_connections_open_slowly() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn a_retried_ring_write_and_a_backup_take_few_round_trips() {
     let mut cluster = Plan::new(0).expect(3).lay();
     cluster.registry.start().await;

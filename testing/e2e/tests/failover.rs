@@ -216,7 +216,7 @@ async fn an_unresponsive_successor_is_skipped() {
 /// Regression test: reads make the old leader ask who leads, and these requests used to keep the other nodes from
 /// starting an election.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn a_failed_transfer_ends_in_an_election_despite_reads() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.settled().await;
@@ -254,7 +254,7 @@ async fn a_failed_transfer_ends_in_an_election_despite_reads() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "depends on short timeouts"]
 async fn one_of_three_nodes_reports_the_missing_majority() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
@@ -303,7 +303,7 @@ async fn one_of_three_nodes_reports_the_missing_majority() {
 
 /// openraft still names the last leader, even after a restart. The node must not report it.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "depends on short timeouts"]
 async fn an_isolated_follower_names_no_leader() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
@@ -326,7 +326,7 @@ async fn an_isolated_follower_names_no_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "depends on short timeouts"]
 async fn an_unresponsive_leader_is_not_reported_as_missing() {
     let mut cluster = Cluster::start(3).await;
     eventually("requests arrive during the leader's lease", SOON, async || {

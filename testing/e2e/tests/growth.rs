@@ -52,7 +52,7 @@ async fn votes(cluster: &Cluster, node: usize, asked: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn a_cluster_grows_to_seven_nodes_and_replaces_voters() {
     let mut cluster = Plan::new(1).start().await;
     let id = cluster.status(0).await.cluster_id;
@@ -106,7 +106,7 @@ async fn a_cluster_grows_to_seven_nodes_and_replaces_voters() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn all_nodes_move_while_the_registry_loses_its_data() {
     let mut cluster = Cluster::start(3).await;
     let id = cluster.status(0).await.cluster_id;
@@ -136,7 +136,7 @@ async fn all_nodes_move_while_the_registry_loses_its_data() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn a_foreign_node_at_the_address_of_a_dead_member_is_ignored() {
     let mut cluster = Cluster::start(3).await;
     let id = cluster.status(0).await.cluster_id;
@@ -199,7 +199,7 @@ async fn a_foreign_node_at_the_address_of_a_dead_member_is_ignored() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn nodes_move_lose_disks_and_roll_back_under_load() {
     let mut cluster = Plan::new(3).args(&["--replace-after", "2s"]).start().await;
     let leader = cluster.leader().await;

@@ -136,7 +136,7 @@ async fn a_check_repairs_a_flipped_bit_on_each_node_by_transferring_only_those_v
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn reads_backups_and_scheduled_scrubs_trigger_the_repair() {
     let cluster = filled(3).await;
     flip_three_bits(&cluster);
@@ -157,7 +157,7 @@ async fn reads_backups_and_scheduled_scrubs_trigger_the_repair() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn a_snapshot_triggers_the_repair() {
     let mut cluster = Plan::new(3).args(&["--snapshot-every", "1MiB", "--log-keep", "1MiB"]).start().await;
     for number in 0..50 {
@@ -174,7 +174,7 @@ async fn a_snapshot_triggers_the_repair() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn a_corrupt_ring_record_that_has_missed_a_write_is_replaced() {
     let mut cluster = filled(3).await;
     // A table must refer to the record. Otherwise the restart would restore it from the ring's log.
@@ -189,7 +189,7 @@ async fn a_corrupt_ring_record_that_has_missed_a_write_is_replaced() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn small_writes_do_not_inflate_a_scrub() {
     let cluster = filled(1).await;
     for _ in 0..400 {
@@ -205,7 +205,7 @@ async fn wait_for_ring_table(cluster: &Cluster, node: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn keys_without_an_intact_copy_are_named_until_they_are_written_or_deleted() {
     for nodes in [1, 3] {
         let cluster = filled(nodes).await;
@@ -231,7 +231,7 @@ async fn keys_without_an_intact_copy_are_named_until_they_are_written_or_deleted
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn a_single_node_names_the_keys_in_a_corrupt_table_and_serves_the_rest() {
     let mut cluster = Cluster::start(1).await;
     for number in 100..900 {
@@ -314,25 +314,25 @@ const RING_FILES: [&str; 6] = [
 ];
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn a_running_node_heals_any_file_of_kv() {
     heals_after_a_fault_in(&KV_FILES, false).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn a_starting_node_heals_any_file_of_kv() {
     heals_after_a_fault_in(&KV_FILES, true).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn a_running_node_heals_any_file_of_the_ring() {
     heals_after_a_fault_in(&RING_FILES, false).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn a_starting_node_heals_any_file_of_the_ring() {
     heals_after_a_fault_in(&RING_FILES, true).await;
 }
@@ -350,7 +350,7 @@ pub(crate) async fn alter_without_changing_checksum(cluster: &mut Cluster, value
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn a_leader_with_a_wrong_row_is_rebuilt_once_a_majority_proves_it() {
     let mut cluster = Cluster::start(3).await;
     for command in ["put a 1", "put b original", "put c 3"] {
@@ -408,7 +408,7 @@ async fn a_rebuild_waits_for_each_of_its_conditions() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn two_of_five_nodes_rebuild_one_after_the_other() {
     let mut cluster = Cluster::start(5).await;
     run(&cluster, "put key value").await.exits(0);
@@ -515,7 +515,7 @@ async fn owners_with_outdated_and_lost_ring_files_wait_until_the_advice_is_follo
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn errors_that_prove_no_corruption_cause_no_rebuild() {
     let mut cluster = filled(3).await;
     cluster.nodes[0].stop().await;

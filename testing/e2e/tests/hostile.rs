@@ -96,7 +96,7 @@ fn address(registry: &RegistryServer) -> SocketAddr {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "needs Linux"]
 async fn slow_and_greedy_clients_do_not_block_others() {
     const EACH: usize = 280;
     let cluster = single_node().await;

@@ -112,7 +112,7 @@ fn open_preface() -> Vec<u8> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn an_outsider_without_the_key_learns_nothing() {
     let key = new_key();
     let (mut cluster, taps) = cluster(&[&key]).await;
@@ -202,7 +202,7 @@ impl Writers {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn encryption_is_enabled_and_keys_change_under_load() {
     let key = new_key();
     let (cluster, taps) = cluster(&["plain", &key]).await;
@@ -241,7 +241,7 @@ async fn encryption_is_enabled_and_keys_change_under_load() {
 
 /// The rolling change from an unencrypted to an encrypted cluster, and back (`docs/operations/peer-keys.md`).
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn encryption_is_enabled_by_a_rolling_restart() {
     let key = new_key();
     let mut cluster = Cluster::start(3).await;
@@ -272,7 +272,7 @@ async fn encryption_is_enabled_by_a_rolling_restart() {
 /// Writes are being forwarded to the leader when the connection closes. The follower must forward them again, and the
 /// leader must apply them only once.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn forwarded_writes_survive_the_removal_of_a_key() {
     let texts = [new_key(), new_key()];
     let mut cluster = Plan::new(0).expect(3).lay();
@@ -320,7 +320,7 @@ async fn forwarded_writes_survive_the_removal_of_a_key() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn a_member_that_missed_a_key_change_needs_the_new_key() {
     let old = new_key();
     let (mut cluster, _taps) = cluster(&[&old]).await;

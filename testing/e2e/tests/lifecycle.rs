@@ -102,7 +102,7 @@ async fn rejoin_gives_up_the_only_copy_only_after_a_confirmation() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn the_last_node_of_a_shrunken_cluster_reports_corruption_and_exits() {
     let mut cluster = Cluster::start(3).await;
     for name in ["n3", "n2"] {
@@ -132,7 +132,7 @@ async fn require_data_refuses_an_empty_directory_and_creates_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn a_node_that_has_lost_both_logs_needs_only_one_rebuild() {
     let mut cluster = Cluster::start(3).await;
     cluster.client().ring().put("k", "").await.unwrap();

@@ -14,7 +14,7 @@ fn parts(dir: &Path) -> Vec<PathBuf> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn no_lost_file_makes_a_key_absent() {
     let mut cluster = Cluster::start(1).await;
     let keys = ["/kv/key", "/d/key"];
@@ -49,7 +49,7 @@ async fn no_lost_file_makes_a_key_absent() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn a_lone_node_with_a_corrupt_value_says_so_and_stays_ready() {
     for (key, directory) in [("/kv/large", "state"), ("/d/large", "ring/state")] {
         let cluster = Cluster::start(1).await;

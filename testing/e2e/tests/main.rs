@@ -49,6 +49,7 @@ mod overload;
 mod own_writes;
 mod packets;
 mod partition;
+mod readme;
 mod recovery;
 mod refusals;
 mod registration;

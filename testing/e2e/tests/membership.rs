@@ -41,7 +41,7 @@ async fn ids(cluster: &Cluster) -> Vec<Uuid> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn clusters_grow_to_five_voters_and_then_add_learners() {
     let mut cluster = Plan::new(1).start().await;
     assert_eq!(cluster.status(0).await.failures_tolerated, 0);
@@ -78,7 +78,7 @@ async fn clusters_grow_to_five_voters_and_then_add_learners() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn a_node_that_left_does_not_rejoin() {
     let mut cluster = Cluster::start(4).await;
     let all = ids(&cluster).await;
@@ -140,7 +140,7 @@ async fn the_leader_can_be_asked_to_leave() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn only_the_dead_are_removed_and_never_the_majority() {
     let mut cluster = Cluster::start(3).await;
     let all = ids(&cluster).await;
@@ -176,7 +176,7 @@ async fn only_the_dead_are_removed_and_never_the_majority() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn a_node_whose_data_dir_is_renamed_stops() {
     let mut cluster = Plan::new(3).args(&["--replace-after", "1s"]).start().await;
     let victim = cluster.leader().await;
@@ -193,7 +193,7 @@ async fn a_node_whose_data_dir_is_renamed_stops() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn a_learner_takes_the_place_of_a_dead_voter() {
     let mut cluster = Plan::new(3).args(&["--voters", "3", "--replace-after", "2s"]).start().await;
     let learner = cluster.add(&[]);
@@ -256,7 +256,7 @@ async fn a_learner_replaces_a_voter_with_a_stalled_disk() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn without_a_learner_a_dead_voter_keeps_its_vote() {
     let mut cluster = Plan::new(3).args(&["--replace-after", "1s"]).start().await;
     let all: BTreeSet<_> = ids(&cluster).await.into_iter().collect();
@@ -292,7 +292,7 @@ async fn a_node_with_a_lost_volume_returns_as_a_new_node() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn a_node_that_was_rolled_back_does_not_vote() {
     let mut cluster = Plan::new(3).args(&["--replace-after", "2s"]).start().await;
     let leader = cluster.leader().await;

@@ -227,7 +227,7 @@ async fn secure_servers_log_json_and_have_a_plain_port() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn overviews_say_when_the_majority_is_gone() {
     let mut cluster = Cluster::start(2).await;
     cluster.client().ring().put("k", "").await.unwrap();

@@ -35,7 +35,7 @@ async fn comes_back_as_another(cluster: &mut Cluster, node: usize, before: Uuid)
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn an_old_disk_does_not_vote_after_a_full_restart() {
     let mut cluster = Plan::new(3).args(&["--replace-after", "2s"]).start().await;
     let leader = cluster.leader().await;
@@ -106,7 +106,7 @@ async fn an_old_disk_does_not_vote_after_a_full_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn a_copy_of_a_running_node_counts_as_an_old_disk() {
     let mut cluster = Plan::new(3).args(&["--replace-after", "2s"]).start().await;
     let leader = cluster.leader().await;
@@ -143,7 +143,7 @@ async fn a_copy_of_a_running_node_counts_as_an_old_disk() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn a_copy_of_the_leader_takes_neither_identity_nor_vote() {
     let mut cluster = Plan::new(3).args(&["--replace-after", "5m"]).start().await;
     let running = cluster.leader().await;
@@ -198,7 +198,7 @@ async fn a_copy_of_the_leader_takes_neither_identity_nor_vote() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn an_old_disk_of_the_bootstrap_node_does_not_fork_the_cluster() {
     let mut cluster = Plan::new(1).args(&["--replace-after", "2s"]).start().await;
     let before = cluster.nodes[0].id(&cluster.http).await;
@@ -242,7 +242,7 @@ async fn an_old_disk_of_the_bootstrap_node_does_not_fork_the_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn a_rolled_back_bootstrap_node_without_peers_rejoins() {
     let mut cluster = Plan::new(1).without_registry().args(&["--replace-after", "2s"]).lay();
     cluster.nodes[0].start().await;

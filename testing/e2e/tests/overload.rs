@@ -198,7 +198,7 @@ async fn thousands_of_surplus_writes_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn long_values_beyond_the_memory_limit_are_refused() {
     /// 1 MiB, the maximum length of a value, minus a unique part.
     const LONG: usize = (1 << 20) - 16;

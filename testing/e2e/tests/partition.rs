@@ -100,7 +100,7 @@ async fn a_watch_leaves_a_minority_with_the_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn a_resumed_leader_returns_no_outdated_data() {
     let mut cluster = Cluster::start(3).await;
     for round in 0..3 {
@@ -173,7 +173,7 @@ fn established(port: u16) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn a_resumed_follower_catches_up_without_an_election() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;

@@ -54,7 +54,7 @@ pub(crate) fn ends_with(said: &CommandOutput) -> (u64, u64) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn a_cluster_continues_from_one_of_three_disks() {
     // A short lease: the registry keeps its record until it has forgotten the dead nodes.
     let mut cluster = Plan::new(3).registry_args(&["--lease", "2s"]).start().await;
@@ -193,7 +193,7 @@ async fn a_cluster_continues_from_one_of_three_disks() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn new_nodes_wait_for_the_survivor_with_a_wiped_registry() {
     let mut cluster = Plan::new(3).registry_args(&["--lease", "2s"]).start().await;
     let survivor = (cluster.leader().await + 1) % 3;
@@ -237,7 +237,7 @@ async fn new_nodes_wait_for_the_survivor_with_a_wiped_registry() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn the_survivor_with_the_newer_log_can_be_identified() {
     let mut cluster = Cluster::start(5).await;
     let leader = cluster.leader().await;

@@ -66,7 +66,6 @@ fn assert_private(path: &Path) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
 async fn new_data_is_private_and_wider_modes_get_a_warning() {
     let mut cluster = Cluster::start(1).await;
     let backup = cluster.directory("backup").display().to_string();
@@ -110,7 +109,7 @@ async fn a_data_dir_of_a_cluster_with_another_name() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn clusters_with_the_same_name_never_merge() {
     let mut other = single_node().await;
     assert!(other.nodes[0].stop().await.success());
@@ -278,7 +277,6 @@ async fn corrupt_small_files() {
 /// An id with a changed digit is still a valid id. It would make the node an outsider, or the only member of an unknown
 /// cluster.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
 async fn small_files_with_a_flipped_bit() {
     let mut cluster = single_node().await;
     cluster.nodes[0].kill();
@@ -306,7 +304,6 @@ async fn small_files_with_a_flipped_bit() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
 async fn rollback_data_of_a_newer_format() {
     let mut cluster = single_node().await;
     assert!(cluster.nodes[0].stop().await.success());
@@ -320,7 +317,6 @@ async fn rollback_data_of_a_newer_format() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
 async fn invalid_peer_addresses_are_skipped_and_logged() {
     let mut cluster = single_node().await;
     assert!(cluster.nodes[0].stop().await.success());
@@ -377,7 +373,6 @@ async fn ports_that_are_in_use() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
 async fn a_node_that_could_never_find_the_others() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path().display().to_string();
@@ -436,7 +431,7 @@ async fn flags_that_make_no_sense() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn a_killed_single_node_keeps_acknowledged_writes() {
     let mut cluster = single_node().await;
     let mut histories = Vec::new();
@@ -478,7 +473,7 @@ async fn an_orderly_stop_is_quick_and_answers_waiting_reads() {
 
 /// Each limit ends the start at another file.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "needs Linux"]
 async fn too_many_open_files_are_not_reported_as_corruption() {
     let mut cluster = single_node().await;
     assert!(cluster.nodes[0].stop().await.success());

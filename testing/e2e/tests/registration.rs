@@ -96,7 +96,7 @@ async fn a_registration_starts_during_an_outage_and_follows_a_replaced_cluster()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn an_outage_longer_than_the_ttl_does_not_touch_the_key() {
     const TTL: Duration = Duration::from_secs(4);
     let mut cluster = Cluster::start(1).await;

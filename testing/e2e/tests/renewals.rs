@@ -101,13 +101,13 @@ async fn renew_during_delete(nodes: usize, path: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn three_nodes_renew_during_a_large_revoke() {
     renew_during_delete(3, &format!("/leases/{LARGE}")).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn one_node_renews_during_a_large_delete() {
     renew_during_delete(1, "/kv?prefix=large/").await;
 }

@@ -41,7 +41,7 @@ async fn read_and_write_keys(cluster: &Cluster, node: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn every_node_can_be_replaced_in_either_order() {
     let mut cluster = Cluster::start(3).await;
     write_keys(&cluster, 0, 1).await;
@@ -71,7 +71,7 @@ async fn a_node_cannot_leave_right_after_another_has_died() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn five_nodes_scale_down_to_three_that_tolerate_a_failure() {
     let mut cluster = Cluster::start(5).await;
     for node in [4, 3] {
@@ -88,7 +88,7 @@ async fn five_nodes_scale_down_to_three_that_tolerate_a_failure() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn a_node_leaves_on_sigterm_or_stays_a_member() {
     let mut cluster = Plan::new(4).args(&["--leave-on-stop", "--ring-rate", "1MiB"]).start().await;
     write_keys(&cluster, 0, 1_000_000).await;
@@ -112,7 +112,7 @@ async fn a_node_leaves_on_sigterm_or_stays_a_member() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn the_leadership_returns_to_the_higher_priority() {
     let mut cluster = Plan::new(3).args(&["--voters", "3"]).start().await;
     let preferred = cluster.add(&["--priority", "1"]);
@@ -125,7 +125,7 @@ async fn the_leadership_returns_to_the_higher_priority() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn the_probe_of_the_ring_needs_no_leader() {
     let mut cluster = Plan::new(1).args(&["--voters", "1"]).start().await;
     write_keys(&cluster, 0, 1).await;

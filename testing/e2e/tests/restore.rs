@@ -118,7 +118,7 @@ async fn empty_nodes_with_an_archive_elect_the_restored_node() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn with_a_registry_every_restore_gives_one_cluster() {
     let mut cluster = Plan::new(3).lay();
     cluster.registry.start().await;
@@ -126,7 +126,7 @@ async fn with_a_registry_every_restore_gives_one_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn with_join_every_restore_gives_one_cluster() {
     restore_on_all_and_on_one(without_registry()).await;
 }
@@ -146,7 +146,7 @@ async fn a_snapshot_of_etcd_on_every_node_gives_one_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn nodes_with_different_backups_refuse_to_serve() {
     let source = Cluster::start(1).await;
     let files = [back_up(&source, "first").await, back_up(&source, "second").await];
@@ -199,7 +199,7 @@ async fn a_restored_copy_leaves_the_running_cluster_alone() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn a_client_reports_a_replaced_cluster_and_then_follows() {
     let mut cluster = Cluster::start(3).await;
     let file = back_up(&cluster, "saved").await;
@@ -290,7 +290,7 @@ async fn empty_pods_do_not_bootstrap_while_a_survivor_answers() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn nodes_that_have_left_do_not_bootstrap_at_an_empty_registry() {
     let mut cluster = Plan::new(3).expect(2).args(&["--leave-on-stop"]).start().await;
     cluster.client().put("k", "kept").await.unwrap();
@@ -308,7 +308,7 @@ async fn nodes_that_have_left_do_not_bootstrap_at_an_empty_registry() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn a_second_restore_of_the_same_file_replaces_the_first() {
     let source = Cluster::start(1).await;
     let file = back_up(&source, "saved").await;

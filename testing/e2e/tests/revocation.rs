@@ -131,7 +131,6 @@ async fn a_revoke_never_deletes_the_key_of_another_user() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
 async fn a_waiter_that_loses_its_permission_leaves_the_queue() {
     let scene = Scene::start().await;
     scene.root_role("grant_role").await;
@@ -151,7 +150,7 @@ async fn a_waiter_that_loses_its_permission_leaves_the_queue() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn long_responses_end_with_their_permission() {
     let scene = Scene::start().await;
     scene.root_role("grant_role").await;

@@ -187,7 +187,7 @@ async fn the_library_resolves_siblings() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn the_ring_grows_and_loses_a_node_without_losing_a_key() {
     let mut cluster = Cluster::start(3).await;
     let key = |number: usize| format!("key{number}");
@@ -221,7 +221,7 @@ async fn the_ring_grows_and_loses_a_node_without_losing_a_key() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn a_node_that_was_down_gets_what_it_has_missed() {
     let mut cluster = Cluster::start(3).await;
     let keys: Vec<String> = (0..50).map(|number| format!("key{number}")).collect();
@@ -267,7 +267,7 @@ async fn total(cluster: &Cluster, metric: &str) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn a_read_moves_no_value_between_equal_owners() {
     let cluster = Cluster::start(3).await;
     let value = "x".repeat(500_000);
@@ -300,7 +300,7 @@ async fn use_keys(client: &Client) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn the_library_sends_requests_straight_to_an_owner() {
     let mut cluster = Cluster::start(5).await;
     let [client, blind] =
@@ -337,7 +337,7 @@ async fn in_three_zones(cluster: &Cluster) -> BTreeMap<String, usize> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn no_zone_has_two_copies_of_a_key() {
     let mut cluster = Plan::new(0).expect(5).lay();
     for zone in ["a", "b", "c", "a", "b"] {
@@ -366,7 +366,7 @@ async fn no_zone_has_two_copies_of_a_key() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn a_repeated_write_avoids_the_first_owner() {
     let cluster = Cluster::start(3).await;
     cluster.http.put(at(&cluster, 0, "/d/key?w=all&timeout=30s"), "old").ok().await;
@@ -380,7 +380,7 @@ async fn a_repeated_write_avoids_the_first_owner() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn a_silent_owner_fails_no_request() {
     let cluster = Cluster::start(4).await;
     put(&cluster, 0, "key0", "old").await;
@@ -405,7 +405,7 @@ async fn a_silent_owner_fails_no_request() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "asserts a duration"]
 async fn a_frozen_owner_delays_requests_less_than_a_frozen_leader() {
     let cluster = Cluster::start(4).await;
     put(&cluster, 0, "key", "old").await;
@@ -439,7 +439,7 @@ async fn a_frozen_owner_delays_requests_less_than_a_frozen_leader() {
 
 /// The pauses end before, during and after the failover. Each write adds a sibling, so a duplicate would show.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn a_stuttering_owner_causes_no_unknown_outcome_or_duplicate() {
     let cluster = Cluster::start(3).await;
     cluster.http.put(at(&cluster, 0, "/d/key?w=all&timeout=30s"), "old").ok().await;
@@ -463,7 +463,7 @@ async fn a_stuttering_owner_causes_no_unknown_outcome_or_duplicate() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn a_distant_owner_causes_no_unknown_outcome_or_duplicate() {
     let mut cluster = Plan::new(0).expect(4).lay();
     cluster.registry.start().await;
@@ -483,7 +483,7 @@ async fn a_distant_owner_causes_no_unknown_outcome_or_duplicate() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn a_node_leaves_after_its_data_has_moved() {
     let mut cluster = Cluster::start(4).await;
     for number in 0..100 {
@@ -507,7 +507,7 @@ async fn a_node_leaves_after_its_data_has_moved() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn leave_names_the_dead_node_that_would_get_its_data() {
     let mut cluster = Cluster::start(4).await;
     put(&cluster, 0, "key", "value").await;
@@ -519,7 +519,7 @@ async fn leave_names_the_dead_node_that_would_get_its_data() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn a_delete_is_forgotten_once_every_node_knows_it() {
     let mut cluster = Cluster::start(3).await;
     let unwritten = get(&cluster, 0, "key").await.header("muster-context").unwrap().to_owned();
@@ -543,7 +543,7 @@ async fn a_delete_is_forgotten_once_every_node_knows_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn a_removed_node_holds_deletes_back_until_it_is_forgotten() {
     let mut cluster = Cluster::start(4).await;
     put(&cluster, 0, "key", "old").await;
@@ -577,7 +577,7 @@ async fn a_removed_node_holds_deletes_back_until_it_is_forgotten() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn slots_continue_from_their_last_copy() {
     let mut cluster = Cluster::start(5).await;
     let keys = || (0..50).map(|number| format!("key{number}"));
@@ -605,7 +605,7 @@ async fn slots_continue_from_their_last_copy() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn the_ring_continues_from_one_disk() {
     let mut cluster = Cluster::start(3).await;
     for number in 0..50 {

@@ -108,7 +108,7 @@ async fn token(endpoint: &str, user: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn each_call_allows_exactly_the_callers_in_the_table() {
     let cluster = Cluster::start(1).await;
     let url = cluster.endpoint(0);
@@ -306,7 +306,7 @@ async fn users_hold_on_every_node_and_changes_end_tokens_and_watches() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn a_node_that_missed_the_first_user_lets_no_waiting_request_in() {
     let mut cluster = Cluster::start(3).await;
     cluster.nodes[2].stop().await;

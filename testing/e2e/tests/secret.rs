@@ -120,7 +120,7 @@ async fn a_secret_closes_nodes_and_the_registry_from_the_start() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn an_open_cluster_is_secured_and_rotated_under_load() {
     let mut site = Secured::new(Cluster::start(3).await, &["--for-open-cluster"]).await;
     let plain = Load::client(&site.cluster.client(), "plain", 2);
@@ -211,7 +211,7 @@ async fn a_node_needs_allow_insecure_only_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn a_secret_file_that_hangs_blocks_no_request() {
     let site = Secured::start(1).await;
     let profile = site.add_app().await;
@@ -225,7 +225,7 @@ async fn a_secret_file_that_hangs_blocks_no_request() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn a_rotation_needs_no_comments_and_ends_old_tokens() {
     let site = Secured::start(1).await;
     let login = Login::Password("app".to_owned(), "password".to_owned());
@@ -300,7 +300,7 @@ async fn the_dashboard_opens_without_a_certificate_but_not_for_other_sites() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "needs Linux"]
 async fn hostile_strangers_take_little_memory() {
     const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
     let frame = |kind: u8, flags: u8, stream: u32, payload: &[u8]| {
@@ -370,7 +370,7 @@ async fn a_piped_configuration_survives_a_memory_limit() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn a_node_stays_secured_through_a_rebuild() {
     let mut site = Secured::start(3).await;
     site.as_root(&["put", "k", "v"]).await.exits(0);

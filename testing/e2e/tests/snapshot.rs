@@ -81,7 +81,7 @@ async fn settled_memory(cluster: &Cluster, node: usize) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "needs Linux"]
 async fn a_snapshot_needs_little_memory_at_both_ends() {
     let told = std::env::var("MUSTER_E2E_SNAPSHOT").ok();
     let size = told.map_or(DEFAULT, |text| text.parse::<Size>().expect("a size like 2GiB").0);

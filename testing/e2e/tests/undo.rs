@@ -87,7 +87,7 @@ async fn a_revert_leaves_later_writes_and_ended_leases_alone() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn a_large_revert_does_not_push_its_source_out() {
     let cluster = Cluster::start_empty().await;
     let client = cluster.client();

@@ -129,7 +129,7 @@ fn staleness(response: &Response) -> Option<u64> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "depends on short timeouts"]
 async fn staleness_is_either_proved_or_unknown() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
@@ -201,7 +201,7 @@ async fn conditions_decide_which_write_counts() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn a_counter_kept_by_compare_and_set_counts_every_increment() {
     const EACH: usize = 25;
     let cluster = Cluster::start(3).await;
@@ -265,7 +265,7 @@ async fn a_write_retried_on_another_node_is_applied_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn a_prefix_is_listed_and_deleted_in_pages() {
     let cluster = Cluster::start(3).await;
     let client = cluster.client();
@@ -409,7 +409,7 @@ async fn many_of_the_largest_values_do_not_block_writes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn invalid_data_at_the_peer_port_does_no_harm() {
     let mut cluster = Cluster::start(3).await;
     let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();

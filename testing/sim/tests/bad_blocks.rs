@@ -11,7 +11,7 @@ use muster_sim_runtime::disk::{BadBlock, Moment};
 use muster_test_support::history::operation::{Call, Freshness, Seen};
 
 #[test]
-#[ignore = "runs before a release"]
+#[ignore = "the seeds draw this fault too"]
 fn nodes_repair_bad_blocks_under_load() {
     let report = run(&Plan { faults: vec![Fault::BadBlocks], ..Plan::plain(3) });
     assert!(report.violations.is_empty(), "{:#?}\n{:#?}", report.violations, report.log);
@@ -71,7 +71,7 @@ fn fail_power_during_a_repair(sync: u64, moment: Moment) -> bool {
 }
 
 #[test]
-#[ignore = "runs before a release"]
+#[ignore = "repeats its scene for many fsyncs"]
 fn a_single_node_survives_a_power_failure_at_any_sync_of_a_log_repair() {
     for moment in [Moment::Before, Moment::After] {
         let syncs = (1..).take_while(|sync| fail_power_during_a_repair(*sync, moment)).count();

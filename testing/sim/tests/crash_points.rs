@@ -206,19 +206,19 @@ fn fail_at_syncs(count: usize, node: usize) {
 }
 
 #[test]
-#[ignore = "runs before a release"]
+#[ignore = "repeats its scene for many fsyncs"]
 fn the_first_node_survives_power_failures_at_its_syncs() {
     fail_at_syncs(3, 0);
 }
 
 #[test]
-#[ignore = "runs before a release"]
+#[ignore = "repeats its scene for many fsyncs"]
 fn a_joining_node_survives_power_failures_at_its_syncs() {
     fail_at_syncs(3, 1);
 }
 
 #[test]
-#[ignore = "runs before a release"]
+#[ignore = "repeats its scene for many fsyncs"]
 fn a_lone_node_survives_power_failures_at_its_syncs() {
     fail_at_syncs(1, 0);
 }

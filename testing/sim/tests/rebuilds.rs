@@ -33,7 +33,7 @@ fn a_corrupt_node_rebuilds_itself() {
 }
 
 #[test]
-#[ignore = "runs before a release"]
+#[ignore = "repeats its scene for many fsyncs"]
 fn a_rebuild_survives_a_power_failure_at_each_fsync() {
     for file in ["log/control", "format", "identity.json"] {
         (1..=24).for_each(|sync| rebuild(file, sync));

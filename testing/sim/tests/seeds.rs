@@ -80,7 +80,7 @@ fn runs_meet_the_faults_of_the_ring() {
 
 /// The second run has to share the processors, so it takes longer.
 #[test]
-#[ignore = "runs before a release"]
+#[ignore = "keeps all cores busy"]
 fn a_seed_gives_the_same_run_on_a_busy_machine() {
     let traces = |seed| run(&Plan { seed, ..Plan::default() }).traces;
     let first = traces(8);

@@ -64,7 +64,7 @@ async fn a_restore_does_not_guess_between_a_cluster_and_its_clone() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn an_idle_cluster_notices_its_clone_when_it_stops() {
     for writes_first in [false, true] {
         let mut it = Archived::start(Plan::new(1), None).await;
@@ -156,7 +156,7 @@ async fn a_drill_never_writes_to_the_archive_of_production() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn a_drill_yields_to_production_that_has_returned_even_if_the_archive_is_emptied() {
     let mut it = Archived::start(Plan::new(1).without_registry(), None).await;
     it.cluster.nodes[0].stop().await;
@@ -193,7 +193,7 @@ async fn a_restored_cluster_archives_once_the_crashed_one_has_stayed_silent() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn a_forged_timeline_never_replaces_a_secured_one() {
     let mut it = Archived::secured().await;
     it.cluster.nodes[0].stop().await;
@@ -226,7 +226,7 @@ async fn a_forged_timeline_never_replaces_a_secured_one() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn doctor_warns_about_the_plain_timeline_of_a_cluster_that_was_secured() {
     let mut it = Archived::start(Plan::new(1).without_registry(), None).await;
     it.cluster.nodes[0].stop().await;

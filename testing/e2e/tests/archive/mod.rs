@@ -249,7 +249,7 @@ async fn the_archives_of_all_releases_are_restored() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn a_bad_object_never_causes_a_wrong_restore() {
     let mut it = Archived::start(Plan::new(1), None).await;
     let mut revisions = Vec::new();
@@ -298,7 +298,6 @@ async fn a_bad_object_never_causes_a_wrong_restore() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
 async fn a_write_that_is_retried_after_a_snapshot_is_restored_once() {
     let mut it = Archived::start(Plan::new(1).args(&["--archive-snapshot-interval", "3s"]), None).await;
     let put =
@@ -318,7 +317,7 @@ async fn a_write_that_is_retried_after_a_snapshot_is_restored_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn only_the_new_secret_opens_the_archive_after_a_rotation() {
     let it = Archived::secured().await;
     let revision = it.put("key", "value").await;
@@ -386,7 +385,6 @@ async fn a_wrong_setting_is_reported_and_stops_only_empty_nodes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
 async fn nodes_notice_that_a_directory_is_not_shared() {
     let mut it = Archived::start(Plan::new(1), None).await;
     let own = it.cluster.directory("own");

@@ -43,7 +43,7 @@ struct Trial {
 }
 
 #[tokio::test]
-#[ignore = "runs before a release"]
+#[ignore = "needs etcd"]
 async fn etcd_and_muster_give_the_same_responses() {
     let setting = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
     let seed = setting("MUSTER_ETCD_SEED").unwrap_or(1);

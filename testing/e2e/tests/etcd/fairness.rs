@@ -51,7 +51,7 @@ fn login(password: &str) -> AuthenticateRequest {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn a_large_event_ends_none_of_many_watches() {
     const EACH: usize = 300;
     let cluster = Cluster::start(1).await;
@@ -95,7 +95,7 @@ async fn each_event_of_a_watch_is_a_chunk() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn a_compaction_cuts_off_no_read_that_has_begun() {
     let cluster = Cluster::start(1).await;
     let client = connect(cluster.endpoint(0)).await.unwrap();
@@ -124,7 +124,7 @@ async fn a_compaction_cuts_off_no_read_that_has_begun() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "depends on short timeouts"]
 async fn abandoned_calls_do_not_close_their_connection() {
     let cluster = Cluster::start(1).await;
     let frame = |kind: u8, flags: u8, stream: u32, payload: &[u8]| {
@@ -147,7 +147,7 @@ async fn abandoned_calls_do_not_close_their_connection() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn calls_without_credentials_leave_room_for_users() {
     let cluster = with_root(1).await;
     let mut streams = Vec::new();
@@ -173,7 +173,7 @@ async fn calls_without_credentials_leave_room_for_users() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "needs Linux"]
 async fn wrong_passwords_hold_up_no_other_login() {
     const FAILURES: &str = "muster_auth_failures_total";
     let cluster = with_root(1).await;
@@ -220,7 +220,6 @@ async fn few_requests_without_credentials_wait_for_a_leader() {
 }
 
 #[tokio::test]
-#[ignore = "runs before a release"]
 async fn a_health_check_tries_no_password() {
     let cluster = with_root(1).await;
     let mut client = connect(cluster.endpoint(0)).await.unwrap();
@@ -230,7 +229,7 @@ async fn a_health_check_tries_no_password() {
 }
 
 #[tokio::test]
-#[ignore = "runs before a release"]
+#[ignore = "asserts a duration"]
 async fn a_stream_is_refused_after_its_first_request() {
     let cluster = with_root(1).await;
     let client = connect(cluster.endpoint(0)).await.unwrap();
@@ -260,7 +259,7 @@ async fn crowd(to: SocketAddr) -> Vec<TcpStream> {
 }
 
 #[tokio::test]
-#[ignore = "runs before a release"]
+#[ignore = "needs Linux"]
 async fn connections_without_credentials_are_closed_first() {
     let mut cluster = Plan::new(1).lay();
     let directory = tempfile::tempdir().unwrap();

@@ -72,7 +72,7 @@ async fn malformed_requests_get_a_clear_error() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "needs Linux"]
 async fn unfinished_requests_and_unread_responses_are_bounded() {
     let cluster = Cluster::start(1).await;
     let client = connect(cluster.endpoint(0)).await.unwrap();
@@ -116,7 +116,6 @@ async fn unfinished_requests_and_unread_responses_are_bounded() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
 async fn a_stream_that_is_not_read_holds_up_no_other_watch() {
     let cluster = Cluster::start(1).await;
     let client = connect(cluster.endpoint(0)).await.unwrap();

@@ -18,7 +18,7 @@ async fn the_calls_of_kubernetes_work_on_muster() {
 }
 
 #[tokio::test]
-#[ignore = "runs before a release"]
+#[ignore = "needs etcd"]
 async fn the_calls_of_kubernetes_work_on_etcd() {
     scenario(Etcd::single().await.endpoint()).await;
 }

@@ -53,7 +53,7 @@ async fn until_watches(cluster: &Cluster, node: usize, count: usize) {
 }
 
 #[tokio::test]
-#[ignore = "runs before a release"]
+#[ignore = "depends on short timeouts"]
 async fn calls_that_give_up_early_change_nothing() {
     let cluster = super::empty(1).await;
     let client = with_leases(&cluster, 0, &[1]).await;
@@ -73,7 +73,6 @@ async fn calls_that_give_up_early_change_nothing() {
 }
 
 #[tokio::test]
-#[ignore = "runs before a release"]
 async fn a_call_waits_on_when_another_with_its_lease_gives_up() {
     let cluster = super::empty(2).await;
     let one = with_leases(&cluster, 0, &[1, 2, 3]).await;
@@ -101,7 +100,7 @@ async fn a_call_waits_on_when_another_with_its_lease_gives_up() {
 }
 
 #[tokio::test]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn waiters_leave_without_a_leader_and_when_their_node_stops() {
     let mut cluster = super::empty(3).await;
     let client = with_leases(&cluster, 0, &[1, 2]).await;
@@ -130,7 +129,7 @@ async fn waiters_leave_without_a_leader_and_when_their_node_stops() {
 }
 
 #[tokio::test]
-#[ignore = "runs before a release"]
+#[ignore = "depends on short timeouts"]
 async fn the_node_ends_a_wait_at_its_deadline() {
     let cluster = super::empty(1).await;
     let client = with_leases(&cluster, 0, &[-5, 2]).await;
@@ -144,7 +143,6 @@ async fn the_node_ends_a_wait_at_its_deadline() {
 }
 
 #[tokio::test]
-#[ignore = "runs before a release"]
 async fn every_kind_of_client_can_give_up() {
     let cluster = super::empty(1).await;
     let client = with_leases(&cluster, 0, &[1, 2]).await;

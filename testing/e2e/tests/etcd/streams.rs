@@ -25,7 +25,7 @@ async fn grant(client: &Client, ttl: i64) -> i64 {
 }
 
 #[tokio::test]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn long_ranges_and_revisions_arrive_whole() {
     let cluster = super::empty(1).await;
     let client = connect(cluster.endpoint(0)).await.unwrap();
@@ -74,7 +74,7 @@ async fn long_ranges_and_revisions_arrive_whole() {
 /// With `MUSTER_ETCD_DELETED_MB=300`, the revision also exceeds the node's whole budget for events. Use a release
 /// build.
 #[tokio::test]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn a_revision_that_is_too_large_to_hold_arrives_whole() {
     let count = std::env::var("MUSTER_ETCD_DELETED_MB").map_or(11, |text| text.parse().unwrap());
     let cluster = super::empty(1).await;
@@ -118,7 +118,7 @@ async fn a_revision_that_is_too_large_to_hold_arrives_whole() {
 }
 
 #[tokio::test]
-#[ignore = "runs before a release"]
+#[ignore = "needs etcd"]
 async fn events_are_packed_into_responses_as_in_etcd() {
     let (etcd, cluster) = tokio::join!(Etcd::single(), super::empty(1));
     for endpoint in [etcd.endpoint(), cluster.endpoint(0)] {
@@ -167,7 +167,7 @@ async fn progress_is_neither_ahead_of_events_nor_behind_them() {
 }
 
 #[tokio::test]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn a_follower_shows_the_writes_that_it_has_answered() {
     let mut cluster = super::empty(3).await;
     let follower = (cluster.leader().await + 1) % 3;
@@ -221,7 +221,7 @@ async fn a_waiter_that_leaves_does_not_block_an_election() {
 }
 
 #[tokio::test]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn streams_end_without_a_leader_only_if_they_ask_for_one() {
     let mut cluster = Cluster::start(3).await;
     let patient = connect(cluster.endpoint(0)).await.unwrap();
@@ -251,7 +251,7 @@ async fn streams_end_without_a_leader_only_if_they_ask_for_one() {
 
 /// APISIX resumes a watch after the revision in the header of the last response.
 #[tokio::test]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn a_header_never_names_a_revision_whose_events_are_still_to_come() {
     let cluster = super::empty(1).await;
     let client = connect(cluster.endpoint(0)).await.unwrap();
@@ -285,7 +285,7 @@ async fn the_first_leases_of_a_leader_keep_their_time() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs before a release"]
+#[ignore = "slow in a debug build"]
 async fn a_delete_that_outlasts_its_timeout_succeeds_with_every_event() {
     const KEYS: usize = 1_000_000;
     let name = |number| format!("many/{number:07}");
