@@ -74,7 +74,7 @@ impl MembershipRequests {
 
     /// Retries until a leader accepts the request.
     async fn route_to_leader(&self, call: AdminCall, author: &Author, deadline: Instant) -> Result<(), AdminRefusal> {
-        let mut first_response = None;
+        let mut waiting_since = Instant::now();
         loop {
             // Try the last known leader even if it has been silent recently, because it may still be reachable.
             let leader = self.view.subscribe_leadership().borrow().leader;
@@ -85,8 +85,11 @@ impl MembershipRequests {
                 Some(leader) => self.forward_to_leader(leader, call.clone(), author, deadline).await,
                 None => Err(AdminRefusal::NotLeader(None)),
             };
-            // The first attempt does not count as waiting, because a leader that leaves uses it for its handover.
-            let last_try = deadline.min(*first_response.get_or_insert_with(Instant::now) + LEADER_TIMEOUT);
+            // A leader that leaves names its successor only after the handover, which does not count as waiting.
+            if matches!(result, Err(AdminRefusal::NotLeader(Some(successor))) if Some(successor) != leader) {
+                waiting_since = Instant::now();
+            }
+            let last_try = deadline.min(waiting_since + LEADER_TIMEOUT);
             match result {
                 Err(AdminRefusal::NotLeader(_)) if Instant::now() < last_try => {
                     sleep_until(last_try.min(Instant::now() + RETRY_DELAY)).await;
