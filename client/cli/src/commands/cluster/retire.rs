@@ -57,8 +57,10 @@ impl Retire {
         let candidates = self.list_candidates(&members, &ring);
         let &Candidate { id, name, is_in_use, .. } = node::find_by_name_or_id(&self.node, &candidates)?;
         if self.node != name && self.node.len() < MIN_ID_PREFIX {
-            let why =
-                format!("use a node's name, or at least {MIN_ID_PREFIX} characters of its id. Nothing was changed");
+            let why = format!(
+                "`{}` is not a node's name, and an id needs at least {MIN_ID_PREFIX} characters. Nothing was changed",
+                self.node
+            );
             return Err(Failure::new(Status::Usage, why));
         }
 
