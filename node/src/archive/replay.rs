@@ -201,7 +201,7 @@ impl Replay {
     /// Fails if the entry at which the replay has stopped owes its time to a jump of the clock. The names of the segments
     /// miss a jump that is corrected between two uploads, so this reads up to the first upload after `wanted`.
     async fn check_clock_stays_after(&self, branch: &Branch, wanted: u64) -> Result<(), ArchiveError> {
-        // The entries before these segments are earlier than `wanted`.
+        // The 0 stands for the entries before these segments, which are earlier than `wanted`.
         let mut times = vec![0];
         for name in branch.next_segments(self.index).await? {
             for (index, (term, payload)) in (name.first..).zip(branch.timeline.read_segment(name).await?.entries) {
@@ -213,7 +213,8 @@ impl Replay {
                 break;
             }
         }
-        // If the archive ends while the cluster's clock is ahead, only this machine's clock reveals the jump.
+        // If the archive ends while the cluster's clock is ahead, only this machine's clock reveals the jump. This
+        // clock may itself be a little behind, so it never counts as earlier than `wanted`.
         times.push(world::wall_clock().as_secs().max(wanted));
         check_time_is_unique(wanted, times.into_iter())
     }

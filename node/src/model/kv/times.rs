@@ -47,7 +47,8 @@ impl TimeSearch {
         self.result = match (self.result, is_earlier) {
             (Ok(found), true) => Ok(found),
             (Ok(_), false) | (Err(UnknownTime::Ambiguous), _) => Err(UnknownTime::Ambiguous),
-            // The clock was ahead during the next writes, so they may have happened before the wanted time.
+            // `next` is the time of the next writes. If the clock later stepped back from it, it was ahead, and those
+            // writes may have happened before the wanted time.
             (Err(UnknownTime::TooEarly(Time::At(next))), true) if next - self.lowest > MAX_STEP_BACK => {
                 Err(UnknownTime::Ambiguous)
             }

@@ -85,7 +85,7 @@ impl MembershipRequests {
                 Some(leader) => self.forward_to_leader(leader, call.clone(), author, deadline).await,
                 None => Err(AdminRefusal::NotLeader(None)),
             };
-            // A leader that leaves names its successor only after the handover, which does not count as waiting.
+            // A redirect restarts the wait, because a leader that leaves may have spent all of it on its handover.
             if matches!(result, Err(AdminRefusal::NotLeader(Some(successor))) if Some(successor) != leader) {
                 waiting_since = Instant::now();
             }
