@@ -163,6 +163,23 @@ async fn a_time_that_the_clock_has_passed_twice_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "waits for longer than two clocks may differ"]
+async fn an_idle_period_before_a_snapshot_is_not_a_jump_of_the_clock() {
+    let mut it = Archived::start(Plan::new(1), None).await;
+    let first = it.put("key", "before").await;
+    // Let the entries that follow the start of a cluster reach the archive first.
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    let idle = next_second().await;
+    tokio::time::sleep(Duration::from_secs(12)).await;
+    it.run("archive snapshot").await.exits(0);
+    it.put("key", "after").await;
+    it.cluster.nodes[0].stop().await;
+
+    assert_eq!(it.verified_revision(&format!("--to {idle}")).await, first);
+    it.offline(&format!("archive log --since {idle}")).await.exits(0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 #[ignore = "waits for a rebuild"]
 async fn a_restore_avoids_the_snapshots_of_a_wrong_replica() {
     let mut it = Archived::start(Plan::new(3), None).await;
