@@ -223,7 +223,8 @@ async fn write_fixture(dir: &Path) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_archives_of_all_releases_are_restored() {
-    let current = Path::new(FIXTURES).join("4.1");
+    let release = concat!(env!("CARGO_PKG_VERSION_MAJOR"), ".", env!("CARGO_PKG_VERSION_MINOR"));
+    let current = Path::new(FIXTURES).join(release);
     if std::env::var_os("UPDATE").is_some() && !current.exists() {
         write_fixture(&current).await;
     }
