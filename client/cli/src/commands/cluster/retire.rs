@@ -17,6 +17,8 @@ use crate::output::{self, Format};
 
 /// How often `leave` checks whether the node has left.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Nodes probe each other every second, and wait up to two seconds for a response.
+const PROBE_ROUND: Duration = Duration::from_secs(3);
 /// A shorter prefix of an id is more likely a mistyped name, such as `3` for `n3`.
 const MIN_ID_PREFIX: usize = 4;
 
@@ -139,8 +141,8 @@ impl NamedNode for Candidate<'_> {
 }
 
 async fn responds_to_probe(client: &Client, id: Uuid) -> Result<bool, Error> {
-    // This call probes all members, so that the status is current.
-    client.safe_to_stop().await?;
+    // The status has the results of the periodic probes, which may be older than the node's failure or return.
+    sleep(PROBE_ROUND).await;
     Ok(client.status().await?.health_of(id).is_some_and(|health| health.up))
 }
 
