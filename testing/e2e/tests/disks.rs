@@ -254,8 +254,10 @@ async fn requests_to_the_ring_end_while_the_disk_hangs() {
     }
     disk.faults(|faults| faults.stalled = true);
     let read = cluster.http.get(url("/d/0")).query("timeout", "300ms").within(SOON).send().await;
+    let metric = cluster.nodes[0].metric::<f64>(&cluster.http, "muster_disk_stalled_seconds").await;
     disk.faults(|faults| faults.stalled = false);
     assert_eq!(read.expect("the worker is not blocked").status, 503);
+    assert!(metric.is_some(), "/metrics responds");
     cluster.http.get(url("/d/0")).ok().await;
 }
 

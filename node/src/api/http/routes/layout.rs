@@ -14,6 +14,7 @@ use muster_common::metrics::MetricsPage;
 use muster_ring_core::record::timestamp_to_millis;
 use muster_ring_core::{Layout, NodeNumber, Record};
 use serde::Serialize;
+use tokio::time::timeout;
 
 use super::cluster;
 use crate::api::AppState;
@@ -25,6 +26,9 @@ use crate::api::http::query::{Query, invalid_parameter};
 use crate::api::http::{caller, response};
 use crate::model::Keys;
 use crate::service::ring::RingError;
+
+/// The overview of the ring may read from the disk. If that takes longer, `/metrics` responds without it.
+const METRICS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The response to `GET /cluster/ring`. The query selects the variant.
 #[derive(Serialize)]
@@ -224,7 +228,7 @@ fn tombstone_retention_reason(layout: &Layout, ring: &Ring) -> String {
 /// Adds the ring's metrics to `/metrics`.
 pub(super) async fn collect_metrics(app: &AppState, into: &mut MetricsPage) {
     app.ring.collect_metrics(into);
-    let Ok(ring) = build_ring_overview(app).await else { return };
+    let Ok(Ok(ring)) = timeout(METRICS_TIMEOUT, build_ring_overview(app)).await else { return };
     let own = ring.nodes.iter().find(|node| node.id == app.admin.view.me());
     let owned = own.map_or(0, |node| node.slots);
     into.add_gauge("muster_ring_owned_slots", "Slots of the ring that this node owns.", owned);

@@ -4,6 +4,7 @@
 //! request and applying it in memory, so a node that copies the slot in a later epoch sees all earlier writes.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use muster_ring_core::{Attempt, DedupStatus, Layout, Member, NodeNumber, Record};
@@ -36,6 +37,8 @@ pub(crate) struct Replica {
     context: NodeContext,
     /// The record store, which is opened on first use.
     store: RwLock<Option<Arc<RingStore>>>,
+    /// Whether the node started without a store, and has not opened one since.
+    is_unused: AtomicBool,
     /// Serializes attempts to open the store. The value is when the previous store was closed, or else when the process
     /// started. The node cannot detect duplicates of writes that it saw before that time.
     opening: Arc<Mutex<Instant>>,
@@ -50,6 +53,7 @@ impl Replica {
             layouts,
             actors: VersionVectorActors::new(),
             runtime: Handle::current(),
+            is_unused: AtomicBool::new(storage.read_ring_member() == Ok(None)),
             storage,
             context,
             store: RwLock::default(),
@@ -118,6 +122,7 @@ impl Replica {
         let store = Arc::new(store?);
         self.actors.advance_timestamp_to(store.member().promised);
         *self.store.write() = Some(store.clone());
+        self.is_unused.store(false, Ordering::Relaxed);
         Ok(store)
     }
 
@@ -189,9 +194,10 @@ impl Replica {
         self.store.read().is_some() || self.storage.read_ring_member().is_ok_and(|member| member.is_some())
     }
 
-    /// Returns the number of records on this node, or `None` if they have not been counted since startup.
+    /// Returns the number of records on this node, or `None` if they have not been counted since startup. Does not
+    /// use the disk, because the metrics must be available while it hangs.
     pub(crate) fn record_count(&self) -> Option<u64> {
-        if self.may_have_records() { self.store.read().as_ref()?.record_count() } else { Some(0) }
+        if self.is_unused.load(Ordering::Relaxed) { Some(0) } else { self.store.read().as_ref()?.record_count() }
     }
 
     /// Makes the removal of handed-off records durable.
