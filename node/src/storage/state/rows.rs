@@ -384,13 +384,21 @@ pub(super) fn parse_key_row_header(stored: &[u8]) -> Option<(RowHeader, &[u8])> 
 
 /// Parses a key's complete row without copying the value. Returns `None` for a stub.
 pub(super) fn parse_key_row(row: &Bytes) -> Option<Versioned> {
+    parse_key_row_with(row, |part| row.slice_ref(part))
+}
+
+/// Like [`parse_key_row`], but copies the value. That is cheaper than copying the row and sharing a part of the copy.
+pub(super) fn copy_key_row(row: &[u8]) -> Option<Versioned> {
+    parse_key_row_with(row, Bytes::copy_from_slice)
+}
+
+fn parse_key_row_with(row: &[u8], to_bytes: impl Fn(&[u8]) -> Bytes) -> Option<Versioned> {
     if Stub::parse(row).is_some() {
         return None;
     }
     let (head, rest) = parse_key_row_header(row)?;
     let (content_type, value) = split_content_type_and_value(rest)?;
-    let content_type = content_type.map(|text| row.slice_ref(text));
-    Some(Versioned { value: row.slice_ref(value), content_type, ..head.without_value() })
+    Some(Versioned { value: to_bytes(value), content_type: content_type.map(to_bytes), ..head.without_value() })
 }
 
 /// Returns a key's row without its value. When the row moves to the value log, its stub keeps this part as a summary.

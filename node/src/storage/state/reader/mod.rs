@@ -111,6 +111,9 @@ impl KeyRow<'_> {
     /// Reads the key's metadata and value. Blocks.
     pub fn read(&self) -> Result<Versioned, ReadError> {
         self.reader.budget.consume_bytes(len_in_value_log(self.stored))?;
+        if let Some(inline) = rows::copy_key_row(self.stored) {
+            return Ok(inline);
+        }
         let row = self.reader.snapshot.values.resolve_stub(self.key, Bytes::copy_from_slice(self.stored));
         let row = row.map_err(|error| StateError::Value { key: self.key.to_vec(), cause: Box::new(error) })?;
         Ok(rows::parse_key_row(&row).ok_or_else(|| self.reader.generation.corrupt_row_error(self.key))?)
