@@ -348,10 +348,32 @@ async fn roll(cluster: &mut Cluster, is_upgrade: bool, step: &str) -> Vec<Histor
     histories
 }
 
+/// Checks that `program` restores all keys of `/kv`, and the ring's key `large`, from the archive of a running cluster.
+async fn restores_archive(cluster: &mut Cluster, archive: &str, program: PathBuf) {
+    let expected = cluster.same_everywhere("").await;
+    let leader = cluster.settled().await;
+    // The ring is restored from the last snapshot, and the first one to end may have begun before the last write.
+    let snapshots = || cluster.nodes[leader].process.run_log().matches("archived a snapshot").count();
+    let before = snapshots();
+    eventually("two snapshots are archived", 4 * SOON, async || (snapshots() >= before + 2).then_some(())).await;
+
+    let mut copy = Plan::new(1).without_registry().lay();
+    let dir = copy.nodes[0].dir().display().to_string();
+    system(program.to_str().unwrap(), &["restore", archive, "--data-dir", &dir, "--isolated"]).await.exits(0);
+    copy.nodes[0].process.run_as(program);
+    copy.nodes[0].start().await;
+    let get = async || copy.http.get(copy.nodes[0].url("/d/large")).send().await.ok().filter(Response::is_ok);
+    assert_eq!(eventually("the ring is restored", SOON, get).await.body.len(), 500_000);
+    assert!(copy.copy_of(0, "").await == expected);
+}
+
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs the previous release"]
 async fn a_held_upgrade_is_rolled_back_with_all_writes_or_finalized() {
-    let mut cluster = old_cluster_with(&["--hold-version"]).await;
+    let archive_dir = tempfile::tempdir().unwrap();
+    let archive = archive_dir.path().to_str().unwrap();
+    let mut cluster =
+        old_cluster_with(&["--hold-version", "--archive", archive, "--archive-snapshot-interval", "5s"]).await;
     let run = async |cluster: &Cluster, args: &[&str]| muster(&[&["-e", &cluster.endpoint(0)], args].concat()).await;
     // With that flag, release 4.1 starts a cluster at the version of 3.8.
     run(&cluster, &["finalize-upgrade"]).await.exits(0);
@@ -380,6 +402,7 @@ async fn a_held_upgrade_is_rolled_back_with_all_writes_or_finalized() {
             assert_eq!(cluster.http.get(node.url(path)).ok().await.body.len(), 500_000);
         }
     }
+    restores_archive(&mut cluster, archive, old("muster-node")).await;
 
     histories.extend(roll(&mut cluster, true, "again").await);
     run(&cluster, &["finalize-upgrade"]).await.exits(0);
@@ -388,6 +411,7 @@ async fn a_held_upgrade_is_rolled_back_with_all_writes_or_finalized() {
     run(&cluster, &["check"]).await.exits(0);
     assert!(!cluster.nodes.iter().any(|node| node.process.whole_log().contains("is corrupt")));
     assert!(!run(&cluster, &["doctor"]).await.out.contains("held"));
+    restores_archive(&mut cluster, archive, binaries::program("muster-node")).await;
     let there = cluster.same_everywhere("").await;
     histories.iter().for_each(|history| history.check(&there));
     assert_eq!(failed(&histories), Vec::<String>::new());
