@@ -36,7 +36,7 @@ const TABLE: &[Row] = &[
                "GET /health", "GET /version", "GET /metrics", "GET /openapi.json"],
         &[(Method::AuthStatus, "{}"), (Method::Authenticate, "{}"), (Method::HealthCheck, "{}"),
           (Method::HealthWatch, "{}")]),
-    (USERS, &["GET /cluster/safe-to-stop", "GET /cluster/health", "GET /revision"], &[]),
+    (USERS, &["GET /cluster/safe-to-stop", "GET /cluster/health", "GET /cluster/events", "GET /revision"], &[]),
     // These responses depend on the caller: see monitoring.rs.
     (USERS, &["GET /cluster/traffic", "GET /usage", "GET /leases", "GET /locks"], &[]),
     (OWNER, &[r#"POST /retention/pause {"prefix":"a/"}"#], &[]),
