@@ -341,6 +341,11 @@ async fn a_starting_node_heals_any_file_of_the_ring() {
 pub(crate) async fn alter_without_changing_checksum(cluster: &mut Cluster, value: &[u8]) {
     /// Adding the generator polynomial of CRC-32 to a message leaves its checksum unchanged.
     const CRC_POLYNOMIAL: [u8; 5] = [0x41, 0x06, 0x71, 0xdb, 0x01];
+    // After a start, a node compares its log with the leader's from its saved commit index on. That index lags behind.
+    for number in 0..3 {
+        run(cluster, &format!("put later {number}")).await.exits(0);
+        cluster.same_everywhere("later").await;
+    }
     // The node loses its memtable, and applies the altered log entry when it starts again.
     cluster.nodes[0].kill();
     let segment = file(cluster, 0, "log/0");

@@ -186,9 +186,6 @@ async fn a_restore_avoids_the_snapshots_of_a_wrong_replica() {
     it.run("leader transfer n2").await.exits(0);
     it.run("archive snapshot").await.exits(0);
     it.put("key", "original").await;
-    // A node would notice at once that its last entry differs from the leader's.
-    it.put("later", "value").await;
-    it.cluster.same_everywhere("key").await;
     it.wait_until_archived().await;
     alter_without_changing_checksum(&mut it.cluster, b"original").await;
     it.run("leader transfer n1").await.exits(0);
