@@ -72,8 +72,15 @@ pub(super) async fn read_json<T: DeserializeOwned>(
     limit: usize,
 ) -> Result<(T, BudgetShare), ApiError> {
     let (bytes, share) = read_request_body(app, request, payload, limit).await?;
-    let parsed = serde_json::from_slice(if bytes.is_empty() { b"{}" } else { &bytes });
-    Ok((parsed.map_err(invalid_json_error)?, share))
+    Ok((parse_json(if bytes.is_empty() { b"{}" } else { &bytes })?, share))
+}
+
+/// Parses a JSON body. Rejects an array, whose elements serde would assign to the fields of a struct by position.
+pub(super) fn parse_json<T: DeserializeOwned>(body: &[u8]) -> Result<T, ApiError> {
+    if body.trim_ascii_start().starts_with(b"[") {
+        return Err(ApiError::bad_request("the body must be a JSON object, not an array".to_owned()));
+    }
+    serde_json::from_slice(body).map_err(invalid_json_error)
 }
 
 /// Returns the error for an unparsable body. The message may quote the body, so it is truncated.
@@ -174,5 +181,11 @@ mod tests {
         assert!(!taken && after < Duration::from_secs(45), "{after:?}");
         let (taken, after) = send(1, Duration::from_secs(60)).await;
         assert!(!taken && after < Duration::from_secs(13), "{after:?}");
+    }
+
+    #[test]
+    fn an_array_is_not_taken_for_an_object() {
+        assert!(parse_json::<muster_api::ring::ForgetRequest>(br#"{"force":true}"#).is_ok());
+        assert!(parse_json::<muster_api::ring::ForgetRequest>(b" [true]").is_err());
     }
 }

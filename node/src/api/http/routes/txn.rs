@@ -49,7 +49,7 @@ pub(super) async fn handle_txn(
     }
     // Reject an empty body instead of running an empty transaction, because an empty body usually means that the
     // command that should have produced it failed.
-    let given = serde_json::from_slice(&body).map_err(body::invalid_json_error)?;
+    let given = body::parse_json(&body)?;
     // Use the etcd API's size limits, because `muster revert` uses this route and must be able to restore anything that
     // was written through etcd's API.
     let txn = Arc::new(validate_txn(given, app.etcd_limits)?);
