@@ -6,7 +6,7 @@
 //! start, restore, recover, ... ─────┘
 //! ```
 //!
-//! [`layout`](crate::storage::layout) names the files. An operation with several steps writes a marker file first, so that
+//! `storage::layout` names the files. An operation with several steps writes a marker file first, so that
 //! a crash leaves a state that can be named.
 
 pub mod identity;

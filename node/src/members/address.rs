@@ -1,6 +1,6 @@
 //! The address at which other nodes reach this one. The address may change while the node runs.
 //!
-//! This module finds the address on this machine. Behind NAT, peers find an [external one](super::address_check).
+//! This module finds the address on this machine. Behind NAT, peers find an external one (`address_check`).
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};

@@ -7,7 +7,7 @@
 //! finish    a new identity without known peers, the new cluster id
 //! ```
 //!
-//! If the disk's log is corrupt, a [salvage] comes first.
+//! If the disk's log is corrupt, a salvage comes first.
 //!
 //! Only an operator can know that the other disks are gone, so a node never recovers automatically.
 //!
