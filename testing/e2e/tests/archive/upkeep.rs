@@ -186,6 +186,8 @@ async fn a_restore_avoids_the_snapshots_of_a_wrong_replica() {
     it.run("leader transfer n2").await.exits(0);
     it.run("archive snapshot").await.exits(0);
     it.put("key", "original").await;
+    // A leader begins a new timeline if the last archived entry differs from its own.
+    it.put("later", "value").await;
     it.wait_until_archived().await;
     alter_without_changing_checksum(&mut it.cluster, b"original").await;
     it.run("leader transfer n1").await.exits(0);
