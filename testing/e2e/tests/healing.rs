@@ -9,6 +9,7 @@ use std::process::Command;
 use muster_e2e::cli::{CommandOutput, muster};
 use muster_e2e::cluster::SOON;
 use muster_e2e::disk::Disk;
+use muster_e2e::wait::until;
 use muster_e2e::{Cluster, Plan, eventually};
 use serde_json::json;
 
@@ -478,7 +479,9 @@ async fn two_of_five_nodes_with_intact_ring_files_rebuild_and_lose_no_write() {
     }
     cluster.spawn_all();
     assert_both_are_rebuilt(&cluster, "new").await;
-    eventually("no warning", 3 * SOON, async || run(&cluster, "doctor").await.status.filter(|it| *it == 0)).await;
+    if until(3 * SOON, async || run(&cluster, "doctor").await.status.filter(|it| *it == 0)).await.is_none() {
+        panic!("a warning remains: {}", run(&cluster, "doctor").await.out);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
