@@ -260,7 +260,7 @@ impl Branch {
             let position = snapshots.partition_point(|(index, _)| *index <= late.last);
             snapshots.insert(position, (late.last, wanted));
         }
-        // Only the side of `wanted` matters here. Otherwise that segment would look like a step back of the clock.
+        // Cap the times at `wanted`. Otherwise the inserted time would look like a step back after a later snapshot.
         check_time_is_unique(wanted, snapshots.into_iter().map(|(_, time)| time.min(wanted)))?;
         Ok(first_late.map_or(u64::MAX, |late| late.first.saturating_sub(1)))
     }
