@@ -69,6 +69,8 @@ pub(crate) struct Replay {
     checksum: Option<u64>,
     /// The last wall-clock time that the log has recorded, in seconds since 1970.
     time: u64,
+    /// The highest value that `time` has had.
+    highest_time: u64,
     progress: Option<Progress>,
     /// This field comes last, so that the state is closed before its files are deleted.
     scratch: TempDir,
@@ -102,6 +104,7 @@ impl Replay {
             index: snapshot.index,
             checksum: None,
             time: snapshot.point.time,
+            highest_time: snapshot.point.time,
             progress: options.shows_progress.then(|| Progress::for_bytes("downloading", Some(snapshot.bytes))),
             scratch,
         };
@@ -126,7 +129,7 @@ impl Replay {
         }
         let mut result = self.apply_log(branch, target, observer).await;
         if let (Ok(()), Target::Time(time)) = (&result, target) {
-            result = self.check_clock_stays_after(branch, time).await;
+            result = self.check_for_clock_jump(branch, time).await;
         }
         self.progress = None;
         match (result, target) {
@@ -198,9 +201,12 @@ impl Replay {
         Ok(())
     }
 
-    /// Fails if the entry at which the replay has stopped owes its time to a jump of the clock. The names of the segments
+    /// Fails if a jump of the clock may have made the replay stop too early or too late. The names of the segments
     /// miss a jump that is corrected between two uploads, so this reads up to the first upload after `wanted`.
-    async fn check_clock_stays_after(&self, branch: &Branch, wanted: u64) -> Result<(), ArchiveError> {
+    async fn check_for_clock_jump(&self, branch: &Branch, wanted: u64) -> Result<(), ArchiveError> {
+        // The clock may have been behind when the last applied entry was written.
+        check_time_is_unique(wanted, [self.highest_time, self.time].into_iter())?;
+
         // The 0 stands for the entries before these segments, which are earlier than `wanted`.
         let mut times = vec![0];
         for name in branch.next_segments(self.index).await? {
@@ -248,6 +254,7 @@ impl Replay {
             return Ok(Break(()));
         }
         self.time = time;
+        self.highest_time = self.highest_time.max(time);
         let position = entry.position;
         match entry.change {
             StateChange::Writes { log_time_ms, writes }

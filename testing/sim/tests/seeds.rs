@@ -7,6 +7,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use muster_node::storage::{Storage, StorageOptions};
+use muster_sim::archive::copies;
 use muster_sim::configuration::Configuration;
 use muster_sim::faults::Fault;
 use muster_sim::ring_faults::Situation;
@@ -76,6 +77,15 @@ fn runs_meet_the_faults_of_the_ring() {
         missing.is_empty()
     });
     assert!(meets_all, "{missing:?}");
+}
+
+/// These seeds have restored the wrong keys: the first two because the clock was ahead, the others because it was behind.
+#[test]
+fn a_restore_refuses_a_time_during_a_jump_of_the_clock() {
+    for seed in [3_003, 3_011, 1_798_870_094, 1_798_870_172] {
+        let transcript = copies::run(seed, Configuration::draw(seed)).unwrap();
+        println!("seed {seed}: {transcript}");
+    }
 }
 
 /// The second run has to share the processors, so it takes longer.

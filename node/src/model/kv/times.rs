@@ -7,7 +7,7 @@
 
 use muster_api::time::Time;
 
-/// How far a later time may be below an earlier one before the earlier one counts as a jump of the clock, in seconds.
+/// How far a later time may be below an earlier one before that counts as a jump of the clock, in seconds.
 /// The clocks of two leaders always differ a little.
 const MAX_STEP_BACK: u64 = 10;
 
@@ -31,7 +31,8 @@ pub struct TimeSearch {
     wanted: u64,
     /// The lowest of the times that were recorded so far.
     lowest: u64,
-    result: Result<u64, UnknownTime>,
+    /// The last time before `wanted`, and the revision at that time.
+    result: Result<(u64, u64), UnknownTime>,
 }
 
 impl TimeSearch {
@@ -45,6 +46,9 @@ impl TimeSearch {
     pub fn record_revision_time(&mut self, second: u64, revision: u64) {
         let is_earlier = second < self.wanted;
         self.result = match (self.result, is_earlier) {
+            // If the clock had stepped back to `time`, it may have been behind, and those writes may have happened after
+            // the wanted time.
+            (Ok((time, _)), true) if second.saturating_sub(time) > MAX_STEP_BACK => Err(UnknownTime::Ambiguous),
             (Ok(found), true) => Ok(found),
             (Ok(_), false) | (Err(UnknownTime::Ambiguous), _) => Err(UnknownTime::Ambiguous),
             // `next` is the time of the next writes. If the clock later stepped back from it, it was ahead, and those
@@ -52,7 +56,7 @@ impl TimeSearch {
             (Err(UnknownTime::TooEarly(Time::At(next))), true) if next - self.lowest > MAX_STEP_BACK => {
                 Err(UnknownTime::Ambiguous)
             }
-            (Err(_), true) => Ok(revision),
+            (Err(_), true) => Ok((second, revision)),
             (Err(_), false) => Err(UnknownTime::TooEarly(Time::At(second))),
         };
         self.lowest = self.lowest.min(second);
@@ -60,7 +64,7 @@ impl TimeSearch {
 
     /// Returns the result of the search. Call this after passing all recorded times to [`Self::record_revision_time`].
     pub fn finish(self) -> Result<u64, UnknownTime> {
-        self.result
+        self.result.map(|(_, revision)| revision)
     }
 }
 
@@ -94,5 +98,13 @@ mod tests {
         assert_eq!(find(102, &facts), Ok(7));
         assert_eq!([103, 106].map(|wanted| find(wanted, &facts)), [Err(UnknownTime::Ambiguous); 2]);
         assert_eq!(find(106, &facts[..3]), Ok(8), "an idle hour is not a jump");
+    }
+
+    #[test]
+    fn the_times_during_which_the_clock_was_behind_are_ambiguous() {
+        let facts = [(3_700, 7), (103, 8), (105, 9), (3_708, 12)];
+        assert_eq!([3_701, 3_708].map(|wanted| find(wanted, &facts)), [Err(UnknownTime::Ambiguous); 2]);
+        assert_eq!(find(3_704, &facts[..3]), Err(UnknownTime::Ambiguous));
+        assert_eq!(find(3_709, &facts), Ok(12));
     }
 }
