@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use muster_e2e::cli::muster;
 use muster_e2e::cluster::SOON;
-use muster_e2e::{Cluster, Plan, until};
+use muster_e2e::{Cluster, Plan, eventually, until};
 
 use crate::healing::run;
 
@@ -30,7 +30,11 @@ async fn a_lost_registry_is_a_warning_that_changes_no_verdict() {
     wait_for_output(&cluster.endpoint(0), "doctor", &cluster.registry.url()).await;
     muster(&["-e", &cluster.endpoint(0), "doctor"]).await.exits(1);
     let node = &cluster.nodes[0];
-    assert_eq!(node.metric(&cluster.http, r#"muster_warnings{kind="registry"}"#).await, Some(1));
+    // The warning that `doctor` has shown may be another node's.
+    eventually("the warning of n1", SOON, async || {
+        node.metric::<u64>(&cluster.http, r#"muster_warnings{kind="registry"}"#).await.filter(|count| *count == 1)
+    })
+    .await;
     cluster.http.get(node.url("/readyz")).ok().await;
     assert!(
         muster(&["-e", &cluster.endpoint(0), "wait", "safe-to-stop"]).await.exits(0).out.contains("could not join")

@@ -402,6 +402,10 @@ async fn a_rebuild_waits_for_each_of_its_conditions() {
     is_refused(&cluster, "the cluster needs this node's data").await;
     assert!(run(&cluster, "doctor").await.out.contains("do not replace it"));
     disk.fill(110 << 20);
+    eventually("n1 has measured its free space", SOON, async || {
+        cluster.nodes[0].metric::<u64>(&cluster.http, "muster_disk_free_bytes").await.filter(|free| *free < 120 << 20)
+    })
+    .await;
     cluster.nodes[2].start().await;
     is_refused(&cluster, "a new copy of the data needs").await;
     assert!(!has_quarantine(&cluster, 0));
