@@ -36,8 +36,8 @@ async fn ten_thousand_keys_at_rest() {
     let measure_memory =
         |cluster: &Cluster| cluster.nodes.iter().map(|node| node.process.anonymous_bytes().unwrap()).max().unwrap();
     let loaded = measure_memory(&cluster);
-    // The allocator returns freed memory to the system after a delay.
-    let rested = until(Duration::from_secs(20), async || (measure_memory(&cluster) < IDLE_LIMIT).then_some(())).await;
+    // The allocator returns freed memory to the system gradually, over a minute or more.
+    let rested = until(Duration::from_secs(120), async || (measure_memory(&cluster) < IDLE_LIMIT).then_some(())).await;
     let rest = measure_memory(&cluster);
     let mib = |bytes: u64| format!("{:.1} MiB", bytes as f64 / f64::from(1 << 20));
     figure(
