@@ -232,7 +232,7 @@ impl Simulation {
         with(|world| world.note(what));
     }
 
-    /// A hash of all packets that arrived, and of all notes. It is the same for identical runs.
+    /// A hash of all notes, datagrams and sizes of stream segments. It is the same for identical runs.
     pub fn trace(&self) -> u64 {
         with(|world| world.trace())
     }

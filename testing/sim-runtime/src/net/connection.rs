@@ -280,7 +280,8 @@ pub(super) fn handle_segments(connection: &Arc<Connection>, side: Side) {
     {
         match direction.in_flight.pop_front() {
             Some((_, Segment::Bytes(bytes))) => {
-                with(|world| world.note((connection.ends, &bytes)));
+                // The bytes of an encrypted stream differ between runs, because its keys come from the system.
+                with(|world| world.note((connection.ends, bytes.len())));
                 direction.bytes_in_flight -= bytes.len();
                 if direction.unread {
                     drop(direction);
