@@ -84,7 +84,7 @@ fn runs_meet_the_faults_of_the_ring() {
 fn a_restore_refuses_a_time_during_a_jump_of_the_clock() {
     for seed in [3_003, 3_011, 1_798_870_094, 1_798_870_172] {
         let transcript = copies::run(seed, Configuration::draw(seed)).unwrap();
-        println!("seed {seed}: {transcript}");
+        assert!(transcript.contains("ClockJump"), "seed {seed} no longer draws a jump: {transcript}");
     }
 }
 
