@@ -7,7 +7,7 @@ use muster_e2e::figures::figure;
 use muster_e2e::{Cluster, binaries, until};
 
 /// Limit for a node with 10,000 keys of 256 bytes that is idle after a load. It leaves out the pages of the program,
-/// whose size depends on how it was compiled. A node has about 25 MiB right after the load, and 21 to 22 MiB at rest.
+/// whose size depends on how it was compiled. A node has up to 24 MiB right after the load, and 20 to 23 MiB at rest.
 const IDLE_LIMIT: u64 = 23 << 20;
 const KEYS: usize = 10_000;
 const WRITERS: usize = 32;
