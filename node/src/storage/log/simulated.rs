@@ -102,7 +102,10 @@ impl Drop for Writer {
         if disk::is_lost() {
             let shared = self.shared.clone();
             let state = shared.state.lock();
-            self.run_batch(state);
+            // The real writer exits after a failed fsync, so it cannot record a clean close.
+            if state.failure.is_none() {
+                self.run_batch(state);
+            }
         }
     }
 }
