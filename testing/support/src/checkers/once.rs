@@ -39,7 +39,8 @@ pub fn check(record: &Record) -> Vec<String> {
 /// Compares the number of writes with the growth of the revision between the first read and the end.
 fn grown(record: &Record) -> Option<String> {
     let first = record.operations.iter().filter(|done| done.view().is_some()).min_by_key(|done| done.ended)?;
-    let (start, _) = first.view()?;
+    // A new store moves from revision 0 to 1 without a write, when its first leader begins the history.
+    let start = first.view()?.0.max(1);
     let end = record.copies.iter().map(|copy| copy.revision).max()?;
     let later: Vec<_> = writes(record).into_iter().filter(|write| write.began >= first.ended).collect();
     let earlier = record.operations.iter().any(|done| done.call.writes() && done.began < first.ended);
@@ -100,6 +101,17 @@ mod tests {
             check(&record).len()
         };
         assert_eq!([cleared(3, 2), cleared(4, 2), cleared(3, 1)], [0, 1, 1]);
+    }
+
+    #[test]
+    fn a_new_store_reaches_revision_one_without_a_write() {
+        let end = |revision| {
+            let empty = HistoryBuilder::default().get_at("k", None, 0, None, 0..1, Local);
+            let mut record = empty.put("k", "a", 2..3, Some(2)).record;
+            record.copies.push(Copy { node: 0, revision, found: Vec::new() });
+            check(&record).len()
+        };
+        assert_eq!([end(2), end(3)], [0, 1]);
     }
 
     #[test]
