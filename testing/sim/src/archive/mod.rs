@@ -23,6 +23,8 @@ pub(crate) struct ArchiveChecker {
     samples: BTreeMap<u64, String>,
     /// The peer keys, which also encrypt the archive.
     keys: Keyring,
+    /// The highest setting that any clock has had, in seconds. The cluster's time need not follow clocks that step back.
+    latest_clock: u64,
     replays: usize,
     late_uploads: usize,
 }
@@ -93,14 +95,15 @@ impl ArchiveChecker {
     }
 
     fn compare_samples(&mut self, cluster: &mut Cluster) -> Result<(), String> {
+        let clocks = (0..cluster.count()).map(|node| cluster.sim.clock(node).as_secs());
+        self.latest_clock = clocks.fold(self.latest_clock, u64::max);
         for (index, live) in self.samples.clone() {
-            let latest_clock = (0..cluster.count()).map(|node| cluster.sim.clock(node)).max().unwrap_or_default();
             let replay = simulated::replay_digest(
                 cluster.directory().into(),
                 self.keys.clone(),
                 index,
                 cluster.sim.draw(0..2) == 0,
-                latest_clock.as_secs() + muster_sim_runtime::now().div_ceil(1_000) - RETENTION_SECONDS,
+                self.latest_clock + muster_sim_runtime::now().div_ceil(1_000) - RETENTION_SECONDS,
             );
             let replay = async {
                 match replay.await {
