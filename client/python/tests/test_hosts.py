@@ -6,6 +6,7 @@ import os
 import signal
 import subprocess
 import sys
+import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -103,8 +104,7 @@ def running(host: str, endpoints: str, directory: Path) -> Iterator[Callable[[st
 
     def request(name: str) -> Any:
         if host == "celery":
-            with new_celery(str(directory)) as celery:
-                return celery.send_task(name).get(TIMEOUT, interval=0.05)
+            return run_celery_task(name, directory)
         return get_json(address, f"/{name}")
 
     def responds() -> bool:
@@ -134,6 +134,16 @@ def running(host: str, endpoints: str, directory: Path) -> Iterator[Callable[[st
         server.wait()
         print(log.read_text())
     assert "Traceback" not in log.read_text()
+
+
+def run_celery_task(name: str, directory: Path) -> Any:
+    """Returns a task's result. Its file enters the queue only when complete, because an empty one stops the worker."""
+    with new_celery(str(directory)) as celery, tempfile.TemporaryDirectory(dir=directory) as outbox:
+        celery.conf.broker_transport_options["data_folder_out"] = outbox
+        result = celery.send_task(name)
+        [message] = Path(outbox).iterdir()
+        message.rename(directory / "queue" / message.name)
+        return result.get(TIMEOUT, interval=0.05)
 
 
 def new_celery(directory: str) -> Any:
