@@ -78,8 +78,11 @@ async fn the_cluster() {
     at(&cluster, 2, &["leader", "transfer"]).await.exits(0);
     let said = at(&cluster, 0, &["wait", "voters=3"]).await.exits(0);
     assert!(said.line().ends_with("; 1 failure is tolerated"), "{}", said.out);
-    let status = at(&cluster, 0, &["status"]).await.exits(0);
-    assert!(status.out.contains("3 voters, 1 failure tolerated now"), "{}", status.out);
+    // `status` shows the latest probes, which may be from the middle of the transfer.
+    eventually("a status that tolerates a failure", SOON, async || {
+        at(&cluster, 0, &["status"]).await.exits(0).out.contains("3 voters, 1 failure tolerated now").then_some(())
+    })
+    .await;
     let one = at(&cluster, 0, &["status", "n2"]).await.exits(0);
     assert!(one.out.contains("n2"), "{}", one.out);
     let all = at(&cluster, 0, &["status", "-o", "json"]).await.exits(0).json();
