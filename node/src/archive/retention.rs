@@ -11,7 +11,9 @@ use muster_cluster::keyring::Keyring;
 use muster_common::archive::PointFlags;
 
 use super::catalog::UnreadableTimeline;
-use super::{ArchiveError, Branch, Bucket, Catalog, Manifest, REQUIRED_SILENCE, Target, Timeline, UploadId};
+use super::{
+    ArchiveError, Branch, Bucket, Catalog, Manifest, REQUIRED_SILENCE, SnapshotInfo, Target, Timeline, UploadId,
+};
 use crate::model::archive::TimelineId;
 
 /// The times that retention goes by.
@@ -45,19 +47,27 @@ impl RetentionWindow {
         self.clocks[0].min(self.clocks[1]).saturating_sub(age.as_secs())
     }
 
-    /// Returns the number of leading snapshots that no restore within the window needs, or `None` if no trustworthy
+    /// Returns the number of leading snapshots that no restore within the window needs, or `None` if no usable
     /// snapshot reaches back to the start of the window.
-    fn count_expired(self, manifest: &Manifest) -> Option<usize> {
+    fn count_expired(self, snapshots: &[SnapshotInfo], is_usable: impl Fn(&SnapshotInfo) -> bool) -> Option<usize> {
         let (cutoff, now) = (self.ago(self.length), self.clocks[0].max(self.clocks[1]));
         // A time in the future is wrong, and must not keep the snapshots after it.
-        let old = manifest.snapshots.iter().take_while(|it| it.point.time < cutoff || it.point.time > now).count();
-        manifest.snapshots[..old].iter().rposition(|it| it.point.time < cutoff && !manifest.is_suspect(it))
+        let old = snapshots.iter().take_while(|it| it.point.time < cutoff || it.point.time > now).count();
+        snapshots[..old].iter().rposition(|it| it.point.time < cutoff && is_usable(it))
     }
 }
 
 impl Catalog {
     /// Returns what the leader that writes the timeline `own` deletes.
-    pub(crate) fn plan_retention(&self, own: TimelineId, window: RetentionWindow) -> Vec<(TimelineId, Expiry)> {
+    ///
+    /// `next_manifest` is what that leader uploads next. While uploads fail, the stored manifest may list more
+    /// snapshots, such as one that has lost a chunk. Those make nothing obsolete.
+    pub(crate) fn plan_retention(
+        &self,
+        own: TimelineId,
+        next_manifest: &Manifest,
+        window: RetentionWindow,
+    ) -> Vec<(TimelineId, Expiry)> {
         let has_fork = !self.forks().is_empty();
         let mut plan = Vec::new();
         // An older timeline is obsolete once a newer one reaches back to the start of the window.
@@ -73,7 +83,10 @@ impl Catalog {
             if id != own && !manifest.details.has_ended && branch.last_sign_of_life() >= window.ago(REQUIRED_SILENCE) {
                 continue;
             }
-            let expired = window.count_expired(manifest);
+            let expired = window.count_expired(&manifest.snapshots, |snapshot| {
+                let stays_listed = id != own || next_manifest.snapshots.iter().any(|it| it.id == snapshot.id);
+                stays_listed && !manifest.is_suspect(snapshot)
+            });
             if is_window_covered && branch.last_sign_of_life() < window.ago(window.length) {
                 plan.push((id, Expiry::Timeline));
             } else if let Some(count @ 1..) = expired {

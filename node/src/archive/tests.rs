@@ -188,6 +188,8 @@ fn flags_resolve_what_a_plain_restore_refuses() {
 fn retention_deletes_only_what_no_restore_needs() {
     let old = || timeline(1, &[10, 50], 90);
     let own = |snapshots: &[u64]| timeline(2, snapshots, 1_000);
+    // The leader has found this snapshot damaged, but could not store a manifest since.
+    let damaged = UploadId { epoch: 1, serial: 650 };
     // The window begins at 700, unless a clock is wrong.
     for (case, catalog, clocks, expected) in [
         ("the snapshot before the window stays", catalog([own(&[100, 600, 800])]), [1_000; 2], "2: 100"),
@@ -202,7 +204,9 @@ fn retention_deletes_only_what_no_restore_needs() {
             [9_000; 2],
             "2: 100",
         ),
+        ("the newest snapshot is damaged", catalog([own(&[100, 200, 650])]), [1_000; 2], "2: 100"),
         ("an obsolete timeline", catalog([old(), own(&[600])]), [1_000; 2], "1: all"),
+        ("its successor is damaged", catalog([old(), own(&[650])]), [1_000; 2], "1: 10"),
         ("its successor is suspect", catalog([old(), own(&[600]).suspect(600, 600)]), [1_000; 2], "1: 10"),
         ("its successor has no snapshot", catalog([old(), own(&[])]), [1_000; 2], "1: 10"),
         ("it may still be written", catalog([timeline(1, &[10, 50], 950), own(&[990])]), [1_000; 2], ""),
@@ -211,7 +215,10 @@ fn retention_deletes_only_what_no_restore_needs() {
         ("a locked timeline", catalog([own(&[600])]).with_unreadable(1, locked), [1_000; 2], ""),
         ("only keys", catalog([own(&[600])]).with_unreadable(1, ArchiveError::NoSnapshot), [1_000; 2], "1: all"),
     ] {
-        let plan = catalog.plan_retention(id(2), RetentionWindow { clocks, length: Duration::from_secs(300) });
+        let mut next_manifest = catalog.find("2").unwrap().manifest.clone();
+        next_manifest.remove_snapshots(&[damaged]);
+        let window = RetentionWindow { clocks, length: Duration::from_secs(300) };
+        let plan = catalog.plan_retention(id(2), &next_manifest, window);
         let describe = |(id, expiry): &(TimelineId, Expiry)| match expiry {
             Expiry::Timeline => format!("{}: all", id.number),
             Expiry::Snapshots(ids) => {

@@ -57,7 +57,8 @@ impl Uploader<'_> {
             return Ok(Vec::new());
         };
         let clocks = [self.archiver.view.clock.now().as_secs(), store_clock.now(newest.last_upload_time().await?)];
-        Ok(catalog.plan_retention(self.timeline.id, RetentionWindow { clocks, length: self.retention() }))
+        let window = RetentionWindow { clocks, length: self.retention() };
+        Ok(catalog.plan_retention(self.timeline.id, &*self.manifest.lock().await, window))
     }
 
     async fn expire_snapshots(&self, branch: &Branch, expired: &[UploadId]) -> Result<(), ArchiveError> {
