@@ -7,6 +7,7 @@ mod distance;
 mod dropped_state;
 mod evidence;
 mod heartbeats;
+mod late_uploads;
 mod layouts;
 mod lost_majority;
 mod operator;

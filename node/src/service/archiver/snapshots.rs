@@ -25,6 +25,8 @@ const OUTAGE_TIMEOUT: Duration = Duration::from_secs(120);
 const MIN_SNAPSHOT_INTERVAL: Duration = Duration::from_secs(3_600);
 /// The longest time between two runs of retention.
 const RETENTION_INTERVAL: Duration = Duration::from_secs(3_600);
+/// How long after a takeover the previous leader's uploads are expected to keep arriving.
+const MAX_UPLOAD_DELAY: Duration = Duration::from_secs(120);
 
 impl Uploader<'_> {
     /// Takes snapshots and applies retention in turn, because retention deletes the chunks of unfinished snapshots.
@@ -53,7 +55,11 @@ impl Uploader<'_> {
             // Uploads may be failing because the store is full.
             let is_failing = self.archiver.has_error(Task::Log) || self.archiver.has_error(Task::Snapshot);
             let interval = if is_failing { HEARTBEAT_INTERVAL } else { RETENTION_INTERVAL }.min(self.retention() / 2);
-            let must_wait = may_have_rival && !is_failing && started.elapsed() < REQUIRED_SILENCE;
+            let must_wait = match self.last_stored_manifest() {
+                // A delayed manifest could still become the newest, and list a snapshot that now looks unfinished.
+                None => started.elapsed() < MAX_UPLOAD_DELAY,
+                Some(_) => may_have_rival && !is_failing && started.elapsed() < REQUIRED_SILENCE,
+            };
             if !must_wait && last_retention.is_none_or(|last| last.elapsed() >= interval) {
                 // Don't retry, because a store that forbids deletions must still get its next snapshot.
                 self.archiver.report(Task::Retention, self.apply_retention(&mut store_clock).await.as_ref().err());
