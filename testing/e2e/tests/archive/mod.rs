@@ -260,9 +260,12 @@ async fn a_bad_object_never_causes_a_wrong_restore() {
     }
     it.lose_all_disks();
     let segments = it.objects("/log/");
-    let [.., middle, last] = &segments[..] else { panic!("{segments:?}") };
+    // The cluster's own writes take revisions and segments too. A segment's name ends with its revision and its time.
+    let revision_of = |segment: &Path| segment.to_str().unwrap().rsplit('-').nth(1).unwrap().parse::<u64>().unwrap();
+    let second_write = segments.partition_point(|segment| revision_of(segment) < revisions[1]);
+    let [previous, middle, .., last] = &segments[second_write - 1..] else { panic!("{segments:?}") };
     let foreign = files(Path::new(FIXTURES)).into_iter().find(|path| path.to_str().unwrap().contains("/log/")).unwrap();
-    let advice = format!("--timeline 1 --to {}", revisions[0]);
+    let advice = format!("--timeline 1 --to {}", revision_of(previous));
     for (object, message) in [
         (middle, &*advice),
         (&it.objects("/snapshots/")[0], "no earlier snapshot"),
