@@ -79,13 +79,12 @@ fn runs_meet_the_faults_of_the_ring() {
     assert!(meets_all, "{missing:?}");
 }
 
-/// These seeds have restored the wrong keys: the first two because the clock was ahead, the others because it was behind.
+/// Any change of the archiver's timing changes what a seed draws, so this searches for runs with a jump.
 #[test]
 fn a_restore_refuses_a_time_during_a_jump_of_the_clock() {
-    for seed in [3_003, 3_011, 1_798_870_094, 1_798_870_172] {
-        let transcript = copies::run(seed, Configuration::draw(seed)).unwrap();
-        assert!(transcript.contains("ClockJump"), "seed {seed} no longer draws a jump: {transcript}");
-    }
+    let seeds = (0..200).filter(|seed| Configuration::draw(*seed).archive);
+    let transcripts = seeds.map(|seed| copies::run(seed, Configuration::draw(seed)).map_err(|it| (seed, it)).unwrap());
+    assert_eq!(transcripts.filter(|transcript| transcript.contains("ClockJump")).take(4).count(), 4);
 }
 
 /// The second run has to share the processors, so it takes longer.
