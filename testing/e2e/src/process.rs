@@ -194,6 +194,8 @@ impl Process {
     pub async fn wait(&mut self, within: Duration) -> ExitStatus {
         match until(within, async || self.exited()).await {
             Some(status) => {
+                // The threads that read the output may lag behind. A surviving child can keep the pipes open.
+                until(Duration::from_secs(1), async || self.log.is_complete().then_some(())).await;
                 self.tidy();
                 self.child = None;
                 status
@@ -353,6 +355,11 @@ impl Drop for Process {
 impl Log {
     fn lines(&self) -> MutexGuard<'_, Vec<String>> {
         self.lines.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Whether all threads of [`Self::collect`] have ended.
+    fn is_complete(&self) -> bool {
+        Arc::strong_count(&self.lines) == 1
     }
 
     /// Appends a line with the time since the start of the test. Returns its index.
