@@ -455,6 +455,11 @@ impl Watcher {
         self.watches.delivered_revision(self.id)
     }
 
+    /// Returns whether the next read waits for a matching event. Only a read can make a watch idle.
+    pub fn is_idle(&self) -> bool {
+        self.watches.table.lock().watches.get(&self.id).is_some_and(|slot| slot.is_idle)
+    }
+
     /// Starts another watch on the same keys at `revision`. The new watch belongs to no group, so it makes progress
     /// even while the other watches are not polled.
     pub fn new_watcher_from_revision(&self, revision: u64) -> Self {

@@ -118,10 +118,13 @@ impl WatchEventReader {
             bytes += new.iter().map(|(_, event)| EVENT_OVERHEAD + event.len()).sum::<usize>();
             counted = self.buffered.len();
             let has_room = bytes < MAX_CATCH_UP_BYTES && app.event_budget.budget().has_capacity(client, 0);
+            // If the dispatcher lags, a watch can become idle before `created_revision`. Another read would then hold
+            // back the buffered events until one of its keys changes again.
+            let can_grow = has_room && !self.watcher.is_idle() && self.has_more_catch_up_events();
             // Decide whether the batch is complete.
             match self.buffered.first() {
                 // Like etcd, keep collecting past revisions into one response.
-                Some(_) if self.has_complete_revision() && has_room && self.has_more_catch_up_events() => {}
+                Some(_) if self.has_complete_revision() && can_grow => {}
                 Some(_) if self.has_complete_revision() => break None,
                 // The revision is too large to buffer, so drop its events and stream it later.
                 Some(&(revision, _)) if bytes > MAX_BUFFERED => {

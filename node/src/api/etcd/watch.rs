@@ -84,6 +84,14 @@ struct OpenWatch {
     cancel: AbortHandle,
 }
 
+impl OpenWatch {
+    /// Returns the lowest progress that may be reported. Until the watch has caught up, its reader may hold past
+    /// events that are not sent yet.
+    fn min_progress(&self) -> u64 {
+        self.start_revision.max(self.created_revision)
+    }
+}
+
 /// Handles `Watch`. The stream stays open after the client's last request.
 pub(super) fn serve_watch_stream(call: Call, requests: Messages) -> Reply {
     let watches = WatchStream {
@@ -319,7 +327,7 @@ impl WatchStream {
         self.next_progress = Instant::now() + PROGRESS_INTERVAL;
         for (id, open) in self.open.iter_mut().filter(|(_, open)| open.is_idle.is_some()) {
             let progress = (open.progress)().min(latest);
-            if open.is_idle.replace(true) == Some(true) && progress >= open.start_revision {
+            if open.is_idle.replace(true) == Some(true) && progress >= open.min_progress() {
                 due.push((*id, progress));
             }
         }
@@ -338,8 +346,7 @@ impl WatchStream {
         // watches.
         self.next_check = now + POLL_INTERVAL * (self.open.len() / 1_024) as u32;
         let latest = self.call.app.keyspace.revision();
-        let least =
-            self.open.values().map(|open| open.start_revision).fold(wanted.max(self.last_sent_revision), u64::max);
+        let least = self.open.values().map(OpenWatch::min_progress).fold(wanted.max(self.last_sent_revision), u64::max);
         let common = self.open.values().map(|open| (open.progress)()).fold(latest, u64::min);
         let is_answered = common >= least && !self.open.is_empty();
         if is_answered {

@@ -166,6 +166,36 @@ async fn progress_is_neither_ahead_of_events_nor_behind_them() {
     writes.abort();
 }
 
+/// The race needs a write that is applied while the watch is being created, so this creates many.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow in a debug build"]
+async fn a_past_event_arrives_although_its_key_never_changes_again() {
+    const WATCHES: usize = 200;
+    let cluster = super::empty(1).await;
+    let client = connect(cluster.endpoint(0)).await.unwrap();
+    // While another watch is open, the node keeps recent events for new watches.
+    let _other = watch(&client, watching("other")).await;
+    let writer = connect(cluster.endpoint(0)).await.unwrap();
+    let writes = tokio::spawn(async move {
+        loop {
+            put(&writer, "unrelated", "", 0).await;
+        }
+    });
+    for _ in 0..1_000 {
+        let create = WatchCreateRequest { start_revision: put(&client, "k", "", 0).await, ..watching("k") };
+        let request = WatchRequest { create_request: Some(create), ..Default::default() };
+        let mut stream = client.start_bidi_stream(Method::Watch).await.unwrap();
+        for _ in 0..WATCHES {
+            stream.send(&request);
+        }
+        let mut events = 0;
+        while events < WATCHES {
+            events += next::<WatchResponse>(&mut stream).await.events.len();
+        }
+    }
+    writes.abort();
+}
+
 #[tokio::test]
 #[ignore = "slow in a debug build"]
 async fn a_follower_shows_the_writes_that_it_has_answered() {
