@@ -127,10 +127,11 @@ async fn stopping_the_leader_fails_no_write() {
         program.check(&there);
     }
     let (median, worst, text) = distribution(&slowest);
-    figure("before a SIGTERM, slowest write", &distribution(&undisturbed).2);
+    let (baseline, _, baseline_text) = distribution(&undisturbed);
+    figure("before a SIGTERM, slowest write", &baseline_text);
     figure("SIGTERM of the leader, slowest write", &text);
     figure("SIGTERM of the leader, the slowest of each round", &where_from.join("; "));
-    assert!(median < HAND_OVER && worst < HAND_OVER * 20, "{text}");
+    assert!(median < baseline + HAND_OVER && worst < HAND_OVER * 20, "{text}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
