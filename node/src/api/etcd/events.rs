@@ -120,6 +120,7 @@ impl WatchEventReader {
             let has_room = bytes < MAX_CATCH_UP_BYTES && app.event_budget.budget().has_capacity(client, 0);
             // If the dispatcher lags, a watch can become idle before `created_revision`. Another read would then hold
             // back the buffered events until one of its keys changes again.
+            // Check `is_idle` first: the dispatcher can move the cursor of a watch only while it is idle.
             let can_grow = has_room && !self.watcher.is_idle() && self.has_more_catch_up_events();
             // Decide whether the batch is complete.
             match self.buffered.first() {
