@@ -78,7 +78,11 @@ impl Uploader<'_> {
         let last_manifest = self.manifest.lock().await.id;
         match audit.catalog.judge(self.timeline.id, last_manifest, end.index) {
             Verdict::Intact(own) => self.check_chunks(own).await?,
-            Verdict::Gap(own) => self.replace_snapshot(own, "a segment is missing"),
+            Verdict::Gap(own) => {
+                self.replace_snapshot(own, "a segment is missing");
+                // Retention relies on the newest snapshot until its replacement is stored.
+                self.check_chunks(own).await?;
+            }
             Verdict::Deleted | Verdict::Unreadable(_) if !was_announced => {}
             Verdict::Unreadable(error) => {
                 self.announce().await?;

@@ -13,17 +13,22 @@ use rand::RngExt;
 use super::{Archived, next_second};
 use crate::healing::{alter_without_changing_checksum, has_quarantine};
 
-/// A file system in memory, which is unmounted when this is dropped.
-struct Tmpfs(String);
+/// A mount point, which is unmounted when this is dropped.
+struct Mount(String);
 
-impl Tmpfs {
-    async fn mount(dir: &str, size: &str) -> Self {
+impl Mount {
+    async fn tmpfs(dir: &str, size: &str) -> Self {
         system("mount", &["-t", "tmpfs", "-o", &format!("size={size}"), "none", dir]).await.exits(0);
+        Self(dir.to_owned())
+    }
+
+    async fn read_only(dir: &str) -> Self {
+        system("mount", &["-o", "bind,ro", dir, dir]).await.exits(0);
         Self(dir.to_owned())
     }
 }
 
-impl Drop for Tmpfs {
+impl Drop for Mount {
     fn drop(&mut self) {
         let _ = std::process::Command::new("umount").args(["--lazy", &self.0]).status();
     }
@@ -112,7 +117,7 @@ async fn a_directory_whose_mount_has_gone_is_unreachable() {
 async fn a_full_archive_frees_itself() {
     let plan = Plan::new(1).without_registry();
     let mut it = Archived::new(plan.args(&["--archive-snapshot-interval", "1s", "--archive-retention", "25s"]), None);
-    let _disk = Tmpfs::mount(&it.url, "275m").await;
+    let _disk = Mount::tmpfs(&it.url, "275m").await;
     it.cluster.start_all().await;
     for number in 0..4 {
         let mut value = vec![0_u8; 1_000_000];
@@ -126,6 +131,31 @@ async fn a_full_archive_frees_itself() {
     .await;
     let last = it.put("key", "last").await;
     it.wait_for_log(&format!("MiB at revision {last}")).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
+async fn a_damaged_archive_keeps_its_last_good_snapshot_while_uploads_fail() {
+    let it = Archived::start(Plan::new(1).without_registry().args(&["--archive-retention", "20s"]), None).await;
+    it.run("archive snapshot").await.exits(0);
+    let good_chunk = it.objects("/snapshots/").pop().unwrap();
+    it.run("archive snapshot").await.exits(0);
+    it.put("key", "value").await;
+    it.wait_until_archived().await;
+
+    let outage = Mount::read_only(it.objects("/manifests/")[0].parent().unwrap().to_str().unwrap()).await;
+    for part in ["/log/", "/snapshots/"] {
+        fs::remove_file(it.objects(part).last().unwrap()).unwrap();
+    }
+    // The damaged snapshot becomes older than the retention, which then runs twice.
+    tokio::time::sleep(Duration::from_secs(45)).await;
+    assert!(good_chunk.exists());
+
+    drop(outage);
+    let last = it.put("key", "last").await;
+    it.wait_for_log("works again").await;
+    it.wait_until_archived().await;
+    assert_eq!(it.verified_revision("").await, last);
 }
 
 #[tokio::test(flavor = "multi_thread")]
