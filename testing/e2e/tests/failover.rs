@@ -94,7 +94,7 @@ async fn stopping_the_leader_fails_no_write() {
     let mut undisturbed = Vec::new();
     let mut slowest = Vec::new();
     let mut where_from = Vec::new();
-    for round in 0..rounds(2) {
+    for round in 0..rounds(7) {
         let leader = cluster.leader().await;
         let others: Vec<String> = (0..3).filter(|&n| n != leader).map(|n| cluster.endpoint(n)).collect();
         // Plain writers use the remaining nodes without retries. Writers with the client library use all nodes.
