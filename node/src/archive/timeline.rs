@@ -41,7 +41,7 @@ impl Timeline {
     }
 
     /// Whether a timeline has nothing but keys, because its creation or deletion was interrupted.
-    pub(super) async fn is_abandoned(bucket: &Bucket, id: TimelineId) -> Result<bool, ArchiveError> {
+    pub(crate) async fn is_abandoned(bucket: &Bucket, id: TimelineId) -> Result<bool, ArchiveError> {
         Ok(bucket.list_directories(&id.to_string(), |name| (name != "keys").then_some(())).await?.is_empty())
     }
 

@@ -163,6 +163,12 @@ impl Uploader<'_> {
         if audit.beat < CONTESTED_BEATS || self.archiver.has_error(Task::Restore) {
             return Ok(Some(Scope::All));
         }
+        // A newer timeline that had only its key was probably just being created, so it cannot wait for its turn.
+        for newer in audit.catalog.unreadable.iter().filter(|it| it.id > self.timeline.id && it.is_abandoned()) {
+            if !Timeline::is_abandoned(bucket, newer.id).await? {
+                return Ok(Some(Scope::All));
+            }
+        }
         if is_turn_of_others {
             let other = others[(audit.beat / 4) as usize % others.len()];
             let found = Timeline::last_manifest(bucket, other.timeline).await?.unwrap_or_default();
