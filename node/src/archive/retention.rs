@@ -53,7 +53,10 @@ impl RetentionWindow {
         let (cutoff, now) = (self.ago(self.length), self.clocks[0].max(self.clocks[1]));
         // A time in the future is wrong, and must not keep the snapshots after it.
         let old = snapshots.iter().take_while(|it| it.point.time < cutoff || it.point.time > now).count();
-        snapshots[..old].iter().rposition(|it| it.point.time < cutoff && is_usable(it))
+        // The last of them may have been taken while the clock was behind, and contain writes from within the window.
+        // A restore can tell only from the snapshot before it, so keep the one with the highest time.
+        let candidates = snapshots[..old].iter().enumerate().filter(|(_, it)| it.point.time < cutoff && is_usable(it));
+        candidates.max_by_key(|(_, it)| it.point.time).map(|(position, _)| position)
     }
 }
 

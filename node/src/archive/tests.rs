@@ -197,6 +197,8 @@ fn retention_deletes_only_what_no_restore_needs() {
         ("the cluster's clock is ahead", catalog([own(&[100, 800, 900])]), [9_000, 1_000], ""),
         ("the store's clock is ahead", catalog([own(&[100, 800, 900])]), [1_000, 9_000], ""),
         ("a snapshot seems too old", catalog([own(&[800, 5, 900])]), [1_000; 2], ""),
+        ("the clock was behind", catalog([own(&[100, 600, 5, 6, 800])]), [1_000; 2], "2: 100"),
+        ("that was before the window", catalog([own(&[500, 5, 600, 800])]), [1_000; 2], "2: 500 5"),
         ("a snapshot is from the future", catalog([own(&[100, 9_000, 600, 800])]), [1_000; 2], "2: 100 9000"),
         (
             "the newest snapshots are suspect",
