@@ -345,8 +345,10 @@ async fn a_follower_drops_its_state_for_a_snapshot_only_beside_a_healthy_quorum(
     cluster.nodes[follower].process.resume();
     wait_for_log(&cluster, follower, "there is no healthy quorum without this node").await;
     assert_eq!(cluster.http.get(cluster.nodes[follower].url("/kv/large/0")).ok().await.body.len(), MB);
-    // The follower may have deleted obsolete files since it was resumed.
-    disk.fill(20 * MB as u64);
+    // The follower may have deleted obsolete files since it was resumed. If that let it drop its history too, it has
+    // less data left to drop, and needs more free space.
+    let has_dropped_history = cluster.nodes[follower].process.has_logged("dropping this node's history");
+    disk.fill(if has_dropped_history { 80 } else { 20 } * MB as u64);
     cluster.nodes[other].process.resume();
 
     // A crash right after the drop, and a restart while no leader can send a snapshot.
