@@ -338,7 +338,7 @@ impl Replication {
             0 => "writes stop until this node returns",
             _ => "an election follows",
         };
-        match timeout(SHUTDOWN_TRANSFER_TIMEOUT, self.transfer.transfer_to_best_successor()).await {
+        match timeout(SHUTDOWN_TRANSFER_TIMEOUT, self.transfer.transfer_to(None)).await {
             Ok(Ok(())) => {}
             Ok(Err(refusal)) => log::info!(error:% = refusal; "failed to transfer the leadership: {refusal}; {writes}"),
             Err(_) => log::info!(

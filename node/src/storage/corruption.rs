@@ -18,6 +18,7 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
+use muster_api::users::KeyspaceKind;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
@@ -31,6 +32,10 @@ pub(super) const ASK_DOCTOR: &str =
 /// The advice to the operator in errors that prevent a node from opening its data directory.
 pub const KEEP_DATA_DIR: &str = "keep the data directory (move it, never delete it), because it may have the only copy \
      of some writes. Replace this node only while the other nodes have a leader and `muster doctor` allows it";
+
+/// What is wrong with an engine that has misordered tables.
+pub(super) const MISORDERED_TABLES: &str =
+    "release 4.2 or earlier has merged the tables in the wrong order, so deleted keys may have returned";
 
 const MARKS_FILE: &str = "corrupt.json";
 
@@ -50,6 +55,13 @@ pub struct CorruptFile {
     pub reason: String,
     /// How the node can get rid of the corruption.
     pub remedy: Remedy,
+}
+
+impl CorruptFile {
+    /// Returns the keyspace that the file belongs to.
+    pub fn keyspace(&self) -> KeyspaceKind {
+        if self.in_ring { KeyspaceKind::Ring } else { KeyspaceKind::Kv }
+    }
 }
 
 /// How a node can get rid of a piece of corrupt data.

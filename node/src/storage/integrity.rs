@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use muster_api::users::KeyspaceKind;
 
+use super::corruption::MISORDERED_TABLES;
 use super::layout::{FORMAT, LOCK, LOG, RING, STATE};
 use super::log::Log;
 use super::ring::{RingKey, RingMember};
@@ -38,6 +39,25 @@ impl Storage {
             }
         }
         files
+    }
+
+    /// Lists the keyspaces whose tables an earlier release has misordered. Does no disk I/O.
+    ///
+    /// They are not among [`Self::corrupt_files`], because all their data can be read and their log is intact. So the node
+    /// still counts toward quorums, which matters because its peers are often affected too.
+    pub(crate) fn misordered_tables(&self) -> Vec<CorruptFile> {
+        let mut found = Vec::new();
+        for (keyspace, path) in KEYSPACES.into_iter().zip([STATE, RING]) {
+            if self.with_keyspace(keyspace, |_, engine| Ok(engine.has_misordered_tables())) == Ok(true) {
+                found.push(CorruptFile {
+                    path: path.to_owned(),
+                    in_ring: keyspace == KeyspaceKind::Ring,
+                    reason: MISORDERED_TABLES.to_owned(),
+                    remedy: Remedy::Rebuild,
+                });
+            }
+        }
+        found
     }
 
     fn has_applied(&self, index: u64) -> bool {
@@ -229,6 +249,9 @@ fn verify_keyspace_offline(dir: &Path, keyspace: KeyspaceKind, problems: &mut Ve
             problems
                 .extend(check_state_covers_purged_entries(dir, purged, state.applied).err().map(|it| it.to_string()));
             problems.extend(state.problems);
+            if state.has_misordered_tables {
+                problems.push(format!("{}: {MISORDERED_TABLES}", dir.join(STATE).display()));
+            }
         }
         Err(error) => problems.push(error.to_string()),
     }
@@ -238,6 +261,7 @@ fn verify_keyspace_offline(dir: &Path, keyspace: KeyspaceKind, problems: &mut Ve
 pub(super) struct VerifiedState {
     pub(super) applied: Option<Position>,
     pub(super) is_dropped: bool,
+    has_misordered_tables: bool,
     pub(super) problems: Vec<String>,
     /// The errors that left some data unchecked. They are among the problems too.
     pub(super) errors: Vec<StateError>,
@@ -270,7 +294,8 @@ pub(super) fn verify_state_offline(dir: &Path, keyspace: KeyspaceKind) -> Result
         let which = if value.replaced_at.is_some() { "an old value" } else { "the value" };
         problems.push(format!("{which} of {} is corrupt", value.describe_key(keyspace)));
     }
-    Ok(VerifiedState { applied: applied.position, is_dropped, problems, errors })
+    let has_misordered_tables = engine.has_misordered_tables();
+    Ok(VerifiedState { applied: applied.position, is_dropped, has_misordered_tables, problems, errors })
 }
 
 impl CorruptValue {

@@ -459,7 +459,7 @@ async fn assert_five_nodes_serve(cluster: &Cluster, value: &str) {
     }
 }
 
-async fn wait_for_finding(cluster: &Cluster, text: &str, count: usize) -> String {
+pub(crate) async fn wait_for_finding(cluster: &Cluster, text: &str, count: usize) -> String {
     let report = eventually(text, SOON, async || {
         Some(run(cluster, "doctor").await.out).filter(|report| report.matches(text).count() == count)
     })

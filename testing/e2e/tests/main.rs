@@ -42,6 +42,7 @@ mod machine_snapshots;
 mod manual;
 mod membership;
 mod memory;
+mod misordered;
 mod monitoring;
 mod old_disks;
 mod outage;

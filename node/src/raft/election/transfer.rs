@@ -43,9 +43,9 @@ fn raft_stopped_error() -> AdminRefusal {
 }
 
 impl LeadershipTransfer {
-    /// Transfers the leadership to the best successor, and waits until another node is the leader.
-    pub(in crate::raft) async fn transfer_to_best_successor(&self) -> Result<(), AdminRefusal> {
-        self.transfer_leadership(None, Instant::now() + TRANSFER_TIMEOUT.max(self.expected_election_time())).await
+    /// Like [`Self::transfer_leadership`], with the default timeout.
+    pub(in crate::raft) async fn transfer_to(&self, to: Option<Uuid>) -> Result<(), AdminRefusal> {
+        self.transfer_leadership(to, Instant::now() + TRANSFER_TIMEOUT.max(self.expected_election_time())).await
     }
 
     /// Transfers the leadership to `to`, or else to the best successor, and waits until another node is the leader.

@@ -23,7 +23,7 @@ pub(crate) use blocker::{Blocker, RingDependence};
 pub(crate) use model::ClusterHealth;
 pub(crate) use monitor::HealthMonitor;
 
-pub(crate) use crate::raft::wire::node_report::NodeReport;
+pub(crate) use crate::raft::wire::node_report::{NodeReport, TableOrder};
 
 /// The minimum number of voters, and of zones, that tolerates a failure.
 pub(crate) const MIN_VOTERS: usize = 3;

@@ -25,7 +25,7 @@ use crate::model::settings;
 use crate::raft::keyspace::read_index::ReadIndex;
 use crate::raft::view::ClusterView;
 use crate::raft::wire::lag::Lag;
-use crate::raft::wire::node_report::{NodeReport, ProbeResponse};
+use crate::raft::wire::node_report::{NodeReport, ProbeResponse, TableOrder};
 use crate::raft::wire::{Call, RaftRpcClient, Response};
 use crate::storage::Storage;
 use crate::uptime::Uptime;
@@ -249,6 +249,7 @@ impl HealthMonitor {
                 report.lag = report.lag.max(*lag);
             }
             report.ring_version = response.ring_version;
+            report.table_order = response.table_order;
             if report.is_departing {
                 departing.insert(id);
             }
@@ -278,6 +279,7 @@ impl HealthMonitor {
             response.report = Some(self.build_own_report(wanted));
         }
         let layout = self.view.ring.borrow().clone();
+        response.table_order = self.table_order();
         response.ring_version = Some(if layout.member(self.view.me()).is_some() { layout.version } else { 0 });
         for (id, matched) in self.view.match_indexes() {
             // A replica that needs a snapshot has no matching entry to measure from, so use the time since this leader
@@ -323,7 +325,13 @@ impl HealthMonitor {
             clock_offset_ms: self.clock_offset_ms(),
             joined_cluster_of: joined.map(|(size, _)| size),
             ring_version: None,
+            table_order: self.table_order(),
         }
+    }
+
+    /// Returns whether this node's tables are misordered.
+    pub(in crate::raft) fn table_order(&self) -> TableOrder {
+        if self.storage.misordered_tables().is_empty() { TableOrder::Sound } else { TableOrder::Misordered }
     }
 
     /// Describes the most likely reason why this node lags behind the leader.

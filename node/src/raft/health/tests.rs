@@ -67,7 +67,7 @@ pub(crate) fn cluster(up: &[u32], voters: &[u32], owners: &[u32]) -> ClusterHeal
 }
 
 impl ClusterHealth {
-    fn with(mut self, number: u32, change: impl FnOnce(&mut NodeReport)) -> Self {
+    pub(crate) fn with(mut self, number: u32, change: impl FnOnce(&mut NodeReport)) -> Self {
         change(self.reports.get_mut(&id(number)).unwrap());
         self
     }

@@ -425,7 +425,7 @@ impl RollbackGuard {
         let others = voters.iter().filter(|id| **id != view.me() && view.has_acked_recently(**id)).count();
         if view.is_active_leader()
             && others * 2 > voters.len()
-            && let Err(refusal) = transfer.transfer_to_best_successor().await
+            && let Err(refusal) = transfer.transfer_to(None).await
         {
             log::warn!(
                 term = view.term(), error:% = refusal;

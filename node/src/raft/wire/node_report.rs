@@ -39,6 +39,20 @@ pub(crate) struct NodeReport {
     /// A copy of [`ProbeResponse::ring_version`].
     #[serde(skip)]
     pub(crate) ring_version: Option<u64>,
+    /// A copy of [`ProbeResponse::table_order`].
+    #[serde(skip)]
+    pub(crate) table_order: TableOrder,
+}
+
+/// Whether release 4.2 or earlier has misordered a node's tables, so that deleted keys may have returned.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum TableOrder {
+    /// The node runs release 4.2, which cannot tell.
+    #[default]
+    Unchecked,
+    /// The node has found no sign of that in either keyspace.
+    Sound,
+    Misordered,
 }
 
 /// The response to a probe.
@@ -57,6 +71,8 @@ pub(crate) struct ProbeResponse {
     /// report it.
     #[serde(deserialize_with = "crate::peers::frame::trailing")]
     pub(in crate::raft) ring_version: Option<u64>,
+    #[serde(deserialize_with = "crate::peers::frame::trailing")]
+    pub(in crate::raft) table_order: TableOrder,
 }
 
 impl NodeReport {

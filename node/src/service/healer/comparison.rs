@@ -6,7 +6,8 @@
 //! ```
 //!
 //! The leader's digest counts no more than any other voter's. A node that skips the entry by installing a snapshot
-//! takes no part, and asks for another comparison later.
+//! takes no part, and asks for another comparison later. A node with misordered tables takes no part either, because
+//! several such nodes can be wrong in the same way.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -21,6 +22,7 @@ use super::wire::{HealerCall, HealerResponse};
 use super::{CALL_TIMEOUT, Healer, POLL_INTERVAL};
 use crate::model::archive::Divergence;
 use crate::model::{Author, WriteError, settings};
+use crate::raft::health::TableOrder;
 use crate::storage::Remedy;
 use crate::storage::state::{Agreement, Checkpoint, StateDigest, StateError};
 
@@ -90,11 +92,15 @@ impl Healer {
         *checkpoints.borrow()
     }
 
-    /// Waits for the voters' digests in the latest comparison, and returns whether a majority of them is equal.
+    /// Waits for the voters' digests in the latest comparison, and returns whether a majority of them is equal. Voters
+    /// with misordered tables are left out, and if that leaves none, there is no sound copy to protect.
     pub(super) async fn has_majority_digest(&self) -> bool {
         let index = *self.storage.state().subscribe_checkpoint_index().borrow();
-        let (digests, voter_count) = self.fetch_voter_digests(index, Duration::ZERO).await;
-        find_majority(&digests, voter_count).is_some()
+        let (digests, _) = self.fetch_voter_digests(index, Duration::ZERO).await;
+        let health = self.replication.health.cached_health();
+        let voters = self.view.voters().into_iter();
+        let voter_count = voters.filter(|id| health.table_order(*id) != TableOrder::Misordered).count();
+        voter_count == 0 || find_majority(&digests, voter_count).is_some()
     }
 
     fn is_comparison_due(&self) -> bool {
@@ -123,6 +129,9 @@ impl Healer {
     /// Compares the state in `checkpoint` with the voters', and marks it as corrupt if it differs. Returns the problem
     /// unless a majority has confirmed the state.
     async fn compare(&self, checkpoint: Checkpoint) -> Result<Option<String>, StateError> {
+        if !self.storage.misordered_tables().is_empty() {
+            return Ok(Some("takes no part in comparisons, because its tables are misordered".to_owned()));
+        }
         let (index, generation) = (checkpoint.index(), checkpoint.generation_number());
         let own = Arc::new(self.compute_digest(checkpoint).await?);
         self.progress.lock().comparison.digest = Some((index, own.clone()));

@@ -25,7 +25,7 @@ use crate::flags::Flags;
 use crate::model::rebuild::{self, RebuildPermit};
 use crate::model::{Author, ClusterOperation, ClusterVersion, settings};
 use crate::raft::Disqualification;
-use crate::raft::health::ClusterHealth;
+use crate::raft::health::{ClusterHealth, TableOrder};
 use crate::storage::CorruptFile;
 use crate::storage::layout::INCARNATION;
 
@@ -194,6 +194,9 @@ pub(crate) enum RebuildRefusal {
     NoSpace { free_bytes: u64, needed_bytes: u64 },
     #[error("a majority of the voters has not yet confirmed that their data is equal")]
     Unconfirmed,
+    /// The node finds this out itself, so it is never sent.
+    #[error("it needs a leader that runs release 4.3 or later, and whose tables are not misordered")]
+    NoSoundLeader,
 }
 
 impl RebuildRefusal {
@@ -304,7 +307,9 @@ impl Healer {
     async fn observe_cluster(&self) -> Observations {
         let health = self.replication.health.probe_all_members().await;
         let is_turned_off = !settings::AUTO_REBUILD.get(&self.view.subscribe_configuration().borrow()).0;
-        let waiting = self.recent_refusals().iter().map(|(id, refused)| (*id, refused.ring)).collect();
+        let mut waiting = BTreeMap::from_iter(self.recent_refusals().iter().map(|(id, refused)| (*id, refused.ring)));
+        // Nodes with misordered tables keep their part in the quorums until it is their turn.
+        waiting.retain(|id, _| health.table_order(*id) != TableOrder::Misordered);
         let member_list = self.view.member_list();
         let live = member_list.members.iter().filter(|(_, node)| node.state.is_live());
         let sizes = self.storage.status();

@@ -14,6 +14,7 @@ use uuid::Uuid;
 use super::rebuild::{RebuildCause, RebuildRefusal};
 use super::wire::{HealerCall, HealerResponse, ValueId};
 use super::{CALL_TIMEOUT, Healer, POLL_INTERVAL};
+use crate::raft::health::TableOrder;
 use crate::storage::ring::RingKey;
 use crate::storage::state::{CorruptValue, RepairRequest, StateError};
 use crate::storage::{Remedy, Storage};
@@ -70,11 +71,15 @@ impl Healer {
             let remaining = self.storage.corrupt_files();
             let mut rebuild_blocker = None;
             let disqualification = self.replication.guard.eligibility().borrow().disqualification.clone();
-            if let Some(cause) = RebuildCause::of_running_node(disqualification, corruption) {
-                match self.ask_for_rebuild(&cause).await {
+            let misordered = RebuildCause::from_files(self.storage.misordered_tables().iter());
+            match (RebuildCause::of_running_node(disqualification, corruption), misordered) {
+                (None, None) => {}
+                // The node would get a copy of the leader's data, so there is nothing to gain.
+                (None, Some(_)) if !self.has_sound_leader() => rebuild_blocker = Some(RebuildRefusal::NoSoundLeader),
+                (Some(cause), _) | (None, Some(cause)) => match self.ask_for_rebuild(&cause).await {
                     Ok(()) => return cause,
                     Err(refusal) => rebuild_blocker = Some(refusal),
-                }
+                },
             }
             {
                 let status = &mut self.progress.lock().repair;
@@ -93,6 +98,11 @@ impl Healer {
             let pause = if remaining.is_empty() { POLL_INTERVAL } else { MIN_RETRY_DELAY };
             let _: Result<_, _> = timeout(pause, self.repair_wanted.notified()).await;
         }
+    }
+
+    fn has_sound_leader(&self) -> bool {
+        let health = self.replication.health.cached_health();
+        self.view.leader().is_some_and(|leader| health.table_order(leader) == TableOrder::Sound)
     }
 
     /// Returns the corruption that only a rebuild can remove. A corrupt log entry counts until it is applied, so this

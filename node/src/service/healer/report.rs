@@ -14,6 +14,7 @@ use super::{CALL_TIMEOUT, Healer, STARTUP_DELAY};
 use crate::datadir::quarantine;
 use crate::members::member_list::Phase;
 use crate::model::{Author, WriteError};
+use crate::storage::CorruptFile;
 
 /// A repair counts as recent for this long.
 const RECENT: Duration = Duration::from_secs(7 * 24 * 3_600);
@@ -118,7 +119,7 @@ impl Healer {
 
     /// Lists what is wrong with this node. Each problem is worded to follow the node's name.
     fn list_problems(&self) -> Vec<String> {
-        let files = self.storage.corrupt_files();
+        let files = [self.storage.corrupt_files(), self.storage.misordered_tables()].concat();
         let mut problems =
             Vec::from_iter(files.iter().map(|file| format!("has corrupt data in {} ({})", file.path, file.reason)));
         if self.is_rejoining() {
@@ -172,6 +173,7 @@ impl Healer {
             rebuild_blocker: progress.repair.rebuild_blocker.as_ref().map(RebuildRefusal::to_string),
             needs_replacement: progress.repair.rebuild_blocker.as_ref().is_some_and(RebuildRefusal::needs_operator),
             has_deleted_files: self.storage.has_deleted_files(),
+            misordered_keyspaces: Vec::from_iter(self.storage.misordered_tables().iter().map(CorruptFile::keyspace)),
             waiting_rebuilds: self.waiting_rebuilds(),
             quarantined_bytes: progress.quarantined_bytes,
             diverged_quarantines: progress.diverged_quarantines.clone(),

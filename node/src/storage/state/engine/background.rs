@@ -79,13 +79,14 @@ pub(super) struct EngineShared {
     pub(super) status: Mutex<EngineStatus>,
     /// Notified whenever `status.changes` increases, and when the engine closes.
     pub(super) changed: Condvar,
-    /// Held during a merge, because a concurrent merge would select the same tables.
+    /// Held from the planning of a merge to its end, because another merge would invalidate the plan.
     pub(super) merging: Mutex<()>,
     /// Held during a search for a bad block, which may read all tables.
     pub(super) searching: Mutex<()>,
     pub(super) cache_bytes: u64,
     /// Set when a write fails because the disk is full.
     pub(super) ran_out_of_space: AtomicBool,
+    pub(super) has_misordered_tables: AtomicBool,
 }
 
 /// A point in the sequence of committed batches: the number of batches so far, and the log position of the last one.
@@ -204,8 +205,11 @@ impl EngineShared {
     }
 
     /// Merges some tables. Returns false if the strategy finds nothing to do.
-    pub(super) fn merge_tables(&self, strategy: Arc<dyn CompactionStrategy>) -> lsm_tree::Result<bool> {
-        let _merging = self.merging.lock();
+    pub(super) fn merge_tables(
+        &self,
+        _merging: &MutexGuard<'_, ()>,
+        strategy: Arc<dyn CompactionStrategy>,
+    ) -> lsm_tree::Result<bool> {
         if self.throttle.is_closing.load(Relaxed) {
             return Ok(false);
         }
@@ -225,12 +229,12 @@ impl EngineShared {
     }
 
     pub(super) fn run_leveled_merge(&self) -> lsm_tree::Result<bool> {
+        let merging = self.merging.lock();
         let table_bytes = self.status.lock().view.tables.bytes;
         let together =
             if self.values.bytes() > table_bytes * VALUES_FACTOR { L0_THRESHOLD_IF_CHEAP } else { L0_THRESHOLD };
-        self.merge_tables(Arc::new(
-            Leveled::default().with_l0_threshold(together).with_table_target_size(TARGET_TABLE_BYTES),
-        ))
+        let strategy = Leveled::default().with_l0_threshold(together).with_table_target_size(TARGET_TABLE_BYTES);
+        self.merge_tables(&merging, Arc::new(strategy))
     }
 
     /// Publishes the latest tables to new readers, and deletes the tables that no reader needs. Runs `change` under the

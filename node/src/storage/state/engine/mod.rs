@@ -16,6 +16,7 @@
 
 mod background;
 mod dead_ranges;
+mod levels;
 mod memtable;
 mod pace;
 mod scan;
@@ -32,7 +33,6 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::thread::JoinHandle;
 
 use bytes::Bytes;
-use lsm_tree::compaction::CompactionStrategy;
 use lsm_tree::config::PinningPolicy;
 use lsm_tree::{AbstractTree, AnyTree, Cache, Config, SequenceNumberCounter};
 use parking_lot::{Condvar, Mutex, MutexGuard};
@@ -40,6 +40,7 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 pub(super) use self::background::MAX_MERGE_BYTES;
 use self::background::{BatchPosition, EngineShared, EngineStatus};
 use self::dead_ranges::DeadRanges;
+pub(super) use self::levels::{LAST_LEVEL, Level};
 use self::memtable::Memtable;
 use self::pace::{MergeFilterFactory, WriteThrottle};
 pub(in crate::storage) use self::scan::RowIter;
@@ -50,7 +51,7 @@ use self::view::{Tables, View};
 use super::StateError;
 use super::history::event_log::{EventLog, EventLogPosition};
 use super::values::{self, ValueLog};
-use crate::storage::corruption::CorruptionMarks;
+use crate::storage::corruption::{CorruptionMarks, MISORDERED_TABLES};
 use crate::storage::{Access, OpenError, Position};
 
 /// The block cache gets `--cache-size` divided by this number, and the row cache gets the rest. The block cache serves
@@ -70,6 +71,16 @@ impl Engine {
     /// Opens the engine in a directory, or creates it.
     pub(super) fn open(dir: &Path, cache_bytes: u64) -> lsm_tree::Result<Self> {
         let mut engine = Self::open_without_threads(dir, dir, CorruptionMarks::open(dir)?, cache_bytes)?;
+        // A corrupt table does not keep the engine from opening. The reads that need the table report it.
+        match engine.check_table_order() {
+            Ok(true) => engine.record_misordered_tables()?,
+            Ok(false) => {}
+            Err(error) if engine.shared.convert_read_error(&error).is_corruption() => {}
+            Err(error) => return Err(error),
+        }
+        if engine.has_misordered_tables() {
+            log::error!(event = "corruption", path:% = dir.display(); "{}: {MISORDERED_TABLES}", dir.display());
+        }
         engine.start_background_threads()?;
         Ok(engine)
     }
@@ -131,6 +142,7 @@ impl Engine {
             searching: Mutex::default(),
             cache_bytes,
             ran_out_of_space: AtomicBool::new(false),
+            has_misordered_tables: AtomicBool::new(false),
         });
         Ok(Self { shared, threads: Vec::new() })
     }
@@ -389,12 +401,7 @@ impl Engine {
             status.view.flushes += 1;
             shared.wake_background_threads(status);
         });
-        published.map_err(error)
-    }
-
-    /// Merges the tables that `strategy` selects (an LSM compaction). Blocks.
-    pub(super) fn merge_tables(&self, strategy: Arc<dyn CompactionStrategy>) -> Result<(), StateError> {
-        self.shared.run_background_step(|| self.shared.merge_tables(strategy)).map(drop)
+        published.and_then(|()| self.check_table_order()).map(drop).map_err(error)
     }
 
     /// Returns the size of the tables and the value log in bytes.

@@ -11,15 +11,10 @@
 //!
 //! Two levels are merged at a time, and only if that writes at most [`MAX_MERGE_BYTES`], like the engine's own merges.
 
-use std::sync::Arc;
-
-use lsm_tree::AbstractTree;
-use lsm_tree::compaction::PullDown;
-
 use super::Generation;
 use crate::storage::DiskState;
 use crate::storage::state::StateError;
-use crate::storage::state::engine::MAX_MERGE_BYTES;
+use crate::storage::state::engine::{LAST_LEVEL, Level, MAX_MERGE_BYTES};
 
 /// The minimum amount of written data for which an idle engine flushes its memtable. Smaller flushes would create many
 /// tiny tables to merge later.
@@ -33,9 +28,6 @@ const MIN_GARBAGE_BYTES: u64 = if cfg!(test) { 64 << 10 } else { 16 << 20 };
 const MIN_TOMBSTONES: u64 = 4_096;
 const MAX_SMALL_TREE_BYTES: u64 = 256 << 20;
 
-/// The deepest level of the LSM tree. Only a merge into this level removes tombstones.
-const LAST_LEVEL: u8 = 6;
-
 /// The amount of pending maintenance work for [`Generation::flush_and_collect_garbage`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(in crate::storage) struct MaintenanceBacklog {
@@ -43,15 +35,6 @@ pub(in crate::storage) struct MaintenanceBacklog {
     pub(in crate::storage) written: usize,
     /// Bytes of rows that were replaced or deleted.
     pub(in crate::storage) replaced: u64,
-}
-
-/// Statistics about the tables in one level of the LSM tree.
-#[derive(Debug, Clone, Copy)]
-struct Level {
-    number: u8,
-    bytes: u64,
-    rows: u64,
-    tombstones: u64,
 }
 
 /// Returns whether a table merge would free enough space: at least [`MIN_GARBAGE_BYTES`] and, unless the disk is full,
@@ -69,10 +52,11 @@ fn is_merge_worthwhile(levels: &[Level], replaced: u64, is_full: bool) -> bool {
     frees_space || speeds_up_scans
 }
 
-/// Pairs each non-empty level with the level to merge it into.
-fn level_pairs_to_merge(levels: &[Level]) -> Vec<(u8, u8)> {
-    let numbers: Vec<u8> = levels.iter().map(|level| level.number).chain([LAST_LEVEL]).collect();
-    numbers.windows(2).map(|pair| (pair[0], pair[1])).filter(|(from, to)| from != to).collect()
+/// Returns the level to merge the level `from` into, and the size of both. Returns `None` if `from` has no tables.
+fn plan_merge(levels: &[Level], from: u8) -> Option<(u8, u64)> {
+    let mut rest = levels.iter().skip_while(|level| level.number != from);
+    let bytes = rest.next()?.bytes;
+    Some(rest.next().map_or((LAST_LEVEL, bytes), |to| (to.number, bytes + to.bytes)))
 }
 
 impl Generation {
@@ -92,24 +76,8 @@ impl Generation {
         Ok(if collected { backlog } else { MaintenanceBacklog { replaced: 0, ..backlog } })
     }
 
-    fn level_statistics(&self) -> Result<Vec<Level>, StateError> {
-        let version = self.engine()?.tree().current_version();
-        let mut levels = Vec::new();
-        for (number, tables) in (0..).zip(version.iter_levels()) {
-            let mut level = Level { number, bytes: tables.size(), rows: 0, tombstones: 0 };
-            for table in tables.iter().flat_map(|run| run.iter()) {
-                level.rows += table.metadata.item_count;
-                level.tombstones += table.metadata.tombstone_count;
-            }
-            if level.bytes > 0 {
-                levels.push(level);
-            }
-        }
-        Ok(levels)
-    }
-
     fn has_enough_garbage(&self, replaced: u64, is_full: bool) -> Result<bool, StateError> {
-        Ok(is_merge_worthwhile(&self.level_statistics()?, replaced, is_full))
+        Ok(is_merge_worthwhile(&self.engine()?.estimate_levels(), replaced, is_full))
     }
 
     /// Returns whether the live rows need at most half of `free` bytes. If so, a merge fits on the disk however large
@@ -132,14 +100,15 @@ impl Generation {
     /// bytes. Blocks.
     pub(in crate::storage::state) fn merge_all_levels(&self, free: u64) -> Result<bool, StateError> {
         let engine = self.engine()?;
-        for (from, to) in level_pairs_to_merge(&self.level_statistics()?) {
-            let merged = self.level_statistics()?.into_iter().filter(|level| [from, to].contains(&level.number));
-            let bytes: u64 = merged.map(|level| level.bytes).sum();
+        for from in 0..LAST_LEVEL {
+            // Plan each merge under the lock, because a regular merge may fill an empty level at any other time.
+            let levels = engine.lock_levels();
+            let Some((to, bytes)) = plan_merge(&levels.list(), from) else { continue };
             let room = free.min(MAX_MERGE_BYTES);
             if bytes > room && !self.live_rows_fit_in_free_space(room)? {
                 return Ok(false);
             }
-            engine.merge_tables(Arc::new(PullDown(from, to)))?;
+            levels.pull_down(from, to)?;
         }
         Ok(true)
     }
@@ -175,9 +144,9 @@ mod tests {
     #[test]
     fn each_level_is_merged_into_the_next_with_tables() {
         let levels = |numbers: &[u8]| numbers.iter().map(|number| level(*number, 1, 1, 0)).collect::<Vec<_>>();
-        assert_eq!(level_pairs_to_merge(&levels(&[0, 4, 6])), [(0, 4), (4, 6)]);
-        assert_eq!(level_pairs_to_merge(&levels(&[0])), [(0, 6)]);
-        assert_eq!(level_pairs_to_merge(&levels(&[6])), []);
-        assert_eq!(level_pairs_to_merge(&[]), []);
+        let plans = |numbers| [0, 4, 5].map(|from| plan_merge(&levels(numbers), from));
+        assert_eq!(plans(&[0, 4, 6]), [Some((4, 2)), Some((6, 2)), None]);
+        assert_eq!(plans(&[0]), [Some((6, 1)), None, None]);
+        assert_eq!(plans(&[6]), [None; 3]);
     }
 }

@@ -16,6 +16,7 @@ mod corruption;
 mod engine;
 mod healing;
 mod history;
+mod levels;
 mod model;
 mod random;
 mod reads;
