@@ -9,8 +9,9 @@ use std::time::Duration;
 use actix_web::dev::Server;
 use actix_web::web::{self, ServiceConfig};
 use muster_api::quantity::Span;
+use muster_common::data_dir::DirDisplaced;
 use muster_common::tls::{self, FileError, Reloading};
-use muster_listener::{DirDisplaced, Limits, ResponseBudget, SecurityError, SiteConfig};
+use muster_listener::{Limits, ResponseBudget, SecurityError, SiteConfig};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::flags::Flags;
@@ -165,7 +166,7 @@ impl RunningRegistry {
             securing,
         )?;
         // Once the store knows the marker, it restores the marker along with its other files.
-        registry.store().read_file(muster_listener::SECURED_MARKER)?;
+        registry.store().read_file(muster_common::data_dir::SECURED_MARKER)?;
         let listener = bind_listener(flags.http, registry.store())?;
         let address = listener.local_addr().map_err(wrap_system_error("failed to get the listener's address"))?;
         let data = web::Data::from(registry.clone());

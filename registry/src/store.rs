@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
 use muster_api::registry::BootstrapRecord;
-use muster_listener::{IoCause, LockedDir};
+use muster_common::data_dir::{IoCause, LockedDir};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;

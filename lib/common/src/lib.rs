@@ -1,8 +1,10 @@
-//! Code shared by Muster's binaries: flag parsing, logging, metrics, TLS files and backup checksums.
+//! Code shared by Muster's binaries: flag parsing, logging, metrics, data directories, TLS files and backup checksums.
 
 #[cfg(feature = "program")]
 pub mod archive;
 pub mod checksum;
+#[cfg(feature = "data-dir")]
+pub mod data_dir;
 #[cfg(feature = "program")]
 pub mod flags;
 #[cfg(feature = "program")]

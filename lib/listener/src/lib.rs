@@ -51,10 +51,8 @@ use muster_common::tls::Reloading;
 pub use outgoing::{MessageParts, ResponseBudget, TooMuchUnread};
 use socket2::{SockRef, TcpKeepalive};
 pub use system::files::{check_file_limit, raise_file_limit};
-pub use system::io_cause::IoCause;
-pub use system::locked_dir::{DirDisplaced, LockedDir, leads_to_file};
 pub use system::private::{make_new_files_private, warn_unless_private};
-pub use system::secured::{SECURED_MARKER, mark_data_dir_secured, prevent_security_downgrade};
+pub use system::secured::{mark_data_dir_secured, prevent_security_downgrade};
 use tokio::net::TcpStream;
 
 /// The kernel's send buffer for each connection, which the kernel may double. The default of 4 MiB would take 40 GiB

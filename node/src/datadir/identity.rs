@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use muster_cluster::world;
-use muster_listener::IoCause;
+use muster_common::data_dir::IoCause;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 

@@ -16,7 +16,7 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::path::Path;
 
-use muster_listener::LockedDir;
+use muster_common::data_dir::LockedDir;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 

@@ -4,7 +4,7 @@ use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
-use muster_listener::LockedDir;
+use muster_common::data_dir::LockedDir;
 
 use super::identity::{Identity, IdentityError};
 use crate::storage::layout::{FORMAT, LOCK, LOG, QUARANTINE_MARKER, RECOVERY_MARKER, RESTORE_MARKER, STATE};

@@ -5,8 +5,9 @@ use std::net::SocketAddr;
 use std::num::NonZeroU32;
 use std::path::PathBuf;
 
+use muster_common::data_dir::{DirDisplaced, IoCause};
 use muster_common::tls::FileError;
-use muster_listener::{DirDisplaced, IoCause, SecurityError};
+use muster_listener::SecurityError;
 
 use super::recovery::RecoveryError;
 use super::restore;

@@ -8,7 +8,7 @@ use futures_util::future::OptionFuture;
 use muster_api::registry::Registration;
 use muster_cluster::runtime::{Cluster, TimestampFile, TimestampStore};
 use muster_cluster::world::net::{TcpListener, UdpSocket};
-use muster_listener::LockedDir;
+use muster_common::data_dir::LockedDir;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 use uuid::Uuid;

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use muster_listener::LockedDir;
+use muster_common::data_dir::LockedDir;
 
 use super::StartError;
 use crate::datadir::identity::Identity;

@@ -18,8 +18,8 @@ use std::time::Duration;
 
 use log::{error, info, warn};
 use muster_client::http::{Credentials, Source};
+use muster_common::data_dir::LockedDir;
 use muster_common::logging;
-use muster_listener::LockedDir;
 use tokio::sync::mpsc;
 
 use super::parts::{DataDir, NodeParts, RebuildCause, StopReason};

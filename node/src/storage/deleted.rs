@@ -25,7 +25,7 @@ pub(crate) const DELETED_FILES_ADVICE: &str = "do not stop this node, because it
     Unless it rebuilds itself from its peers, save its data with `muster backup --stale`";
 
 /// The small files that no component can rewrite on request. Each is only ever replaced as a whole.
-const PINNED_METADATA: [&str; 3] = [muster_listener::SECURED_MARKER, INCARNATION, WITNESS];
+const PINNED_METADATA: [&str; 3] = [muster_common::data_dir::SECURED_MARKER, INCARNATION, WITNESS];
 
 /// What the last check has found.
 #[derive(Debug)]

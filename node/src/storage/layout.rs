@@ -65,7 +65,7 @@ const ENTRIES: [(&str, Role); 18] = [
     (RING, Role::Ring),
     (JOURNAL, Role::Record),
     (EVENTS, Role::Record),
-    (muster_listener::SECURED_MARKER, Role::Record),
+    (muster_common::data_dir::SECURED_MARKER, Role::Record),
     (REPLAY, Role::Scratch),
     (LOADING, Role::Scratch),
     (LOCK, Role::Control),

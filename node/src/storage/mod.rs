@@ -20,8 +20,8 @@ use std::time::Duration;
 
 use muster_api::users::KeyspaceKind;
 use muster_cluster::world::spawn_blocking;
+use muster_common::data_dir::{IoCause, LockedDir};
 use muster_common::paths::shown;
-use muster_listener::{IoCause, LockedDir};
 use parking_lot::Mutex;
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard, SetOnce, mpsc, watch};

@@ -7,7 +7,8 @@ use actix_web::http::{Method, StatusCode, header};
 use actix_web::{HttpResponse, HttpResponseBuilder, ResponseError};
 use muster_api::registry::{BootstrapConflict, ExistingCluster};
 use muster_api::{ErrorBody, ErrorCode, ErrorDetail, Outcome};
-use muster_listener::{IoCause, TooMuchUnread};
+use muster_common::data_dir::IoCause;
+use muster_listener::TooMuchUnread;
 
 use super::MAX_BODY;
 use crate::registry::{RecordError, RegisterError};

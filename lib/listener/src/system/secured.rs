@@ -4,12 +4,10 @@ use std::fs::{self, File};
 use std::io;
 use std::path::Path;
 
+use muster_common::data_dir::SECURED_MARKER;
 use muster_common::tls::FileError;
 
 use crate::SecurityError;
-
-/// The name of the empty file that marks a data directory as secured.
-pub const SECURED_MARKER: &str = "secured";
 
 /// Marks the data directory if the server `is_secured`, and refuses to start an unsecured server on a marked directory
 /// unless `allow_insecure` is set. `flags` lists the flags that would secure this server, for the error message.

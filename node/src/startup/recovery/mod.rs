@@ -28,7 +28,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use muster_cluster::world;
-use muster_listener::{IoCause, LockedDir};
+use muster_common::data_dir::{IoCause, LockedDir};
 use plan::Plan;
 use uuid::Uuid;
 

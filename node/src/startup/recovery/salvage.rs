@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 
 use muster_api::users::KeyspaceKind;
 use muster_cluster::world;
-use muster_listener::LockedDir;
+use muster_common::data_dir::LockedDir;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 

@@ -6,12 +6,11 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 #[cfg(test)]
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 #[cfg(test)]
 use std::sync::atomic::AtomicU32;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 
-use muster_listener::IoCause;
+use muster_common::data_dir::IoCause;
 
 use super::driver::UnsyncedWrites;
 use crate::storage::Access;
@@ -86,7 +85,7 @@ impl LogFile {
 
     /// Returns whether the file's path provably no longer leads to it.
     pub(super) fn is_deleted(&self) -> bool {
-        matches!(muster_listener::leads_to_file(&self.path, &self.file), Ok(false))
+        matches!(muster_common::data_dir::leads_to_file(&self.path, &self.file), Ok(false))
     }
 
     pub(super) fn length(&self) -> io::Result<u64> {

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use muster_cluster::world;
+use muster_common::data_dir::IoCause;
 use muster_common::paths::shown;
-use muster_listener::IoCause;
 use parking_lot::MutexGuard;
 
 use super::super::corruption::{CorruptData, CorruptionMarks};

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use lsm_tree::compaction::{CompactionStrategy, Leveled};
 use lsm_tree::{AbstractTree, AnyTree, InternalValue, SequenceNumberCounter, ValueType};
-use muster_listener::IoCause;
+use muster_common::data_dir::IoCause;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::Rows;

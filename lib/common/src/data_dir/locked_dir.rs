@@ -19,9 +19,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use muster_common::paths;
 use parking_lot::Mutex;
 use tokio::sync::OwnedMutexGuard;
+
+use crate::paths;
 
 const LOCK_FILE: &str = "lock";
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
