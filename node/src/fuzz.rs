@@ -1,4 +1,4 @@
-//! Fuzz targets for the decoders of requests, peer messages and files.
+//! Fuzz targets for the decoders of requests, peer messages and backups. The store has its own targets.
 //!
 //! Each target takes arbitrary bytes and panics if the decoder is wrong. The test runs each target with valid samples
 //! and with random mutations of them, for about a second in total. To run it for longer:
@@ -12,20 +12,13 @@
 //! If a decoder verifies a checksum, its target first writes the correct checksum into the input. Otherwise the
 //! checksum would refuse nearly every mutation.
 
-use std::fs;
-use std::path::PathBuf;
-use std::sync::LazyLock;
-
 use muster_api::Key;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use uuid::Uuid;
 
 use crate::api::{etcd, http};
-use crate::datadir::identity::Identity;
-use crate::datadir::quarantine;
+use crate::raft;
 use crate::startup::{recovery, restore};
-use crate::{raft, storage};
 
 /// The name of a target, and its function.
 type Target = (&'static str, fn(&[u8]));
@@ -35,28 +28,10 @@ type Samples = fn() -> Vec<Vec<u8>>;
 pub const TARGETS: &[(Target, Samples)] = &[
     (("frames", raft::fuzz::fuzz_peer_frames), raft::fuzz::frame_samples),
     (("witness", raft::fuzz::fuzz_witness_file), raft::fuzz::witness_samples),
-    (("record", storage::fuzz::fuzz_log_record), storage::fuzz::record_samples),
-    (("segment_head", storage::fuzz::fuzz_segment_header), storage::fuzz::segment_header_samples),
-    (("control", storage::fuzz::fuzz_control_file), storage::fuzz::control_samples),
-    (("snapshot", storage::fuzz::fuzz_snapshot_frame), storage::fuzz::snapshot_samples),
-    (("row", storage::fuzz::fuzz_state_row), storage::fuzz::row_samples),
-    (("identity", fuzz_identity_file), identity_samples),
-    (("format", |bytes| storage::fuzz::fuzz_format_file(&create_dir_with_file("format", bytes))), format_samples),
+    (("payload", assert_encoding_round_trips::<raft::types::Payload>), raft::fuzz::payload_samples),
     (
-        ("recovering", |bytes| recovery::fuzz::plan(&create_target_dir("recovering"), bytes)),
+        ("recovering", |bytes| recovery::fuzz::plan(tempfile::tempdir().unwrap().path(), bytes)),
         recovery::fuzz::plan_samples,
-    ),
-    (
-        ("setting_aside", |bytes| quarantine::fuzz_marker_file(&create_target_dir("setting_aside"), bytes)),
-        quarantine_samples,
-    ),
-    (
-        ("current", |bytes| storage::fuzz::fuzz_current_file(&create_target_dir("current"), bytes)),
-        storage::fuzz::current_samples,
-    ),
-    (
-        ("engine", |bytes| storage::fuzz::fuzz_engine_files(&create_target_dir("engine"), bytes)),
-        storage::fuzz::engine_samples,
     ),
     (("request", fuzz_http_request), request_samples),
     (("transaction", http::fuzz::transaction), http::fuzz::transaction_samples),
@@ -65,56 +40,6 @@ pub const TARGETS: &[(Target, Samples)] = &[
     (("backup", restore::fuzz::backup), restore::fuzz::backup_samples),
     (("etcd_snapshot", restore::fuzz::etcd_snapshot), restore::fuzz::etcd_snapshot_samples),
 ];
-
-/// Creates a scratch directory for a fuzz target on the current thread, and returns its path.
-fn create_target_dir(target: &str) -> PathBuf {
-    static DIR: LazyLock<tempfile::TempDir> = LazyLock::new(|| tempfile::tempdir().unwrap());
-    let dir = DIR.path().join(format!("{target}-{:?}", std::thread::current().id()));
-    fs::create_dir_all(&dir).unwrap();
-    dir
-}
-
-/// Writes `bytes` to the file `name` in a scratch directory, and returns the directory.
-fn create_dir_with_file(name: &str, bytes: &[u8]) -> PathBuf {
-    let dir = create_target_dir(name);
-    fs::write(dir.join(name), bytes).unwrap();
-    dir
-}
-
-fn quarantine_samples() -> Vec<Vec<u8>> {
-    ["set-aside-00000000-0000-0000-0000-000000000001", "set-aside-/../outside", "../outside", "/tmp/set-aside-1", ""]
-        .map(|name| name.as_bytes().to_vec())
-        .to_vec()
-}
-
-fn fuzz_identity_file(bytes: &[u8]) {
-    if let Ok(identity) = Identity::open(&create_dir_with_file("identity.json", bytes), true) {
-        let _ = (identity.id(), identity.ports(), identity.bootstrap_claim());
-        assert!(identity.peer_addresses().iter().all(|peer| peer.parse::<std::net::SocketAddr>().is_ok()));
-    }
-}
-
-fn identity_samples() -> Vec<Vec<u8>> {
-    let dir = tempfile::tempdir().unwrap();
-    let mut identity = Identity::open(dir.path(), false).unwrap();
-    let read = || fs::read(dir.path().join("identity.json")).unwrap();
-    let first = read();
-    identity.set_ports(8050, 8051).unwrap();
-    identity.set_bootstrap_claim(Some(Uuid::from_u128(7))).unwrap();
-    identity.set_peer_addresses(vec!["10.0.0.1:8051".into(), "[::1]:8051".into()]).unwrap();
-    identity.set_hosts([10, 0, 0, 1].into(), None).unwrap();
-    vec![first, read(), br#"{"version":1,"id":"00000000-0000-0000-0000-000000000001"}"#.to_vec()]
-}
-
-fn format_samples() -> Vec<Vec<u8>> {
-    [
-        r#"{"format":1}"#,
-        r#"{"format":3,"cluster_id":null}"#,
-        r#"{"format":1,"cluster_id":"00000000-0000-0000-0000-000000000001"}"#,
-    ]
-    .map(|text| text.as_bytes().to_vec())
-    .to_vec()
-}
 
 /// Fuzzes the parts of an HTTP request that the node parses itself. The input has one part per line: the key in the
 /// path, the query string, and then the headers.
@@ -149,12 +74,8 @@ pub(crate) fn assert_encoding_round_trips<T: DeserializeOwned + Serialize>(bytes
 #[test]
 fn every_decoder_takes_anything() {
     for (target, samples) in TARGETS {
-        // Targets that read files are slower, and those that fsync files are the slowest.
-        let few = |target: &str| match target {
-            "recovering" | "setting_aside" => 100,
-            "identity" | "format" | "current" | "engine" => 300,
-            _ => 2_000,
-        };
+        // A target that fsyncs files is slow.
+        let few = |target: &str| if target == "recovering" { 100 } else { 2_000 };
         let samples = samples();
         assert!(samples.len() >= 3, "{} has too few samples", target.0);
         samples.iter().for_each(|sample| target.1(sample));

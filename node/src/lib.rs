@@ -7,14 +7,11 @@
 //! - [`raft`]: openraft over the storage, and the rules around it: elections, voters, rollback protection.
 //! - [`members`]: registries and gossip.
 //! - [`peers`]: connections between nodes, for every protocol between them.
-//! - [`datadir`]: the state of the data directory, and the node's identity.
-//! - [`storage`]: the data on disk: log, state, snapshots, and the records of the ring.
-//! - `trace`: records the key of a request and where it spends its time.
 //! - [`flags`]: command-line flags and configuration.
-//! - [`model`]: commands, transactions, users and retry sessions, as plain values.
-//! - [`memory`]: fits caches and budgets to the memory limit.
 //! - `clock`: the cluster's wall-clock time, which tolerates a wrong clock on one node.
 //! - `uptime`: a clock that also runs while the machine is suspended.
+//!
+//! Below them is the crate `muster-store`, with the data model and all data on disk.
 #![cfg_attr(
     test,
     allow(clippy::unwrap_used, clippy::expect_used, reason = "clippy does not take the fuzz targets for tests")
@@ -23,17 +20,12 @@
 mod api;
 pub mod archive;
 mod clock;
-pub mod datadir;
 pub mod flags;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzz;
 pub mod members;
-pub mod memory;
-pub mod model;
 pub mod peers;
 pub mod raft;
 pub mod service;
 pub mod startup;
-pub mod storage;
-mod trace;
 mod uptime;

@@ -103,7 +103,7 @@ fn to_exit_code(result: Result<(), impl Display>) -> ExitCode {
 /// holds on to freed pages, which doubles the heap under load. Without unsafe code, this can only be changed by an
 /// environment variable that mimalloc reads before `main`.
 fn reexec_with_zero_purge_delay() -> io::Result<()> {
-    if muster_node::memory::cgroup_limit().is_none() || env::var_os(PURGE_DELAY).is_some() {
+    if muster_store::memory::cgroup_limit().is_none() || env::var_os(PURGE_DELAY).is_some() {
         return Ok(());
     }
     Err(Command::new(env::current_exe()?).args(env::args_os().skip(1)).env(PURGE_DELAY, "0").exec())

@@ -13,12 +13,12 @@ use hdrhistogram::Histogram;
 use muster_api::cluster::{Activity, ActivitySample, Percentiles};
 use muster_api::users::Access;
 use muster_listener::RemoteAddr;
+use muster_store::trace::Trace;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use super::state::AppState;
 use super::traffic::{TrafficCounter, TrafficRows};
-use crate::trace::Trace;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 const MAX_SAMPLES: usize = 300;

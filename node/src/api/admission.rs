@@ -7,10 +7,10 @@
 use std::time::Duration;
 
 use muster_listener::Peer;
+use muster_store::model::WriteError;
 
 use super::AppState;
 use super::limits::Overloaded;
-use crate::model::WriteError;
 
 /// Classifies an API call by the node state that it needs, which determines whether the call is admitted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -13,11 +13,11 @@ use std::fmt::{self, Display};
 use muster_api::Key;
 use muster_common::rate_limit::LogRateLimit;
 use muster_listener::RemoteAddr;
+use muster_store::model::Author;
+use muster_store::model::auth::users::UserChange;
 use uuid::Uuid;
 
 use super::gate::{Caller, Denial};
-use crate::model::Author;
-use crate::model::auth::users::UserChange;
 
 static FAILED_LOGINS: LogRateLimit = LogRateLimit::new();
 /// Rate-limits the audit log entries for denied calls by authenticated users. Unauthenticated clients have a separate

@@ -7,7 +7,7 @@
 //! - Each check uses this node's current copy of the users, so a watch ends when its permission is revoked.
 //! - A request is checked again after each wait: for its body, for newer data, or for a lock.
 //! - A write to the log carries its [`Author`], and the replicas check it again when they
-//!   [apply](crate::model::auth::access) it.
+//!   [apply](muster_store::model::auth::access) it.
 //! - A node that was down or partitioned may have outdated users, so it [contacts the
 //!   leader](Keyspace::wait_for_current_auth_data) before it checks a write.
 
@@ -20,21 +20,22 @@ use std::time::Duration;
 use bytes::Bytes;
 use muster_api::users::{Access, KeyspaceKind};
 use muster_listener::{Peer, RemoteAddr, Tls};
+use muster_store::model::auth::access::RequiredPermissions;
+use muster_store::model::auth::users::{Permission, UserChange, UserError, Users};
+use muster_store::model::kv::keys::{KeySet, Span};
+use muster_store::model::{
+    AccessError, Author, Freshness, Keys, LeaseId, Operation, Origin, ReadError, Rejection, Rights, WriteError,
+};
+use muster_store::state::Reader;
+use muster_store::trace;
+use muster_store::trace::Phase;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::audit::{self, Action};
 use super::login::{self, Authenticator, Login};
 use super::throttle::PasswordThrottle;
-use crate::model::auth::access::RequiredPermissions;
-use crate::model::auth::users::{Permission, UserChange, UserError, Users};
-use crate::model::kv::keys::{KeySet, Span};
-use crate::model::{
-    AccessError, Author, Freshness, Keys, LeaseId, Operation, Origin, ReadError, Rejection, Rights, WriteError,
-};
 use crate::service::kv::Keyspace;
-use crate::storage::state::Reader;
-use crate::trace::{self, Phase};
 
 /// How long a login waits for this node to apply the latest changes to users and roles. After this timeout, the login
 /// is checked against this node's possibly outdated copy of them.

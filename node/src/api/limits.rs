@@ -11,8 +11,7 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use muster_listener::{Budget, BudgetExceeded, BudgetShare, Peer, RemoteAddr};
-
-use crate::memory;
+use muster_store::memory;
 
 /// The maximum number of requests in progress. This is several hundred milliseconds of work at full speed, so admitting
 /// more would only add latency.

@@ -22,6 +22,8 @@ use muster_cluster::keyring::{Entry, EntryName};
 use muster_cluster::world;
 use muster_listener::{Budget, BudgetShare, Consumer, RemoteAddr};
 use muster_secret::SecretFile;
+use muster_store::model::Author;
+use muster_store::model::auth::users::{MAX_COST, Users, fingerprint};
 use parking_lot::Mutex;
 use ring::hmac::{self, HMAC_SHA256};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -29,8 +31,6 @@ use tokio::time::Instant;
 
 use super::gate::Denial;
 use crate::clock::ClusterClock;
-use crate::model::Author;
-use crate::model::auth::users::{MAX_COST, Users, fingerprint};
 
 /// 2^10 rounds of bcrypt, as in etcd: about 60 ms for each password.
 const COST: u32 = 10;
@@ -325,8 +325,9 @@ pub(super) fn parse_password_hash(text: &str) -> Result<String, Denial> {
 
 #[cfg(test)]
 mod tests {
+    use muster_store::model::auth::users::{Secrets, UserChange};
+
     use super::*;
-    use crate::model::auth::users::{Secrets, UserChange};
 
     #[test]
     fn the_users_of_a_backup_alone_sign_no_token() {

@@ -9,10 +9,11 @@ use muster_api::Key;
 use muster_api::users::KeyspaceKind;
 use muster_common::rate_limit::LogRateLimit;
 use muster_listener::RemoteAddr;
+use muster_store::model::Keys;
+use muster_store::trace;
+use muster_store::trace::Trace;
 
 use super::AppState;
-use crate::model::Keys;
-use crate::trace::{self, Trace};
 
 static SLOW_REQUESTS: LogRateLimit = LogRateLimit::new();
 

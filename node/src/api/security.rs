@@ -6,13 +6,13 @@ use std::time::{Duration, UNIX_EPOCH};
 use muster_api::cluster::Security;
 use muster_api::users::ROOT;
 use muster_listener::Tls;
+use muster_store::model::Author;
+use muster_store::model::auth::users::{Secrets, UserChange, Users};
 use tokio::sync::watch;
 
 use super::AppState;
 use crate::members::member_list::NodeMetadata;
 use crate::members::peer_keys::PeerKeys;
-use crate::model::Author;
-use crate::model::auth::users::{Secrets, UserChange, Users};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const TIMEOUT: Duration = Duration::from_secs(1);

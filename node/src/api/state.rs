@@ -6,6 +6,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::{Duration, UNIX_EPOCH};
 
 use muster_listener::{ResponseBudget, Tls};
+use muster_store::memory;
 use tokio::sync::Semaphore;
 
 use super::activity::ActivityRecorder;
@@ -14,7 +15,6 @@ use super::gate::AuthGate;
 use super::http::{ClusterReportCache, Metrics};
 use super::limits::LoadLimits;
 use crate::flags::{DEFAULT_MAX_VALUE_SIZE, Flags};
-use crate::memory;
 use crate::service::admin::Admin;
 use crate::service::kv::Keyspace;
 use crate::service::ring::Ring;

@@ -5,10 +5,9 @@ use std::net::IpAddr;
 
 use muster_api::usage::{ClientTraffic, MAX_ROWS, MAX_TRAFFIC_DEPTH, PrefixTraffic, Requests, Traffic};
 use muster_api::users::KeyspaceKind;
+use muster_store::model::Rights;
+use muster_store::model::tally::{Group, Tally, directory_prefix_lengths};
 use serde::{Deserialize, Serialize};
-
-use crate::model::Rights;
-use crate::model::tally::{Group, Tally, directory_prefix_lengths};
 
 /// Only directories within the first 128 bytes of a key are counted.
 const MAX_PREFIX: usize = 128;

@@ -15,13 +15,13 @@ use std::sync::Arc;
 
 use muster_api::time::Time;
 use muster_cluster::keyring::Keyring;
+use muster_store::model::archive::{TimelineId, TimelinePosition};
 
 use super::objects::{SegmentName, chain_segments};
 use super::replay::check_time_is_unique;
 use super::{
     ArchiveError, Bucket, LogEnd, Manifest, RestorePoint, SnapshotInfo, Target, Timeline, UploadId, entry_checksum,
 };
-use crate::model::archive::{TimelineId, TimelinePosition};
 
 /// What a branch contained when it was read.
 #[derive(Debug, Clone)]

@@ -16,6 +16,9 @@ use futures_util::stream::{self, FuturesUnordered};
 use futures_util::{StreamExt, TryStreamExt};
 use muster_api::quantity::Span;
 use muster_cluster::world;
+use muster_store::disk::DISK_RESERVE_BYTES;
+use muster_store::log::free_bytes;
+use muster_store::model::archive::TimelineId;
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::{GetOptions, GetRange, ObjectMeta, ObjectStore, ObjectStoreExt};
@@ -26,9 +29,6 @@ use tokio::time::{Instant, sleep, timeout};
 use super::cipher::MAX_OBJECT_BYTES;
 use super::{ArchiveError, s3};
 use crate::flags::ArchiveLocation;
-use crate::model::archive::TimelineId;
-use crate::storage::DISK_RESERVE_BYTES;
-use crate::storage::log::free_bytes;
 
 /// The space that an archive leaves free in its directory, which may be on the same disk as a node's data.
 const MIN_FREE_BYTES: u64 = 4 * DISK_RESERVE_BYTES;

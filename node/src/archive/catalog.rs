@@ -16,10 +16,10 @@ use std::sync::Arc;
 
 use muster_cluster::keyring::Keyring;
 use muster_common::archive::PointFlags;
+use muster_store::model::archive::{TimelineId, TimelinePosition};
 
 use super::objects::chain_segments;
 use super::{ArchiveError, Branch, Bucket, Target, Timeline, UploadId};
-use crate::model::archive::{TimelineId, TimelinePosition};
 
 /// How many seconds a deposed leader of release 4.1 may keep uploading after its successor has begun a timeline.
 const LATE_UPLOAD_SECONDS: u64 = 30;

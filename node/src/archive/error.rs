@@ -4,14 +4,14 @@ use std::io;
 use std::sync::Arc;
 
 use muster_api::time::Time;
+use muster_store::error::StateError;
+use muster_store::files::OpenError;
+use muster_store::model::ReadError;
+use muster_store::model::archive::TimelineId;
+use muster_store::model::kv::times::UnknownTime;
 use uuid::Uuid;
 
 use super::RestorePoint;
-use crate::model::ReadError;
-use crate::model::archive::TimelineId;
-use crate::model::kv::times::UnknownTime;
-use crate::storage::OpenError;
-use crate::storage::state::StateError;
 
 /// Why an archive cannot be read or written.
 #[derive(Debug, Clone, thiserror::Error)]

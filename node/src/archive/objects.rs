@@ -7,12 +7,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use muster_api::time::Time;
+use muster_store::model::ClusterVersion;
+use muster_store::model::archive::{Divergence, TimelineId};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
-
-use crate::model::ClusterVersion;
-use crate::model::archive::{Divergence, TimelineId};
 
 /// How often the leader writes a manifest, to show that the cluster is alive.
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(if cfg!(simulated) { 2 } else { 60 });
@@ -106,7 +105,7 @@ pub(crate) struct SnapshotInfo {
 /// A part of a snapshot.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) enum Chunk {
-    /// Frames of a [snapshot of the state](crate::storage::snapshot). Unlike a backup, it has the outcomes of recent
+    /// Frames of a [snapshot of the state](muster_store::state::snapshot). Unlike a backup, it has the outcomes of recent
     /// writes, without which a replay would apply retried writes twice.
     State(Vec<Bytes>),
     /// Ring records, framed as in a backup.

@@ -16,17 +16,17 @@ use futures_util::{StreamExt, stream};
 use muster_api::time::Time;
 use muster_cluster::world;
 use muster_common::progress::Progress;
+use muster_store::disk::DiskState;
+use muster_store::log::free_bytes;
+use muster_store::memory;
+use muster_store::model::kv::times::{TimeSearch, UnknownTime};
+use muster_store::model::{ClusterOperation, Command, Position, Write};
+use muster_store::state::{State, StateChange, StateEntry};
 use tempfile::TempDir;
 
 use super::objects::{Segment, SegmentName};
 use super::{ArchiveError, Branch, Chunk, RestorePoint, SnapshotInfo, entry_checksum};
-use crate::memory;
-use crate::model::kv::times::{TimeSearch, UnknownTime};
-use crate::model::{ClusterOperation, Command, Write};
 use crate::raft::offline;
-use crate::storage::log::free_bytes;
-use crate::storage::state::{State, StateChange, StateEntry};
-use crate::storage::{DiskState, Position};
 
 /// How many segments are fetched at a time. Most are tiny, so the round trips dominate.
 const CONCURRENT_SEGMENTS: usize = 16;

@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use muster_cluster::keyring::Keyring;
 use muster_common::archive::PointFlags;
+use muster_store::model::archive::TimelineId;
 
 use super::catalog::UnreadableTimeline;
 use super::{
     ArchiveError, Branch, Bucket, Catalog, Manifest, REQUIRED_SILENCE, SnapshotInfo, Target, Timeline, UploadId,
 };
-use crate::model::archive::TimelineId;
 
 /// The times that retention goes by.
 #[derive(Debug, Clone, Copy)]

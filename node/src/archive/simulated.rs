@@ -12,13 +12,13 @@ use futures_util::future::BoxFuture;
 use muster_cluster::keyring::Keyring;
 use muster_cluster::world;
 use muster_common::archive::PointFlags;
+use muster_store::model::backup::Item;
 use object_store::ObjectStore;
 use object_store::memory::InMemory;
 
 use super::bucket::Failure;
 use super::{ArchiveError, Bucket, Catalog, DropPlan, Replay, ReplayOptions, Target};
 use crate::flags::ArchiveLocation;
-use crate::model::backup::Item;
 
 thread_local! {
     static STORE: RefCell<Option<Arc<dyn ObjectStore>>> = const { RefCell::new(None) };
@@ -61,7 +61,7 @@ pub async fn replay_digest(
     let options = ReplayOptions { dir, cache_bytes: 1 << 20, shows_progress: false };
     let mut replay = Replay::start(&branch, snapshots, &options).await?;
     // An observer makes the replay apply the writes one by one, as it does for a restore to a revision.
-    let mut observer = |_: &Replay, _: &crate::model::Write| Ok(());
+    let mut observer = |_: &Replay, _: &muster_store::model::Write| Ok(());
     replay.run_to(&branch, target, if from_oldest { None } else { Some(&mut observer) }).await?;
     Ok(replay.state.current_digest()?)
 }

@@ -5,15 +5,15 @@ use std::time::Duration;
 
 use muster_cluster::keyring::{Key, Keyring};
 use muster_common::archive::PointFlags;
+use muster_store::log::Record;
+use muster_store::model::Position;
+use muster_store::model::archive::{Divergence, TimelineId};
 use uuid::Uuid;
 
 use super::catalog::UnreadableTimeline;
 use super::objects::SegmentName;
 use super::*;
 use crate::flags::ArchiveLocation;
-use crate::model::archive::{Divergence, TimelineId};
-use crate::storage::Position;
-use crate::storage::log::Record;
 
 fn id(number: u32) -> TimelineId {
     TimelineId { number, cluster: Uuid::nil(), nonce: 0 }

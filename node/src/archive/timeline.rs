@@ -5,6 +5,8 @@ use std::sync::Arc;
 
 use muster_cluster::keyring::{Key, Keyring};
 use muster_cluster::world;
+use muster_store::log::Record;
+use muster_store::model::archive::TimelineId;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -12,8 +14,6 @@ use super::objects::{Segment, SegmentName};
 use super::{
     ArchiveError, Bucket, Chunk, LogEnd, Manifest, RestorePoint, SnapshotInfo, UploadId, cipher, entry_checksum,
 };
-use crate::model::archive::TimelineId;
-use crate::storage::log::Record;
 
 /// The log has one directory, or *shard*, for this many entries, which bounds the size of a listing.
 const SHARD_ENTRIES: u64 = if cfg!(simulated) { 500 } else { 100_000 };

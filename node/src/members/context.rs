@@ -5,12 +5,12 @@ use std::sync::Arc;
 
 use muster_cluster::keyring::Keyring;
 use muster_cluster::world::spawn_blocking;
+use muster_store::datadir::identity::Identity;
+use muster_store::datadir::restored::RestoredData;
 use parking_lot::Mutex;
 
 use super::discovery::Discovery;
 use super::peer_keys::PeerKeys;
-use crate::datadir::identity::Identity;
-use crate::datadir::restored::RestoredData;
 use crate::flags::Flags;
 
 /// The flags, the identity and the registries of this node. Cheap to clone.

@@ -8,14 +8,14 @@ use muster_cluster::runtime::{Cluster, IncomingStream, Metrics, Options, Timesta
 use muster_cluster::swim::{self, Report};
 use muster_cluster::world::net::{TcpListener, UdpSocket};
 use muster_common::metrics::MetricsPage;
+use muster_store::files::layout::INCARNATION;
+use muster_store::model::ClusterVersion;
 use tokio::sync::{mpsc, watch};
 use uuid::Uuid;
 
 use super::address::{OwnAddress, ResolveError};
 use super::context::NodeContext;
 use super::member_list::{MemberList, NodeMetadata, Phase};
-use crate::model::ClusterVersion;
-use crate::storage::layout::INCARNATION;
 
 /// Why gossip cannot start.
 #[derive(Debug, thiserror::Error)]

@@ -7,11 +7,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use muster_cluster::swim::{Member, MemberState};
 use muster_cluster::time::Mono;
+use muster_store::model::ClusterVersion;
+use muster_store::model::backup::RestoreId;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
-
-use crate::model::ClusterVersion;
-use crate::model::backup::RestoreId;
 
 /// How much later than the bootstrap node another node may restore the same backup and still join the restored cluster.
 /// If a node restores the backup later than that, the operator probably wants to roll back to the backup a second time,

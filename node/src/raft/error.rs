@@ -3,8 +3,7 @@
 use std::error::Error;
 
 use muster_cluster::election::ConfigError;
-
-use crate::storage::OpenError;
+use muster_store::files::OpenError;
 
 /// The reason why replication could not start. The data on disk is unchanged.
 #[derive(Debug, thiserror::Error)]

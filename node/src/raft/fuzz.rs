@@ -2,6 +2,7 @@
 
 use bytes::{Buf, BytesMut};
 use futures_util::FutureExt;
+use muster_store::model::{Operation, Write};
 use openraft::raft::{AppendEntriesRequest, SnapshotResponse};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -12,7 +13,6 @@ use super::transport::snapshot_stream;
 use super::types::{Batch, Payload, TypeConfig};
 use super::wire::{AdminCall, AppendResponse, Call, DiskReport, FollowerState, PeerRecord, Refusal, Response};
 use crate::fuzz::assert_encoding_round_trips;
-use crate::model::{Operation, Write};
 use crate::peers::frame::{self, FrameReader};
 use crate::peers::greeting::{Hello, Welcome};
 

@@ -61,6 +61,7 @@ use membership::controller::MembershipController;
 pub use membership::requests::MembershipRequests;
 use muster_cluster::election::{Activity, Config, Election};
 use muster_cluster::world;
+use muster_store::storage::Storage;
 use openraft::async_runtime::WatchReceiver;
 pub use options::Options;
 pub use rollback::{MemberHints, RegistryListing, RollbackGuard};
@@ -86,7 +87,6 @@ pub(crate) use wire::{CALL_STREAM, LeaseCall, Refusal};
 use crate::members::member_list::MemberList;
 use crate::peers::Peers;
 use crate::peers::rpc::RpcClient;
-use crate::storage::Storage;
 
 /// How long a leader that is shutting down waits for its successor. A transfer takes a few milliseconds, and some hosts
 /// give a container only a second to stop.

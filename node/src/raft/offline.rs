@@ -12,15 +12,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
+use muster_store::integrity::salvage::wait_until_durable;
+use muster_store::log::Record;
+use muster_store::model::{ClusterOperation, Command, Operation, Position, Write, settings};
+use muster_store::state::StateEntry;
+use muster_store::storage::Storage;
 use uuid::Uuid;
 
 use super::store::state_machine::to_state_entry;
 use super::types::{Batch, Entry, Membership, Node, NodeId, Payload, StoredMembership, Vote, to_raft_log_id};
-use crate::model::{ClusterOperation, Command, Operation, Write, settings};
-use crate::storage::log::Record;
-use crate::storage::salvage::wait_until_durable;
-use crate::storage::state::StateEntry;
-use crate::storage::{Position, Storage};
 
 /// How many revisions a recovery skips: as many as a cluster assigns in eight hours at full speed. Lost writes may have
 /// used some of these revisions, and a revision must never identify two different writes.

@@ -6,6 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use muster_cluster::swim::MemberState;
+use muster_store::model::ClusterVersion;
+use muster_store::options::StorageOptions;
+use muster_store::storage::Storage;
 use tempfile::TempDir;
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -15,9 +18,7 @@ use uuid::Uuid;
 use super::types::{Node, NodeId, Vote};
 use super::{Compaction, Options, Replication};
 use crate::members::member_list::{MemberEntry, MemberList, NodeMetadata};
-use crate::model::ClusterVersion;
 use crate::peers;
-use crate::storage::{Storage, StorageOptions};
 
 /// Far longer than any test takes, so that only a hang runs into it.
 pub(super) const DEADLINE: Duration = Duration::from_secs(20);

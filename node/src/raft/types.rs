@@ -6,11 +6,9 @@
 use std::fmt;
 use std::sync::Arc;
 
+use muster_store::model::{Outcome, Position, Write};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use uuid::Uuid;
-
-use crate::model::{Outcome, Write};
-use crate::storage::Position;
 
 #[cfg(simulated)]
 type Runtime = super::simulated::Runtime;
@@ -137,8 +135,9 @@ impl fmt::Display for Batch {
 
 #[cfg(test)]
 mod tests {
+    use muster_store::model::Operation;
+
     use super::*;
-    use crate::model::Operation;
 
     #[test]
     fn an_entry_survives_its_encoding() {

@@ -13,6 +13,8 @@ use muster_api::health::MemberHealth;
 use muster_cluster::runtime::Cluster;
 use muster_cluster::swim;
 use muster_ring_core::plan::{self, ForgetError};
+use muster_store::model::{Author, ClusterVersion, Rejection, WriteError, settings};
+use muster_store::storage::{Storage, StorageStatus};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
 use uuid::Uuid;
@@ -23,7 +25,6 @@ use crate::flags::Flags;
 use crate::members::discovery::DiscoveryState;
 use crate::members::member_list::MemberList;
 use crate::members::peer_keys::PeerKeys;
-use crate::model::{Author, ClusterVersion, Rejection, WriteError, settings};
 use crate::raft::health::{ClusterHealth, NodeReport};
 use crate::raft::{AdminRefusal, ClusterView, RaftRole, Replication};
 use crate::service::archiver::Archiver;
@@ -32,7 +33,6 @@ use crate::service::inspector::Inspector;
 use crate::service::kv::Keyspace;
 use crate::service::lifecycle::Lifecycle;
 use crate::service::ring::Ring;
-use crate::storage::{Storage, StorageStatus};
 
 /// How often to poll while waiting for a new leader or a new ring layout to reach this node.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);

@@ -14,6 +14,9 @@ use muster_cluster::world;
 use muster_common::checksum::BLOCK;
 use muster_ring_core::record::timestamp_to_millis;
 use muster_ring_core::{Record, Version};
+use muster_store::model::ReadError;
+use muster_store::model::backup::Item;
+use muster_store::state::Reader;
 use ring::digest::{Context, SHA256};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -21,11 +24,8 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use uuid::Uuid;
 
-use crate::model::ReadError;
-use crate::model::backup::Item;
 use crate::service::admin::Admin;
 use crate::service::ring::{RingError, RingScan};
-use crate::storage::state::Reader;
 
 /// The size of one chunk of the backup stream. It must stay below the 4 MiB message limit of gRPC clients.
 const CHUNK_BYTES: usize = 256 << 10;

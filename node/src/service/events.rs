@@ -20,15 +20,15 @@ use log::kv::Key;
 use muster_api::events::ClusterEvent;
 use muster_cluster::world;
 use muster_common::paths::with_given_paths;
+use muster_store::files::json_file;
+use muster_store::files::layout::EVENTS;
+use muster_store::model::{ClusterVersion, settings};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
 use super::admin::Admin;
-use crate::model::{ClusterVersion, settings};
-use crate::storage::json_file;
-use crate::storage::layout::EVENTS;
 
 /// The kind of each logged event that belongs in the timeline. Every user may read these lines, so none may name a key.
 const KINDS: [(&str, &[&str]); 9] = [

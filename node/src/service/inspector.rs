@@ -8,12 +8,12 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use muster_store::model::ClusterVersion;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 use uuid::Uuid;
 
-use crate::model::ClusterVersion;
 use crate::peers::rpc::{self, Request, RpcClient, RpcError};
 use crate::peers::{ConnectError, PeerStream};
 use crate::raft::{ClusterView, Replication};

@@ -11,13 +11,13 @@ use muster_api::kv::MAX_PAGE;
 use muster_api::lease::{HeldLock, LOCKS, LeaseInfo, LeasePage, LockPage, lock_of};
 use muster_api::quantity::Span;
 use muster_api::usage::{DataSize, KeyGroup, MAX_ROWS, Usage};
+use muster_store::model::kv::keys::KeySet;
+use muster_store::model::tally::{Amount, Tally, directory_prefix_lengths};
+use muster_store::model::{Freshness, Keys, LeaseId, ReadError, Rejection};
+use muster_store::state::{KeyRow, Reader};
 
 use super::kv::Keyspace;
 use super::ring::{Ring, RingError};
-use crate::model::kv::keys::KeySet;
-use crate::model::tally::{Amount, Tally, directory_prefix_lengths};
-use crate::model::{Freshness, Keys, LeaseId, ReadError, Rejection};
-use crate::storage::state::{KeyRow, Reader};
 
 /// The number of keys that a lease listing shows for each lease.
 const SHOWN_KEYS: usize = 3;

@@ -14,6 +14,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use muster_api::health::Check;
+use muster_store::model::{Author, ReadError};
+use muster_store::storage::Storage;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -21,11 +23,9 @@ use uuid::Uuid;
 
 use crate::members::context::NodeContext;
 use crate::members::member_list::{NodeMetadata, Phase};
-use crate::model::{Author, ReadError};
 use crate::raft::health::Blocker;
 use crate::raft::{AdminRefusal, Replication};
 use crate::service::kv::Keyspace;
-use crate::storage::Storage;
 
 /// The initial pause between two rounds of health probes. It is short because most waits are short, and doubles up to
 /// [`MAX_PAUSE`].

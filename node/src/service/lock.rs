@@ -32,13 +32,13 @@ use bytes::Bytes;
 use muster_api::Key;
 use muster_api::lease::lock_prefix;
 use muster_api::txn::Relation;
-use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep, timeout};
-
-use crate::model::{
+use muster_store::model::{
     Author, Compare, Condition, Field, Freshness, Keys, LeaseId, Lifetime, Operation, Origin, PageQuery, Put,
     ReadError, Step, Txn, WriteError,
 };
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep, timeout};
+
 use crate::service::kv::Keyspace;
 
 /// Effectively no timeout. A cleanup waits indefinitely for a leader, because leases do not expire while the cluster

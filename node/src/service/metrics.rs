@@ -3,12 +3,12 @@
 use muster_api::health::FaultKind;
 use muster_cluster::swim::MemberState;
 use muster_common::metrics::MetricsPage;
+use muster_store::storage::StorageStatus;
 
 use super::admin::Admin;
 use super::readiness::WaitKind;
 use crate::members::gossip;
 use crate::raft::RaftRole;
-use crate::storage::StorageStatus;
 
 impl Admin {
     /// Adds the replication, health, keyspace, disk and gossip metrics to the `/metrics` page.

@@ -14,4 +14,3 @@ mod metrics;
 pub mod readiness;
 pub(crate) mod ring;
 pub(crate) mod warnings;
-pub mod watch;

@@ -6,10 +6,11 @@ use muster_api::health::{Check, FaultKind};
 use muster_cluster::swim;
 use muster_common::metrics::MetricsPage;
 use muster_common::paths::with_given_paths;
+use muster_store::disk::DiskSpace;
+use muster_store::storage::StorageStatus;
 
 use super::admin::Admin;
 use crate::raft::Disqualification;
-use crate::storage::{DiskSpace, StorageStatus};
 
 /// What a node waits for before it can serve. Anyone may read this in `/readyz`, so it says nothing about stored data.
 #[derive(Debug, Clone, PartialEq, Eq)]

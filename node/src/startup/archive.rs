@@ -9,6 +9,8 @@ use muster_api::time::Time;
 use muster_cluster::world;
 use muster_common::archive::{AgeFlags, ArchiveCommand, LogFlags, PointFlags};
 use muster_doctor::words::{format_age, format_size};
+use muster_store::model::{Cursor, Event, Keys, Write};
+use muster_store::state::HistoryPosition;
 use serde_json::json;
 use tokio::runtime::{Builder, Runtime};
 use uuid::Uuid;
@@ -19,8 +21,6 @@ use crate::archive::{
     Timeline,
 };
 use crate::flags::{Flags, StoreFlags};
-use crate::model::{Cursor, Event, Keys, Write};
-use crate::storage::state::HistoryPosition;
 
 /// A runtime that does not wait for its threads when it is dropped, because a hung mount can block them forever.
 pub(super) struct CommandRuntime(Option<Runtime>);

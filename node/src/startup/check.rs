@@ -2,10 +2,12 @@
 
 use std::path::Path;
 
+use muster_store::datadir::identity::Identity;
+use muster_store::datadir::state::{Command, DirError};
+use muster_store::files::OpenError;
+use muster_store::storage;
+
 use super::parts::read_last_incarnation;
-use crate::datadir::identity::Identity;
-use crate::datadir::state::{Command, DirError};
-use crate::storage::{self, OpenError};
 
 /// Why a data directory has not passed the check. Nothing was changed.
 #[derive(Debug, thiserror::Error)]

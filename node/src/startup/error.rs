@@ -8,17 +8,19 @@ use std::path::PathBuf;
 use muster_common::data_dir::{DirDisplaced, IoCause};
 use muster_common::tls::FileError;
 use muster_listener::SecurityError;
+use muster_store::corruption::Remedy;
+use muster_store::datadir::identity::IdentityError;
+use muster_store::datadir::state::DirError;
+use muster_store::error::StateError;
+use muster_store::files::{KEEP_DATA_DIR, OpenError};
+use muster_store::storage::Storage;
 
 use super::recovery::RecoveryError;
 use super::restore;
-use crate::datadir::identity::IdentityError;
-use crate::datadir::state::DirError;
 use crate::members::address::ResolveError;
 use crate::members::gossip::GossipError;
 use crate::raft;
 use crate::service::healer::rebuild::{DiskFault, RebuildCause};
-use crate::storage::state::StateError;
-use crate::storage::{KEEP_DATA_DIR, OpenError, Remedy, Storage};
 
 /// The advice that the operator gets after a fatal error in Raft or in the ring's storage.
 const CHECK_DISK_ADVICE: &str =

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use muster_listener::{SiteConfig, Tls};
+use muster_store::datadir::identity::Identity;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
@@ -13,7 +14,6 @@ use super::parts::NodeParts;
 use super::supervisor::{ClientPort, with_saved_port};
 use crate::api::AppState;
 use crate::api::http::server::{self, BoundSocket, RunningServer, StandbyServer};
-use crate::datadir::identity::Identity;
 use crate::flags::Flags;
 use crate::service::readiness::Waiting;
 

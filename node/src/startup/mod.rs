@@ -26,6 +26,9 @@ use std::time::Duration;
 use log::{info, warn};
 use muster_common::warnings::{self, Severity};
 use muster_listener::{Tls, warn_unless_private};
+use muster_store::datadir::identity::Identity;
+use muster_store::memory;
+use muster_store::options::StorageOptions;
 use tokio::runtime::Runtime;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::{mpsc, watch};
@@ -35,11 +38,8 @@ use self::http_port::HttpPort;
 use self::parts::StopReason;
 pub use self::rejoin::run_rejoin_command;
 use self::supervisor::{StopRequest, Supervisor};
-use crate::datadir::identity::Identity;
 use crate::flags::Flags;
 use crate::members::peer_keys::PeerKeys;
-use crate::memory;
-use crate::storage::StorageOptions;
 
 /// A shutdown has three stages that another signal can cut short. Further signals are dropped.
 const MAX_STOP_REQUESTS: usize = 4;

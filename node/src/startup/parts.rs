@@ -9,21 +9,24 @@ use muster_api::registry::Registration;
 use muster_cluster::runtime::{Cluster, TimestampFile, TimestampStore};
 use muster_cluster::world::net::{TcpListener, UdpSocket};
 use muster_common::data_dir::LockedDir;
+use muster_store::datadir::identity::Identity;
+use muster_store::datadir::restored::RestoredData;
+use muster_store::files::layout::INCARNATION;
+#[cfg(simulated)]
+pub use muster_store::model::BrokenRule;
+use muster_store::model::{ClusterVersion, settings};
+use muster_store::options::StorageOptions;
+use muster_store::storage::Storage;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 use uuid::Uuid;
 
-use crate::datadir::identity::Identity;
-use crate::datadir::restored::RestoredData;
 use crate::flags::Flags;
 use crate::members::context::NodeContext;
 use crate::members::discovery::Discovery;
 use crate::members::gossip::Gossip;
 use crate::members::member_list::NodeMetadata;
 use crate::members::peer_keys::PeerKeys;
-#[cfg(simulated)]
-pub use crate::model::BrokenRule;
-use crate::model::{ClusterVersion, settings};
 use crate::peers::Peers;
 use crate::raft::{self, Compaction, Eligibility, Replication};
 use crate::service::admin::Admin;
@@ -39,8 +42,6 @@ pub use crate::service::ring::SimulatedRing;
 use crate::service::ring::{Ring, RunningRing};
 use crate::startup::StartError;
 use crate::startup::joining::ClusterJoiner;
-use crate::storage::layout::INCARNATION;
-use crate::storage::{Storage, StorageOptions};
 
 /// Why the node stopped running.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -297,7 +298,7 @@ impl NodeParts {
 
     /// Returns a backup of `/kv`, without HTTP.
     #[cfg(simulated)]
-    pub async fn simulate_backup(&self) -> Result<Vec<u8>, crate::model::ReadError> {
+    pub async fn simulate_backup(&self) -> Result<Vec<u8>, muster_store::model::ReadError> {
         use futures_util::TryStreamExt;
         let options =
             crate::service::backup::BackupOptions { with_ring: false, allow_partial_ring: false, allow_stale: false };
@@ -311,7 +312,7 @@ impl NodeParts {
         let state = self.joining.storage.state();
         let applied = state.applied().ok_or("nothing is applied")?;
         state
-            .drop_keys(crate::storage::Position { index: applied.index + 1, ..applied })
+            .drop_keys(muster_store::model::Position { index: applied.index + 1, ..applied })
             .map_err(|error| error.to_string())
     }
 
@@ -395,7 +396,7 @@ impl NodeParts {
 pub(super) fn read_last_incarnation(dir: &Path) -> Result<u64, StartError> {
     let path = dir.join(INCARNATION);
     let stamp = TimestampFile::new(path.clone()).load().map_err(|cause| {
-        let cause = crate::storage::media::find_bad_block(&path).unwrap_or(cause);
+        let cause = muster_store::files::media::find_bad_block(&path).unwrap_or(cause);
         StartError::Incarnation { path, cause }
     })?;
     Ok(stamp.to_bits())
@@ -406,6 +407,7 @@ mod tests {
     use std::future::pending;
     use std::time::Duration;
 
+    use muster_store::model::{Freshness, ReadError};
     use tempfile::TempDir;
     use tokio::time::{sleep, timeout};
 
@@ -413,7 +415,6 @@ mod tests {
     use crate::api::AppState;
     use crate::api::http::server;
     use crate::flags;
-    use crate::model::{Freshness, ReadError};
     use crate::peers::port;
 
     /// Far longer than any test takes, so that only a hang runs into it.

@@ -10,20 +10,21 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use muster_client::http::{Credentials, Registry};
 use muster_cluster::world;
+use muster_store::datadir::identity::Identity;
+use muster_store::integrity::salvage;
+use muster_store::storage;
 use tokio::net::lookup_host;
 use tokio::time::{sleep, timeout};
 use uuid::Uuid;
 
 use super::StartError;
 use super::supervisor::ClientPort;
-use crate::datadir::identity::Identity;
 use crate::flags::Flags;
 use crate::members::peer_keys::PeerKeys;
 use crate::peers::{Peers, ReportedCluster};
 use crate::service::healer::rebuild::{DECISION_TIMEOUT, RebuildCause, RebuildRefusal, RebuildRequest};
 use crate::service::healer::wire::{HEALER_STREAM, HealerCall, HealerResponse};
 use crate::service::readiness::WaitKind;
-use crate::storage::{self, salvage};
 
 /// The pause after a refusal.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
@@ -130,7 +131,7 @@ impl<'a> Applicant<'a> {
             return None;
         }
         let id = self.identity.as_ref().map(Identity::id);
-        let free_bytes = storage::log::free_bytes(&self.flags.data_dir).unwrap_or(0);
+        let free_bytes = muster_store::log::free_bytes(&self.flags.data_dir).unwrap_or(0);
         let request = RebuildRequest::new(
             self.flags,
             id,

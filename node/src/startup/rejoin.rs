@@ -3,13 +3,14 @@
 use std::path::Path;
 
 use muster_common::data_dir::LockedDir;
+use muster_store::datadir::identity::Identity;
+use muster_store::datadir::quarantine;
+use muster_store::datadir::state::{Action, Command, DirState};
+use muster_store::options::StorageOptions;
+use muster_store::storage::Storage;
 
 use super::StartError;
-use crate::datadir::identity::Identity;
-use crate::datadir::quarantine;
-use crate::datadir::state::{Action, Command, DirState};
 use crate::raft::offline;
-use crate::storage::{Storage, StorageOptions};
 
 /// Quarantines the data in `dir`, and returns the text for the operator.
 ///

@@ -20,21 +20,22 @@ use log::{error, info, warn};
 use muster_client::http::{Credentials, Source};
 use muster_common::data_dir::LockedDir;
 use muster_common::logging;
+use muster_store::datadir::quarantine;
+use muster_store::datadir::restored::RestoredData;
+use muster_store::datadir::state::{Action, Command};
+use muster_store::options::StorageOptions;
+use muster_store::storage::Storage;
 use tokio::sync::mpsc;
 
 use super::parts::{DataDir, NodeParts, RebuildCause, StopReason};
 use super::rebuild::Applicant;
 use super::{StartError, recovery};
-use crate::datadir::quarantine;
-use crate::datadir::restored::RestoredData;
-use crate::datadir::state::{Action, Command};
 use crate::flags::Flags;
 use crate::members::discovery::Discovery;
 use crate::members::peer_keys::PeerKeys;
 use crate::peers::port;
 use crate::service::events;
 use crate::service::readiness::{WaitKind, Waiting};
-use crate::storage::{Storage, StorageOptions};
 
 /// How long a stopping node waits for gossip to spread its leave message. Containers get one second to stop.
 const LEAVE_TIMEOUT: Duration = Duration::from_millis(400);

@@ -4,14 +4,13 @@
 use std::path::Path;
 use std::sync::OnceLock;
 
-use muster_node::fuzz::TARGETS;
-
 static PARSER: OnceLock<fn(&[u8])> = OnceLock::new();
 
 fn select_parser() {
     let wanted = std::env::var("TARGET").unwrap_or_default();
-    let Some(((_, parser), samples)) = TARGETS.iter().find(|((name, _), _)| *name == wanted) else {
-        panic!("set TARGET to one of {:?}", Vec::from_iter(TARGETS.iter().map(|((name, _), _)| name)));
+    let targets = [muster_node::fuzz::TARGETS, muster_store::fuzz::TARGETS].concat();
+    let Some(((_, parser), samples)) = targets.iter().find(|((name, _), _)| *name == wanted) else {
+        panic!("set TARGET to one of {:?}", Vec::from_iter(targets.iter().map(|((name, _), _)| name)));
     };
     let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus/node");
     std::fs::create_dir_all(&corpus).unwrap();

@@ -2,8 +2,8 @@
 
 use std::sync::{Arc, Mutex, PoisonError};
 
-use muster_node::model::{Author, settings};
 use muster_sim_runtime::Millis;
+use muster_store::model::{Author, settings};
 use muster_test_support::history::operation::{Call, Condition, Seen};
 
 use crate::cluster::Cluster;

@@ -6,12 +6,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use muster_node::model::{self, Author, Idempotency, Origin, PageQuery, RetryId, WriteError, Written};
 use muster_node::service::kv::Keyspace;
 use muster_node::startup::parts::SimulatedRing;
 use muster_ring_core::quorum::Consistency;
 use muster_ring_core::{Layout, Record};
 use muster_sim_runtime::disk;
+use muster_store::model;
+use muster_store::model::{Author, Idempotency, Origin, PageQuery, RetryId, WriteError, Written};
 use muster_test_support::history::coordination::{self, Invocation, Message, Reply};
 use muster_test_support::history::operation::{Call, Condition, Found, Freshness, Seen};
 use muster_test_support::history::ring::{RingResponse, RingWrite};

@@ -4,13 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use muster_api::txn::Relation;
-use muster_node::model::{
-    Author, Compare, Field, Freshness, Keys, Lifetime, Origin, Page, PageQuery, Put, ReadError, Rejection, Step,
-    StepResult, Txn, WriteError,
-};
 use muster_node::service::kv::Keyspace;
 use muster_node::service::lock::{LockLease, LockName, LockRequest};
 use muster_sim_runtime::disk;
+use muster_store::model::{
+    Author, Compare, Field, Freshness, Keys, Lifetime, Origin, Page, PageQuery, Put, ReadError, Rejection, Step,
+    StepResult, Txn, WriteError,
+};
 use muster_test_support::history::coordination::{
     ACCOUNTS, Change, Coordination, Invocation, LOCK, Message, Reply, TTL, Transport, WAIT,
 };

@@ -4,11 +4,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use muster_node::model::Author;
 use muster_sim::cluster::Cluster;
 use muster_sim::operator::{Signals, run, run_under_faults, run_with_isolated_restores, run_with_restores};
 use muster_sim::ring::RingClient;
 use muster_sim::scene::{ask, put, run_for, spawn_on, start_cluster, until};
+use muster_store::model::Author;
 use muster_test_support::history::ring::RingWrite;
 use tokio::time::{Instant, sleep};
 

@@ -6,13 +6,14 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::ops::Range;
 use std::sync::Arc;
 
-use muster_node::storage::{Storage, StorageOptions};
 use muster_sim::archive::copies;
 use muster_sim::configuration::Configuration;
 use muster_sim::faults::Fault;
 use muster_sim::ring_faults::Situation;
 use muster_sim::run::{Control, Plan, Report, run};
 use muster_sim_runtime::{Simulation, disk};
+use muster_store::options::StorageOptions;
+use muster_store::storage::Storage;
 use muster_test_support::history::control::Control as ClientControl;
 
 /// The default number of seeds. `testing/sim/cargo run` can run more.

@@ -9,14 +9,14 @@ use muster_etcd_wire::messages::{
     RoleGetResponse, RoleRequest, RolesResponse, UsersResponse, {self as pb},
 };
 use muster_etcd_wire::{Method, Status};
+use muster_store::model::Keys;
+use muster_store::model::auth::users::{Permission, Secrets, UserChange};
+use muster_store::model::kv::keys::Span;
 
 use super::Call;
 use super::range::parse_key_range;
 use crate::api::gate::PrivilegeLevel;
 use crate::api::login;
-use crate::model::Keys;
-use crate::model::auth::users::{Permission, Secrets, UserChange};
-use crate::model::kv::keys::Span;
 
 /// The minimum lifetime of an auth token. After this time, the token stays valid as long as the client keeps using it.
 /// An hour leaves room for clock skew between nodes.

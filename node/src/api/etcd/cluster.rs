@@ -13,14 +13,14 @@ use muster_etcd_wire::messages::{
     MembersResponse, MoveLeaderRequest, ServingStatus, SnapshotResponse, StatusResponse,
 };
 use muster_etcd_wire::{Code, Status};
+use muster_store::model::{Freshness, Keys, ReadError};
+use muster_store::state::Reader;
 use tokio::time::{Instant, sleep};
 
 use super::{Call, Reply, VERSION, uuid_to_etcd_id};
 use crate::api::audit::Action;
 use crate::api::gate::PrivilegeLevel;
-use crate::model::{Freshness, Keys, ReadError};
 use crate::service::backup::BackupOptions;
-use crate::storage::state::Reader;
 
 /// The error returned for `MemberAdd` and `MemberUpdate`, which Muster does not need because nodes join by themselves.
 pub(super) const MEMBER_CHANGE_UNSUPPORTED: Status = Status {

@@ -12,10 +12,10 @@ use muster_etcd_wire::messages::{
     TxnRequest, TxnResponse, UnlockRequest, range_end_for_prefix,
 };
 use muster_etcd_wire::{Code, Status};
+use muster_store::model::{Freshness, Keys};
 use tokio::time::timeout;
 
 use super::{Call, MAX_WAIT, Reply, kv, lease, range};
-use crate::model::{Freshness, Keys};
 use crate::service::lock::{Contender, LockLease, LockName, LockRequest};
 
 /// The TTL of the lease created for a client that supplies none, as in etcd.

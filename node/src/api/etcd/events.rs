@@ -10,12 +10,13 @@ use bytes::Bytes;
 use muster_etcd_wire::messages::{Event, EventType, Filter, KeyValue, WatchCreateRequest, WatchResponse};
 use muster_etcd_wire::{Code, Status};
 use muster_listener::{BudgetShare, ResponseBudget};
+use muster_store::model;
+use muster_store::model::ReadError;
+use muster_store::state::HistoryGuard;
+use muster_store::watch::Watcher;
 
 use super::range::to_etcd_key_value;
 use super::{Call, Codec};
-use crate::model::{self, ReadError};
-use crate::service::watch::Watcher;
-use crate::storage::state::HistoryGuard;
 
 /// The estimated memory overhead of a buffered event in bytes, on top of its encoded size.
 const EVENT_OVERHEAD: usize = 96;

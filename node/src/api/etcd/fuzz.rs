@@ -6,11 +6,11 @@ use muster_etcd_wire::json::Json;
 use muster_etcd_wire::messages::{
     Compare, DeleteRangeRequest, PutRequest, RangeRequest, RoleGrantPermissionRequest, TxnRequest, WatchRequest,
 };
+use muster_store::model::auth::users::{Secrets, UserChange, Users};
 
 use super::{Codec, kv, parse_permission};
 use crate::api::login::{self, Authenticator};
 use crate::api::state::WriteLimits;
-use crate::model::auth::users::{Secrets, UserChange, Users};
 
 const LIMITS: WriteLimits = WriteLimits { value_size: 64, txn_operations: 128 };
 

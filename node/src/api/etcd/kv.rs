@@ -10,17 +10,17 @@ use muster_etcd_wire::messages::{
     CompactionRequest, CompareResult, CompareTarget, DeleteRangeRequest, DeleteRangeResponse, Done, Header, PutRequest,
     PutResponse, RangeRequest, RequestOp, ResponseOp, TxnRequest, TxnResponse, {self as pb},
 };
+use muster_store::model::{
+    AccessError, Compare, Condition, Field, Keys, Lifetime, Operation, PageQuery, Put, ReadError, Rejection, Step, Txn,
+    TxnOutcome, WriteError,
+};
+use muster_store::state::Reader;
 use tokio::time::Instant;
 
 use super::range::{self, MAX_BUFFERED_BYTES, RangeQuery, parse_key_range};
 use super::{Call, Reply, lease};
 use crate::api::audit::Action;
 use crate::api::state::WriteLimits;
-use crate::model::{
-    AccessError, Compare, Condition, Field, Keys, Lifetime, Operation, PageQuery, Put, ReadError, Rejection, Step, Txn,
-    TxnOutcome, WriteError,
-};
-use crate::storage::state::Reader;
 
 /// Describes which keys to read for the response to each step of a transaction. It is nested in the same way as the
 /// transaction.
@@ -100,7 +100,10 @@ pub(super) async fn handle_compact(call: &Call, request: CompactionRequest) -> R
     }
 }
 
-pub(super) async fn authorize_and_write(call: &Call, operation: Operation) -> Result<crate::model::Written, Status> {
+pub(super) async fn authorize_and_write(
+    call: &Call,
+    operation: Operation,
+) -> Result<muster_store::model::Written, Status> {
     call.app.gate.check_operation_access(&call.caller, &operation)?;
     Ok(call.app.keyspace.write(operation, call.caller.origin(), call.timeout).await?)
 }

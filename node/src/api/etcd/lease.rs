@@ -10,11 +10,11 @@ use muster_etcd_wire::messages::{
     Done, Empty, Lease, LeaseGrantRequest, LeaseLeasesResponse, LeaseResponse, LeaseTimeToLiveRequest,
     LeaseTimeToLiveResponse,
 };
+use muster_store::model::{LeaseId, Operation, ReadError, Rejection};
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{Call, MAX_WAIT, Messages, Reply, kv};
-use crate::model::{LeaseId, Operation, ReadError, Rejection};
 
 /// etcd's TTL limits, in seconds.
 const MIN_TTL: i64 = 2;

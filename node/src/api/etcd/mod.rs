@@ -37,6 +37,10 @@ use muster_common::metrics::{LatencyHistogram, MetricsPage};
 use muster_etcd_wire::messages::{Done, Header};
 use muster_etcd_wire::{Code, Message, Method, Status};
 use muster_listener::{Budget, GuardedStream, MessageParts, Peer};
+use muster_store::model::{Freshness, ReadError, ReadResult};
+use muster_store::state::Reader;
+use muster_store::trace;
+use muster_store::trace::Phase;
 pub(crate) use range::from_etcd_key_value;
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;
@@ -45,9 +49,6 @@ use super::AppState;
 use super::admission::{self, CallClass};
 use super::gate::{Caller, PrivilegeLevel};
 use super::observer::RequestObserver;
-use crate::model::{Freshness, ReadError, ReadResult};
-use crate::storage::state::Reader;
-use crate::trace::{self, Phase};
 
 /// The etcd version that this API emulates. Clients parse it as three numbers and use it to detect features.
 pub(super) const VERSION: &str = "3.6.0";

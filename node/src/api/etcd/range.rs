@@ -21,13 +21,13 @@ use muster_etcd_wire::messages::{
     SortTarget,
 };
 use muster_etcd_wire::{Code, Status};
+use muster_store::model::kv::keys::Span;
+use muster_store::model::{Freshness, Keys, LeaseId, ReadError, Versioned};
+use muster_store::state::{HistoryGuard, KeyRow, Reader, RevisionView};
 use parking_lot::Mutex;
 use prost::Message;
 
 use super::{Call, Reply};
-use crate::model::kv::keys::Span;
-use crate::model::{Freshness, Keys, LeaseId, ReadError, Versioned};
-use crate::storage::state::{HistoryGuard, KeyRow, Reader, RevisionView};
 
 /// A range response larger than this many bytes is streamed in pieces of this size.
 const PIECE_BYTES: usize = 2 << 20;

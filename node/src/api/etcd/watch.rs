@@ -1,4 +1,4 @@
-//! etcd's `Watch` service, which multiplexes any number of [watches](crate::service::watch) on one stream.
+//! etcd's `Watch` service, which multiplexes any number of [watches](muster_store::watch) on one stream.
 //!
 //! - Responses to create requests come in the order of the requests, and before the events of their watch.
 //! - All events of a revision are in one response, or in fragments with no other response between them.
@@ -19,14 +19,14 @@ use futures_util::stream::{self, AbortHandle, Abortable, LocalBoxStream, SelectA
 use muster_etcd_wire::Status;
 use muster_etcd_wire::messages::{WatchCreateRequest, WatchRequest, WatchResponse};
 use muster_listener::{BudgetShare, MessageParts};
+use muster_store::model::kv::keys::Span;
+use muster_store::model::{Freshness, Keys, ReadError, Rejection};
+use muster_store::watch::WatchGroup;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::events::{EventBatch, LargeRevision, WatchEventReader};
 use super::range::parse_key_range;
 use super::{Call, MAX_WAIT, Messages, Reply};
-use crate::model::kv::keys::Span;
-use crate::model::{Freshness, Keys, ReadError, Rejection};
-use crate::service::watch::WatchGroup;
 
 /// How often idle watches with `progress_notify` get a notification. This is much shorter than etcd's default of ten
 /// minutes, because Kubernetes relies on these notifications.

@@ -8,12 +8,13 @@ use actix_web::web::Payload;
 use bytes::{Bytes, BytesMut};
 use futures_util::StreamExt;
 use muster_listener::BudgetShare;
+use muster_store::trace;
+use muster_store::trace::Phase;
 use serde::de::DeserializeOwned;
 
 use super::error::ApiError;
 use crate::api::AppState;
 use crate::api::limits::Overloaded;
-use crate::trace::{self, Phase};
 
 /// The size limit for small JSON bodies that have only a few short fields.
 pub(super) const MAX_SMALL_JSON_BYTES: usize = 4 << 10;

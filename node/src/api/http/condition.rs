@@ -6,9 +6,9 @@
 
 use actix_web::http::header::{HeaderMap, IF_MATCH, IF_NONE_MATCH};
 use muster_api::header::tag_revision;
+use muster_store::model::Condition;
 
 use super::error::ApiError;
-use crate::model::Condition;
 
 /// The maximum number of entity tags in one header. A write's tags are stored in the Raft log, so their number must be
 /// bounded.

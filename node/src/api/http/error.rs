@@ -12,13 +12,13 @@ use muster_api::error::{ErrorBody, ErrorCode, ErrorDetail, Outcome};
 use muster_api::key::KeyError;
 use muster_api::quantity::Size;
 use muster_listener::{TooManyStreams, TooMuchUnread};
+use muster_store::model::auth::users::UserError;
+use muster_store::model::{AccessError, ReadError, Rejection, WriteError};
 
 use super::response;
 use crate::api::admission::Refusal;
 use crate::api::gate::Denial;
 use crate::api::limits::Overloaded;
-use crate::model::auth::users::UserError;
-use crate::model::{AccessError, ReadError, Rejection, WriteError};
 use crate::service::admin::AdminError;
 use crate::service::ring::RingError;
 

@@ -1,12 +1,12 @@
 //! The fuzz targets for queries, headers and bodies of requests; see `crate::fuzz`.
 
 use actix_web::http::header::{self, HeaderMap, HeaderName, HeaderValue};
+use muster_store::model::{Condition, Operation};
 
 use super::query::Query;
 use super::routes::txn;
 use super::{Route, condition, idempotency};
 use crate::api::state::WriteLimits;
-use crate::model::{Condition, Operation};
 
 const LIMITS: WriteLimits = WriteLimits { value_size: 64, txn_operations: 128 };
 

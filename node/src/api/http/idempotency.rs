@@ -8,10 +8,10 @@ use actix_web::http::header::{HeaderMap, HeaderName};
 use crc32fast::Hasher;
 use muster_api::header::{IDEMPOTENCY_KEY, MAX_IDEMPOTENCY_KEY};
 use muster_api::session::{PARAMETER, WriteId, WriteIdError};
+use muster_store::model::{Command, Condition, Idempotency, Lifetime, Operation, Put, RetryId};
 
 use super::error::ApiError;
 use super::query::Query;
-use crate::model::{Command, Condition, Idempotency, Lifetime, Operation, Put, RetryId};
 
 const NAME: HeaderName = HeaderName::from_static(IDEMPOTENCY_KEY);
 /// The maximum number of writes in a session whose results the client has not acknowledged yet. Every node keeps those

@@ -30,6 +30,7 @@ use actix_web::web::Payload;
 use actix_web::{HttpMessage, HttpRequest, HttpResponse};
 use error::ApiError;
 use muster_api::ErrorCode;
+use muster_store::model::ReadError;
 use query::Query;
 pub(super) use routes::metrics::Metrics;
 pub(super) use routes::survey::ClusterReportCache;
@@ -40,7 +41,6 @@ use super::admission::CallClass;
 use super::gate::{Caller, PrivilegeLevel};
 use super::observer::RequestObserver;
 use super::{AppState, admission};
-use crate::model::ReadError;
 
 /// The route that a request matched.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -10,11 +10,11 @@ use muster_api::key::{MAX_KEY, MAX_STORED_KEY};
 use muster_api::kv::{DEFAULT_PAGE, MAX_PAGE};
 use muster_api::quantity::Span;
 use muster_api::time::Time;
+use muster_store::model::Freshness;
 use percent_encoding::percent_decode;
 
 use super::error::ApiError;
 use super::response::Encoding;
-use crate::model::Freshness;
 
 /// The timeout for a request without a `timeout` parameter. It is long enough to outlast an election.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);

@@ -11,10 +11,9 @@ use muster_api::header as muster;
 use muster_api::kv::{self, Item, Value};
 use muster_api::watch::{Event, EventKind};
 use muster_listener::{ResponseBudget, TooMuchUnread};
+use muster_store::model::{Page, ReadResult, Versioned};
 use serde::Serialize;
 use uuid::Uuid;
-
-use crate::model::{Page, ReadResult, Versioned};
 
 /// `Muster-Node`.
 pub(super) const NODE: HeaderName = HeaderName::from_static(muster::NODE);

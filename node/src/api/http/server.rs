@@ -125,7 +125,7 @@ impl BoundSocket {
         let factor = if alone { 2 } else { 1 };
         let limits = Limits {
             connections_per_worker: factor * LIMITS.connections_per_worker,
-            reserved_files: LIMITS.reserved_files + crate::storage::max_pinned_files(),
+            reserved_files: LIMITS.reserved_files + muster_store::files::pin::max_pinned_files(),
             ..LIMITS
         };
         let cluster_id = app.admin.storage.subscribe_cluster_id();

@@ -3,12 +3,12 @@
 
 use std::time::Duration;
 
+use muster_store::disk::DiskSpace;
 use tokio::time::Instant;
 use uuid::Uuid;
 
 use super::transfer::LeadershipTransfer;
 use crate::raft::health::{NodeReport, TableOrder};
-use crate::storage::DiskSpace;
 
 /// How often a removed node, or a node with a bad disk, checks whether it is the leader.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

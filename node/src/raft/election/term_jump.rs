@@ -28,7 +28,9 @@ pub(in crate::raft) const MIN_TERM_JUMP: u64 = 1_000;
 /// heard from a leader or a better candidate, and must not campaign now.
 pub(super) async fn skip_forgotten_terms(view: &ClusterView) -> Result<bool, Fatal<TypeConfig>> {
     #[cfg(simulated)]
-    if crate::model::BrokenRule::ReusesTerms.is_active() || crate::model::BrokenRule::TrustsEveryLeader.is_active() {
+    if muster_store::model::BrokenRule::ReusesTerms.is_active()
+        || muster_store::model::BrokenRule::TrustsEveryLeader.is_active()
+    {
         return Ok(true);
     }
     if view.contact.is_term_current() || view.voters().len() + view.learners().len() == 1 {

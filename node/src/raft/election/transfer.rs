@@ -233,8 +233,9 @@ impl LeadershipTransfer {
 
 #[cfg(test)]
 mod tests {
+    use muster_store::model::ClusterOperation;
+
     use super::*;
-    use crate::model::ClusterOperation;
     use crate::raft::testing::{DEADLINE, bootstrap, id};
 
     #[tokio::test(flavor = "multi_thread")]

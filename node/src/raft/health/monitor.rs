@@ -13,6 +13,8 @@ use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use muster_cluster::swim::MemberState;
 use muster_cluster::world;
+use muster_store::model::settings;
+use muster_store::storage::Storage;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until, timeout};
 use uuid::Uuid;
@@ -21,13 +23,11 @@ use super::MIN_VOTERS;
 use super::clocks::VoterClocks;
 use super::model::ClusterHealth;
 use crate::members::member_list::Phase;
-use crate::model::settings;
 use crate::raft::keyspace::read_index::ReadIndex;
 use crate::raft::view::ClusterView;
 use crate::raft::wire::lag::Lag;
 use crate::raft::wire::node_report::{NodeReport, ProbeResponse, TableOrder};
 use crate::raft::wire::{Call, RaftRpcClient, Response};
-use crate::storage::Storage;
 use crate::uptime::Uptime;
 
 /// The time between two rounds of probes. It starts at the minimum after each change of the cluster, and doubles.

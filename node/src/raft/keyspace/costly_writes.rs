@@ -16,10 +16,9 @@
 use std::sync::Arc;
 
 use muster_cluster::world;
+use muster_store::model::{Command, MAX_STORED_BYTES, ReadError, StoredReads};
+use muster_store::storage::Storage;
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
-
-use crate::model::{Command, MAX_STORED_BYTES, ReadError, StoredReads};
-use crate::storage::Storage;
 
 /// Writes above this size count as costly. They are only possible with a raised `--max-value-size`.
 const LARGE_WRITE_BYTES: usize = 4 << 20;

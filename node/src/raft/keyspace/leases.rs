@@ -1,4 +1,4 @@
-//! Renews leases and proposes their expiry on the leader. [`crate::model::lessor`] keeps the deadlines.
+//! Renews leases and proposes their expiry on the leader. [`muster_store::model::lessor`] keeps the deadlines.
 //!
 //! A lease never ends early:
 //!
@@ -15,17 +15,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use muster_store::model::lessor::{CONTACT_INTERVAL, Lessor};
+use muster_store::model::{ClusterOperation, LeaseId, Outcome, Position};
+use muster_store::state::{ApplyProgress, State};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::proposer::Proposer;
 use super::read_index::{ReadIndex, send_call_to_leader};
-use crate::model::lessor::{CONTACT_INTERVAL, Lessor};
-use crate::model::{ClusterOperation, LeaseId, Outcome};
 use crate::raft::store::log_store::LogStore;
 use crate::raft::view::ClusterView;
 use crate::raft::wire::{Call, LeaseCall, LeaseTime, RaftRpcClient, Refusal, Response};
-use crate::storage::Position;
-use crate::storage::state::{ApplyProgress, State};
 
 /// The minimum pause between two expiry entries, so that several leases share one entry. A lease may expire this much
 /// late.
@@ -193,8 +192,9 @@ impl Leases {
 
 #[cfg(test)]
 mod tests {
+    use muster_store::model::{Lifetime, Operation, Put};
+
     use super::*;
-    use crate::model::{Lifetime, Operation, Put};
     use crate::raft::testing::{DEADLINE, bootstrap};
 
     #[tokio::test(flavor = "multi_thread")]

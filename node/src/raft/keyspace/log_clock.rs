@@ -53,8 +53,9 @@ impl LogClock {
 
 #[cfg(test)]
 mod tests {
+    use muster_store::model::retry::idempotency::RETRY_WINDOW_MS;
+
     use super::*;
-    use crate::model::retry::idempotency::RETRY_WINDOW_MS;
 
     const WALL: Duration = Duration::from_millis(1_700_000_000_000);
     const DAY: Duration = Duration::from_secs(86_400);

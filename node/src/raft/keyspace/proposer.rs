@@ -19,6 +19,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use muster_store::memory;
+use muster_store::model::{ClusterOperation, ClusterVersion, Command, Outcome, Rejection, Write};
+use muster_store::state::ApplyProgress;
+use muster_store::storage::Storage;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, ForwardToLeader, RaftError};
 use openraft::raft::AppendEntriesRequest;
@@ -29,14 +33,10 @@ use uuid::Uuid;
 
 use super::costly_writes::{Admission, CostlyWrites, is_costly_write};
 use super::log_clock::LogClock;
-use crate::memory;
-use crate::model::{ClusterOperation, ClusterVersion, Command, Outcome, Rejection, Write};
 use crate::peers::rpc::RpcError;
 use crate::raft::types::Batch;
 use crate::raft::view::ClusterView;
 use crate::raft::wire::{Call, Commit, RaftRpcClient, Refusal, Response};
-use crate::storage::Storage;
-use crate::storage::state::ApplyProgress;
 
 /// How many requests may wait for a batch. Additional requests are refused as overloaded.
 const QUEUE_CAPACITY: usize = 16 * 1024;
@@ -529,10 +529,10 @@ mod tests {
     use bytes::BytesMut;
     use muster_api::header::MAX_IDEMPOTENCY_KEY;
     use muster_api::key::MAX_KEY;
+    use muster_store::model::{Command, Condition, Envelope, Idempotency, Operation, Put, Step, Txn};
 
     use super::*;
     use crate::flags::MAX_VALUE;
-    use crate::model::{Command, Condition, Envelope, Idempotency, Operation, Put, Step, Txn};
     use crate::peers::frame;
     use crate::raft::testing::{DEADLINE, bootstrap, id};
 

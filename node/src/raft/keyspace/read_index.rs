@@ -14,6 +14,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use muster_store::state::ApplyProgress;
 use openraft::ReadPolicy;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep_until, timeout};
@@ -26,7 +27,6 @@ use crate::raft::store::log_store::LogStore;
 use crate::raft::types::NodeId;
 use crate::raft::view::ClusterView;
 use crate::raft::wire::{Call, FollowerState, RaftRpcClient, Refusal, Response};
-use crate::storage::state::ApplyProgress;
 use crate::uptime::Uptime;
 
 /// The timeout for one attempt to get a read index, including the round of heartbeats that confirms the leadership.

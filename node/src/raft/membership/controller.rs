@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use muster_cluster::swim::MemberState;
+use muster_store::model::{ClusterOperation, ClusterVersion, settings};
 use openraft::async_runtime::WatchReceiver;
 use openraft::{ChangeMembers, Instant as _};
 use tokio::time::{Instant, timeout};
@@ -14,7 +15,6 @@ use uuid::Uuid;
 use super::probation::Probations;
 use super::rules::{self, LeaderView, Liveness, MembershipChange};
 use crate::members::member_list::MemberList;
-use crate::model::{ClusterOperation, ClusterVersion, settings};
 use crate::raft::election::transfer::LeadershipTransfer;
 use crate::raft::health::{HealthMonitor, NodeReport};
 use crate::raft::keyspace::proposer::Proposer;

@@ -7,14 +7,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use muster_store::model::auth::users::Users;
+use muster_store::model::{
+    AccessError, Author, ClusterOperation, Command, Envelope, Outcome, Rejection, Rights, Write, settings,
+};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout_at};
 use uuid::Uuid;
 
-use crate::model::auth::users::Users;
-use crate::model::{
-    AccessError, Author, ClusterOperation, Command, Envelope, Outcome, Rejection, Rights, Write, settings,
-};
 use crate::peers::rpc::RpcError;
 use crate::raft::election::transfer::LeadershipTransfer;
 use crate::raft::health::HealthMonitor;

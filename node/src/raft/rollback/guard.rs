@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use muster_cluster::swim::MemberState;
+use muster_store::storage::Storage;
 use openraft::async_runtime::WatchReceiver;
 use openraft::raft::AppendEntriesRequest;
 use parking_lot::Mutex;
@@ -24,12 +25,8 @@ use crate::peers::{ConnectError, Peers};
 use crate::raft::election::transfer::LeadershipTransfer;
 use crate::raft::transport::intake::LeaderGuard;
 use crate::raft::types::{LogId, TypeConfig, Vote, to_log_position};
-use crate::raft::view::ClusterView;
-use crate::raft::view::Disqualification;
-use crate::raft::view::Eligibility;
-use crate::raft::wire::DurableState;
-use crate::raft::wire::{CALL_STREAM, Call, DiskReport, PeerRecord, RaftRpcClient, Response};
-use crate::storage::Storage;
+use crate::raft::view::{ClusterView, Disqualification, Eligibility};
+use crate::raft::wire::{CALL_STREAM, Call, DiskReport, DurableState, PeerRecord, RaftRpcClient, Response};
 
 /// How often a node queries its peers until it may vote.
 const QUERY_INTERVAL: Duration = Duration::from_millis(100);

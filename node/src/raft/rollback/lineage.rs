@@ -20,11 +20,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use muster_store::model::{ClusterOperation, ClusterVersion, Position, settings};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
-use crate::model::{ClusterOperation, ClusterVersion, settings};
 use crate::raft::election::term_jump::MIN_TERM_JUMP;
 use crate::raft::keyspace::proposer::Proposer;
 use crate::raft::keyspace::read_index::ReadIndex;
@@ -32,7 +32,6 @@ use crate::raft::store::log_store::LogStore;
 use crate::raft::types::{LogId, Vote, to_log_position};
 use crate::raft::view::ClusterView;
 use crate::raft::wire::{Call, LogComparison, LogSample, RaftRpcClient, Response, VoteRequest};
-use crate::storage::Position;
 
 /// The timeout for a comparison, for which the leader may have to confirm its leadership.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);

@@ -19,12 +19,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::{Buf, BufMut};
 use muster_cluster::world::spawn_blocking;
 use muster_common::warnings;
+use muster_store::files::OpenError;
+use muster_store::files::layout::WITNESS;
 use parking_lot::Mutex;
 use uuid::Uuid;
 
 use crate::raft::wire::DurableState;
-use crate::storage::OpenError;
-use crate::storage::layout::WITNESS;
 
 const MAGIC: &[u8; 8] = b"MUSTRWIT";
 const VERSION: u16 = 1;
@@ -75,7 +75,7 @@ impl Witness {
     /// Fails if the file cannot be read or a newer release wrote it. The file is left unchanged.
     pub(in crate::raft) fn open(dir: &Path) -> Result<Self, OpenError> {
         let path = dir.join(WITNESS);
-        let read = match crate::storage::media::read_file(&path) {
+        let read = match muster_store::files::media::read_file(&path) {
             Ok(bytes) => decode_witness_file(&bytes),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(DurableStates::new()),
             Err(error) => return Err(OpenError::io("read", &path, error)),

@@ -4,7 +4,7 @@
 
 use std::collections::VecDeque;
 
-use crate::model::{ClusterOperation, Command, LeaseId, Operation, Write};
+use muster_store::model::{ClusterOperation, Command, LeaseId, Operation, Write};
 
 /// The leases that unapplied entries may end, with the indexes of these entries, in log order. The lease of a key with
 /// a TTL also ends when the key is overwritten or deleted, which is not tracked.

@@ -12,6 +12,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream, Stream, TryStreamExt};
 use muster_cluster::world::spawn_blocking;
+use muster_store::log::recent::Recent;
+use muster_store::log::{Callback, Log, LogError, Record};
+use muster_store::memory;
+use muster_store::model::{LeaseId, Position};
+use muster_store::state::State;
 use openraft::OptionalSend;
 use openraft::entry::RaftEntry;
 use openraft::errors::LeaderChanged;
@@ -23,14 +28,8 @@ use tokio::sync::oneshot;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::lease_ends::LeaseEnds;
-use crate::memory;
-use crate::model::LeaseId;
 use crate::raft::types::{Entry, LeaderId, LogId, Payload, TypeConfig, Vote, to_log_position, to_raft_log_id};
 use crate::raft::wire::{Commit, FollowerState};
-use crate::storage::Position;
-use crate::storage::log::recent::Recent;
-use crate::storage::log::{Callback, Log, LogError, Record};
-use crate::storage::state::State;
 
 /// The capacity of the cache of recent entries, in encoded bytes. Decoded entries take two or three times as much.
 const ENTRY_CACHE_BYTES: u64 = if cfg!(test) { 1 << 20 } else { 4 << 20 };
@@ -136,7 +135,7 @@ impl LogStore {
     /// Returns the last entry that this node has applied or knows to be committed.
     pub(in crate::raft) fn last_committed(&self) -> Option<Position> {
         #[cfg(simulated)]
-        if crate::model::BrokenRule::TrustsEveryLeader.is_active() {
+        if muster_store::model::BrokenRule::TrustsEveryLeader.is_active() {
             return None;
         }
         self.state.as_ref()?.applied().max(self.log.committed())
@@ -431,13 +430,15 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 #[cfg(test)]
 mod tests {
     use futures_util::StreamExt;
+    use muster_store::model::ClusterOperation;
+    use muster_store::options::StorageOptions;
+    use muster_store::state;
+    use muster_store::storage::Storage;
     use openraft::testing::log_id as test_log_id;
     use openraft::type_config::TypeConfigExt;
 
     use super::*;
-    use crate::model::ClusterOperation;
     use crate::raft::types::{Batch, NodeId};
-    use crate::storage::{Storage, StorageOptions, state};
 
     fn open(dir: &tempfile::TempDir) -> Storage {
         let options = StorageOptions { cache_bytes: 1 << 20, reserve_bytes: 0, ..StorageOptions::default() };

@@ -1,4 +1,4 @@
-//! Implements openraft's storage traits on top of [`crate::storage`].
+//! Implements openraft's storage traits on top of [`muster_store::storage`].
 
 mod lease_ends;
 pub(super) mod log_store;

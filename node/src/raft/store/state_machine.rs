@@ -7,18 +7,21 @@ use std::time::Duration;
 
 use futures_util::{Stream, StreamExt};
 use muster_cluster::world::spawn_blocking;
+use muster_store::disk::DiskSpace;
+use muster_store::error::StateError;
+use muster_store::log::Log;
+use muster_store::model::{ClusterOperation, Command, Write};
+use muster_store::state;
+use muster_store::state::snapshot::{SnapshotView, StagedSnapshot};
+use muster_store::state::{State, StateChange};
+use muster_store::threads::run_blocking_in_place;
 use openraft::OptionalSend;
 use openraft::storage::{ApplyResponder, EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 
 use super::Snapshot;
-use crate::model::{ClusterOperation, Command, Write};
 use crate::raft::types::{
     Applied, Entry, LogId, Payload, SnapshotMeta, StoredMembership, TypeConfig, to_log_position, to_raft_log_id,
 };
-use crate::storage::log::Log;
-use crate::storage::snapshot::{SnapshotView, StagedSnapshot};
-use crate::storage::state::{self, State, StateChange, StateError};
-use crate::storage::{DiskSpace, run_blocking_in_place};
 
 /// The most bytes that are applied in one batch. The limit exists because no write of a batch gets its response until
 /// the whole batch is applied, and the whole batch is in memory.
@@ -273,9 +276,10 @@ async fn run_on_blocking_thread<T: Send + 'static>(
 #[cfg(test)]
 mod tests {
     use futures_util::stream;
+    use muster_store::options::StorageOptions;
+    use muster_store::storage::Storage;
 
     use super::*;
-    use crate::storage::{Storage, StorageOptions};
 
     #[tokio::test(start_paused = true)]
     async fn a_full_disk_delays_applying_until_there_is_room() {
@@ -285,8 +289,10 @@ mod tests {
         let storage = Storage::open(dir.path(), &options).unwrap();
         let disk = DiskSpaceWaiter { log: storage.log().clone(), waits: Arc::new(AtomicBool::new(true)) };
         let mut machine = StateMachine::new(storage.state().clone(), disk.clone());
-        let entry =
-            Entry { log_id: to_raft_log_id(crate::storage::Position { term: 1, index: 0 }), payload: Payload::Blank };
+        let entry = Entry {
+            log_id: to_raft_log_id(muster_store::model::Position { term: 1, index: 0 }),
+            payload: Payload::Blank,
+        };
         let entries = stream::iter([Ok((entry, None))]);
         let applying = machine.apply(entries);
         tokio::pin!(applying);
@@ -306,8 +312,10 @@ mod tests {
         let options = StorageOptions { cache_bytes: 1 << 20, ..StorageOptions::default() };
         let storage = Storage::open(dir.path(), &options).unwrap();
         let mut machine = StateMachine::without_disk_guard(storage.state().clone());
-        let entry =
-            Entry { log_id: to_raft_log_id(crate::storage::Position { term: 1, index: 0 }), payload: Payload::Blank };
+        let entry = Entry {
+            log_id: to_raft_log_id(muster_store::model::Position { term: 1, index: 0 }),
+            payload: Payload::Blank,
+        };
         machine.apply(stream::iter([Ok((entry, None))])).await.unwrap();
         assert!(machine.get_current_snapshot().await.unwrap().is_some());
         // openraft calls this twice a second while a follower is away that needs a snapshot, and applies nothing

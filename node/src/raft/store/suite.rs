@@ -7,6 +7,8 @@ use std::ops::RangeBounds;
 use std::sync::{Arc, Mutex};
 
 use futures_util::{Stream, StreamExt, stream};
+use muster_store::log::{Log, LogOptions};
+use muster_store::state::State;
 use openraft::storage::{EntryResponder, IOFlushed, LogState, RaftLogReader, RaftLogStorage, RaftStateMachine};
 use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::{OptionalSend, StorageError};
@@ -16,8 +18,6 @@ use super::Snapshot;
 use super::log_store::LogStore;
 use super::state_machine::{SnapshotData, StateMachine};
 use crate::raft::types::{Entry, LogId, SnapshotMeta, StoredMembership, TypeConfig, Vote};
-use crate::storage::log::{Log, LogOptions};
-use crate::storage::state::State;
 
 const CACHE: u64 = 1 << 20;
 

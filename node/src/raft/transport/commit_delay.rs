@@ -60,9 +60,10 @@ impl CommitDelay {
 
 #[cfg(test)]
 mod tests {
+    use muster_store::model::Position;
+
     use super::*;
     use crate::raft::types::{Entry, NodeId, Payload, Vote, to_raft_log_id};
-    use crate::storage::Position;
 
     fn request(entries: usize, committed: u64) -> Request {
         let at = |index| to_raft_log_id(Position { term: 1, index });

@@ -11,16 +11,17 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use muster_cluster::swim::MemberState;
+use muster_store::disk::{DiskSpace, DiskState};
+use muster_store::model::archive::ArchiveCursor;
+use muster_store::storage::Storage;
 use openraft::async_runtime::WatchReceiver;
 use tokio::time::Instant;
 
 use super::absences::Absences;
 use super::snapshot_stream::SnapshotTransfers;
-use crate::model::archive::ArchiveCursor;
 use crate::raft::health::HealthMonitor;
 use crate::raft::store::Raft;
 use crate::raft::view::ClusterView;
-use crate::storage::{DiskSpace, DiskState, Storage};
 
 /// How often the size of the log is checked.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

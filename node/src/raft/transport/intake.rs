@@ -14,6 +14,8 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use muster_store::log::Log;
+use muster_store::state::State;
 use openraft::errors::RaftError;
 use openraft::raft::{AppendEntriesRequest, AppendError};
 use postcard::ser_flavors::Size;
@@ -21,8 +23,6 @@ use postcard::ser_flavors::Size;
 use crate::raft::store::Raft;
 use crate::raft::types::{LogId, TypeConfig, Vote};
 use crate::raft::wire::AppendResponse;
-use crate::storage::log::Log;
-use crate::storage::state::State;
 
 /// How long a follower delays its response after it has dropped entries that it cannot store. The leader resends the
 /// entries as soon as it gets the response, so without the delay the two nodes would loop rapidly. The delay is well
@@ -126,13 +126,15 @@ impl AppendHandler {
 
 #[cfg(test)]
 mod tests {
+    use muster_store::model::Position;
+    use muster_store::options::StorageOptions;
+    use muster_store::storage::Storage;
     use tempfile::TempDir;
     use tokio::time::timeout;
 
     use super::*;
     use crate::raft::testing::{DEADLINE, start};
     use crate::raft::types::{Entry, NodeId, Payload, to_raft_log_id};
-    use crate::storage::{Position, Storage, StorageOptions};
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_follower_without_room_still_follows_the_next_leader() {

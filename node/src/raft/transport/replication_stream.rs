@@ -15,6 +15,7 @@ use bytes::BytesMut;
 use futures_util::future::{FutureExt, MaybeDone, maybe_done};
 use futures_util::stream::{self, BoxStream};
 use futures_util::{Stream, StreamExt};
+use muster_store::memory;
 use openraft::errors::{NetworkError, RPCError};
 use openraft::raft::{AppendEntriesRequest, AppendResult};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
@@ -24,7 +25,6 @@ use super::commit_delay::CommitDelay;
 use super::compaction::MinLogIndex;
 use super::intake::{AppendHandler, LeaderGuard};
 use super::network::to_unreachable_error;
-use crate::memory;
 use crate::peers::frame::{self, FrameReader};
 use crate::peers::{PeerReader, PeerStream, PeerWriter, Peers};
 use crate::raft::types::{LogId, NodeId, TypeConfig};
@@ -362,13 +362,12 @@ async fn pop_first_when_done<F: Future>(pending: &mut PendingAppends<F>) -> (u64
 
 #[cfg(test)]
 mod tests {
+    use muster_store::model::{Operation, Position};
     use tokio::io::{AsyncReadExt, duplex, split};
     use tokio::time::sleep;
 
     use super::*;
-    use crate::model::Operation;
     use crate::raft::types::{Batch, Entry, Payload, Vote, to_raft_log_id};
-    use crate::storage::Position;
 
     fn request(index: u64, bytes: usize) -> AppendEntriesRequest<TypeConfig> {
         let at = |index| to_raft_log_id(Position { term: 1, index });

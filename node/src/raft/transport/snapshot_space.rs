@@ -21,14 +21,16 @@
 use std::sync::Arc;
 
 use muster_cluster::world::spawn_blocking;
+use muster_store::disk::DiskSpace;
+use muster_store::model::Position;
+use muster_store::state::snapshot::SnapshotSize;
+use muster_store::storage::Storage;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 
 use super::compaction::take_snapshot;
 use crate::raft::health::HealthMonitor;
 use crate::raft::view::{ClusterView, SnapshotShortage};
-use crate::storage::snapshot::SnapshotSize;
-use crate::storage::{DiskSpace, Position, Storage};
 
 /// The minimum step by which the safety margin for snapshots grows. A follower adds that margin to a snapshot's
 /// announced size when it checks for free space, and increases the margin each time a transfer runs out of space.

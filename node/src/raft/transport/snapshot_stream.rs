@@ -12,6 +12,9 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use muster_cluster::world::spawn_blocking;
+use muster_store::error::StateError;
+use muster_store::state::State;
+use muster_store::state::snapshot::{SnapshotSize, SnapshotView, StagedSnapshot};
 use openraft::errors::{NetworkError, ReplicationClosed, StreamingError};
 use openraft::raft::SnapshotResponse;
 use parking_lot::Mutex;
@@ -28,8 +31,6 @@ use crate::raft::store::state_machine::SnapshotData;
 use crate::raft::store::{Raft, Snapshot};
 use crate::raft::types::{NodeId, SnapshotMeta, TypeConfig, Vote, to_log_position};
 use crate::raft::wire::SNAPSHOT_STREAM;
-use crate::storage::snapshot::{SnapshotSize, SnapshotView, StagedSnapshot};
-use crate::storage::state::{State, StateError};
 
 /// How many frames of 256 KiB are buffered between the disk and the socket on each side. This is enough for disk I/O
 /// and network I/O to overlap.
@@ -359,11 +360,7 @@ async fn run_on_blocking_thread<T: Send + 'static>(
 pub(in crate::raft) fn fuzz_decode(bytes: &[u8]) {
     use futures_util::FutureExt;
     let mut reader = FrameReader::new(bytes);
-    while let Some(Ok(Some((_, message)))) = reader.next_frame::<Message>().now_or_never() {
-        if let Message::Frame(frame) = message {
-            crate::storage::fuzz::fuzz_snapshot_frame(&frame);
-        }
-    }
+    while let Some(Ok(Some(_))) = reader.next_frame::<Message>().now_or_never() {}
 }
 
 /// Returns a valid message, as a seed for the fuzzer.
@@ -374,14 +371,16 @@ pub(in crate::raft) fn sample_message() -> impl Serialize {
 
 #[cfg(test)]
 mod tests {
+    use muster_store::model::Position;
+    use muster_store::options::StorageOptions;
+    use muster_store::state::{StateChange, StateEntry};
+    use muster_store::storage::Storage;
     use openraft::raft::AppendEntriesRequest;
     use tokio::time::Instant;
 
     use super::*;
     use crate::raft::testing::{DEADLINE, start};
     use crate::raft::types::{Entry, Payload, StoredMembership, to_raft_log_id};
-    use crate::storage::state::{StateChange, StateEntry};
-    use crate::storage::{Position, Storage, StorageOptions};
 
     #[test]
     fn only_the_announced_snapshot_is_installed() {

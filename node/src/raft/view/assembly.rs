@@ -6,10 +6,10 @@
 //!
 //! The leader's `--bootstrap-expect` is the number of nodes, so restarting with a lower number ends the wait.
 
+use muster_store::model::settings;
 use tokio::time::{Instant, timeout_at};
 
 use super::ClusterView;
-use crate::model::settings;
 
 impl ClusterView {
     /// Whether the cluster is still waiting for its first nodes.

@@ -1,10 +1,10 @@
 //! Checks whether a full disk prevents this node or the leader from accepting writes, applying entries or receiving a
 //! snapshot.
 
+use muster_store::disk::DiskSpace;
 use uuid::Uuid;
 
 use super::ClusterView;
-use crate::storage::DiskSpace;
 
 /// Describes the disk space that this node lacks for a snapshot that it needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

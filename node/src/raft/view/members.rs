@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use muster_store::model::settings;
 use openraft::async_runtime::WatchReceiver;
 use uuid::Uuid;
 
 use super::ClusterView;
 use crate::members::member_list::{MemberEntry, MemberList, Phase};
-use crate::model::settings;
 use crate::raft::types::{Membership, Node, NodeId, StoredMembership};
 
 /// How long after a start gossip's member list is considered incomplete. This is several times as long as gossip needs

@@ -23,6 +23,9 @@ use std::time::Duration;
 
 use muster_cluster::election::Activity;
 use muster_ring_core::Layout;
+use muster_store::disk::DiskState;
+use muster_store::model::{Position, ReadError, settings};
+use muster_store::state::ApplyProgress;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -37,10 +40,7 @@ pub use self::metrics::{RaftMetrics, RaftRole};
 use self::round_trips::RoundTrips;
 use crate::clock::ClusterClock;
 use crate::members::member_list::MemberList;
-use crate::model::{ReadError, settings};
 use crate::raft::store::Raft;
-use crate::storage::state::ApplyProgress;
-use crate::storage::{DiskState, Position};
 
 /// The settings of the replicated configuration, as a map from name to value.
 pub(crate) type Configuration = Arc<BTreeMap<String, String>>;

@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 
 use muster_cluster::election::Activity;
+use muster_store::storage::DELETED_FILES_ADVICE;
 use uuid::Uuid;
 
 use super::ClusterView;
 use super::members::voter_sets;
-use crate::storage::DELETED_FILES_ADVICE;
 
 impl ClusterView {
     /// Explains why a request did not reach a leader: either no leader is known, or the leader did not respond.

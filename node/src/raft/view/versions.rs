@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use muster_store::model::ClusterVersion;
 use uuid::Uuid;
 
 use super::ClusterView;
 use crate::members::member_list::{MemberEntry, NodeMetadata};
-use crate::model::ClusterVersion;
 
 impl ClusterView {
     /// Returns the cluster version according to the applied state.

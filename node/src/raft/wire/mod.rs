@@ -1,7 +1,7 @@
 //! The requests and responses between nodes, apart from log entries and snapshots.
 //!
 //! postcard encodes a variant by its position, so add new variants at the end. An older node cannot decode a variant
-//! that it does not know, so a new variant needs a new [cluster version](crate::model::ClusterVersion). Only send the
+//! that it does not know, so a new variant needs a new [cluster version](muster_store::model::ClusterVersion). Only send the
 //! variant once the cluster, or at least the receiver, supports that version.
 
 pub(super) mod lag;
@@ -9,6 +9,7 @@ pub(super) mod node_report;
 
 use std::time::Duration;
 
+use muster_store::model::{AccessError, Author, LeaseId, Outcome, Position, Write};
 use openraft::raft::{
     AppendError, AppendResult, ConflictHint, TransferLeaderRequest, TransferLeaderResponse, VoteResponse,
 };
@@ -16,10 +17,8 @@ use serde::{Deserialize, Deserializer, Serialize};
 use uuid::Uuid;
 
 use self::node_report::ProbeResponse;
-use crate::model::{AccessError, Author, LeaseId, Outcome, Write};
 use crate::peers::rpc::{Request, RpcClient};
 use crate::raft::types::{LogId, TypeConfig, Vote};
-use crate::storage::Position;
 
 /// The stream kind for log entries and heartbeats. The cluster library reserves the lower numbers.
 pub(crate) const APPEND_STREAM: u8 = 16;

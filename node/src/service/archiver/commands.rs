@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use muster_api::archive::ArchiveStatus;
+use muster_store::model::archive::{ArchiveCursor, Succession, SuccessionState};
+use muster_store::model::{Author, WriteError, settings};
 use tokio::time::{Instant, sleep};
 
 use super::status::Task;
-use crate::model::archive::{ArchiveCursor, Succession, SuccessionState};
-use crate::model::{Author, WriteError, settings};
 use crate::service::admin::{Admin, AdminError};
 
 /// How long `forget` gives the leader to show that it still archives.

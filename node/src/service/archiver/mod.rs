@@ -27,6 +27,9 @@ use std::time::Duration;
 
 use muster_cluster::keyring::Keyring;
 use muster_cluster::world;
+use muster_store::model::ClusterOperation;
+use muster_store::model::archive::{ArchiveCursor, Succession};
+use muster_store::storage::Storage;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
@@ -35,12 +38,9 @@ pub(crate) use self::status::collect_metrics;
 use self::status::{Progress, Task};
 use crate::archive::{ArchiveError, Bucket, HEARTBEAT_INTERVAL, RestorePoint, Timeline, UploadId};
 use crate::members::context::NodeContext;
-use crate::model::ClusterOperation;
-use crate::model::archive::{ArchiveCursor, Succession};
 use crate::raft::{ClusterView, Replication};
 use crate::service::kv::Keyspace;
 use crate::service::ring::Ring;
-use crate::storage::Storage;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(5);

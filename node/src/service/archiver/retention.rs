@@ -4,12 +4,12 @@
 
 use std::time::Duration;
 
+use muster_store::model::archive::TimelineId;
 use tokio::time::Instant;
 
 use super::audit::Scope;
 use super::uploader::Uploader;
 use crate::archive::{ArchiveError, Branch, Catalog, Expiry, Manifest, RetentionWindow, Timeline, UploadId};
-use crate::model::archive::TimelineId;
 
 /// The store's time, as shown by its newest object.
 #[derive(Debug, Default)]

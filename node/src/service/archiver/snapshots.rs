@@ -4,6 +4,10 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use muster_api::backup::RingRecord;
+use muster_store::corruption::Remedy;
+use muster_store::memory;
+use muster_store::model::settings;
+use muster_store::state::snapshot::SnapshotReader;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::audit::Scope;
@@ -12,12 +16,8 @@ use super::status::Task;
 use super::uploader::{MIN_SEGMENT_INTERVAL, Uploader};
 use super::{MAX_RETRY_DELAY, POLL_INTERVAL, run_blocking};
 use crate::archive::{ArchiveError, Chunk, HEARTBEAT_INTERVAL, REQUIRED_SILENCE, RestorePoint, SnapshotInfo};
-use crate::memory;
-use crate::model::settings;
 use crate::service::backup::{append_frame, to_backup_record};
 use crate::service::ring::{RingError, RingScan};
-use crate::storage::Remedy;
-use crate::storage::snapshot::SnapshotReader;
 
 /// A snapshot keeps old tables on the disk, so it is abandoned if the store is unavailable for this long.
 const OUTAGE_TIMEOUT: Duration = Duration::from_secs(120);

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use muster_api::archive::ArchiveStatus;
 use muster_common::metrics::MetricsPage;
+use muster_store::model::settings;
 use tokio::time::{Instant, sleep};
 
 use super::Archiver;
 use crate::archive::{ArchiveError, SnapshotInfo};
-use crate::model::settings;
 
 /// A lag that exceeds the upload interval by this much is recorded in the replicated configuration, so that a failover or
 /// a restart does not reset it.

@@ -11,13 +11,13 @@
 
 use std::time::Duration;
 
+use muster_store::model::archive::{Succession, SuccessionState, TimelineId, TimelinePosition};
+use muster_store::model::settings;
 use tokio::time::Instant;
 
 use super::Archiver;
 use super::status::Task;
 use crate::archive::{ArchiveError, Catalog, REQUIRED_SILENCE, Timeline};
-use crate::model::archive::{Succession, SuccessionState, TimelineId, TimelinePosition};
-use crate::model::settings;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Decision {

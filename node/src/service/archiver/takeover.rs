@@ -6,15 +6,15 @@
 use std::collections::BTreeMap;
 
 use muster_cluster::world;
+use muster_store::log::Record;
+use muster_store::model::archive::{ArchiveCursor, SuccessionState, TimelineId};
+use muster_store::model::settings;
 
 use super::uploader::Uploader;
 use super::{Archiver, has_matching_encryption, run_blocking};
 use crate::archive::{
     ArchiveError, Branch, Catalog, LogEnd, Manifest, ManifestDetails, Timeline, UploadId, entry_checksum,
 };
-use crate::model::archive::{ArchiveCursor, SuccessionState, TimelineId};
-use crate::model::settings;
-use crate::storage::log::Record;
 
 /// A takeover raises the epoch by up to this much.
 const MAX_EPOCH_STEP: u64 = 50_000;

@@ -5,6 +5,10 @@ use std::time::Duration;
 
 use muster_cluster::keyring::Keyring;
 use muster_cluster::world;
+use muster_store::log::Record;
+use muster_store::model::archive::{ArchiveCursor, Divergence};
+use muster_store::model::{ClusterOperation, Command};
+use muster_store::state::StateChange;
 use tokio::sync::{Mutex, SetOnce, watch};
 use tokio::time::{Instant, sleep};
 
@@ -12,11 +16,7 @@ use super::audit::Audit;
 use super::status::Task;
 use super::{Archiver, POLL_INTERVAL, has_matching_encryption};
 use crate::archive::{ArchiveError, Catalog, LogEnd, Manifest, RestorePoint, Timeline, UploadId, last_index_in_shard};
-use crate::model::archive::{ArchiveCursor, Divergence};
-use crate::model::{ClusterOperation, Command};
 use crate::raft::offline;
-use crate::storage::log::Record;
-use crate::storage::state::StateChange;
 
 /// The time between two segments while a snapshot waits for the log, whatever `--archive-upload-interval` says.
 pub(super) const MIN_SEGMENT_INTERVAL: Duration = Duration::from_secs(1);

@@ -15,16 +15,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
+use muster_store::corruption::Remedy;
+use muster_store::error::StateError;
+use muster_store::model::archive::Divergence;
+use muster_store::model::{Author, WriteError, settings};
+use muster_store::state::{Agreement, Checkpoint, StateDigest};
 use tokio::time::{Instant, sleep, timeout};
 use uuid::Uuid;
 
 use super::wire::{HealerCall, HealerResponse};
 use super::{CALL_TIMEOUT, Healer, POLL_INTERVAL};
-use crate::model::archive::Divergence;
-use crate::model::{Author, WriteError, settings};
 use crate::raft::health::TableOrder;
-use crate::storage::Remedy;
-use crate::storage::state::{Agreement, Checkpoint, StateDigest, StateError};
 
 /// How often a node asks a voter that is still computing its digest.
 const DIGEST_POLL_INTERVAL: Duration = Duration::from_millis(250);

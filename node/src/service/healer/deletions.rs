@@ -4,11 +4,12 @@ use std::future::pending;
 use std::time::Duration;
 
 use muster_common::warnings;
+use muster_store::error::StateError;
+use muster_store::files::OpenError;
+use muster_store::storage::Storage;
 use tokio::time::sleep;
 
 use super::Healer;
-use crate::storage::state::StateError;
-use crate::storage::{OpenError, Storage};
 
 /// The pause between two checks, each of which looks up the name of every file in use.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);

@@ -8,12 +8,11 @@ use std::time::Duration;
 use muster_api::integrity::DataRepair;
 use muster_api::users::KeyspaceKind;
 use muster_cluster::world;
+use muster_store::files::json_file;
+use muster_store::files::layout::JOURNAL;
+use muster_store::integrity::scrub::ScrubCursor;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-
-use crate::storage::json_file;
-use crate::storage::layout::JOURNAL;
-use crate::storage::scrub::ScrubCursor;
 
 /// The number of repairs to keep. The node's log has all of them.
 const MAX_REPAIRS: usize = 32;

@@ -7,11 +7,12 @@
 //! Followers and the archive continue from a snapshot if they still need a purged entry.
 
 use muster_api::users::KeyspaceKind;
+use muster_store::corruption::Remedy;
+use muster_store::error::StateError;
+use muster_store::integrity::scrub::{Scrub, ScrubCursor};
+use muster_store::storage::Storage;
 
 use super::Healer;
-use crate::storage::scrub::{Scrub, ScrubCursor};
-use crate::storage::state::StateError;
-use crate::storage::{Remedy, Storage};
 
 impl Healer {
     /// Repairs the log of a keyspace, if that is the keyspace's only corruption.

@@ -30,6 +30,9 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use muster_cluster::world;
+use muster_store::error::StateError;
+use muster_store::model::settings;
+use muster_store::storage::Storage;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
@@ -41,14 +44,11 @@ use self::rebuild::{RebuildCause, RefusedRebuild};
 use self::repair::RepairStatus;
 use self::wire::{HEALER_STREAM, HealerCall, HealerResponse};
 use crate::members::context::NodeContext;
-use crate::model::settings;
 use crate::peers::PeerStream;
 use crate::peers::rpc::{self, RpcClient};
 use crate::raft::{ClusterView, Replication};
 use crate::service::kv::Keyspace;
 use crate::service::ring::Ring;
-use crate::storage::Storage;
-use crate::storage::state::StateError;
 
 /// How often the healer looks for corruption marks, and for checks that are due.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

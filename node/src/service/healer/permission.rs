@@ -13,11 +13,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use muster_doctor::RESTORED_DISKS_ADVICE;
+use muster_store::model::rebuild::RebuildPermit;
 use uuid::Uuid;
 
 use super::rebuild::{RebuildRefusal, RingFiles};
 use crate::members::member_list::Phase;
-use crate::model::rebuild::RebuildPermit;
 use crate::raft::health::{Blocker, ClusterHealth, NodeReport, RingDependence, TableOrder};
 
 /// The least time between two rebuilds of a corrupt node. A bad disk or a bug would otherwise fill the disk with

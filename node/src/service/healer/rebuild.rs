@@ -11,6 +11,11 @@ use std::time::Duration;
 
 use muster_api::integrity::WaitingRebuild;
 use muster_cluster::runtime::{TimestampFile, TimestampStore};
+use muster_store::corruption::CorruptFile;
+use muster_store::datadir::quarantine;
+use muster_store::files::layout::INCARNATION;
+use muster_store::model::rebuild::RebuildPermit;
+use muster_store::model::{Author, ClusterOperation, ClusterVersion, rebuild, settings};
 use parking_lot::MutexGuard;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
@@ -20,14 +25,9 @@ use super::journal::Journal;
 use super::permission::{Applicant, Observations, decide_rebuild};
 use super::wire::{HealerCall, HealerResponse};
 use super::{CALL_TIMEOUT, Healer};
-use crate::datadir::quarantine;
 use crate::flags::Flags;
-use crate::model::rebuild::{self, RebuildPermit};
-use crate::model::{Author, ClusterOperation, ClusterVersion, settings};
 use crate::raft::Disqualification;
 use crate::raft::health::{ClusterHealth, TableOrder};
-use crate::storage::CorruptFile;
-use crate::storage::layout::INCARNATION;
 
 /// The timeout for the leader's decision, for which the leader probes all members.
 pub(crate) const DECISION_TIMEOUT: Duration = Duration::from_secs(10);
@@ -316,7 +316,7 @@ impl Healer {
         let can_keep_slots = self.view.cluster_version() >= ClusterVersion::V4_2
             || self.view.all_nodes_support_version(ClusterVersion::V4_2);
         #[cfg(simulated)]
-        let can_keep_slots = can_keep_slots && !crate::model::BrokenRule::IntactFilesCountAsLost.is_active();
+        let can_keep_slots = can_keep_slots && !muster_store::model::BrokenRule::IntactFilesCountAsLost.is_active();
         Observations {
             is_turned_off,
             can_keep_slots,

@@ -8,6 +8,11 @@ use bytes::Bytes;
 use futures_util::stream::{self, StreamExt};
 use muster_api::users::KeyspaceKind;
 use muster_ring_core::Record;
+use muster_store::corruption::Remedy;
+use muster_store::error::StateError;
+use muster_store::ring::RingKey;
+use muster_store::storage::Storage;
+use muster_store::values::{CorruptValue, RepairRequest};
 use tokio::time::{Instant, sleep, timeout};
 use uuid::Uuid;
 
@@ -15,9 +20,6 @@ use super::rebuild::{RebuildCause, RebuildRefusal};
 use super::wire::{HealerCall, HealerResponse, ValueId};
 use super::{CALL_TIMEOUT, Healer, POLL_INTERVAL};
 use crate::raft::health::TableOrder;
-use crate::storage::ring::RingKey;
-use crate::storage::state::{CorruptValue, RepairRequest, StateError};
-use crate::storage::{Remedy, Storage};
 
 /// The number of values that are repaired at the same time.
 const CONCURRENT_REPAIRS: usize = 8;

@@ -6,15 +6,15 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use muster_api::integrity::{CheckReport, DataRepair, Integrity, NodeCheck};
 use muster_common::metrics::MetricsPage;
+use muster_store::corruption::CorruptFile;
+use muster_store::datadir::quarantine;
+use muster_store::model::{Author, WriteError};
 use uuid::Uuid;
 
 use super::rebuild::RebuildRefusal;
 use super::wire::{HealerCall, HealerResponse};
 use super::{CALL_TIMEOUT, Healer, STARTUP_DELAY};
-use crate::datadir::quarantine;
 use crate::members::member_list::Phase;
-use crate::model::{Author, WriteError};
-use crate::storage::CorruptFile;
 
 /// A repair counts as recent for this long.
 const RECENT: Duration = Duration::from_secs(7 * 24 * 3_600);

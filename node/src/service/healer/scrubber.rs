@@ -1,16 +1,16 @@
-//! Runs the [scrub](crate::storage::scrub) of both keyspaces: once per check interval, and for `muster cluster check`.
+//! Runs the [scrub](muster_store::integrity::scrub) of both keyspaces: once per check interval, and for `muster cluster check`.
 
 use std::convert::Infallible;
 use std::time::Duration;
 
 use muster_api::users::KeyspaceKind;
+use muster_store::error::StateError;
+use muster_store::integrity::scrub::{Scrub, ScrubCursor};
+use muster_store::storage::Storage;
 use tokio::time::{Instant, sleep};
 
 use super::journal::RunningScrub;
 use super::{Healer, POLL_INTERVAL};
-use crate::storage::Storage;
-use crate::storage::scrub::{Scrub, ScrubCursor};
-use crate::storage::state::StateError;
 
 /// How often a running scrub saves its position. A restart repeats at most this much work.
 const SAVE_INTERVAL: Duration = Duration::from_secs(5);

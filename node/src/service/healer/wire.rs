@@ -1,11 +1,11 @@
 //! The requests that the healers of two nodes send each other. Add new variants at the end.
 
 use bytes::Bytes;
+use muster_store::state::StateDigest;
 use serde::{Deserialize, Serialize};
 
 use super::rebuild::{RebuildRefusal, RebuildRequest};
 use crate::peers::rpc::Request;
-use crate::storage::state::StateDigest;
 
 /// The stream type of the healer's connections.
 pub(crate) const HEALER_STREAM: u8 = 21;

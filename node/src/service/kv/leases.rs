@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use muster_store::model::{LeaseId, Operation, Origin, Outcome, ReadError, Rejection, WriteError};
+use muster_store::state::State;
 use tokio::time::Instant;
 
 use super::Keyspace;
-use crate::model::{LeaseId, Operation, Origin, Outcome, ReadError, Rejection, WriteError};
 use crate::raft::{LeaseCall, LeaseTime};
-use crate::storage::state::State;
 
 impl Keyspace {
     /// Creates a lease, waiting up to `timeout` for the commit. If `id` is `None`, the cluster picks the id.

@@ -13,6 +13,15 @@ use std::time::Duration;
 
 use muster_api::session::Session;
 use muster_cluster::world;
+use muster_store::disk::reads::DiskReads;
+use muster_store::model::auth::users::Users;
+use muster_store::model::{ClusterOperation, ClusterVersion, ReadError, WriteError};
+use muster_store::rows::History;
+use muster_store::state::{ApplyProgress, State};
+use muster_store::storage::Storage;
+use muster_store::trace;
+use muster_store::trace::Phase;
+use muster_store::watch::Watches;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
@@ -20,15 +29,8 @@ use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 use uuid::Uuid;
 
 use crate::clock::ClusterClock;
-use crate::model::auth::users::Users;
-use crate::model::{ClusterOperation, ClusterVersion, ReadError, WriteError};
 use crate::raft::{ClusterView, Leases, Proposer, ReadIndex, Refusal, Replication};
 use crate::service::kv::arrivals::RevisionWaiters;
-use crate::service::watch::Watches;
-use crate::storage::Storage;
-use crate::storage::disk_reads::DiskReads;
-use crate::storage::state::{ApplyProgress, History, State};
-use crate::trace::{self, Phase};
 
 /// The delay before retrying a request that the leader refused or never received.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
@@ -53,7 +55,7 @@ pub struct Keyspace {
     leases: Leases,
     watches: Arc<Watches>,
     state: Arc<State>,
-    disk: Arc<DiskReads>,
+    disk: Arc<DiskReads<State>>,
     progress: watch::Receiver<ApplyProgress>,
     /// Whether this node had data when it started.
     had_data: bool,
@@ -138,7 +140,7 @@ impl Keyspace {
         self.watches.count()
     }
 
-    /// Returns the number of open watches on [non-prefix ranges](crate::model::Keys::is_non_prefix_range).
+    /// Returns the number of open watches on [non-prefix ranges](muster_store::model::Keys::is_non_prefix_range).
     pub fn non_prefix_range_watch_count(&self) -> usize {
         self.watches.non_prefix_range_watch_count()
     }

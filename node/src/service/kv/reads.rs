@@ -4,16 +4,17 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use muster_api::time::Time;
+use muster_store::disk::reads::read_with_deadline;
+use muster_store::model::kv::times::UnknownTime;
+use muster_store::model::{Freshness, Keys, Page, PageQuery, ReadError, ReadResult, Rejection, Versioned};
+use muster_store::state::{ApplyProgress, HistoryGuard, Reader, Version};
+use muster_store::trace;
+use muster_store::trace::Phase;
+use muster_store::watch::Watcher;
 use tokio::time::{Instant, timeout_at};
 
 use super::Keyspace;
-use crate::model::kv::times::UnknownTime;
-use crate::model::{Freshness, Keys, Page, PageQuery, ReadError, ReadResult, Rejection, Versioned};
 use crate::raft::ConfirmedIndex;
-use crate::service::watch::Watcher;
-use crate::storage::disk_reads::read_with_deadline;
-use crate::storage::state::{ApplyProgress, HistoryGuard, Reader, Version};
-use crate::trace::{self, Phase};
 use crate::uptime::Uptime;
 
 impl Keyspace {

@@ -13,13 +13,13 @@ use std::time::Duration;
 
 use muster_cluster::world;
 use muster_common::warnings;
+use muster_store::disk::{DiskSpace, DiskState};
+use muster_store::model::{ClusterOperation, Operation, Write, settings};
+use muster_store::state::State;
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior};
 
-use crate::model::{ClusterOperation, Operation, Write, settings};
 use crate::raft::{ClusterView, Proposer};
-use crate::storage::state::State;
-use crate::storage::{DiskSpace, DiskState};
 
 const TICK: Duration = Duration::from_secs(1);
 /// The number of ticks between a compaction and the deletion of its history files. The delay lets watches catch up.
@@ -174,9 +174,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_quiet_history_ends_after_30_days_or_at_its_budget() {
-        use crate::model::Put;
-        use crate::storage::Position;
-        use crate::storage::state::{StateChange, StateEntry};
+        use muster_store::model::{Position, Put};
+        use muster_store::state::{StateChange, StateEntry};
 
         let dir = tempfile::tempdir().unwrap();
         let state = Arc::new(State::open(dir.path(), 1 << 20).unwrap());

@@ -5,19 +5,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use muster_ring_core::LayoutChange;
-use tokio::time::Instant;
-
-use super::Keyspace;
-use crate::model::auth::users::UserChange;
-use crate::model::{
+use muster_store::disk::reads::read_with_deadline;
+use muster_store::model::auth::users::UserChange;
+use muster_store::model::{
     Author, ClusterOperation, ClusterVersion, Command, Envelope, Operation, Origin, Outcome, ReadError, Rejection,
     RetryId, Step, StepResult, Txn, TxnOutcome, TxnResult, Write, WriteError, Written,
 };
+use muster_store::state::Reader;
+use muster_store::storage::DELETED_FILES_ADVICE;
+use muster_store::trace;
+use muster_store::trace::Phase;
+use tokio::time::Instant;
+
+use super::Keyspace;
 use crate::raft::Refusal;
-use crate::storage::DELETED_FILES_ADVICE;
-use crate::storage::disk_reads::read_with_deadline;
-use crate::storage::state::Reader;
-use crate::trace::{self, Phase};
 
 /// How long a large delete may make no progress before its outcome is reported as unknown. It may have to wait for a
 /// merge of tables.

@@ -9,6 +9,11 @@ use muster_api::ring::Repair;
 use muster_common::metrics::MetricsPage;
 use muster_ring_core::record::{timestamp_from_millis, timestamp_to_millis};
 use muster_ring_core::{Layout, NodeNumber, Record};
+use muster_store::error::StateError;
+use muster_store::ring::{RingStore, RingStoreFailure};
+use muster_store::storage::Storage;
+use muster_store::trace;
+use muster_store::trace::Phase;
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 use uuid::Uuid;
@@ -33,10 +38,6 @@ use crate::peers::rpc::RpcClient;
 use crate::peers::{PeerStream, rpc};
 use crate::raft::Replication;
 use crate::service::kv::Keyspace;
-use crate::storage::Storage;
-use crate::storage::ring::{RingStore, RingStoreFailure};
-use crate::storage::state::StateError;
-use crate::trace::{self, Phase};
 
 /// The timeout for fetching another node's repair status, which it serves from memory.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(500);

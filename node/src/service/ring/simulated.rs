@@ -7,11 +7,11 @@ use bytes::Bytes;
 use muster_cluster::world;
 use muster_ring_core::quorum::Consistency;
 use muster_ring_core::{CausalContext, HashRange, Layout, Record, VersionVector};
+use muster_store::ring::{KeyDigests, xor_key_digests};
 use tokio::sync::watch;
 
 use super::service::Ring;
 use super::wire::{RingChange, RingError, RingRequest};
-use crate::storage::ring::{KeyDigests, xor_key_digests};
 
 /// The ring keyspace of a node.
 #[derive(Debug, Clone)]

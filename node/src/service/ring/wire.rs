@@ -6,11 +6,11 @@ use bytes::Bytes;
 use muster_ring_core::plan::Report;
 use muster_ring_core::quorum::Consistency;
 use muster_ring_core::{Attempt, CausalContext, DedupStatus, Metadata, NodeNumber, Record};
+use muster_store::ring::HashBounds;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::peers::rpc::{Request, RpcClient};
-use crate::storage::ring::HashBounds;
 
 /// The stream type of ring connections.
 pub(crate) const RING_STREAM: u8 = 19;

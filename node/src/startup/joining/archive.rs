@@ -13,17 +13,17 @@ use std::time::Duration;
 
 use muster_cluster::world;
 use muster_common::archive::PointFlags;
+use muster_store::datadir::restored::RestoredData;
+use muster_store::model::archive::TimelineId;
+use muster_store::threads::run_blocking_in_place;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use super::ClusterJoiner;
 use super::decision::{ArchiveState, AutoRestore};
 use crate::archive::{ArchiveError, Bucket, Catalog, HEARTBEAT_INTERVAL, REQUIRED_SILENCE, Target, UploadId};
-use crate::datadir::restored::RestoredData;
-use crate::model::archive::TimelineId;
 use crate::service::readiness::WaitKind;
 use crate::startup::restore::{self, ArchivePlan, RestoreError};
-use crate::storage::run_blocking_in_place;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
 /// The pause after a failed restore. It is long, because each attempt may download all data.

@@ -10,6 +10,9 @@ use std::time::Duration;
 use futures_util::future::OptionFuture;
 use log::{info, warn};
 use muster_cluster::world;
+use muster_store::datadir::restored::RestoredData;
+use muster_store::model::{Author, settings};
+use muster_store::threads::run_blocking_in_place;
 use tokio::sync::watch;
 use uuid::Uuid;
 
@@ -17,12 +20,9 @@ use super::ClusterJoiner;
 use super::archive::ArchiveWatcher;
 use super::decision::{Decision, WaitReason, decide};
 use super::observer::Observer;
-use crate::datadir::restored::RestoredData;
 use crate::members::discovery::{BootstrapRefusal, Discovery};
-use crate::model::{Author, settings};
 use crate::service::readiness::{WaitKind, Waiting};
 use crate::startup::StartError;
-use crate::storage::run_blocking_in_place;
 
 /// The timeout for writing one initial setting to the new cluster's configuration.
 const CONFIGURE_TIMEOUT: Duration = Duration::from_secs(5);

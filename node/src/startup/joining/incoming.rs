@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use log::debug;
 use muster_cluster::runtime::{Cluster, IncomingStream};
+use muster_store::storage::Storage;
 use tokio::sync::{mpsc, watch};
 use uuid::Uuid;
 
@@ -19,7 +20,6 @@ use crate::service::healer::Healer;
 use crate::service::healer::wire::HEALER_STREAM;
 use crate::service::inspector::{INSPECT_STREAM, Inspector};
 use crate::service::ring::{RING_STREAM, Ring};
-use crate::storage::Storage;
 
 /// The parts of a node that serve its peers.
 #[derive(Clone)]

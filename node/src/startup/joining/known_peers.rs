@@ -12,6 +12,7 @@ use muster_api::registry::Seed;
 use muster_cluster::runtime::View;
 use muster_cluster::swim::MemberState;
 use muster_common::warnings;
+use muster_store::model::settings;
 use tokio::net::lookup_host;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -20,7 +21,6 @@ use uuid::Uuid;
 use super::ClusterJoiner;
 use crate::members::discovery::DiscoveryState;
 use crate::members::route;
-use crate::model::settings;
 use crate::raft::{MemberHints, RegistryListing};
 
 /// The number of peer addresses saved for a restart without a registry. At least one of these peers must be up when the

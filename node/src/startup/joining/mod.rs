@@ -25,11 +25,12 @@ mod obstacles;
 use std::sync::Arc;
 
 use muster_cluster::runtime::IncomingStream;
+use muster_store::model::settings;
+use muster_store::storage::Storage;
 use tokio::sync::{mpsc, watch};
 
 use crate::members::context::NodeContext;
 use crate::members::gossip::Gossip;
-use crate::model::settings;
 use crate::raft::Replication;
 use crate::service::healer::Healer;
 use crate::service::inspector::Inspector;
@@ -38,7 +39,6 @@ use crate::service::readiness::Waiting;
 use crate::service::ring::Ring;
 use crate::service::warnings::Connectivity;
 use crate::startup::StartError;
-use crate::storage::Storage;
 
 /// Bootstraps or joins the cluster, and publishes this node's state to gossip and the registries.
 #[derive(Debug)]

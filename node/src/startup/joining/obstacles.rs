@@ -7,12 +7,12 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use muster_store::datadir::restored::RestoredData;
 use tokio::net::lookup_host;
 use tokio::time::timeout;
 use uuid::Uuid;
 
 use super::ClusterJoiner;
-use crate::datadir::restored::RestoredData;
 use crate::members::member_list::MemberList;
 use crate::peers::ReportedCluster;
 

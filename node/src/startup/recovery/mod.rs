@@ -29,16 +29,17 @@ use std::{fs, io};
 
 use muster_cluster::world;
 use muster_common::data_dir::{IoCause, LockedDir};
+use muster_store::datadir::identity::{Identity, IdentityError};
+use muster_store::datadir::state::{Action, Command, DirError, Refusal};
+use muster_store::files::layout::{LOG, RECOVERY_MARKER, WITNESS};
+use muster_store::files::{OpenError, remove_path_if_exists};
+use muster_store::options::StorageOptions;
+use muster_store::storage::Storage;
 use plan::Plan;
 use uuid::Uuid;
 
-use crate::datadir::identity::{Identity, IdentityError};
-use crate::datadir::remove_path_if_exists;
-use crate::datadir::state::{Action, Command, DirError, Refusal};
 use crate::flags::Recover;
 use crate::raft::offline::{self, DiskContents};
-use crate::storage::layout::{LOG, RECOVERY_MARKER, WITNESS};
-use crate::storage::{OpenError, Storage, StorageOptions};
 
 /// The timeout for connecting to another member. A running machine accepts immediately.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);

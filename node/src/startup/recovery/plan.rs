@@ -6,14 +6,14 @@ use std::io;
 use std::path::Path;
 
 use muster_api::events::Restoration;
+use muster_store::files::json_file;
+use muster_store::files::layout::RECOVERY_MARKER;
+use muster_store::model::{Position, settings};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::salvage::SalvagePlan;
-use crate::model::settings;
 use crate::raft::offline::{RecoveryEntries, SKIPPED_REVISIONS};
-use crate::storage::layout::RECOVERY_MARKER;
-use crate::storage::{Position, json_file};
 
 /// The format version of a plan without a salvage.
 pub(super) const VERSION: u32 = 1;

@@ -6,12 +6,12 @@ use std::path::Path;
 use std::time::Duration;
 
 use muster_api::quantity::Span;
+use muster_store::model::Position;
 use uuid::Uuid;
 
 use super::Survivor;
 use super::plan::Plan;
 use crate::raft::offline::SKIPPED_REVISIONS;
-use crate::storage::Position;
 
 /// Formats a summary of the surviving node's data, which the operator can compare with the summaries of other disks.
 pub(super) fn describe_disk(dir: &Path, survivor: &Survivor) -> String {

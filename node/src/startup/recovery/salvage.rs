@@ -14,17 +14,17 @@ use std::path::{Path, PathBuf};
 use muster_api::users::KeyspaceKind;
 use muster_cluster::world;
 use muster_common::data_dir::LockedDir;
+use muster_store::datadir::identity::Identity;
+use muster_store::files::layout::{QUARANTINE_PREFIX, data_entries};
+use muster_store::integrity::salvage::{GapPolicy, Salvage};
+use muster_store::storage;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::plan::{self, Plan};
 use super::{RecoveryError, find_reachable_addresses, io_error, report, resume_recovery, storage_options};
-use crate::datadir::identity::Identity;
 use crate::flags::Recover;
 use crate::raft::offline;
-use crate::storage;
-use crate::storage::layout::{QUARANTINE_PREFIX, data_entries};
-use crate::storage::salvage::{GapPolicy, Salvage};
 
 /// The part of a [`Plan`] that says which logs to replace.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

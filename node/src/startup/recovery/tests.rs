@@ -2,13 +2,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::TcpListener;
 use std::sync::mpsc;
 
+use muster_store::log::{Callback, Record};
+use muster_store::model::{ClusterOperation, Command, Operation, Position, Put};
+use muster_store::state::{StateChange, StateEntry};
+
 use super::*;
-use crate::model::{ClusterOperation, Command, Operation, Put};
 use crate::raft::offline::SKIPPED_REVISIONS;
 use crate::raft::types::{Batch, LogId, Membership, Node, NodeId, Payload, StoredMembership, Vote};
-use crate::storage::Position;
-use crate::storage::log::{Callback, Record};
-use crate::storage::state::{StateChange, StateEntry};
 
 const OLD: Uuid = Uuid::from_u128(100);
 const OTHERS: [Uuid; 2] = [Uuid::from_u128(2), Uuid::from_u128(3)];
@@ -283,7 +283,7 @@ fn an_interrupted_salvage_ends_in_a_new_cluster() {
         let text = run_recover_command(dir, &recover(None)).unwrap();
         assert!(text.contains("LOST  entry 10,") && text.contains("LOST  2 intact entries"), "{text}");
 
-        let corrupt = crate::storage::salvage::Salvage::inspect(dir).unwrap();
+        let corrupt = muster_store::integrity::salvage::Salvage::inspect(dir).unwrap();
         salvage::begin(dir, OLD, &corrupt, keep_later_entries).unwrap();
         let plan = Plan::read(dir).unwrap();
         match steps {

@@ -1,9 +1,8 @@
 //! An archive as the source of a restore. Once it is replayed, it provides the same items as a backup file.
 
 use std::collections::BTreeSet;
-use std::fs;
-use std::io;
 use std::ops::ControlFlow::{Break, Continue};
+use std::{fs, io};
 
 use muster_api::backup::Summary;
 use muster_api::time::Time;
@@ -11,18 +10,18 @@ use muster_cluster::keyring::Keyring;
 use muster_cluster::world;
 use muster_common::archive::RevisionOrTime;
 use muster_common::progress::Progress;
+use muster_store::files::layout::REPLAY;
+use muster_store::files::remove_path_if_exists;
+use muster_store::model::archive::{Succession, SuccessionState};
+use muster_store::model::backup::Item;
 use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{BackupSummary, Source};
 use crate::archive::{ArchiveError, Branch, Bucket, Catalog, Replay, ReplayOptions, Target};
-use crate::datadir::remove_path_if_exists;
 use crate::flags::{ArchiveLocation, Flags, Restore};
-use crate::model::archive::{Succession, SuccessionState};
-use crate::model::backup::Item;
 use crate::service::backup::BackupHeader;
 use crate::startup::archive::CommandRuntime;
-use crate::storage::layout::REPLAY;
 
 /// The point of an archive that a restore has chosen.
 pub(in crate::startup) struct ArchivePlan {

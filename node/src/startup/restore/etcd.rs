@@ -15,12 +15,12 @@ use bytes::Bytes;
 use muster_api::key::MAX_STORED_KEY;
 use muster_etcd_wire::messages::{KeyValue, StoredLease, StoredRole, StoredUser};
 use muster_etcd_wire::{Message, grpc};
+use muster_store::model::LeaseId;
+use muster_store::model::auth::users::{Secrets, User, Users};
+use muster_store::model::backup::Item;
 
 use super::bolt::Bolt;
 use crate::api::etcd::{from_etcd_key_value, parse_permission};
-use crate::model::LeaseId;
-use crate::model::auth::users::{Secrets, User, Users};
-use crate::model::backup::Item;
 use crate::service::backup::BackupHeader;
 
 /// Builds a backup header with the etcd snapshot's revision. That is the highest revision of any key, or the revision

@@ -4,12 +4,12 @@ use std::io::Cursor;
 
 use muster_api::backup::{FORMAT, MAGIC, RingRecord, read_format};
 use muster_etcd_wire::messages::KeyValue;
+use muster_store::model::backup::Item;
 use prost::Message;
 
 use super::bolt::{Bolt, fnv1a_hash};
 use super::etcd;
 use crate::api::etcd::from_etcd_key_value;
-use crate::model::backup::Item;
 use crate::service::backup::{BackupHeader, append_frame, decode_next_frame};
 
 pub(crate) fn backup(mut bytes: &[u8]) {

@@ -4,7 +4,7 @@
 //! load the data ──> verify the checksum ──> make this node the only voter ──> replace what the directory held
 //! ```
 //!
-//! The data then [waits for the bootstrap](crate::datadir::restored). Nothing is replaced before the last step, so it is
+//! The data then [waits for the bootstrap](muster_store::datadir::restored). Nothing is replaced before the last step, so it is
 //! safe to verify a backup while loading it.
 
 mod archive;
@@ -28,26 +28,27 @@ use muster_common::archive::is_archive;
 use muster_common::checksum::{CHUNK_BYTES, Verified, Verifier};
 use muster_common::progress::Progress;
 use muster_secret::SecretFile;
+use muster_store::datadir::identity::Identity;
+use muster_store::datadir::restored::RestoredData;
+use muster_store::datadir::state::{Command, DirError, DirState};
+use muster_store::error::StateError;
+use muster_store::files::layout::{LOADING, REPLAY};
+use muster_store::files::{layout, remove_path_if_exists};
+use muster_store::model::auth::users;
+use muster_store::model::backup::{Item, RestoreId};
+use muster_store::model::{Position, settings};
+use muster_store::options::StorageOptions;
+use muster_store::storage::Storage;
 use uuid::Uuid;
 
 pub(super) use self::archive::ArchivePlan;
 use self::archive::{ArchiveSource, OnCorruption};
 use self::bolt::Bolt;
 use crate::archive::ArchiveError;
-use crate::datadir::identity::Identity;
-use crate::datadir::remove_path_if_exists;
-use crate::datadir::restored::RestoredData;
-use crate::datadir::state::{Command, DirError, DirState};
 use crate::flags::{ArchiveLocation, Flags, Restore, Verify};
 use crate::members::peer_keys::PeerKeys;
-use crate::model::auth::users;
-use crate::model::backup::{Item, RestoreId};
-use crate::model::settings;
 use crate::raft::offline::{self, RecoveryEntries, SKIPPED_REVISIONS};
 use crate::service::backup::{self, BackupHeader};
-use crate::storage::layout::{self, LOADING, REPLAY};
-use crate::storage::state::StateError;
-use crate::storage::{Position, Storage, StorageOptions};
 
 /// Explains how to migrate an etcd data directory. Only etcd can replay its write-ahead log, so etcd must run once
 /// more.
@@ -504,9 +505,9 @@ impl Source {
 #[cfg(test)]
 mod tests {
     use muster_etcd_wire::messages::KeyValue;
+    use muster_store::model::auth::users::{Secrets, UserChange, Users};
 
     use super::*;
-    use crate::model::auth::users::{Secrets, UserChange, Users};
 
     #[test]
     fn future_keys_and_costly_hashes_are_refused() {

@@ -9,15 +9,15 @@ use muster_cluster::world;
 use muster_ring_core::plan::{self, PlannerInput};
 use muster_ring_core::record::timestamp_from_millis;
 use muster_ring_core::{Actor, CausalContext, Layout, Metadata, Record, Write};
+use muster_store::model::{ClusterOperation, Position};
+use muster_store::ring::{RingKey, RingMember};
+use muster_store::state::{StateChange, StateEntry};
+use muster_store::storage::Storage;
 use tokio::time::Instant;
 use uuid::Uuid;
 
 use super::LOADED_POSITION;
-use crate::model::ClusterOperation;
 use crate::service::ring::REPLICATION_FACTOR;
-use crate::storage::ring::{RingKey, RingMember};
-use crate::storage::state::{StateChange, StateEntry};
-use crate::storage::{Position, Storage};
 
 /// How many bytes of records the restore writes before it waits for the disk. Each record counts as at least
 /// [`MIN_RECORD_BYTES`].

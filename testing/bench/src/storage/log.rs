@@ -6,8 +6,8 @@ use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use muster_node::storage::Position;
-use muster_node::storage::log::{Log, LogOptions, Record};
+use muster_store::log::{Log, LogOptions, Record};
+use muster_store::model::Position;
 
 use crate::options::Options;
 use crate::report::{Section, count, spread, two};

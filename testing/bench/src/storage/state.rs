@@ -5,9 +5,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use std::{fs, process, thread};
 
-use muster_node::model::{ClusterOperation, Keys, Operation, PageQuery, Put, Write};
-use muster_node::storage::state::{State, StateChange, StateEntry};
-use muster_node::storage::{Position, Storage, StorageOptions};
+use muster_store::model::{ClusterOperation, Keys, Operation, PageQuery, Position, Put, Write};
+use muster_store::options::StorageOptions;
+use muster_store::state::{State, StateChange, StateEntry};
+use muster_store::storage::Storage;
 
 use crate::machine;
 use crate::options::Options;

@@ -11,8 +11,8 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use muster_node::model::Author;
 use muster_sim_runtime::{Millis, now};
+use muster_store::model::Author;
 use muster_test_support::history::operation::{Call, Condition, Freshness, Seen};
 use muster_test_support::history::ring::{RingExecutor, RingResponse, RingWrite};
 use tokio::time::{Instant, sleep};

@@ -7,6 +7,7 @@ use muster_api::cluster::Revision;
 use muster_api::kv::{CompactRequest, CompactResponse, PauseRetentionRequest, RETENTION_PAUSE};
 use muster_api::users::{Access, KeyspaceKind};
 use muster_api::watch::{Event, History};
+use muster_store::model::{Keys, Rejection, WriteError};
 use tokio::time::Instant;
 
 use super::kv::acquire_revision_wait_permit;
@@ -17,7 +18,6 @@ use crate::api::http::error::ApiError;
 use crate::api::http::openapi::{params, responses::*};
 use crate::api::http::query::Query;
 use crate::api::http::{body, caller, response};
-use crate::model::{Keys, Rejection, WriteError};
 
 /// List the changes of a key.
 #[cfg_attr(test, utoipa::path(

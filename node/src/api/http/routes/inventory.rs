@@ -2,6 +2,8 @@
 
 use actix_web::{HttpRequest, HttpResponse};
 use muster_api::users::KeyspaceKind;
+use muster_store::model::ReadError;
+use muster_store::model::kv::keys::KeySet;
 use serde::Serialize;
 
 use super::lease;
@@ -11,8 +13,6 @@ use crate::api::http::error::ApiError;
 use crate::api::http::openapi::{params, responses::*};
 use crate::api::http::query::{Query, invalid_parameter};
 use crate::api::http::{caller, cancel_on_disconnect, response};
-use crate::model::ReadError;
-use crate::model::kv::keys::KeySet;
 use crate::service::inventory::{self, UsageCounter};
 
 const MAX_DEPTH: usize = 32;

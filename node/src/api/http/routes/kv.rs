@@ -10,12 +10,13 @@ use muster_api::Key;
 use muster_api::kv::{DeletePrefixResponse, DeleteResponse, PutResponse};
 use muster_api::session::WriteId;
 use muster_api::users::{Access, KeyspaceKind};
+use muster_store::model::{
+    Freshness, Keys, Lifetime, Operation, Origin, PageQuery, Put, ReadResult, RetryId, Versioned, WriteError, Written,
+};
+use muster_store::trace;
 use tokio::time::Instant;
 
-use super::Route;
-use super::lease;
-use crate::api::AppState;
-use crate::api::audit;
+use super::{Route, lease};
 use crate::api::http::condition::{self, PreconditionResult, ReadPreconditions};
 use crate::api::http::error::ApiError;
 #[cfg(test)]
@@ -23,10 +24,7 @@ use crate::api::http::openapi::{params, responses::*};
 use crate::api::http::query::Query;
 use crate::api::http::{authenticate, body, caller, idempotency, response};
 use crate::api::limits::WaitPermit;
-use crate::model::{
-    Freshness, Keys, Lifetime, Operation, Origin, PageQuery, Put, ReadResult, RetryId, Versioned, WriteError, Written,
-};
-use crate::trace;
+use crate::api::{AppState, audit};
 
 const OCTETS: HeaderValue = HeaderValue::from_static("application/octet-stream");
 const NOSNIFF: HeaderValue = HeaderValue::from_static("nosniff");

@@ -13,6 +13,7 @@ use muster_api::users::{Access, KeyspaceKind};
 use muster_common::metrics::MetricsPage;
 use muster_ring_core::record::timestamp_to_millis;
 use muster_ring_core::{Layout, NodeNumber, Record};
+use muster_store::model::Keys;
 use serde::Serialize;
 use tokio::time::timeout;
 
@@ -24,7 +25,6 @@ use crate::api::http::error::ApiError;
 use crate::api::http::openapi::{params, responses::*};
 use crate::api::http::query::{Query, invalid_parameter};
 use crate::api::http::{caller, response};
-use crate::model::Keys;
 use crate::service::ring::RingError;
 
 /// The overview of the ring may read from the disk. If that takes longer, `/metrics` responds without it.

@@ -12,6 +12,7 @@ use muster_api::lease::{
 use muster_api::quantity::Span;
 use muster_api::users::{Access, KeyspaceKind};
 use muster_api::{ErrorCode, Key};
+use muster_store::model::{Keys, LeaseId, Lifetime, Operation, Written};
 
 use super::kv::{self, WriteOptions};
 use super::txn;
@@ -21,7 +22,6 @@ use crate::api::http::error::ApiError;
 use crate::api::http::openapi::{params, responses::*};
 use crate::api::http::query::{self, Query};
 use crate::api::http::{body, caller, cancel_on_disconnect, idempotency, response};
-use crate::model::{Keys, LeaseId, Lifetime, Operation, Written};
 use crate::service::lock::{Contender, LockLease, LockName, LockRequest};
 
 /// Grant a lease.

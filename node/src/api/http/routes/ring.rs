@@ -151,7 +151,7 @@ pub(super) async fn list_ring_keys(app: &AppState, request: &HttpRequest) -> Res
     let mut query = Query::parse(request.query_string())?;
     let limit = query.take_page_limit()?;
     let prefix: Bytes = query.take_ring_key("prefix")?.unwrap_or_default().into();
-    let wanted = || crate::model::Keys::Prefix(prefix.clone());
+    let wanted = || muster_store::model::Keys::Prefix(prefix.clone());
     let allow = || app.gate.check_key_access(&caller(request), Access::Read, KeyspaceKind::Ring, wanted);
     allow()?;
     let after = query.take_ring_key("start_after")?.map(Bytes::from);
@@ -178,7 +178,7 @@ fn parse_and_authorize_key(
 ) -> Result<String, ApiError> {
     let key = Key::from_path(raw_key)?;
     app.gate.check_key_access(&caller(request), access, KeyspaceKind::Ring, || {
-        crate::model::Keys::One(key.clone().into())
+        muster_store::model::Keys::One(key.clone().into())
     })?;
     Ok(key.to_str()?.to_owned())
 }

@@ -10,6 +10,10 @@ use muster_api::kv::Value;
 use muster_api::txn::{
     OperationResult, Relation, TxnResponse, {self as json},
 };
+use muster_store::model::kv::transaction::TxnError;
+use muster_store::model::{
+    Compare, Field, Keys, Operation, PageQuery, Put, ReadError, Step, StepResult, Txn, WriteError,
+};
 
 use super::kv::{self, WriteOptions};
 use super::lease;
@@ -20,8 +24,6 @@ use crate::api::http::query::{self, Query};
 use crate::api::http::{body, caller, response};
 use crate::api::state::WriteLimits;
 use crate::api::{AppState, complexity};
-use crate::model::kv::transaction::TxnError;
-use crate::model::{Compare, Field, Keys, Operation, PageQuery, Put, ReadError, Step, StepResult, Txn, WriteError};
 
 /// Run a transaction.
 #[cfg_attr(test, utoipa::path(

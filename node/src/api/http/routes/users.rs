@@ -9,6 +9,8 @@ use muster_api::users::{
     Change, ROOT, Scope, Token, TokenRequest, {self as json},
 };
 use muster_api::{ErrorCode, Key};
+use muster_store::model::auth::users::{Permission, Secrets, UserChange, fingerprint};
+use muster_store::model::{Keys, Rights};
 use serde::Serialize;
 
 use crate::api::gate::PrivilegeLevel;
@@ -18,9 +20,6 @@ use crate::api::http::openapi::{params, responses::*};
 use crate::api::http::query::{self, Query};
 use crate::api::http::{body, caller, response};
 use crate::api::{AppState, security};
-use crate::model::Keys;
-use crate::model::Rights;
-use crate::model::auth::users::{Permission, Secrets, UserChange, fingerprint};
 
 const DEFAULT_TTL: Duration = Duration::from_secs(12 * 3_600);
 const MAX_TTL: Duration = Duration::from_secs(365 * 24 * 3_600);

@@ -35,6 +35,8 @@ use muster_api::watch::{
 };
 use muster_api::{ErrorCode, Key};
 use muster_listener::{MessageParts, RemoteAddr};
+use muster_store::model::{Event, Freshness, Keys, PageQuery, ReadError, Rejection};
+use muster_store::watch::Watcher;
 use serde::Serialize;
 use tokio::time::{Instant, sleep_until};
 
@@ -47,8 +49,6 @@ use crate::api::http::openapi::{params, responses::*};
 use crate::api::http::query::{self, Query};
 use crate::api::http::response::Encoding;
 use crate::api::http::{caller, response};
-use crate::model::{Event, Freshness, Keys, PageQuery, ReadError, Rejection};
-use crate::service::watch::Watcher;
 
 /// The default interval between `progress` events. It is short enough to stop proxies from closing the connection as
 /// idle, which some do after 30 s.

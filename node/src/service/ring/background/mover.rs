@@ -11,6 +11,8 @@ use futures_util::{StreamExt, stream};
 use muster_common::warnings;
 use muster_ring_core::quorum::majority;
 use muster_ring_core::{HashRange, Layout, Member, Move, NodeNumber, Slot, Step};
+use muster_store::error::StateError;
+use muster_store::ring::{KeyDigests, RingStore, xor_key_digests};
 use parking_lot::Mutex;
 use tokio::time::timeout;
 use uuid::Uuid;
@@ -19,8 +21,6 @@ use crate::service::ring::CALL_TIMEOUT;
 use crate::service::ring::shared::RingShared;
 use crate::service::ring::shared::throttle::{MIN_RECORD_COST, record_cost_bytes};
 use crate::service::ring::wire::{RingCall, RingResponse};
-use crate::storage::ring::{KeyDigests, RingStore, xor_key_digests};
-use crate::storage::state::StateError;
 
 /// The delay before retrying after a failure, for example while an owner is down.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -134,7 +134,8 @@ impl Mover {
                 copied += 1;
             }
             #[cfg(simulated)]
-            let copied = crate::model::BrokenRule::FillsFromOne.pick_right_or_wrong(copied, copied * slot.owners.len());
+            let copied =
+                muster_store::model::BrokenRule::FillsFromOne.pick_right_or_wrong(copied, copied * slot.owners.len());
             if copied >= majority(slot.owners.len()) {
                 self.shared.replica.get_or_open_store().await?.wait_for_merges().await?;
                 self.copied_slots.lock().insert((at, slot.epoch));

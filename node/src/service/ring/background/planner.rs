@@ -12,21 +12,22 @@ use muster_cluster::world;
 use muster_ring_core::layout::{LayoutChange, NO_DATA};
 use muster_ring_core::plan::{self, PlannerInput, Report, WantedMembers};
 use muster_ring_core::{Layout, Member, NodeNumber};
+use muster_store::error::StateError;
+use muster_store::model::{Author, ClusterVersion, rebuild, settings};
+use muster_store::storage::Storage;
+use muster_store::threads::run_blocking_in_place;
 use tokio::time::{Instant, sleep, timeout_at};
 use uuid::Uuid;
 
 use super::mover::Mover;
 use super::repairer::Repairer;
 use crate::members::member_list::Phase;
-use crate::model::{Author, ClusterVersion, rebuild, settings};
 use crate::raft::HealthMonitor;
 use crate::raft::health::NodeReport;
 use crate::service::kv::Keyspace;
 use crate::service::ring::shared::RingShared;
 use crate::service::ring::wire::{RingCall, RingError, RingResponse};
 use crate::service::ring::{CALL_TIMEOUT, REPLICATION_FACTOR};
-use crate::storage::state::StateError;
-use crate::storage::{Storage, run_blocking_in_place};
 
 /// How often the leader looks for dead members.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -305,7 +306,7 @@ impl Planner {
     /// Adds the nodes that cannot be relied on in a move to `input`, which must already have the reports.
     fn add_unready_nodes(&self, layout: &Layout, input: &mut PlannerInput) {
         #[cfg(simulated)]
-        if crate::model::BrokenRule::MovesToLaggingNodes.is_active() {
+        if muster_store::model::BrokenRule::MovesToLaggingNodes.is_active() {
             input.down_nodes.clear();
             return;
         }

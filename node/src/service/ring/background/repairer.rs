@@ -21,6 +21,8 @@ use muster_common::warnings;
 use muster_ring_core::quorum::majority;
 use muster_ring_core::record::timestamp_to_millis;
 use muster_ring_core::{HashRange, Layout, NodeNumber, Record, Slot};
+use muster_store::error::StateError;
+use muster_store::ring::{RingKey, RingStore};
 use tokio::time::sleep;
 use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_64;
@@ -32,8 +34,6 @@ use crate::service::ring::metrics::RingMetrics;
 use crate::service::ring::shared::RingShared;
 use crate::service::ring::shared::throttle::{MIN_RECORD_COST, record_cost_bytes};
 use crate::service::ring::wire::{RingCall, RingResponse};
-use crate::storage::ring::{RingKey, RingStore};
-use crate::storage::state::StateError;
 
 /// The interval between anti-entropy rounds, plus jitter so that the nodes do not all compare at the same time.
 const ROUND_MS: u64 = 7_500;
@@ -102,7 +102,7 @@ impl Repairer {
         store.purge_tombstones(layout.horizon).await?;
         #[cfg(simulated)]
         store
-            .purge_tombstones(crate::model::BrokenRule::NoHorizon.pick_right_or_wrong(layout.horizon, u64::MAX))
+            .purge_tombstones(muster_store::model::BrokenRule::NoHorizon.pick_right_or_wrong(layout.horizon, u64::MAX))
             .await?;
         // Compute all digests, which also counts the records after a restart.
         store

@@ -13,20 +13,20 @@ use std::time::Duration;
 use muster_cluster::world;
 use muster_ring_core::recent::MAX_REQUEST;
 use muster_ring_core::{Attempt, Layout, NodeNumber, Operation, Step, Write};
+use muster_store::error::StateError;
+use muster_store::memory;
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::{Instant, sleep, timeout_at};
 use uuid::Uuid;
 
 use super::running::{PreparedOperation, RunningOperation};
-use crate::memory;
 use crate::peers::rpc::{PendingResponse, RpcError};
 use crate::service::ring::background::planner::Planner;
 use crate::service::ring::hints::Hints;
 use crate::service::ring::metrics::RingMetrics;
 use crate::service::ring::shared::RingShared;
 use crate::service::ring::wire::{AttemptInfo, KeyState, RingCall, RingError, RingRequest, RingResponse};
-use crate::storage::state::StateError;
 
 /// The pause before a request tries the owners again.
 const RETRY_DELAY: Duration = Duration::from_millis(50);

@@ -15,6 +15,7 @@ use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
 use muster_ring_core::quorum::{Consistency, majority};
 use muster_ring_core::{HashRange, Layout, NodeNumber};
+use muster_store::error::StateError;
 use tokio::time::Instant;
 use uuid::Uuid;
 
@@ -22,7 +23,6 @@ use super::coordinator::Coordinator;
 use crate::service::ring::CALL_TIMEOUT;
 use crate::service::ring::shared::RingShared;
 use crate::service::ring::wire::{KeysQuery, RingCall, RingRequest, RingResponse};
-use crate::storage::state::StateError;
 
 /// The maximum number of query rounds. Each unresponsive owner and each step of a slot move can cost one round.
 const MAX_ROUNDS: usize = 8;

@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use muster_ring_core::operation::Failure;
 use muster_ring_core::{Attempt, DedupStatus, Layout, NodeNumber, Operation, Output, Record, Reply, Slot};
+use muster_store::ring::{MergeFuture, RingKey, RingStore};
 use tokio::runtime::Handle;
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -17,7 +18,6 @@ use crate::service::ring::CALL_TIMEOUT;
 use crate::service::ring::hints::Hints;
 use crate::service::ring::shared::RingShared;
 use crate::service::ring::wire::{KeyState, RingCall, RingError, RingResponse};
-use crate::storage::ring::{MergeFuture, RingKey, RingStore};
 
 /// If an owner takes longer than this to respond, it may have just failed, so the other owners are asked too.
 const HEDGE_DELAY: Duration = Duration::from_millis(30);
@@ -143,7 +143,7 @@ impl RunningOperation {
             match self.operation.poll_output() {
                 #[cfg(simulated)]
                 Some(Output::Store(_, record))
-                    if self.attempt.is_none() && crate::model::BrokenRule::NoWriteBack.is_active() =>
+                    if self.attempt.is_none() && muster_store::model::BrokenRule::NoWriteBack.is_active() =>
                 {
                     return Ok(KeyState { record: Arc::unwrap_or_clone(record), copies: 1, owners: 1 });
                 }

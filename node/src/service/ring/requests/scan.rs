@@ -18,14 +18,14 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use muster_ring_core::quorum::majority;
 use muster_ring_core::{Layout, NodeNumber, Record};
+use muster_store::error::StateError;
+use muster_store::ring::{HashBounds, RingKey};
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::service::ring::shared::RingShared;
 use crate::service::ring::wire::{RingCall, RingError, RingResponse};
-use crate::storage::ring::{HashBounds, RingKey};
-use crate::storage::state::StateError;
 
 /// The size of a page that one owner sends.
 const PAGE_BYTES: usize = 256 << 10;

@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use muster_ring_core::recent::MAX_REQUEST;
 use muster_ring_core::{Layout, NodeNumber};
+use muster_store::error::StateError;
+use muster_store::ring::RingKey;
+use muster_store::storage::Storage;
 use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, timeout};
 
 use crate::service::ring::CALL_TIMEOUT;
-use crate::storage::Storage;
-use crate::storage::ring::RingKey;
-use crate::storage::state::StateError;
 
 /// This node's current layout, and the versions that preceded it.
 #[derive(Debug)]

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use muster_cluster::swim::MemberState;
 use muster_ring_core::record::timestamp_from_millis;
 use muster_ring_core::{Layout, Member, NodeNumber};
+use muster_store::ring::RingKey;
 use tokio::sync::watch;
 use uuid::Uuid;
 
@@ -22,7 +23,6 @@ use super::CALL_TIMEOUT;
 use super::wire::{RingCall, RingCalls, RingResponse};
 use crate::members::member_list::MemberList;
 use crate::raft::ClusterView;
-use crate::storage::ring::RingKey;
 
 /// The peers, the layout and this node's records. This type does not depend on the components that use it.
 pub(crate) struct RingShared {

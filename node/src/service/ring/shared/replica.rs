@@ -8,6 +8,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use muster_ring_core::{Attempt, DedupStatus, Layout, Member, NodeNumber, Record};
+use muster_store::error::StateError;
+use muster_store::ring::{OfferResult, RingKey, RingMember, RingStore, RingStoreFailure};
+use muster_store::storage::Storage;
 use parking_lot::RwLock;
 use tokio::runtime::Handle;
 use tokio::sync::{Mutex, SetOnce};
@@ -18,9 +21,6 @@ use super::actors::VersionVectorActors;
 use super::layouts::LayoutTracker;
 use crate::members::context::NodeContext;
 use crate::service::ring::wire::RingResponse;
-use crate::storage::Storage;
-use crate::storage::ring::{OfferResult, RingKey, RingMember, RingStore, RingStoreFailure};
-use crate::storage::state::StateError;
 
 /// How often to check whether all tasks have dropped their references to the record store, so that it can be closed and
 /// reopened.
@@ -284,7 +284,7 @@ impl Replica {
                 return Ok(RingResponse::Later);
             }
             #[cfg(simulated)]
-            let horizon = crate::model::BrokenRule::TakesLateCopies.pick_right_or_wrong(horizon, layout.horizon);
+            let horizon = muster_store::model::BrokenRule::TakesLateCopies.pick_right_or_wrong(horizon, layout.horizon);
             // Reject a record from before the tombstone horizon, which could resurrect a deleted key. Such a request
             // was delayed, or comes from a member that has since been forgotten.
             if record.may_resurrect_deleted_value(horizon, layout.horizon) {

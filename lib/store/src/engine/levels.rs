@@ -1,0 +1,144 @@
+//! The levels of the LSM tree, and the lock under which merges change them.
+//!
+//! ```text
+//! level 0   a'  b⌫        newest        flushes add tables here, without the lock
+//! level 5   a   b
+//! level 6   a°            oldest        only a merge into this level drops tombstones
+//! ```
+//!
+//! The versions of a row must get older from the top to the bottom. A merge that skipped a level with tables would break
+//! that order, and could drop a tombstone while the deleted row still exists.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+use bytes::Bytes;
+use lsm_tree::compaction::PullDown;
+use lsm_tree::table::filter::standard_bloom::Builder as Filter;
+use lsm_tree::{AbstractTree, AnyTree, SeqNo, Table};
+use parking_lot::MutexGuard;
+
+use super::background::EngineShared;
+use super::{Engine, Rows};
+use crate::error::StateError;
+use crate::rows::MISORDERED;
+
+/// The deepest level of the LSM tree.
+pub(crate) const LAST_LEVEL: u8 = 6;
+
+/// Statistics about the tables in one level of the LSM tree.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Level {
+    pub(crate) number: u8,
+    pub(crate) bytes: u64,
+    pub(crate) rows: u64,
+    pub(crate) tombstones: u64,
+}
+
+/// The exclusive right to merge tables. While it exists, only flushes change the tree, so a plan stays valid.
+pub(crate) struct LockedLevels<'a> {
+    shared: &'a EngineShared,
+    merging: MutexGuard<'a, ()>,
+}
+
+impl LockedLevels<'_> {
+    /// Lists the levels that have tables, from the top to the bottom.
+    pub(crate) fn list(&self) -> Vec<Level> {
+        list_levels(&self.shared.tree)
+    }
+
+    /// Merges all tables of the level `from` and of the deeper level `to` into `to`. Blocks.
+    ///
+    /// # Panics
+    /// If a level in between has tables. `lsm-tree` does not check that.
+    pub(crate) fn pull_down(&self, from: u8, to: u8) -> Result<(), StateError> {
+        let skips_tables = self.list().iter().any(|level| from < level.number && level.number < to);
+        assert!(from < to && !skips_tables, "a merge of level {from} into level {to} would misorder the tables");
+        let merge = || self.shared.merge_tables(&self.merging, Arc::new(PullDown(from, to)));
+        self.shared.run_background_step(merge).map(drop)
+    }
+}
+
+impl Engine {
+    /// Waits until no merge is running, and prevents others.
+    pub(crate) fn lock_levels(&self) -> LockedLevels<'_> {
+        LockedLevels { shared: &self.shared, merging: self.shared.merging.lock() }
+    }
+
+    /// Like [`LockedLevels::list`], but the result may be outdated at once. Never plan a merge with it.
+    pub(crate) fn estimate_levels(&self) -> Vec<Level> {
+        list_levels(&self.shared.tree)
+    }
+
+    /// Returns whether a merge of release 4.2 or earlier has put newer rows below older ones, in this engine or in the
+    /// one that it was copied from. Deleted rows may then have returned. Does no disk I/O.
+    pub(crate) fn has_misordered_tables(&self) -> bool {
+        self.shared.has_misordered_tables.load(Relaxed)
+    }
+
+    /// Determines [`Self::has_misordered_tables`] from the tables. Returns true if they are misordered, but lack the row
+    /// [`MISORDERED`]. Blocks.
+    pub(crate) fn check_table_order(&self) -> lsm_tree::Result<bool> {
+        let tables = self.shared.status.lock().view.tables.clone();
+        let is_recorded = (tables.get)(MISORDERED)?.is_some();
+        let is_new = !is_recorded && are_tables_misordered(&self.shared.tree)?;
+        self.shared.has_misordered_tables.store(is_recorded || is_new, Relaxed);
+        Ok(is_new)
+    }
+
+    /// Durably adds the row [`MISORDERED`]. Call it before the background threads start, because their first merge may
+    /// remove the evidence. Blocks.
+    pub(super) fn record_misordered_tables(&self) -> lsm_tree::Result<()> {
+        let mut status = self.shared.status.lock();
+        status.insert_batch(&Rows::from([(MISORDERED.to_vec(), Some(Bytes::new()))]), None);
+        status.flush_requested_up_to = status.committed.batches;
+        drop(status);
+        self.shared.flush().map(drop)
+    }
+}
+
+fn list_levels(tree: &AnyTree) -> Vec<Level> {
+    let version = tree.current_version();
+    let mut levels = Vec::new();
+    for (number, tables) in (0..).zip(version.iter_levels()).filter(|(_, tables)| !tables.is_empty()) {
+        let mut level = Level { number, bytes: tables.size(), rows: 0, tombstones: 0 };
+        for table in tables.iter().flat_map(|run| run.iter()) {
+            level.rows += table.metadata.item_count;
+            level.tombstones += table.metadata.tombstone_count;
+        }
+        levels.push(level);
+    }
+    levels
+}
+
+/// Returns whether a table has a newer version of a row than a table above it.
+///
+/// The faulty merge moved rows past a level that had only older rows. So this reads a pair of tables only if the deeper
+/// table has the newest row of the two, which is rare in a sound tree. A later merge into that level may hide the fault.
+fn are_tables_misordered(tree: &AnyTree) -> lsm_tree::Result<bool> {
+    let version = tree.current_version();
+    let runs = Vec::from_iter(version.iter_levels().flat_map(|level| level.iter()));
+    for (position, run) in runs.iter().enumerate() {
+        for upper in run.iter() {
+            let below = runs[position + 1..].iter().flat_map(|run| run.get_overlapping(&upper.metadata.key_range));
+            for lower in below.filter(|lower| lower.get_highest_seqno() > upper.get_highest_seqno()) {
+                if has_newer_version_of_a_row(lower, upper)? {
+                    return Ok(true);
+                }
+            }
+        }
+    }
+    Ok(false)
+}
+
+fn has_newer_version_of_a_row(lower: &Table, upper: &Table) -> lsm_tree::Result<bool> {
+    let names = &lower.metadata.key_range;
+    for row in upper.range(names.min().clone()..=names.max().clone()) {
+        let row = row?.key;
+        let other = lower.get(&row.user_key, SeqNo::MAX, Filter::get_hash(&row.user_key))?;
+        if other.is_some_and(|other| other.key.seqno > row.seqno) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}

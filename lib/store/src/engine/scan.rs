@@ -1,0 +1,250 @@
+//! Iterates over the live rows of a snapshot, and skips the [dead ranges](super::dead_ranges) of its tables.
+
+use std::cmp::Ordering;
+use std::iter::Peekable;
+use std::ops::Bound::{Excluded, Included, Unbounded};
+use std::sync::Arc;
+
+use lsm_tree::Slice;
+
+use super::background::EngineShared;
+use super::dead_ranges::next_row_name;
+use super::memtable::Memtable;
+use super::view::{Range, RawTableRows, View};
+use crate::error::StateError;
+
+/// A scan looks for a dead range after this many consecutive deleted rows, which cost about as much as a seek.
+const ROWS_PER_SEEK: usize = if cfg!(any(test, simulated)) { 2 } else { 32 };
+
+/// An iterator over the names and values of rows. A row in a memtable shadows the same row in a table.
+pub(crate) struct RowIter {
+    memory: Peekable<MemoryRows>,
+    tables: Peekable<TableRows>,
+}
+
+impl RowIter {
+    pub(super) fn new(shared: Arc<EngineShared>, view: View, range: Range) -> Self {
+        let memory = MemoryRows { memtable: view.memtable.clone(), sealed: view.sealed.clone(), range: range.clone() };
+        Self { memory: memory.peekable(), tables: TableRows::new(shared, view, range).peekable() }
+    }
+}
+
+impl Iterator for RowIter {
+    type Item = Result<(Slice, Slice), StateError>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        let order = match (self.memory.peek(), self.tables.peek()) {
+            (None, _) | (_, Some(Err(_))) => Ordering::Greater,
+            (Some(_), None) => Ordering::Less,
+            (Some((row, _)), Some(Ok((stored, _)))) => row.cmp(stored),
+        };
+        if order.is_gt() {
+            return self.tables.next();
+        }
+        if order.is_eq() {
+            self.tables.next();
+        }
+        self.memory.next().map(Ok)
+    }
+}
+
+/// The live rows of both memtables.
+struct MemoryRows {
+    memtable: Memtable,
+    sealed: Memtable,
+    range: Range,
+}
+
+impl Iterator for MemoryRows {
+    type Item = (Slice, Slice);
+
+    fn next(&mut self) -> Option<Self::Item> {
+        loop {
+            let start = self.range.0.as_ref().map(|row| &row[..]);
+            let end = self.range.1.as_ref().map(|row| &row[..]);
+            let newer = self.memtable.live.first_between(start, end);
+            let older = self.sealed.live.first_between(start, end);
+            // If both memtables have a row, the newer memtable wins.
+            let (row, value) = newer.into_iter().chain(older).min_by_key(|(row, _)| *row)?;
+            let row = Slice::from(row);
+            self.range.0 = Excluded(row.clone());
+            if older.is_none() || self.memtable.tombstones.get(&row).is_none() {
+                return Some((row, value.into()));
+            }
+        }
+    }
+}
+
+/// The rows of the tables that no tombstone hides.
+struct TableRows {
+    shared: Arc<EngineShared>,
+    view: View,
+    /// The part of the scan's range that follows the last returned row.
+    range: Range,
+    rows: RawTableRows,
+    /// The memtables have no tombstone between the last row that was read and this name. `None` means that they have
+    /// none in the rest of the range.
+    next_tombstone: Option<Slice>,
+}
+
+impl TableRows {
+    fn new(shared: Arc<EngineShared>, view: View, range: Range) -> Self {
+        let start = first_row_name(&range);
+        let start = view.dead_ranges.find_end(&start).cloned().unwrap_or(start);
+        let rows = view.tables.scan(start.clone(), range.1.clone());
+        Self { shared, view, range, rows, next_tombstone: Some(start) }
+    }
+
+    fn read_next_row(&mut self) -> lsm_tree::Result<Option<(Slice, Slice)>> {
+        let mut deleted: usize = 0;
+        let found = loop {
+            let Some(row) = self.rows.next().transpose()? else { break None };
+            if !row.is_tombstone() && !self.is_deleted_in_memory(&row.key.user_key) {
+                break Some((row.key.user_key, row.value));
+            }
+            deleted += 1;
+            // Under heavy writes, a long scan may never end before the next flush. The next scan can then resume here.
+            if deleted.is_multiple_of(ROWS_PER_SEEK * ROWS_PER_SEEK) {
+                self.remember_dead_range(row.key.user_key.clone());
+            }
+            if deleted.is_multiple_of(ROWS_PER_SEEK)
+                && let Some(end) = self.view.dead_ranges.find_end(&row.key.user_key)
+            {
+                self.rows = self.view.tables.scan(end.clone(), self.range.1.clone());
+            }
+        };
+        #[cfg(test)]
+        tests::DELETED_ROWS_READ.set(tests::DELETED_ROWS_READ.get() + deleted);
+        if deleted > ROWS_PER_SEEK {
+            match (&found, &self.range.1) {
+                (Some((end, _)), _) | (None, Included(end) | Excluded(end)) => self.remember_dead_range(end.clone()),
+                (None, Unbounded) => {}
+            }
+        }
+        if let Some((row, _)) = &found {
+            self.range.0 = Excluded(row.clone());
+        }
+        Ok(found)
+    }
+
+    fn is_deleted_in_memory(&mut self, row: &Slice) -> bool {
+        if self.next_tombstone.as_ref().is_none_or(|next| row < next) {
+            return false;
+        }
+        let end = self.range.1.as_ref().map(|row| &row[..]);
+        let firsts = [&self.view.memtable, &self.view.sealed]
+            .map(|memtable| memtable.tombstones.first_between(Included(row), end));
+        self.next_tombstone = firsts.into_iter().flatten().min().map(|(name, _)| name.into());
+        self.next_tombstone.as_ref() == Some(row)
+    }
+
+    /// Tells later scans that they can skip the tables between the last returned row and `end`.
+    fn remember_dead_range(&self, end: Slice) {
+        let current = &mut self.shared.status.lock().view;
+        // Otherwise the tables may have gained live rows that this scan did not see there.
+        if current.flushes == self.view.flushes {
+            current.dead_ranges.insert(first_row_name(&self.range), end);
+        }
+    }
+}
+
+impl Iterator for TableRows {
+    type Item = Result<(Slice, Slice), StateError>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        let row = self.read_next_row();
+        if row.is_err() {
+            // Going on would take the unreadable rows for a dead range.
+            self.rows = Box::new(std::iter::empty());
+        }
+        row.map_err(|error| self.shared.convert_read_error(&error)).transpose()
+    }
+}
+
+fn first_row_name(range: &Range) -> Slice {
+    match &range.0 {
+        Included(row) => row.clone(),
+        Excluded(row) => next_row_name(row),
+        Unbounded => Slice::empty(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+    use std::collections::BTreeMap;
+
+    use bytes::Bytes;
+    use rand::rngs::StdRng;
+    use rand::{RngExt, SeedableRng};
+
+    use crate::engine::{Engine, Rows};
+
+    thread_local! {
+        pub(super) static DELETED_ROWS_READ: Cell<usize> = const { Cell::new(0) };
+    }
+
+    fn commit(engine: &Engine, numbers: impl IntoIterator<Item = u32>, value: Option<&'static str>) {
+        let rows = numbers.into_iter().map(|number| (format!("q{number:04}").into_bytes(), value.map(Bytes::from)));
+        engine.commit_without_log_entry(&rows.collect()).unwrap();
+    }
+
+    /// Returns how many live and deleted rows a scan reads.
+    fn scan(engine: &Engine) -> (usize, usize) {
+        DELETED_ROWS_READ.set(0);
+        (engine.snapshot().scan_prefix(b"q").count(), DELETED_ROWS_READ.get())
+    }
+
+    #[test]
+    fn only_the_first_scan_reads_deleted_rows_even_if_the_churn_continues() {
+        let dir = tempfile::tempdir().unwrap();
+        let engine = Engine::open(dir.path(), 1 << 20).unwrap();
+        commit(&engine, 0..1_000, Some("job"));
+        engine.flush().unwrap();
+        commit(&engine, 0..2_000, None);
+        assert_eq!([scan(&engine), scan(&engine)], [(0, 1_000), (0, 0)]);
+        for number in [700, 30, 1_500] {
+            commit(&engine, [number], Some("job"));
+            engine.flush().unwrap();
+            assert!(matches!(scan(&engine), (1, ..10)));
+            commit(&engine, [number], None);
+            assert!(matches!(scan(&engine), (0, ..10)));
+        }
+    }
+
+    #[test]
+    fn scans_of_old_and_new_snapshots_agree_with_a_map() {
+        let name = |number: u8| [&[b'q', number / 2][..], &[0][..usize::from(number % 2)]].concat();
+        for seed in 0..4 {
+            let mut random = StdRng::seed_from_u64(seed);
+            let dir = tempfile::tempdir().unwrap();
+            let engine = Engine::open(dir.path(), 1 << 20).unwrap();
+            let mut model = BTreeMap::new();
+            let mut flushed = BTreeMap::new();
+            let mut snapshots = Vec::new();
+            for step in 0..400 {
+                let mut rows = Rows::new();
+                for _ in 0..random.random_range(1..9) {
+                    let value = random.random_ratio(1, 5).then(|| Bytes::from(step.to_string()));
+                    rows.insert(name(random.random_range(0..60)), value);
+                }
+                engine.commit_without_log_entry(&rows).unwrap();
+                model.extend(rows);
+                if random.random_ratio(1, 15) {
+                    engine.flush().unwrap();
+                    flushed = model.clone();
+                }
+                snapshots
+                    .splice(..0, [(engine.snapshot(), model.clone()), (engine.flushed_snapshot(), flushed.clone())]);
+                snapshots.truncate(6);
+                for (snapshot, model) in &snapshots {
+                    let start = random.random_range(0..60);
+                    let range = name(start)..name(random.random_range(start..70));
+                    let found = snapshot.scan_range(&range).map(|row| row.unwrap().1.to_vec());
+                    let expected = model.range(range).filter_map(|(_, value)| value.clone());
+                    assert_eq!(Vec::from_iter(found), Vec::from_iter(expected), "seed {seed}, step {step}");
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,157 @@
+//! The errors of the state, and of the ring's store, which uses the same engine.
+
+use std::fmt::Display;
+use std::path::PathBuf;
+
+use muster_common::paths::{shown, with_given_paths};
+
+use crate::files::OpenError;
+use crate::model::{ClusterVersion, ReadError};
+
+/// The advice to the operator in errors about corrupt data that a running node has found.
+pub(crate) const ASK_DOCTOR: &str =
+    "keep this node's data directory, and run `muster doctor` to see whether the node can repair itself";
+
+/// Why stored data could not be read or written. Each error is displayed as a single line.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum StateError {
+    /// A file is missing, truncated or does not match its checksum. Retrying does not help.
+    #[error("{} is corrupt: {reason}; {ASK_DOCTOR}", shown(path))]
+    CorruptFile {
+        /// The file, or its directory if the exact file is not known.
+        path: PathBuf,
+        /// What is wrong with the file.
+        reason: String,
+    },
+    /// A row was read from disk, but cannot be decoded.
+    #[error("{}: failed to decode the row `{}`; {ASK_DOCTOR}", shown(dir), row.escape_ascii())]
+    CorruptRow {
+        /// The directory of the engine.
+        dir: PathBuf,
+        /// The name of the row.
+        row: Vec<u8>,
+    },
+    /// The history is inconsistent, either in itself or with the current state of the keys.
+    #[error("the history of this node is inconsistent; {ASK_DOCTOR}")]
+    CorruptHistory,
+    /// A file or directory has content that cannot be used.
+    #[error("{}: {reason}", shown(path))]
+    InvalidData {
+        /// The file or directory.
+        path: PathBuf,
+        /// What is wrong with its content.
+        reason: String,
+    },
+    /// The value of a key could not be read from the value log.
+    #[error("failed to read the value of the key {}: {cause}", key.escape_ascii())]
+    Value {
+        /// The key.
+        key: Vec<u8>,
+        /// The error of the value log.
+        cause: Box<Self>,
+    },
+    /// The storage engine reported an error. After a failed flush or merge, it accepts no writes until it is reopened.
+    #[error("{}: the state engine failed: {details}", shown(dir))]
+    Engine {
+        /// The directory of the engine.
+        dir: PathBuf,
+        /// The engine's error, followed by advice for the operator.
+        details: String,
+    },
+    /// A file or directory could not be opened, created or upgraded.
+    #[error(transparent)]
+    Open(#[from] OpenError),
+    /// Any other I/O error, with its message.
+    #[error("{}", with_given_paths(.0))]
+    Io(String),
+    /// A row or log entry could not be encoded. Nothing was written.
+    #[error(transparent)]
+    Encode(postcard::Error),
+    /// A background task panicked or was cancelled, so its outcome is unknown.
+    #[error("{0}")]
+    TaskFailed(String),
+    /// The engine has been closed.
+    #[error("the storage engine is closed")]
+    Closed,
+    /// Applying earlier log entries failed halfway, so the in-memory state cannot be trusted. The field is the state's
+    /// directory.
+    #[error(
+        "{}: failed to apply log entries (see the earlier log messages); restart the node to apply them again",
+        shown(.0)
+    )]
+    Poisoned(PathBuf),
+    /// The cluster version is newer than this release supports. Nothing was changed.
+    #[error("the cluster version {} needs a newer release; upgrade this node", (.0).0)]
+    UnsupportedVersion(ClusterVersion),
+    /// The state cannot serve a read, for example because it was dropped to make room for a snapshot.
+    #[error(transparent)]
+    Read(ReadError),
+
+    /// A received snapshot is invalid. The state is unchanged.
+    #[error("rejected the snapshot and kept the current state: {0}")]
+    InvalidSnapshot(String),
+    /// The sender of a snapshot stopped early. The state is unchanged.
+    #[error("the sender stopped before the snapshot was complete")]
+    IncompleteSnapshot,
+
+    /// The ring's store has been closed.
+    #[error("the ring store is closed")]
+    RingClosed,
+    /// This node is not in the ring's layout yet. Retry later.
+    #[error("the node is not a member of the ring yet")]
+    NotInRing,
+    /// This node has not caught up with the layout that a request refers to. Retry later.
+    #[error("the node has not received the current ring layout yet")]
+    StaleLayout,
+    /// A record of the ring was in transit for so long that storing it could undo a delete. Nothing was written.
+    #[error("rejected a delayed ring record, because its key may have been deleted since it was sent")]
+    StaleRecord,
+    /// Backpressure: too many of the ring's writes are waiting for the disk. Nothing was written; retry later.
+    #[error("{} MiB of ring writes are waiting for the disk", queued_bytes >> 20)]
+    Overloaded {
+        /// The size of the waiting writes.
+        queued_bytes: usize,
+    },
+    /// The disk has no room for a write to the ring. Nothing was written.
+    #[error("the node's disk is full")]
+    DiskFull,
+    /// Files of the keyspace were deleted while in use. Nothing was written.
+    #[error("the node's files were deleted while in use; see `muster doctor`")]
+    FilesDeleted,
+    /// A read of the ring's store timed out.
+    #[error("the node's disk is not responding")]
+    DiskTimeout,
+}
+
+impl StateError {
+    /// Whether the error proves that stored data is corrupt, truncated or missing. Errors such as wrong permissions or
+    /// a full disk say nothing about the data.
+    pub fn is_corruption(&self) -> bool {
+        match self {
+            Self::CorruptFile { .. }
+            | Self::CorruptRow { .. }
+            | Self::CorruptHistory
+            | Self::InvalidData { .. }
+            | Self::Open(OpenError::Corrupt(_)) => true,
+            Self::Value { cause, .. } => cause.is_corruption(),
+            _ => false,
+        }
+    }
+
+    /// Wraps an error that has no variant of its own in [`Self::Io`].
+    pub fn io(error: impl Display) -> Self {
+        Self::Io(error.to_string())
+    }
+}
+
+impl From<StateError> for ReadError {
+    fn from(error: StateError) -> Self {
+        Self::Storage(error.to_string())
+    }
+}
+
+impl From<StateError> for OpenError {
+    fn from(error: StateError) -> Self {
+        if error.is_corruption() { Self::Corrupt(error.to_string()) } else { Self::Io(error.to_string()) }
+    }
+}

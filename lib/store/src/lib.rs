@@ -1,0 +1,70 @@
+//! A node's data, in memory and on disk. This crate knows nothing about replication or HTTP. Start reading at
+//! [`storage::Storage`], which opens a data directory.
+//!
+//! # Files
+//!
+//! ```text
+//! DIR/format, identity.json, ...    small files, which `files::layout` lists
+//! DIR/log/                          the Raft log of /kv: segments, and the control file with the vote
+//! DIR/state/current                 names the generation in use; a snapshot is received into the next one
+//! DIR/state/N/tables/               the LSM tree: the latest rows, and the applied position in the log
+//! DIR/state/N/history/              the event log: every change of a key
+//! DIR/state/N/values/               the value log: large rows, which the tables and the events point to
+//! DIR/ring/log/, DIR/ring/state/    the same for the ring, without a history
+//! ```
+//!
+//! `docs/internals/storage.md` describes the formats, and how each kind of corruption is handled.
+//!
+//! # Modules
+//!
+//! Each module imports only from the modules below it in this list:
+//!
+//! - [`datadir`]: the state of the data directory, and the node's identity.
+//! - [`storage`]: an open data directory, and the threads that maintain it.
+//! - [`ring`]: the records of the ring keyspace.
+//! - [`integrity`]: the scrub, and the salvage of a corrupt log.
+//! - [`watch`]: cursors into the history of `/kv`.
+//! - [`state`]: the state machine of `/kv`: applies entries, serves reads, and sends and receives snapshots.
+//! - `engine`: an LSM tree with its event log and its value log, and their background work.
+//! - `event_log`: the files of the history.
+//! - [`rows`]: the encoding of the rows of `/kv`.
+//! - [`values`]: the value log.
+//! - `format`: the format version of the data directory.
+//! - [`log`]: the write-ahead log.
+//! - [`options`]: how to open a data directory.
+//! - [`disk`]: watches the free space, and schedules reads on blocking threads.
+//! - [`corruption`]: remembers which files are corrupt.
+//! - [`error`]: the errors of both keyspaces.
+//! - [`trace`]: records the key of a request and where it spends its time.
+//! - [`model`]: commands, transactions, users and retry sessions, as plain values.
+//! - [`memory`]: fits caches and budgets to the memory limit.
+//! - [`threads`]: helpers for threads that block.
+//! - [`files`]: durable files.
+#![cfg_attr(
+    test,
+    allow(clippy::unwrap_used, clippy::expect_used, reason = "clippy does not take the fuzz targets for tests")
+)]
+
+pub mod corruption;
+pub mod datadir;
+pub mod disk;
+mod engine;
+pub mod error;
+mod event_log;
+pub mod files;
+mod format;
+#[cfg(any(test, feature = "fuzzing"))]
+pub mod fuzz;
+pub mod integrity;
+pub mod log;
+pub mod memory;
+pub mod model;
+pub mod options;
+pub mod ring;
+pub mod rows;
+pub mod state;
+pub mod storage;
+pub mod threads;
+pub mod trace;
+pub mod values;
+pub mod watch;

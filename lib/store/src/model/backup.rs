@@ -1,0 +1,61 @@
+//! The items that a backup consists of.
+
+use bytes::Bytes;
+use muster_api::backup::Summary;
+use serde::{Deserialize, Serialize};
+
+use super::auth::users::Users;
+use super::{LeaseId, Versioned};
+
+/// A part of a backup. Leases come before their keys. New variants go at the end.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Item {
+    /// Marks the end of the backup.
+    End,
+    /// A name and a value of the replicated configuration.
+    Setting(String, String),
+    /// All users and roles.
+    Users(Users),
+    /// A lease.
+    Lease {
+        /// The lease id.
+        id: LeaseId,
+        /// The time to live, in milliseconds.
+        ttl_ms: u64,
+        /// Whether the lease was created implicitly by a put with a TTL, for that key alone.
+        is_key_ttl: bool,
+    },
+    /// A key and its value. A value of `None` deletes the key, which happens only when replaying the history in an etcd
+    /// snapshot.
+    Key(Bytes, Option<Versioned>),
+}
+
+impl Item {
+    /// Adds this item to the counts of `summary`.
+    pub fn count_in(&self, summary: &mut Summary) {
+        match self {
+            Self::Key(..) => summary.keys += 1,
+            Self::Lease { .. } => summary.leases += 1,
+            Self::Users(users) => summary.users = users.users.len() as u64,
+            Self::Setting(..) | Self::End => {}
+        }
+    }
+}
+
+/// Identifies a restore by its source file and start time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RestoreId {
+    /// The first eight bytes of the checksum of the backup or etcd snapshot.
+    pub checksum: u64,
+    /// Whether the restored data includes the ring.
+    pub has_ring: bool,
+    /// When the restore began, in seconds since 1970.
+    pub time: u64,
+}
+
+impl RestoreId {
+    /// Returns whether both restores have produced the same data.
+    pub fn has_same_data(self, other: Self) -> bool {
+        (self.checksum, self.has_ring) == (other.checksum, other.has_ring)
+    }
+}

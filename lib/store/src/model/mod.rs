@@ -1,0 +1,37 @@
+//! The data model of the Raft-replicated keyspace: commands, transactions, leases, users and retry sessions, and their
+//! rules. Nothing here uses the disk or the network.
+
+pub mod archive;
+pub mod auth;
+pub mod backup;
+#[cfg(simulated)]
+mod broken_rule;
+pub mod command;
+pub mod error;
+mod etcd_status;
+pub mod kv;
+pub mod legacy;
+pub mod lessor;
+mod position;
+pub mod rebuild;
+pub mod retry;
+pub mod settings;
+pub mod tally;
+mod version;
+
+pub use auth::access::{AccessError, Author, Rights};
+#[cfg(simulated)]
+pub use broken_rule::BrokenRule;
+pub use command::{ClusterOperation, Command, Envelope, Origin, RetryId, Write};
+pub use error::{ReadError, WriteError};
+pub use kv::event::{Cursor, Event};
+pub use kv::keys::Keys;
+pub use kv::operation::{
+    Condition, Idempotency, Lifetime, MAX_STORED_BYTES, Operation, Outcome, Put, Rejection, StoredReads, Written,
+};
+pub use kv::reading::{Freshness, Page, PageQuery, ReadResult, Versioned};
+pub use kv::transaction::{Compare, Field, Step, StepResult, Txn, TxnOutcome, TxnResult};
+pub use muster_api::lease::LeaseId;
+pub use position::Position;
+pub use retry::idempotency::IdempotencyRecord;
+pub use version::ClusterVersion;

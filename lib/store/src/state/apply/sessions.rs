@@ -1,0 +1,357 @@
+//! Stores the outcomes of the writes in client sessions, in memory and as engine rows, so that retries can be
+//! deduplicated.
+//!
+//! Each row holds the outcomes of 32 consecutive writes, so a batch rewrites few rows. Outcomes are *settled* once the
+//! client will no longer retry their writes, and are then deleted a whole row at a time.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+
+use bytes::Bytes;
+
+use crate::engine::Snapshot;
+use crate::error::StateError;
+use crate::model::retry::idempotency::RETRY_WINDOW_MS;
+use crate::model::retry::session::{RetryStatus, SessionOutcomes, SessionOwner, SessionWrite, WriteId};
+use crate::model::{Outcome, legacy};
+use crate::rows;
+use crate::rows::SESSION;
+use crate::state::digest::hash_fields;
+use crate::state::generation::Generation;
+
+/// The number of consecutive writes that share a row.
+const WRITES_PER_ROW: u64 = 32;
+
+/// All client sessions, with the outcomes of their writes.
+#[derive(Debug, Default)]
+pub(in crate::state) struct Sessions {
+    by_id: HashMap<u128, StoredSession>,
+    /// The sessions as `(log time, id)`, oldest first, for finding expired sessions. A write does not update this
+    /// index, so a session may have been used more recently than its entry says.
+    by_age: BTreeSet<(u64, u128)>,
+    /// The number of sessions of each known owner.
+    by_owner: BTreeMap<SessionOwner, usize>,
+    /// The sessions to write with the next batch.
+    dirty_sessions: BTreeSet<u128>,
+    /// The rows of expired sessions, to delete with the next batch.
+    removed: Vec<Vec<u8>>,
+}
+
+/// A row name and its new value. `None` removes the row.
+pub(in crate::state) type RowChange = (Vec<u8>, Option<Bytes>);
+
+/// The first part of a session row. The fields are: (1) the lowest write number that the client may still retry, (2)
+/// the log time of the session's last write, and (3) the outcomes, each with its offset in the row.
+type RowStart = (u64, u64, Vec<(u8, Outcome)>);
+/// The second part of a session row: the session's owner, and the request digest of each write.
+type RowEnd = (SessionOwner, Vec<Option<u64>>);
+
+/// A session, and its rows on disk.
+#[derive(Debug, Default)]
+struct StoredSession {
+    session: SessionOutcomes,
+    owner: SessionOwner,
+    /// The numbers of the session's rows on disk.
+    stored: BTreeSet<u64>,
+    /// The numbers of the rows that must be rewritten.
+    changed: BTreeSet<u64>,
+}
+
+impl Sessions {
+    /// Loads all sessions from a generation.
+    pub(in crate::state) fn load(generation: &Generation) -> Result<Self, StateError> {
+        Self::read(generation, &generation.engine()?.snapshot())
+    }
+
+    /// Reads all sessions from a snapshot of a generation.
+    pub(in crate::state) fn read(generation: &Generation, snapshot: &Snapshot) -> Result<Self, StateError> {
+        let mut sessions = Self::default();
+        for row in snapshot.scan_prefix(&[SESSION]) {
+            let (row, value) = row?;
+            let unreadable = || generation.corrupt_row_error(&row);
+            let (id, at) = rows::parse_session_row_name(&row).ok_or_else(unreadable)?;
+            let (start, end) = postcard::take_from_bytes::<RowStart>(&value).map_err(|_| unreadable())?;
+            let (settled_below, log_time_ms, outcomes) = start;
+            let (owner, digests): RowEnd = legacy::decode_session_row_end(end).ok_or_else(unreadable)?;
+            let mut digests = digests.into_iter();
+            let numbered = outcomes.into_iter().map(|(offset, outcome)| {
+                (at * WRITES_PER_ROW + u64::from(offset), SessionWrite { digest: digests.next().flatten(), outcome })
+            });
+            let entry = sessions.get_or_create_session(id, owner);
+            entry.session.merge_stored_outcomes(settled_below, log_time_ms, numbered);
+            entry.stored.insert(at);
+        }
+        sessions.by_age = sessions.by_id.iter().map(|(id, entry)| (entry.session.log_time_ms(), *id)).collect();
+        Ok(sessions)
+    }
+
+    /// Returns a digest of the sessions that are alive at the log time `now_ms`. The rows themselves differ between
+    /// replicas, because they depend on which writes shared a batch.
+    pub(in crate::state) fn digest(&self, now_ms: u64) -> Result<u128, StateError> {
+        let mut digest = 0;
+        for (id, StoredSession { session, owner, .. }) in &self.by_id {
+            if !session.is_expired(now_ms) {
+                let writes =
+                    session.outcomes(0..=u64::MAX).map(|(number, write)| (number, write.digest, &write.outcome));
+                digest ^=
+                    hash_fields(&(id, owner, session.settled_below(), session.log_time_ms(), Vec::from_iter(writes)))?;
+            }
+        }
+        Ok(digest)
+    }
+
+    /// Returns the number of sessions.
+    pub(in crate::state) fn count(&self) -> usize {
+        self.by_id.len()
+    }
+
+    /// Returns the owner of a session, or `None` if the session does not exist.
+    pub(in crate::state) fn owner(&self, session: u128) -> Option<&SessionOwner> {
+        self.by_id.get(&session).map(|entry| &entry.owner)
+    }
+
+    /// Returns whether an owner may open another session.
+    pub(in crate::state) fn may_open_session(&self, owner: &SessionOwner) -> bool {
+        owner.can_open_session(self.by_owner.get(owner).copied().unwrap_or(0), self.by_id.len())
+    }
+
+    /// Looks up whether a write has been applied before.
+    pub(in crate::state) fn retry_status(&self, id: WriteId, digest: Option<u64>) -> RetryStatus {
+        self.by_id.get(&id.session).map_or(RetryStatus::New, |entry| entry.session.retry_status(id, digest))
+    }
+
+    /// Remembers the outcome of a write.
+    pub(in crate::state) fn record_outcome(
+        &mut self,
+        id: WriteId,
+        owner: SessionOwner,
+        write: SessionWrite,
+        now_ms: u64,
+    ) {
+        if !self.by_id.contains_key(&id.session) {
+            self.by_age.insert((now_ms, id.session));
+        }
+        let entry = self.get_or_create_session(id.session, owner);
+        entry.session.record_outcome(id, write, now_ms);
+        entry.changed.insert(id.number / WRITES_PER_ROW);
+        self.dirty_sessions.insert(id.session);
+    }
+
+    /// Finds or creates a session, and assigns it to `owner` unless it already has an owner.
+    fn get_or_create_session(&mut self, session: u128, owner: SessionOwner) -> &mut StoredSession {
+        let entry = self.by_id.entry(session).or_default();
+        if entry.owner == SessionOwner::Unknown && owner != SessionOwner::Unknown {
+            *self.by_owner.entry(owner.clone()).or_default() += 1;
+            entry.owner = owner;
+        }
+        entry
+    }
+
+    /// Removes the sessions that have been idle for too long. Every replica must call this at the same point in the
+    /// log, so that all replicas expire the same sessions.
+    pub(in crate::state) fn remove_expired(&mut self, now_ms: u64) {
+        while let Some(&(log_time_ms, id)) = self.by_age.first()
+            && now_ms.saturating_sub(log_time_ms) >= RETRY_WINDOW_MS
+        {
+            self.by_age.pop_first();
+            let Some(entry) = self.by_id.remove(&id) else { continue };
+            if entry.session.is_expired(now_ms) {
+                self.dirty_sessions.remove(&id);
+                if let Some(count @ 2..) = self.by_owner.remove(&entry.owner) {
+                    self.by_owner.insert(entry.owner, count - 1);
+                }
+                self.removed.extend(entry.stored.into_iter().map(|at| rows::session_row_name(id, at)));
+            } else {
+                // The session has been used since it was indexed, so reinsert it under its latest log time.
+                self.by_age.insert((entry.session.log_time_ms(), id));
+                self.by_id.insert(id, entry);
+            }
+        }
+    }
+
+    /// Returns the session rows that have changed since the last call, and clears the record of changes.
+    pub(in crate::state) fn take_changed_rows(&mut self) -> Result<Vec<RowChange>, StateError> {
+        let mut rows: Vec<_> = std::mem::take(&mut self.removed).into_iter().map(|row| (row, None)).collect();
+        for id in std::mem::take(&mut self.dirty_sessions) {
+            let Some(StoredSession { session, owner, stored, changed }) = self.by_id.get_mut(&id) else { continue };
+            let lowest = session.settled_below() / WRITES_PER_ROW;
+            let open = stored.split_off(&lowest);
+            let settled = std::mem::replace(stored, open);
+            rows.extend(settled.into_iter().map(|at| (rows::session_row_name(id, at), None)));
+            for at in std::mem::take(changed).split_off(&lowest) {
+                let writes = || session.outcomes(at * WRITES_PER_ROW..=at * WRITES_PER_ROW + (WRITES_PER_ROW - 1));
+                let outcomes: Vec<_> =
+                    writes().map(|(number, write)| ((number % WRITES_PER_ROW) as u8, &write.outcome)).collect();
+                let digests: Vec<_> = writes().map(|(_, write)| write.digest).collect();
+                let value =
+                    postcard::to_stdvec(&(session.settled_below(), session.log_time_ms(), outcomes, &*owner, digests));
+                let value = value.map_err(StateError::Encode)?;
+                rows.push((rows::session_row_name(id, at), Some(value.into())));
+                stored.insert(at);
+            }
+        }
+        Ok(rows)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use muster_api::session::{Session, Ticket};
+    use proptest::prelude::*;
+    use tempfile::TempDir;
+
+    use super::*;
+    use crate::model::legacy::LegacyRetryId;
+    use crate::model::{Command, Envelope, Origin, RetryId, Write};
+    use crate::state::tests::{crash, entry, open, put};
+    use crate::state::{State, StateEntry};
+
+    fn write(id: WriteId) -> Write {
+        let origin = Origin { mark: Some(RetryId::NodeSession(id)), ..Origin::NODE };
+        Write { command: Command::Kv(put("k", "v")), envelope: Envelope::Authored(origin) }
+    }
+
+    fn apply(state: &State, index: u64, log_time_ms: u64, id: WriteId) -> Outcome {
+        state.apply(&[entry(index, log_time_ms, vec![write(id)])]).unwrap().remove(0).remove(0)
+    }
+
+    fn rows_on_disk(state: &State) -> usize {
+        state.current_generation().engine().unwrap().snapshot().scan_prefix(&[SESSION]).count()
+    }
+
+    #[test]
+    fn a_session_takes_one_row_until_it_is_forgotten() {
+        let dir = tempfile::tempdir().unwrap();
+        let state = open(&dir);
+        let session = Session::new(1);
+        for index in 0..200 {
+            apply(&state, index, index, session.begin().id());
+        }
+        assert_eq!((rows_on_disk(&state), state.session_count()), (1, 1));
+        apply(&state, 200, RETRY_WINDOW_MS - 1, Session::new(2).begin().id());
+        assert_eq!((rows_on_disk(&state), state.session_count()), (2, 2), "the first may only be idle");
+        apply(&state, 201, 3 * RETRY_WINDOW_MS, Session::new(3).begin().id());
+        assert_eq!((rows_on_disk(&state), state.session_count()), (1, 1));
+        drop(state);
+        assert_eq!(open(&dir).session_count(), 1);
+    }
+
+    #[test]
+    fn only_a_new_legacy_session_expires_others() {
+        let dir = tempfile::tempdir().unwrap();
+        let state = open(&dir);
+        let sessions_after = |index, log_time_ms, key| {
+            let write = Write { envelope: Envelope::Legacy(LegacyRetryId::new(key, 1)), ..put("k", "v").into() };
+            state.apply(&[entry(index, log_time_ms, vec![write])]).unwrap();
+            state.session_count()
+        };
+        assert_eq!(sessions_after(0, 0, "\u{1}a-1"), 1);
+        assert_eq!(sessions_after(1, 0, "\u{1}b-1"), 2);
+        assert_eq!(sessions_after(2, RETRY_WINDOW_MS, "\u{1}b-2"), 2);
+        assert_eq!(sessions_after(3, 2 * RETRY_WINDOW_MS, "a key"), 2);
+        assert_eq!(sessions_after(4, 2 * RETRY_WINDOW_MS, "a key"), 2);
+        assert_eq!(state.subscribe_progress().borrow().revision, 4, "the write with a key was applied once");
+        assert_eq!(sessions_after(5, 2 * RETRY_WINDOW_MS, "\u{1}c-1"), 1);
+    }
+
+    #[test]
+    fn a_retry_is_recognised_after_a_snapshot() {
+        let here = tempfile::tempdir().unwrap();
+        let there = tempfile::tempdir().unwrap();
+        let state = open(&here);
+        let other = open(&there);
+        let session = Session::new(1);
+        let tickets: Vec<Ticket> = (0..100).map(|_| session.begin()).collect();
+        let writes: Vec<Write> = tickets.iter().map(|ticket| write(ticket.id())).collect();
+        let outcomes = state.apply(&[entry(0, 0, writes.clone())]).unwrap();
+        let mut reader = state.snapshot_view().unwrap().start_reading().unwrap();
+        let mut writer = other.receive_snapshot().unwrap();
+        while let Some(frame) = reader.next_frame().unwrap() {
+            writer.write_frame(&frame).unwrap();
+        }
+        other.install_snapshot(writer.finish().unwrap()).unwrap();
+        assert_eq!(other.apply(&[entry(1, 0, writes)]).unwrap(), outcomes);
+        assert_eq!(other.subscribe_progress().borrow().revision, 100);
+    }
+
+    #[derive(Debug, Clone)]
+    enum Step {
+        New,
+        /// A write without an answer is sent again.
+        Retry(prop::sample::Index),
+        /// The client has an answer or gives up.
+        Settle(prop::sample::Index),
+        /// An old attempt arrives late.
+        Late(prop::sample::Index),
+        Cut,
+        Restart,
+        Crash,
+    }
+
+    fn step() -> impl Strategy<Value = Step> {
+        let any = any::<prop::sample::Index>;
+        prop_oneof![
+            20 => Just(Step::New),
+            8 => any().prop_map(Step::Retry),
+            16 => any().prop_map(Step::Settle),
+            4 => any().prop_map(Step::Late),
+            6 => Just(Step::Cut),
+            1 => Just(Step::Restart),
+            1 => Just(Step::Crash),
+        ]
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { cases: 16, failure_persistence: None, ..ProptestConfig::default() })]
+
+        #[test]
+        fn no_write_takes_two_revisions_and_a_retry_is_told_the_first(steps in prop::collection::vec(step(), 1..400)) {
+            let session = Session::new(1);
+            let mut dir: TempDir = tempfile::tempdir().unwrap();
+            let mut state = open(&dir);
+            let mut tickets: Vec<Ticket> = Vec::new();
+            let mut proposed: Vec<WriteId> = Vec::new();
+            let mut log: Vec<StateEntry> = Vec::new();
+            let mut batch: Vec<WriteId> = Vec::new();
+            let mut applied: BTreeMap<u64, Outcome> = BTreeMap::new();
+            for step in steps.into_iter().chain([Step::Cut]) {
+                match step {
+                    Step::New => {
+                        tickets.push(session.begin());
+                        batch.extend(tickets.last().map(Ticket::id));
+                    }
+                    Step::Retry(at) if !tickets.is_empty() => batch.push(at.get(&tickets).id()),
+                    Step::Settle(at) if !tickets.is_empty() => drop(tickets.swap_remove(at.index(tickets.len()))),
+                    Step::Late(at) if !proposed.is_empty() => batch.push(*at.get(&proposed)),
+                    Step::Retry(_) | Step::Settle(_) | Step::Late(_) => {}
+                    Step::Restart => {
+                        drop(state);
+                        state = open(&dir);
+                    }
+                    Step::Crash => crash(&mut dir, &mut state, &log),
+                    Step::Cut => {
+                        let writes = batch.iter().map(|id| write(*id)).collect();
+                        let next = entry(log.len() as u64, log.len() as u64, writes);
+                        log.push(next.clone());
+                        let outcomes = state.apply(&[next]).unwrap().remove(0);
+                        for (id, outcome) in std::mem::take(&mut batch).into_iter().zip(outcomes) {
+                            let waited_for = tickets.iter().any(|ticket| ticket.id() == id);
+                            match applied.get(&id.number) {
+                                Some(first) if waited_for => prop_assert_eq!(first, &outcome),
+                                Some(first) =>
+                                    prop_assert!(*first == outcome || outcome == Outcome::IdempotencyMismatch),
+                                None if outcome == Outcome::IdempotencyMismatch => prop_assert!(!waited_for),
+                                None => drop(applied.insert(id.number, outcome)),
+                            }
+                            proposed.push(id);
+                        }
+                        prop_assert_eq!(state.subscribe_progress().borrow().revision, applied.len() as u64);
+                    }
+                }
+            }
+            let sessions = Sessions::load(&state.current_generation()).unwrap();
+            let low = sessions.by_id.values().map(|entry| entry.session.settled_below()).max().unwrap_or(1);
+            prop_assert!(rows_on_disk(&state) as u64
+                <= session.begin().id().number / WRITES_PER_ROW - low / WRITES_PER_ROW + 1);
+        }
+    }
+}

@@ -1,0 +1,59 @@
+//! Reads and scans the state on the threads of [`DiskReads`].
+
+use std::sync::Arc;
+
+use super::{Reader, ScanBudget, State};
+use crate::disk::reads::{DiskReadable, DiskReads, acquire_thread_permit};
+use crate::model::{ReadError, Versioned};
+use crate::trace::{self, Phase};
+
+/// How many bytes a scan may read on a point-read thread, which it borrows when all scan threads are busy. A scan that
+/// needs more starts over on a scan thread.
+const SHORT_SCAN: i64 = 64 << 10;
+
+impl DiskReadable for State {
+    type Found = (Option<Versioned>, u64);
+
+    fn read_key(&self, key: &[u8]) -> Result<Self::Found, ReadError> {
+        self.get(key)
+    }
+
+    fn size_of((found, _): &Self::Found) -> usize {
+        found.as_ref().map_or(0, |found| found.value.len())
+    }
+}
+
+impl DiskReads<State> {
+    /// Runs `read` on a snapshot, without a timeout. `read` may be called twice, because a scan that turns out to be
+    /// long is restarted on another thread. Dropping the future cancels the scan.
+    pub async fn scan<T: Send + 'static>(
+        &self,
+        read: impl Fn(&Reader) -> Result<T, ReadError> + Send + Sync + 'static,
+    ) -> Result<T, ReadError> {
+        let _phase = trace::enter_phase(Phase::DiskRead);
+        let read = Arc::new(read);
+        let attempt = |permit, bytes| {
+            let read = read.clone();
+            let budget = ScanBudget::new(bytes);
+            async move {
+                let _cancel = CancelOnDrop(budget.clone());
+                self.run_on_blocking_thread(permit, move |state| read(&state.reader()?.with_budget(budget))).await
+            }
+        };
+        if self.scans.available_permits() == 0 {
+            match attempt(acquire_thread_permit(&self.batches).await?, SHORT_SCAN).await {
+                Err(ReadError::Interrupted) => {}
+                result => return result,
+            }
+        }
+        attempt(acquire_thread_permit(&self.scans).await?, i64::MAX).await
+    }
+}
+
+struct CancelOnDrop(ScanBudget);
+
+impl Drop for CancelOnDrop {
+    fn drop(&mut self) {
+        self.0.cancel();
+    }
+}

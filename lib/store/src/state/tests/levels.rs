@@ -1,0 +1,107 @@
+//! The order of the LSM tree's levels: newer rows must stay above older ones.
+
+use lsm_tree::AbstractTree;
+use lsm_tree::compaction::{MoveDown, PullDown};
+
+use super::corruption::send_view;
+use super::*;
+use crate::engine::Rows;
+
+fn write(state: &State, operations: impl IntoIterator<Item = Operation>) {
+    let index = state.applied().map_or(0, |applied| applied.index + 1);
+    state.apply(&[entry(index, 0, operations.into_iter().map(plain).collect())]).unwrap();
+    state.persist().unwrap();
+}
+
+fn value(state: &State, key: &str) -> Option<Bytes> {
+    state.reader().unwrap().get(key.as_bytes(), None).unwrap().map(|found| found.value)
+}
+
+/// Stores a filler in level 6, and the old versions of two keys in level 0.
+fn with_old_rows(dir: &TempDir) -> State {
+    let state = with_history(dir);
+    write(&state, [put("filler", "")]);
+    assert!(state.current_generation().merge_all_levels(u64::MAX).unwrap());
+    write(&state, [put("balance", "old"), put("token", "valid")]);
+    state
+}
+
+/// Does what a regular merge does if level 6 is large, and then replaces the rows that it has moved.
+fn merge_into_level_5_and_write(state: &State) {
+    let generation = state.current_generation();
+    generation.engine().unwrap().tree().compact(Arc::new(MoveDown(0, 5)), 0).unwrap();
+    write(state, [put("balance", "new"), Operation::Delete("token".into(), Condition::Always)]);
+}
+
+/// Waits until the thread whose directory in `/proc` is `task` blocks.
+fn wait_until_blocked(task: &Path) {
+    while !fs::read_to_string(Path::new("/proc").join(task).join("stat")).unwrap().contains(") S ") {
+        std::thread::yield_now();
+    }
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs /proc")]
+fn a_merge_that_has_waited_for_another_one_plans_with_the_new_levels() {
+    let dir = tempfile::tempdir().unwrap();
+    let state = with_old_rows(&dir);
+    let generation = state.current_generation();
+    let task = std::sync::OnceLock::new();
+    std::thread::scope(|scope| {
+        let regular_merge = generation.engine().unwrap().lock_levels();
+        scope.spawn(|| {
+            task.get_or_init(|| fs::read_link("/proc/thread-self").unwrap());
+            assert!(generation.merge_all_levels(u64::MAX).unwrap());
+        });
+        wait_until_blocked(task.wait());
+        merge_into_level_5_and_write(&state);
+        drop(regular_merge);
+    });
+    assert_eq!((value(&state, "balance"), value(&state, "token")), (Some("new".into()), None));
+}
+
+#[test]
+fn misordered_tables_are_recognized_and_remembered_and_lose_no_write() {
+    let dir = tempfile::tempdir().unwrap();
+    let state = with_old_rows(&dir);
+    merge_into_level_5_and_write(&state);
+    assert!(!open(&crashed_copy(&dir)).has_misordered_tables());
+    let applied = state.applied();
+    let generation = state.current_generation();
+    generation.engine().unwrap().tree().compact(Arc::new(PullDown(0, 6)), u64::MAX).unwrap();
+
+    let dir = crashed_copy(&dir);
+    let state = open(&dir);
+    assert!(state.has_misordered_tables());
+    assert_eq!((state.applied(), value(&state, "balance")), (applied, Some("new".into())));
+
+    // The next merge removes the evidence, and the deleted key stays.
+    assert!(state.current_generation().merge_all_levels(u64::MAX).unwrap());
+    let dir = crashed_copy(&dir);
+    let state = open(&dir);
+    assert!(state.has_misordered_tables() && value(&state, "token").is_some());
+
+    let other_dir = tempfile::tempdir().unwrap();
+    let other = open(&other_dir);
+    send_view(&state.snapshot_view().unwrap(), &other).unwrap();
+    assert!(other.has_misordered_tables(), "a copy has the same deleted keys");
+    let sound_dir = tempfile::tempdir().unwrap();
+    send_view(&with_old_rows(&sound_dir).snapshot_view().unwrap(), &state).unwrap();
+    assert!(!state.has_misordered_tables());
+}
+
+#[test]
+fn a_deeper_table_may_have_newer_rows_of_other_keys() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = Engine::open(dir.path(), CACHE).unwrap();
+    let levels = engine.lock_levels();
+    for (names, level) in [(&["b"][..], 5), (&["a", "c"], 6)] {
+        let rows = Rows::from_iter(names.iter().map(|name| (name.as_bytes().to_vec(), Some(Bytes::new()))));
+        engine.commit_without_log_entry(&rows).unwrap();
+        engine.flush().unwrap();
+        engine.tree().compact(Arc::new(MoveDown(0, level)), 0).unwrap();
+    }
+    drop(levels);
+    drop(engine);
+    assert!(!Engine::open(dir.path(), CACHE).unwrap().has_misordered_tables());
+}

@@ -1,0 +1,106 @@
+//! Background threads for the keyspaces: one measures disk usage, one counts keys, and one frees memory and disk space.
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use muster_common::warnings;
+
+use crate::disk::{DiskMonitor, DiskSpace, DiskUser};
+use crate::ring::RingSpace;
+use crate::state::State;
+
+const MEASURE_INTERVAL: Duration = Duration::from_millis(250);
+/// How often memory and disk space are reclaimed. The interval is short enough to clean up soon after a burst of
+/// writes, and long enough to cost almost nothing.
+const TIDY_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Owns the storage maintenance threads, and stops them when dropped. The simulation starts no such threads.
+pub(super) struct Maintenance {
+    keyspaces: Arc<Keyspaces>,
+    threads: Vec<JoinHandle<()>>,
+}
+
+struct Keyspaces {
+    state: Arc<State>,
+    ring: Arc<RingSpace>,
+    disk: Arc<DiskMonitor>,
+    ring_bytes: AtomicU64,
+    is_closing: AtomicBool,
+}
+
+impl Maintenance {
+    pub(super) fn start(state: Arc<State>, ring: Arc<RingSpace>, disk: Arc<DiskMonitor>) -> io::Result<Self> {
+        let keyspaces = Keyspaces { state, ring, disk, ring_bytes: AtomicU64::new(0), is_closing: false.into() };
+        let mut this = Self { keyspaces: Arc::new(keyspaces), threads: Vec::new() };
+        if cfg!(not(simulated)) {
+            this.spawn_periodic_thread("state-measure", MEASURE_INTERVAL, Keyspaces::measure_disk_usage)?;
+            this.spawn_periodic_thread("state-tidy", TIDY_INTERVAL, Keyspaces::reclaim_memory_and_disk)?;
+            this.spawn_periodic_thread("state-count", TIDY_INTERVAL, Keyspaces::count_keys)?;
+        }
+        Ok(this)
+    }
+
+    /// Bytes of the ring's files, as last measured.
+    pub(super) fn ring_bytes(&self) -> u64 {
+        self.keyspaces.ring_bytes.load(Ordering::Relaxed)
+    }
+
+    fn spawn_periodic_thread(&mut self, name: &str, interval: Duration, work: fn(&Keyspaces)) -> io::Result<()> {
+        let keyspaces = self.keyspaces.clone();
+        self.threads.push(std::thread::Builder::new().name(name.to_owned()).spawn(move || {
+            while !keyspaces.is_closing.load(Ordering::SeqCst) {
+                work(&keyspaces);
+                std::thread::park_timeout(interval);
+            }
+        })?);
+        Ok(())
+    }
+}
+
+impl Keyspaces {
+    fn measure_disk_usage(&self) {
+        self.ring_bytes.store(self.ring.measure_disk_usage(), Ordering::Relaxed);
+        let merge = self.state.space_needed_for_merge();
+        self.disk.update(|measured| measured.space_needed_mut(DiskUser::Kv).merge = merge);
+    }
+
+    fn count_keys(&self) {
+        warnings::track_task("count the keys", &self.state.update_key_counters());
+    }
+
+    fn reclaim_memory_and_disk(&self) {
+        // Allocate and free a large buffer to make mimalloc return unused memory to the OS. mimalloc returns memory
+        // only when it frees a page, which never happens on an idle node.
+        drop(std::hint::black_box(Vec::<u8>::with_capacity(1 << 20)));
+        // Skip the rest on a critically full disk. Reclaiming space writes files first, and running out of space would
+        // make the engine unusable until it is reopened. So would a deleted directory.
+        let disk = self.disk.state();
+        if disk.space == DiskSpace::Critical || disk.has_any_deleted_files() || self.state.ran_out_of_space() {
+            return;
+        }
+        let results = [
+            self.state.reclaim_space_if_idle(self.disk.state()),
+            self.state.collect_value_garbage(self.disk.state()),
+            self.ring.reclaim_space_if_idle(self.disk.state()),
+            self.ring.collect_value_garbage(self.disk.state()),
+        ];
+        warnings::track_task("reclaim disk space", &results.into_iter().collect::<Result<Vec<_>, _>>());
+    }
+}
+
+impl Drop for Maintenance {
+    fn drop(&mut self) {
+        self.keyspaces.is_closing.store(true, Ordering::SeqCst);
+        self.keyspaces.state.stop_table_merges();
+        self.keyspaces.ring.stop_table_merges();
+        for thread in self.threads.drain(..) {
+            thread.thread().unpark();
+            if thread.join().is_err() {
+                log::error!("a storage maintenance thread panicked");
+            }
+        }
+    }
+}

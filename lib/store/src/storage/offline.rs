@@ -1,0 +1,63 @@
+//! Verifies the data directory of a stopped node without changing it.
+
+use std::fs::{File, TryLockError};
+use std::path::Path;
+
+use muster_api::users::KeyspaceKind;
+
+use crate::corruption::MISORDERED_TABLES;
+use crate::files::OpenError;
+use crate::files::layout::{FORMAT, LOCK, LOG, RING, STATE};
+use crate::format::read_format;
+use crate::integrity::offline::{check_state_covers_purged_entries, verify_state_offline};
+use crate::log::Log;
+use crate::ring::RingMember;
+
+/// Verifies the data directory of a stopped node without changing it, and returns a description of each problem.
+/// `has_ring` says whether the node must have ring data. Blocks.
+///
+/// # Errors
+/// When the directory cannot be checked at all, for example because a node is using it.
+pub fn verify_offline(dir: &Path, has_ring: bool) -> Result<Vec<String>, OpenError> {
+    // A copy of a data directory may lack the lock file.
+    let lock = File::open(dir.join(LOCK));
+    if let Ok(Err(TryLockError::WouldBlock)) = lock.as_ref().map(File::try_lock_shared) {
+        return Err(OpenError::locked(dir));
+    }
+    let mut problems = Vec::new();
+    match read_format(dir) {
+        Ok(Some(_)) => {}
+        Ok(None) => problems.push(format!("{}: the file is missing", dir.join(FORMAT).display())),
+        Err(OpenError::Corrupt(problem)) => problems.push(problem),
+        Err(error) => return Err(error),
+    }
+    verify_keyspace_offline(dir, KeyspaceKind::Kv, &mut problems);
+    let ring = dir.join(RING);
+    if has_ring || ring.join(LOG).exists() {
+        match RingMember::read(&ring) {
+            Ok(Some(_)) => {}
+            Ok(None) => problems.push(format!("{}: member.json is missing", ring.display())),
+            Err(error) => problems.push(error.to_string()),
+        }
+        verify_keyspace_offline(&ring, KeyspaceKind::Ring, &mut problems);
+    }
+    Ok(problems)
+}
+
+fn verify_keyspace_offline(dir: &Path, keyspace: KeyspaceKind, problems: &mut Vec<String>) {
+    let purged = Log::verify_offline(&dir.join(LOG)).unwrap_or_else(|error| {
+        problems.push(error.to_string());
+        None
+    });
+    match verify_state_offline(dir, keyspace) {
+        Ok(state) => {
+            problems
+                .extend(check_state_covers_purged_entries(dir, purged, state.applied).err().map(|it| it.to_string()));
+            problems.extend(state.problems);
+            if state.has_misordered_tables {
+                problems.push(format!("{}: {MISORDERED_TABLES}", dir.join(STATE).display()));
+            }
+        }
+        Err(error) => problems.push(error.to_string()),
+    }
+}

@@ -1,0 +1,20 @@
+//! Helpers for threads that block.
+
+use tokio::runtime::{Handle, RuntimeFlavor};
+
+/// Runs a closure that may block. On a multi-threaded runtime, the other tasks of this thread move to another thread
+/// first.
+pub fn run_blocking_in_place<T>(run: impl FnOnce() -> T) -> T {
+    match Handle::try_current().map(|handle| handle.runtime_flavor()) {
+        Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(run),
+        // Without a multi-threaded runtime, there is no other thread to move tasks to.
+        Ok(_) | Err(_) => run(),
+    }
+}
+
+/// Lowers the priority of the calling thread, so that requests run first. If that fails, the priority stays as it is.
+pub(crate) fn lower_thread_priority() {
+    // Only Linux applies `nice` to a single thread. Elsewhere it would slow down the whole process.
+    #[cfg(target_os = "linux")]
+    let _: Result<_, _> = rustix::process::nice(10);
+}
