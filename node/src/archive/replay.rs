@@ -21,6 +21,7 @@ use muster_store::log::free_bytes;
 use muster_store::memory;
 use muster_store::model::kv::times::{TimeSearch, UnknownTime};
 use muster_store::model::{ClusterOperation, Command, Position, Write};
+use muster_store::options::StorageOptions;
 use muster_store::state::{State, StateChange, StateEntry};
 use tempfile::TempDir;
 
@@ -97,8 +98,9 @@ impl Replay {
     ) -> Result<Self, ArchiveError> {
         let (&snapshot, earlier) = snapshots.split_last().ok_or(ArchiveError::NoSnapshot(branch.timeline.id))?;
         let scratch = TempDir::with_prefix_in("muster-replay-", &options.dir)?;
+        let storage = StorageOptions { cache_bytes: options.cache_bytes, ..StorageOptions::default() };
         let mut this = Self {
-            state: State::open(&scratch.path().join("state"), options.cache_bytes)?,
+            state: State::open(&scratch.path().join("state"), &storage)?,
             ring: tempfile::tempfile_in(&scratch)?,
             snapshot,
             index: snapshot.index,

@@ -72,7 +72,8 @@ pub(super) fn id(number: u128) -> Uuid {
 }
 
 fn storage(dir: &TempDir) -> Arc<Storage> {
-    let options = StorageOptions { cache_bytes: 1 << 20, segment_bytes: 1 << 20, reserve_bytes: 0 };
+    let options =
+        StorageOptions { cache_bytes: 1 << 20, segment_bytes: 1 << 20, reserve_bytes: 0, ..StorageOptions::default() };
     Arc::new(Storage::open(dir.path(), &options).unwrap())
 }
 

@@ -425,7 +425,12 @@ mod tests {
         let dir = dir.path().to_str().unwrap();
         let args = ["muster-node", "--data-dir", dir, "--http", "127.0.0.1:0", "--peer", "127.0.0.1:0"];
         let flags = flags::try_parse(args.map(Into::into)).unwrap();
-        let options = StorageOptions { cache_bytes: 1 << 20, segment_bytes: 1 << 20, reserve_bytes: 0 };
+        let options = StorageOptions {
+            cache_bytes: 1 << 20,
+            segment_bytes: 1 << 20,
+            reserve_bytes: 0,
+            ..StorageOptions::default()
+        };
         let dir = LockedDir::lock_without_anchor(&flags.data_dir).unwrap();
         let data = DataDir::open(&flags, &dir, &options).unwrap();
         let sockets = port::bind(flags.peer).await.unwrap();

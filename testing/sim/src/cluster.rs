@@ -203,7 +203,12 @@ impl Cluster {
         self.nodes[node].process = Arc::new(Mutex::new(Process { stop: Some(stop), ..Process::default() }));
         let process = Arc::downgrade(&self.nodes[node].process);
         let port = Port { node, requests: self.requests.clone(), recorder: self.recorder.clone(), process };
-        let options = StorageOptions { cache_bytes: flags.cache_size.0, segment_bytes: SEGMENT, reserve_bytes: 0 };
+        let options = StorageOptions {
+            cache_bytes: flags.cache_size.0,
+            segment_bytes: SEGMENT,
+            reserve_bytes: 0,
+            ..StorageOptions::default()
+        };
         let keys = flags.keys_file.as_deref().map(|file| PeerKeys::open_keys_file(file).expect("valid keys"));
         self.run_on_new_runtime(node, Supervisor::new(flags, options, keys, port, stop_requests));
     }

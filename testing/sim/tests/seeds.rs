@@ -126,7 +126,8 @@ fn nodes_see_the_free_space_of_a_simulated_disk() {
     let mut sim = Simulation::new(1);
     let dir = tempfile::tempdir().unwrap();
     let machine = sim.add(IpAddr::V4(Ipv4Addr::new(10, 0, 0, 1)));
-    let options = StorageOptions { cache_bytes: 1 << 20, segment_bytes: 1 << 20, reserve_bytes: 0 };
+    let options =
+        StorageOptions { cache_bytes: 1 << 20, segment_bytes: 1 << 20, reserve_bytes: 0, ..StorageOptions::default() };
     let free = sim.within(machine, || Storage::open(dir.path(), &options).unwrap().status().disk.free_bytes);
     assert_eq!(free, disk::FREE_BYTES);
 }

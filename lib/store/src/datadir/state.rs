@@ -309,7 +309,7 @@ mod tests {
         fs::create_dir_all(dir.join("lost+found")).unwrap();
         assert_eq!([state_with(".snapshot", Some("")), state_with("log", Some(""))], [Empty, Foreign]);
 
-        let options = StorageOptions { cache_bytes: 1 << 20, segment_bytes: 64 << 10, reserve_bytes: 0 };
+        let options = StorageOptions::small();
         let mut identity = Identity::open(dir, false).unwrap();
         drop(Storage::open(dir, &options).unwrap());
         assert_eq!(state(), Unjoined);

@@ -23,50 +23,52 @@ use crate::error::{ASK_DOCTOR, StateError};
 use crate::event_log::EventLog;
 use crate::files::media;
 use crate::model::Position;
+use crate::options::Thresholds;
 use crate::values::ValueLog;
-
-/// The minimum size of a memtable. The minimum is small, so that a node with little data uses little memory.
-const MIN_MEMTABLE: u64 = 2 << 20;
 
 /// The memtable's size limit is the total size of the tables divided by this number. The limit grows with the data,
 /// because merging small memtables into large tables would cause high write amplification.
 const TABLES_SHARE: u64 = 16;
 
-/// The memtable's size limit is at most the cache size divided by this, and never above 32 MiB. This limit also bounds
-/// the size of a merge.
+/// The memtable's size limit is at most the cache size divided by this.
 const CACHE_SHARE: u64 = 4;
-const MAX_MEMTABLE: u64 = TARGET_TABLE_BYTES / 2;
-
-/// The number of runs in level 0 that triggers a merge. In a measurement that overwrote 400 MB, the write amplification
-/// was 7.1 with 8 runs and 4.6 with 16. More runs would slow down reads.
-const L0_THRESHOLD: u8 = 16;
 
 /// Table merges count as cheap if the value log is more than this many times as large as the tables, because they then
-/// cause only a small share of the disk writes. In that case, level 0 is merged as soon as it has
-/// [`L0_THRESHOLD_IF_CHEAP`] runs, which speeds up scans.
+/// cause only a small share of the disk writes. In that case, level 0 is merged at a quarter of its usual number of runs,
+/// which speeds up scans.
 const VALUES_FACTOR: u64 = 32;
-const L0_THRESHOLD_IF_CHEAP: u8 = 4;
 
-/// Full memtables are not flushed while level 0 has more runs than this, because reads have to check every run.
-const MAX_L0_RUNS: usize = 2 * L0_THRESHOLD as usize;
-
-/// When level 0 has more runs than this, merges are no longer throttled, and each batch is delayed by [`DELAY_PER_RUN`]
-/// per excess run. This backpressure slows writers gradually before they would have to stall.
-const SLOWDOWN_L0_RUNS: usize = MAX_L0_RUNS * 3 / 4;
+/// See [`Thresholds::slowdown_l0_runs`].
 const DELAY_PER_RUN: Duration = Duration::from_millis(2);
 
 /// The event log is fsynced in the background once it has more than this many unsynced bytes.
 #[cfg(not(simulated))]
 const UNSYNCED_EVENTS: u64 = 256 << 10;
 
-/// The target size of a table.
-const TARGET_TABLE_BYTES: u64 = 64 << 20;
+impl Thresholds {
+    /// The largest size limit of a memtable, 32 MiB. This limit also bounds the size of a merge.
+    fn max_memtable_bytes(&self) -> u64 {
+        self.table_bytes / 2
+    }
 
-/// The maximum size of a table merge, 3 GiB. The largest merge combines level 0 with the level below it. Level 0 holds
-/// up to [`MAX_L0_RUNS`] flushed memtables, each up to twice the memtable size limit. The level below holds up to
-/// [`L0_THRESHOLD`] tables.
-pub(crate) const MAX_MERGE_BYTES: u64 =
-    2 * MAX_L0_RUNS as u64 * MAX_MEMTABLE + L0_THRESHOLD as u64 * TARGET_TABLE_BYTES;
+    /// Full memtables are not flushed while level 0 has more runs than this, because reads have to check every run.
+    fn max_l0_runs(&self) -> usize {
+        2 * usize::from(self.l0_runs)
+    }
+
+    /// When level 0 has more runs than this, merges are no longer throttled, and each batch is delayed by
+    /// [`DELAY_PER_RUN`] per excess run. This backpressure slows writers gradually before they would have to stall.
+    fn slowdown_l0_runs(&self) -> usize {
+        self.max_l0_runs() * 3 / 4
+    }
+
+    /// The maximum size of a regular merge, 3 GiB. The largest one combines level 0 with the level below it. Level 0 holds
+    /// up to [`Self::max_l0_runs`] flushed memtables, each up to twice the memtable size limit. The level below holds up to
+    /// [`Self::l0_runs`] tables.
+    pub(crate) fn max_merge_bytes(&self) -> u64 {
+        2 * self.max_l0_runs() as u64 * self.max_memtable_bytes() + u64::from(self.l0_runs) * self.table_bytes
+    }
+}
 
 /// The state that the engine shares with its threads and its snapshots.
 pub(super) struct EngineShared {
@@ -87,7 +89,7 @@ pub(super) struct EngineShared {
     pub(super) searching: Mutex<()>,
     /// Held during a collection of values.
     pub(super) last_collection: Mutex<Option<LastCollection>>,
-    pub(super) cache_bytes: u64,
+    pub(super) thresholds: &'static Thresholds,
     /// Set when a write fails because the disk is full.
     pub(super) ran_out_of_space: AtomicBool,
     pub(super) has_misordered_tables: AtomicBool,
@@ -101,6 +103,8 @@ pub(super) struct BatchPosition {
 }
 
 pub(super) struct EngineStatus {
+    pub(super) cache_bytes: u64,
+    pub(super) thresholds: &'static Thresholds,
     pub(super) view: View,
     pub(super) committed: BatchPosition,
     pub(super) flushed: BatchPosition,
@@ -125,20 +129,21 @@ impl EngineStatus {
     }
 
     /// Returns whether the memtable is closed, or its size has reached its limit multiplied by `times`.
-    pub(super) fn is_memtable_full(&self, cache_bytes: u64, times: u64) -> bool {
-        let limit =
-            (self.view.tables.bytes / TABLES_SHARE).min(cache_bytes / CACHE_SHARE).clamp(MIN_MEMTABLE, MAX_MEMTABLE);
+    pub(super) fn is_memtable_full(&self, times: u64) -> bool {
+        let limit = (self.view.tables.bytes / TABLES_SHARE)
+            .min(self.cache_bytes / CACHE_SHARE)
+            .clamp(self.thresholds.min_memtable_bytes, self.thresholds.max_memtable_bytes());
         self.view.memtable.is_closed || self.view.memtable.bytes >= times * limit
     }
 
     /// Returns whether writers must stall because flushes are behind and the memtable has reached twice its limit.
-    pub(super) fn writers_must_stall(&self, cache_bytes: u64) -> bool {
-        self.failed.is_none() && self.is_memtable_full(cache_bytes, 2)
+    pub(super) fn writers_must_stall(&self) -> bool {
+        self.failed.is_none() && self.is_memtable_full(2)
     }
 
     /// Returns how long to delay a batch because merges are behind.
     pub(super) fn backpressure_delay(&self) -> Option<Duration> {
-        let excess = self.view.tables.runs.saturating_sub(SLOWDOWN_L0_RUNS);
+        let excess = self.view.tables.runs.saturating_sub(self.thresholds.slowdown_l0_runs());
         (excess > 0).then(|| DELAY_PER_RUN * excess as u32)
     }
 
@@ -161,7 +166,7 @@ impl EngineShared {
         // Seal the memtable. It stays readable until its tables are published.
         let (rows, batches) = {
             let mut status = self.status.lock();
-            let is_due = status.is_memtable_full(self.cache_bytes, 1) && status.view.tables.runs <= MAX_L0_RUNS;
+            let is_due = status.is_memtable_full(1) && status.view.tables.runs <= self.thresholds.max_l0_runs();
             if !is_due && status.flush_requested_up_to <= status.flushed.batches {
                 return Ok(false);
             }
@@ -189,7 +194,7 @@ impl EngineShared {
         self.notify_simulated_disk()?;
         // Replace the sealed memtable with the new tables in a single step.
         self.publish_tables(|status| {
-            status.view.dead_ranges.split_at(&status.view.sealed.live);
+            status.view.dead_ranges.split_at(&status.view.sealed.live, self.thresholds.dead_range_splits);
             status.view.flushes += 1;
             status.view.sealed = Memtable::default();
             status.flushed = batches;
@@ -234,10 +239,12 @@ impl EngineShared {
 
     pub(super) fn run_leveled_merge(&self) -> lsm_tree::Result<bool> {
         let merging = self.merging.lock();
-        let table_bytes = self.status.lock().view.tables.bytes;
-        let together =
-            if self.values.bytes() > table_bytes * VALUES_FACTOR { L0_THRESHOLD_IF_CHEAP } else { L0_THRESHOLD };
-        let strategy = Leveled::default().with_l0_threshold(together).with_table_target_size(TARGET_TABLE_BYTES);
+        let Thresholds { l0_runs, table_bytes, level_ratio, .. } = *self.thresholds;
+        let is_cheap = self.values.bytes() > self.status.lock().view.tables.bytes * VALUES_FACTOR;
+        let strategy = Leveled::default()
+            .with_l0_threshold(if is_cheap { l0_runs.div_ceil(4) } else { l0_runs })
+            .with_table_target_size(table_bytes)
+            .with_level_ratio_policy(vec![level_ratio]);
         self.merge_tables(&merging, Arc::new(strategy))
     }
 

@@ -16,11 +16,7 @@ use std::time::{Duration, Instant};
 use super::{Engine, LiveValues, SearchStep};
 use crate::disk::DiskState;
 use crate::error::StateError;
-use crate::values::{FILE, Pointer, ValueFile, ValueLog};
-
-/// The pause between two garbage collections, as a multiple of the time that the last search for live values took. The
-/// pause is skipped if space is needed.
-const PAUSE_FACTOR: u32 = 50;
+use crate::values::{Pointer, ValueFile, ValueLog};
 
 /// Facts about the last garbage collection, used to decide when the next collection is due.
 #[derive(Debug, Clone, Copy)]
@@ -115,6 +111,7 @@ impl Engine {
     /// neither writes nor flushes.
     pub(crate) fn collect_value_garbage(&self, disk: DiskState) -> Result<(), StateError> {
         let log = self.value_log();
+        let file_bytes = self.thresholds().value_file_bytes;
         let pressure = SpacePressure::from_disk_state(disk, log.bytes());
         let inputs = CollectionInputs {
             tables: self.table_set_version(),
@@ -124,16 +121,17 @@ impl Engine {
         };
         let mut last = self.shared.last_collection.lock();
         let is_due = last.is_none_or(|last| {
-            let pause_is_over = cfg!(any(test, simulated)) || Instant::now() >= last.pause_until;
+            let pause_is_over = Instant::now() >= last.pause_until;
             let has_grown = log.bytes() > last.bytes + last.bytes / 4;
             inputs != last.inputs && (pause_is_over || has_grown || pressure != SpacePressure::Low)
         });
-        if !is_due || log.bytes() < FILE {
+        if !is_due || log.bytes() < file_bytes {
             return Ok(());
         }
-        let room = (disk.bytes_until_full() / 2 + 2 * FILE).min(disk.free_bytes / 2);
+        let room = (disk.bytes_until_full() / 2 + 2 * file_bytes).min(disk.free_bytes / 2);
         let searched = self.rewrite_files_with_garbage(pressure, room);
-        let pause = searched.as_ref().copied().unwrap_or(Duration::from_secs(1)) * PAUSE_FACTOR;
+        let pause =
+            searched.as_ref().copied().unwrap_or(Duration::from_secs(1)) * self.thresholds().collection_pause_factor;
         let inputs = CollectionInputs { lingering_bytes: log.undeleted_replaced_bytes(), ..inputs };
         *last = Some(LastCollection { inputs, bytes: log.bytes(), pause_until: Instant::now() + pause });
         searched.map(drop)
@@ -143,6 +141,7 @@ impl Engine {
     /// Returns how long the search for live values took.
     fn rewrite_files_with_garbage(&self, pressure: SpacePressure, room: u64) -> Result<Duration, StateError> {
         let log = self.value_log();
+        let file_bytes = self.thresholds().value_file_bytes;
         // Search for the values that the tables or the history refer to. A file can be packed only if it is closed for
         // appends and the rows of all its values have been flushed.
         let flushed = self.flushed_snapshot();
@@ -157,8 +156,8 @@ impl Engine {
         for file in files {
             let Some(live) = marks.take_live_values_before(file.end())? else { return Ok(marks.took) };
             let is_wanted =
-                pressure.has_enough_garbage(file.bytes(), total_value_bytes(&live)) || file.bytes() < FILE / 4;
-            if !is_wanted || total_value_bytes(&group.live) + total_value_bytes(&live) > FILE {
+                pressure.has_enough_garbage(file.bytes(), total_value_bytes(&live)) || file.bytes() < file_bytes / 4;
+            if !is_wanted || total_value_bytes(&group.live) + total_value_bytes(&live) > file_bytes {
                 rewrite_files_if_worthwhile(log, std::mem::take(&mut group), pressure, room)?;
             }
             if is_wanted {

@@ -26,8 +26,6 @@ use super::memtable::RowSet;
 const MAX_BYTES: usize = 256 << 10;
 /// The memory of a range, in addition to its bounds.
 const OVERHEAD: usize = 64;
-/// How often one flush splits a range. The rest of the range is forgotten, since it is filling up with live rows.
-const MAX_SPLITS: usize = if cfg!(test) { 3 } else { 64 };
 
 /// Disjoint, half-open ranges of row names. Cheap to clone.
 #[derive(Clone, Default)]
@@ -64,7 +62,7 @@ impl DeadRanges {
     }
 
     /// Excludes the live rows that a flush has moved into the tables.
-    pub(super) fn split_at(&mut self, flushed: &RowSet) {
+    pub(super) fn split_at(&mut self, flushed: &RowSet, max_splits: usize) {
         for (mut start, end) in std::mem::take(self).end_by_start {
             // Readers and writers wait for this loop, so start over if there are many ranges. Most of them are then
             // fragments of a range that has filled up again.
@@ -72,7 +70,7 @@ impl DeadRanges {
                 *self = Self::default();
                 return;
             }
-            for _ in 0..MAX_SPLITS {
+            for _ in 0..max_splits {
                 let Some((row, _)) = flushed.first_between(Included(&start), Excluded(&end)) else {
                     self.insert(start, end);
                     break;

@@ -10,8 +10,6 @@ use crate::event_log::record::parse_records;
 use crate::memory;
 use crate::values::{Pointer, Stub};
 
-/// The maximum number of pointers that one pass keeps in memory. Two million pointers use 32 MiB.
-const MAX_POINTERS: usize = if cfg!(test) { 16 } else { memory::VALUE_POINTERS.unscaled / 16 };
 /// The number of rows that one search step reads, chosen to take about a millisecond. [`STEP_BYTES`] is the equivalent
 /// for events.
 const STEP_ROWS: usize = 2_048;
@@ -48,6 +46,7 @@ struct SearchPass {
 struct LowestPointers {
     range: std::ops::Range<u64>,
     pointers: Vec<Pointer>,
+    limit: usize,
 }
 
 impl LiveValues {
@@ -88,7 +87,11 @@ impl LiveValues {
         let pass = self.pass.get_or_insert_with(|| SearchPass {
             rows: Some(self.snapshot.range(..)),
             next_event: self.first_event,
-            lowest: LowestPointers { range: self.remaining.clone(), pointers: Vec::new() },
+            lowest: LowestPointers {
+                range: self.remaining.clone(),
+                pointers: Vec::new(),
+                limit: memory::scale_to_memory_limit(self.snapshot.shared.thresholds.value_pointers),
+            },
         });
         if pass.rows.is_some() {
             pass.read_rows()?;
@@ -135,7 +138,7 @@ impl LowestPointers {
     fn add_if_stub_in_range(&mut self, stored: &[u8]) {
         let Some(stub) = Stub::parse(stored).filter(|stub| self.range.contains(&stub.pointer.address)) else { return };
         self.pointers.push(stub.pointer);
-        let limit = memory::scale_to_memory_limit(MAX_POINTERS);
+        let limit = self.limit;
         if self.pointers.len() >= limit {
             self.sort_and_dedup();
             let kept = limit / 4 * 3;

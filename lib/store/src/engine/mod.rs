@@ -38,11 +38,10 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::thread::JoinHandle;
 
 use bytes::Bytes;
-use lsm_tree::config::PinningPolicy;
+use lsm_tree::config::{BlockSizePolicy, PinningPolicy};
 use lsm_tree::{AbstractTree, AnyTree, Cache, Config, SequenceNumberCounter};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
-pub(crate) use self::background::MAX_MERGE_BYTES;
 use self::background::{BatchPosition, EngineShared, EngineStatus};
 use self::dead_ranges::DeadRanges;
 pub(crate) use self::levels::{LAST_LEVEL, Level};
@@ -59,6 +58,7 @@ use crate::error::StateError;
 use crate::event_log::{EventLog, EventLogPosition};
 use crate::files::{Access, OpenError};
 use crate::model::Position;
+use crate::options::{StorageOptions, Thresholds};
 use crate::values;
 use crate::values::ValueLog;
 
@@ -77,8 +77,8 @@ pub(crate) struct Engine {
 
 impl Engine {
     /// Opens the engine in a directory, or creates it.
-    pub(crate) fn open(dir: &Path, cache_bytes: u64) -> lsm_tree::Result<Self> {
-        let mut engine = Self::open_without_threads(dir, dir, CorruptionMarks::open(dir)?, cache_bytes)?;
+    pub(crate) fn open(dir: &Path, options: &StorageOptions) -> lsm_tree::Result<Self> {
+        let mut engine = Self::open_without_threads(dir, dir, CorruptionMarks::open(dir)?, options)?;
         // A corrupt table does not keep the engine from opening. The reads that need the table report it.
         match engine.check_table_order() {
             Ok(true) => engine.record_misordered_tables()?,
@@ -98,17 +98,19 @@ impl Engine {
         dir: &Path,
         tree_dir: &Path,
         marks: CorruptionMarks,
-        cache_bytes: u64,
+        options: &StorageOptions,
     ) -> lsm_tree::Result<Self> {
+        let StorageOptions { cache_bytes, thresholds, .. } = *options;
         let numbers = SequenceNumberCounter::default();
-        let pace = WriteThrottle::new(dir.join("tables"));
+        let pace = WriteThrottle::new(dir.join("tables"), thresholds.throttle_step_bytes);
         let marks = Arc::new(marks);
-        let events = Arc::new(EventLog::new(dir.join("history"), marks.clone()));
+        let events = Arc::new(EventLog::new(dir.join("history"), marks.clone(), thresholds.history_segment_bytes));
         // Partition the index and filter of merged and ingested tables into 4 KiB blocks. An unpartitioned filter can
         // be larger than the cache, and every lookup would then read it from disk again.
         let split = || PinningPolicy::new([false, true]);
         let config = Config::new(tree_dir, numbers.clone(), SequenceNumberCounter::default())
             .use_cache(Arc::new(Cache::with_capacity_bytes(cache_bytes / BLOCK_CACHE_DIVISOR)))
+            .data_block_size_policy(BlockSizePolicy::all(thresholds.block_bytes))
             .index_block_partitioning_policy(split())
             .filter_block_partitioning_policy(split())
             // Keep all tables open, so that they stay readable if they are deleted.
@@ -127,6 +129,8 @@ impl Engine {
             flushes: 0,
         };
         let status = EngineStatus {
+            cache_bytes,
+            thresholds,
             view,
             committed: BatchPosition::default(),
             flushed: BatchPosition::default(),
@@ -142,14 +146,14 @@ impl Engine {
             sequence_numbers: numbers,
             throttle: pace,
             events,
-            values: ValueLog::new(&dir.join("values"), marks.clone()),
+            values: ValueLog::new(&dir.join("values"), marks.clone(), thresholds),
             corruption_marks: marks,
             status: Mutex::new(status),
             changed: Condvar::new(),
             merging: Mutex::default(),
             searching: Mutex::default(),
             last_collection: Mutex::default(),
-            cache_bytes,
+            thresholds,
             ran_out_of_space: AtomicBool::new(false),
             has_misordered_tables: AtomicBool::new(false),
         });
@@ -173,6 +177,10 @@ impl Engine {
             })?);
         }
         Ok(())
+    }
+
+    pub(crate) fn thresholds(&self) -> &'static Thresholds {
+        self.shared.thresholds
     }
 
     /// Returns the share of `cache_bytes` that is available for the row cache.
@@ -258,12 +266,12 @@ impl Engine {
             MutexGuard::unlocked(&mut status, || std::thread::sleep(delay));
         }
         // Stall until the memtable has room.
-        while status.writers_must_stall(shared.cache_bytes) {
+        while status.writers_must_stall() {
             shared.wait_for_background_work(&mut status);
         }
         status.check_not_failed()?;
         status.insert_batch(rows, position);
-        let is_full = status.is_memtable_full(shared.cache_bytes, 1);
+        let is_full = status.is_memtable_full(1);
         let is_flushing = !status.view.sealed.is_empty();
         shared.throttle.skip_pauses.store(is_full && is_flushing || status.backpressure_delay().is_some(), Relaxed);
         // Wake the background threads if a flush or an fsync is due. A flush in progress needs no wakeup, because its
@@ -287,7 +295,7 @@ impl Engine {
         let mut status = shared.status.lock();
         status.view.memtable.is_closed = !status.view.memtable.is_empty();
         shared.wake_background_threads(&mut status);
-        while status.writers_must_stall(shared.cache_bytes) {
+        while status.writers_must_stall() {
             shared.wait_for_background_work(&mut status);
         }
         status.check_not_failed()?;
@@ -312,7 +320,7 @@ impl Engine {
     pub(crate) fn can_commit_without_blocking(&self) -> bool {
         let status = self.shared.status.lock();
         self.event_log().can_append_without_blocking()
-            && !status.writers_must_stall(self.shared.cache_bytes)
+            && !status.writers_must_stall()
             && status.backpressure_delay().is_none()
     }
 
@@ -433,7 +441,7 @@ impl Engine {
         if self.shared.merging.is_locked() || self.ran_out_of_space() {
             0
         } else {
-            self.table_bytes().min(MAX_MERGE_BYTES)
+            self.table_bytes().min(self.thresholds().max_merge_bytes())
         }
     }
 
@@ -485,7 +493,7 @@ mod tests {
     fn a_lookup_reads_little_of_a_large_table() {
         const ROWS: u32 = 100_000;
         let dir = tempfile::tempdir().unwrap();
-        let engine = Engine::open(dir.path(), 1 << 20).unwrap();
+        let engine = Engine::open(dir.path(), &StorageOptions::small()).unwrap();
         engine.ingest_sorted_rows(|write| (0..ROWS).try_for_each(|row| write(&row.to_be_bytes(), &[7; 100]))).unwrap();
         let before = bytes_read();
         for row in (0..ROWS).step_by(ROWS as usize / 100) {

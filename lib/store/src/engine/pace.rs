@@ -20,11 +20,8 @@ use lsm_tree::compaction::filter::{CompactionFilter, Context, Factory, ItemAcces
 use super::foreign::is_table;
 use crate::rows::{DELETED, Deletion};
 
-/// The bytes to write between pauses. A disk writes this much in a few milliseconds at most.
-const STEP: usize = 512 << 10;
-/// The bytes to write between fsyncs when writers are about to stall. It is larger than [`STEP`], so that a disk with
-/// slow fsyncs keeps up.
-const HURRIED_STEP: usize = 2 << 20;
+/// When writers are about to stall, a step is this many times as large, so that a disk with slow fsyncs keeps up.
+const HURRY_FACTOR: usize = 4;
 
 /// The maximum pause between two bursts of writes. A pause normally lasts as long as the preceding burst, so this limit
 /// matters only if the disk hangs.
@@ -34,6 +31,7 @@ const MAX_PAUSE: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub(super) struct WriteThrottle {
     tables: PathBuf,
+    step_bytes: usize,
     /// Set when writers are about to stall, which disables the pauses.
     pub(super) skip_pauses: AtomicBool,
     /// Set when the engine is about to close. Merges are then aborted, and flushes no longer pause.
@@ -51,8 +49,8 @@ pub(super) struct ThrottledWrite {
 }
 
 impl WriteThrottle {
-    pub(super) fn new(tables: PathBuf) -> Arc<Self> {
-        Arc::new(Self { tables, skip_pauses: AtomicBool::new(false), is_closing: AtomicBool::new(false) })
+    pub(super) fn new(tables: PathBuf, step_bytes: usize) -> Arc<Self> {
+        Arc::new(Self { tables, step_bytes, skip_pauses: AtomicBool::new(false), is_closing: AtomicBool::new(false) })
     }
 
     pub(super) fn start_throttled_write(self: &Arc<Self>) -> ThrottledWrite {
@@ -78,11 +76,11 @@ impl WriteThrottle {
 }
 
 impl ThrottledWrite {
-    /// Counts the bytes of a written row. After every [`STEP`] bytes, fsyncs the tables and pauses.
+    /// Counts the bytes of a written row. After each step, fsyncs the tables and pauses.
     pub(super) fn record_write_and_throttle(&mut self, bytes: usize) -> io::Result<()> {
         self.bytes += bytes;
         let hurries = self.pace.skip_pauses.load(Relaxed) || self.pace.is_closing.load(Relaxed);
-        let step = if hurries { HURRIED_STEP } else { STEP };
+        let step = self.pace.step_bytes * if hurries { HURRY_FACTOR } else { 1 };
         if self.bytes >= step && cfg!(not(simulated)) {
             self.pace.sync_tables_modified_since(self.since)?;
             if !hurries {

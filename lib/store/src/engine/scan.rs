@@ -13,9 +13,6 @@ use super::memtable::Memtable;
 use super::view::{Range, RawTableRows, View};
 use crate::error::StateError;
 
-/// A scan looks for a dead range after this many consecutive deleted rows, which cost about as much as a seek.
-const ROWS_PER_SEEK: usize = if cfg!(any(test, simulated)) { 2 } else { 32 };
-
 /// An iterator over the names and values of rows. A row in a memtable shadows the same row in a table.
 pub(crate) struct RowIter {
     memory: Peekable<MemoryRows>,
@@ -96,6 +93,7 @@ impl TableRows {
     }
 
     fn read_next_row(&mut self) -> lsm_tree::Result<Option<(Slice, Slice)>> {
+        let rows_per_seek = self.shared.thresholds.rows_per_seek;
         let mut deleted: usize = 0;
         let found = loop {
             let Some(row) = self.rows.next().transpose()? else { break None };
@@ -104,10 +102,10 @@ impl TableRows {
             }
             deleted += 1;
             // Under heavy writes, a long scan may never end before the next flush. The next scan can then resume here.
-            if deleted.is_multiple_of(ROWS_PER_SEEK * ROWS_PER_SEEK) {
+            if deleted.is_multiple_of(rows_per_seek * rows_per_seek) {
                 self.remember_dead_range(row.key.user_key.clone());
             }
-            if deleted.is_multiple_of(ROWS_PER_SEEK)
+            if deleted.is_multiple_of(rows_per_seek)
                 && let Some(end) = self.view.dead_ranges.find_end(&row.key.user_key)
             {
                 self.rows = self.view.tables.scan(end.clone(), self.range.1.clone());
@@ -115,7 +113,7 @@ impl TableRows {
         };
         #[cfg(test)]
         tests::DELETED_ROWS_READ.set(tests::DELETED_ROWS_READ.get() + deleted);
-        if deleted > ROWS_PER_SEEK {
+        if deleted > rows_per_seek {
             match (&found, &self.range.1) {
                 (Some((end, _)), _) | (None, Included(end) | Excluded(end)) => self.remember_dead_range(end.clone()),
                 (None, Unbounded) => {}
@@ -198,7 +196,7 @@ mod tests {
     #[test]
     fn only_the_first_scan_reads_deleted_rows_even_if_the_churn_continues() {
         let dir = tempfile::tempdir().unwrap();
-        let engine = Engine::open(dir.path(), 1 << 20).unwrap();
+        let engine = Engine::open(dir.path(), &crate::options::StorageOptions::small()).unwrap();
         commit(&engine, 0..1_000, Some("job"));
         engine.flush().unwrap();
         commit(&engine, 0..2_000, None);
@@ -218,7 +216,7 @@ mod tests {
         for seed in 0..4 {
             let mut random = StdRng::seed_from_u64(seed);
             let dir = tempfile::tempdir().unwrap();
-            let engine = Engine::open(dir.path(), 1 << 20).unwrap();
+            let engine = Engine::open(dir.path(), &crate::options::StorageOptions::small()).unwrap();
             let mut model = BTreeMap::new();
             let mut flushed = BTreeMap::new();
             let mut snapshots = Vec::new();

@@ -39,12 +39,6 @@ use crate::files::{Access, OpenError, media, path_exists, recreate_subdir, sync_
 use crate::rows::History;
 use crate::values::len_in_value_log;
 
-/// The target size of a segment. A watch that starts in the past reads half a segment on average before its first
-/// event, and a compaction may leave up to one segment of old events.
-pub(crate) const SEGMENT: u64 = if cfg!(any(test, simulated)) { 16 << 10 } else { 4 << 20 };
-/// Buffered chunks are written to disk once they reach this size (512 KiB). The same amount then stays in memory for
-/// watches that lag slightly.
-const WRITE_THRESHOLD: u64 = SEGMENT / 8;
 /// The number of unsynced segment files that forces an fsync. Files stay open until they are fsynced, so this bounds
 /// the number of file descriptors.
 const MAX_UNSYNCED_FILES: usize = 16;
@@ -53,6 +47,7 @@ const MAX_UNSYNCED_FILES: usize = 16;
 #[derive(Debug)]
 pub(crate) struct EventLog {
     dir: PathBuf,
+    segment_bytes: u64,
     marks: Arc<CorruptionMarks>,
     contents: Mutex<EventLogView>,
     /// The files that have not been fsynced, each with the address of its segment. The lock is held while chunks are
@@ -115,9 +110,10 @@ enum Location {
 
 impl EventLog {
     /// Creates an empty log. Its directory is created along with the first segment.
-    pub(crate) fn new(dir: PathBuf, marks: Arc<CorruptionMarks>) -> Self {
+    pub(crate) fn new(dir: PathBuf, marks: Arc<CorruptionMarks>, segment_bytes: u64) -> Self {
         Self {
             dir,
+            segment_bytes,
             marks,
             contents: Mutex::default(),
             writer: Mutex::default(),
@@ -203,7 +199,13 @@ impl EventLog {
     /// Returns whether [`Self::append`] will not touch the disk.
     pub(crate) fn can_append_without_blocking(&self) -> bool {
         let contents = self.contents.lock();
-        (contents.end - contents.written) + (contents.pinned - contents.pinned_by_written) < WRITE_THRESHOLD
+        (contents.end - contents.written) + (contents.pinned - contents.pinned_by_written) < self.write_threshold()
+    }
+
+    /// Buffered chunks are written to disk once they reach this size (512 KiB). The same amount then stays in memory for
+    /// watches that lag slightly.
+    fn write_threshold(&self) -> u64 {
+        self.segment_bytes / 8
     }
 
     /// Writes all buffered chunks to the last segment, or to a new segment if the last segment is full.
@@ -219,7 +221,8 @@ impl EventLog {
         let bytes = chunks.iter().map(|(_, records)| &records[..]).collect::<Vec<_>>().concat();
         // Append to the last segment, or start a new segment if it is full.
         let last = last.filter(|last| {
-            !last.is_sealed.load(Ordering::SeqCst) && last.history_bytes_up_to(start.address, pinned.start) < SEGMENT
+            !last.is_sealed.load(Ordering::SeqCst)
+                && last.history_bytes_up_to(start.address, pinned.start) < self.segment_bytes
         });
         let segment = last.unwrap_or_else(|| Segment::new(self, *start, pinned.start));
         self.run_io_unless_poisoned(|| {
@@ -246,7 +249,7 @@ impl EventLog {
         }
         contents.written += bytes.len() as u64;
         contents.pinned_by_written = pinned.end;
-        let keep_from = contents.written.saturating_sub(WRITE_THRESHOLD);
+        let keep_from = contents.written.saturating_sub(self.write_threshold());
         while contents.recent.pop_front_if(|(start, _)| start.address < keep_from).is_some() {}
         Ok(())
     }
@@ -450,7 +453,7 @@ impl EventLogView {
         evict_from_page_cache(&self.segments[at].path, end - start);
         let mut address = start;
         while address < end {
-            address += self.segments[at].read(address, end, SEGMENT as usize)?.len() as u64;
+            address += self.segments[at].read(address, end, (end - address) as usize)?.len() as u64;
         }
         Ok(end - start)
     }

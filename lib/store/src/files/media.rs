@@ -331,7 +331,7 @@ pub(crate) fn evict_from_page_cache(path: &Path, length: u64) {
 }
 
 #[cfg(test)]
-pub mod tests {
+pub(crate) mod tests {
     use super::*;
 
     /// The file stays open, so that no other file gets its inode.
@@ -345,7 +345,7 @@ pub mod tests {
     static FAULTS: Mutex<Vec<Fault>> = Mutex::new(Vec::new());
 
     /// Makes the block that contains `offset` unreadable until its file is replaced.
-    pub fn break_block(path: &Path, offset: u64) {
+    pub(crate) fn break_block(path: &Path, offset: u64) {
         fail_reads(path, offset, Errno::IO, u32::MAX);
     }
 
@@ -353,7 +353,7 @@ pub mod tests {
         FAULTS.lock().push(Fault { file: File::open(path).unwrap(), block: offset / BLOCK, error, reads_left });
     }
 
-    pub fn check_read(file: &File, offset: u64, length: usize) -> io::Result<()> {
+    pub(crate) fn check_read(file: &File, offset: u64, length: usize) -> io::Result<()> {
         let blocks = offset / BLOCK..(offset + length as u64).div_ceil(BLOCK);
         for fault in FAULTS.lock().iter_mut().filter(|fault| fault.reads_left > 0 && blocks.contains(&fault.block)) {
             if fault.file.metadata()?.ino() == file.metadata()?.ino() {

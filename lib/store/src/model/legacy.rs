@@ -58,7 +58,7 @@ pub enum LegacyRetry<'a> {
 
 impl LegacyRetryId {
     #[cfg(test)]
-    pub fn new(key: &str, digest: u64) -> Self {
+    pub(crate) fn new(key: &str, digest: u64) -> Self {
         Self(Idempotency { key: key.to_owned(), digest })
     }
 

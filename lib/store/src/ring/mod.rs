@@ -193,7 +193,7 @@ impl RingStore {
         let log = crate::integrity::salvage::open_log(dir, KeyspaceKind::Ring, |path| {
             Log::open_with_monitor(path, options.segment_bytes, disk.clone(), DiskUser::Ring)
         })?;
-        let generation = Generation::open_current(&dir.join("state"), options.cache_bytes)?;
+        let generation = Generation::open_current(&dir.join("state"), options)?;
         let engine = generation.engine()?;
         engine.value_log().enable_if_supported_by(ClusterVersion::OLDEST);
         let is_new = log.bounds().last.is_none();
@@ -201,7 +201,7 @@ impl RingStore {
             dir: dir.to_owned(),
             log,
             generation,
-            cache: Cache::new(Engine::row_cache_bytes(options.cache_bytes)),
+            cache: Cache::new(Engine::row_cache_bytes(options.cache_bytes), options.thresholds.medium_row_bytes),
             recent_writes_epoch: closed_since,
             waiting: Mutex::new(MergeQueue {
                 next: 0,

@@ -9,7 +9,7 @@ use uuid::Uuid;
 use super::*;
 
 fn open(dir: &Path) -> RingStore {
-    let options = StorageOptions { cache_bytes: 1 << 20, segment_bytes: 1 << 20, reserve_bytes: 0 };
+    let options = StorageOptions { segment_bytes: 1 << 20, ..StorageOptions::small() };
     let member = RingMember { ring: Uuid::nil(), number: NodeNumber(1), succeeds: None, promised: 0 };
     let in_use = Arc::new(tokio::sync::Mutex::new(())).try_lock_owned().unwrap();
     RingStore::open(dir, member, Instant::now(), &options, Arc::default(), in_use, Arc::default()).unwrap()

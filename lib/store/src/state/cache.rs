@@ -18,8 +18,6 @@ use lsm_tree::Slice;
 use muster_cluster::world::RandomState;
 use parking_lot::Mutex;
 
-use crate::values::MIN_MEDIUM_ROW_BYTES;
-
 /// The number of cache shards. With 64, two threads rarely contend for the same lock.
 const SHARDS: usize = 64;
 
@@ -29,6 +27,8 @@ const OVERHEAD: u64 = 128;
 /// A sharded row cache with second-chance eviction.
 #[derive(Debug)]
 pub(crate) struct Cache {
+    /// Shorter rows are never in the value log.
+    min_value_log_row_bytes: usize,
     shards: Vec<Mutex<Shard>>,
     /// Seeded per process, so that a client cannot pick keys that all fall into one shard.
     hasher: RandomState,
@@ -63,9 +63,9 @@ struct Slot {
 
 impl Cache {
     /// Creates a cache that uses at most about `limit` bytes.
-    pub(crate) fn new(limit: u64) -> Self {
+    pub(crate) fn new(limit: u64, min_value_log_row_bytes: usize) -> Self {
         let shards = (0..SHARDS).map(|_| Mutex::default()).collect();
-        Self { shards, hasher: RandomState::default(), shard_limit: limit / SHARDS as u64 }
+        Self { min_value_log_row_bytes, shards, hasher: RandomState::default(), shard_limit: limit / SHARDS as u64 }
     }
 
     /// Returns the row of a key, calling `read` on a cache miss.
@@ -99,7 +99,7 @@ impl Cache {
         let mut shard = self.shards[self.shard_index(key)].lock();
         let slot = shard.rows.get_mut(key)?;
         slot.read = true;
-        (slot.is_inline || slot.row.len() < MIN_MEDIUM_ROW_BYTES).then(|| slot.row.clone())
+        (slot.is_inline || slot.row.len() < self.min_value_log_row_bytes).then(|| slot.row.clone())
     }
 
     /// Caches a row that was read from the engine after a miss, unless the shard has changed since `ticket` was issued.
@@ -199,7 +199,7 @@ mod tests {
 
     #[test]
     fn it_stays_within_its_limit_and_spares_what_is_read() {
-        let cache = Cache::new(64 * 10_000);
+        let cache = Cache::new(64 * 10_000, 43);
         cache.set_or_remove("read", Some(row(100)));
         for at in 0..20_000 {
             assert!(cache.get("read").is_ok(), "after {at}");
@@ -221,7 +221,7 @@ mod tests {
 
     #[test]
     fn an_old_row_never_replaces_a_newer_one() {
-        let cache = Cache::new(1 << 20);
+        let cache = Cache::new(1 << 20, 43);
         let late = cache.get("k").unwrap_err();
         cache.set_or_remove("k", Some(row(2)));
         cache.insert_if_shard_unchanged(late, "k", row(1));

@@ -31,8 +31,6 @@ use crate::rows::{
 };
 use crate::values::{Stub, hash_value};
 
-/// The most boundaries in a digest. More would locate a difference more precisely, but make the digest larger.
-const MAX_BOUNDARIES: usize = if cfg!(test) { 16 } else { 1_024 };
 /// The number of rows in one step, which takes about a millisecond.
 const STEP_ROWS: usize = 256;
 /// The least number of bytes that a row counts as, so that a limit on the rate also limits the CPU time.
@@ -160,7 +158,7 @@ impl Checkpoint {
         if is_boundary(key, self.boundary_bits) {
             boundaries.insert(Bytes::copy_from_slice(key), self.digest.keys);
         }
-        if boundaries.len() > MAX_BOUNDARIES {
+        if boundaries.len() > self.generation.engine()?.thresholds().digest_boundaries {
             self.boundary_bits += 1;
             boundaries.retain(|key, _| is_boundary(key, self.boundary_bits));
         }

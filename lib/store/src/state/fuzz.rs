@@ -13,6 +13,7 @@ use crate::event_log::record::{Record, parse_records};
 use crate::files::OpenError;
 use crate::fuzz::assert_encoding_round_trips;
 use crate::model::{Operation, Outcome, Position, Put};
+use crate::options::StorageOptions;
 use crate::rows;
 use crate::rows::{AppliedState, PartialEntry, RowHeader};
 
@@ -41,7 +42,8 @@ pub(crate) fn fuzz_state_row(bytes: &[u8]) {
     let mut record = Vec::new();
     Record { at: Default::default(), is_delete: key.len() % 2 == 0, key, row, previous }.encode(0, &mut record);
     let marks = crate::corruption::CorruptionMarks::in_memory("none".as_ref());
-    let values = crate::values::ValueLog::new("none".as_ref(), marks.into()).view();
+    let values =
+        crate::values::ValueLog::new("none".as_ref(), marks.into(), StorageOptions::default().thresholds).view();
     for record in [Bytes::from(record), Bytes::copy_from_slice(bytes)] {
         parse_records(&record, 0).flatten().for_each(|parsed| drop(parsed.decode_event(&record, &values)));
     }
@@ -75,7 +77,8 @@ pub(crate) fn fuzz_current_file(dir: &Path, bytes: &[u8]) {
         fs::write(engine.join("current"), "of no engine").unwrap();
     }
     fs::write(dir.join("current"), bytes).unwrap();
-    let refused = Generation::open_current(dir, 0).expect_err("no generation can be opened").to_string();
+    let refused =
+        Generation::open_current(dir, &StorageOptions::default()).expect_err("no generation can be opened").to_string();
     assert!(refused.contains(&dir.display().to_string()), "{refused}");
     assert_eq!(fs::read_dir(dir).unwrap().count(), 2, "no file may be created or removed: {refused}");
     assert_eq!(fs::read(engine.join("current")).unwrap(), b"of no engine");
@@ -115,7 +118,7 @@ pub(crate) fn fuzz_engine_files(engine: &Path, bytes: &[u8]) {
 /// Returns seed inputs: a table, `current` followed by its table list, and each of those two files alone.
 pub(crate) fn engine_samples() -> Vec<Vec<u8>> {
     let dir = tempfile::tempdir().unwrap();
-    let state = State::open(dir.path(), 1 << 20).unwrap();
+    let state = State::open(dir.path(), &StorageOptions::default()).unwrap();
     let writes = vec![Operation::from(Put::new("key", "value")).into()].into();
     let change = StateChange::Writes { log_time_ms: 1, writes };
     state.apply(&[StateEntry { position: Position { term: 1, index: 1 }, change }]).unwrap();

@@ -9,19 +9,16 @@
 //! level 6   older values                   ─┴> level 6: live rows only
 //! ```
 //!
-//! Two levels are merged at a time, and only if that writes at most [`MAX_MERGE_BYTES`], like the engine's own merges.
+//! Two levels are merged at a time, and only if that writes at most 3 GiB, like the engine's own merges.
 
 use super::generation::Generation;
 use crate::disk::DiskState;
-use crate::engine::{LAST_LEVEL, Level, MAX_MERGE_BYTES};
+use crate::engine::{LAST_LEVEL, Level};
 use crate::error::StateError;
 
 /// The minimum amount of written data for which an idle engine flushes its memtable. Smaller flushes would create many
 /// tiny tables to merge later.
 const MIN_FLUSH_BYTES: usize = 256 << 10;
-
-/// The minimum amount of garbage that justifies a merge.
-const MIN_GARBAGE_BYTES: u64 = if cfg!(test) { 64 << 10 } else { 16 << 20 };
 
 /// A tree of up to [`MAX_SMALL_TREE_BYTES`] is also merged for this many tombstones, if they are an eighth of its rows.
 /// They take little space, but the first scan of their range has to read them all.
@@ -37,17 +34,17 @@ pub(crate) struct MaintenanceBacklog {
     pub(crate) replaced: u64,
 }
 
-/// Returns whether a table merge would free enough space: at least [`MIN_GARBAGE_BYTES`] and, unless the disk is full,
+/// Returns whether a table merge would free enough space: at least `min_bytes` and, unless the disk is full,
 /// a quarter of the size of all tables. `replaced` is the size of the rows that this process has replaced or deleted
 /// since the last merge. Garbage from before a restart is estimated instead, as one row of average size for each
 /// tombstone. See also [`MIN_TOMBSTONES`].
-fn is_merge_worthwhile(levels: &[Level], replaced: u64, is_full: bool) -> bool {
+fn is_merge_worthwhile(levels: &[Level], replaced: u64, is_full: bool, min_bytes: u64) -> bool {
     let sum = |of: fn(&Level) -> u64| levels.iter().map(of).sum::<u64>();
     let bytes = sum(|level| level.bytes);
     let tombstones = sum(|level| level.tombstones);
     let values = sum(|level| level.rows).saturating_sub(tombstones).max(1);
     let garbage = replaced.max(tombstones.saturating_mul(bytes / values)).min(bytes);
-    let frees_space = garbage >= MIN_GARBAGE_BYTES && (is_full || garbage >= bytes / 4);
+    let frees_space = garbage >= min_bytes && (is_full || garbage >= bytes / 4);
     let speeds_up_scans = tombstones >= MIN_TOMBSTONES.max((values + tombstones) / 8) && bytes <= MAX_SMALL_TREE_BYTES;
     frees_space || speeds_up_scans
 }
@@ -77,7 +74,8 @@ impl Generation {
     }
 
     fn has_enough_garbage(&self, replaced: u64, is_full: bool) -> Result<bool, StateError> {
-        Ok(is_merge_worthwhile(&self.engine()?.estimate_levels(), replaced, is_full))
+        let engine = self.engine()?;
+        Ok(is_merge_worthwhile(&engine.estimate_levels(), replaced, is_full, engine.thresholds().min_garbage_bytes))
     }
 
     /// Returns whether the live rows need at most half of `free` bytes. If so, a merge fits on the disk however large
@@ -104,7 +102,7 @@ impl Generation {
             // Plan each merge under the lock, because a regular merge may fill an empty level at any other time.
             let levels = engine.lock_levels();
             let Some((to, bytes)) = plan_merge(&levels.list(), from) else { continue };
-            let room = free.min(MAX_MERGE_BYTES);
+            let room = free.min(engine.thresholds().max_merge_bytes());
             if bytes > room && !self.live_rows_fit_in_free_space(room)? {
                 return Ok(false);
             }
@@ -127,7 +125,7 @@ mod tests {
         const MIB: u64 = 1 << 20;
         let values = level(6, 100 * MIB, 100, 0);
         let case = |replaced, tombstones, is_full| {
-            is_merge_worthwhile(&[level(0, 1, tombstones, tombstones), values], replaced, is_full)
+            is_merge_worthwhile(&[level(0, 1, tombstones, tombstones), values], replaced, is_full, 16 * MIB)
         };
         assert!(!case(0, 0, false) && !case(0, 0, true));
         assert!(!case(20 * MIB, 20, false) && case(20 * MIB, 20, true));
@@ -137,7 +135,7 @@ mod tests {
 
     #[test]
     fn many_tiny_tombstones_are_worth_a_merge_of_a_small_tree() {
-        let case = |bytes, tombstones| is_merge_worthwhile(&[level(0, bytes, 100_000, tombstones)], 0, false);
+        let case = |bytes, tombstones| is_merge_worthwhile(&[level(0, bytes, 100_000, tombstones)], 0, false, 16 << 20);
         assert_eq!([case(1 << 20, 15_000), case(1 << 20, 5_000), case(1 << 30, 15_000)], [true, false, false]);
     }
 

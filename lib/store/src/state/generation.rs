@@ -25,6 +25,7 @@ use crate::engine::{Engine, foreign, precheck};
 use crate::error::StateError;
 use crate::files::{Access, OpenError, create_dir_durably, lock_dir, media, path_exists, replace_atomically, sync_dir};
 use crate::model::ReadError;
+use crate::options::StorageOptions;
 use crate::rows::{APPLIED, AppliedState, DROPPED, parse_applied_state};
 
 /// One copy of the state: a storage engine and its numbered directory.
@@ -44,7 +45,7 @@ pub(crate) struct Generation {
 
 impl Generation {
     /// Opens the current generation, or creates the first one. Removes all other generations.
-    pub(crate) fn open_current(state_dir: &Path, cache_bytes: u64) -> Result<Self, OpenError> {
+    pub(crate) fn open_current(state_dir: &Path, options: &StorageOptions) -> Result<Self, OpenError> {
         create_dir_durably(state_dir).map_err(|error| OpenError::io("create", state_dir, error))?;
         let path = state_dir.join("current");
         let Some(number) = read_current_file(state_dir)? else {
@@ -52,8 +53,7 @@ impl Generation {
             // because all generations are then empty. If any generation has data, the file was lost, which is
             // corruption.
             for (other, dir) in list_generations(state_dir)? {
-                if path_exists(&dir.join("current"))? && !has_no_applied_entries(&Self::open(dir, other, cache_bytes)?)?
-                {
+                if path_exists(&dir.join("current"))? && !has_no_applied_entries(&Self::open(dir, other, options)?)? {
                     return Err(OpenError::corrupt(
                         &path,
                         0,
@@ -62,7 +62,7 @@ impl Generation {
                 }
             }
             remove_generations_except(state_dir, None)?;
-            let first = Self::open(state_dir.join("1"), 1, cache_bytes)?;
+            let first = Self::open(state_dir.join("1"), 1, options)?;
             first.make_current(state_dir).map_err(|error| OpenError::io("write", &path, error))?;
             return Ok(first);
         };
@@ -72,32 +72,31 @@ impl Generation {
         }
         // Remove the other generations only after the current generation has opened successfully. If the file `current`
         // is corrupt, one of the others may hold the real data.
-        let current = Self::open(dir, number, cache_bytes)?;
+        let current = Self::open(dir, number, options)?;
         remove_generations_except(state_dir, Some(number))?;
         Ok(current)
     }
 
     /// Creates an empty generation, which is deleted when dropped unless it has been made current.
-    pub(super) fn create_staged(state_dir: &Path, number: u64, cache_bytes: u64) -> Result<Self, OpenError> {
+    pub(super) fn create_staged(state_dir: &Path, number: u64, options: &StorageOptions) -> Result<Self, OpenError> {
         let dir = state_dir.join(number.to_string());
         foreign::remove_engine_files(&dir)?;
-        let generation = Self::open(dir, number, cache_bytes)?;
+        let generation = Self::open(dir, number, options)?;
         generation.delete_on_drop();
         Ok(generation)
     }
 
-    fn open(dir: PathBuf, number: u64, cache_bytes: u64) -> Result<Self, OpenError> {
+    fn open(dir: PathBuf, number: u64, options: &StorageOptions) -> Result<Self, OpenError> {
         create_dir_durably(&dir).map_err(|error| OpenError::io("create", &dir, error))?;
         let lock = lock_dir(&dir)?;
-        let engine =
-            foreign::with_foreign_files_hidden(&dir, || open_engine(&dir, || Engine::open(&dir, cache_bytes)))?;
+        let engine = foreign::with_foreign_files_hidden(&dir, || open_engine(&dir, || Engine::open(&dir, options)))?;
         engine.open_value_log(Access::ReadWrite)?;
         let is_dropped = engine.get(DROPPED)?.is_some();
         Ok(Self {
             number,
             dir,
             engine: Some(engine),
-            key_counters: KeyCounters::default(),
+            key_counters: KeyCounters::new(options.thresholds),
             is_dropped,
             delete_on_drop: AtomicBool::new(false),
             _lock: lock,
@@ -180,8 +179,9 @@ pub(crate) fn open_engine_read_only(state_dir: &Path, scratch: &Path) -> Result<
     if !path_exists(&dir.join("current"))? {
         return Err(OpenError::corrupt(&dir.join("current"), 0, "the file is missing"));
     }
+    let options = StorageOptions { cache_bytes: 0, ..StorageOptions::default() };
     let engine =
-        open_engine(&dir, || Engine::open_without_threads(&dir, scratch, CorruptionMarks::in_memory(&dir), 0))?;
+        open_engine(&dir, || Engine::open_without_threads(&dir, scratch, CorruptionMarks::in_memory(&dir), &options))?;
     // If a table cannot be read, the scrub that follows reports it.
     let _: Result<_, _> = engine.check_table_order();
     engine.open_value_log(Access::ReadOnly)?;

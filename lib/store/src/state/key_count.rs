@@ -27,27 +27,20 @@ use crate::error::StateError;
 use crate::event_log::record::{Record, parse_records_unchecked};
 use crate::model::kv::keys::Span;
 use crate::model::{Keys, ReadError};
+use crate::options::Thresholds;
 use crate::rows;
 use crate::rows::{APPLIED, KEY};
 
-/// The initial number of keys in a span. Scanning them takes about a millisecond.
-const SPAN_KEYS: i64 = if cfg!(any(test, simulated)) { 1 } else { 1_024 };
-/// The memory limit of the counters. It is reached at about ten million keys, and from then on the spans grow.
-const MAX_MEMORY_BYTES: usize = if cfg!(test) { 1 << 10 } else { 1 << 20 };
 /// The memory of a span, in addition to its first key.
 const SPAN_OVERHEAD_BYTES: usize = 80;
-/// Scanning one key takes about as long as reading this many bytes of events.
-pub(super) const EVENT_BYTES_PER_KEY: u64 = if cfg!(test) { 16 << 10 } else { 1 << 10 };
 /// For a [`ScanBudget`], this many bytes of events count as one byte of rows.
 const EVENT_BYTES_PER_ROW_BYTE: usize = 8;
 const EVENT_READ_BYTES: usize = 256 << 10;
-/// The minimum number of adjacent empty spans that a scan skips. Fewer are not worth another seek.
-const MIN_SKIPPED_SPANS: u64 = if cfg!(any(test, simulated)) { 1 } else { 4 };
 /// The most ranges that one scan skips. For each, it has to read the events that are newer than its snapshot.
 const MAX_SKIPPED_RANGES: usize = 8;
 
 /// The key counters of one generation.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct KeyCounters {
     /// This lock is never held during disk I/O.
     spans: Mutex<Spans>,
@@ -57,6 +50,7 @@ pub(super) struct KeyCounters {
 
 #[derive(Debug)]
 struct Spans {
+    thresholds: &'static Thresholds,
     /// The counter from each key up to the next one.
     counts: BTreeMap<Bytes, Counter>,
     /// The revision of the first event since the start. The counters know nothing about earlier changes.
@@ -96,6 +90,19 @@ pub(crate) struct Recount {
 }
 
 impl KeyCounters {
+    /// Creates one uncounted span for all keys.
+    pub(super) fn new(thresholds: &'static Thresholds) -> Self {
+        let spans = Spans {
+            thresholds,
+            counts: [(Bytes::new(), Counter::default())].into(),
+            first_revision: None,
+            history_end: 0,
+            span_keys: thresholds.span_keys,
+            memory_bytes: 0,
+        };
+        Self { spans: Mutex::new(spans), recounting: Mutex::default() }
+    }
+
     /// Updates the counters with the events in `records`, which begin at `address`.
     pub(super) fn add_events(&self, address: u64, records: &[u8]) {
         let mut spans = self.spans.lock();
@@ -149,7 +156,7 @@ impl KeyCounters {
             while following.next_if(|(_, counter)| counter.keys == Some(0)).is_some() {
                 length += 1;
             }
-            if length >= MIN_SKIPPED_SPANS {
+            if length >= spans.thresholds.min_skipped_spans {
                 let end = following.peek().map(|(next, _)| *next).or(range.end.as_ref());
                 found.push(spans.counted_range(Span { start: start.clone(), end: end.cloned() }, length, 0));
             }
@@ -162,21 +169,9 @@ impl KeyCounters {
     }
 }
 
-impl Default for Spans {
-    fn default() -> Self {
-        Self {
-            counts: [(Bytes::new(), Counter::default())].into(),
-            first_revision: None,
-            history_end: 0,
-            span_keys: SPAN_KEYS,
-            memory_bytes: 0,
-        }
-    }
-}
-
 impl Spans {
     fn counted_range(&self, span: Span, spans_covered: u64, count: i64) -> CountedRange {
-        let max_event_bytes = spans_covered * self.span_keys as u64 * EVENT_BYTES_PER_KEY;
+        let max_event_bytes = spans_covered * self.span_keys as u64 * self.thresholds.event_bytes_per_key;
         CountedRange { span, count, history_end: self.history_end, max_event_bytes }
     }
 
@@ -219,11 +214,11 @@ impl Spans {
     /// Merges spans if they need too much memory. Until then, even empty spans are kept, because they save counts and
     /// listings from scanning the tombstones of deleted keys.
     fn enforce_memory_limit(&mut self) {
-        if self.memory_bytes <= MAX_MEMORY_BYTES {
+        if self.memory_bytes <= self.thresholds.counter_bytes {
             return;
         }
         self.merge_small_spans();
-        while self.memory_bytes > MAX_MEMORY_BYTES / 4 * 3 && self.counts.len() > 2 {
+        while self.memory_bytes > self.thresholds.counter_bytes / 4 * 3 && self.counts.len() > 2 {
             self.span_keys *= 2;
             self.merge_small_spans();
         }
@@ -396,7 +391,7 @@ mod tests {
             assert_eq!(reader.view_at_revision(revision).unwrap().count_keys(&Keys::ALL, None), Ok(expected));
         }
         let spans = state.current_generation().key_counters.spans.lock().counts.len();
-        assert!(spans <= 1 + MAX_MEMORY_BYTES / SPAN_OVERHEAD_BYTES, "{spans} spans");
+        assert!(spans <= 1 + Thresholds::SMALL.counter_bytes / SPAN_OVERHEAD_BYTES, "{spans} spans");
     }
 
     #[test]
@@ -453,7 +448,7 @@ mod tests {
     #[test]
     fn the_scrub_corrects_a_wrong_counter() {
         let dir = tempfile::tempdir().unwrap();
-        let storage = Storage::open(dir.path(), &StorageOptions::default()).unwrap();
+        let storage = Storage::open(dir.path(), &StorageOptions::small()).unwrap();
         let state = storage.state();
         fill(state, 9);
         state

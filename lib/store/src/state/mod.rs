@@ -29,6 +29,7 @@ use crate::model::auth::users::Users;
 use crate::model::backup::Item;
 use crate::model::lessor::Lessor;
 use crate::model::{ClusterVersion, LeaseId, Outcome, Position, ReadError, Versioned, Write};
+use crate::options::StorageOptions;
 use crate::rows;
 
 mod apply;
@@ -69,7 +70,7 @@ pub struct State {
     dir: PathBuf,
     /// The format marker of the data directory that contains this state, if any.
     pub(crate) format: Option<Arc<Format>>,
-    cache_bytes: u64,
+    options: StorageOptions,
     cache: Cache,
     current: RwLock<Arc<Generation>>,
     applier: Mutex<ApplierState>,
@@ -153,8 +154,8 @@ impl StateChange {
 
 impl State {
     /// Opens the state in `dir`, or creates an empty one.
-    pub fn open(dir: &Path, cache_bytes: u64) -> Result<Self, OpenError> {
-        let generation = Generation::open_current(dir, cache_bytes)?;
+    pub fn open(dir: &Path, options: &StorageOptions) -> Result<Self, OpenError> {
+        let generation = Generation::open_current(dir, options)?;
         #[cfg(simulated)]
         muster_cluster::world::disk::synced(dir).map_err(|error| OpenError::io("sync", dir, error))?;
         let applied = read_applied_state(&generation)?;
@@ -169,8 +170,8 @@ impl State {
         Ok(Self {
             dir: dir.to_owned(),
             format: None,
-            cache_bytes,
-            cache: Cache::new(Engine::row_cache_bytes(cache_bytes)),
+            options: options.clone(),
+            cache: Cache::new(Engine::row_cache_bytes(options.cache_bytes), options.thresholds.medium_row_bytes),
             last_seen_position: Mutex::new(None),
             current: RwLock::new(Arc::new(generation)),
             avoid_cache: AtomicBool::new(applied.is_write_partially_applied()),
@@ -386,7 +387,7 @@ impl State {
                 }
             }
         }
-        Ok(Generation::create_staged(&self.dir, highest + 1, self.cache_bytes)?)
+        Ok(Generation::create_staged(&self.dir, highest + 1, &self.options)?)
     }
 
     /// Replaces the state with a received snapshot. Reads in progress finish on the old generation. Blocks.

@@ -127,7 +127,7 @@ impl Storage {
         let log = salvage::open_log(dir, KeyspaceKind::Kv, |path| Log::open(path, &log_options))?;
         let format = Arc::new(Format { dir: dir.to_owned(), file: Mutex::new(file) });
         format.upgrade_to_version(ClusterVersion::OLDEST)?;
-        let mut state = State::open(&dir.join(STATE), options.cache_bytes)?;
+        let mut state = State::open(&dir.join(STATE), options)?;
         state.format = Some(format.clone());
         check_state_covers_purged_entries(dir, log.bounds().purged, state.applied())?;
         let state = Arc::new(state);

@@ -5,12 +5,8 @@ use crate::log::Record;
 use crate::model::Position;
 use crate::ring;
 
-fn options() -> StorageOptions {
-    StorageOptions { cache_bytes: 1 << 20, segment_bytes: 64 << 10, reserve_bytes: 0 }
-}
-
 fn refusal(dir: &Path) -> OpenError {
-    let refusal = Storage::open(dir, &options()).unwrap_err();
+    let refusal = Storage::open(dir, &StorageOptions::small()).unwrap_err();
     assert!(!refusal.to_string().contains('\n') && refusal.to_string().contains(';'), "{refusal}");
     refusal
 }
@@ -18,10 +14,10 @@ fn refusal(dir: &Path) -> OpenError {
 #[test]
 fn one_process_at_a_time() {
     let dir = tempfile::tempdir().unwrap();
-    let storage = Storage::open(dir.path(), &options()).unwrap();
+    let storage = Storage::open(dir.path(), &StorageOptions::small()).unwrap();
     assert!(matches!(refusal(dir.path()), OpenError::Locked(_)));
     drop(storage);
-    Storage::open(dir.path(), &options()).unwrap();
+    Storage::open(dir.path(), &StorageOptions::small()).unwrap();
 }
 
 #[test]
@@ -29,11 +25,11 @@ fn the_data_belongs_to_one_cluster() {
     let dir = tempfile::tempdir().unwrap();
     let ours = Uuid::from_u128(1);
     let other = Uuid::from_u128(2);
-    let storage = Storage::open(dir.path(), &options()).unwrap();
+    let storage = Storage::open(dir.path(), &StorageOptions::small()).unwrap();
     assert_eq!(storage.cluster_id(), None);
     storage.set_cluster_id(ours).unwrap();
     drop(storage);
-    let storage = Storage::open(dir.path(), &options()).unwrap();
+    let storage = Storage::open(dir.path(), &StorageOptions::small()).unwrap();
     assert_eq!(storage.cluster_id(), Some(ours));
     storage.set_cluster_id(ours).unwrap();
     let refusal = storage.set_cluster_id(other).unwrap_err();
@@ -44,12 +40,12 @@ fn the_data_belongs_to_one_cluster() {
 fn a_missing_log_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     // Nothing was acknowledged before there is a cluster: a first start may have died before the log was there.
-    drop(Storage::open(dir.path(), &options()).unwrap());
+    drop(Storage::open(dir.path(), &StorageOptions::small()).unwrap());
     std::fs::remove_dir_all(dir.path().join("log")).unwrap();
-    let storage = Storage::open(dir.path(), &options()).unwrap();
+    let storage = Storage::open(dir.path(), &StorageOptions::small()).unwrap();
     storage.set_cluster_id(Uuid::new_v4()).unwrap();
     drop(storage);
-    drop(Storage::open(dir.path(), &options()).unwrap());
+    drop(Storage::open(dir.path(), &StorageOptions::small()).unwrap());
     std::fs::remove_dir_all(dir.path().join("log")).unwrap();
     let why = refusal(dir.path()).to_string();
     assert!(why.contains("is missing") && why.contains("never delete it"), "{why}");
@@ -58,7 +54,7 @@ fn a_missing_log_is_refused() {
 #[test]
 fn a_newer_format_and_a_damaged_format_are_refused() {
     let dir = tempfile::tempdir().unwrap();
-    drop(Storage::open(dir.path(), &options()).unwrap());
+    drop(Storage::open(dir.path(), &StorageOptions::small()).unwrap());
     std::fs::write(dir.path().join("format"), r#"{"format":99,"cluster_id":{"of":"another shape"}}"#).unwrap();
     assert!(matches!(refusal(dir.path()), OpenError::Newer(_)));
     std::fs::write(dir.path().join("format"), "nonsense").unwrap();
@@ -69,7 +65,7 @@ fn a_newer_format_and_a_damaged_format_are_refused() {
 
 /// Purges an entry from the log that the state has not applied.
 fn purge_unapplied(dir: &Path) {
-    let storage = Storage::open(dir, &options()).unwrap();
+    let storage = Storage::open(dir, &StorageOptions::small()).unwrap();
     let position = Position { term: 1, index: 0 };
     storage.log().append(vec![Record { position, payload: "x".into() }], Box::new(|_| ())).unwrap();
     let (sender, answer) = std::sync::mpsc::channel();
@@ -87,7 +83,7 @@ fn a_state_behind_the_purged_log_is_refused() {
 #[test]
 fn damaged_engine_files_cause_no_panic() {
     let dir = tempfile::tempdir().unwrap();
-    drop(Storage::open(dir.path(), &options()).unwrap());
+    drop(Storage::open(dir.path(), &StorageOptions::small()).unwrap());
     let state = dir.path().join("state");
     for (file, content) in [("1/current", &b"nonsense"[..]), ("current", b"x"), ("current", b"77")] {
         let path = state.join(file);
@@ -116,9 +112,9 @@ fn a_directory_that_release_3_8_has_not_upgraded_is_refused() {
 fn an_old_directory_without_cluster_data_opens() {
     for (format, cluster_id) in [(4, None), (8, None), (8, Some(Uuid::from_u128(1)))] {
         let dir = tempfile::tempdir().unwrap();
-        drop(Storage::open(dir.path(), &options()).unwrap());
+        drop(Storage::open(dir.path(), &StorageOptions::small()).unwrap());
         write_format(dir.path(), format, cluster_id).unwrap();
-        drop(Storage::open(dir.path(), &options()).unwrap());
+        drop(Storage::open(dir.path(), &StorageOptions::small()).unwrap());
         assert_eq!(read_format(dir.path()).unwrap().unwrap().format, OLDEST_FORMAT);
     }
 }
@@ -145,7 +141,7 @@ fn corrupt_paths(storage: &Storage) -> Vec<(String, bool)> {
 #[test]
 fn a_corrupt_log_segment_is_marked_until_it_verifies_or_is_recycled() {
     let dir = tempfile::tempdir().unwrap();
-    let storage = Storage::open(dir.path(), &options()).unwrap();
+    let storage = Storage::open(dir.path(), &StorageOptions::small()).unwrap();
     let (sender, done) = std::sync::mpsc::channel();
     let position = |index| Position { term: 1, index };
     let records = (0..20).map(|index| Record { position: position(index), payload: vec![7; 10_000].into() });
@@ -169,7 +165,7 @@ fn a_corrupt_log_segment_is_marked_until_it_verifies_or_is_recycled() {
 #[tokio::test]
 async fn a_corrupt_value_of_the_ring_is_marked_across_restarts() {
     let dir = tempfile::tempdir().unwrap();
-    let storage = Storage::open(dir.path(), &options()).unwrap();
+    let storage = Storage::open(dir.path(), &StorageOptions::small()).unwrap();
     let member = RingMember { ring: Uuid::nil(), number: muster_ring_core::NodeNumber(1), succeeds: None, promised: 0 };
     let open = async || storage.open_ring(member, tokio::time::Instant::now(), Arc::default()).await.unwrap();
     let store = open().await;

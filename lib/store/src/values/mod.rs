@@ -46,27 +46,11 @@ pub(crate) use self::stub::{Pointer, Stub, full_row_len, hash_value, len_in_valu
 use crate::corruption::CorruptionMarks;
 use crate::files::{Access, OpenError, create_dir_durably, media, path_exists, recreate_subdir, sync_dir};
 use crate::model::ClusterVersion;
+use crate::options::Thresholds;
 
 /// The name of the row that stores the value log's end address.
 pub(crate) const END: &[u8] = b"mvalues";
 
-/// The minimum size of a *large* row, which always goes into the value log. The encoding of stubs and the digest depend
-/// on this number, so it must never change. Tests use lower limits.
-const MIN_LARGE_ROW_BYTES: usize = if cfg!(simulated) {
-    48
-} else if cfg!(test) {
-    256
-} else {
-    2 << 10
-};
-/// The minimum size of a *medium* row, which goes into the value log only while the store has more than
-/// [`MAX_SMALL_STORE_KEYS`]. In the tree, it shares a block with its neighbors, which makes listings faster. But the
-/// merges of a large tree would write it about ten times.
-pub(crate) const MIN_MEDIUM_ROW_BYTES: usize = if cfg!(any(test, simulated)) { 43 } else { 512 };
-const MAX_SMALL_STORE_KEYS: u64 = if cfg!(test) { 3 } else { 1 << 17 };
-/// The target size of a file. Files are small enough that the garbage collector can rewrite one within the disk reserve
-/// when the disk is full.
-pub(crate) const FILE: u64 = if cfg!(any(test, simulated)) { 8 << 10 } else { 8 << 20 };
 /// The amount of unsynced data that triggers a background fsync. A long fsync would delay the Raft log.
 const SYNC_THRESHOLD: u64 = 1 << 20;
 /// The amount of unsynced data at which backpressure begins. Above it, each append sleeps in proportion to its own size
@@ -81,6 +65,7 @@ const MAX_UNSYNCED: u64 = 64 << 20;
 #[derive(Debug)]
 pub(crate) struct ValueLog {
     dir: Arc<Path>,
+    thresholds: &'static Thresholds,
     /// Whether large rows are moved to the value log. False while the state is below cluster version 3, as it is when a
     /// node replays the start of an old log.
     is_enabled: AtomicBool,
@@ -115,8 +100,9 @@ struct Tail {
 
 impl ValueLog {
     /// Creates an empty log. Its directory is created along with the first value.
-    pub(crate) fn new(dir: &Path, marks: Arc<CorruptionMarks>) -> Self {
+    pub(crate) fn new(dir: &Path, marks: Arc<CorruptionMarks>, thresholds: &'static Thresholds) -> Self {
         Self {
+            thresholds,
             dir: dir.into(),
             is_enabled: AtomicBool::new(false),
             may_store_medium_rows: AtomicBool::new(false),
@@ -228,15 +214,15 @@ impl ValueLog {
 
     /// Adapts [`Self::min_row_bytes`] to the number of keys in the store.
     pub(crate) fn set_key_count(&self, keys: u64) {
-        self.is_store_large.store(keys > MAX_SMALL_STORE_KEYS, SeqCst);
+        self.is_store_large.store(keys > self.thresholds.small_store_keys, SeqCst);
     }
 
     /// Returns the size from which new rows go into the value log.
     pub(crate) fn min_row_bytes(&self) -> usize {
         if self.is_store_large.load(SeqCst) && self.may_store_medium_rows.load(SeqCst) {
-            MIN_MEDIUM_ROW_BYTES
+            self.thresholds.medium_row_bytes
         } else {
-            MIN_LARGE_ROW_BYTES
+            self.thresholds.large_row_bytes
         }
     }
 
@@ -263,7 +249,7 @@ impl ValueLog {
         for counter in [&self.unsynced_bytes, &self.bytes, &self.written] {
             counter.fetch_add(row.len() as u64, SeqCst);
         }
-        if file.bytes() >= FILE {
+        if file.bytes() >= self.thresholds.value_file_bytes {
             tail.open = None;
             tail.filled.push(handle);
         }
@@ -349,7 +335,7 @@ impl ValueLog {
 
     /// Starts filling this empty log with the values of a snapshot.
     pub(crate) fn start_receiving_snapshot(&self) -> ValueReceiver {
-        ValueReceiver { dir: self.dir.clone(), packer: None, fsync: None }
+        ValueReceiver { dir: self.dir.clone(), thresholds: self.thresholds, packer: None, fsync: None }
     }
 }
 
@@ -357,6 +343,7 @@ impl ValueLog {
 #[derive(Debug)]
 pub(crate) struct ValueReceiver {
     dir: Arc<Path>,
+    thresholds: &'static Thresholds,
     packer: Option<PackedFileWriter>,
     /// Fsyncs the full files while the next ones arrive. They may get their final names before they are durable, because
     /// a crash discards the whole snapshot.
@@ -366,7 +353,7 @@ pub(crate) struct ValueReceiver {
 impl ValueReceiver {
     pub(crate) fn add_value(&mut self, address: u64, value: &[u8]) -> io::Result<()> {
         let mut packer = self.take_or_create_file_writer(address)?;
-        if packer.bytes() >= FILE {
+        if packer.bytes() >= self.thresholds.value_file_bytes {
             let fsync = self.fsync.get_or_insert_with(Worker::spawn_fsync);
             packer.finish_with_fsync(address, |file| file.try_clone().map(|file| fsync.send(file)))?;
             packer = PackedFileWriter::create(&self.dir, address)?;

@@ -12,8 +12,8 @@
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::MIN_LARGE_ROW_BYTES;
 use crate::files::{read_u32_le, read_u64_le};
+use crate::options::LARGE_ROW_BYTES;
 
 const STUB_MAGIC: &[u8; 16] = b"\xff\xff\xff\xff\xff\xff\xff\xff\0\0\0\0\0\0\0\0";
 
@@ -38,7 +38,7 @@ impl<'a> Stub<'a> {
     /// Creates the stub for a row that is stored at `address`. The summary of a medium row must be a prefix of the row.
     pub(super) fn new(address: u64, row: &[u8], summary: &'a [u8]) -> Self {
         let pointer = Pointer { address, length: row.len() as u32, checksum: crc32fast::hash(row) };
-        let value_hash = (row.len() < MIN_LARGE_ROW_BYTES).then(|| hash_value(row.len(), &row[summary.len()..]));
+        let value_hash = (row.len() < LARGE_ROW_BYTES).then(|| hash_value(row.len(), &row[summary.len()..]));
         Self { pointer, summary, value_hash }
     }
 
@@ -50,7 +50,7 @@ impl<'a> Stub<'a> {
             length: read_u32_le(numbers, 8),
             checksum: read_u32_le(numbers, 12),
         };
-        if pointer.length as usize >= MIN_LARGE_ROW_BYTES {
+        if pointer.length as usize >= LARGE_ROW_BYTES {
             return Some(Self { pointer, summary: rest, value_hash: None });
         }
         let (hash, summary) = rest.split_first_chunk()?;
@@ -85,7 +85,7 @@ impl<'a> Stub<'a> {
 /// Hashes the value of a row of `row_len` bytes for the digest of the state. The result does not depend on where the row
 /// is stored.
 pub(crate) fn hash_value(row_len: usize, value: &[u8]) -> u128 {
-    if row_len >= MIN_LARGE_ROW_BYTES { crc32fast::hash(value).into() } else { xxh3_128(value) }
+    if row_len >= LARGE_ROW_BYTES { crc32fast::hash(value).into() } else { xxh3_128(value) }
 }
 
 /// Returns the length of the complete row, whether it is stored inline or as a stub.

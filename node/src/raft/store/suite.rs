@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex};
 
 use futures_util::{Stream, StreamExt, stream};
 use muster_store::log::{Log, LogOptions};
+use muster_store::options::StorageOptions;
 use muster_store::state::State;
 use openraft::storage::{EntryResponder, IOFlushed, LogState, RaftLogReader, RaftLogStorage, RaftStateMachine};
 use openraft::testing::log::{StoreBuilder, Suite};
@@ -19,15 +20,15 @@ use super::log_store::LogStore;
 use super::state_machine::{SnapshotData, StateMachine};
 use crate::raft::types::{Entry, LogId, SnapshotMeta, StoredMembership, TypeConfig, Vote};
 
-const CACHE: u64 = 1 << 20;
-
 fn open_log(dir: &TempDir) -> LogStore {
     let options = LogOptions { segment_bytes: 16 << 10, reserve_bytes: 0 };
     LogStore::without_state_check(Arc::new(Log::open(&dir.path().join("log"), &options).unwrap()))
 }
 
 fn open_state(dir: &TempDir) -> StateMachine {
-    StateMachine::without_disk_guard(Arc::new(State::open(&dir.path().join("state"), CACHE).unwrap()))
+    StateMachine::without_disk_guard(Arc::new(
+        State::open(&dir.path().join("state"), &StorageOptions::default()).unwrap(),
+    ))
 }
 
 struct Plain;

@@ -178,7 +178,7 @@ mod tests {
         use muster_store::state::{StateChange, StateEntry};
 
         let dir = tempfile::tempdir().unwrap();
-        let state = Arc::new(State::open(dir.path(), 1 << 20).unwrap());
+        let state = Arc::new(State::open(dir.path(), &Default::default()).unwrap());
         let day = |number: u64| Duration::from_secs(1_800_000_000 + number * 86_400);
         let apply = |writes: Vec<Write>| {
             let position = Position { term: 1, index: state.applied().map_or(1, |applied| applied.index + 1) };

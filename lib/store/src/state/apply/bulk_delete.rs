@@ -11,24 +11,16 @@ use std::ops::Range;
 
 use lsm_tree::Slice;
 
+use super::Applier;
 use super::keys::ROWS_PER_READ;
-use super::{Applier, BATCH_BYTES};
 use crate::engine::{BulkRows, RowIter, Snapshot, SortedRows};
 use crate::error::StateError;
-use crate::memory;
 use crate::model::{Keys, LeaseId};
-use crate::rows;
 use crate::rows::{DELETED, KEY, LEASED, LeaseKeys};
+use crate::{memory, rows};
 
-/// A delete continues in bulk after this many keys. For fewer, the extra flush would cost more than it saves.
-const MIN_KEYS: usize = if cfg!(any(test, simulated)) { 2 } else { 8_192 };
-/// The memory for the rows of one part, which is enough for about 100,000 short keys. Each part becomes a table, so with
-/// smaller parts the delete would have to wait for merges.
-const MAX_PART_BYTES: usize = if cfg!(test) { 4 << 10 } else { memory::BULK_DELETE_PART.unscaled };
 /// The memory that a part needs for each of its leases, apart from the keys.
 const LEASE_BYTES: usize = 128;
-/// A scan reads this many rows in the time of one point read.
-const ROWS_PER_LOOKUP: usize = if cfg!(any(test, simulated)) { 1 } else { 16 };
 
 /// The rows that one part of a bulk delete changes.
 #[derive(Default)]
@@ -49,8 +41,8 @@ impl Applier<'_> {
     /// remain.
     pub(super) fn delete_listed_keys(&mut self, prefix: &[u8], keys: &Keys) -> Result<u64, StateError> {
         let mut range = rows::row_name_range(prefix, keys, None);
-        while !range.is_empty() && self.part.deleted < MIN_KEYS as u64 {
-            for (name, row) in self.read_next_rows(&mut range, ROWS_PER_READ.min(MIN_KEYS))? {
+        while !range.is_empty() && self.part.deleted < self.thresholds.bulk_delete_keys as u64 {
+            for (name, row) in self.read_next_rows(&mut range, ROWS_PER_READ.min(self.thresholds.bulk_delete_keys))? {
                 let key = &name[prefix.len()..];
                 let row = match prefix {
                     [KEY] => Some(self.parse_row_header(&name, row)?),
@@ -78,9 +70,9 @@ impl Applier<'_> {
     /// Records the deletes for the first part of `range`, and advances `range` past it.
     fn prepare_next_part(&mut self, prefix: &[u8], range: &mut Range<Vec<u8>>) -> Result<BulkPart, StateError> {
         let snapshot = self.generation.engine()?.snapshot();
-        let mut latest_rows = SortedLookups::new(&snapshot, KEY);
-        let mut earlier_deletes = SortedLookups::new(&snapshot, DELETED);
-        let limit = memory::scale_to_memory_limit(MAX_PART_BYTES);
+        let mut latest_rows = SortedLookups::new(&snapshot, KEY, self.thresholds.rows_per_lookup);
+        let mut earlier_deletes = SortedLookups::new(&snapshot, DELETED, self.thresholds.rows_per_lookup);
+        let limit = memory::scale_to_memory_limit(self.thresholds.bulk_part_bytes);
         let mut bulk = BulkPart::default();
         for row in snapshot.scan_range(range) {
             let (name, row) = row?;
@@ -103,7 +95,7 @@ impl Applier<'_> {
 
             // Events hold the deleted values, so pass them on long before the part is full.
             let mut must_trim_history = false;
-            if self.batch.size() > BATCH_BYTES {
+            if self.batch.size() > self.thresholds.batch_bytes {
                 self.append_pending_events()?;
                 self.applier_state.unflushed_bytes += std::mem::take(&mut self.batch.bytes);
                 must_trim_history = self.state.emergency_revision_to_trim_to().is_some();
@@ -153,12 +145,13 @@ impl BulkPart {
 struct SortedLookups<'a> {
     snapshot: &'a Snapshot,
     family: u8,
+    rows_per_lookup: usize,
     scan: Option<Peekable<RowIter>>,
 }
 
 impl<'a> SortedLookups<'a> {
-    fn new(snapshot: &'a Snapshot, family: u8) -> Self {
-        Self { snapshot, family, scan: None }
+    fn new(snapshot: &'a Snapshot, family: u8, rows_per_lookup: usize) -> Self {
+        Self { snapshot, family, rows_per_lookup, scan: None }
     }
 
     fn get(&mut self, key: &[u8]) -> Result<Option<Slice>, StateError> {
@@ -166,7 +159,7 @@ impl<'a> SortedLookups<'a> {
         let scan = self
             .scan
             .get_or_insert_with(|| snapshot.scan_range(&(rows::row_name(family, key)..vec![family + 1])).peekable());
-        for _ in 0..ROWS_PER_LOOKUP {
+        for _ in 0..self.rows_per_lookup {
             let row = scan.next_if(|row| match row {
                 Ok((name, _)) => name[1..] <= *key,
                 Err(_) => true,

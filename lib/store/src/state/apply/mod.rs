@@ -40,16 +40,15 @@ use crate::model::lessor::Timer;
 use crate::model::{
     ClusterOperation, ClusterVersion, Command, Cursor, LeaseId, Outcome, Position, Rejection, Write, settings,
 };
+use crate::options::Thresholds;
 use crate::rows;
 use crate::rows::{
     APPLIED, AppliedState, CLUSTER_VERSION, CONFIGURATION, History, KEY, LAYOUT, MEMBERSHIP, PartialEntry, USERS,
 };
 
-/// A batch larger than this is committed before the next entry, to bound memory use.
-const BATCH_BYTES: usize = if cfg!(test) { 256 } else { 1 << 20 };
-/// A batch larger than this is committed even in the middle of an entry.
-const PART_BYTES: usize = 4 * BATCH_BYTES;
-/// A compaction deletes at most this many times [`BATCH_BYTES`] of authors, because all writes wait for it. That covers
+/// A batch that is this many times too large is committed even in the middle of an entry.
+const PART_FACTOR: usize = 4;
+/// A compaction deletes at most this many batches of authors, because all writes wait for it. That covers
 /// a million changes of the author.
 const MAX_AUTHOR_READS: usize = 16;
 
@@ -82,6 +81,7 @@ impl ApplierState {
 /// Applies entries to a pending batch, and commits that batch to the engine.
 pub(super) struct Applier<'a> {
     state: &'a State,
+    thresholds: &'static Thresholds,
     generation: &'a Generation,
     applier_state: &'a mut ApplierState,
     batch: Batch,
@@ -178,6 +178,7 @@ impl<'a> Applier<'a> {
     pub(super) fn new(state: &'a State, generation: &'a Generation, progress: &'a mut ApplierState) -> Self {
         Self {
             state,
+            thresholds: state.options.thresholds,
             generation,
             applier_state: progress,
             batch: Batch::default(),
@@ -190,7 +191,7 @@ impl<'a> Applier<'a> {
 
     /// Applies one entry to the pending batch. Call [`Self::commit`] to write it to the engine.
     pub(super) fn apply(&mut self, entry: &StateEntry) -> Result<Vec<Outcome>, StateError> {
-        if self.batch.size() > BATCH_BYTES {
+        if self.batch.size() > self.thresholds.batch_bytes {
             self.commit()?;
         }
         self.position = entry.position;
@@ -226,7 +227,7 @@ impl<'a> Applier<'a> {
 
     /// Adds an item from a backup, without recording an event.
     pub(super) fn load_backup_item(&mut self, item: Item) -> Result<(), StateError> {
-        if self.batch.size() > BATCH_BYTES {
+        if self.batch.size() > self.thresholds.batch_bytes {
             self.commit()?;
         }
         match item {
@@ -337,7 +338,7 @@ impl<'a> Applier<'a> {
     /// Commits in the middle of an entry if the batch is large. Call this only at points where [`Self::part`] holds
     /// everything needed to resume after a crash.
     fn commit_partial_entry_if_batch_is_large(&mut self) -> Result<(), StateError> {
-        if self.batch.size() > PART_BYTES { self.commit_partial_entry() } else { Ok(()) }
+        if self.batch.size() > PART_FACTOR * self.thresholds.batch_bytes { self.commit_partial_entry() } else { Ok(()) }
     }
 
     fn commit_partial_entry(&mut self) -> Result<(), StateError> {
@@ -465,14 +466,14 @@ impl<'a> Applier<'a> {
     }
 
     /// Returns the first rows of `range`, including the changes in the pending batch, and advances `range` past them.
-    /// Stops after `limit` rows or about [`BATCH_BYTES`].
+    /// Stops after `limit` rows or about the size of a batch.
     fn read_next_rows(&self, range: &mut Range<Vec<u8>>, limit: usize) -> Result<Vec<(Vec<u8>, Bytes)>, StateError> {
         let mut found = Vec::new();
         let mut bytes = 0;
         let mut pending = self.batch.rows.range(range.clone()).peekable();
         let mut stored = self.generation.engine()?.snapshot().scan_range(range);
         let mut next = stored.next().transpose()?;
-        while found.len() < limit && bytes < BATCH_BYTES {
+        while found.len() < limit && bytes < self.thresholds.batch_bytes {
             // Take the smaller of the next pending row and the next stored row. On a tie, the pending row wins.
             let changed = pending.next_if(|(row, _)| next.as_ref().is_none_or(|(stored, _)| row[..] <= stored[..]));
             let (row, value) = match (changed, &next) {

@@ -12,7 +12,7 @@ use crate::error::StateError;
 use crate::rows;
 use crate::rows::AUTHORS;
 
-const REVISIONS_PER_ROW: u64 = if cfg!(test) { 4 } else { 64 };
+const REVISIONS_PER_ROW: u64 = 64;
 
 /// The content of a row.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -12,12 +12,8 @@ use parking_lot::{Mutex, MutexGuard};
 use super::apply::{Applier, ApplierState};
 use super::{ApplyProgress, State, to_apply_progress};
 use crate::error::StateError;
-use crate::event_log::SEGMENT;
 use crate::event_log::record::parse_records;
 use crate::model::{Cursor, Event, Keys, ReadError, Rejection};
-
-/// The number of bytes to read from the event log at a time. A watch with a stalled client keeps this much in memory.
-const EVENT_BATCH_BYTES: usize = if cfg!(test) { 256 } else { 128 << 10 };
 
 /// A position in the history, optionally with its cached address in the event log.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -46,12 +42,13 @@ pub struct EventBatch {
     pub events: Vec<Arc<Event>>,
     /// Bytes of the records and values that were read, including the records of other keys.
     pub bytes: usize,
+    max_bytes: usize,
 }
 
 impl EventBatch {
     /// Returns whether the batch is small because the read reached the end of the history.
     pub fn is_at_end_of_history(&self) -> bool {
-        self.bytes < EVENT_BATCH_BYTES / 2
+        self.bytes < self.max_bytes / 2
     }
 }
 
@@ -103,7 +100,8 @@ impl State {
         // Take a view of the value log before reading any events. The view keeps the garbage collector from deleting
         // the large values that those events point to.
         let values = generation.engine()?.value_log().view();
-        let mut piece = EventBatch { from, to: from, events: Vec::new(), bytes: 0 };
+        let max_bytes = self.options.thresholds.event_batch_bytes;
+        let mut piece = EventBatch { from, to: from, events: Vec::new(), bytes: 0, max_bytes };
         if from.at.revision > progress.revision {
             return Ok(piece);
         }
@@ -120,8 +118,8 @@ impl State {
         };
         // Read until the latest applied revision is reached or the batch is large enough.
         let end = Cursor::start_of_revision(progress.revision + 1);
-        while piece.to.at < end && piece.bytes < EVENT_BATCH_BYTES / 2 {
-            let bytes = log.read(address, EVENT_BATCH_BYTES)?.ok_or_else(compacted)?;
+        while piece.to.at < end && piece.bytes < max_bytes / 2 {
+            let bytes = log.read(address, max_bytes)?.ok_or_else(compacted)?;
             if bytes.is_empty() {
                 piece.to.at = end;
             }
@@ -131,7 +129,7 @@ impl State {
                     piece.to.at = end;
                     break;
                 }
-                if piece.bytes >= EVENT_BATCH_BYTES {
+                if piece.bytes >= max_bytes {
                     break;
                 }
                 // The start address may lie before the requested position, so skip any earlier records.
@@ -187,7 +185,9 @@ impl State {
     /// one small log entry can delete many keys, each of which adds an event, and deletes are accepted even on a full
     /// disk. The tolerated excess includes four segments, which fit into the disk reserve.
     pub(super) fn emergency_revision_to_trim_to(&self) -> Option<u64> {
-        self.revision_to_trim_to(4 * SEGMENT + self.history_limit.load(Ordering::Relaxed) / 8)
+        self.revision_to_trim_to(
+            4 * self.options.thresholds.history_segment_bytes + self.history_limit.load(Ordering::Relaxed) / 8,
+        )
     }
 
     /// Returns whether there is enough obsolete history to make a call to [`Self::delete_old_history`] worthwhile.

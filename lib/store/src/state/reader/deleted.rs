@@ -15,7 +15,6 @@ use crate::engine::RowIter;
 use crate::model::{Keys, ReadError};
 use crate::rows;
 use crate::rows::{DELETED, Deletion};
-use crate::state::key_count::EVENT_BYTES_PER_KEY;
 
 /// The most events to read, in bytes. This also bounds the memory for the keys that are found in them.
 const MAX_EVENT_BYTES: u64 = 8 << 20;
@@ -80,7 +79,7 @@ impl<'a> DeletedKeys<'a> {
                 Some(Ordering::Less) | None if deletion.revision > self.revision => return Ok(Some((name, deletion))),
                 Some(Ordering::Less) | None => self.skipped += 1,
             }
-            let wasted_bytes = self.skipped * EVENT_BYTES_PER_KEY;
+            let wasted_bytes = self.skipped * self.reader.generation.engine()?.thresholds().event_bytes_per_key;
             if let Some(events) = self.events.take_if(|events| events.end <= events.start + wasted_bytes) {
                 self.switch_to_events(events, &name[1..])?;
             }

@@ -7,12 +7,11 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::model::{Keys, Operation, Put, Write};
+use crate::options::StorageOptions;
 use crate::state::{State, StateChange, StateEntry};
 
-const CACHE: u64 = 1 << 20;
-
 fn open(dir: &TempDir) -> State {
-    State::open(dir.path(), CACHE).unwrap()
+    State::open(dir.path(), &StorageOptions::small()).unwrap()
 }
 
 fn put(key: String, value: Vec<u8>) -> Write {
@@ -177,7 +176,7 @@ fn a_crash_while_receiving_leaves_the_old_state() {
     assert_eq!(engines(to.path()), ["1", "2"]);
     // Unlike a real crash, this one leaves the threads of the new engine running. They may add a table while its
     // directory is being removed.
-    let reopen = |_| State::open(to.path(), CACHE).ok().filter(|_| engines(to.path()) == ["1"]);
+    let reopen = |_| State::open(to.path(), &StorageOptions::small()).ok().filter(|_| engines(to.path()) == ["1"]);
     assert_eq!(contents(&(0..10).find_map(reopen).unwrap()), before);
 }
 

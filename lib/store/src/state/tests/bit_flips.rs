@@ -116,7 +116,7 @@ fn merge_all(state: &State) -> Result<(), StateError> {
 
 /// Several tables.
 fn grown(dir: &Path) {
-    let state = State::open(dir, 0).unwrap();
+    let state = State::open(dir, &without_cache()).unwrap();
     for index in 1..=ENTRIES {
         state.apply(&[nth(index)]).unwrap();
         if matches!(index, 12 | 24 | 36) {
@@ -127,7 +127,7 @@ fn grown(dir: &Path) {
 
 /// The same after a compaction, all in tables.
 fn compacted(dir: &Path) {
-    let state = State::open(dir, 0).unwrap();
+    let state = State::open(dir, &without_cache()).unwrap();
     for index in 1..=ENTRIES {
         state.apply(&[nth(index)]).unwrap();
         if index.is_multiple_of(12) {
@@ -145,7 +145,7 @@ fn received(dir: &Path) {
     for index in 1..=ENTRIES / 2 {
         sender.apply(&[nth(index)]).unwrap();
     }
-    let state = State::open(dir, 0).unwrap();
+    let state = State::open(dir, &without_cache()).unwrap();
     state.apply(&[nth(1)]).unwrap();
     let mut writer = state.receive_snapshot().unwrap();
     let mut reader = sender.snapshot_view().unwrap().start_reading().unwrap();
@@ -209,7 +209,7 @@ enum Fate {
 /// Opens the state, reads everything, applies the rest, and reads again. Panics on a wrong answer.
 fn check(dir: &Path, model: &[Said]) -> Fate {
     let named = |error: &str| assert!(error.contains(&dir.display().to_string()) && !error.contains('\n'), "{error}");
-    let state = match State::open(dir, 0) {
+    let state = match State::open(dir, &without_cache()) {
         Ok(state) => state,
         Err(error) => {
             named(&error.to_string());
@@ -297,7 +297,7 @@ fn a_bit_that_flips_in_use_never_gives_a_wrong_answer() {
     for round in 0..told("MUSTER_FLIPS", 8 * FEW as u64) {
         let dir = tempfile::tempdir().unwrap();
         write_all(dir.path(), &good);
-        let state = State::open(dir.path(), 0).unwrap();
+        let state = State::open(dir.path(), &without_cache()).unwrap();
         let (path, bytes) = tables[chance.random_range(0..tables.len())];
         let bit = chance.random_range(0..bytes.len() * 8);
         // In its place: the state has the file open.
@@ -316,4 +316,8 @@ fn a_bit_that_flips_in_use_never_gives_a_wrong_answer() {
     }
     eprintln!("seed {seed}: {refused} refused, {same} made no difference");
     assert!(refused > 0 && same > 0, "{refused} refused, {same} made no difference");
+}
+
+fn without_cache() -> StorageOptions {
+    StorageOptions { cache_bytes: 0, ..StorageOptions::small() }
 }

@@ -265,9 +265,10 @@ fn the_digest_is_the_same_as_in_release_4_0() {
     let state = with_history(&dir);
     write(&state, ClusterOperation::RaiseVersion(ClusterVersion::V4_0));
     fill(&state, 0..100);
+    write(&state, put("large", &"v".repeat(3_000)));
     write(&state, keyed(put("a", "1"), "retry", 1));
     write(&state, Operation::Grant { id: None, ttl_ms: 5_000 });
-    assert_eq!(crc32fast::hash(&postcard::to_stdvec(&digest(&state)).unwrap()), 3_925_344_427);
+    assert_eq!(crc32fast::hash(&postcard::to_stdvec(&digest(&state)).unwrap()), 3_367_981_489);
 }
 
 #[test]

@@ -93,7 +93,7 @@ fn misordered_tables_are_recognized_and_remembered_and_lose_no_write() {
 #[test]
 fn a_deeper_table_may_have_newer_rows_of_other_keys() {
     let dir = tempfile::tempdir().unwrap();
-    let engine = Engine::open(dir.path(), CACHE).unwrap();
+    let engine = Engine::open(dir.path(), &StorageOptions::small()).unwrap();
     let levels = engine.lock_levels();
     for (names, level) in [(&["b"][..], 5), (&["a", "c"], 6)] {
         let rows = Rows::from_iter(names.iter().map(|name| (name.as_bytes().to_vec(), Some(Bytes::new()))));
@@ -103,5 +103,5 @@ fn a_deeper_table_may_have_newer_rows_of_other_keys() {
     }
     drop(levels);
     drop(engine);
-    assert!(!Engine::open(dir.path(), CACHE).unwrap().has_misordered_tables());
+    assert!(!Engine::open(dir.path(), &StorageOptions::small()).unwrap().has_misordered_tables());
 }

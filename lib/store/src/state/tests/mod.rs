@@ -25,14 +25,12 @@ mod starts;
 mod values;
 mod writes;
 
-const CACHE: u64 = 1 << 20;
-
 pub(crate) fn roomy_disk() -> DiskState {
     DiskState { free_bytes: 1 << 40, ..DiskState::default() }
 }
 
 pub(crate) fn open(dir: &TempDir) -> State {
-    State::open(dir.path(), CACHE).unwrap()
+    State::open(dir.path(), &StorageOptions::small()).unwrap()
 }
 
 pub(crate) fn put(key: &str, value: &str) -> Operation {

@@ -77,9 +77,9 @@ fn a_damaged_or_missing_current_is_refused_and_removes_nothing() {
     drop(state);
     let current = dir.path().join("current");
     fs::write(&current, "3\n").unwrap();
-    assert!(State::open(dir.path(), CACHE).unwrap_err().to_string().contains("missing"));
+    assert!(State::open(dir.path(), &StorageOptions::small()).unwrap_err().to_string().contains("missing"));
     fs::remove_file(&current).unwrap();
-    assert!(State::open(dir.path(), CACHE).unwrap_err().to_string().contains("current"));
+    assert!(State::open(dir.path(), &StorageOptions::small()).unwrap_err().to_string().contains("current"));
     fs::write(&current, "1\n").unwrap();
     assert_eq!(keys(&open(&dir), &everything()), ["k"]);
 }

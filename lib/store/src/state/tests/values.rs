@@ -137,7 +137,10 @@ fn the_values_of_a_missing_or_short_file_can_be_repaired_after_a_start() {
         let mut repairable = vec![&missing, &short];
         // Without its index, a packed file cannot be read at all.
         if name.to_str().unwrap().contains('-') {
-            assert!(matches!(State::open(short.path(), CACHE), Err(OpenError::Corrupt(_))), "{name:?}");
+            assert!(
+                matches!(State::open(short.path(), &StorageOptions::small()), Err(OpenError::Corrupt(_))),
+                "{name:?}"
+            );
             repairable.pop();
         }
         for copy in repairable {
