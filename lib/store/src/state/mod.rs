@@ -267,6 +267,11 @@ impl State {
         self.progress.subscribe()
     }
 
+    /// Returns a number that changes whenever a snapshot replaces the state's files.
+    pub fn generation_number(&self) -> u64 {
+        self.current_generation().number
+    }
+
     /// Returns the last applied entry.
     pub fn applied(&self) -> Option<Position> {
         self.progress.borrow().applied

@@ -196,6 +196,7 @@ impl Healer {
         // Each search also verifies the repairs of the previous pass, and clears their marks.
         for _ in 0..MAX_PASSES {
             unreadable_keys.clear();
+            let generation = self.storage.state().generation_number();
             let values = self.with_storage(move |storage| storage.find_corrupt_values(keyspace)).await?;
             let repairs =
                 stream::iter(values).map(|value| async move { (self.repair_value(keyspace, &value).await, value) });
@@ -213,7 +214,7 @@ impl Healer {
                 }
             }
             if let Some(address) = last_lost_event {
-                self.drop_history_through(address).await?;
+                self.drop_history_through(generation, address).await?;
             } else if !has_repaired {
                 break;
             }
@@ -226,8 +227,9 @@ impl Healer {
         if self.last_corrupt_history_segment().is_some() {
             self.with_storage(Storage::recheck_corrupt_files).await?;
         }
+        let generation = self.storage.state().generation_number();
         match self.last_corrupt_history_segment() {
-            Some(address) => self.drop_history_through(address).await,
+            Some(address) => self.drop_history_through(generation, address).await,
             None => Ok(()),
         }
     }
@@ -237,10 +239,11 @@ impl Healer {
         files.filter_map(|file| if let Remedy::DropHistory(address) = file.remedy { Some(address) } else { None }).max()
     }
 
-    async fn drop_history_through(&self, address: u64) -> Result<(), StateError> {
+    async fn drop_history_through(&self, generation: u64, address: u64) -> Result<(), StateError> {
         self.with_storage(move |storage| storage.state().seal_history_segment(address)).await?;
         sleep(HISTORY_GRACE_PERIOD).await;
-        let first_kept = self.with_storage(move |storage| storage.state().drop_history_through(address)).await?;
+        let dropped = self.with_storage(move |storage| storage.state().drop_history_through(generation, address));
+        let Some(first_kept) = dropped.await? else { return Ok(()) };
         let action = format!("dropped its history up to revision {}, because a part of it was corrupt", first_kept - 1);
         self.journal.add_repair(self.view.clock.now(), action, None);
         Ok(())

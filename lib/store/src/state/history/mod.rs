@@ -220,9 +220,15 @@ impl State {
 
     /// Deletes this node's history up to the end of the segment that contains `address`. Returns the oldest revision
     /// that a watch can still start from. Blocks.
-    pub fn drop_history_through(&self, address: u64) -> Result<u64, StateError> {
+    ///
+    /// `found_in` is the [generation](Self::generation_number) from before the caller found `address`. If a snapshot has
+    /// replaced it since, this deletes nothing and returns `None`.
+    pub fn drop_history_through(&self, found_in: u64, address: u64) -> Result<Option<u64>, StateError> {
         let mut applier = self.lock_applier()?;
         let generation = self.current_generation();
+        if generation.number != found_in {
+            return Ok(None);
+        }
         let next_segment = generation.engine()?.event_log().seal_segment(address).map_err(StateError::io)?;
         let first_kept = next_segment.map_or(applier.applied.revision, |next| next.after_revision) + 1;
         if next_segment.is_none() {
@@ -233,7 +239,7 @@ impl State {
             applier.poisoned = false;
         }
         self.truncate_history(applier, Some(first_kept), None)?;
-        Ok(first_kept)
+        Ok(Some(first_kept))
     }
 
     /// Deletes the events before `new_start`, even if a [`HistoryGuard`] protects them. Also deletes the events that
@@ -254,12 +260,14 @@ impl State {
             applier.poisoned = false;
             self.progress.send_replace(to_apply_progress(&applier.applied, generation.is_dropped));
         }
+        // `earlier` may describe a generation that had less history than the snapshot that has replaced it since.
+        let oldest_kept = applier.applied.history.unwrap_or_default().oldest_watchable_revision();
         drop(applier);
         // Flush before deleting files, so that a crash cannot roll the state back to a history whose files are gone.
         let engine = generation.engine()?;
         engine.flush()?;
         let oldest_needed = earlier.map_or(0, |earlier| self.oldest_needed_revision(earlier));
-        engine.event_log().delete_segments_before(oldest_needed.max(new_start.unwrap_or(0)));
+        engine.event_log().delete_segments_before(oldest_needed.max(new_start.unwrap_or(0)).min(oldest_kept));
         Ok(())
     }
 }

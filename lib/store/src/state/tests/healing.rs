@@ -205,7 +205,7 @@ fn a_replica_that_has_dropped_its_whole_history_keeps_working_and_matches_the_ot
     state.persist().unwrap();
     empty_file(&first_file(&dir, "history"));
     assert_eq!(scrub(&state).len(), 1);
-    let first_kept = state.drop_history_through(u64::MAX).unwrap();
+    let first_kept = state.drop_history_through(state.generation_number(), u64::MAX).unwrap().unwrap();
     assert!(marked_after_recheck(&state).is_empty() && scrub(&state).is_empty());
 
     let (copy, receiver_dir) = (crashed_copy(&dir), tempfile::tempdir().unwrap());

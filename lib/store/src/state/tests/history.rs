@@ -135,7 +135,7 @@ fn a_damaged_history_is_reported() {
             let state = open(&copy);
             assert_eq!(corruption::marked_after_recheck(&state).len(), 1, "segment {at}");
             assert_eq!(keys(&state, &everything()).len(), 300);
-            state.drop_history_through(u64::MAX).unwrap();
+            state.drop_history_through(state.generation_number(), u64::MAX).unwrap();
             drop(state);
             assert!(corruption::marked_after_recheck(&open(&copy)).is_empty(), "segment {at}");
         }

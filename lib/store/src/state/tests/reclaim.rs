@@ -123,3 +123,19 @@ async fn an_idle_watch_ends_when_the_state_is_dropped() {
     state.drop_keys(LATER).unwrap();
     assert!(matches!(waiting.await.unwrap(), Err(ReadError::NotReady(_))));
 }
+
+#[test]
+fn a_deletion_of_history_that_was_planned_before_a_snapshot_spares_the_snapshot() {
+    let (_leader_dir, leader) = overwritten();
+    let (dir, state) = overwritten();
+    state.drop_history(roomy_disk()).unwrap();
+    let earlier = *state.subscribe_progress().borrow();
+    let generation = state.generation_number();
+    send_view(&leader.snapshot_view().unwrap(), &state).unwrap();
+
+    state.delete_old_history(&earlier).unwrap();
+    assert_eq!(state.drop_history_through(generation, u64::MAX), Ok(None));
+    for state in [&state, &open(&crashed_copy(&dir))] {
+        assert!(state.read_events(&Keys::ALL, Cursor::start_of_revision(2).into()).is_ok());
+    }
+}
