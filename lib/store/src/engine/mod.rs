@@ -355,6 +355,16 @@ impl Engine {
         self.shared.status.lock().flushed.position
     }
 
+    /// Returns the number of batches that were committed since the engine was opened.
+    pub(crate) fn committed_batches(&self) -> u64 {
+        self.shared.status.lock().committed.batches
+    }
+
+    /// Returns how many of the [committed batches](Self::committed_batches) are on the disk.
+    pub(crate) fn flushed_batches(&self) -> u64 {
+        self.shared.status.lock().flushed.batches
+    }
+
     /// Returns whether all batches are on the disk.
     pub(crate) fn is_flushed(&self) -> bool {
         let status = self.shared.status.lock();

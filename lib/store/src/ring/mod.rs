@@ -95,8 +95,9 @@ struct StoreShared {
     /// removed.
     tombstone_horizon: AtomicU64,
     is_purging: AtomicBool,
-    /// Whether records were removed since the last flush. Removals are not logged, so a crash would undo them.
-    has_removed: AtomicBool,
+    /// The number of the engine's last batch that has removed records. Removals are not logged, so a crash before the
+    /// flush of that batch would undo them.
+    last_removal: AtomicU64,
     /// Set by the first failed write. The store accepts no writes afterwards.
     failure: Arc<SetOnce<RingStoreFailure>>,
     /// Keeps another store from opening the same directory. Declared last, so that it is released after the files are
@@ -216,7 +217,7 @@ impl RingStore {
             committing: Mutex::default(),
             tombstone_horizon: AtomicU64::new(0),
             is_purging: AtomicBool::new(false),
-            has_removed: AtomicBool::new(false),
+            last_removal: AtomicU64::new(0),
             failure,
             _in_use: in_use,
         };
@@ -242,6 +243,10 @@ impl RingStore {
     pub async fn close(self) {
         drop(self.wake);
         let _: Result<_, _> = self.writing.await;
+        // A maintenance thread keeps the files open until its merge has ended.
+        if let Ok(engine) = self.shared.generation.engine() {
+            engine.stop_table_merges();
+        }
     }
 
     /// Returns this node's identity in the ring.
@@ -489,7 +494,7 @@ impl RingStore {
             waiting.update_range_digest(&key, digest, 0);
             self.shared.cache.set_or_remove(&key.0, None);
         }
-        self.shared.has_removed.store(true, Ordering::Relaxed);
+        self.shared.last_removal.store(engine.committed_batches(), Ordering::Relaxed);
         Ok(())
     }
 
@@ -498,11 +503,10 @@ impl RingStore {
     /// # Errors
     /// When the disk fails.
     pub async fn persist_removals(&self) -> Result<(), StateError> {
-        if self.shared.has_removed.load(Ordering::Relaxed) {
+        if self.shared.last_removal.load(Ordering::Relaxed) > self.shared.generation.engine()?.flushed_batches() {
             let shared = self.shared.clone();
             let flush = move || shared.generation.engine().and_then(|engine| engine.flush());
             spawn_blocking(flush).await.map_err(|error| StateError::TaskFailed(error.to_string()))??;
-            self.shared.has_removed.store(false, Ordering::Relaxed);
         }
         Ok(())
     }

@@ -10,8 +10,9 @@ use bytes::Bytes;
 use futures_util::future::try_join_all;
 use muster_ring_core::Record;
 
-use super::rows::{EXPIRING, TOMBSTONE, timestamp_index_row_name};
+use super::rows::{EXPIRING, TOMBSTONE, build_index_rows, timestamp_index_row_name};
 use super::{RingKey, RingStore, StoreShared};
+use crate::engine::Rows;
 use crate::error::StateError;
 
 /// The number of records changed per batch. Each record can be several megabytes.
@@ -76,7 +77,7 @@ impl RingStore {
                 .run(move || shared.read_row_name_batch(&first, &timestamp_index_row_name(list, end, &[])))
                 .await?;
             let Some(last) = due.last() else { return Ok(()) };
-            first = last.clone();
+            first = [last, &[0][..]].concat();
             let keys = due.iter().map(|row| RingKey(Bytes::copy_from_slice(row.get(9..).unwrap_or_default())));
             let keys: Vec<RingKey> = keys.collect();
             let change_key = async |key: &RingKey| {
@@ -87,8 +88,17 @@ impl RingStore {
             };
             try_join_all(keys.iter().map(change_key)).await?;
             self.wait_for_merges().await?;
-            let engine = self.shared.generation.engine()?;
-            engine.commit_without_log_entry(&due.into_iter().map(|row| (row, None)).collect())?;
+
+            // Some of the rows were outdated, so no change has removed them. A merge may have added others again.
+            let waiting = self.shared.waiting.lock();
+            let mut outdated = Rows::new();
+            for (row, key) in due.into_iter().zip(&keys) {
+                let record = self.shared.get_including_pending(&waiting, key)?;
+                if build_index_rows(key, &record).iter().all(|(needed, _)| *needed != row) {
+                    outdated.insert(row, None);
+                }
+            }
+            self.shared.generation.engine()?.commit_without_log_entry(&outdated)?;
         }
     }
 }
