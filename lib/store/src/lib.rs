@@ -15,6 +15,31 @@
 //!
 //! `docs/internals/storage.md` describes the formats, and how each kind of corruption is handled.
 //!
+//! # Threads
+//!
+//! Each keyspace has its own log and engine, and so its own set of the threads that are named `log-*` and `state-*` below,
+//! apart from the last three.
+//!
+//! | thread | changes | holds meanwhile |
+//! |---|---|---|
+//! | `log-writer`, `log-spares` | the log's segments and its control file | nothing: others only queue jobs |
+//! | the applier: Raft's task, or the ring's batch writer | the memtable; appends events and values | `applier`, or `committing` |
+//! | `state-flush` | adds tables to level 0, after an fsync of their events and values | nothing: it is the only one |
+//! | `state-sync` | nothing; fsyncs events and values early | |
+//! | `state-merge` | replaces tables, to keep the levels within their sizes | `LockedLevels` |
+//! | `snapshot-in` | fills a new generation, which no other thread uses yet | |
+//! | a blocking task of the node | installs a generation; moves the start of the history, and then deletes older segments | `applier`, apart from the deletion |
+//! | a blocking task of the healer | overwrites a corrupt value | `restoring` |
+//! | `state-tidy` | replaces tables, to free garbage; replaces value files with packed ones | `LockedLevels`; `last_collection` |
+//! | `state-count` | the key counters, in memory | `recounting` |
+//! | `state-measure` | the figures of the disk monitor | |
+//!
+//! - A job makes its plan while it holds its lock. If it cannot, the plan names its generation, and the job checks that
+//!   under the lock.
+//! - Readers take no such lock. They keep a view of the files, and a file is deleted only after its last view is gone.
+//! - The random tests run these jobs in an order that a seed decides, and can switch between them before every lock. So use
+//!   the locks of [`threads`].
+//!
 //! # Modules
 //!
 //! Each module imports only from the modules below it in this list:

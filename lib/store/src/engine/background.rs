@@ -7,7 +7,6 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use lsm_tree::compaction::{CompactionStrategy, Leveled};
 use lsm_tree::{AbstractTree, AnyTree, InternalValue, SequenceNumberCounter, ValueType};
 use muster_common::data_dir::IoCause;
 use parking_lot::{Condvar, Mutex, MutexGuard};
@@ -32,11 +31,6 @@ const TABLES_SHARE: u64 = 16;
 
 /// The memtable's size limit is at most the cache size divided by this.
 const CACHE_SHARE: u64 = 4;
-
-/// Table merges count as cheap if the value log is more than this many times as large as the tables, because they then
-/// cause only a small share of the disk writes. In that case, level 0 is merged at a quarter of its usual number of runs,
-/// which speeds up scans.
-const VALUES_FACTOR: u64 = 32;
 
 /// See [`Thresholds::slowdown_l0_runs`].
 const DELAY_PER_RUN: Duration = Duration::from_millis(2);
@@ -170,6 +164,7 @@ impl EngineShared {
             if !is_due && status.flush_requested_up_to <= status.flushed.batches {
                 return Ok(false);
             }
+            assert!(status.view.sealed.is_empty(), "only one thread may flush");
             status.view.sealed = std::mem::take(&mut status.view.memtable);
             // Wake any stalled writers, since there is an empty memtable now.
             self.changed.notify_all();
@@ -189,6 +184,8 @@ impl EngineShared {
             })
         });
         if let Some((tables, _)) = self.tree.flush_to_tables(rows)? {
+            // `lsm-tree` puts the tables on top without looking at their sequence numbers.
+            assert!(self.tree.get_highest_persisted_seqno() < Some(number), "a flush must have the newest rows");
             self.tree.register_tables(&tables, None, None, &[], number)?;
         }
         self.notify_simulated_disk()?;
@@ -211,41 +208,6 @@ impl EngineShared {
             self.values.sync()?;
         }
         Ok(false)
-    }
-
-    /// Merges some tables. Returns false if the strategy finds nothing to do.
-    pub(super) fn merge_tables(
-        &self,
-        _merging: &MutexGuard<'_, ()>,
-        strategy: Arc<dyn CompactionStrategy>,
-    ) -> lsm_tree::Result<bool> {
-        if self.throttle.is_closing.load(Relaxed) {
-            return Ok(false);
-        }
-        let before = self.tree.current_version().id();
-        // Let the merge discard all but the latest value of each row. Open snapshots are unaffected, because they keep
-        // the old tables alive.
-        let merged = self.tree.compact(strategy, self.sequence_numbers.get());
-        if self.throttle.is_closing.load(Relaxed) {
-            return Ok(false);
-        }
-        merged?;
-        if self.tree.current_version().id() == before {
-            return Ok(false);
-        }
-        self.publish_tables(|_| ())?;
-        Ok(true)
-    }
-
-    pub(super) fn run_leveled_merge(&self) -> lsm_tree::Result<bool> {
-        let merging = self.merging.lock();
-        let Thresholds { l0_runs, table_bytes, level_ratio, .. } = *self.thresholds;
-        let is_cheap = self.values.bytes() > self.status.lock().view.tables.bytes * VALUES_FACTOR;
-        let strategy = Leveled::default()
-            .with_l0_threshold(if is_cheap { l0_runs.div_ceil(4) } else { l0_runs })
-            .with_table_target_size(table_bytes)
-            .with_level_ratio_policy(vec![level_ratio]);
-        self.merge_tables(&merging, Arc::new(strategy))
     }
 
     /// Publishes the latest tables to new readers, and deletes the tables that no reader needs. Runs `change` under the
@@ -327,7 +289,9 @@ impl EngineShared {
     #[cfg(simulated)]
     pub(super) fn wait_for_background_work(&self, status: &mut MutexGuard<'_, EngineStatus>) {
         MutexGuard::unlocked(status, || {
-            while self.run_background_step(|| Ok(self.flush()? || self.run_leveled_merge()?)) == Ok(true) {}
+            while self.run_background_step(|| Ok(self.flush()? || self.lock_levels().run_leveled_merge()?)) == Ok(true)
+            {
+            }
         });
     }
 

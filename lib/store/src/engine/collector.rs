@@ -110,6 +110,7 @@ impl Engine {
     /// Frees the space of values that are no longer referenced, if a garbage collection is due. Blocks, but delays
     /// neither writes nor flushes.
     pub(crate) fn collect_value_garbage(&self, disk: DiskState) -> Result<(), StateError> {
+        let mut last = self.shared.last_collection.lock();
         let log = self.value_log();
         let file_bytes = self.thresholds().value_file_bytes;
         let pressure = SpacePressure::from_disk_state(disk, log.bytes());
@@ -119,7 +120,6 @@ impl Engine {
             lingering_bytes: log.undeleted_replaced_bytes(),
             pressure,
         };
-        let mut last = self.shared.last_collection.lock();
         let is_due = last.is_none_or(|last| {
             let pause_is_over = Instant::now() >= last.pause_until;
             let has_grown = log.bytes() > last.bytes + last.bytes / 4;

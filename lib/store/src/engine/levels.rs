@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
-use lsm_tree::compaction::PullDown;
+use lsm_tree::compaction::{CompactionStrategy, Leveled, PullDown};
 use lsm_tree::table::filter::standard_bloom::Builder as Filter;
 use lsm_tree::{AbstractTree, AnyTree, SeqNo, Table};
 use parking_lot::MutexGuard;
@@ -21,10 +21,16 @@ use parking_lot::MutexGuard;
 use super::background::EngineShared;
 use super::{Engine, Rows};
 use crate::error::StateError;
+use crate::options::Thresholds;
 use crate::rows::MISORDERED;
 
 /// The deepest level of the LSM tree.
 pub(crate) const LAST_LEVEL: u8 = 6;
+
+/// Table merges count as cheap if the value log is more than this many times as large as the tables, because they then
+/// cause only a small share of the disk writes. In that case, level 0 is merged at a quarter of its usual number of runs,
+/// which speeds up scans.
+const VALUES_FACTOR: u64 = 32;
 
 /// Statistics about the tables in one level of the LSM tree.
 #[derive(Debug, Clone, Copy)]
@@ -35,10 +41,11 @@ pub(crate) struct Level {
     pub(crate) tombstones: u64,
 }
 
-/// The exclusive right to merge tables. While it exists, only flushes change the tree, so a plan stays valid.
+/// The exclusive right to merge tables, and the only way to do so. While it exists, only flushes change the tree, so a
+/// plan stays valid.
 pub(crate) struct LockedLevels<'a> {
     shared: &'a EngineShared,
-    merging: MutexGuard<'a, ()>,
+    _merging: MutexGuard<'a, ()>,
 }
 
 impl LockedLevels<'_> {
@@ -54,15 +61,57 @@ impl LockedLevels<'_> {
     pub(crate) fn pull_down(&self, from: u8, to: u8) -> Result<(), StateError> {
         let skips_tables = self.list().iter().any(|level| from < level.number && level.number < to);
         assert!(from < to && !skips_tables, "a merge of level {from} into level {to} would misorder the tables");
-        let merge = || self.shared.merge_tables(&self.merging, Arc::new(PullDown(from, to)));
-        self.shared.run_background_step(merge).map(drop)
+        self.shared.run_background_step(|| self.merge(Arc::new(PullDown(from, to)))).map(drop)
+    }
+
+    /// Runs the next regular merge, which keeps the levels within their sizes. Returns false if none is due. Blocks.
+    pub(super) fn run_leveled_merge(&self) -> lsm_tree::Result<bool> {
+        let shared = self.shared;
+        let Thresholds { l0_runs, table_bytes, level_ratio, .. } = *shared.thresholds;
+        let is_cheap = shared.values.bytes() > shared.status.lock().view.tables.bytes * VALUES_FACTOR;
+        let strategy = Leveled::default()
+            .with_l0_threshold(if is_cheap { l0_runs.div_ceil(4) } else { l0_runs })
+            .with_table_target_size(table_bytes)
+            .with_level_ratio_policy(vec![level_ratio]);
+        // The strategy looks only at the first run of a deeper level, and would move its tables past any other run.
+        let version = shared.tree.current_version();
+        assert!(version.iter_levels().skip(1).all(|level| level.run_count() <= 1), "a deeper level has several runs");
+        drop(version);
+        self.merge(Arc::new(strategy))
+    }
+
+    /// Merges the tables that `strategy` selects. Returns false if it selects none, or the engine is closing.
+    fn merge(&self, strategy: Arc<dyn CompactionStrategy>) -> lsm_tree::Result<bool> {
+        let shared = self.shared;
+        if shared.throttle.is_closing.load(Relaxed) {
+            return Ok(false);
+        }
+        let before = shared.tree.current_version().id();
+        // Let the merge discard all but the latest value of each row. Open snapshots are unaffected, because they keep
+        // the old tables alive.
+        let merged = shared.tree.compact(strategy, shared.sequence_numbers.get());
+        if shared.throttle.is_closing.load(Relaxed) {
+            return Ok(false);
+        }
+        merged?;
+        if shared.tree.current_version().id() == before {
+            return Ok(false);
+        }
+        shared.publish_tables(|_| ())?;
+        Ok(true)
+    }
+}
+
+impl EngineShared {
+    pub(super) fn lock_levels(&self) -> LockedLevels<'_> {
+        LockedLevels { shared: self, _merging: self.merging.lock() }
     }
 }
 
 impl Engine {
     /// Waits until no merge is running, and prevents others.
     pub(crate) fn lock_levels(&self) -> LockedLevels<'_> {
-        LockedLevels { shared: &self.shared, merging: self.shared.merging.lock() }
+        self.shared.lock_levels()
     }
 
     /// Like [`LockedLevels::list`], but the result may be outdated at once. Never plan a merge with it.

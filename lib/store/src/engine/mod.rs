@@ -39,7 +39,7 @@ use std::thread::JoinHandle;
 
 use bytes::Bytes;
 use lsm_tree::config::{BlockSizePolicy, PinningPolicy};
-use lsm_tree::{AbstractTree, AnyTree, Cache, Config, SequenceNumberCounter};
+use lsm_tree::{AbstractTree, Cache, Config, SequenceNumberCounter};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use self::background::{BatchPosition, EngineShared, EngineStatus};
@@ -165,7 +165,7 @@ impl Engine {
         #[cfg(not(simulated))]
         for (name, can_wait, step) in [
             ("state-flush", false, EngineShared::flush as fn(&EngineShared) -> _),
-            ("state-merge", true, EngineShared::run_leveled_merge),
+            ("state-merge", true, |shared| shared.lock_levels().run_leveled_merge()),
             ("state-sync", false, EngineShared::sync_event_and_value_logs),
         ] {
             let shared = self.shared.clone();
@@ -402,13 +402,15 @@ impl Engine {
     }
 
     /// Writes rows directly into tables, bypassing the memtable. `fill` passes the rows in sorted order to the function
-    /// that it is given. The rows are durable when this returns.
+    /// that it is given. The rows are durable when this returns. The engine must be empty, and have no other writer.
     pub(crate) fn ingest_sorted_rows(
         &self,
         fill: impl FnOnce(&mut dyn FnMut(&[u8], &[u8]) -> Result<(), StateError>) -> Result<(), StateError>,
     ) -> Result<(), StateError> {
         let shared = &self.shared;
         let error = |error| shared.convert_error(&error);
+        // `lsm-tree` would put the rows above those that the memtables have, although these are read first.
+        assert!(self.committed_batches() == 0 && self.table_bytes() == 0, "only an empty engine can ingest rows");
         let mut ingestion = shared.tree.ingestion().map_err(error)?;
         let mut steps = shared.throttle.start_throttled_write();
         // This engine has no other writers yet, so there is no reason to pause between steps.
@@ -465,7 +467,9 @@ impl Engine {
         self.shared.convert_error(&error.into())
     }
 
-    pub(crate) fn tree(&self) -> &AnyTree {
+    /// Returns the tree, so that tests can change it behind the engine's back.
+    #[cfg(test)]
+    pub(crate) fn tree(&self) -> &lsm_tree::AnyTree {
         &self.shared.tree
     }
 }

@@ -50,18 +50,19 @@ impl Engine {
 
     /// Returns the path of a file of the LSM tree that is in use, but was deleted. Blocks.
     pub(crate) fn find_deleted_tree_file(&self) -> Option<PathBuf> {
-        let version = self.tree().current_version();
+        let version = self.shared.tree.current_version();
         let tables = version.iter_tables().map(|table| format!("tables/{}", table.id()));
         let names = ["current".to_owned(), "tables".to_owned()].into_iter().chain(tables);
         let deleted = names.map(|name| self.shared.dir.join(name)).find(|path| is_missing(path));
         // `version` keeps its tables on disk, but a flush or a merge may replace their list during the check.
         let list = self.shared.dir.join(format!("v{}", version.id()));
-        deleted.or_else(|| (is_missing(&list) && self.tree().current_version().id() == version.id()).then_some(list))
+        deleted
+            .or_else(|| (is_missing(&list) && self.shared.tree.current_version().id() == version.id()).then_some(list))
     }
 
     /// Starts verifying a table. Returns `None` if the table is no longer in use. Blocks.
     pub(crate) fn start_table_check(&self, id: u64) -> Result<Option<TableCheck>, StateError> {
-        let version = self.tree().current_version();
+        let version = self.shared.tree.current_version();
         let Some(table) = version.iter_tables().find(|table| table.id() == id).cloned() else { return Ok(None) };
         let marks = self.corruption_marks().clone();
         let path = self.shared.dir.join("tables").join(id.to_string());
@@ -74,7 +75,7 @@ impl Engine {
     /// Verifies the files through which the next start finds the tables. Blocks.
     pub(crate) fn verify_metadata(&self) -> Result<(), StateError> {
         // The lock keeps flushes and merges from replacing the list of tables during the check.
-        let versions = self.tree().get_version_history_lock();
+        let versions = self.shared.tree.get_version_history_lock();
         let checked = precheck::check_table_list(&self.shared.dir);
         drop(versions);
         match checked {
@@ -91,7 +92,7 @@ impl Engine {
     /// so only their readable neighbors can be named. Blocks.
     pub(crate) fn describe_unreadable_ranges(&self) -> Vec<String> {
         let marked = self.corruption_marks().corrupt_data();
-        let version = self.tree().current_version();
+        let version = self.shared.tree.current_version();
         let tables = version.iter_tables().filter(|table| marked.contains(&CorruptData::Table { id: table.id() }));
         tables.filter_map(describe_unreadable_range).collect()
     }

@@ -53,7 +53,8 @@ impl ValueLog {
         self.bytes.fetch_add(packed.bytes(), SeqCst);
         let mut current = self.current.lock();
         for file in files {
-            current.files.remove(&file.start);
+            let removed = current.files.remove(&file.start);
+            assert!(removed.is_some_and(|removed| Arc::ptr_eq(&removed, file)), "only one thread may pack files");
             self.bytes.fetch_sub(file.bytes(), SeqCst);
             file.delete_on_drop();
         }
