@@ -18,11 +18,11 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
 use muster_api::users::KeyspaceKind;
-use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::error::StateError;
 use crate::files::{OpenError, json_file, media};
+use crate::threads::Mutex;
 
 /// What is wrong with an engine that has misordered tables.
 pub(crate) const MISORDERED_TABLES: &str =

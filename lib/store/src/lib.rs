@@ -63,7 +63,7 @@
 //! - [`trace`]: records the key of a request and where it spends its time.
 //! - [`model`]: commands, transactions, users and retry sessions, as plain values.
 //! - [`memory`]: fits caches and budgets to the memory limit.
-//! - [`threads`]: helpers for threads that block.
+//! - [`threads`]: threads and their locks.
 //! - [`files`]: durable files.
 #![cfg_attr(
     test,

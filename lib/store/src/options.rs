@@ -172,6 +172,23 @@ impl Thresholds {
 
 #[cfg(test)]
 impl StorageOptions {
+    /// Returns options with which a hundred kilobytes can pass through all levels of the tree. They vary with `seed`.
+    pub(crate) fn tiny(seed: u64) -> Self {
+        let thresholds = Thresholds {
+            min_memtable_bytes: 2 << 10,
+            table_bytes: 4 << 10,
+            block_bytes: 512,
+            l0_runs: [4, 2, 1, 2, 1, 4, 2][seed as usize % 7],
+            level_ratio: 1.2,
+            throttle_step_bytes: 2 << 10,
+            min_garbage_bytes: 2 << 10,
+            small_store_keys: 60,
+            value_pointers: 500,
+            ..Thresholds::SMALL
+        };
+        Self { cache_bytes: 64 << 10, thresholds: Box::leak(Box::new(thresholds)), ..Self::small() }
+    }
+
     /// Returns the options of the unit tests.
     pub(crate) fn small() -> Self {
         Self { cache_bytes: 1 << 20, segment_bytes: 64 << 10, reserve_bytes: 0, thresholds: &Thresholds::SMALL }

@@ -23,7 +23,6 @@ use std::task::{Poll, Waker};
 use std::time::Duration;
 
 use bytes::Bytes;
-use muster_cluster::world;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::{Instant, sleep_until};
@@ -31,6 +30,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::model::{Cursor, Event, Keys, ReadError};
 use crate::state::{EventBatch, HistoryPosition, State};
+use crate::threads::spawn_blocking;
 
 /// The minimum interval between two wakeups of the dispatcher. Under load, this lets a watch send many events with one
 /// system call.
@@ -250,7 +250,7 @@ impl Watches {
         }
         let state = self.state.clone();
         let keys = keys.clone();
-        let read = world::spawn_blocking(move || state.read_events(&keys, from));
+        let read = spawn_blocking(move || state.read_events(&keys, from));
         read.await.map_err(|error| ReadError::Storage(error.to_string()))?
     }
 }

@@ -6,13 +6,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use muster_cluster::world;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::{Instant, timeout_at};
 
 use crate::memory;
 use crate::model::ReadError;
+use crate::threads::spawn_blocking;
 use crate::trace::{self, Phase};
 
 /// The number of threads for point reads, and also for scans. Further reads queue, bounded by admission control.
@@ -79,7 +79,7 @@ impl<S: DiskReadable> DiskReads<S> {
         // Release the permit only after the result has been received, so that the semaphore also bounds the number of
         // results waiting in memory.
         let (result, _permit) =
-            world::spawn_blocking(move || (read(&state), permit)).await.map_err(|_| read_panicked_error())?;
+            spawn_blocking(move || (read(&state), permit)).await.map_err(|_| read_panicked_error())?;
         result
     }
 
@@ -109,9 +109,7 @@ impl<S: DiskReadable> DiskReads<S> {
                 _ = join_all(keys.iter_mut().map(|(_, reply)| reply.closed())) => return,
             };
             let reads = self.clone();
-            keys = world::spawn_blocking(move || reads.serve_keys_up_to_byte_limit(keys, permit))
-                .await
-                .unwrap_or_default();
+            keys = spawn_blocking(move || reads.serve_keys_up_to_byte_limit(keys, permit)).await.unwrap_or_default();
         }
     }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use lsm_tree::{AbstractTree, AnyTree, InternalValue, SequenceNumberCounter, ValueType};
 use muster_common::data_dir::IoCause;
-use parking_lot::{Condvar, Mutex, MutexGuard};
+use parking_lot::MutexGuard;
 
 use super::collector::LastCollection;
 use super::memtable::Memtable;
@@ -23,6 +23,7 @@ use crate::event_log::EventLog;
 use crate::files::media;
 use crate::model::Position;
 use crate::options::Thresholds;
+use crate::threads::{Condvar, Mutex};
 use crate::values::ValueLog;
 
 /// The memtable's size limit is the total size of the tables divided by this number. The limit grows with the data,

@@ -35,12 +35,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
-use std::thread::JoinHandle;
 
 use bytes::Bytes;
 use lsm_tree::config::{BlockSizePolicy, PinningPolicy};
 use lsm_tree::{AbstractTree, Cache, Config, SequenceNumberCounter};
-use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use self::background::{BatchPosition, EngineShared, EngineStatus};
 use self::dead_ranges::DeadRanges;
@@ -59,6 +57,7 @@ use crate::event_log::{EventLog, EventLogPosition};
 use crate::files::{Access, OpenError};
 use crate::model::Position;
 use crate::options::{StorageOptions, Thresholds};
+use crate::threads::{Condvar, JoinHandle, Mutex, sleep};
 use crate::values;
 use crate::values::ValueLog;
 
@@ -169,7 +168,7 @@ impl Engine {
             ("state-sync", false, EngineShared::sync_event_and_value_logs),
         ] {
             let shared = self.shared.clone();
-            self.threads.push(std::thread::Builder::new().name(name.to_owned()).spawn(move || {
+            self.threads.push(crate::threads::Builder::new().name(name.to_owned()).spawn(move || {
                 if can_wait {
                     crate::threads::lower_thread_priority();
                 }
@@ -263,7 +262,9 @@ impl Engine {
         if position.is_some()
             && let Some(delay) = status.backpressure_delay()
         {
-            MutexGuard::unlocked(&mut status, || std::thread::sleep(delay));
+            drop(status);
+            sleep(delay);
+            status = shared.status.lock();
         }
         // Stall until the memtable has room.
         while status.writers_must_stall() {

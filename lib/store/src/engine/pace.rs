@@ -19,6 +19,7 @@ use lsm_tree::compaction::filter::{CompactionFilter, Context, Factory, ItemAcces
 
 use super::foreign::is_table;
 use crate::rows::{DELETED, Deletion};
+use crate::threads::sleep;
 
 /// When writers are about to stall, a step is this many times as large, so that a disk with slow fsyncs keeps up.
 const HURRY_FACTOR: usize = 4;
@@ -84,7 +85,7 @@ impl ThrottledWrite {
         if self.bytes >= step && cfg!(not(simulated)) {
             self.pace.sync_tables_modified_since(self.since)?;
             if !hurries {
-                std::thread::sleep(self.began.elapsed().min(MAX_PAUSE));
+                sleep(self.began.elapsed().min(MAX_PAUSE));
             }
             *self = self.pace.start_throttled_write();
         }

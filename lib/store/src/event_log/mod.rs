@@ -28,7 +28,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::Bytes;
-use parking_lot::Mutex;
 
 use crate::corruption;
 use crate::corruption::{CorruptData, CorruptionMarks};
@@ -37,6 +36,7 @@ use crate::files::media::{Retries, evict_from_page_cache};
 use crate::files::pin::FilePin;
 use crate::files::{Access, OpenError, media, path_exists, recreate_subdir, sync_dir};
 use crate::rows::History;
+use crate::threads::Mutex;
 use crate::values::len_in_value_log;
 
 /// The number of unsynced segment files that forces an fsync. Files stay open until they are fsynced, so this bounds

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use muster_cluster::world::spawn_blocking;
 use muster_ring_core::Record;
 use tokio::sync::{mpsc, oneshot};
 
@@ -18,7 +17,7 @@ use crate::log::Record as LogEntry;
 use crate::model::Position;
 use crate::rows::{APPLIED, AppliedState};
 use crate::state::read_applied_state;
-use crate::threads::run_blocking_in_place;
+use crate::threads::{run_blocking_in_place, spawn_blocking};
 
 /// On startup, the log is replayed in chunks of this size.
 const REPLAY_BYTES: u64 = 1 << 20;

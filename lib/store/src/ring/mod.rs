@@ -31,11 +31,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use muster_api::users::KeyspaceKind;
-use muster_cluster::world::spawn_blocking;
 use muster_ring_core::layout::MIN_RANGES;
 use muster_ring_core::recent::MAX_WRITES;
 use muster_ring_core::{Attempt, DedupStatus, HashRange, NodeNumber, RecentWrites, Record};
-use parking_lot::Mutex;
 use serde::Deserialize;
 use tokio::sync::{OwnedMutexGuard, SetOnce, mpsc, oneshot};
 use tokio::task::JoinHandle;
@@ -59,7 +57,7 @@ use crate::memory;
 use crate::model::{ClusterVersion, ReadError};
 use crate::options::StorageOptions;
 use crate::state::{Cache, Generation, MaintenanceBacklog};
-use crate::threads::run_blocking_in_place;
+use crate::threads::{Mutex, run_blocking_in_place, spawn_blocking};
 use crate::values::CorruptValue;
 
 /// The timeout for table reads, so that `/metrics` and key listings still respond while the disk is hung.

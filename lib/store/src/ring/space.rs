@@ -3,7 +3,6 @@
 use std::sync::{Arc, Weak};
 
 use muster_ring_core::Record;
-use parking_lot::Mutex;
 
 use super::{MergeQueue, RingStore, StoreShared};
 use crate::disk::{DiskSpace, DiskState, DiskUser};
@@ -11,6 +10,7 @@ use crate::engine::Engine;
 use crate::error::StateError;
 use crate::log::Log;
 use crate::state::Generation;
+use crate::threads::Mutex;
 
 /// On a full disk, the log is purged once it exceeds this size.
 const MAX_LOG_BYTES_IF_FULL: u64 = 1 << 20;

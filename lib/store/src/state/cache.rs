@@ -16,7 +16,8 @@ use std::hash::BuildHasher;
 use bytes::Bytes;
 use lsm_tree::Slice;
 use muster_cluster::world::RandomState;
-use parking_lot::Mutex;
+
+use crate::threads::Mutex;
 
 /// The number of cache shards. With 64, two threads rarely contend for the same lock.
 const SHARDS: usize = 64;

@@ -16,8 +16,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Once;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use muster_cluster::world;
-
 use super::key_count::KeyCounters;
 use super::reclaim::WAITING_FOR_SNAPSHOT;
 use crate::corruption::CorruptionMarks;
@@ -27,6 +25,7 @@ use crate::files::{Access, OpenError, create_dir_durably, lock_dir, media, path_
 use crate::model::ReadError;
 use crate::options::StorageOptions;
 use crate::rows::{APPLIED, AppliedState, DROPPED, parse_applied_state};
+use crate::threads::detach;
 
 /// One copy of the state: a storage engine and its numbered directory.
 pub(crate) struct Generation {
@@ -287,7 +286,7 @@ impl Drop for Generation {
             let dir = self.dir.clone();
             // Close and delete in the background, because both are slow, and the thread that drops the last reference
             // may be serving a read.
-            world::detach(move || {
+            detach(move || {
                 drop(engine);
                 if let Err(error) = remove_generation_dir(&dir) {
                     log::warn!(

@@ -20,7 +20,6 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use muster_common::warnings::{self, Severity};
-use parking_lot::Mutex;
 
 use super::{Generation, ScanBudget, State, read};
 use crate::error::StateError;
@@ -30,6 +29,7 @@ use crate::model::{Keys, ReadError};
 use crate::options::Thresholds;
 use crate::rows;
 use crate::rows::{APPLIED, KEY};
+use crate::threads::Mutex;
 
 /// The memory of a span, in addition to its first key.
 const SPAN_OVERHEAD_BYTES: usize = 80;

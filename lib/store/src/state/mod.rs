@@ -18,7 +18,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use muster_ring_core::Layout;
-use parking_lot::{Mutex, MutexGuard, RwLock};
+use parking_lot::MutexGuard;
 use tokio::sync::watch;
 
 use self::snapshot::{SnapshotSize, SnapshotView, SnapshotWriter, StagedSnapshot};
@@ -31,6 +31,7 @@ use crate::model::lessor::Lessor;
 use crate::model::{ClusterVersion, LeaseId, Outcome, Position, ReadError, Versioned, Write};
 use crate::options::StorageOptions;
 use crate::rows;
+use crate::threads::{Mutex, RwLock};
 
 mod apply;
 mod cache;

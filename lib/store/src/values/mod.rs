@@ -35,7 +35,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use muster_common::worker::Worker;
-use parking_lot::Mutex;
+use parking_lot::Mutex as UnscheduledMutex;
 
 pub(crate) use self::file::{BUFFER, ValueFile, is_value_file};
 use self::file::{PackedFileWriter, UNFINISHED};
@@ -47,6 +47,7 @@ use crate::corruption::CorruptionMarks;
 use crate::files::{Access, OpenError, create_dir_durably, media, path_exists, recreate_subdir, sync_dir};
 use crate::model::ClusterVersion;
 use crate::options::Thresholds;
+use crate::threads::Mutex;
 
 /// The name of the row that stores the value log's end address.
 pub(crate) const END: &[u8] = b"mvalues";
@@ -72,8 +73,9 @@ pub(crate) struct ValueLog {
     /// Whether the cluster version allows medium rows in the value log. Release 4.1 cannot read their stubs.
     may_store_medium_rows: AtomicBool,
     is_store_large: AtomicBool,
-    /// The current files. This lock is never held during disk I/O.
-    current: Mutex<ValueLogView>,
+    /// The current files. This lock is never held during disk I/O. It is taken under the lock of the engine's status, where
+    /// a test must not switch threads.
+    current: UnscheduledMutex<ValueLogView>,
     tail: Mutex<Tail>,
     /// The error kind of a failed fsync, which is never retried because the data may be lost. The lock is held during
     /// an fsync.
@@ -107,7 +109,7 @@ impl ValueLog {
             is_enabled: AtomicBool::new(false),
             may_store_medium_rows: AtomicBool::new(false),
             is_store_large: AtomicBool::new(false),
-            current: Mutex::new(ValueLogView {
+            current: UnscheduledMutex::new(ValueLogView {
                 dir: dir.into(),
                 files: Default::default(),
                 marks,

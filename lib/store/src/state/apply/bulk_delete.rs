@@ -15,9 +15,10 @@ use super::Applier;
 use super::keys::ROWS_PER_READ;
 use crate::engine::{BulkRows, RowIter, Snapshot, SortedRows};
 use crate::error::StateError;
+use crate::memory;
 use crate::model::{Keys, LeaseId};
+use crate::rows;
 use crate::rows::{DELETED, KEY, LEASED, LeaseKeys};
-use crate::{memory, rows};
 
 /// The memory that a part needs for each of its leases, apart from the keys.
 const LEASE_BYTES: usize = 128;

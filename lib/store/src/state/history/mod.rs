@@ -7,13 +7,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::MutexGuard;
 
 use super::apply::{Applier, ApplierState};
 use super::{ApplyProgress, State, to_apply_progress};
 use crate::error::StateError;
 use crate::event_log::record::parse_records;
 use crate::model::{Cursor, Event, Keys, ReadError, Rejection};
+use crate::threads::Mutex;
 
 /// A position in the history, optionally with its cached address in the event log.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

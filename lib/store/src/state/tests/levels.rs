@@ -6,6 +6,8 @@ use lsm_tree::compaction::{MoveDown, PullDown};
 use super::corruption::send_view;
 use super::*;
 use crate::engine::Rows;
+use crate::threads::Builder;
+use crate::threads::tests::scheduler::Scheduler;
 
 fn write(state: &State, operations: impl IntoIterator<Item = Operation>) {
     let index = state.applied().map_or(0, |applied| applied.index + 1);
@@ -33,30 +35,19 @@ fn merge_into_level_5_and_write(state: &State) {
     write(state, [put("balance", "new"), Operation::Delete("token".into(), Condition::Always)]);
 }
 
-/// Waits until the thread whose directory in `/proc` is `task` blocks.
-fn wait_until_blocked(task: &Path) {
-    while !fs::read_to_string(Path::new("/proc").join(task).join("stat")).unwrap().contains(") S ") {
-        std::thread::yield_now();
-    }
-}
-
 #[test]
-#[cfg_attr(not(target_os = "linux"), ignore = "needs /proc")]
 fn a_merge_that_has_waited_for_another_one_plans_with_the_new_levels() {
+    let _scheduler = Scheduler::start(0);
     let dir = tempfile::tempdir().unwrap();
     let state = with_old_rows(&dir);
     let generation = state.current_generation();
-    let task = std::sync::OnceLock::new();
-    std::thread::scope(|scope| {
-        let regular_merge = generation.engine().unwrap().lock_levels();
-        scope.spawn(|| {
-            task.get_or_init(|| fs::read_link("/proc/thread-self").unwrap());
-            assert!(generation.merge_all_levels(u64::MAX).unwrap());
-        });
-        wait_until_blocked(task.wait());
-        merge_into_level_5_and_write(&state);
-        drop(regular_merge);
-    });
+    let regular_merge = generation.engine().unwrap().lock_levels();
+    let waiting = generation.clone();
+    let waiting = Builder::new().spawn(move || assert!(waiting.merge_all_levels(u64::MAX).unwrap())).unwrap();
+    waiting.wait_until_blocked();
+    merge_into_level_5_and_write(&state);
+    drop(regular_merge);
+    waiting.join().unwrap();
     assert_eq!((value(&state, "balance"), value(&state, "token")), (Some("new".into()), None));
 }
 

@@ -9,6 +9,7 @@ use super::*;
 use crate::model::{
     ClusterOperation, Command, Condition, Envelope, Idempotency, Keys, Operation, Page, PageQuery, Put,
 };
+use crate::threads::tests::crash::copy;
 
 mod authors;
 mod bit_flips;
@@ -109,17 +110,4 @@ fn table_versions(dir: &Path) -> Vec<Vec<u8>> {
 
 fn files(dir: &Path) -> Vec<String> {
     fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path().display().to_string()).collect()
-}
-
-/// Skips what disappears meanwhile, because a replaced engine is deleted in the background.
-fn copy(from: &Path, to: &Path) {
-    fs::create_dir_all(to).unwrap();
-    for entry in fs::read_dir(from).into_iter().flatten().flatten() {
-        let to = to.join(entry.file_name());
-        if entry.path().is_dir() {
-            copy(&entry.path(), &to);
-        } else if let Err(error) = fs::copy(entry.path(), to) {
-            assert_eq!(error.kind(), std::io::ErrorKind::NotFound, "{error}");
-        }
-    }
 }

@@ -11,7 +11,8 @@ use crate::model::{
     Compare, Cursor, Event, Field, LeaseId, Lifetime, Origin, Rejection, RetryId, Step, StepResult, Txn,
 };
 
-pub(super) type Store = BTreeMap<Bytes, Versioned>;
+/// The keys at one revision. Its copies share their memory.
+pub(super) type Store = imbl::OrdMap<Bytes, Versioned>;
 
 #[derive(Default)]
 pub(super) struct Model {

@@ -1,8 +1,12 @@
 //! The state and its watches beside the [model](super::model), on random sequences of writes, transactions, historical
-//! reads, compactions, crashes and snapshots. `SEEDS=1000` runs more of them.
+//! reads, compactions, crashes and snapshots. The seed also decides which background jobs run, how they
+//! [interleave](crate::threads::tests), and where the process crashes.
+//!
+//! `SEEDS=100..200` runs other seeds.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU64;
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use muster_api::txn::Relation;
@@ -13,23 +17,53 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::model::{Model, OF_A_KEY};
 use super::*;
+use crate::integrity::scrub::{Scrub, ScrubCursor};
 use crate::model::retry::idempotency::RETRY_WINDOW_MS;
 use crate::model::{Compare, Event, Field, LeaseId, Lifetime, Rejection, Step, StepResult, Txn};
+use crate::threads::sleep;
+use crate::threads::tests::crash::{Crash, fast_temp_dir};
+use crate::threads::tests::run_seeds;
+use crate::threads::tests::scheduler::{Jobs, Scheduler};
 use crate::watch::{Watcher, Watches};
 
 const KEYS: [&[u8]; 9] = [b"a", b"a\0", b"a/1", b"a/2", b"a\xff", b"b", b"b/1", b"b/2", b"\xff"];
 const LEASES: u64 = 3;
 
-struct Run {
+/// Stands in for the state while that is closed. Its threads are not scheduled.
+static CLOSED: LazyLock<Arc<State>> =
+    LazyLock::new(|| std::thread::spawn(|| Arc::new(open(&fast_temp_dir()))).join().unwrap());
+
+/// What a seed decides for its whole run.
+#[derive(Debug, Clone, Copy)]
+struct Features {
+    /// The number of keys that exist only to fill the levels of the tree. They sort before [`KEYS`].
+    fillers: u32,
+    frees_garbage: bool,
+    /// Whether the node may drop history that was not compacted.
+    limits_history: bool,
+}
+
+struct Run<'a> {
     dice: StdRng,
-    dir: TempDir,
-    state: Arc<State>,
-    watches: (Arc<Watches>, AbortOnDropHandle<()>),
+    features: Features,
+    options: StorageOptions,
+    // The fields are dropped in this order.
+    jobs: Jobs,
     watchers: Vec<Watch>,
+    watches: (Arc<Watches>, AbortOnDropHandle<()>),
+    /// A reader and a snapshot that stay open while their files are replaced.
+    old_reader: Option<Reader>,
+    old_view: Option<SnapshotView>,
+    state: Arc<State>,
+    dir: TempDir,
     model: Model,
     log: Vec<StateEntry>,
+    /// The last position that the state has reported as durable before `crash` was scheduled.
+    persisted: Option<Position>,
+    crash: Option<Crash>,
+    scheduler: Scheduler,
     /// How often each situation has occurred.
-    seen: BTreeMap<&'static str, usize>,
+    seen: &'a mut BTreeMap<&'static str, usize>,
 }
 
 /// A watch, and the events that it has returned since `from`.
@@ -45,6 +79,55 @@ fn watches(state: &Arc<State>) -> (Arc<Watches>, AbortOnDropHandle<()>) {
     (watches.clone(), AbortOnDropHandle::new(tokio::spawn(watches.run_dispatcher())))
 }
 
+/// Starts the jobs that a node runs beside the engine's own threads.
+fn start_jobs(state: &Arc<State>, features: Features) -> Jobs {
+    let mut jobs = Jobs::default();
+    let mut repeat = |name, mut job: Box<dyn FnMut(&State) -> Result<(), StateError> + Send>| {
+        let state = state.clone();
+        jobs.repeat(name, move || match job(&state) {
+            // The test has ended the process in the middle of an entry.
+            Ok(()) | Err(StateError::Poisoned(_)) => {}
+            Err(error) => panic!("{error}"),
+        });
+    };
+    if features.frees_garbage {
+        repeat("garbage", Box::new(|state| state.reclaim_space_if_idle(roomy_disk())));
+    }
+    repeat("values", Box::new(|state| state.collect_value_garbage(roomy_disk())));
+    repeat("counters", Box::new(State::update_key_counters));
+    if features.limits_history {
+        state.set_history_size_limit(20_000);
+    }
+    let mut earlier = ApplyProgress::default();
+    let delete_history = move |state: &State| {
+        let earlier = std::mem::replace(&mut earlier, *state.subscribe_progress().borrow());
+        if state.has_history_to_delete(&earlier) { state.delete_old_history(&earlier) } else { Ok(()) }
+    };
+    repeat("history", Box::new(delete_history));
+    let mut scrub = Scrub::resume(ScrubCursor::default());
+    let scrub = move |state: &State| {
+        if scrub.step(None, state.current_generation().engine()?)?.is_none() {
+            scrub = Scrub::resume(ScrubCursor::default());
+        }
+        Ok(())
+    };
+    repeat("scrub", Box::new(scrub));
+    jobs
+}
+
+fn send_snapshot(view: &SnapshotView, to: &State) {
+    let mut reader = view.start_reading().unwrap();
+    let mut writer = to.receive_snapshot().unwrap();
+    while let Some(frame) = reader.next_frame().unwrap() {
+        writer.write_frame(&frame).unwrap();
+    }
+    to.install_snapshot(writer.finish().unwrap()).unwrap();
+}
+
+fn filler(number: u32) -> Bytes {
+    format!("0/{number:04}").into()
+}
+
 /// Replaces the id of a key's own lease by that of the model.
 fn normal(found: &Versioned) -> Versioned {
     Versioned { lease: found.lease.map(|id| if id.0.get() > LEASES { OF_A_KEY } else { id }), ..found.clone() }
@@ -54,7 +137,40 @@ fn normal_page(page: Page) -> Page {
     Page { items: page.items.iter().map(|(key, found)| (key.clone(), normal(found))).collect(), ..page }
 }
 
-impl Run {
+impl<'a> Run<'a> {
+    fn start(seed: u64, seen: &'a mut BTreeMap<&'static str, usize>) -> Self {
+        let scheduler = Scheduler::start(seed);
+        let dice = StdRng::seed_from_u64(seed);
+        // The moduli have no common factor, so all combinations occur.
+        let features = Features {
+            fillers: [0, 150, 700][seed as usize % 3],
+            frees_garbage: seed % 4 != 2,
+            limits_history: matches!(seed % 5, 0 | 3),
+        };
+        eprintln!("seed {seed}: {features:?}");
+        let options = StorageOptions::tiny(seed);
+        let dir = fast_temp_dir();
+        let state = Arc::new(State::open(dir.path(), &options).unwrap());
+        Self {
+            dice,
+            features,
+            options,
+            jobs: start_jobs(&state, features),
+            watchers: Vec::new(),
+            watches: watches(&state),
+            old_reader: None,
+            old_view: None,
+            state,
+            dir,
+            model: Model::default(),
+            log: Vec::new(),
+            persisted: None,
+            crash: None,
+            scheduler,
+            seen,
+        }
+    }
+
     fn one_in(&mut self, count: u32) -> bool {
         self.dice.random_ratio(1, count)
     }
@@ -63,9 +179,16 @@ impl Run {
         KEYS[self.dice.random_range(0..KEYS.len())].into()
     }
 
+    fn filler(&mut self) -> Bytes {
+        filler(self.dice.random_range(0..self.features.fillers.max(1)))
+    }
+
     fn keys(&mut self) -> Keys {
         match self.dice.random_range(0..4) {
-            0 => Keys::Prefix(self.key().slice(..self.dice.random_range(0..2))),
+            // The fillers are rarely deleted all at once, so that they have time to sink.
+            0 if self.one_in(2 + self.features.fillers) => Keys::ALL,
+            0 if self.features.fillers > 0 && self.one_in(2) => Keys::Prefix(self.filler().slice(..5)),
+            0 => Keys::Prefix(self.key().slice(..1)),
             1 => Keys::Range { start: self.key(), end: Some(self.key()).filter(|_| !self.one_in(3)) },
             _ => Keys::One(self.key()),
         }
@@ -81,7 +204,7 @@ impl Run {
     }
 
     fn value(&mut self) -> Bytes {
-        vec![self.dice.random_range(b'0'..b'3'); [0, 1, 1, 700][self.dice.random_range(0..4)]].into()
+        vec![self.dice.random_range(b'0'..b'3'); [0, 1, 1, 1, 700, 2_100][self.dice.random_range(0..6)]].into()
     }
 
     fn put(&mut self) -> Put {
@@ -160,6 +283,41 @@ impl Run {
         Write { envelope: mark.map_or(Envelope::Bare, Envelope::keyed), ..write }
     }
 
+    /// Returns writes of adjacent or scattered fillers. Their values do not compress.
+    fn write_fillers(&mut self) -> Vec<Write> {
+        let fillers = self.features.fillers;
+        let first = self.dice.random_range(0..fillers);
+        let stride = if self.one_in(2) { 1 } else { self.dice.random_range(1..fillers) };
+        let mut writes = Vec::new();
+        for number in 0..self.dice.random_range(0..fillers / 25 + 2) {
+            let key = filler((first + number * stride) % fillers);
+            let value = Vec::from_iter((0..self.dice.random_range(0..200)).map(|_| self.dice.random::<u8>()));
+            let operation = match self.one_in(5) {
+                true => Operation::Delete(key, Condition::Always),
+                false => Put::new(key, value).into(),
+            };
+            writes.push(operation.into());
+        }
+        writes
+    }
+
+    /// Keeps what the node has decided by itself: how much history it drops for its size limit.
+    fn adopt_history_start(&mut self) {
+        let kept_from = self.state.subscribe_progress().borrow().history.unwrap_or_default().complete_from;
+        if kept_from != self.model.complete_from {
+            assert!(self.features.limits_history, "the history begins at {kept_from} for no reason");
+            self.model.complete_from = kept_from;
+            self.note("cut by size");
+        }
+    }
+
+    /// Returns whether a read of `revision` has failed only because the size limit has just taken that revision.
+    fn was_cut<T>(&mut self, result: &Result<T, ReadError>, revision: Option<u64>) -> bool {
+        self.adopt_history_start();
+        let is_compacted = matches!(result, Err(ReadError::Rejected(Rejection::Compacted { .. })));
+        is_compacted && revision.is_some_and(|revision| revision + 1 < self.model.complete_from)
+    }
+
     fn note(&mut self, situation: &'static str) {
         *self.seen.entry(situation).or_default() += 1;
     }
@@ -172,21 +330,27 @@ impl Run {
         let mut writes = Vec::new();
         let mut expected = Vec::new();
         let mut results = Vec::new();
-        for _ in 0..self.dice.random_range(1..6) {
-            let write = self.write();
+        let mut fillers = if self.features.fillers > 0 { self.write_fillers() } else { Vec::new() };
+        for _ in 0..fillers.len() + self.dice.random_range(1..6) {
+            let write = fillers.pop().unwrap_or_else(|| self.write());
             expected.push(self.model.apply(&write, position, now));
             results.push(self.model.results.clone());
             writes.push(write);
         }
         let next = [entry(position.index, now, writes.clone())];
         self.log.extend(next.clone());
-        self.state.lock_applier().unwrap().crash_after = self.one_in(6).then(|| self.dice.random_range(1..3));
-        let Ok(outcomes) = self.state.apply(&next) else {
-            self.check_latest();
-            self.state.current_generation().engine().unwrap().flush().unwrap();
-            return self.crash().await;
+        let _hold = self.state.hold_history(0);
+        self.state.lock_applier().unwrap().crash_after = self.one_in(12).then(|| self.dice.random_range(1..5));
+        let outcomes = match self.state.apply(&next) {
+            Err(StateError::TaskFailed(_)) => {
+                self.check_latest(&self.state);
+                self.state.current_generation().engine().unwrap().flush().unwrap();
+                return self.restart(None).await;
+            }
+            outcomes => outcomes.unwrap(),
         };
         self.state.lock_applier().unwrap().crash_after = None;
+        self.adopt_history_start();
         assert_eq!(outcomes[0], expected, "{writes:#?}");
         for ((write, outcome), expected) in writes.iter().zip(&expected).zip(results) {
             let (Command::Kv(Operation::Txn(txn)), Outcome::Txn { revision, path, existed }) =
@@ -202,7 +366,11 @@ impl Run {
             if !expected.is_empty() && self.model.complete_from <= *revision && !txn.any_step(&is_lost) {
                 let outcome =
                     crate::model::TxnOutcome { revision: *revision, path: path.clone(), existed: existed.clone() };
-                let results = self.state.reader().unwrap().read_txn_results(txn, outcome).unwrap().results;
+                let results = self.state.reader().unwrap().read_txn_results(txn, outcome);
+                if self.was_cut(&results, Some(0)) && self.features.limits_history {
+                    continue;
+                }
+                let results = results.unwrap().results;
                 let normal = |result| {
                     if let StepResult::Read(page) = result { StepResult::Read(normal_page(page)) } else { result }
                 };
@@ -212,82 +380,111 @@ impl Run {
         }
     }
 
-    /// Ends the process without a flush, starts it again, and replays the log.
-    async fn crash(&mut self) {
+    /// Ends the process without a flush, starts it again, and replays the log. The new process gets `files` if it has
+    /// crashed earlier.
+    async fn restart(&mut self, files: Option<TempDir>) {
+        self.scheduler.cancel_interrupt();
+        let files = files.or(self.crash.take().and_then(|crash| crash.take_files()));
+        let resumed = Vec::from_iter(self.watchers.iter().map(|watch| (watch.keys.clone(), watch.from)));
+        self.close().await;
+        if let Some(files) = files {
+            self.dir = files;
+        }
+
+        self.state = Arc::new(State::open(self.dir.path(), &self.options).unwrap());
+        self.watches = watches(&self.state);
+        self.jobs = start_jobs(&self.state, self.features);
+        let applied = self.state.lock_applier().unwrap().applied.clone();
+        assert!(applied.position >= self.persisted, "the log may have been purged up to {:?}", self.persisted);
+        if applied.is_write_partially_applied() {
+            self.note("crash in the middle of a write");
+        }
+        self.check_latest(&self.state);
+        resumed.into_iter().for_each(|(keys, from)| self.watch(keys, from));
+        self.replay(&self.state);
+    }
+
+    /// Closes the state without a flush, and waits until all its threads have ended.
+    async fn close(&mut self) {
         self.state.applier.lock().poisoned = true;
-        let resumed: Vec<_> = self.watchers.drain(..).map(|watch| (watch.keys, watch.from)).collect();
-        let spare = tempfile::tempdir().unwrap();
-        self.state = Arc::new(open(&spare));
+        self.state.stop_table_merges();
+        (self.jobs, self.watchers, self.old_reader, self.old_view) = Default::default();
+        let old = std::mem::replace(&mut self.state, CLOSED.clone());
         let (_, dispatcher) = std::mem::replace(&mut self.watches, watches(&self.state));
         dispatcher.abort();
         dispatcher.await.unwrap_err();
-        self.state = Arc::new(open(&self.dir));
-        self.watches = watches(&self.state);
-        let applied = self.state.lock_applier().unwrap().applied.clone();
-        if applied.is_write_partially_applied() {
-            self.note("crash in the middle of a write");
-            self.state.update_key_counters().unwrap();
+        // The task of a read for a watch may not have run yet.
+        while Arc::strong_count(&old) > 1 {
+            tokio::task::yield_now().await;
         }
-        self.check_latest();
-        resumed.into_iter().for_each(|(keys, from)| self.watch(keys, from));
-        self.state.apply(&self.log[applied.position.map_or(0, |applied| applied.index as usize + 1)..]).unwrap();
+        drop(old);
+        self.scheduler.wait_for_other_threads();
     }
 
-    /// Sends a snapshot to another state, and installs that one's snapshot here.
-    fn snapshot(&mut self) {
-        let dir = tempfile::tempdir().unwrap();
-        let other = open(&dir);
-        for (from, to) in [(&*self.state, &other), (&other, &*self.state)] {
-            let mut reader = from.snapshot_view().unwrap().start_reading().unwrap();
-            let mut writer = to.receive_snapshot().unwrap();
-            while let Some(frame) = reader.next_frame().unwrap() {
-                writer.write_frame(&frame).unwrap();
-            }
-            to.install_snapshot(writer.finish().unwrap()).unwrap();
+    fn replay(&self, state: &State) {
+        state.apply(&self.log[state.applied().map_or(0, |applied| applied.index as usize + 1)..]).unwrap();
+    }
+
+    /// Sends an old snapshot to another state, lets that one catch up, and installs its snapshot here.
+    fn exchange_snapshots(&mut self, view: &SnapshotView) {
+        let dir = fast_temp_dir();
+        let other = State::open(dir.path(), &self.options).unwrap();
+        send_snapshot(view, &other);
+        self.check_latest(&other);
+        self.replay(&other);
+        send_snapshot(&other.snapshot_view().unwrap(), &self.state);
+    }
+
+    /// Checks that a state has exactly the keys of the revision that it reports.
+    fn check_latest(&self, state: &State) {
+        match state.reader() {
+            // The size limit has taken the revision before a partially applied write.
+            Err(ReadError::NotReady(_)) if self.features.limits_history => {}
+            reader => self.check_reader(&reader.unwrap()),
         }
     }
 
-    /// Checks that the state has exactly the keys of the revision that it reports.
-    fn check_latest(&self) {
-        let latest = normal_page(page(&self.state, &everything()));
-        let expected = self.model.at(latest.revision);
-        assert_eq!(latest.items, Vec::from_iter(expected.clone()));
-        let count = self.state.reader().unwrap().view_at_revision(None).unwrap().count_keys(&Keys::ALL, None);
+    fn check_reader(&self, reader: &Reader) {
+        let expected = self.model.at(reader.revision());
+        let latest = match reader.read_page(&everything()) {
+            Err(ReadError::Rejected(Rejection::Compacted { .. })) if self.features.limits_history => return,
+            latest => normal_page(latest.unwrap()),
+        };
+        let names = |items: &mut dyn Iterator<Item = &Bytes>| Vec::from_iter(items.cloned());
+        assert_eq!(names(&mut latest.items.iter().map(|(key, _)| key)), names(&mut expected.keys()));
+        latest.items.iter().for_each(|(key, found)| assert_eq!(*found, expected[key], "{key:?}"));
+        let count = reader.view_at_revision(None).unwrap().count_keys(&Keys::ALL, None);
         assert_eq!(count, Ok(expected.len() as u64));
-        for key in KEYS {
-            assert_eq!(self.state.get(key).unwrap().0.as_ref().map(normal).as_ref(), expected.get(key));
-        }
     }
 
     fn check_reads(&mut self) {
-        self.check_latest();
+        if self.one_in(1 + self.features.fillers / 100) {
+            self.check_latest(&self.state);
+        }
+        let latest = self.model.at(self.model.revision);
+        for key in KEYS.map(Bytes::from).into_iter().chain([(); 8].map(|()| self.filler())) {
+            assert_eq!(self.state.get(&key).unwrap().0.as_ref().map(normal).as_ref(), latest.get(&key), "{key:?}");
+        }
+        self.adopt_history_start();
         let reader = self.state.reader().unwrap();
         assert_eq!(reader.revision(), self.model.revision);
-        let Some(floor) = self.model.floor.map(|_| self.model.oldest()) else { return };
+        if self.model.floor.is_none() {
+            return;
+        }
         for _ in 0..4 {
             let query = self.query(true);
-            assert_eq!(
-                reader.read_page(&query).map(normal_page),
-                self.model.page(&query).map_err(Into::into),
-                "{query:?}"
-            );
+            let page = reader.read_page(&query).map(normal_page);
+            if !self.was_cut(&page, query.revision) {
+                // The reader may still have a revision that the state has just given up.
+                let expected = self.model.page(&query).map_err(Into::into);
+                if !self.was_cut(&expected, query.revision) {
+                    assert_eq!(page, expected, "{query:?}");
+                }
+            }
         }
         self.check_counts(&reader);
-        let key = self.key();
-        let changes = self.model.events_of(&Keys::One(key.clone()), floor + 1).into_iter().rev();
-        let versions = reader
-            .read_key_versions(&key, None, 1_000)
-            .unwrap()
-            .0
-            .into_iter()
-            .filter(|(revision, _)| *revision > floor);
-        assert!(
-            versions
-                .map(|(at, found)| (at, found.as_ref().map(normal)))
-                .eq(changes.map(|event| (event.at.revision, event.current)))
-        );
+        self.check_versions(&reader);
         let id = self.lease();
-        let latest = self.model.at(self.model.revision);
         let with = |id| latest.iter().filter(move |(_, found)| found.lease == Some(id)).map(|(key, _)| key.clone());
         assert_eq!(
             reader.list_lease_keys(id, None, 100).unwrap(),
@@ -296,18 +493,55 @@ impl Run {
         assert_eq!(self.state.lock_lessor().count(), self.model.leases.len() + with(OF_A_KEY).count());
     }
 
-    /// Compares counts with plain scans.
+    fn check_versions(&mut self, reader: &Reader) {
+        let key = if self.one_in(3) { self.filler() } else { self.key() };
+        let versions = reader.read_key_versions(&key, None, 1_000);
+        if self.was_cut(&versions, Some(0)) && self.features.limits_history {
+            return;
+        }
+        let floor = self.model.oldest();
+        let changes = self.model.events_of(&Keys::One(key), floor + 1).into_iter().rev();
+        let versions = versions.unwrap().0.into_iter().filter(|(revision, _)| *revision > floor);
+        assert_eq!(
+            Vec::from_iter(versions.map(|(at, found)| (at, found.as_ref().map(normal)))),
+            Vec::from_iter(changes.map(|event| (event.at.revision, event.current)))
+        );
+    }
+
     fn check_counts(&mut self, reader: &Reader) {
-        for _ in 0..8 {
+        for _ in 0..4 {
             let is_old = !self.one_in(4);
-            let query = PageQuery { limit: KEYS.len(), ..self.query(is_old) };
+            let query = PageQuery { limit: usize::MAX, ..self.query(is_old) };
             let view = reader.view_at_revision(query.revision);
             let count = view.and_then(|view| view.count_keys(&query.keys, query.start_after.as_deref()));
-            assert_eq!(count, reader.read_page(&query).map(|page| page.items.len() as u64), "{query:?}");
+            if !self.was_cut(&count, query.revision) {
+                let expected = self.model.page(&query).map(|page| page.items.len() as u64).map_err(Into::into);
+                if !self.was_cut(&expected, query.revision) {
+                    assert_eq!(count, expected, "{query:?}");
+                }
+            }
         }
         if let Some(count) = self.state.key_count() {
             assert_eq!(count, self.model.at(self.model.revision).len() as u64);
             self.note("all keys counted");
+        }
+    }
+
+    /// Checks that no job has missed a file, and notes how far the data has sunk.
+    fn check_files(&mut self) {
+        let generation = self.state.current_generation();
+        let engine = generation.engine().unwrap();
+        assert_eq!(engine.corruption_marks().corrupt_files(), []);
+        assert!(!engine.has_misordered_tables());
+        // The levels fill from the bottom up.
+        if engine.estimate_levels().iter().any(|level| level.number == 1) {
+            self.note("all levels used");
+        }
+        if engine.value_log().bytes() < engine.value_log().end_address() {
+            self.note("collected values");
+        }
+        if engine.event_log().view().start_address() > 0 {
+            self.note("deleted segment");
         }
     }
 
@@ -332,9 +566,11 @@ impl Run {
                     ..Event::clone(event)
                 })),
                 Ok(Err(error)) => {
-                    let oldest = self.model.complete_from.max(self.model.floor.unwrap());
-                    assert_eq!(error, Rejection::Compacted { oldest }.into());
-                    assert!(watch.watcher.delivered_revision() < oldest - 1, "the history has its next events");
+                    self.adopt_history_start();
+                    let ReadError::Rejected(Rejection::Compacted { oldest }) = error else { panic!("{error}") };
+                    let expected = self.model.complete_from.max(self.model.floor.unwrap());
+                    assert!(oldest == expected || self.features.limits_history && oldest < expected, "{oldest}");
+                    assert!(watch.watcher.delivered_revision() < expected - 1, "the history has its next events");
                     return self.note("watch behind the floor");
                 }
                 Err(_) => {
@@ -366,62 +602,50 @@ impl Run {
     async fn step(&mut self) {
         self.apply_entry().await;
         match self.dice.random_range(0..40) {
-            0 => self.crash().await,
-            1 => self.snapshot(),
-            2 | 3 => drop(self.state.persist().unwrap()),
-            4..8 => {
-                let before = self.state.history_bytes();
-                let now = *self.state.subscribe_progress().borrow();
-                let limit = if self.one_in(3) { 10_000 } else { u64::MAX };
-                self.state.set_history_size_limit(limit);
-                self.state.delete_old_history(&now).unwrap();
-                self.state.set_history_size_limit(u64::MAX);
-                // The node chooses how much it drops. It must still have the rest.
-                let kept_from = self.state.subscribe_progress().borrow().history.unwrap_or_default().complete_from;
-                if kept_from > std::mem::replace(&mut self.model.complete_from, kept_from) {
-                    assert!(before > limit);
-                    self.note("cut by size");
-                }
-                if self.state.history_bytes() < before {
-                    self.note("deleted segment");
-                }
+            0..3 if self.crash.is_none() => {
+                self.persisted = self.state.persisted_position();
+                self.crash = Some(Crash::schedule(&self.scheduler, self.dir.path().to_owned()));
             }
+            3 => match self.old_view.take() {
+                Some(view) => self.exchange_snapshots(&view),
+                None => self.old_view = Some(self.state.snapshot_view().unwrap()),
+            },
+            4 | 5 => drop(self.state.persist().unwrap()),
+            6 | 7 => match self.old_reader.take() {
+                Some(reader) => self.check_reader(&reader),
+                None => self.old_reader = Some(self.state.reader().unwrap()),
+            },
             8..16 if self.model.floor.is_some() => {
-                let keys = self.keys();
+                let keys = if self.one_in(3) { Keys::ALL } else { self.keys() };
                 let from = self.revision().max(self.model.complete_from);
                 self.watch(keys, from.max(self.model.floor.unwrap_or(0)));
             }
-            16..32 if !self.watchers.is_empty() => self.check_watch().await,
-            32..36 => {
-                let value_bytes = |state: &State| state.current_generation().engine().unwrap().value_log().bytes();
-                let before = value_bytes(&self.state);
-                self.state.collect_value_garbage(roomy_disk()).unwrap();
-                if value_bytes(&self.state) < before {
-                    self.note("collected values");
-                }
-            }
-            36 => drop(self.state.current_generation().recount_span(&self.key()).unwrap()),
-            _ => self.state.update_key_counters().unwrap(),
+            16..30 if !self.watchers.is_empty() => self.check_watch().await,
+            30 => drop(self.state.current_generation().recount_span(&self.key()).unwrap()),
+            // A pause in the writes.
+            31..36 => (0..4).for_each(|_| sleep(Duration::ZERO)),
+            _ => {}
+        }
+        if let Some(files) = self.crash.as_ref().and_then(Crash::take_files) {
+            self.note("crash at a random point");
+            self.restart(Some(files)).await;
         }
         self.check_reads();
+        self.check_files();
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_state_agrees_with_the_model() {
     let mut seen = BTreeMap::new();
-    for seed in 0..std::env::var("SEEDS").map_or(12, |count| count.parse().unwrap()) {
-        eprintln!("seed {seed}");
-        let dir = tempfile::tempdir().unwrap();
-        let dice = StdRng::seed_from_u64(seed);
-        let state = Arc::new(open(&dir));
-        let (watchers, model, log) = Default::default();
-        let mut run = Run { dice, dir, watches: watches(&state), state, watchers, model, log, seen };
-        for _ in 0..150 {
+    run_seeds(async |seed| {
+        let mut run = Run::start(seed, &mut seen);
+        for _ in 0..100 {
             run.step().await;
         }
-        seen = std::mem::take(&mut run.seen);
-    }
-    eprintln!("{seen:?}");
-    assert_eq!(seen.len(), 8, "a situation did not occur: {seen:?}");
+        run.close().await;
+        eprintln!("{:?}", run.seen);
+        run.seen.len() == 10
+    })
+    .await;
 }

@@ -1,6 +1,21 @@
-//! Helpers for threads that block.
+//! Threads and their locks. In this crate's tests, they are replaced with versions that a seed can schedule.
 
+#[cfg(test)]
+pub(crate) mod tests;
+
+#[cfg(not(test))]
+pub(crate) use std::thread::{Builder, JoinHandle, sleep};
+
+#[cfg(not(test))]
+pub(crate) use muster_cluster::world::{detach, spawn_blocking};
+#[cfg(not(test))]
+pub(crate) use parking_lot::{Condvar, Mutex, RwLock};
 use tokio::runtime::{Handle, RuntimeFlavor};
+
+#[cfg(test)]
+pub(crate) use self::tests::locks::{Condvar, Mutex, RwLock};
+#[cfg(test)]
+pub(crate) use self::tests::scheduler::{Builder, JoinHandle, detach, sleep, spawn_blocking};
 
 /// Runs a closure that may block. On a multi-threaded runtime, the other tasks of this thread move to another thread
 /// first.

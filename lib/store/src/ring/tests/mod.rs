@@ -8,11 +8,16 @@ use uuid::Uuid;
 
 use super::*;
 
+mod random;
+
 fn open(dir: &Path) -> RingStore {
-    let options = StorageOptions { segment_bytes: 1 << 20, ..StorageOptions::small() };
+    open_with(dir, &StorageOptions { segment_bytes: 1 << 20, ..StorageOptions::small() })
+}
+
+fn open_with(dir: &Path, options: &StorageOptions) -> RingStore {
     let member = RingMember { ring: Uuid::nil(), number: NodeNumber(1), succeeds: None, promised: 0 };
     let in_use = Arc::new(tokio::sync::Mutex::new(())).try_lock_owned().unwrap();
-    RingStore::open(dir, member, Instant::now(), &options, Arc::default(), in_use, Arc::default()).unwrap()
+    RingStore::open(dir, member, Instant::now(), options, Arc::default(), in_use, Arc::default()).unwrap()
 }
 
 fn write(id: u64, now: u64, value: Option<&str>) -> Write {
