@@ -18,7 +18,7 @@
 //! # Threads
 //!
 //! Each keyspace has its own log and engine, and so its own set of the threads that are named `log-*` and `state-*` below,
-//! apart from the last three.
+//! apart from the last four.
 //!
 //! | thread | changes | holds meanwhile |
 //! |---|---|---|
@@ -30,7 +30,8 @@
 //! | `snapshot-in` | fills a new generation, which no other thread uses yet | |
 //! | a blocking task of the node | installs a generation; moves the start of the history, and then deletes older segments | `applier`, apart from the deletion |
 //! | a blocking task of the healer | overwrites a corrupt value | `restoring` |
-//! | `state-tidy` | replaces tables, to free garbage; replaces value files with packed ones | `LockedLevels`; `last_collection` |
+//! | `state-garbage` | replaces tables, to free garbage | `merge_schedule`, and `LockedLevels` for each merge |
+//! | `state-tidy` | replaces value files with packed ones | `last_collection` |
 //! | `state-count` | the key counters, in memory | `recounting` |
 //! | `state-measure` | the figures of the disk monitor | |
 //!

@@ -1,5 +1,7 @@
 //! The options with which a data directory is opened.
 
+use std::time::Duration;
+
 use crate::disk::DISK_RESERVE_BYTES;
 use crate::memory;
 
@@ -53,6 +55,10 @@ pub struct Thresholds {
     pub(crate) throttle_step_bytes: usize,
     /// The minimum amount of garbage that justifies a merge.
     pub(crate) min_garbage_bytes: u64,
+    /// While writes continue, how long garbage is left to the regular merges.
+    pub(crate) garbage_delay: Duration,
+    /// While writes continue, the pause after a merge of garbage, as a multiple of the time that it took.
+    pub(crate) merge_pause_factor: u32,
     /// A scan looks for a dead range after this many consecutive deleted rows, which cost about as much as a seek.
     pub(crate) rows_per_seek: usize,
     /// How often one flush splits a dead range. The rest of the range is forgotten, since it is filling up with live rows.
@@ -107,7 +113,9 @@ impl Thresholds {
         l0_runs: 16,
         level_ratio: 10.0,
         throttle_step_bytes: 512 << 10,
-        min_garbage_bytes: 16 << 20,
+        min_garbage_bytes: 4 << 20,
+        garbage_delay: Duration::from_secs(30),
+        merge_pause_factor: 20,
         rows_per_seek: 32,
         dead_range_splits: 64,
         large_row_bytes: LARGE_ROW_BYTES,
@@ -147,6 +155,7 @@ impl Thresholds {
     #[cfg(test)]
     pub(crate) const SMALL: Self = Self {
         min_garbage_bytes: 64 << 10,
+        merge_pause_factor: 0,
         rows_per_seek: 2,
         dead_range_splits: 3,
         large_row_bytes: 256,
@@ -182,6 +191,7 @@ impl StorageOptions {
             level_ratio: 1.2,
             throttle_step_bytes: 2 << 10,
             min_garbage_bytes: 2 << 10,
+            garbage_delay: Duration::ZERO,
             small_store_keys: 60,
             value_pointers: 500,
             ..Thresholds::SMALL

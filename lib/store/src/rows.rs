@@ -48,6 +48,8 @@ pub(crate) const SESSION: u8 = b's';
 pub(crate) const EXPIRY: u8 = b't';
 pub(crate) const TIME: u8 = b'w';
 pub(crate) const DELETED: u8 = b'x';
+/// The prefix of a record's row in the ring's tree, which has its own families otherwise.
+pub(crate) const RING_RECORD: u8 = b'd';
 
 /// The row with the applied position. Every snapshot has it.
 pub(crate) const APPLIED: &[u8] = b"mapplied";
@@ -237,6 +239,11 @@ impl Deletion {
     pub(crate) fn parse(mut bytes: &[u8]) -> Option<Self> {
         Some(Self { revision: take_u64_le(&mut bytes)?, address: take_u64_le(&mut bytes)? })
     }
+}
+
+/// Returns whether a row records a delete before the revision `history_start`.
+pub(crate) fn is_obsolete_deletion(name: &[u8], value: &[u8], history_start: u64) -> bool {
+    name.first() == Some(&DELETED) && Deletion::parse(value).is_some_and(|deletion| deletion.revision < history_start)
 }
 
 /// Builds a row name from the prefix byte of a row family, such as [`KEY`], and a name within that family.

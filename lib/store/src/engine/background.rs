@@ -12,6 +12,7 @@ use muster_common::data_dir::IoCause;
 use parking_lot::MutexGuard;
 
 use super::collector::LastCollection;
+use super::garbage::{Garbage, MergeSchedule};
 use super::memtable::Memtable;
 use super::pace::WriteThrottle;
 use super::view::{Tables, View};
@@ -23,6 +24,7 @@ use crate::event_log::EventLog;
 use crate::files::media;
 use crate::model::Position;
 use crate::options::Thresholds;
+use crate::rows::{KEY, RING_RECORD};
 use crate::threads::{Condvar, Mutex};
 use crate::values::ValueLog;
 
@@ -82,6 +84,8 @@ pub(super) struct EngineShared {
     pub(super) merging: Mutex<()>,
     /// Held during a search for a bad block, which may read all tables.
     pub(super) searching: Mutex<()>,
+    /// Held while the garbage in the tables is measured and merged.
+    pub(super) merge_schedule: Mutex<MergeSchedule>,
     /// Held during a collection of values.
     pub(super) last_collection: Mutex<Option<LastCollection>>,
     pub(super) thresholds: &'static Thresholds,
@@ -103,6 +107,9 @@ pub(super) struct EngineStatus {
     pub(super) view: View,
     pub(super) committed: BatchPosition,
     pub(super) flushed: BatchPosition,
+    pub(super) garbage: Garbage,
+    /// The garbage that the last collection has left in the value log, in bytes.
+    pub(super) value_garbage_bytes: u64,
     /// Bytes of tables that were written since the engine was opened.
     pub(super) written: u64,
     /// The number of batches that had been committed when [`super::Engine::flush`] last requested a flush. Until they
@@ -117,7 +124,11 @@ pub(super) struct EngineStatus {
 impl EngineStatus {
     pub(super) fn insert_batch(&mut self, rows: &Rows, position: Option<Position>) {
         for (row, value) in rows {
-            self.view.memtable.insert(row, value.clone());
+            let replaced_bytes = self.view.memtable.insert(row, value.clone());
+            // The writer has reported this row as garbage, but it never reaches the tables.
+            if matches!(row.first(), Some(&(KEY | RING_RECORD))) {
+                self.garbage.rows = self.garbage.rows.saturating_sub(replaced_bytes);
+            }
         }
         self.committed =
             BatchPosition { batches: self.committed.batches + 1, position: position.or(self.committed.position) };
@@ -156,6 +167,21 @@ impl EngineShared {
         self.changed.notify_all();
     }
 
+    /// Waits until all batches that are committed now have been flushed, and returns the last one.
+    pub(super) fn flush_and_wait(&self) -> Result<BatchPosition, StateError> {
+        let mut status = self.status.lock();
+        let all = status.committed;
+        if status.flushed.batches < all.batches {
+            status.flush_requested_up_to = all.batches;
+            self.wake_background_threads(&mut status);
+        }
+        while status.failed.is_none() && status.flushed.batches < all.batches {
+            self.wait_for_background_work(&mut status);
+        }
+        status.check_not_failed()?;
+        Ok(all)
+    }
+
     /// Flushes the memtable if it is full or [`super::Engine::flush`] is waiting for it. Returns whether it flushed.
     pub(super) fn flush(&self) -> lsm_tree::Result<bool> {
         // Seal the memtable. It stays readable until its tables are published.
@@ -167,6 +193,7 @@ impl EngineShared {
             }
             assert!(status.view.sealed.is_empty(), "only one thread may flush");
             status.view.sealed = std::mem::take(&mut status.view.memtable);
+            status.garbage.unflushed_values = 0;
             // Wake any stalled writers, since there is an empty memtable now.
             self.changed.notify_all();
             (status.view.sealed.clone(), status.committed)
@@ -222,6 +249,7 @@ impl EngineShared {
             let new = tables.sizes.iter().filter(|(id, _)| !status.view.tables.sizes.contains_key(id));
             status.written += new.map(|(_, bytes)| bytes).sum::<u64>();
             std::mem::swap(&mut status.view.tables, &mut tables);
+            self.throttle.is_merge_overdue.store(status.view.tables.runs > self.thresholds.l0_runs.into(), Relaxed);
         }
         change(&mut status);
         // Release the lock first, so that readers do not wait while files are deleted.

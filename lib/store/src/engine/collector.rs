@@ -110,10 +110,18 @@ impl Engine {
     /// Frees the space of values that are no longer referenced, if a garbage collection is due. Blocks, but delays
     /// neither writes nor flushes.
     pub(crate) fn collect_value_garbage(&self, disk: DiskState) -> Result<(), StateError> {
+        self.collect_values(disk, SpacePressure::from_disk_state(disk, self.value_log().bytes()))
+    }
+
+    /// Like [`Self::collect_value_garbage`], but frees as much as on a full disk.
+    pub(crate) fn collect_all_value_garbage(&self, disk: DiskState) -> Result<(), StateError> {
+        self.collect_values(disk, SpacePressure::Full)
+    }
+
+    fn collect_values(&self, disk: DiskState, pressure: SpacePressure) -> Result<(), StateError> {
         let mut last = self.shared.last_collection.lock();
         let log = self.value_log();
         let file_bytes = self.thresholds().value_file_bytes;
-        let pressure = SpacePressure::from_disk_state(disk, log.bytes());
         let inputs = CollectionInputs {
             tables: self.table_set_version(),
             history_start: self.event_log().view().start_address(),
@@ -153,31 +161,35 @@ impl Engine {
         // Group adjacent files that need packing. A group ends at a file that needs no packing, or when the group's
         // live values would exceed the target file size.
         let mut group = FileGroup::default();
+        let mut garbage_bytes = 0;
         for file in files {
             let Some(live) = marks.take_live_values_before(file.end())? else { return Ok(marks.took) };
             let is_wanted =
                 pressure.has_enough_garbage(file.bytes(), total_value_bytes(&live)) || file.bytes() < file_bytes / 4;
             if !is_wanted || total_value_bytes(&group.live) + total_value_bytes(&live) > file_bytes {
-                rewrite_files_if_worthwhile(log, std::mem::take(&mut group), pressure, room)?;
+                garbage_bytes += rewrite_files_if_worthwhile(log, std::mem::take(&mut group), pressure, room)?;
             }
             if is_wanted {
                 group.files.push(file);
                 group.live.extend(live);
+            } else {
+                garbage_bytes += file.bytes().saturating_sub(total_value_bytes(&live));
             }
         }
-        rewrite_files_if_worthwhile(log, group, pressure, room)?;
+        garbage_bytes += rewrite_files_if_worthwhile(log, group, pressure, room)?;
+        self.shared.status.lock().value_garbage_bytes = garbage_bytes;
         Ok(marks.took)
     }
 }
 
 /// Rewrites a group of files as one packed file, if that would free space or reduce the number of files, and if the
-/// live values fit into `room` bytes.
+/// live values fit into `room` bytes. Returns the bytes of garbage that remain.
 fn rewrite_files_if_worthwhile(
     log: &ValueLog,
     group: FileGroup,
     pressure: SpacePressure,
     room: u64,
-) -> Result<(), StateError> {
+) -> Result<u64, StateError> {
     let live_bytes = total_value_bytes(&group.live);
     let is_worthwhile = match &group.files[..] {
         [only] => pressure.has_enough_garbage(only.bytes(), live_bytes),
@@ -185,6 +197,7 @@ fn rewrite_files_if_worthwhile(
     };
     if is_worthwhile && live_bytes <= room.saturating_sub(log.undeleted_replaced_bytes()) {
         log.rewrite_without_garbage(&group.files, group.live)?;
+        return Ok(0);
     }
-    Ok(())
+    Ok(group.files.iter().map(|file| file.bytes()).sum::<u64>().saturating_sub(live_bytes))
 }

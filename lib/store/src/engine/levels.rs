@@ -9,18 +9,21 @@
 //! The versions of a row must get older from the top to the bottom. A merge that skipped a level with tables would break
 //! that order, and could drop a tombstone while the deleted row still exists.
 
+use std::io::ErrorKind;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
 use lsm_tree::compaction::{CompactionStrategy, Leveled, PullDown};
 use lsm_tree::table::filter::standard_bloom::Builder as Filter;
-use lsm_tree::{AbstractTree, AnyTree, SeqNo, Table};
+use lsm_tree::{AbstractTree, AnyTree, SeqNo, Table, TableId};
 use parking_lot::MutexGuard;
 
 use super::background::EngineShared;
 use super::{Engine, Rows};
 use crate::error::StateError;
+use crate::files::remove_path_if_exists;
 use crate::options::Thresholds;
 use crate::rows::MISORDERED;
 
@@ -54,14 +57,35 @@ impl LockedLevels<'_> {
         list_levels(&self.shared.tree)
     }
 
-    /// Merges all tables of the level `from` and of the deeper level `to` into `to`. Blocks.
+    /// Merges all tables of the levels `from` and `to` into `to`, which is the same or a deeper level. Returns false if it
+    /// has given way to a regular merge, or the engine is closing. Blocks.
     ///
     /// # Panics
     /// If a level in between has tables. `lsm-tree` does not check that.
-    pub(crate) fn pull_down(&self, from: u8, to: u8) -> Result<(), StateError> {
+    pub(crate) fn pull_down(&self, from: u8, to: u8) -> Result<bool, StateError> {
         let skips_tables = self.list().iter().any(|level| from < level.number && level.number < to);
-        assert!(from < to && !skips_tables, "a merge of level {from} into level {to} would misorder the tables");
-        self.shared.run_background_step(|| self.merge(Arc::new(PullDown(from, to)))).map(drop)
+        assert!(from <= to && !skips_tables, "a merge of level {from} into level {to} would misorder the tables");
+        let shared = self.shared;
+        let first_id = shared.tree.next_table_id();
+        shared.throttle.is_merge_optional.store(true, Relaxed);
+        let merged = shared.run_background_step(|| self.merge(Arc::new(PullDown(from, to))));
+        shared.throttle.is_merge_optional.store(false, Relaxed);
+        if merged == Ok(false) {
+            self.remove_unused_tables(first_id..shared.tree.next_table_id())?;
+        }
+        merged
+    }
+
+    /// Removes the output of an aborted merge, which `lsm-tree` leaves until the next start. Blocks.
+    fn remove_unused_tables(&self, ids: Range<TableId>) -> Result<(), StateError> {
+        // A flush may have taken some of these ids. Once it has ended, the tree lists its tables.
+        self.shared.flush_and_wait()?;
+        let version = self.shared.tree.current_version();
+        for id in ids.filter(|id| version.iter_tables().all(|table| table.id() != *id)) {
+            let removed = remove_path_if_exists(&self.shared.dir.join("tables").join(id.to_string()));
+            removed.map_err(|error| self.shared.convert_error(&error.into()))?;
+        }
+        Ok(())
     }
 
     /// Runs the next regular merge, which keeps the levels within their sizes. Returns false if none is due. Blocks.
@@ -74,13 +98,25 @@ impl LockedLevels<'_> {
             .with_table_target_size(table_bytes)
             .with_level_ratio_policy(vec![level_ratio]);
         // The strategy looks only at the first run of a deeper level, and would move its tables past any other run.
-        let version = shared.tree.current_version();
-        assert!(version.iter_levels().skip(1).all(|level| level.run_count() <= 1), "a deeper level has several runs");
-        drop(version);
-        self.merge(Arc::new(strategy))
+        let before = shared.tree.current_version();
+        assert!(before.iter_levels().skip(1).all(|level| level.run_count() <= 1), "a deeper level has several runs");
+        if !self.merge(Arc::new(strategy))? {
+            return Ok(false);
+        }
+        // Only flushes add tables to level 0.
+        let after = shared.tree.current_version();
+        let input = before.iter_tables().filter(|old| after.iter_tables().all(|table| table.id() != old.id()));
+        let deeper = after.iter_levels().skip(1).flat_map(|level| level.iter()).flat_map(|run| run.iter());
+        let output = deeper.filter(|new| before.iter_tables().all(|table| table.id() != new.id()));
+        let freed_bytes = estimate_freed_bytes(total_size(input), total_size(output));
+        let mut status = shared.status.lock();
+        status.garbage.rows = status.garbage.rows.saturating_sub(freed_bytes);
+        // Release the lock first, because dropping `before` deletes the input.
+        drop(status);
+        Ok(true)
     }
 
-    /// Merges the tables that `strategy` selects. Returns false if it selects none, or the engine is closing.
+    /// Merges the tables that `strategy` selects. Returns false if it selects none, or the merge was aborted.
     fn merge(&self, strategy: Arc<dyn CompactionStrategy>) -> lsm_tree::Result<bool> {
         let shared = self.shared;
         if shared.throttle.is_closing.load(Relaxed) {
@@ -90,7 +126,8 @@ impl LockedLevels<'_> {
         // Let the merge discard all but the latest value of each row. Open snapshots are unaffected, because they keep
         // the old tables alive.
         let merged = shared.tree.compact(strategy, shared.sequence_numbers.get());
-        if shared.throttle.is_closing.load(Relaxed) {
+        let is_aborted = matches!(&merged, Err(lsm_tree::Error::Io(error)) if error.kind() == ErrorKind::Interrupted);
+        if is_aborted || shared.throttle.is_closing.load(Relaxed) {
             return Ok(false);
         }
         merged?;
@@ -158,6 +195,18 @@ fn list_levels(tree: &AnyTree) -> Vec<Level> {
         levels.push(level);
     }
     levels
+}
+
+/// Returns the bytes and the rows of some tables.
+fn total_size<'a>(tables: impl Iterator<Item = &'a Table>) -> (u64, u64) {
+    tables.fold((0, 0), |(bytes, rows), table| (bytes + table.metadata.file_size, rows + table.metadata.item_count))
+}
+
+/// Estimates how much garbage a merge has freed, from the sizes of its input and its output. The bytes also shrink by
+/// compression, and the dropped rows may be smaller than the others, so this takes the lower of the two estimates.
+fn estimate_freed_bytes((bytes_in, rows_in): (u64, u64), (bytes_out, rows_out): (u64, u64)) -> u64 {
+    let by_rows = rows_in.saturating_sub(rows_out) * (bytes_in / rows_in.max(1));
+    by_rows.min(bytes_in.saturating_sub(bytes_out))
 }
 
 /// Returns whether a table has a newer version of a row than a table above it.

@@ -56,7 +56,8 @@ impl Memtable {
         }
     }
 
-    pub(super) fn insert(&mut self, row: &[u8], value: Option<Bytes>) {
+    /// Returns the size of the name and the value of the live row that this replaces in the memtable, or else 0.
+    pub(super) fn insert(&mut self, row: &[u8], value: Option<Bytes>) -> u64 {
         let (target, other) = match value {
             Some(_) => (&mut self.live.rows, &mut self.tombstones.rows),
             None => (&mut self.tombstones.rows, &mut self.live.rows),
@@ -68,10 +69,11 @@ impl Memtable {
         if old.is_none() && other.contains_key(row) {
             old = other.remove(row);
         }
-        match old {
+        match &old {
             Some(old) => self.bytes -= old.len() as u64,
             None => self.bytes += row.len() as u64 + OVERHEAD,
         }
+        old.filter(|old| !old.is_empty()).map_or(0, |old| (row.len() + old.len()) as u64)
     }
 }
 

@@ -18,6 +18,7 @@ mod background;
 mod collector;
 mod dead_ranges;
 pub(crate) mod foreign;
+mod garbage;
 mod levels;
 mod live_values;
 mod memtable;
@@ -42,7 +43,7 @@ use lsm_tree::{AbstractTree, Cache, Config, SequenceNumberCounter};
 
 use self::background::{BatchPosition, EngineShared, EngineStatus};
 use self::dead_ranges::DeadRanges;
-pub(crate) use self::levels::{LAST_LEVEL, Level};
+pub(crate) use self::garbage::Garbage;
 pub(crate) use self::live_values::{LiveValues, SearchStep};
 use self::memtable::Memtable;
 use self::pace::{MergeFilterFactory, WriteThrottle};
@@ -130,6 +131,8 @@ impl Engine {
         let status = EngineStatus {
             cache_bytes,
             thresholds,
+            garbage: Garbage { deletions: view.tables.bytes, ..Garbage::default() },
+            value_garbage_bytes: 0,
             view,
             committed: BatchPosition::default(),
             flushed: BatchPosition::default(),
@@ -152,6 +155,7 @@ impl Engine {
             merging: Mutex::default(),
             searching: Mutex::default(),
             last_collection: Mutex::default(),
+            merge_schedule: Mutex::default(),
             thresholds,
             ran_out_of_space: AtomicBool::new(false),
             has_misordered_tables: AtomicBool::new(false),
@@ -244,6 +248,7 @@ impl Engine {
     pub(crate) fn move_to_value_log(&self, row: &[u8], summary: &[u8], batch: &mut Rows) -> Result<Bytes, StateError> {
         let (stub, end) = self.value_log().append(row, summary).map_err(|error| self.convert_error(error))?;
         batch.insert(values::END.to_vec(), Some(end.to_le_bytes().to_vec().into()));
+        self.add_garbage(Garbage { unflushed_values: row.len() as u64, ..Garbage::default() });
         Ok(stub)
     }
 
@@ -381,17 +386,7 @@ impl Engine {
 
     /// Flushes all batches to disk, and returns the position of the last batch. Blocks.
     pub(crate) fn flush(&self) -> Result<Option<Position>, StateError> {
-        let mut status = self.shared.status.lock();
-        let all = status.committed;
-        if status.flushed.batches < all.batches {
-            status.flush_requested_up_to = all.batches;
-            self.shared.wake_background_threads(&mut status);
-        }
-        while status.failed.is_none() && status.flushed.batches < all.batches {
-            self.shared.wait_for_background_work(&mut status);
-        }
-        status.check_not_failed()?;
-        drop(status);
+        let all = self.shared.flush_and_wait()?;
         // Simulations have no maintenance threads. Collect the value log's garbage here, and vary its threshold, so that
         // the replicas store their rows differently.
         #[cfg(simulated)]
@@ -424,6 +419,7 @@ impl Engine {
         let published = shared.publish_tables(|status| {
             status.view.dead_ranges = DeadRanges::default();
             status.view.flushes += 1;
+            status.garbage.deletions = status.view.tables.bytes;
             shared.wake_background_threads(status);
         });
         published.and_then(|()| self.check_table_order()).map(drop).map_err(error)

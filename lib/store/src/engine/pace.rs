@@ -18,7 +18,7 @@ use std::time::{Duration, Instant, SystemTime};
 use lsm_tree::compaction::filter::{CompactionFilter, Context, Factory, ItemAccessor, Verdict};
 
 use super::foreign::is_table;
-use crate::rows::{DELETED, Deletion};
+use crate::rows::is_obsolete_deletion;
 use crate::threads::sleep;
 
 /// When writers are about to stall, a step is this many times as large, so that a disk with slow fsyncs keeps up.
@@ -37,6 +37,10 @@ pub(super) struct WriteThrottle {
     pub(super) skip_pauses: AtomicBool,
     /// Set when the engine is about to close. Merges are then aborted, and flushes no longer pause.
     pub(super) is_closing: AtomicBool,
+    /// Set while the running merge only frees garbage.
+    pub(super) is_merge_optional: AtomicBool,
+    /// Set while level 0 has more runs than trigger a regular merge. An optional merge is then aborted.
+    pub(super) is_merge_overdue: AtomicBool,
 }
 
 /// Throttles one flush or merge by splitting its writes into steps.
@@ -51,7 +55,14 @@ pub(super) struct ThrottledWrite {
 
 impl WriteThrottle {
     pub(super) fn new(tables: PathBuf, step_bytes: usize) -> Arc<Self> {
-        Arc::new(Self { tables, step_bytes, skip_pauses: AtomicBool::new(false), is_closing: AtomicBool::new(false) })
+        Arc::new(Self {
+            tables,
+            step_bytes,
+            skip_pauses: AtomicBool::new(false),
+            is_closing: AtomicBool::new(false),
+            is_merge_optional: AtomicBool::new(false),
+            is_merge_overdue: AtomicBool::new(false),
+        })
     }
 
     pub(super) fn start_throttled_write(self: &Arc<Self>) -> ThrottledWrite {
@@ -122,15 +133,15 @@ impl Factory for MergeFilterFactory {
 
 impl CompactionFilter for MergeFilter {
     fn filter_item(&mut self, row: ItemAccessor<'_>, _: &Context) -> lsm_tree::Result<Verdict> {
-        if self.steps.pace.is_closing.load(Relaxed) {
+        let pace = &self.steps.pace;
+        if pace.is_closing.load(Relaxed)
+            || (pace.is_merge_optional.load(Relaxed) && pace.is_merge_overdue.load(Relaxed))
+        {
             return Err(io::Error::from(ErrorKind::Interrupted).into());
         }
         let value = row.value()?;
         self.steps.record_write_and_throttle(row.key().len() + value.len())?;
-        if row.key().first() == Some(&DELETED)
-            && let Some(deletion) = Deletion::parse(&value)
-            && deletion.revision < self.deleted_before
-        {
+        if is_obsolete_deletion(row.key(), &value, self.deleted_before) {
             // This row records a delete that is older than the retained history, so remove it. That may uncover an even
             // older version of the row in a deeper level, which is harmless because readers ignore such old deletes.
             return Ok(Verdict::Destroy);

@@ -39,6 +39,8 @@ pub(super) struct Tables {
     pub(super) number: u64,
     pub(super) sizes: HashMap<TableId, u64>,
     pub(super) bytes: u64,
+    /// The number of rows, including old versions and tombstones.
+    pub(super) rows: u64,
     /// The number of runs in level 0.
     pub(super) runs: usize,
     // Looks up a row in the tables. `get` and `overlapping_runs` are closures because `lsm-tree` does not export the
@@ -55,6 +57,7 @@ impl Tables {
             number: tables.id(),
             sizes: tables.iter_tables().map(|table| (table.id(), table.metadata.file_size)).collect(),
             bytes: tables.iter_levels().map(|level| level.size()).sum(),
+            rows: tables.iter_tables().map(|table| table.metadata.item_count).sum(),
             runs: tables.l0().run_count(),
             get: Box::new(move |row| {
                 let hash = Filter::get_hash(row);
@@ -88,11 +91,20 @@ impl Tables {
         if !range.contains(&start) {
             return Box::new(std::iter::empty());
         }
-        let runs = (self.overlapping_runs)(&range).into_iter().map(|run| {
+        Box::new(MvccStream::new(self.scan_versions(&range)))
+    }
+
+    /// Iterates over all versions of all rows. The versions of a row are adjacent, and the newest comes first.
+    pub(super) fn scan_all_versions(&self) -> impl Iterator<Item = lsm_tree::Result<InternalValue>> + use<> {
+        self.scan_versions(&(Bound::Unbounded, Bound::Unbounded))
+    }
+
+    fn scan_versions(&self, range: &Range) -> impl DoubleEndedIterator<Item = lsm_tree::Result<InternalValue>> + use<> {
+        let runs = (self.overlapping_runs)(range).into_iter().map(|run| {
             let range = range.clone();
             run.into_iter().flat_map(move |table| table.range(range.clone()))
         });
-        Box::new(MvccStream::new(Merger::new(runs.collect())))
+        Merger::new(runs.collect())
     }
 }
 

@@ -11,7 +11,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::rows::{build_index_rows, live_key_row_name};
 use super::{RingKey, RingStoreFailure, StoreShared, ring_store_closed_error, to_io_error};
-use crate::engine::Engine;
+use crate::engine::{Engine, Garbage};
 use crate::error::StateError;
 use crate::log::Record as LogEntry;
 use crate::model::Position;
@@ -33,6 +33,7 @@ const MEASURE_DISK_AFTER_BYTES: usize = 1 << 20;
 pub(super) struct Batch {
     records: Vec<EncodedMerge>,
     pub(super) bytes: usize,
+    pub(super) garbage: Garbage,
     pub(super) waiters: Vec<oneshot::Sender<Result<(), StateError>>>,
 }
 
@@ -89,7 +90,7 @@ pub(super) async fn run_batch_writer(shared: Arc<StoreShared>, mut woken: mpsc::
             std::mem::take(&mut waiting.batch)
         };
         if result.is_ok() && !batch.records.is_empty() {
-            result = shared.append_to_log_and_commit(&batch.records).await;
+            result = shared.append_to_log_and_commit(&batch).await;
         }
         if batch.bytes >= MEASURE_DISK_AFTER_BYTES {
             run_blocking_in_place(|| shared.log.measure_disk());
@@ -107,12 +108,13 @@ pub(super) async fn run_batch_writer(shared: Arc<StoreShared>, mut woken: mpsc::
 }
 
 impl StoreShared {
-    async fn append_to_log_and_commit(&self, records: &[EncodedMerge]) -> Result<(), StateError> {
+    async fn append_to_log_and_commit(&self, Batch { records, garbage, .. }: &Batch) -> Result<(), StateError> {
         let (done, synced) = oneshot::channel();
         let entries = records.iter().map(|merged| merged.entry.clone()).collect();
         self.log.append(entries, Box::new(move |result| drop(done.send(result)))).map_err(to_io_error)?;
         synced.await.map_err(|_| ring_store_closed_error())?.map_err(to_io_error)?;
         let engine = self.generation.engine()?;
+        engine.add_garbage(*garbage);
         let has_large_row = records
             .iter()
             .flat_map(|merged| &merged.row)

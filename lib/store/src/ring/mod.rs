@@ -49,14 +49,14 @@ use self::scanner::Scanner;
 pub(crate) use self::space::RingSpace;
 use crate::disk::reads::{DiskReadable, DiskReads};
 use crate::disk::{DiskMonitor, DiskUser};
-use crate::engine::Engine;
+use crate::engine::{Engine, Rows};
 use crate::error::StateError;
 use crate::files::OpenError;
 use crate::log::Log;
 use crate::memory;
 use crate::model::{ClusterVersion, ReadError};
 use crate::options::StorageOptions;
-use crate::state::{Cache, Generation, MaintenanceBacklog};
+use crate::state::{Cache, Generation};
 use crate::threads::{Mutex, run_blocking_in_place, spawn_blocking};
 use crate::values::CorruptValue;
 
@@ -130,7 +130,6 @@ struct MergeQueue {
     /// How many times `digests` has been reset. A scan uses this to detect that its result is outdated.
     digest_resets: u64,
     recent: RecentWrites,
-    backlog: MaintenanceBacklog,
 }
 
 impl MergeQueue {
@@ -209,7 +208,6 @@ impl RingStore {
                 records: HashMap::new(),
                 digests: vec![RangeSummary { is_complete: is_new, ..RangeSummary::default() }; MIN_RANGES],
                 digest_resets: 0,
-                backlog: MaintenanceBacklog::default(),
                 recent: RecentWrites::with_limit(Duration::ZERO, memory::scale_to_memory_limit(MAX_WRITES)),
             }),
             committing: Mutex::default(),
@@ -420,14 +418,11 @@ impl RingStore {
             let index = waiting.next;
             waiting.batch.push(EncodedMerge::encode(index, key.clone(), &own, lists)?);
             waiting.next += 1;
-            waiting.backlog.written += own.size();
-            // Track the size of the replaced record, so that background maintenance knows when to free its space. A
-            // record in the value log can be freed after the next flush, so it counts as `written`. Any other record
-            // needs a table merge, so it counts as `replaced`.
+            // Report the replaced record, so that background maintenance knows when to free its space.
             if self.shared.generation.engine()?.value_log().should_store_row_of_len(size) {
-                waiting.backlog.written += size;
-            } else {
-                waiting.backlog.replaced += size as u64;
+                waiting.batch.garbage.unflushed_values += size as u64;
+            } else if before != 0 {
+                waiting.batch.garbage.rows += (key.0.len() + size) as u64;
             }
             waiting.update_range_digest(&key, before, after);
             waiting.records.insert(key, (index, own));
@@ -487,7 +482,9 @@ impl RingStore {
         }
         records.retain(|key, _| !waiting.records.contains_key(key));
         let rows = records.keys().flat_map(|key| [(live_key_row_name(key.key()), None), (key.0.to_vec(), None)]);
-        engine.commit_without_log_entry(&rows.collect())?;
+        let rows = Rows::from_iter(rows);
+        engine.add_garbage_of_removed_rows(rows.len());
+        engine.commit_without_log_entry(&rows)?;
         for (key, digest) in records {
             waiting.update_range_digest(&key, digest, 0);
             self.shared.cache.set_or_remove(&key.0, None);

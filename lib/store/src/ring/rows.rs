@@ -7,7 +7,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::HashBounds;
 
 /// The prefix of a record's row. The hash and the key follow.
-pub(super) const KEY: u8 = b'd';
+pub(super) const KEY: u8 = crate::rows::RING_RECORD;
 /// The prefix of a live key's index row. The key follows, and the row's value is a [`LiveKeyEntry`].
 pub(super) const LIVE_KEY: u8 = b'k';
 /// The prefix of a tombstone's index row. The timestamp and the record's row key follow.

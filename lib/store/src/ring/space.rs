@@ -19,8 +19,6 @@ const MAX_LOG_BYTES_IF_FULL: u64 = 1 << 20;
 #[derive(Default)]
 pub(crate) struct RingSpace {
     store: Mutex<Weak<StoreShared>>,
-    /// The end of the log at the last call of [`Self::reclaim_space_if_idle`].
-    last_log_end: Mutex<u64>,
 }
 
 impl RingSpace {
@@ -40,25 +38,16 @@ impl RingSpace {
         store.log.disk_usage_bytes() + store.generation.engine().map_or(0, Engine::disk_usage_bytes)
     }
 
-    /// Frees memory and disk space if nothing was written since the last call, or if the disk is full. Blocks.
-    pub(crate) fn reclaim_space_if_idle(&self, disk: DiskState) -> Result<(), StateError> {
+    /// See [`Engine::reclaim_space`]. On a full disk, also purges the log. Blocks.
+    pub(crate) fn reclaim_space(&self, disk: DiskState) -> Result<(), StateError> {
         let Some(store) = self.current_store().filter(|store| store.failure.get().is_none()) else { return Ok(()) };
-        let end = store.waiting.lock().next;
-        let is_idle = std::mem::replace(&mut *self.last_log_end.lock(), end) == end;
         if disk.is_full() {
             store.generation.sync_directories()?;
             if store.log.live_bytes() > MAX_LOG_BYTES_IF_FULL {
                 store.purge_log()?;
             }
-        } else if !is_idle {
-            return Ok(());
         }
-        let backlog = store.waiting.lock().backlog;
-        let done = store.generation.flush_and_collect_garbage(backlog, disk)?;
-        let backlog = &mut store.waiting.lock().backlog;
-        backlog.written -= done.written;
-        backlog.replaced -= done.replaced;
-        Ok(())
+        store.generation.engine()?.reclaim_space(disk)
     }
 
     /// Frees the space of values in the value log that are no longer referenced. Blocks.

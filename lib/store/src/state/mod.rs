@@ -37,7 +37,6 @@ mod apply;
 mod cache;
 mod digest;
 mod disk_reads;
-mod garbage;
 mod generation;
 mod history;
 mod key_count;
@@ -54,7 +53,6 @@ pub(crate) mod tests;
 use apply::{Applier, ApplierState, Sessions};
 pub(crate) use cache::Cache;
 pub use digest::{Agreement, Checkpoint, StateDigest};
-pub(crate) use garbage::MaintenanceBacklog;
 pub(crate) use generation::{Generation, open_engine_read_only};
 pub use history::{EventBatch, HistoryGuard, HistoryPosition};
 use read::ClusterRows;
@@ -77,8 +75,6 @@ pub struct State {
     applier: Mutex<ApplierState>,
     /// Held while a generation is created for a snapshot, so that each generation gets a unique number.
     staging: Mutex<()>,
-    /// The applied position at the last call of [`Self::reclaim_space_if_idle`], used to detect that the state is idle.
-    last_seen_position: Mutex<Option<Position>>,
     /// Set while the cache may contain only part of a write. Readers must then read from an engine snapshot instead.
     avoid_cache: AtomicBool,
     lessor: Mutex<Lessor>,
@@ -173,7 +169,6 @@ impl State {
             format: None,
             options: options.clone(),
             cache: Cache::new(Engine::row_cache_bytes(options.cache_bytes), options.thresholds.medium_row_bytes),
-            last_seen_position: Mutex::new(None),
             current: RwLock::new(Arc::new(generation)),
             avoid_cache: AtomicBool::new(applied.is_write_partially_applied()),
             lessor: Mutex::new(lessor),
@@ -349,12 +344,14 @@ impl State {
 
     /// Flushes the applied entries to disk, and returns the position up to which they are durable. Blocks.
     pub fn persist(&self) -> Result<Option<Position>, StateError> {
-        let generation = {
-            // Fail if the applier is poisoned, so that a partially applied entry is not purged from the log.
-            let _applier = self.lock_applier()?;
-            self.current_generation()
-        };
-        generation.engine()?.flush()
+        self.healthy_generation()?.engine()?.flush()
+    }
+
+    /// Returns the current generation for a flush. Fails if the applier is poisoned, so that a partially applied entry is
+    /// not purged from the log.
+    fn healthy_generation(&self) -> Result<Arc<Generation>, StateError> {
+        let _applier = self.lock_applier()?;
+        Ok(self.current_generation())
     }
 
     /// Returns the last position that is known to be durable.
@@ -469,27 +466,26 @@ impl State {
         }
     }
 
-    /// Frees memory and disk space if nothing was applied since the last call: flushes the memtable if it is large
-    /// enough, and merges tables that contain enough garbage. Call it every few seconds.
-    pub fn reclaim_space_if_idle(&self, disk: DiskState) -> Result<(), StateError> {
-        let generation = self.current_generation();
+    /// Frees memory and disk space: flushes the memtable if nothing was applied since the last call, and merges tables that
+    /// contain enough garbage. Call it every few seconds. Blocks.
+    pub fn reclaim_space(&self, disk: DiskState) -> Result<(), StateError> {
+        let generation = self.healthy_generation()?;
         if disk.space != DiskSpace::Ok {
             generation.sync_directories()?;
         }
-        let backlog = {
-            let applier = self.lock_applier()?;
-            let applied = applier.applied.position;
-            if std::mem::replace(&mut *self.last_seen_position.lock(), applied) != applied {
-                return Ok(());
-            }
-            MaintenanceBacklog { written: applier.unflushed_bytes, replaced: applier.replaced }
-        };
-        // Do not hold the applier's lock here, because flushes and merges wait for fsync.
-        let done = generation.flush_and_collect_garbage(backlog, disk)?;
-        let mut applier = self.lock_applier()?;
-        applier.unflushed_bytes = applier.unflushed_bytes.saturating_sub(done.written);
-        applier.replaced = applier.replaced.saturating_sub(done.replaced);
-        Ok(())
+        generation.engine()?.reclaim_space(disk)
+    }
+
+    /// Frees all garbage now, including the history that is already compacted. Blocks.
+    pub(crate) fn defragment(&self, disk: DiskState) -> Result<(), StateError> {
+        let progress = *self.progress.borrow();
+        self.delete_old_history(&progress)?;
+        self.healthy_generation()?.engine()?.defragment(disk)
+    }
+
+    /// Estimates how much of [`Self::disk_usage_bytes`] is garbage. Does no disk I/O.
+    pub fn garbage_bytes(&self) -> u64 {
+        self.current_generation().engine().map_or(0, Engine::garbage_bytes)
     }
 
     /// Frees the space of values in the value log that are no longer referenced. Call it every few seconds.

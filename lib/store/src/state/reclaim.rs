@@ -14,7 +14,7 @@
 use bytes::Bytes;
 
 use super::State;
-use crate::disk::{DiskSpace, DiskState};
+use crate::disk::DiskState;
 use crate::engine::Rows;
 use crate::error::StateError;
 use crate::model::{Position, ReadError};
@@ -46,8 +46,7 @@ impl State {
         let generation = self.current_generation();
         let next_revision = applier.applied.revision + 1;
         self.truncate_history(applier, Some(next_revision), None)?;
-        // Tell the garbage collector that the disk is full, so that it frees as much as it can.
-        generation.engine()?.collect_value_garbage(DiskState { space: DiskSpace::Low, ..disk })
+        generation.engine()?.collect_all_value_garbage(disk)
     }
 
     /// Drops the keys, the leases and the history, unless the state has already reached the position of the `snapshot`

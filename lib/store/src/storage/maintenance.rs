@@ -1,4 +1,4 @@
-//! Background threads for the keyspaces: one measures disk usage, one counts keys, and one frees memory and disk space.
+//! Background threads for the keyspaces: one measures disk usage, one counts keys, and two free memory and disk space.
 
 use std::io;
 use std::sync::Arc;
@@ -7,10 +7,13 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use muster_common::warnings;
+use tokio::sync::watch;
 
-use crate::disk::{DiskMonitor, DiskSpace, DiskUser};
+use crate::disk::{DiskMonitor, DiskSpace, DiskState, DiskUser};
+use crate::error::StateError;
 use crate::ring::RingSpace;
 use crate::state::State;
+use crate::threads::lower_thread_priority;
 
 const MEASURE_INTERVAL: Duration = Duration::from_millis(250);
 /// How often memory and disk space are reclaimed. The interval is short enough to clean up soon after a burst of
@@ -28,16 +31,32 @@ struct Keyspaces {
     ring: Arc<RingSpace>,
     disk: Arc<DiskMonitor>,
     ring_bytes: AtomicU64,
+    defragmentations: watch::Sender<Requests>,
     is_closing: AtomicBool,
+}
+
+/// Counts the requests for a job. One run ends all requests that were made before it began.
+#[derive(Default)]
+struct Requests {
+    requested: u64,
+    ended: u64,
 }
 
 impl Maintenance {
     pub(super) fn start(state: Arc<State>, ring: Arc<RingSpace>, disk: Arc<DiskMonitor>) -> io::Result<Self> {
-        let keyspaces = Keyspaces { state, ring, disk, ring_bytes: AtomicU64::new(0), is_closing: false.into() };
+        let keyspaces = Keyspaces {
+            state,
+            ring,
+            disk,
+            ring_bytes: AtomicU64::new(0),
+            defragmentations: watch::Sender::default(),
+            is_closing: false.into(),
+        };
         let mut this = Self { keyspaces: Arc::new(keyspaces), threads: Vec::new() };
         if cfg!(not(simulated)) {
             this.spawn_periodic_thread("state-measure", MEASURE_INTERVAL, Keyspaces::measure_disk_usage)?;
-            this.spawn_periodic_thread("state-tidy", TIDY_INTERVAL, Keyspaces::reclaim_memory_and_disk)?;
+            this.spawn_periodic_thread("state-tidy", TIDY_INTERVAL, Keyspaces::reclaim_memory_and_values)?;
+            this.spawn_periodic_thread("state-garbage", TIDY_INTERVAL, Keyspaces::reclaim_tables)?;
             this.spawn_periodic_thread("state-count", TIDY_INTERVAL, Keyspaces::count_keys)?;
         }
         Ok(this)
@@ -46,6 +65,15 @@ impl Maintenance {
     /// Bytes of the ring's files, as last measured.
     pub(super) fn ring_bytes(&self) -> u64 {
         self.keyspaces.ring_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Asks for [`State::defragment`], and waits until that has ended.
+    pub(super) async fn defragment(&self) {
+        let counts = &self.keyspaces.defragmentations;
+        counts.send_modify(|counts| counts.requested += 1);
+        let requested = counts.borrow().requested;
+        self.threads.iter().for_each(|thread| thread.thread().unpark());
+        let _: Result<_, _> = counts.subscribe().wait_for(|counts| counts.ended >= requested).await;
     }
 
     fn spawn_periodic_thread(&mut self, name: &str, interval: Duration, work: fn(&Keyspaces)) -> io::Result<()> {
@@ -71,23 +99,40 @@ impl Keyspaces {
         warnings::track_task("count the keys", &self.state.update_key_counters());
     }
 
-    fn reclaim_memory_and_disk(&self) {
+    fn reclaim_memory_and_values(&self) {
         // Allocate and free a large buffer to make mimalloc return unused memory to the OS. mimalloc returns memory
         // only when it frees a page, which never happens on an idle node.
         drop(std::hint::black_box(Vec::<u8>::with_capacity(1 << 20)));
-        // Skip the rest on a critically full disk. Reclaiming space writes files first, and running out of space would
-        // make the engine unusable until it is reopened. So would a deleted directory.
-        let disk = self.disk.state();
-        if disk.space == DiskSpace::Critical || disk.has_any_deleted_files() || self.state.ran_out_of_space() {
-            return;
+        let results = [
+            self.if_writable(|disk| self.state.collect_value_garbage(disk)),
+            self.if_writable(|disk| self.ring.collect_value_garbage(disk)),
+        ];
+        warnings::track_task("collect old values", &results.into_iter().collect::<Result<Vec<_>, _>>());
+    }
+
+    /// A merge can take minutes, so this has a thread of its own, which has the same low priority as the other merges.
+    fn reclaim_tables(&self) {
+        lower_thread_priority();
+        let requested = self.defragmentations.borrow().requested;
+        if requested > self.defragmentations.borrow().ended {
+            warnings::track_task("defragment", &self.if_writable(|disk| self.state.defragment(disk)));
+            self.defragmentations.send_modify(|counts| counts.ended = requested);
         }
         let results = [
-            self.state.reclaim_space_if_idle(self.disk.state()),
-            self.state.collect_value_garbage(self.disk.state()),
-            self.ring.reclaim_space_if_idle(self.disk.state()),
-            self.ring.collect_value_garbage(self.disk.state()),
+            self.if_writable(|disk| self.state.reclaim_space(disk)),
+            self.if_writable(|disk| self.ring.reclaim_space(disk)),
         ];
         warnings::track_task("reclaim disk space", &results.into_iter().collect::<Result<Vec<_>, _>>());
+    }
+
+    /// Skips `reclaim` on a critically full disk. Reclaiming space writes files first, and running out of space would make
+    /// the engine unusable until it is reopened. So would a deleted directory.
+    fn if_writable(&self, reclaim: impl FnOnce(DiskState) -> Result<(), StateError>) -> Result<(), StateError> {
+        let disk = self.disk.state();
+        if disk.space == DiskSpace::Critical || disk.has_any_deleted_files() || self.state.ran_out_of_space() {
+            return Ok(());
+        }
+        reclaim(disk)
     }
 }
 

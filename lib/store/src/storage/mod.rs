@@ -320,6 +320,12 @@ impl Storage {
         }
     }
 
+    /// Frees the garbage of `/kv` now, and waits until that is done. Dropping the future does not cancel the work. A failure
+    /// is reported like that of any other maintenance.
+    pub async fn defragment(&self) {
+        self.maintenance.defragment().await;
+    }
+
     /// Waits until the free space is back at [`DiskSpace::Ok`].
     pub async fn wait_for_space(&self) {
         // Measure now, because the published disk state may predate the write that just failed.

@@ -173,7 +173,7 @@ async fn a_corrupt_value_of_the_ring_is_marked_across_restarts() {
     store.merge(ring::RingKey::new(1, b"k"), &record).unwrap().await.unwrap();
     // The ring flushes once it has been idle for one call.
     for _ in 0..2 {
-        storage.ring_space.reclaim_space_if_idle(DiskState::default()).unwrap();
+        storage.ring_space.reclaim_space(DiskState::default()).unwrap();
     }
     let file = format!("ring/state/1/values/{:020}", 0);
     flip(&dir.path().join(&file), 100);

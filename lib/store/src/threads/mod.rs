@@ -29,7 +29,7 @@ pub fn run_blocking_in_place<T>(run: impl FnOnce() -> T) -> T {
 
 /// Lowers the priority of the calling thread, so that requests run first. If that fails, the priority stays as it is.
 pub(crate) fn lower_thread_priority() {
-    // Only Linux applies `nice` to a single thread. Elsewhere it would slow down the whole process.
+    // Only Linux applies the priority to a single thread. Elsewhere it would slow down the whole process.
     #[cfg(target_os = "linux")]
-    let _: Result<_, _> = rustix::process::nice(10);
+    let _: Result<_, _> = rustix::process::setpriority_process(None, 10);
 }

@@ -117,6 +117,13 @@ fn active_alarms(status: &cluster::Status) -> Vec<Alarm> {
     alarms
 }
 
+/// Handles `Defragment`. If the work takes long, it continues in the background, and the call succeeds well before the
+/// client's deadline. etcd's own tools defragment one member after the other, and stop at a failure.
+pub(super) async fn defragment(call: &Call, _: Empty) -> Result<Done, Status> {
+    let _: Result<_, _> = tokio::time::timeout(call.timeout * 3 / 4, call.app.admin.storage.defragment()).await;
+    Ok(call.header_only_response())
+}
+
 /// Handles `Status`.
 pub(super) async fn handle_status(call: &Call, _: Empty) -> Result<StatusResponse, Status> {
     let status = call.app.admin.status();
@@ -140,7 +147,7 @@ pub(super) async fn handle_status(call: &Call, _: Empty) -> Result<StatusRespons
         raft_term: status.term,
         raft_applied_index: status.applied_index,
         errors,
-        db_size_in_use: size,
+        db_size_in_use: size.saturating_sub_unsigned(call.app.admin.storage.state().garbage_bytes()).max(1),
         is_learner: status.role == Some(Role::Learner),
         storage_version: VERSION.to_owned(),
         db_size_quota: size.saturating_add_unsigned(status.disk.free_bytes),

@@ -300,7 +300,7 @@ async fn dispatch_to_handler(call: &Call, method: Method, request: Bytes) -> Res
         MemberPromote => unary!(cluster::promote_member),
         Alarm => unary!(cluster::handle_alarm),
         Status => unary!(cluster::handle_status),
-        Defragment => call.unary_reply(&call.header_only_response()),
+        Defragment => unary!(cluster::defragment),
         Hash | HashKv => unary!(cluster::hash_keys),
         Snapshot => streaming!(cluster::handle_snapshot),
         MoveLeader => unary!(cluster::move_leader),

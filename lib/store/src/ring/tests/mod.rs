@@ -4,9 +4,13 @@ use std::collections::BTreeMap;
 
 use futures_util::future::join_all;
 use muster_ring_core::{Actor, CausalContext, Metadata, Write};
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
 use uuid::Uuid;
 
 use super::*;
+use crate::options::Thresholds;
+use crate::state::tests::roomy_disk;
 
 mod random;
 
@@ -221,4 +225,31 @@ async fn merged_records_survive_a_restart() {
         51,
         "the others stay away"
     );
+}
+
+#[tokio::test]
+async fn deleted_records_leave_the_disk_while_writes_continue_and_their_tombstones_stay() {
+    const WITHOUT_DELAY: Thresholds = Thresholds { garbage_delay: Duration::ZERO, ..Thresholds::SMALL };
+    // The first size stays in the tables, and the second goes into the value log.
+    for size in [200, 2_000] {
+        let dir = tempfile::tempdir().unwrap();
+        let store = open_with(dir.path(), &StorageOptions { thresholds: &WITHOUT_DELAY, ..StorageOptions::small() });
+        let space = RingSpace::default();
+        space.track_store(&store);
+        let engine = store.shared.generation.engine().unwrap();
+        let keys = Vec::from_iter((0..1_000).map(|hash| RingKey::new(hash, b"k")));
+        let mut dice = StdRng::seed_from_u64(0);
+        let mut random_record = || record(1, &String::from_iter((0..size).map(|_| dice.random_range('!'..='~'))));
+        join_all(keys.iter().map(|key| store.merge(key.clone(), &random_record()).unwrap())).await;
+        engine.flush().unwrap();
+        let full = engine.disk_usage_bytes();
+
+        let mut deleted = record(1, "");
+        deleted.apply_write(write(2, 50, None)).unwrap();
+        join_all(keys.iter().map(|key| store.merge(key.clone(), &deleted).unwrap())).await;
+        space.reclaim_space(roomy_disk()).unwrap();
+        space.collect_value_garbage(roomy_disk()).unwrap();
+        assert!(engine.disk_usage_bytes() < full / 3, "{} of {full} bytes", engine.disk_usage_bytes());
+        assert_eq!(store.read_page((0, None), None, usize::MAX).await.unwrap().0.len(), keys.len());
+    }
 }

@@ -1,12 +1,9 @@
 //! The ring's store beside a map, while a seed decides how its background jobs [interleave](crate::threads::tests) and where
 //! the process crashes. `SEEDS=100..200` runs other seeds.
 
-use rand::rngs::StdRng;
-use rand::{RngExt, SeedableRng};
 use tempfile::TempDir;
 
 use super::*;
-use crate::state::tests::roomy_disk;
 use crate::threads::sleep;
 use crate::threads::tests::crash::{Crash, copy, fast_temp_dir};
 use crate::threads::tests::run_seeds;
@@ -34,7 +31,7 @@ impl Process {
         let mut jobs = Jobs::default();
         if frees_garbage {
             let space = space.clone();
-            jobs.repeat("garbage", move || space.reclaim_space_if_idle(roomy_disk()).unwrap());
+            jobs.repeat("garbage", move || space.reclaim_space(roomy_disk()).unwrap());
         }
         jobs.repeat("values", move || space.collect_value_garbage(roomy_disk()).unwrap());
         Self { jobs, store }

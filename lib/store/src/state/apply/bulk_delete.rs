@@ -98,7 +98,7 @@ impl Applier<'_> {
             let mut must_trim_history = false;
             if self.batch.size() > self.thresholds.batch_bytes {
                 self.append_pending_events()?;
-                self.applier_state.unflushed_bytes += std::mem::take(&mut self.batch.bytes);
+                self.batch.bytes = 0;
                 must_trim_history = self.state.emergency_revision_to_trim_to().is_some();
             }
             if bulk.memory_bytes() + self.batch.rows.len() * LEASE_BYTES > limit || must_trim_history {

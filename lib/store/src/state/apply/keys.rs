@@ -3,6 +3,7 @@
 use bytes::Bytes;
 
 use super::Applier;
+use crate::engine::Garbage;
 use crate::error::StateError;
 use crate::event_log::EventLogPosition;
 use crate::event_log::record::Record;
@@ -302,7 +303,14 @@ impl Applier<'_> {
         let at = Cursor { revision: self.applier_state.applied.revision + 1, index: self.part.events };
         self.part.events += 1;
         self.batch.has_multi_key_revision |= at.index > 0;
-        self.applier_state.replaced += previous.len() as u64;
+        if !previous.is_empty() {
+            let name_bytes = 1 + key.len() as u64;
+            self.batch.garbage.add(Garbage {
+                rows: name_bytes + previous.len() as u64,
+                deletions: if is_delete { name_bytes + size_of::<Deletion>() as u64 } else { 0 },
+                unflushed_values: len_in_value_log(previous) as u64,
+            });
+        }
         self.batch.bytes += len_in_value_log(previous);
         if let Some(history) = &mut self.applier_state.applied.history {
             let address = history.end;

@@ -30,7 +30,7 @@ use super::generation::Generation;
 use super::history::authors::author_rows_up_to_revision;
 use super::history::times::{self, RevisionTimes};
 use super::{ClusterRows, State, StateChange, StateEntry, to_apply_progress};
-use crate::engine::BulkRows;
+use crate::engine::{BulkRows, Garbage};
 use crate::error::StateError;
 use crate::event_log::EventLogPosition;
 use crate::event_log::record::Record;
@@ -62,10 +62,6 @@ pub(super) struct ApplierState {
     sessions: Sessions,
     /// Read from the engine when the first write needs it.
     authors: Option<authors::NewestAuthors>,
-    /// Bytes of rows committed since the last idle flush.
-    pub(super) unflushed_bytes: usize,
-    /// Bytes of rows that were replaced or deleted since garbage was last collected.
-    pub(super) replaced: u64,
     expiry_scan: retries::ExpiryScan,
     /// Lets tests simulate a crash after this many more batches.
     #[cfg(test)]
@@ -110,6 +106,7 @@ struct Batch {
     events: Option<(EventLogPosition, Vec<u8>)>,
     /// The lease timers to set or remove in the lessor.
     timers: Vec<(LeaseId, Option<Timer>)>,
+    garbage: Garbage,
     /// Whether any revision in the batch changes more than one key.
     has_multi_key_revision: bool,
 }
@@ -272,6 +269,7 @@ impl<'a> Applier<'a> {
         self.state
             .avoid_cache
             .fetch_or(batch.has_multi_key_revision || applied.is_write_partially_applied(), Ordering::SeqCst);
+        engine.add_garbage(batch.garbage);
         if let Some(bulk_rows) = batch.bulk_rows {
             engine.commit_in_bulk(bulk_rows.clone(), &batch.rows, applied.position)?;
             for key in bulk_rows.tombstones.iter().map_while(|(row, _)| row.strip_prefix(&[KEY])) {
@@ -296,7 +294,6 @@ impl<'a> Applier<'a> {
                 lessor.set_timer(id, timer);
             }
         }
-        self.applier_state.unflushed_bytes += batch.bytes;
         if let Some(revision) = excess {
             engine.flush()?;
             engine.event_log().delete_segments_before(revision);

@@ -127,7 +127,7 @@ fn a_merge_marks_a_corrupt_table() {
     fill(&state, 0..1);
     state.persist().unwrap();
     flip(&file, 100);
-    assert!(state.current_generation().merge_all_levels(u64::MAX).is_err());
+    assert!(state.current_generation().engine().unwrap().merge_all_levels(u64::MAX, 0).is_err());
     assert_eq!(marked_after_recheck(&state), [file]);
 }
 
@@ -141,7 +141,7 @@ fn flushed_merged_and_received_tables_verify() {
         fill(&state, 0..10);
         state.persist().unwrap();
         if round == 1 {
-            assert!(state.current_generation().merge_all_levels(u64::MAX).unwrap());
+            assert!(state.current_generation().engine().unwrap().merge_all_levels(u64::MAX, 0).unwrap());
         }
     }
     for state in [&state, &other] {
@@ -211,7 +211,7 @@ fn a_reader_that_races_with_compaction_and_collection_sets_no_mark() {
         compact(&state);
     }
     state.collect_value_garbage(roomy_disk()).unwrap();
-    assert!(state.current_generation().merge_all_levels(u64::MAX).unwrap());
+    assert!(state.current_generation().engine().unwrap().merge_all_levels(u64::MAX, 0).unwrap());
     while reader.next_frame().unwrap().is_some() {}
     assert!(marked(&state).is_empty());
 }

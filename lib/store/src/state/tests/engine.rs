@@ -13,12 +13,12 @@ fn memory_is_flushed_at_rest() {
     let writes: Vec<_> = (0..2000).map(|at| plain(put(&format!("{at:06}"), &"v".repeat(200)))).collect();
     state.apply(&[entry(0, 0, writes.clone())]).unwrap();
     let tables = || state.disk_usage_bytes();
-    state.reclaim_space_if_idle(DiskState::default()).unwrap();
+    state.reclaim_space(DiskState::default()).unwrap();
     assert_eq!(tables(), 0, "it may go on any moment");
-    state.reclaim_space_if_idle(DiskState::default()).unwrap();
+    state.reclaim_space(DiskState::default()).unwrap();
     assert!(tables() > 2000, "nothing came since");
     let resting = tables();
-    state.reclaim_space_if_idle(DiskState::default()).unwrap();
+    state.reclaim_space(DiskState::default()).unwrap();
     assert_eq!(tables(), resting, "nothing to do");
     let before = page(&state, &everything());
     drop(state);
@@ -136,7 +136,7 @@ fn deleted_values_free_their_space_at_rest() {
     // The engine may be merging by itself, and then nothing is done.
     while table_bytes() > before / 10 {
         assert!(started.elapsed().as_secs() < 20, "{} of {before} bytes are left", table_bytes());
-        state.reclaim_space_if_idle(disk).unwrap();
+        state.reclaim_space(disk).unwrap();
     }
     assert_eq!(keys(&state, &everything()), ["99"]);
 }

@@ -118,7 +118,7 @@ fn a_compaction_frees_files_and_deletions() {
     drop(sending);
     assert!(segments(&dir).len() <= 2, "{:?}", segments(&dir));
     let generation = state.current_generation();
-    assert!(generation.merge_all_levels(u64::MAX).unwrap());
+    assert!(generation.engine().unwrap().merge_all_levels(u64::MAX, 0).unwrap());
     assert_eq!(generation.engine().unwrap().snapshot().scan_prefix(&[rows::DELETED]).count(), 0);
 }
 

@@ -23,7 +23,7 @@ fn value(state: &State, key: &str) -> Option<Bytes> {
 fn with_old_rows(dir: &TempDir) -> State {
     let state = with_history(dir);
     write(&state, [put("filler", "")]);
-    assert!(state.current_generation().merge_all_levels(u64::MAX).unwrap());
+    assert!(state.current_generation().engine().unwrap().merge_all_levels(u64::MAX, 0).unwrap());
     write(&state, [put("balance", "old"), put("token", "valid")]);
     state
 }
@@ -43,7 +43,9 @@ fn a_merge_that_has_waited_for_another_one_plans_with_the_new_levels() {
     let generation = state.current_generation();
     let regular_merge = generation.engine().unwrap().lock_levels();
     let waiting = generation.clone();
-    let waiting = Builder::new().spawn(move || assert!(waiting.merge_all_levels(u64::MAX).unwrap())).unwrap();
+    let waiting = Builder::new()
+        .spawn(move || assert!(waiting.engine().unwrap().merge_all_levels(u64::MAX, 0).unwrap()))
+        .unwrap();
     waiting.wait_until_blocked();
     merge_into_level_5_and_write(&state);
     drop(regular_merge);
@@ -67,7 +69,7 @@ fn misordered_tables_are_recognized_and_remembered_and_lose_no_write() {
     assert_eq!((state.applied(), value(&state, "balance")), (applied, Some("new".into())));
 
     // The next merge removes the evidence, and the deleted key stays.
-    assert!(state.current_generation().merge_all_levels(u64::MAX).unwrap());
+    assert!(state.current_generation().engine().unwrap().merge_all_levels(u64::MAX, 0).unwrap());
     let dir = crashed_copy(&dir);
     let state = open(&dir);
     assert!(state.has_misordered_tables() && value(&state, "token").is_some());

@@ -15,6 +15,7 @@ mod authors;
 mod bit_flips;
 mod corruption;
 mod engine;
+mod garbage;
 mod healing;
 mod history;
 mod levels;

@@ -91,7 +91,7 @@ fn start_jobs(state: &Arc<State>, features: Features) -> Jobs {
         });
     };
     if features.frees_garbage {
-        repeat("garbage", Box::new(|state| state.reclaim_space_if_idle(roomy_disk())));
+        repeat("garbage", Box::new(|state| state.reclaim_space(roomy_disk())));
     }
     repeat("values", Box::new(|state| state.collect_value_garbage(roomy_disk())));
     repeat("counters", Box::new(State::update_key_counters));

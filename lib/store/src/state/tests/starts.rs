@@ -47,7 +47,7 @@ fn a_restart_applies_partly_applied_entries_again() {
     state.apply(&entries).unwrap_err();
     tables.iter().for_each(|(whole, path)| write(path, whole));
     for _ in 0..2 {
-        drop(state.reclaim_space_if_idle(DiskState::default()));
+        drop(state.reclaim_space(DiskState::default()));
     }
     let refused = [state.snapshot_view().is_err(), state.persist().is_err(), state.apply(&entries).is_err()];
     drop(state);

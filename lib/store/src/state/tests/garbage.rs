@@ -1,0 +1,133 @@
+//! Deleted data leaves the tables while writes continue.
+
+use std::time::Duration;
+
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+
+use super::values::{compact, write};
+use super::*;
+use crate::options::Thresholds;
+use crate::threads::Builder;
+use crate::threads::tests::scheduler::Scheduler;
+
+const WITHOUT_DELAY: Thresholds = Thresholds { garbage_delay: Duration::ZERO, ..Thresholds::SMALL };
+
+fn open_with(dir: &TempDir, thresholds: &'static Thresholds) -> State {
+    State::open(dir.path(), &StorageOptions { thresholds, ..StorageOptions::small() }).unwrap()
+}
+
+/// Stores 2,000 keys below `jobs/` in the tables. Their names and values take 100 bytes each, and do not compress.
+fn fill(state: &State) {
+    apply(state, 0, 0, ClusterOperation::BeginHistory.into());
+    let mut dice = StdRng::seed_from_u64(0);
+    let mut text = || String::from_iter((0..100).map(|_| dice.random_range('!'..='~')));
+    let writes = (0..2_000).map(|_| plain(put(&format!("jobs/{}", text()), &text()))).collect();
+    state.apply(&[entry(1, 0, writes)]).unwrap();
+    state.persist().unwrap();
+}
+
+/// Runs the maintenance once, right after a write.
+fn reclaim_while_writing(state: &State) {
+    write(state, put("heartbeat", "."));
+    state.reclaim_space(roomy_disk()).unwrap();
+}
+
+/// Deletes the keys one by one. A bulk delete would write many tables, and so cause regular merges.
+fn delete(state: &State, count: usize) {
+    let keys = page(state, &everything()).items.into_iter().filter(|(key, _)| key.starts_with(b"jobs/")).take(count);
+    let writes = keys.map(|(key, _)| plain(Operation::Delete(key, Condition::Always))).collect();
+    state.apply(&[entry(state.applied().unwrap().index + 1, 0, writes)]).unwrap();
+}
+
+#[test]
+fn deleted_rows_are_freed_and_their_names_after_the_compaction() {
+    let dir = tempfile::tempdir().unwrap();
+    let state = open_with(&dir, &WITHOUT_DELAY);
+    fill(&state);
+    let full = state.disk_usage_bytes();
+    let revision = state.reader().unwrap().revision();
+    delete(&state, usize::MAX);
+    assert!(state.garbage_bytes() > full / 10 * 9);
+
+    reclaim_while_writing(&state);
+    assert!((full / 4..full / 3 * 2).contains(&state.disk_usage_bytes()), "the history needs the names");
+    assert_eq!(keys(&state, &PageQuery { revision: Some(revision), ..everything() }).len(), 2_000);
+    compact(&state);
+    reclaim_while_writing(&state);
+    assert!(state.disk_usage_bytes() < full / 10 && state.garbage_bytes() < full / 100);
+}
+
+#[test]
+fn garbage_from_before_a_restart_is_found() {
+    let dir = tempfile::tempdir().unwrap();
+    let state = open_with(&dir, &WITHOUT_DELAY);
+    fill(&state);
+    let full = state.disk_usage_bytes();
+    delete(&state, usize::MAX);
+    compact(&state);
+    drop(state);
+    let state = open_with(&dir, &WITHOUT_DELAY);
+    reclaim_while_writing(&state);
+    assert!(state.disk_usage_bytes() < full / 10);
+}
+
+#[test]
+fn little_garbage_and_a_busy_key_cause_no_work_but_a_request_does() {
+    let dir = tempfile::tempdir().unwrap();
+    let state = open_with(&dir, &WITHOUT_DELAY);
+    fill(&state);
+    let full = state.disk_usage_bytes();
+    delete(&state, 200);
+    let persisted = state.persisted_position();
+    for _ in 0..2_000 {
+        write(&state, put("busy", &"v".repeat(200)));
+    }
+    reclaim_while_writing(&state);
+    assert_eq!(state.persisted_position(), persisted, "a measurement would have flushed");
+    assert!((full / 20..full / 5).contains(&state.garbage_bytes()), "{} of {full}", state.garbage_bytes());
+
+    write(&state, Operation::Compact(state.reader().unwrap().revision()));
+    state.defragment(roomy_disk()).unwrap();
+    assert!(state.disk_usage_bytes() < full / 20 * 19 && state.garbage_bytes() == 0);
+}
+
+#[test]
+fn regular_merges_get_some_time_while_writes_continue() {
+    let dir = tempfile::tempdir().unwrap();
+    let state = open(&dir);
+    fill(&state);
+    let full = state.disk_usage_bytes();
+    delete(&state, usize::MAX);
+    compact(&state);
+    reclaim_while_writing(&state);
+    assert!(state.disk_usage_bytes() > full);
+    state.reclaim_space(roomy_disk()).unwrap();
+    assert!(state.disk_usage_bytes() < full / 10, "the state is idle now");
+}
+
+#[test]
+fn a_merge_of_garbage_gives_way_and_leaves_no_files() {
+    const FREQUENT_PAUSES: Thresholds = Thresholds { throttle_step_bytes: 100, ..Thresholds::SMALL };
+    let _scheduler = Scheduler::start(0);
+    let dir = tempfile::tempdir().unwrap();
+    let state = open_with(&dir, &FREQUENT_PAUSES);
+    fill(&state);
+    let generation = state.current_generation();
+    let engine = generation.engine().unwrap();
+    let first_output =
+        generation.dir.join("tables").join(lsm_tree::AbstractTree::next_table_id(engine.tree()).to_string());
+    let merging = generation.clone();
+    let merge = move || assert_eq!(merging.engine().unwrap().merge_all_levels(u64::MAX, 0), Ok(false));
+    let merge = Builder::new().spawn(merge).unwrap();
+    while !first_output.exists() {
+        crate::threads::sleep(Duration::ZERO);
+    }
+    for _ in 0..=FREQUENT_PAUSES.l0_runs {
+        write(&state, put("heartbeat", "."));
+        state.persist().unwrap();
+    }
+    merge.join().unwrap();
+    assert!(!first_output.exists());
+    assert_eq!(keys(&state, &everything()).len(), 2_001);
+}
