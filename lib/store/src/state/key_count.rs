@@ -363,7 +363,7 @@ mod tests {
 
     use super::*;
     use crate::integrity::scrub::{Scrub, ScrubCursor};
-    use crate::model::{ClusterOperation, Operation, Write};
+    use crate::model::{ClusterOperation, Operation, Put, Step, Txn, TxnOutcome, Write};
     use crate::options::StorageOptions;
     use crate::state::tests::{entry, open, put};
     use crate::storage::Storage;
@@ -392,6 +392,25 @@ mod tests {
         }
         let spans = state.current_generation().key_counters.spans.lock().counts.len();
         assert!(spans <= 1 + Thresholds::SMALL.counter_bytes / SPAN_OVERHEAD_BYTES, "{spans} spans");
+    }
+
+    #[test]
+    fn a_count_in_a_transaction_scans_only_a_range_that_the_transaction_has_changed() {
+        let dir = tempfile::tempdir().unwrap();
+        let state = open(&dir);
+        fill(&state, 2_000);
+        let digits = Keys::Range { start: "0".into(), end: Some(":".into()) };
+        let count = || Step::Read(digits.clone().into());
+        let steps = [Step::Put(Put::new("lock", "")), count(), Step::Put(Put::new("5", "")), count()];
+        let txn = Txn { compares: Vec::new(), then: steps.to_vec(), otherwise: Vec::new() };
+        write(&state, [Operation::Txn(txn.into())]);
+        let outcome = TxnOutcome { revision: 2_002, path: vec![true], existed: vec![0; 4] };
+        let count_at = |step, budget| {
+            let reader = state.reader().unwrap().with_budget(ScanBudget::new(budget));
+            reader.view_before_txn_step(&outcome, &steps.each_ref(), step).unwrap().count_keys(&digits, None)
+        };
+        assert_eq!([count_at(1, 50_000), count_at(3, 50_000)], [Ok(2_000), Err(ReadError::Interrupted)]);
+        assert_eq!(count_at(3, i64::MAX), Ok(2_001));
     }
 
     #[test]

@@ -95,6 +95,12 @@ impl Span {
         self.end.as_ref().is_some_and(|end| *end <= self.start)
     }
 
+    /// Returns whether a key is covered by both spans.
+    pub(crate) fn overlaps(&self, other: &Self) -> bool {
+        let start = self.start.clone().max(other.start.clone());
+        !Self { start, end: [&self.end, &other.end].into_iter().flatten().min().cloned() }.is_empty()
+    }
+
     /// Returns whether the union of `spans` covers this span.
     pub fn is_covered_by(mut self, mut spans: Vec<Self>) -> bool {
         spans.sort();

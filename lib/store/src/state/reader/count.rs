@@ -42,6 +42,10 @@ impl RevisionView<'_> {
     /// Counts the keys in `keys` that sort after `after`.
     pub fn count_keys(&self, keys: &Keys, after: Option<&[u8]>) -> Result<u64, ReadError> {
         let range = span_after(keys, after);
+        // If a transaction has not changed the range yet, the range is still as it was at the revision before.
+        if self.revision().is_none() && !self.earlier.iter().any(|step| step.writes_within(&range)) {
+            return RevisionView { newest: self.oldest, earlier: &[], ..*self }.count_keys(keys, after);
+        }
         let Some((middle, mut count)) = self.count_from_counters(&range)? else {
             return self.count_by_scan(keys, after);
         };

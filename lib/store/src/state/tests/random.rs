@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU64;
+use std::ops::ControlFlow;
 use std::sync::LazyLock;
 use std::time::Duration;
 
@@ -19,7 +20,7 @@ use super::model::{Model, OF_A_KEY};
 use super::*;
 use crate::integrity::scrub::{Scrub, ScrubCursor};
 use crate::model::retry::idempotency::RETRY_WINDOW_MS;
-use crate::model::{Compare, Event, Field, LeaseId, Lifetime, Rejection, Step, StepResult, Txn};
+use crate::model::{Compare, Event, Field, LeaseId, Lifetime, Rejection, Step, StepResult, Txn, TxnOutcome};
 use crate::threads::sleep;
 use crate::threads::tests::crash::{Crash, fast_temp_dir};
 use crate::threads::tests::run_seeds;
@@ -38,7 +39,8 @@ static CLOSED: LazyLock<Arc<State>> =
 struct Features {
     /// The number of keys that exist only to fill the levels of the tree. They sort before [`KEYS`].
     fillers: u32,
-    frees_garbage: bool,
+    /// Whether garbage is freed and snapshots are installed. Both empty the upper levels.
+    flattens_tree: bool,
     /// Whether the node may drop history that was not compacted.
     limits_history: bool,
 }
@@ -61,6 +63,7 @@ struct Run<'a> {
     /// The last position that the state has reported as durable before `crash` was scheduled.
     persisted: Option<Position>,
     crash: Option<Crash>,
+    has_used_all_levels: bool,
     scheduler: Scheduler,
     /// How often each situation has occurred.
     seen: &'a mut BTreeMap<&'static str, usize>,
@@ -90,7 +93,7 @@ fn start_jobs(state: &Arc<State>, features: Features) -> Jobs {
             Err(error) => panic!("{error}"),
         });
     };
-    if features.frees_garbage {
+    if features.flattens_tree {
         repeat("garbage", Box::new(|state| state.reclaim_space(roomy_disk())));
     }
     repeat("values", Box::new(|state| state.collect_value_garbage(roomy_disk())));
@@ -144,7 +147,7 @@ impl<'a> Run<'a> {
         // The moduli have no common factor, so all combinations occur.
         let features = Features {
             fillers: [0, 150, 700][seed as usize % 3],
-            frees_garbage: seed % 4 != 2,
+            flattens_tree: seed % 4 != 2,
             limits_history: matches!(seed % 5, 0 | 3),
         };
         eprintln!("seed {seed}: {features:?}");
@@ -166,6 +169,7 @@ impl<'a> Run<'a> {
             log: Vec::new(),
             persisted: None,
             crash: None,
+            has_used_all_levels: false,
             scheduler,
             seen,
         }
@@ -364,8 +368,8 @@ impl<'a> Run<'a> {
                 _ => false,
             };
             if !expected.is_empty() && self.model.complete_from <= *revision && !txn.any_step(&is_lost) {
-                let outcome =
-                    crate::model::TxnOutcome { revision: *revision, path: path.clone(), existed: existed.clone() };
+                let outcome = TxnOutcome { revision: *revision, path: path.clone(), existed: existed.clone() };
+                self.check_counts_in_txn(txn, &outcome);
                 let results = self.state.reader().unwrap().read_txn_results(txn, outcome);
                 if self.was_cut(&results, Some(0)) && self.features.limits_history {
                     continue;
@@ -527,6 +531,27 @@ impl<'a> Run<'a> {
         }
     }
 
+    /// Compares counts with scans, whose pages are compared with the model.
+    fn check_counts_in_txn(&mut self, txn: &Txn, outcome: &TxnOutcome) {
+        let reader = self.state.reader().unwrap();
+        let steps = txn.executed_steps(&outcome.path);
+        for at in 0..steps.len() {
+            let keys = self.keys();
+            let counts = reader.view_before_txn_step(outcome, &steps, at).and_then(|view| {
+                let mut scanned = 0;
+                view.scan(&keys, None, |_| {
+                    scanned += 1;
+                    Ok(ControlFlow::Continue(()))
+                })?;
+                Ok((view.count_keys(&keys, None)?, scanned))
+            });
+            if !(self.was_cut(&counts, Some(0)) && self.features.limits_history) {
+                let (counted, scanned) = counts.unwrap();
+                assert_eq!(counted, scanned, "{keys:?} before step {at} of {txn:#?}");
+            }
+        }
+    }
+
     /// Checks that no job has missed a file, and notes how far the data has sunk.
     fn check_files(&mut self) {
         let generation = self.state.current_generation();
@@ -535,6 +560,7 @@ impl<'a> Run<'a> {
         assert!(!engine.has_misordered_tables());
         // The levels fill from the bottom up.
         if engine.estimate_levels().iter().any(|level| level.number == 1) {
+            self.has_used_all_levels = true;
             self.note("all levels used");
         }
         if engine.value_log().bytes() < engine.value_log().end_address() {
@@ -606,7 +632,7 @@ impl<'a> Run<'a> {
                 self.persisted = self.state.persisted_position();
                 self.crash = Some(Crash::schedule(&self.scheduler, self.dir.path().to_owned()));
             }
-            3 => match self.old_view.take() {
+            3 if self.features.flattens_tree => match self.old_view.take() {
                 Some(view) => self.exchange_snapshots(&view),
                 None => self.old_view = Some(self.state.snapshot_view().unwrap()),
             },
@@ -641,6 +667,10 @@ async fn the_state_agrees_with_the_model() {
     run_seeds(async |seed| {
         let mut run = Run::start(seed, &mut seen);
         for _ in 0..100 {
+            run.step().await;
+        }
+        let can_fill_levels = run.features.fillers > 500 && !run.features.flattens_tree;
+        while can_fill_levels && !run.has_used_all_levels && run.log.len() < 300 {
             run.step().await;
         }
         run.close().await;

@@ -18,6 +18,7 @@ use bytes::Bytes;
 use muster_api::txn::Relation;
 use serde::{Deserialize, Deserializer, Serialize};
 
+use crate::model::kv::keys::Span;
 use crate::model::{Keys, Page, PageQuery, Put, Versioned};
 
 /// The maximum nesting depth of a transaction. Replicas refuse to decode more, to avoid a stack overflow.
@@ -174,6 +175,15 @@ impl Step {
         match self {
             Self::Put(put) => put.key == key,
             Self::Delete(keys) => keys.contains(key),
+            Self::Read(_) | Self::Txn(_) => false,
+        }
+    }
+
+    /// Like [`Self::writes_key`], for any key of `span`.
+    pub(crate) fn writes_within(&self, span: &Span) -> bool {
+        match self {
+            Self::Put(put) => span.overlaps(&Span::from_keys(&Keys::One(put.key.clone()))),
+            Self::Delete(keys) => span.overlaps(&Span::from_keys(keys)),
             Self::Read(_) | Self::Txn(_) => false,
         }
     }
