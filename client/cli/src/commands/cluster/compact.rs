@@ -9,7 +9,8 @@ use crate::output::{self, Format};
 
 /// Drop the history before a revision
 ///
-/// Current keys are not affected. The cluster also compacts automatically: see history-keep and history-size in
+/// Current keys are not affected. Old values are hidden, but not erased from the disks, so rotate a leaked secret.
+/// The cluster also compacts automatically: see history-keep and history-size in
 /// `muster cluster config`.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
