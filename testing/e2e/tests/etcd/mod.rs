@@ -1,6 +1,7 @@
 //! etcd's API. `testing/e2e/programs` has the tests with the programs of others.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a panic is the verdict of a test")]
 
+mod defragment;
 mod differential;
 mod fairness;
 mod faults;
