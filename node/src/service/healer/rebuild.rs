@@ -359,7 +359,7 @@ impl Healer {
             self.request_comparison(&Author::Node, CALL_TIMEOUT).await.map_err(|_| RebuildRefusal::NoLeader)?;
             compared_for.insert(id);
         }
-        let Ok(agree) = timeout(CALL_TIMEOUT, self.has_majority_digest()).await else {
+        let Ok(agree) = timeout(CALL_TIMEOUT, self.do_digests_allow_rebuild(id)).await else {
             return Err(RebuildRefusal::Unconfirmed);
         };
         compared_for.remove(&id);
