@@ -34,6 +34,7 @@ impl Default for StorageOptions {
         }
     }
 }
+
 /// The sizes at which the store changes its behavior. None of them affects a format, or the result of a request.
 ///
 /// Only this crate's tests can set them. They scale them down, so that a small store crosses them all.

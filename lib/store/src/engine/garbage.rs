@@ -23,6 +23,7 @@ use super::Engine;
 use super::levels::{LAST_LEVEL, Level};
 use crate::disk::DiskState;
 use crate::error::StateError;
+use crate::log;
 use crate::rows::is_obsolete_deletion;
 
 /// The minimum amount of written data for which an idle engine flushes its memtable. Smaller flushes would create many
@@ -57,8 +58,9 @@ pub(super) struct MergeSchedule {
     /// Since when the estimate has justified some work.
     due_since: Option<Instant>,
     pause_until: Option<Instant>,
-    /// Whether the last merge has failed, lacked the space, or given way.
-    is_unfinished: bool,
+    /// The estimate after the last attempt, if that has freed nothing: it was not worth a merge, lacked the space, gave way
+    /// or failed.
+    futile_at_bytes: Option<u64>,
     /// The start of the history at the last measurement, or `None` before the first one.
     history_start: Option<u64>,
 }
@@ -68,6 +70,8 @@ pub(super) struct MergeSchedule {
 struct Measurement {
     table_bytes: u64,
     garbage_bytes: u64,
+    /// The size of the live rows without compression, which is about the most that a merge can write.
+    live_bytes: u64,
 }
 
 impl Garbage {
@@ -125,11 +129,14 @@ impl Engine {
             return Ok(());
         }
 
-        // Wait for regular merges, and for the end of the pause.
+        // While writes continue, wait for regular merges and for the end of the pause. Otherwise pause only between
+        // attempts that free nothing.
         let now = Instant::now();
         let has_waited = now - *schedule.due_since.get_or_insert(now) >= thresholds.garbage_delay;
         let is_pause_over = schedule.pause_until.is_none_or(|until| now >= until);
-        let is_due = disk.is_full() || (is_idle && !schedule.is_unfinished) || (has_waited && is_pause_over);
+        let is_promising =
+            schedule.futile_at_bytes.is_none_or(|then| garbage.rows >= then + thresholds.min_garbage_bytes);
+        let is_due = if is_urgent { is_pause_over || is_promising } else { is_pause_over && has_waited };
         if !is_due {
             return Ok(());
         }
@@ -155,21 +162,21 @@ impl Engine {
     ) -> Result<(), StateError> {
         let began = Instant::now();
         let history_start = self.event_log().deleted_before_revision();
-        let finished = self.measure_garbage(history_start).and_then(|found| {
+        let merged = self.measure_garbage(history_start).and_then(|found| {
             schedule.history_start = Some(history_start);
             if !is_worthwhile(found) {
-                return Ok(true);
+                return Ok(false);
             }
-            let is_merged = self.merge_all_levels(disk.free_bytes, found.table_bytes - found.garbage_bytes)?;
+            let is_merged = self.merge_all_levels(disk.free_bytes, found.live_bytes)?;
             if is_merged {
                 let estimate = &mut self.shared.status.lock().garbage;
                 estimate.rows = estimate.rows.saturating_sub(found.garbage_bytes);
             }
             Ok(is_merged)
         });
-        schedule.is_unfinished = finished != Ok(true);
+        schedule.futile_at_bytes = (merged != Ok(true)).then(|| self.shared.status.lock().garbage.rows);
         schedule.pause_until = Some(Instant::now() + began.elapsed() * self.thresholds().merge_pause_factor);
-        match finished {
+        match merged {
             Ok(_) | Err(StateError::Closed) => Ok(()),
             Err(error) => Err(error),
         }
@@ -205,16 +212,22 @@ impl Engine {
         let estimate = &mut self.shared.status.lock().garbage;
         estimate.rows = estimate.rows.saturating_sub(before.rows) + on_disk(found.rows);
         estimate.deletions = estimate.deletions.saturating_sub(before.deletions) + on_disk(found.deletions);
-        Ok(Measurement { table_bytes: tables.bytes, garbage_bytes: on_disk(found.rows) })
+        Ok(Measurement {
+            table_bytes: tables.bytes,
+            garbage_bytes: on_disk(found.rows),
+            live_bytes: total - found.rows,
+        })
     }
 
-    /// Merges each level into the next one, and the last level at least once. `live_bytes` estimates the result. Returns
+    /// Merges each level into the next one, and the last level at least once. `live_bytes` bounds the result. Returns
     /// false if it had to stop, because a merge needs more than `free_bytes` or has given way. Blocks.
     pub(crate) fn merge_all_levels(&self, free_bytes: u64, live_bytes: u64) -> Result<bool, StateError> {
         for from in 0..=LAST_LEVEL {
             // Plan each merge under the lock, because a regular merge may fill an empty level at any other time.
             let levels = self.lock_levels();
             let Some((to, input_bytes)) = plan_merge(&levels.list(), from) else { continue };
+            // Writes may have taken some of the space since the caller has looked.
+            let free_bytes = free_bytes.min(log::free_bytes(&self.shared.dir).unwrap_or(u64::MAX));
             // The disk monitor keeps the space for a regular merge free. Any other merge has to leave room for new writes.
             let fits = input_bytes <= free_bytes.min(self.thresholds().max_merge_bytes())
                 || input_bytes.min(live_bytes) <= free_bytes / 2;

@@ -444,7 +444,7 @@ impl Engine {
         self.shared.status.lock().written + self.value_log().bytes_written()
     }
 
-    /// Returns an upper bound on the temporary disk space, in bytes, that the next table merge needs. Returns 0 while a
+    /// Returns an upper bound on the temporary disk space, in bytes, that the next regular merge needs. Returns 0 while a
     /// merge is running or if the engine has run out of space.
     pub(crate) fn space_needed_for_merge(&self) -> u64 {
         if self.shared.merging.is_locked() || self.ran_out_of_space() {

@@ -476,10 +476,9 @@ impl State {
         generation.engine()?.reclaim_space(disk)
     }
 
-    /// Frees all garbage now, including the history that is already compacted. Blocks.
-    pub(crate) fn defragment(&self, disk: DiskState) -> Result<(), StateError> {
-        let progress = *self.progress.borrow();
-        self.delete_old_history(&progress)?;
+    /// Frees all garbage now, including the history that was already compacted in `earlier`. Blocks.
+    pub(crate) fn defragment(&self, earlier: &ApplyProgress, disk: DiskState) -> Result<(), StateError> {
+        self.delete_old_history(earlier)?;
         self.healthy_generation()?.engine()?.defragment(disk)
     }
 

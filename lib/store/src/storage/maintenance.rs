@@ -19,6 +19,8 @@ const MEASURE_INTERVAL: Duration = Duration::from_millis(250);
 /// How often memory and disk space are reclaimed. The interval is short enough to clean up soon after a burst of
 /// writes, and long enough to cost almost nothing.
 const TIDY_INTERVAL: Duration = Duration::from_secs(2);
+/// How long a defragmentation leaves compacted history to the watches that lag slightly, as the retention does.
+const COMPACTION_GRACE_PERIOD: Duration = Duration::from_secs(2);
 
 /// Owns the storage maintenance threads, and stops them when dropped. The simulation starts no such threads.
 pub(super) struct Maintenance {
@@ -115,7 +117,9 @@ impl Keyspaces {
         lower_thread_priority();
         let requested = self.defragmentations.borrow().requested;
         if requested > self.defragmentations.borrow().ended {
-            warnings::track_task("defragment", &self.if_writable(|disk| self.state.defragment(disk)));
+            let progress = *self.state.subscribe_progress().borrow();
+            std::thread::sleep(COMPACTION_GRACE_PERIOD);
+            warnings::track_task("defragment", &self.if_writable(|disk| self.state.defragment(&progress, disk)));
             self.defragmentations.send_modify(|counts| counts.ended = requested);
         }
         let results = [

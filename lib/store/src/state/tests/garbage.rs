@@ -88,7 +88,8 @@ fn little_garbage_and_a_busy_key_cause_no_work_but_a_request_does() {
     assert!((full / 20..full / 5).contains(&state.garbage_bytes()), "{} of {full}", state.garbage_bytes());
 
     write(&state, Operation::Compact(state.reader().unwrap().revision()));
-    state.defragment(roomy_disk()).unwrap();
+    let progress = *state.subscribe_progress().borrow();
+    state.defragment(&progress, roomy_disk()).unwrap();
     assert!(state.disk_usage_bytes() < full / 20 * 19 && state.garbage_bytes() == 0);
 }
 
@@ -104,6 +105,24 @@ fn regular_merges_get_some_time_while_writes_continue() {
     assert!(state.disk_usage_bytes() > full);
     state.reclaim_space(roomy_disk()).unwrap();
     assert!(state.disk_usage_bytes() < full / 10, "the state is idle now");
+}
+
+#[test]
+fn a_merge_that_does_not_fit_is_not_tried_again_until_there_is_more_garbage() {
+    const LONG_PAUSE: Thresholds = Thresholds { merge_pause_factor: 1_000_000, ..Thresholds::SMALL };
+    let dir = tempfile::tempdir().unwrap();
+    let state = open_with(&dir, &LONG_PAUSE);
+    fill(&state);
+    let full_disk = DiskState { space: DiskSpace::Low, free_bytes: 1_000, ..DiskState::default() };
+    let is_measured = || {
+        write(&state, put("heartbeat", "."));
+        state.reclaim_space(full_disk).unwrap();
+        state.persisted_position() == state.applied()
+    };
+    delete(&state, 500);
+    assert_eq!([is_measured(), is_measured()], [true, false]);
+    delete(&state, 500);
+    assert_eq!([is_measured(), is_measured()], [true, false]);
 }
 
 #[test]
