@@ -36,6 +36,7 @@ impl BrokenRule {
         result
     }
 
+    /// Returns whether the simulation has broken this rule.
     pub fn is_active(self) -> bool {
         BROKEN.get() == Some(self)
     }

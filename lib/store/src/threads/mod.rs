@@ -3,8 +3,10 @@
 #[cfg(test)]
 pub(crate) mod tests;
 
+#[cfg(not(any(test, simulated)))]
+pub(crate) use std::thread::Builder;
 #[cfg(not(test))]
-pub(crate) use std::thread::{Builder, JoinHandle, sleep};
+pub(crate) use std::thread::{JoinHandle, sleep};
 
 #[cfg(not(test))]
 pub(crate) use muster_cluster::world::{detach, spawn_blocking};

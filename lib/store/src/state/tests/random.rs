@@ -41,6 +41,9 @@ struct Features {
     fillers: u32,
     /// Whether garbage is freed and snapshots are installed. Both empty the upper levels.
     flattens_tree: bool,
+    defragments: bool,
+    /// Whether the process crashes, which also ends the races that take long.
+    crashes: bool,
     /// Whether the node may drop history that was not compacted.
     limits_history: bool,
 }
@@ -82,10 +85,12 @@ fn watches(state: &Arc<State>) -> (Arc<Watches>, AbortOnDropHandle<()>) {
     (watches.clone(), AbortOnDropHandle::new(tokio::spawn(watches.run_dispatcher())))
 }
 
+type Job = Box<dyn FnMut(&State) -> Result<(), StateError> + Send>;
+
 /// Starts the jobs that a node runs beside the engine's own threads.
 fn start_jobs(state: &Arc<State>, features: Features) -> Jobs {
     let mut jobs = Jobs::default();
-    let mut repeat = |name, mut job: Box<dyn FnMut(&State) -> Result<(), StateError> + Send>| {
+    let mut repeat = |name, mut job: Job| {
         let state = state.clone();
         jobs.repeat(name, move || match job(&state) {
             // The test has ended the process in the middle of an entry.
@@ -95,6 +100,9 @@ fn start_jobs(state: &Arc<State>, features: Features) -> Jobs {
     };
     if features.flattens_tree {
         repeat("garbage", Box::new(|state| state.reclaim_space(roomy_disk())));
+    }
+    if features.defragments {
+        repeat("defragment", Box::new(|state| state.defragment(&ApplyProgress::default(), roomy_disk())));
     }
     repeat("values", Box::new(|state| state.collect_value_garbage(roomy_disk())));
     repeat("counters", Box::new(State::update_key_counters));
@@ -144,10 +152,12 @@ impl<'a> Run<'a> {
     fn start(seed: u64, seen: &'a mut BTreeMap<&'static str, usize>) -> Self {
         let scheduler = Scheduler::start(seed);
         let dice = StdRng::seed_from_u64(seed);
-        // The moduli have no common factor, so all combinations occur.
+        // The first seeds are the ones that always run, so let them differ in each feature.
         let features = Features {
             fillers: [0, 150, 700][seed as usize % 3],
             flattens_tree: seed % 4 != 2,
+            defragments: seed % 2 == 1,
+            crashes: seed % 4 != 1,
             limits_history: matches!(seed % 5, 0 | 3),
         };
         eprintln!("seed {seed}: {features:?}");
@@ -183,8 +193,15 @@ impl<'a> Run<'a> {
         KEYS[self.dice.random_range(0..KEYS.len())].into()
     }
 
+    /// Prefers a few fillers, which change as the log grows, so that recent versions of a key are in several levels.
+    fn filler_number(&mut self) -> u32 {
+        let fillers = self.features.fillers.max(1);
+        let (start, count) = if self.one_in(2) { (self.log.len() as u32 / 16 * 97, 12) } else { (0, fillers) };
+        (start + self.dice.random_range(0..count)) % fillers
+    }
+
     fn filler(&mut self) -> Bytes {
-        filler(self.dice.random_range(0..self.features.fillers.max(1)))
+        filler(self.filler_number())
     }
 
     fn keys(&mut self) -> Keys {
@@ -290,7 +307,7 @@ impl<'a> Run<'a> {
     /// Returns writes of adjacent or scattered fillers. Their values do not compress.
     fn write_fillers(&mut self) -> Vec<Write> {
         let fillers = self.features.fillers;
-        let first = self.dice.random_range(0..fillers);
+        let first = self.filler_number();
         let stride = if self.one_in(2) { 1 } else { self.dice.random_range(1..fillers) };
         let mut writes = Vec::new();
         for number in 0..self.dice.random_range(0..fillers / 25 + 2) {
@@ -344,7 +361,8 @@ impl<'a> Run<'a> {
         let next = [entry(position.index, now, writes.clone())];
         self.log.extend(next.clone());
         let _hold = self.state.hold_history(0);
-        self.state.lock_applier().unwrap().crash_after = self.one_in(12).then(|| self.dice.random_range(1..5));
+        let crashes = self.features.crashes && self.one_in(12);
+        self.state.lock_applier().unwrap().crash_after = crashes.then(|| self.dice.random_range(1..5));
         let outcomes = match self.state.apply(&next) {
             Err(StateError::TaskFailed(_)) => {
                 self.check_latest(&self.state);
@@ -557,7 +575,8 @@ impl<'a> Run<'a> {
         let generation = self.state.current_generation();
         let engine = generation.engine().unwrap();
         assert_eq!(engine.corruption_marks().corrupt_files(), []);
-        assert!(!engine.has_misordered_tables());
+        engine.check_table_order().unwrap();
+        assert!(!engine.has_misordered_tables(), "the versions of a row must get older from level to level");
         // The levels fill from the bottom up.
         if engine.estimate_levels().iter().any(|level| level.number == 1) {
             self.has_used_all_levels = true;
@@ -628,7 +647,7 @@ impl<'a> Run<'a> {
     async fn step(&mut self) {
         self.apply_entry().await;
         match self.dice.random_range(0..40) {
-            0..3 if self.crash.is_none() => {
+            0..3 if self.features.crashes && self.crash.is_none() => {
                 self.persisted = self.state.persisted_position();
                 self.crash = Some(Crash::schedule(&self.scheduler, self.dir.path().to_owned()));
             }

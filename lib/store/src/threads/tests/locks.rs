@@ -6,13 +6,13 @@ use std::panic::Location;
 
 use parking_lot::{MutexGuard, RwLockReadGuard, RwLockWriteGuard};
 
-use super::scheduler::Task;
+use super::scheduler::{LockUsage, Task};
 
 #[derive(Debug, Default)]
-pub(crate) struct Mutex<T>(parking_lot::Mutex<T>);
+pub(crate) struct Mutex<T>(parking_lot::Mutex<T>, LockUsage);
 
 #[derive(Debug)]
-pub(crate) struct RwLock<T>(parking_lot::RwLock<T>);
+pub(crate) struct RwLock<T>(parking_lot::RwLock<T>, LockUsage);
 
 pub(crate) struct Condvar {
     unscheduled: parking_lot::Condvar,
@@ -21,9 +21,9 @@ pub(crate) struct Condvar {
 
 /// Waits until `lock` would not block. A paused thread may hold it, and continues only if this one gives up its turn.
 #[track_caller]
-fn acquire<G>(try_lock: impl Fn() -> Option<G>, lock: impl FnOnce() -> G) -> G {
+fn acquire<G>(usage: &LockUsage, try_lock: impl Fn() -> Option<G>, lock: impl FnOnce() -> G) -> G {
     let Some(task) = Task::current() else { return lock() };
-    task.reach_point(Location::caller());
+    task.reach_lock(Location::caller(), usage);
     loop {
         match try_lock() {
             Some(guard) => return guard,
@@ -34,12 +34,12 @@ fn acquire<G>(try_lock: impl Fn() -> Option<G>, lock: impl FnOnce() -> G) -> G {
 
 impl<T> Mutex<T> {
     pub(crate) fn new(value: T) -> Self {
-        Self(value.into())
+        Self(value.into(), LockUsage::default())
     }
 
     #[track_caller]
     pub(crate) fn lock(&self) -> MutexGuard<'_, T> {
-        acquire(|| self.0.try_lock(), || self.0.lock())
+        acquire(&self.1, || self.0.try_lock(), || self.0.lock())
     }
 }
 
@@ -53,17 +53,17 @@ impl<T> Deref for Mutex<T> {
 
 impl<T> RwLock<T> {
     pub(crate) fn new(value: T) -> Self {
-        Self(value.into())
+        Self(value.into(), LockUsage::default())
     }
 
     #[track_caller]
     pub(crate) fn read(&self) -> RwLockReadGuard<'_, T> {
-        acquire(|| self.0.try_read(), || self.0.read())
+        acquire(&self.1, || self.0.try_read(), || self.0.read())
     }
 
     #[track_caller]
     pub(crate) fn write(&self) -> RwLockWriteGuard<'_, T> {
-        acquire(|| self.0.try_write(), || self.0.write())
+        acquire(&self.1, || self.0.try_write(), || self.0.write())
     }
 }
 

@@ -8,14 +8,19 @@
 //!
 //! - Time counts the points at which a thread can be paused. A pause lasts from one to thousands of them, so that other
 //!   threads can finish whole jobs meanwhile.
-//! - A place in the code that is reached rarely is more likely to pause. Otherwise nearly all pauses would be in reads.
+//! - A place in the code that a thread reaches rarely is more likely to pause. Otherwise nearly all pauses would be in reads.
+//! - Some runs of a job are slow: before a lock, and most often before a rarely used one, they wait until other threads
+//!   have taken it a few times. A job that has looked first and locks later then finds that things have changed.
 //! - Only the threads that a scheduled thread starts are scheduled. All others use the locks as usual.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
+use std::ops::RangeInclusive;
 use std::panic::Location;
 use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
 use std::thread::Thread;
 use std::time::Duration;
 
@@ -23,8 +28,13 @@ use parking_lot::{Mutex, MutexGuard};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-/// The longest pause is two to the power of this.
-const MAX_PAUSE_BITS: u32 = 13;
+/// The length of a sleep, and of a pause before a lock, has this many bits. A write with its checks takes about a thousand
+/// points.
+const SLEEP_BITS: RangeInclusive<u32> = 8..=14;
+const PAUSE_BITS: RangeInclusive<u32> = 3..=10;
+/// A thread lets others take a lock before it this many times at most, and waits this long for each of them.
+const MAX_OVERTAKES: usize = 12;
+const PATIENCE: u64 = 1 << 13;
 /// After this many switches between threads that are all blocked, they count as deadlocked.
 const MAX_BLOCKED_SWITCHES: u32 = 200_000;
 /// The time of a thread that waits for a notification.
@@ -32,6 +42,10 @@ const NEVER: u64 = u64::MAX;
 
 thread_local! {
     static CURRENT: RefCell<Option<Task>> = const { RefCell::new(None) };
+    /// Whether this thread lets others overtake it in its current piece of work.
+    static IS_SLOW: Cell<bool> = const { Cell::new(false) };
+    /// How often this thread has reached each place in the code.
+    static VISITS: RefCell<BTreeMap<*const Location<'static>, u32>> = const { RefCell::new(BTreeMap::new()) };
 }
 
 /// A scheduled thread.
@@ -39,6 +53,13 @@ thread_local! {
 pub(crate) struct Task {
     id: usize,
     schedule: Arc<Mutex<Schedule>>,
+}
+
+/// Who has asked for a lock.
+#[derive(Debug, Default)]
+pub(super) struct LockUsage {
+    requests: AtomicUsize,
+    last_task: AtomicUsize,
 }
 
 struct Schedule {
@@ -49,9 +70,10 @@ struct Schedule {
     /// The time from which each thread that has not ended may run.
     ready_at: BTreeMap<usize, u64>,
     threads: HashMap<usize, Thread>,
-    visits: HashMap<&'static Location<'static>, u32>,
-    /// The threads that have ever had to wait for a lock.
-    were_blocked: BTreeSet<usize>,
+    /// Whether the test has ended, perhaps with a panic. The remaining threads then run freely, so that they can end too.
+    is_over: bool,
+    /// The threads that are waiting for a lock or for another thread.
+    blocked: BTreeSet<usize>,
     blocked_switches: u32,
     /// What to do at the first point from this time on.
     alarm: Option<(u64, Box<dyn FnOnce() + Send>)>,
@@ -69,20 +91,22 @@ impl Scheduler {
             next_id: 1,
             ready_at: [(0, 0)].into(),
             threads: [(0, std::thread::current())].into(),
-            visits: HashMap::new(),
-            were_blocked: BTreeSet::new(),
+            is_over: false,
+            blocked: BTreeSet::new(),
             blocked_switches: 0,
             alarm: None,
         };
         let task = Task { id: 0, schedule: Arc::new(Mutex::new(schedule)) };
         CURRENT.set(Some(task.clone()));
+        VISITS.take();
+        IS_SLOW.take();
         Self(task)
     }
 
     /// Calls `run` after a random time, on whichever thread runs then, while all others are paused.
     pub(crate) fn interrupt_later(&self, run: impl FnOnce() + Send + 'static) {
         let mut schedule = self.0.schedule.lock();
-        schedule.alarm = Some((schedule.now + schedule.draw_pause(), Box::new(run)));
+        schedule.alarm = Some((schedule.draw_time(SLEEP_BITS), Box::new(run)));
     }
 
     /// Cancels [`Self::interrupt_later`].
@@ -101,18 +125,25 @@ impl Scheduler {
 impl Drop for Scheduler {
     fn drop(&mut self) {
         CURRENT.set(None);
+        let mut schedule = self.0.schedule.lock();
+        schedule.is_over = true;
+        schedule.threads.values().for_each(Thread::unpark);
     }
 }
 
 impl Schedule {
-    fn draw_pause(&mut self) -> u64 {
-        let bits = self.dice.random_range(0..=MAX_PAUSE_BITS);
-        self.dice.random_range(1..=1 << bits)
+    /// Returns a time in the future. Its distance has a number of `bits` from this range.
+    fn draw_time(&mut self, bits: RangeInclusive<u32>) -> u64 {
+        let bits = self.dice.random_range(bits);
+        self.now + self.dice.random_range(1..=1 << bits)
     }
 
     /// Lets the thread run that has been ready for the longest time. If none is ready, time jumps ahead.
     fn run_next_thread(&mut self) {
         let Some((at, id)) = self.ready_at.iter().map(|(id, at)| (*at, *id)).min() else { return };
+        if self.is_over {
+            return;
+        }
         assert!(at != NEVER, "deadlock: all threads wait for a notification");
         self.now = self.now.max(at);
         self.running = id;
@@ -124,11 +155,13 @@ impl Schedule {
 
 impl Task {
     pub(super) fn current() -> Option<Self> {
-        CURRENT.try_with(|task| task.borrow().clone()).ok().flatten()
+        CURRENT.try_with(|task| task.borrow().clone()).ok().flatten().filter(|task| !task.schedule.lock().is_over)
     }
 
-    /// Marks a point at which this thread may be paused.
-    pub(super) fn reach_point(&self, place: &'static Location<'static>) {
+    /// Marks the point before a lock, at which this thread may be paused.
+    pub(super) fn reach_lock(&self, place: &'static Location<'static>, lock: &LockUsage) {
+        let requests = lock.requests.fetch_add(1, Relaxed) as u32;
+        let is_shared = lock.last_task.swap(self.id, Relaxed) != self.id;
         let mut schedule = self.schedule.lock();
         schedule.now += 1;
         schedule.blocked_switches = 0;
@@ -136,11 +169,17 @@ impl Task {
         if let Some((_, run)) = schedule.alarm.take_if(|(at, _)| *at <= now) {
             run();
         }
-        let visits = schedule.visits.entry(place).or_default();
-        *visits += 1;
-        let one_in = 2 + 2 * visits.isqrt();
-        if schedule.dice.random_ratio(1, one_in) {
-            let until = now + schedule.draw_pause();
+        let visits = VISITS.with_borrow_mut(|all| {
+            let visits = all.entry(std::ptr::from_ref(place)).or_default();
+            *visits += 1;
+            *visits
+        });
+        if IS_SLOW.get() && is_shared && schedule.dice.random_ratio(1, 2 + requests / 100) {
+            let count = schedule.dice.random_range(1..=MAX_OVERTAKES);
+            drop(schedule);
+            self.let_others_overtake(lock, count);
+        } else if schedule.dice.random_ratio(1, 2 + visits.isqrt()) {
+            let until = schedule.draw_time(PAUSE_BITS);
             self.pause_until(schedule, until);
         } else if schedule.ready_at.iter().any(|(id, at)| *id != self.id && *at <= now)
             && schedule.dice.random_ratio(1, 32)
@@ -149,17 +188,44 @@ impl Task {
         }
     }
 
+    /// Pauses until other threads have asked for `lock` `count` times, or seem to have no use for it.
+    fn let_others_overtake(&self, lock: &LockUsage, count: usize) {
+        let mut seen = lock.requests.load(Relaxed);
+        let last = seen + count;
+        let mut pause = 16;
+        while seen < last && pause <= PATIENCE {
+            let schedule = self.schedule.lock();
+            let until = schedule.now + pause;
+            self.pause_until(schedule, until);
+            let before = std::mem::replace(&mut seen, lock.requests.load(Relaxed));
+            pause = if seen == before { pause * 2 } else { pause / 2 + 1 };
+        }
+    }
+
     /// Lets other threads run, because this one cannot continue yet.
     pub(super) fn pause_while_blocked(&self) {
         let mut schedule = self.schedule.lock();
-        schedule.were_blocked.insert(self.id);
+        schedule.blocked.insert(self.id);
         schedule.blocked_switches += 1;
-        assert!(schedule.blocked_switches < MAX_BLOCKED_SWITCHES, "deadlock: all threads wait for locks");
-        let until = schedule.now + schedule.dice.random_range(1..256);
+        assert!(
+            schedule.blocked_switches < MAX_BLOCKED_SWITCHES || schedule.is_over,
+            "deadlock: all threads wait for locks"
+        );
+        // Nothing changes before a thread runs that is not blocked.
+        let others = schedule.ready_at.iter().filter(|(id, at)| !schedule.blocked.contains(id) && **at != NEVER);
+        let next_change = others.map(|(_, at)| *at).min().unwrap_or(0).max(schedule.now);
+        let until = next_change + schedule.dice.random_range(1..256);
         self.pause_until(schedule, until);
+        self.schedule.lock().blocked.remove(&self.id);
+    }
+
+    fn be_slow_one_in(&self, count: u32) {
+        IS_SLOW.set(self.schedule.lock().dice.random_ratio(1, count));
     }
 
     pub(super) fn pause_until_woken(&self) {
+        // Writes depend on the threads that wait like this, so nothing happens while they are slow.
+        self.be_slow_one_in(24);
         self.pause_until(self.schedule.lock(), NEVER);
     }
 
@@ -177,7 +243,7 @@ impl Task {
     }
 
     fn wait_for_turn(&self, mut schedule: MutexGuard<'_, Schedule>) {
-        while schedule.running != self.id {
+        while schedule.running != self.id && !schedule.is_over {
             MutexGuard::unlocked(&mut schedule, std::thread::park);
         }
     }
@@ -240,10 +306,10 @@ impl Builder {
 }
 
 impl<T> JoinHandle<T> {
-    /// Lets other threads run until this scheduled thread has had to wait for a lock.
+    /// Lets other threads run until this scheduled thread is waiting for a lock.
     pub(crate) fn wait_until_blocked(&self) {
         let task = self.1.as_ref().unwrap();
-        while !task.schedule.lock().were_blocked.contains(&task.id) {
+        while !task.schedule.lock().blocked.contains(&task.id) {
             sleep(Duration::ZERO);
         }
     }
@@ -278,7 +344,7 @@ pub(crate) fn spawn_blocking<T: Send + 'static>(
 pub(crate) fn sleep(duration: Duration) {
     let Some(task) = Task::current() else { return std::thread::sleep(duration) };
     let mut schedule = task.schedule.lock();
-    let until = schedule.now + schedule.draw_pause();
+    let until = schedule.draw_time(SLEEP_BITS);
     task.pause_until(schedule, until);
 }
 
@@ -294,6 +360,7 @@ impl Jobs {
         let is_stopped = self.is_stopped.clone();
         let repeat = move || {
             while !*is_stopped.lock() {
+                Task::current().inspect(|task| task.be_slow_one_in(2));
                 job();
                 sleep(Duration::ZERO);
             }
