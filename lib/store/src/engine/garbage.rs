@@ -74,6 +74,33 @@ struct Measurement {
     live_bytes: u64,
 }
 
+/// Estimates how much space some of the rows take in the tables, by compressing them in blocks as the tables do. Garbage
+/// may compress much worse than the live rows.
+#[derive(Default)]
+struct RowSizes {
+    plain_bytes: u64,
+    block: Vec<u8>,
+    compressed_bytes: u64,
+}
+
+impl RowSizes {
+    fn add(&mut self, row: &InternalValue, block_bytes: usize) {
+        self.block.extend_from_slice(&row.key.user_key);
+        self.block.extend_from_slice(&row.value);
+        if self.block.len() >= block_bytes {
+            self.end_block();
+        }
+    }
+
+    fn end_block(&mut self) {
+        if !self.block.is_empty() {
+            self.plain_bytes += self.block.len() as u64;
+            self.compressed_bytes += lz4_flex::compress(&self.block).len() as u64;
+            self.block.clear();
+        }
+    }
+}
+
 impl Garbage {
     /// Adds what a writer has reported.
     pub(crate) fn add(&mut self, other: Self) {
@@ -187,7 +214,7 @@ impl Engine {
         let before = self.shared.status.lock().garbage;
         self.flush()?;
         let tables = self.shared.status.lock().view.tables.clone();
-        let (mut total, mut found) = (0, Garbage::default());
+        let [mut live, mut dead, mut deletions] = [(); 3].map(|()| RowSizes::default());
         let mut previous: Option<InternalValue> = None;
         for row in tables.scan_all_versions() {
             if self.is_closing() {
@@ -195,27 +222,29 @@ impl Engine {
             }
             let row = row.map_err(|error| self.shared.convert_read_error(&error))?;
             let name = &row.key.user_key;
-            let bytes = (name.len() + row.value.len()) as u64;
-            total += bytes;
             let is_replaced = previous.is_some_and(|newer| newer.key.user_key == *name);
-            if is_replaced || row.is_tombstone() || is_obsolete_deletion(name, &row.value, history_start) {
-                found.rows += bytes;
+            let sizes = if is_replaced || row.is_tombstone() || is_obsolete_deletion(name, &row.value, history_start) {
+                &mut dead
             } else if is_obsolete_deletion(name, &row.value, u64::MAX) {
-                found.deletions += bytes;
-            }
+                &mut deletions
+            } else {
+                &mut live
+            };
+            sizes.add(&row, self.thresholds().block_bytes as usize);
             previous = Some(row);
         }
 
-        // The tables are compressed. Assume that the garbage compresses as well as the rest.
-        let on_disk = |bytes: u64| (u128::from(bytes) * u128::from(tables.bytes) / u128::from(total.max(1))) as u64;
+        [&mut live, &mut dead, &mut deletions].into_iter().for_each(RowSizes::end_block);
+        let total = u128::from(live.compressed_bytes + dead.compressed_bytes + deletions.compressed_bytes).max(1);
+        let on_disk = |part: &RowSizes| (u128::from(part.compressed_bytes) * u128::from(tables.bytes) / total) as u64;
         // Keep what writers have reported meanwhile.
         let estimate = &mut self.shared.status.lock().garbage;
-        estimate.rows = estimate.rows.saturating_sub(before.rows) + on_disk(found.rows);
-        estimate.deletions = estimate.deletions.saturating_sub(before.deletions) + on_disk(found.deletions);
+        estimate.rows = estimate.rows.saturating_sub(before.rows) + on_disk(&dead);
+        estimate.deletions = estimate.deletions.saturating_sub(before.deletions) + on_disk(&deletions);
         Ok(Measurement {
             table_bytes: tables.bytes,
-            garbage_bytes: on_disk(found.rows),
-            live_bytes: total - found.rows,
+            garbage_bytes: on_disk(&dead),
+            live_bytes: live.plain_bytes + deletions.plain_bytes,
         })
     }
 

@@ -59,6 +59,22 @@ fn deleted_rows_are_freed_and_their_names_after_the_compaction() {
 }
 
 #[test]
+fn garbage_is_found_beside_rows_that_compress_well() {
+    let dir = tempfile::tempdir().unwrap();
+    let state = open_with(&dir, &WITHOUT_DELAY);
+    fill(&state);
+    let writes = (0..3_000).map(|number| plain(put(&format!("settings/{number}"), &"a".repeat(1_000)))).collect();
+    state.apply(&[entry(2, 0, writes)]).unwrap();
+    state.persist().unwrap();
+    state.current_generation().engine().unwrap().merge_all_levels(u64::MAX, 0).unwrap();
+    let full = state.disk_usage_bytes();
+    delete(&state, usize::MAX);
+    compact(&state);
+    reclaim_while_writing(&state);
+    assert!(state.disk_usage_bytes() < full / 2);
+}
+
+#[test]
 fn garbage_from_before_a_restart_is_found() {
     let dir = tempfile::tempdir().unwrap();
     let state = open_with(&dir, &WITHOUT_DELAY);
