@@ -57,7 +57,7 @@ impl Run {
             let key = self.key();
             let length = [20, 100, 100, 600][self.dice.random_range(0..4)];
             let value = Bytes::from_iter((0..length).map(|_| self.dice.random::<u8>()));
-            let value = Some(value).filter(|_| self.dice.random_ratio(2, 3));
+            let value = self.dice.random_ratio(2, 3).then_some(value);
             let record = self.model.entry(key.clone()).or_default();
             record.apply_write(Write { actor: Actor(1), value, ..write(self.now, self.now, None) }).unwrap();
             merges.push(store.merge(key, record).unwrap());

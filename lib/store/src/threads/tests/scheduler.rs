@@ -34,7 +34,7 @@ const SLEEP_BITS: RangeInclusive<u32> = 8..=14;
 const PAUSE_BITS: RangeInclusive<u32> = 3..=10;
 /// A thread lets others take a lock before it this many times at most, and waits this long for each of them.
 const MAX_OVERTAKES: usize = 12;
-const PATIENCE: u64 = 1 << 13;
+const OVERTAKE_TIMEOUT: u64 = 1 << 13;
 /// After this many switches between threads that are all blocked, they count as deadlocked.
 const MAX_BLOCKED_SWITCHES: u32 = 200_000;
 /// The time of a thread that waits for a notification.
@@ -193,7 +193,7 @@ impl Task {
         let mut seen = lock.requests.load(Relaxed);
         let last = seen + count;
         let mut pause = 16;
-        while seen < last && pause <= PATIENCE {
+        while seen < last && pause <= OVERTAKE_TIMEOUT {
             let schedule = self.schedule.lock();
             let until = schedule.now + pause;
             self.pause_until(schedule, until);
