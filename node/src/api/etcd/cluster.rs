@@ -120,7 +120,8 @@ fn active_alarms(status: &cluster::Status) -> Vec<Alarm> {
 /// Handles `Defragment`. If the work takes long, it continues in the background, and the call succeeds well before the
 /// client's deadline. etcd's own tools defragment one member after the other, and stop at a failure.
 pub(super) async fn defragment(call: &Call, _: Empty) -> Result<Done, Status> {
-    let _: Result<_, _> = tokio::time::timeout(call.timeout * 3 / 4, call.app.admin.storage.defragment()).await;
+    let wait = call.client_timeout.unwrap_or(call.timeout) / 4 * 3;
+    let _: Result<_, _> = tokio::time::timeout(wait, call.app.admin.storage.defragment()).await;
     Ok(call.header_only_response())
 }
 
