@@ -55,8 +55,8 @@ impl Report<'_> {
             );
             let advice = match &integrity.rebuild_blocker {
                 _ if all_are_affected => {
-                    "No node has a sound copy. Delete such keys again, take a backup, and restore \
-                    the cluster from it, which ends this finding."
+                    "No node has a sound copy. Delete such keys again. To end this finding, stop all writers, \
+                    take a backup, and restore the cluster from it."
                         .to_owned()
                 }
                 Some(blocker) => format!("Keep the node running. It cannot rebuild itself yet: {blocker}."),
