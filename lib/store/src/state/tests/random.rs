@@ -139,7 +139,7 @@ fn filler(number: u32) -> Bytes {
     format!("0/{number:04}").into()
 }
 
-/// Replaces the id of a key's own lease by that of the model.
+/// Replaces the id of a key's own lease with the id that the model uses for such leases.
 fn normal(found: &Versioned) -> Versioned {
     Versioned { lease: found.lease.map(|id| if id.0.get() > LEASES { OF_A_KEY } else { id }), ..found.clone() }
 }
