@@ -158,6 +158,15 @@ impl Reader {
         Ok(Self { generation, snapshot, applied, budget: ScanBudget::new(i64::MAX), _hold: hold })
     }
 
+    /// Returns a reader of the state that a crash would leave, and the last entry in that state.
+    #[cfg(test)]
+    pub(super) fn into_flushed(self) -> (Self, Option<crate::model::Position>) {
+        let snapshot = self.generation.engine().unwrap().flushed_snapshot();
+        let applied = read::parse_applied_or_default(&self.generation, snapshot.get(APPLIED).unwrap()).unwrap();
+        let position = applied.position;
+        (Self { snapshot, applied, ..self }, position)
+    }
+
     /// Limits the reader's scans to `budget`.
     pub fn with_budget(self, budget: ScanBudget) -> Self {
         Self { budget, ..self }

@@ -204,6 +204,10 @@ impl<'a> Run<'a> {
         filler(self.filler_number())
     }
 
+    fn sample_keys(&mut self) -> Vec<Bytes> {
+        KEYS.map(Bytes::from).into_iter().chain([(); 8].map(|()| self.filler())).collect()
+    }
+
     fn keys(&mut self) -> Keys {
         match self.dice.random_range(0..4) {
             // The fillers are rarely deleted all at once, so that they have time to sink.
@@ -484,7 +488,7 @@ impl<'a> Run<'a> {
             self.check_latest(&self.state);
         }
         let latest = self.model.at(self.model.revision);
-        for key in KEYS.map(Bytes::from).into_iter().chain([(); 8].map(|()| self.filler())) {
+        for key in self.sample_keys() {
             assert_eq!(self.state.get(&key).unwrap().0.as_ref().map(normal).as_ref(), latest.get(&key), "{key:?}");
         }
         self.adopt_history_start();
@@ -513,6 +517,24 @@ impl<'a> Run<'a> {
             self.model.leases.contains_key(&id).then(|| with(id).collect())
         );
         assert_eq!(self.state.lock_lessor().count(), self.model.leases.len() + with(OF_A_KEY).count());
+    }
+
+    /// Checks the state that a crash would leave now. Other reads prefer the cache and the memtable to the tables.
+    fn check_flushed_state(&mut self) {
+        let _hold = self.state.hold_history(0);
+        let persisted = self.state.persisted_position();
+        let (reader, position) = self.state.reader().unwrap().into_flushed();
+        assert!(position >= persisted, "a crash would lose the entries from {position:?} to {persisted:?}");
+        if self.one_in(2 + self.features.fillers / 50) {
+            self.check_reader(&reader);
+        }
+        let expected = self.model.at(reader.revision());
+        for key in self.sample_keys() {
+            match reader.get(&key, None) {
+                Err(ReadError::Rejected(Rejection::Compacted { .. })) if self.features.limits_history => {}
+                found => assert_eq!(found.unwrap().as_ref().map(normal).as_ref(), expected.get(&key), "{key:?}"),
+            }
+        }
     }
 
     fn check_versions(&mut self, reader: &Reader) {
@@ -676,6 +698,7 @@ impl<'a> Run<'a> {
             self.restart(Some(files)).await;
         }
         self.check_reads();
+        self.check_flushed_state();
         self.check_files();
     }
 }
