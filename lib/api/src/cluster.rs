@@ -342,6 +342,8 @@ pub struct Disk {
     /// How long the disk has been stalled, in milliseconds; `null` if it responds. During a stall, the other disk
     /// metrics date from before the stall.
     pub stalled_ms: Option<u64>,
+    /// How many bytes must be free for the snapshot that the node is waiting for; `null` unless it lacks that space.
+    pub snapshot_needs_bytes: Option<u64>,
 }
 
 /// Problems that a node has noticed.

@@ -169,13 +169,8 @@ impl Watches {
         let mut next_round = Instant::now();
         loop {
             let end = Cursor::start_of_revision(progress.borrow_and_update().revision + 1);
-            let is_dropped = self.state.is_dropped();
             let (position, is_wanted) = {
-                let mut table = self.table.lock();
-                if is_dropped {
-                    // The node has dropped its state, so wake the idle watches, which then end with an error.
-                    table.reset_dispatcher_position(end);
-                }
+                let table = self.table.lock();
                 (table.position, !table.watches.is_empty())
             };
 
@@ -405,7 +400,6 @@ impl Watcher {
         // Wait until the dispatcher wakes this watch, and take the recent batches at its cursor.
         let (mut next, mut pieces) = poll_fn(|cx| {
             let mut table = self.watches.table.lock();
-            self.watches.state.check_not_dropped()?;
             let Some(slot) = table.watches.get_mut(&self.id) else { return Poll::Pending };
             if slot.is_idle {
                 slot.waker = Some(cx.waker().clone());

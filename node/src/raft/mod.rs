@@ -232,7 +232,7 @@ impl Replication {
             state: storage.state().clone(),
         };
         let controller = MembershipController::new(calls.clone(), transfer.clone(), reads.clone(), proposer.clone());
-        let snapshot_space = SnapshotSpace::new(view.clone(), storage.clone(), health.clone());
+        let snapshot_space = SnapshotSpace::new(view.clone(), storage.clone());
         let requests = MembershipRequests {
             view: view.clone(),
             users: storage.state().subscribe_users(),

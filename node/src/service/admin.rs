@@ -298,6 +298,7 @@ impl Admin {
             sync_ms_p99: ms(sync_p99),
             full: disk.is_full(),
             stalled_ms: disk.stall_duration().map(to_whole_millis),
+            snapshot_needs_bytes: self.view.snapshot_shortage().map(|shortage| shortage.needed_bytes),
         }
     }
 

@@ -86,9 +86,7 @@ impl Admin {
                 None => Check { ok: false, message: "not part of a cluster yet".to_owned() },
             },
         };
-        let replica = if self.view.has_dropped_state() {
-            Check::failed("this node has dropped its outdated data, and waits for a snapshot")
-        } else if self.replication.reads.has_caught_up() {
+        let replica = if self.replication.reads.has_caught_up() {
             Check::passed("this node has caught up with the others since its start")
         } else {
             Check::failed("this node has not yet caught up with the others")

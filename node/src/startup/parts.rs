@@ -306,14 +306,10 @@ impl NodeParts {
         pieces.map_ok(Vec::from).try_concat().await
     }
 
-    /// Drops this node's `/kv` state, as if the disk space were needed to receive a snapshot.
+    /// Leaves this node's `/kv` state on disk as release 4.2 did to make room for a snapshot. Stop the node afterwards.
     #[cfg(simulated)]
     pub fn simulate_dropped_state(&self) -> Result<(), String> {
-        let state = self.joining.storage.state();
-        let applied = state.applied().ok_or("nothing is applied")?;
-        state
-            .drop_keys(muster_store::model::Position { index: applied.index + 1, ..applied })
-            .map_err(|error| error.to_string())
+        self.joining.storage.state().simulate_dropped_keys().map_err(|error| error.to_string())
     }
 
     /// Leaves the cluster permanently, see [`Lifecycle::leave_cluster`]. [`Self::run`] must keep being polled

@@ -2,13 +2,15 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a panic is the verdict of a test")]
 
 use std::os::unix::fs::symlink;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use muster_e2e::cli::muster;
 use muster_e2e::cluster::SOON;
 use muster_e2e::disk::Disk;
 use muster_e2e::figures::figure;
-use muster_e2e::{Cluster, Plan, etcd, eventually};
+use muster_e2e::{Cluster, Plan, binaries, etcd, eventually};
 use muster_etcd_wire::messages::{Done, PutRequest, TxnRequest};
 use muster_etcd_wire::{Code, Method, Status};
 
@@ -273,10 +275,11 @@ async fn overwrite(cluster: &Cluster, node: usize, keys: u64, round: u8) {
 
 /// Starts three nodes with 60 MB of data, and lets one follower fall so far behind that it needs a snapshot. That
 /// follower is paused, and its disk has `free` bytes left. Returns it after the leader.
-async fn follower_behind(free: u64) -> (Disk, Cluster, usize, usize) {
+async fn follower_behind(free: u64, program: fn(&str) -> PathBuf) -> (Disk, Cluster, usize, usize) {
     let disk = Disk::mount().expect("this test needs root and /dev/fuse");
     disk.fill(1 << 30);
     let mut cluster = Plan::new(3).args(&["--snapshot-every", "4MiB", "--log-keep", "4MiB"]).lay();
+    cluster.run_as(program);
     let follower = 2;
     symlink(disk.path(), cluster.nodes[follower].dir()).unwrap();
     cluster.nodes[follower].process.args_mut().extend(["--priority".to_owned(), "-1".to_owned()]);
@@ -308,10 +311,6 @@ async fn follower_behind(free: u64) -> (Disk, Cluster, usize, usize) {
     (disk, cluster, leader, follower)
 }
 
-async fn wait_for_log(cluster: &Cluster, node: usize, text: &str) {
-    eventually(text, 6 * SOON, async || cluster.nodes[node].process.has_logged(text).then_some(())).await;
-}
-
 /// Waits until the follower has the last values. Until then, it must never say that a key is absent.
 async fn wait_until_caught_up(cluster: &Cluster, follower: usize) {
     eventually("the follower has caught up", 6 * SOON, async || {
@@ -326,54 +325,60 @@ async fn wait_until_caught_up(cluster: &Cluster, follower: usize) {
 #[ignore = "needs root"]
 async fn a_follower_drops_its_history_to_make_room_for_a_snapshot() {
     // The leader's history of 180 MB does not fit even then.
-    let (_disk, cluster, _, follower) = follower_behind(100 * MB as u64).await;
+    let (_disk, cluster, _, follower) = follower_behind(100 * MB as u64, binaries::program).await;
     cluster.nodes[follower].process.resume();
     wait_until_caught_up(&cluster, follower).await;
-    let process = &cluster.nodes[follower].process;
-    assert!(process.has_logged("dropping this node's history"));
-    assert!(!process.has_logged("dropping the outdated /kv data"));
+    assert!(cluster.nodes[follower].process.has_logged("dropping this node's history"));
+}
+
+/// Keeps the disk so full that a snapshot of 60 MB fits only in place of the follower's keys, until `is_done`.
+async fn keep_almost_full(disk: &Disk, what: &str, is_done: impl Fn() -> bool) {
+    eventually(what, 6 * SOON, async || {
+        disk.fill(60 * MB as u64);
+        is_done().then_some(())
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root"]
-async fn a_follower_drops_its_state_for_a_snapshot_only_beside_a_healthy_quorum() {
-    let (disk, mut cluster, leader, follower) = follower_behind(100 * MB as u64).await;
-    let other = 1 - leader;
-    // The snapshot now fits only in place of all the follower's data.
-    disk.fill(20 * MB as u64);
-    cluster.nodes[other].process.pause();
-    cluster.nodes[follower].process.resume();
-    wait_for_log(&cluster, follower, "there is no healthy quorum without this node").await;
-    assert_eq!(cluster.http.get(cluster.nodes[follower].url("/kv/large/0")).ok().await.body.len(), MB);
-    // The follower may have deleted obsolete files since it was resumed. If that let it drop its history too, it has
-    // less data left to drop, and needs more free space.
-    let has_dropped_history = cluster.nodes[follower].process.has_logged("dropping this node's history");
-    disk.fill(if has_dropped_history { 80 } else { 20 } * MB as u64);
-    cluster.nodes[other].process.resume();
+async fn a_follower_without_room_for_a_snapshot_keeps_its_keys_and_says_what_it_needs() {
+    let (disk, cluster, leader, follower) = follower_behind(60 * MB as u64, binaries::program).await;
+    let node = &cluster.nodes[follower];
+    node.process.resume();
+    keep_almost_full(&disk, "a refusal", || node.process.has_logged("`muster doctor` lists the ways out")).await;
+    assert_eq!(cluster.http.get(node.url("/kv/large/0")).ok().await.body.len(), MB);
+    let doctor = muster(&["-e", &cluster.endpoint(leader), "doctor"]).await.out;
+    assert!(doctor.contains("lacks the disk space for a snapshot") && doctor.contains("Enlarge the disk"), "{doctor}");
 
-    // A crash right after the drop, and a restart while no leader can send a snapshot.
-    let key = cluster.nodes[follower].url("/kv/large/0");
-    eventually("the follower has dropped its state", 6 * SOON, async || {
-        cluster.http.get(&key).send().await.ok().filter(|read| read.text().contains("has dropped its outdated data"))
-    })
-    .await;
-    cluster.nodes[follower].kill();
-    disk.power_off(None);
+    disk.fill(cluster.status(follower).await.disk.snapshot_needs_bytes.unwrap() + MB as u64);
+    wait_until_caught_up(&cluster, follower).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and the previous release"]
+async fn a_state_that_the_previous_release_has_dropped_catches_up() {
+    let old = |name: &str| binaries::old_program(name).unwrap();
+    let (disk, mut cluster, leader, follower) = follower_behind(60 * MB as u64, old).await;
+    let node = &cluster.nodes[follower];
+    node.process.resume();
+    keep_almost_full(&disk, "the drop", || node.process.has_logged("dropping the outdated /kv data")).await;
     cluster.nodes[leader].process.pause();
-    cluster.nodes[other].process.pause();
+    cluster.nodes[1 - leader].process.pause();
+    let read = async || cluster.http.get(node.url("/kv/large/0")).send().await.ok();
+    eventually("the keys are gone", SOON, async || read().await.filter(|read| read.status == 503)).await;
+
+    cluster.nodes[follower].kill();
+    cluster.nodes[follower].process.run_as(binaries::program("muster-node"));
     cluster.nodes[follower].start().await;
-    for path in ["/kv/large/0", "/kv/absent", "/kv", "/watch", "/d/ring"] {
+    for path in ["/kv/large/0", "/kv/absent", "/kv", "/watch"] {
         cluster.http.get(cluster.nodes[follower].url(path)).query("timeout", "1s").expect(503).await;
     }
-    let request = serde_json::json!({"key": "YQ==", "serializable": true});
-    let range = cluster.http.post(cluster.nodes[follower].url("/v3/kv/range"), &request);
-    assert!(!range.send().await.unwrap().is_ok());
 
-    // The next leader has to find out by itself that the follower needs a snapshot.
+    // The next leader needs the follower's vote, and has to find out by itself that the follower needs a snapshot.
     cluster.nodes[leader].kill();
-    cluster.nodes[other].process.resume();
+    cluster.nodes[1 - leader].process.resume();
     wait_until_caught_up(&cluster, follower).await;
-    assert!(!cluster.nodes[follower].process.has_logged("campaigning"));
     cluster.http.put(cluster.nodes[follower].url("/kv/after"), "the follower is a part of the quorum").ok().await;
     assert_eq!(cluster.http.get(cluster.nodes[follower].url("/d/ring")).ok().await.text(), "kept");
 }

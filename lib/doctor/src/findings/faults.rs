@@ -26,6 +26,14 @@ impl Report<'_> {
                 let advice = "The node neither leads nor acknowledges writes until the disk responds. Check the disk \
                     and the machine.";
                 self.add_member_finding(status.id, Level::Critical, what, advice);
+            } else if let Some(needed) = status.disk.snapshot_needs_bytes {
+                let what = format!(
+                    "{node} cannot catch up, because it lacks the disk space for a snapshot: {} MiB are free, {} MiB are \
+                     needed",
+                    status.disk.free_bytes >> 20,
+                    needed >> 20
+                );
+                self.add_member_finding(status.id, Level::Critical, what, self.advice_for_snapshot_space(status.id));
             } else if status.disk.full {
                 let what = format!("the disk of {node} is full: it refuses writes");
                 self.add_member_finding(status.id, Level::Critical, what, DISK_FULL_ADVICE);
@@ -84,12 +92,33 @@ impl Report<'_> {
         }
     }
 
+    /// Returns the ways out for a node that has no room for a snapshot next to its outdated data.
+    fn advice_for_snapshot_space(&self, id: Uuid) -> String {
+        let replacement = if self.is_replaceable(id) {
+            format!(
+                "Or replace the node: once `muster wait safe-to-stop={}` succeeds, stop the node, move its data \
+                 directory to another disk, and start it with an empty directory.",
+                format_short_id(id)
+            )
+        } else {
+            "Keep its data directory, because the cluster needs this node.".to_owned()
+        };
+        format!(
+            "Enlarge the disk or remove other programs' files from it, and the node catches up by itself. Deleting keys \
+             makes the snapshot smaller. {replacement}"
+        )
+    }
+
+    /// Returns whether the quorums of both keyspaces can do without the data of the member `id`.
+    fn is_replaceable(&self, id: Uuid) -> bool {
+        self.no_leader.is_none() && self.best.and_then(|best| best.health_of(id)).is_some_and(|health| health.may_stop)
+    }
+
     /// Returns the advice for a corrupt node that cannot heal itself. It suggests replacing the node only if the quorum
     /// does not depend on that node's data.
     pub(super) fn advice_for_replacing_node(&self, id: Uuid) -> String {
         let wait = format!("`muster wait safe-to-stop={}`", format_short_id(id));
-        let may_stop = self.best.and_then(|best| best.health_of(id)).is_some_and(|health| health.may_stop);
-        if may_stop && self.no_leader.is_none() {
+        if self.is_replaceable(id) {
             format!(
                 "Check the disk, and replace the node: once {wait} succeeds, stop the node, move its data directory \
                  away, and start it with an empty directory."

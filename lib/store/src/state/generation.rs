@@ -33,8 +33,7 @@ pub(crate) struct Generation {
     pub(crate) dir: PathBuf,
     engine: Option<Engine>,
     pub(super) key_counters: KeyCounters,
-    /// Whether this generation's keys were discarded to make room for a snapshot. The [`DROPPED`] row persists this
-    /// flag.
+    /// Whether release 4.2 has dropped this generation's keys to make room for a snapshot.
     pub(crate) is_dropped: bool,
     /// Whether to delete the directory when this value is dropped.
     delete_on_drop: AtomicBool,

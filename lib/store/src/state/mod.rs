@@ -21,7 +21,7 @@ use muster_ring_core::Layout;
 use parking_lot::MutexGuard;
 use tokio::sync::watch;
 
-use self::snapshot::{SnapshotSize, SnapshotView, SnapshotWriter, StagedSnapshot};
+use self::snapshot::{SnapshotView, SnapshotWriter, StagedSnapshot};
 use crate::disk::{DiskSpace, DiskState};
 use crate::files::{Access, OpenError};
 use crate::format::Format;
@@ -109,7 +109,7 @@ pub struct ApplyProgress {
     pub log_time_ms: u64,
     /// The range of revisions that the history covers, or `None` if the history is not enabled yet.
     pub history: Option<History>,
-    /// Whether the keys were dropped to make room for a snapshot that has not been installed yet.
+    /// Whether release 4.2 has dropped the keys to make room for a snapshot that has not been installed yet.
     pub is_dropped: bool,
 }
 
@@ -375,7 +375,7 @@ impl State {
 
     /// Starts receiving a snapshot into a new generation. Dropping the writer discards the generation. Blocks briefly.
     pub fn receive_snapshot(&self) -> Result<SnapshotWriter, StateError> {
-        SnapshotWriter::new(self.create_staging_generation()?, SnapshotSize::required_free_bytes(self.is_dropped()))
+        SnapshotWriter::new(self.create_staging_generation()?, self.snapshot_reserve_bytes())
     }
 
     /// Creates an empty generation next to the current generation.

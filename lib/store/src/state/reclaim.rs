@@ -1,39 +1,30 @@
-//! Frees disk space for a snapshot that does not fit next to the current state.
+//! Frees disk space for a snapshot by dropping the history, and guards a state whose keys release 4.2 has dropped.
 //!
-//! ```text
-//! drop_history   all events, and the old values that they pin
-//! drop_keys      the whole engine, for one that has only the applied position, the membership, the settings, the
-//!                layout of the ring, the users, and the row `DROPPED`
-//! ```
+//! To make room for a snapshot, release 4.2 could replace a follower's state with one that has only the applied position, the
+//! membership, the settings, the layout of the ring, the users, and the row `DROPPED`. This release never does, but it
+//! may start with such a state.
 //!
-//! - A dropped state refuses all reads of keys and events, and cannot be sent as a snapshot.
-//! - A dropped state keeps its position in the log, so the node votes exactly as it did before.
-//! - A dropped state replaces the old state atomically, as a snapshot does, and can itself be replaced only by a
-//!   snapshot.
-
-use bytes::Bytes;
+//! - A dropped state refuses all reads of keys and events, ignores writes, and cannot be sent as a snapshot.
+//! - It keeps its position in the log, so the node votes as before. Only a snapshot can replace it.
 
 use super::State;
-use crate::disk::DiskState;
-use crate::engine::Rows;
+use crate::disk::{DISK_RESERVE_BYTES, DiskState};
 use crate::error::StateError;
-use crate::model::{Position, ReadError};
-use crate::rows;
-use crate::rows::{APPLIED, AppliedState, CONFIGURATION, DROPPED, History, LAYOUT, MEMBERSHIP, USERS};
 
-/// The error message for reads while the node has dropped its keys to make room for a snapshot.
+/// The error message for reads of a dropped state.
 pub(super) const WAITING_FOR_SNAPSHOT: &str =
     "this node has dropped its outdated data to make room for a snapshot, and is waiting for it; use another node";
 
 impl State {
-    /// Returns whether [`Self::drop_keys`] has dropped the state, and no snapshot has been installed since.
+    /// Returns whether release 4.2 has dropped the keys, and no snapshot has been installed since.
     pub fn is_dropped(&self) -> bool {
         self.progress.borrow().is_dropped
     }
 
-    /// Refuses a read if the state [is dropped](Self::is_dropped).
-    pub fn check_not_dropped(&self) -> Result<(), ReadError> {
-        if self.is_dropped() { Err(ReadError::NotReady(WAITING_FOR_SNAPSHOT.to_owned())) } else { Ok(()) }
+    /// Returns how many bytes of disk space the node must leave free while it receives a snapshot. A dropped state writes
+    /// nothing else, and release 4.2 has dropped it for a snapshot that may need half of the reserve.
+    pub fn snapshot_reserve_bytes(&self) -> u64 {
+        if self.is_dropped() { DISK_RESERVE_BYTES / 2 } else { DISK_RESERVE_BYTES }
     }
 
     pub(crate) fn sync_directories(&self) -> Result<(), StateError> {
@@ -49,39 +40,18 @@ impl State {
         generation.engine()?.collect_all_value_garbage(disk)
     }
 
-    /// Drops the keys, the leases and the history, unless the state has already reached the position of the `snapshot`
-    /// that needs the space. Blocks.
-    pub fn drop_keys(&self, snapshot: Position) -> Result<(), StateError> {
-        let mut applier = self.lock_applier()?;
-        let old = self.current_generation();
-        if old.is_dropped || applier.applied.position >= Some(snapshot) {
-            return Ok(());
-        }
-
-        // Copy the rows that the node needs in order to remain a member of the cluster.
-        let mut kept = Rows::new();
-        let rows = old.engine()?.snapshot();
-        for row in rows.scan_prefix(&[CONFIGURATION]) {
-            let (name, value) = row?;
-            kept.insert(name.to_vec(), Some(Bytes::copy_from_slice(&value)));
-        }
-        for name in [LAYOUT, MEMBERSHIP, USERS] {
-            kept.insert(name.to_vec(), rows.get(name)?);
-        }
-        let complete_from = applier.applied.revision + 1;
-        let history = applier.applied.history.map(|history| History { complete_from, end: 0, ..history });
-        let applied = AppliedState { history, part: None, ..applier.applied.clone() };
-        kept.insert(APPLIED.to_vec(), Some(rows::encode_applied_state(&applied)?));
-        kept.insert(DROPPED.to_vec(), Some(Bytes::new()));
-        // Release our references, because the old files are deleted only after their last reader is gone.
-        drop((rows, old));
-
-        // Write the copied rows to a new generation, and switch to it.
-        let mut generation = self.create_staging_generation()?;
-        generation.is_dropped = true;
+    /// Leaves the state on disk as release 4.2 left a dropped one. It takes effect when the state is opened again.
+    #[cfg(any(test, simulated))]
+    pub fn simulate_dropped_keys(&self) -> Result<(), StateError> {
+        use crate::rows::{DROPPED, KEY};
+        let applier = self.lock_applier()?;
+        let generation = self.current_generation();
         let engine = generation.engine()?;
-        engine.commit(&kept, applied.position)?;
-        engine.flush()?;
-        self.replace_generation(&mut applier, generation)
+        let mut rows = crate::engine::Rows::from([(DROPPED.to_vec(), Some(bytes::Bytes::new()))]);
+        for row in engine.snapshot().scan_prefix(&[KEY]) {
+            rows.insert(row?.0.to_vec(), None);
+        }
+        engine.commit(&rows, applier.applied.position)?;
+        engine.flush().map(drop)
     }
 }

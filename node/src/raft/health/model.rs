@@ -123,7 +123,7 @@ impl ClusterHealth {
     }
 
     /// Whether `/kv` has a healthy quorum without node `id`.
-    pub(crate) fn has_kv_quorum_without(&self, id: Uuid) -> bool {
+    fn has_kv_quorum_without(&self, id: Uuid) -> bool {
         !self.voter_sets.is_empty()
             && self.voter_sets.iter().all(|voters| self.spare_voter_count(voters, Some(id)).is_some())
     }

@@ -298,7 +298,7 @@ impl HealthMonitor {
         let view = &self.view;
         let applied = self.applied_index();
         let has_leader = view.leader().is_some();
-        let is_in_sync = has_leader && self.reads.has_caught_up() && !view.has_dropped_state();
+        let is_in_sync = has_leader && self.reads.has_caught_up();
         // Lag is measured against the leader, so it is zero while there is no leader.
         let lag = if has_leader { self.lag_at_index(applied.unwrap_or(0)) } else { Lag::default() };
         let corrupt_files = self.storage.corrupt_files();
@@ -342,8 +342,6 @@ impl HealthMonitor {
             let free = shortage.free_bytes >> 20;
             let needed = shortage.needed_bytes >> 20;
             format!("it lacks the disk space for a snapshot ({free} MiB are free, {needed} MiB are needed)")
-        } else if view.has_dropped_state() {
-            "it has dropped its outdated data to make room for a snapshot".to_owned()
         } else if view.disk.borrow().is_full() {
             "its disk is full".to_owned()
         } else if view.fsync_latency() >= SLOW_SYNC {

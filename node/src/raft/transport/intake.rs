@@ -96,7 +96,7 @@ impl AppendHandler {
         }
     }
 
-    /// Handles an append request after this node has dropped its state, which only a snapshot can restore. Accepts the
+    /// Handles an append request after release 4.2 has dropped this node's state, which only a snapshot can restore. Accepts the
     /// leader's term, but responds as if the log were empty. The leader then backtracks to the start of its log and
     /// sends a snapshot.
     async fn reject_entries_to_force_snapshot(
@@ -153,33 +153,6 @@ mod tests {
         };
         assert_eq!(says(2, vec![entry]).await, AppendResponse::PartialSuccess(None));
         assert_eq!(says(3, Vec::new()).await, AppendResponse::Success);
-        this.shutdown().await;
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_follower_with_a_dropped_state_takes_no_entries() {
-        let dir = TempDir::new().unwrap();
-        let options = StorageOptions { cache_bytes: 1 << 20, reserve_bytes: 0, ..StorageOptions::default() };
-        let storage = Arc::new(Storage::open(dir.path(), &options).unwrap());
-        let this = start(dir, storage.clone(), [], Duration::from_millis(500)).await;
-        let intake =
-            AppendHandler { raft: this.view.raft.clone(), log: storage.log().clone(), state: storage.state().clone() };
-        let at = |index| Position { term: 1, index };
-        let append = async |term: u64, index: u64| {
-            let request = AppendEntriesRequest {
-                vote: Vote::new_committed(term, NodeId::from(term)),
-                prev_log_id: index.checked_sub(1).map(|previous| to_raft_log_id(at(previous))),
-                leader_commit: None,
-                entries: vec![Entry { log_id: to_raft_log_id(at(index)), payload: Payload::Blank }],
-            };
-            timeout(DEADLINE, intake.handle_append_entries(request)).await.expect("a response").unwrap()
-        };
-        assert_eq!(append(2, 0).await, AppendResponse::Success);
-        assert_eq!(append(2, 5).await, AppendResponse::Conflict(Some(to_raft_log_id(at(0)))));
-        storage.state().drop_keys(at(9)).unwrap();
-        assert_eq!(append(3, 1).await, AppendResponse::Conflict(None));
-        assert!(matches!(append(2, 1).await, AppendResponse::HigherVote(_)), "it follows the new leader");
-        assert_eq!(storage.log().bounds().last, Some(at(0)));
         this.shutdown().await;
     }
 }

@@ -8,17 +8,13 @@
 //! 1. it fits                           accept it
 //! 2. this node has a history or a log  drop the history, purge the log, and decline
 //! 3. it fits without its history       accept it without the history
-//! 4. it fits in place of the state     drop the state if a healthy quorum exists without this node, and decline
-//! 5. otherwise                         decline
+//! 4. otherwise                         decline, and report how much space is needed
 //! ```
 //!
-//! - A node drops its state only for a snapshot that ends after its log. So a majority without this node has committed
-//!   everything that this node has, and two followers of three can never both drop their state.
-//! - The vote, the end of the log, the identity, the ring and quarantined data are never touched.
-//! - Before cluster version 4.0, the leader sends no offers. If a transfer runs out of space, the follower only takes
-//!   step 2.
+//! The keys, the vote, the end of the log, the ring and quarantined data are never touched.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use muster_cluster::world::spawn_blocking;
 use muster_store::disk::DiskSpace;
@@ -27,14 +23,16 @@ use muster_store::state::snapshot::SnapshotSize;
 use muster_store::storage::Storage;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
+use tokio::time::Instant;
 
 use super::compaction::take_snapshot;
-use crate::raft::health::HealthMonitor;
 use crate::raft::view::{ClusterView, SnapshotShortage};
 
 /// The minimum step by which the safety margin for snapshots grows. A follower adds that margin to a snapshot's
 /// announced size when it checks for free space, and increases the margin each time a transfer runs out of space.
 const MIN_MARGIN: u64 = 16 << 20;
+/// How long the margin lasts after a failed transfer. Another program may have filled the disk only briefly.
+const MARGIN_LIFETIME: Duration = Duration::from_secs(120);
 
 /// The response to the offer of a snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,37 +48,19 @@ enum Step {
     Accept,
     DropHistory,
     AcceptWithoutHistory,
-    DropState,
     Wait,
 }
 
-/// The available disk space and the options for freeing more. This is the input of [`choose_next_step`].
-#[derive(Debug, Clone, Copy, Default)]
-struct SpaceEstimate {
-    /// The disk space in bytes that is available for a snapshot now.
-    available: u64,
-    /// The disk space in bytes that would be available after dropping the state, or `None` if the state is already
-    /// dropped.
-    available_without_state: Option<u64>,
-    can_drop_history: bool,
-    /// The safety margin in bytes that is added to the snapshot size that the leader announced.
-    margin: u64,
-}
-
-fn choose_next_step(size: SnapshotSize, room: SpaceEstimate) -> Step {
-    let with_margin = size.state_bytes.saturating_add(room.margin);
-    if with_margin.saturating_add(size.history_bytes) <= room.available {
-        return Step::Accept;
-    }
-    if room.can_drop_history {
-        return Step::DropHistory;
-    }
-    match room.available_without_state {
-        Some(_) if with_margin <= room.available => Step::AcceptWithoutHistory,
-        Some(available) if size.state_bytes <= available => Step::DropState,
-        // There is nothing left to drop, so even a tight fit is worth a try.
-        None if size.state_bytes <= room.available => Step::AcceptWithoutHistory,
-        Some(_) | None => Step::Wait,
+/// Chooses the step for a snapshot of this `size`, with `available` bytes of disk space.
+fn choose_next_step(size: SnapshotSize, available: u64, can_drop_history: bool) -> Step {
+    if size.total_bytes() <= available {
+        Step::Accept
+    } else if can_drop_history {
+        Step::DropHistory
+    } else if size.state_bytes <= available {
+        Step::AcceptWithoutHistory
+    } else {
+        Step::Wait
     }
 }
 
@@ -88,7 +68,6 @@ fn choose_next_step(size: SnapshotSize, room: SpaceEstimate) -> Step {
 pub(in crate::raft) struct SnapshotSpace {
     pub(super) view: Arc<ClusterView>,
     storage: Arc<Storage>,
-    health: Arc<HealthMonitor>,
     /// What this node has already tried in order to free disk space. Locked while disk space is being freed.
     attempts: Mutex<ReclaimAttempts>,
 }
@@ -98,12 +77,14 @@ pub(in crate::raft) struct SnapshotSpace {
 struct ReclaimAttempts {
     applied: Option<Position>,
     has_dropped_history: bool,
-    margin: u64,
+    /// What is added to the sizes that the leader announces.
+    margin: SnapshotSize,
+    last_failure: Option<Instant>,
 }
 
 impl SnapshotSpace {
-    pub(in crate::raft) fn new(view: Arc<ClusterView>, storage: Arc<Storage>, health: Arc<HealthMonitor>) -> Self {
-        Self { view, storage, health, attempts: Mutex::default() }
+    pub(in crate::raft) fn new(view: Arc<ClusterView>, storage: Arc<Storage>) -> Self {
+        Self { view, storage, attempts: Mutex::default() }
     }
 
     /// Decides whether to accept a snapshot that ends at `last`. After [`OfferResponse::NoRoom`], call
@@ -114,17 +95,14 @@ impl SnapshotSpace {
         size: SnapshotSize,
     ) -> OfferResponse {
         let Ok(mut attempts) = self.attempts.try_lock() else { return OfferResponse::NoRoom };
-        let (room, free_bytes) = self.measure_free_space(&mut attempts).await;
-        let response = match choose_next_step(size, room) {
+        let free_bytes = self.measure_free_bytes().await;
+        let response = match self.next_step(&mut attempts, size, free_bytes) {
             Step::Accept => OfferResponse::Accept,
             Step::AcceptWithoutHistory => OfferResponse::AcceptWithoutHistory,
-            Step::DropHistory => {
-                let bytes = size.state_bytes.saturating_add(size.history_bytes).saturating_add(room.margin);
+            Step::DropHistory => return OfferResponse::NoRoom,
+            Step::Wait => {
+                let bytes = size.state_bytes.saturating_add(attempts.margin.state_bytes);
                 self.record_disk_space_shortage(last, bytes, free_bytes);
-                return OfferResponse::NoRoom;
-            }
-            Step::DropState | Step::Wait => {
-                self.record_disk_space_shortage(last, size.state_bytes.saturating_add(room.margin), free_bytes);
                 return OfferResponse::NoRoom;
             }
         };
@@ -132,72 +110,64 @@ impl SnapshotSpace {
         response
     }
 
-    /// Takes the next step that frees space for an offered snapshot. The step may take minutes.
+    /// Drops the history if that is the next step for an offered snapshot. This may take minutes.
     pub(in crate::raft) async fn free_disk_space(&self, last: Option<Position>, size: SnapshotSize) {
         let Ok(mut attempts) = self.attempts.try_lock() else { return };
         // Free nothing for a snapshot that is no newer than this node's state, such as a delayed offer from a former
         // leader.
-        if last <= self.storage.state().applied() && !self.view.has_dropped_state() {
+        if last <= self.storage.state().applied() {
             return;
         }
-        let (room, _) = self.measure_free_space(&mut attempts).await;
-        match choose_next_step(size, room) {
-            Step::DropHistory => self.drop_history(&mut attempts).await,
-            Step::DropState => self.drop_state(last).await,
-            Step::Accept | Step::AcceptWithoutHistory | Step::Wait => {}
+        let free_bytes = self.measure_free_bytes().await;
+        if self.next_step(&mut attempts, size, free_bytes) == Step::DropHistory {
+            self.drop_history(&mut attempts).await;
         }
     }
 
     /// Handles a transfer that ran out of disk space after `received` bytes. This can happen because the size in an
     /// offer is only an estimate, and the ring or another program may have used the space.
-    pub(in crate::raft) async fn handle_out_of_space(&self, last: Option<Position>, received: u64, was_offered: bool) {
+    pub(in crate::raft) async fn handle_out_of_space(&self, received: u64, had_history: bool) {
         let Ok(mut attempts) = self.attempts.try_lock() else { return };
-        // The partial snapshot is deleted in the background, so the measurement may or may not include its space.
-        let (room, free_bytes) = self.measure_free_space(&mut attempts).await;
-        self.record_disk_space_shortage(last, received, free_bytes);
-        if was_offered {
-            attempts.margin += (received / 4).max(MIN_MARGIN);
-        }
-        if room.can_drop_history {
-            self.drop_history(&mut attempts).await;
-        }
+        attempts.last_failure = Some(Instant::now());
+        // If the history was included, the snapshot may still fit without it.
+        let margin = if had_history { &mut attempts.margin.history_bytes } else { &mut attempts.margin.state_bytes };
+        *margin += (received / 4).max(MIN_MARGIN);
     }
 
-    /// Returns the disk space that is available for a snapshot, and the total free bytes of the disk.
-    async fn measure_free_space(&self, attempts: &mut ReclaimAttempts) -> (SpaceEstimate, u64) {
+    /// Returns the free space. If the operating system does not report it, any snapshot seems to fit, and the transfer
+    /// fails if it does not.
+    async fn measure_free_bytes(&self) -> u64 {
+        let storage = self.storage.clone();
+        spawn_blocking(move || storage.measure_free_bytes()).await.ok().flatten().unwrap_or(u64::MAX)
+    }
+
+    fn next_step(&self, attempts: &mut ReclaimAttempts, offered: SnapshotSize, free_bytes: u64) -> Step {
         let state = self.storage.state();
         if attempts.applied != state.applied() {
             *attempts = ReclaimAttempts { applied: state.applied(), ..ReclaimAttempts::default() };
         }
-        let storage = self.storage.clone();
-        // If the operating system does not report the free space, assume that the snapshot fits. The transfer fails if
-        // it doesn't.
-        let free = spawn_blocking(move || storage.measure_free_bytes()).await.ok().flatten().unwrap_or(u64::MAX);
-        let is_dropped = state.is_dropped();
-        let without_state = free.saturating_add(state.disk_usage_bytes() + state.history_bytes());
+        if attempts.last_failure.take_if(|at| at.elapsed() > MARGIN_LIFETIME).is_some() {
+            attempts.margin = SnapshotSize::default();
+        }
+        let size = SnapshotSize {
+            state_bytes: offered.state_bytes.saturating_add(attempts.margin.state_bytes),
+            history_bytes: offered.history_bytes.saturating_add(attempts.margin.history_bytes),
+        };
         // Dropping the history begins with a flush, and a flush that finds no space stops the LSM tree.
         let can_flush = self.view.disk.borrow().space != DiskSpace::Critical;
-        let has_history = state.applied().is_some() && !is_dropped && !attempts.has_dropped_history;
-        let room = SpaceEstimate {
-            available: free.saturating_sub(SnapshotSize::required_free_bytes(is_dropped)),
-            available_without_state: (!is_dropped)
-                .then(|| without_state.saturating_sub(SnapshotSize::required_free_bytes(true))),
-            can_drop_history: has_history && can_flush,
-            margin: attempts.margin,
-        };
-        (room, free)
+        let has_history = state.applied().is_some() && !state.is_dropped() && !attempts.has_dropped_history;
+        choose_next_step(size, free_bytes.saturating_sub(state.snapshot_reserve_bytes()), has_history && can_flush)
     }
 
     fn record_disk_space_shortage(&self, last: Option<Position>, snapshot_bytes: u64, free_bytes: u64) {
-        let needed_bytes =
-            snapshot_bytes.saturating_add(SnapshotSize::required_free_bytes(self.storage.state().is_dropped()));
+        let needed_bytes = snapshot_bytes.saturating_add(self.storage.state().snapshot_reserve_bytes());
         let shortage = SnapshotShortage { needed_bytes, free_bytes };
         if self.view.snapshot_shortage().is_none() {
             let (needed, free) = (needed_bytes >> 20, free_bytes >> 20);
             log::warn!(
                 event = "snapshot_no_space", free_bytes, needed_bytes;
                 "not enough disk space for the snapshot that this node needs: {free} MiB are free, {needed} MiB are \
-                 needed"
+                 needed; `muster doctor` lists the ways out"
             );
         }
         *self.view.snapshot_shortage.lock() = Some((last, shortage));
@@ -220,57 +190,18 @@ impl SnapshotSpace {
             log::warn!(error:%; "failed to drop the history: {error}");
         }
     }
-
-    async fn drop_state(&self, last: Option<Position>) {
-        if !self.has_healthy_quorum_without_this_node().await {
-            log::warn!(
-                event = "snapshot_no_space";
-                "cannot drop the outdated /kv data to make room for a snapshot: there is no healthy quorum without \
-                 this node"
-            );
-            return;
-        }
-        let Some(last) = last.filter(|last| Some(*last) > self.storage.log().bounds().last) else { return };
-        log::warn!(
-            event = "snapshot_no_space";
-            "dropping the outdated /kv data to make room for a snapshot; this node serves no reads until it is \
-             installed"
-        );
-        let state = self.storage.state().clone();
-        if let Ok(Err(error)) = spawn_blocking(move || state.drop_keys(last)).await {
-            log::warn!(error:%; "failed to drop the outdated /kv data: {error}");
-        }
-    }
-
-    async fn has_healthy_quorum_without_this_node(&self) -> bool {
-        self.health.probe_all_members().await.has_kv_quorum_without(self.view.me())
-    }
 }
 
 #[cfg(test)]
 mod tests {
+    use super::Step::*;
     use super::*;
 
     #[test]
     fn the_least_destructive_step_comes_first() {
         let size = SnapshotSize { state_bytes: 100, history_bytes: 50 };
-        for (available, available_without_state, has_dropped_history, margin, expected) in [
-            (150, Some(250), false, 0, Step::Accept),
-            (149, Some(250), false, 0, Step::DropHistory),
-            (149, Some(250), true, 0, Step::AcceptWithoutHistory),
-            (99, Some(250), false, 0, Step::DropHistory),
-            (99, Some(100), true, 0, Step::DropState),
-            // Dropping the state would not help.
-            (10, Some(99), true, 0, Step::Wait),
-            // A transfer has shown that the offer is too low.
-            (110, Some(250), true, 20, Step::DropState),
-            (110, None, true, 20, Step::AcceptWithoutHistory),
-            (150, None, true, 0, Step::Accept),
-            (99, None, true, 0, Step::Wait),
-        ] {
-            let room =
-                SpaceEstimate { available, available_without_state, can_drop_history: !has_dropped_history, margin };
-            assert_eq!(choose_next_step(size, room), expected, "{room:?}");
-        }
+        let steps = |can_drop_history| [150, 149, 100, 99].map(|free| choose_next_step(size, free, can_drop_history));
+        assert_eq!(steps(true), [Accept, DropHistory, DropHistory, DropHistory]);
+        assert_eq!(steps(false), [Accept, AcceptWithoutHistory, AcceptWithoutHistory, Wait]);
     }
 }

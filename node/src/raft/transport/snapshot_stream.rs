@@ -2,7 +2,7 @@
 //!
 //! The sender reads frames from a consistent view on blocking threads, a few frames ahead of the socket. The receiver
 //! builds the new state next to the current one, and passes it to openraft when it is complete. TCP provides the
-//! backpressure. From cluster version 4.0 on, the sender first offers the snapshot with its size, so that the receiver
+//! backpressure. The sender first offers the snapshot with its size, so that the receiver
 //! can free space for it (`snapshot_space.rs`).
 
 use std::collections::BTreeMap;
@@ -46,11 +46,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(3);
 /// A message to the receiver, which responds to `End` with a [`SnapshotResponse`].
 #[derive(Debug, Serialize, Deserialize)]
 enum Message {
-    /// Release 4.1 sends this instead of `Offer` until it has raised the version of a new or restored cluster.
-    Begin {
-        vote: Vote,
-        meta: SnapshotMeta,
-    },
+    /// Keeps the positions of the other variants. Only releases before 4.2 sent it.
+    Unused,
     Frame(Bytes),
     End,
     /// Announces a snapshot. The receiver responds with an [`OfferResponse`].
@@ -223,33 +220,24 @@ pub(crate) async fn receive_and_install_snapshot(
     let (reader, mut writer) = stream.into_split();
     let mut reader = FrameReader::new(reader);
     // Use a long timeout, because the sender scans its whole state to compute the size in the offer.
-    let (vote, meta, size) = match reader.next_frame_with_timeout(OFFER_TIMEOUT).await? {
-        Some((_, Message::Begin { vote, meta })) => (vote, meta, None),
-        Some((_, Message::Offer { vote, meta, size })) => (vote, meta, Some(size)),
-        Some((_, Message::Frame(_) | Message::End)) | None => {
-            return Err(io::Error::new(
-                io::ErrorKind::InvalidData,
-                "the snapshot stream does not start with its metadata",
-            ));
-        }
+    let Some((_, Message::Offer { vote, meta, size })) = reader.next_frame_with_timeout(OFFER_TIMEOUT).await? else {
+        return Err(io::Error::new(io::ErrorKind::InvalidData, "the snapshot stream does not start with an offer"));
     };
     let last = meta.last_log_id.map(to_log_position);
     if room.view.has_deleted_files() {
         return Err(io::Error::other(StateError::FilesDeleted));
     }
-    // Check this first, because the node may drop its state to make room for the snapshot.
+    // Check this first, because the node may drop its history to make room for the snapshot.
     guard.check_snapshot(vote, meta.last_log_id).await?;
 
-    // Respond to an offer. If the snapshot doesn't fit, free disk space before the sender repeats the offer.
-    if let Some(size) = size {
-        let response = room.handle_snapshot_offer(last, size).await;
-        let mut buffer = BytesMut::new();
-        frame::encode_frame(&mut buffer, 0, &response)?;
-        frame::write_with_stall_timeout(&mut writer, &buffer, STALL_TIMEOUT).await?;
-        if response == OfferResponse::NoRoom {
-            room.free_disk_space(last, size).await;
-            return Ok(());
-        }
+    // Respond to the offer. If the snapshot doesn't fit, free disk space before the sender repeats the offer.
+    let response = room.handle_snapshot_offer(last, size).await;
+    let mut buffer = BytesMut::new();
+    frame::encode_frame(&mut buffer, 0, &response)?;
+    frame::write_with_stall_timeout(&mut writer, &buffer, STALL_TIMEOUT).await?;
+    if response == OfferResponse::NoRoom {
+        room.free_disk_space(last, size).await;
+        return Ok(());
     }
 
     // Pass the frames to a task that writes them to disk.
@@ -267,7 +255,7 @@ pub(crate) async fn receive_and_install_snapshot(
                 }
             }
             Some((_, Message::End)) => break true,
-            Some((_, Message::Begin { .. } | Message::Offer { .. })) | None => {
+            Some((_, Message::Unused | Message::Offer { .. })) | None => {
                 return Err(io::Error::from(io::ErrorKind::UnexpectedEof));
             }
         }
@@ -284,7 +272,7 @@ pub(crate) async fn receive_and_install_snapshot(
         Ok(Some(staged)) => check_matches_metadata(&meta, staged),
         Ok(None) => {
             drop((reader, writer));
-            room.handle_out_of_space(last, received, size.is_some()).await;
+            room.handle_out_of_space(received, response == OfferResponse::Accept).await;
             return Ok(());
         }
         Err(error) => Err(error),

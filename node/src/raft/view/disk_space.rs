@@ -9,8 +9,7 @@ use super::ClusterView;
 /// Describes the disk space that this node lacks for a snapshot that it needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SnapshotShortage {
-    /// How many bytes must be free, including the reserve. Before cluster version 4.0, the snapshot's size is not known
-    /// in advance, so this value is only a lower bound.
+    /// How many bytes must be free, including the reserve.
     pub needed_bytes: u64,
     /// How many bytes were free at the last attempt to receive the snapshot.
     pub free_bytes: u64,
@@ -56,9 +55,8 @@ impl ClusterView {
         (self.progress.borrow().applied < last).then_some(shortage)
     }
 
-    /// Whether this node has deleted its `/kv` data to free disk space, and waits for a snapshot. Such a node still
-    /// votes, but it serves no reads, accepts no entries and does not campaign.
-    pub fn has_dropped_state(&self) -> bool {
+    /// Whether release 4.2 has deleted this node's `/kv` data to make room for a snapshot. Such a node must never lead.
+    pub(in crate::raft) fn has_dropped_state(&self) -> bool {
         self.progress.borrow().is_dropped
     }
 }

@@ -89,7 +89,7 @@ impl Keyspace {
         let tasks = [tokio::spawn(watches.clone().run_dispatcher()), tokio::spawn(retention), tokio::spawn(upgrade)];
         let progress = state.subscribe_progress();
         let arrivals = RevisionWaiters::start(progress.clone());
-        let had_data = progress.borrow().applied.is_some();
+        let had_data = progress.borrow().applied.is_some() && !state.is_dropped();
         Self {
             view: replication.view.clone(),
             proposer: replication.proposer.clone(),
@@ -146,10 +146,9 @@ impl Keyspace {
     }
 
     /// Returns an error if this node has never caught up with the cluster, because every key would appear to be
-    /// missing. Also fails while the node has dropped its state to make room for a snapshot, and if it has diverged
-    /// from the leader. Otherwise the node may serve local reads, no matter how long it was down.
+    /// missing. Also fails if it has diverged from the leader. Otherwise the node may serve local reads, no matter how
+    /// long it was down.
     pub fn check_has_data(&self) -> Result<(), ReadError> {
-        self.state.check_not_dropped()?;
         self.view.check_not_diverged()?;
         if self.had_data || self.reads.has_caught_up() || self.view.is_active_leader() {
             return Ok(());
@@ -163,9 +162,6 @@ impl Keyspace {
     /// As an exception, this returns true if authentication is disabled and a full disk prevents the node from catching
     /// up. Clients can then still delete keys, or find out why their writes fail.
     pub fn is_auth_data_current(&self) -> bool {
-        if self.state.is_dropped() {
-            return false;
-        }
         let is_stuck = self.view.is_disk_too_full_to_apply();
         if !is_stuck && self.reads.is_in_sync_with_leader(&self.view) {
             return true;

@@ -191,7 +191,6 @@ impl Keyspace {
     /// Obtains a read index that a quorum has confirmed, and waits until this node has applied it. Each retry requests
     /// a new index.
     pub async fn ensure_linearizable(&self, deadline: Instant) -> Result<(), ReadError> {
-        self.state.check_not_dropped()?;
         self.view.check_not_diverged()?;
         let point = self.call_leader_with_retries(deadline, || self.reads.get_read_index()).await?;
         tokio::select! {
@@ -261,7 +260,6 @@ impl Keyspace {
         match timeout_at(deadline, progress.wait_for(reached)).await {
             Ok(Ok(progress)) => {
                 drop(progress);
-                self.state.check_not_dropped()?;
                 self.reads.record_applied(point);
                 Ok(())
             }

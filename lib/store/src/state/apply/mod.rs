@@ -198,7 +198,7 @@ impl<'a> Applier<'a> {
                 self.set_row(MEMBERSHIP.to_vec(), Some(membership.clone()));
                 Vec::new()
             }
-            // Ignore writes if this node has dropped its keys to make room for a snapshot. Any entry that is applied in
+            // Ignore writes if release 4.2 has dropped the keys to make room for a snapshot. Any entry that is applied in
             // the meantime precedes that snapshot, so the snapshot includes its effects.
             StateChange::Writes { .. } if self.generation.is_dropped => Vec::new(),
             StateChange::Writes { log_time_ms, writes } => self.apply_writes(*log_time_ms, writes)?,

@@ -19,7 +19,6 @@ use lsm_tree::Slice;
 use serde::{Deserialize, Serialize};
 
 use super::{Generation, read_applied_state};
-use crate::disk::DISK_RESERVE_BYTES;
 use crate::engine::{LiveValues, RowIter, SearchStep, Snapshot};
 use crate::error::StateError;
 use crate::event_log::record::parse_records;
@@ -66,7 +65,7 @@ pub struct SnapshotView {
 }
 
 /// An estimate of the disk space that a snapshot needs on the receiving node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotSize {
     /// Bytes of the snapshot [without its history](SnapshotView::omit_history).
     pub state_bytes: u64,
@@ -75,11 +74,9 @@ pub struct SnapshotSize {
 }
 
 impl SnapshotSize {
-    /// Returns how many bytes of disk space a node must leave free while it receives a snapshot. Normally that is the
-    /// whole disk reserve. A node that has dropped its state to make room for the snapshot writes nothing else, so it
-    /// needs only half, enough to avoid [`DiskSpace::Critical`](super::DiskSpace::Critical).
-    pub fn required_free_bytes(is_state_dropped: bool) -> u64 {
-        if is_state_dropped { DISK_RESERVE_BYTES / 2 } else { DISK_RESERVE_BYTES }
+    /// Returns the bytes of the snapshot with its history.
+    pub fn total_bytes(&self) -> u64 {
+        self.state_bytes.saturating_add(self.history_bytes)
     }
 }
 

@@ -1,14 +1,9 @@
-//! Making room for a snapshot: dropping the history, receiving a snapshot without one, and dropping the keys.
-
-use futures_util::FutureExt;
+//! Making room for a snapshot: dropping the history, receiving a snapshot without one, and the keys that 4.2 has dropped.
 
 use super::corruption::send_view;
 use super::values::{fill, filled, write};
 use super::*;
 use crate::model::{Cursor, Rejection};
-use crate::watch::Watches;
-
-const LATER: Position = Position { term: 9, index: 9_999 };
 
 /// A state with 100 kB of live values, and 300 kB of old values in its history.
 fn overwritten() -> (TempDir, State) {
@@ -73,55 +68,30 @@ fn a_dropped_state_serves_nothing_until_a_snapshot_is_installed() {
     state.apply(&[StateEntry { position: Position { term: 1, index: 200 }, change: membership }]).unwrap();
     let before = *state.subscribe_progress().borrow();
     let configuration = state.subscribe_configuration().borrow().clone();
-    assert!(state.get(b"k000").unwrap().0.is_some());
-    state.drop_keys(before.applied.unwrap()).unwrap();
-    assert!(!state.is_dropped(), "the state is not older than that snapshot");
-    state.drop_keys(LATER).unwrap();
-
+    state.simulate_dropped_keys().unwrap();
     let copy = crashed_copy(&dir);
+    let state = open(&copy);
     let (_leader_dir, leader) = overwritten();
-    for state in [state, open(&copy)] {
-        assert_eq!((state.applied(), state.subscribe_progress().borrow().revision), (before.applied, before.revision));
-        assert_eq!(state.read_membership().unwrap().unwrap(), "voters");
-        assert_eq!(*state.subscribe_configuration().borrow(), configuration);
-        // A committed entry that was still waiting changes nothing but the position.
-        let late = entry(201, 0, vec![plain(put("late", "v"))]);
-        state.apply(std::slice::from_ref(&late)).unwrap();
-        assert_eq!(
-            (state.applied(), state.subscribe_progress().borrow().revision),
-            (Some(late.position), before.revision)
-        );
+    assert_eq!((state.applied(), state.subscribe_progress().borrow().revision), (before.applied, before.revision));
+    assert_eq!(state.read_membership().unwrap().unwrap(), "voters");
+    assert_eq!(*state.subscribe_configuration().borrow(), configuration);
+    // A committed entry that was still waiting changes nothing but the position.
+    let late = entry(201, 0, vec![plain(put("late", "v"))]);
+    state.apply(std::slice::from_ref(&late)).unwrap();
+    assert_eq!((state.applied(), state.subscribe_progress().borrow().revision), (Some(late.position), before.revision));
 
-        assert!(state.is_dropped() && disk_bytes(&state) < 10_000);
-        assert_eq!(state.get_if_cached(b"k000"), Ok(None));
-        assert!(matches!(state.get(b"k000"), Err(ReadError::NotReady(_))));
-        assert!(matches!(state.reader(), Err(ReadError::NotReady(_))));
-        assert!(matches!(
-            state.read_events(&Keys::ALL, Cursor::start_of_revision(2).into()),
-            Err(ReadError::NotReady(_))
-        ));
-        assert!(state.snapshot_view().unwrap().start_reading().is_err());
+    assert!(state.is_dropped());
+    assert_eq!(state.get_if_cached(b"k000"), Ok(None));
+    assert!(matches!(state.get(b"k000"), Err(ReadError::NotReady(_))));
+    assert!(matches!(state.reader(), Err(ReadError::NotReady(_))));
+    assert!(matches!(state.read_events(&Keys::ALL, Cursor::start_of_revision(2).into()), Err(ReadError::NotReady(_))));
+    assert!(state.snapshot_view().unwrap().start_reading().is_err());
 
-        send_view(&leader.snapshot_view().unwrap(), &state).unwrap();
-        assert!(!state.is_dropped());
-        assert_eq!(page(&state, &everything()), page(&leader, &everything()));
-        write(&state, put("new", "v"));
-        assert!(state.get(b"new").unwrap().0.is_some());
-    }
-}
-
-#[tokio::test]
-async fn an_idle_watch_ends_when_the_state_is_dropped() {
-    let (_dir, state) = filled();
-    let state = Arc::new(state);
-    let watches = Arc::new(Watches::new(state.clone()));
-    tokio::spawn(watches.clone().run_dispatcher());
-    let mut watcher = watches.start_watch(Keys::ALL, state.subscribe_progress().borrow().revision + 1);
-    assert!(watcher.next_events().now_or_never().is_none());
-    let waiting = tokio::spawn(async move { watcher.next_events().await });
-    tokio::task::yield_now().await;
-    state.drop_keys(LATER).unwrap();
-    assert!(matches!(waiting.await.unwrap(), Err(ReadError::NotReady(_))));
+    send_view(&leader.snapshot_view().unwrap(), &state).unwrap();
+    assert!(!state.is_dropped());
+    assert_eq!(page(&state, &everything()), page(&leader, &everything()));
+    write(&state, put("new", "v"));
+    assert!(state.get(b"new").unwrap().0.is_some());
 }
 
 #[test]
