@@ -203,10 +203,9 @@ async fn foreign_files_are_left_alone() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "restarts a node several times"]
-async fn a_single_node_restores_deleted_values_history_and_metadata() {
+async fn a_single_node_rewrites_its_deleted_small_files() {
     let mut cluster = filled(Cluster::start(1).await).await;
-    let small = ["format", "identity.json", "lock", "stamp", "state/current", "ring/member.json"];
-    for name in ["state/1/values", "state/1/history", "ring/state/1/values"].into_iter().chain(small) {
+    for name in ["format", "identity.json", "lock", "stamp", "state/current", "ring/member.json"] {
         let path = cluster.nodes[0].dir().join(name);
         delete(&path);
         eventually(name, SOON, async || path.exists().then_some(())).await;
@@ -228,16 +227,18 @@ async fn delete_under_node(cluster: &Cluster, node: usize, part: &str, is_busy: 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "backs up and restores five clusters"]
+#[ignore = "backs up and restores seven clusters"]
 async fn a_single_node_with_deleted_files_refuses_writes_and_can_be_backed_up() {
-    for (part, is_busy) in [("", false), ("", true), ("log", true), ("state", true), ("ring", false)] {
+    let parts = ["", "log", "state", "state/1/values", "state/1/history"].map(|part| (part, true));
+    for (part, is_busy) in parts.into_iter().chain([("", false), ("ring/state/1/values", false)]) {
         eprintln!("deleting `{part}`, busy: {is_busy}");
         let mut cluster = filled(Cluster::start(1).await).await;
         let load = Load::plain(&cluster.http, &cluster.endpoints(), "load", 1);
         load.more_acks(20, SOON).await;
         delete_under_node(&cluster, 0, part, is_busy).await;
         let history = load.stop().await;
-        for (key, is_refused) in [("/kv/refused", part != "ring"), ("/d/refused", ["", "ring"].contains(&part))] {
+        let is_ring = part.starts_with("ring");
+        for (key, is_refused) in [("/kv/refused", !is_ring), ("/d/refused", is_ring || part.is_empty())] {
             let put = cluster.http.put(cluster.nodes[0].url(key), "").send().await.unwrap();
             assert!(if is_refused { put.status == 503 } else { put.is_ok() }, "{key}: {}", put.text());
         }
@@ -259,7 +260,7 @@ async fn a_single_node_with_deleted_files_refuses_writes_and_can_be_backed_up() 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "waits for three rebuilds"]
 async fn a_node_with_deleted_files_is_rebuilt_from_its_peers() {
-    for (part, is_leader, is_busy) in [("log", true, false), ("", false, false), ("", true, true)] {
+    for (part, is_leader, is_busy) in [("log", true, false), ("state/1/values", false, false), ("", true, true)] {
         eprintln!("deleting `{part}`, leader: {is_leader}, busy: {is_busy}");
         let mut cluster = filled(Cluster::start(3).await).await;
         let victim = (cluster.settled().await + usize::from(!is_leader)) % 3;
@@ -293,25 +294,9 @@ async fn a_follower_acknowledges_nothing_until_its_log_is_back() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "depends on short timeouts"]
-async fn no_write_is_lost_to_a_replaced_value_file_or_an_emptied_log() {
-    let mut cluster = Cluster::start_without_registry().await;
+async fn no_write_is_lost_to_an_emptied_log() {
+    let mut cluster = filled(Cluster::start_without_registry().await).await;
     let dir = cluster.nodes[0].dir().to_owned();
-    cluster.http.put(cluster.nodes[0].url("/kv/first"), vec![1; 100_000]).ok().await;
-    // The stop creates the first file of the history, and the next write opens a value file again.
-    stop_all(&mut cluster).await;
-    cluster.start_all().await;
-    cluster.http.put(cluster.nodes[0].url("/kv/second"), vec![2; 100_000]).ok().await;
-    for file in ["state/1/values", "state/1/history"].iter().flat_map(|name| files(&dir.join(name))) {
-        fs::copy(&file, dir.join("copy")).unwrap();
-        fs::rename(dir.join("copy"), file).unwrap();
-    }
-    for (key, size) in KEYS {
-        cluster.http.put(cluster.nodes[0].url(key), vec![7; size]).query("timeout", "20s").ok().await;
-    }
-    let is_replaced = |file: &PathBuf| file.to_str().unwrap().contains(".replaced-");
-    eventually("the copy is renamed", SOON, async || files(&dir.join("state/1/values")).into_iter().find(is_replaced))
-        .await;
-
     fs::write(dir.join("log/0000000001.seg"), "").unwrap();
     wait_for_log(&cluster.nodes[0].process, "repaired log").await;
     cluster.nodes[0].kill();

@@ -148,6 +148,8 @@ impl EventLog {
                 segment.is_sealed.store(true, Ordering::SeqCst);
             } else if length > expected && access == Access::ReadWrite {
                 media::truncate(&segment.path, expected).map_err(io)?;
+                // A file with a bad block has been replaced with a copy.
+                segment.pin.pin(&segment.path);
             }
         }
         if !uncommitted.is_empty() && access == Access::ReadWrite {
@@ -227,10 +229,11 @@ impl EventLog {
         let segment = last.unwrap_or_else(|| Segment::new(self, *start, pinned.start));
         self.run_io_unless_poisoned(|| {
             if unsynced.last().is_none_or(|(address, _)| *address != segment.start.address) {
-                recreate_subdir(&self.dir)?;
-                if segment.pin.is_deleted_or_replaced(&segment.path) {
-                    segment.pin.restore_over_replacement(&segment.path)?;
+                // A file that has taken the segment's name may lack its last records.
+                if segment.is_deleted() {
+                    return Err(ErrorKind::NotFound.into());
                 }
+                recreate_subdir(&self.dir)?;
                 let file = File::options().write(true).create_new(segment.start == *start).open(&segment.path)?;
                 segment.pin.pin(&segment.path);
                 unsynced.push((segment.start.address, file));
@@ -266,22 +269,9 @@ impl EventLog {
         Ok(next.map(|next| next.start))
     }
 
-    /// Restores the segments that were deleted while in use, and adds their paths to `restored`. Blocks.
-    ///
-    /// # Errors
-    /// Returns the path of the first segment that cannot be restored.
-    pub(crate) fn restore_deleted_files(&self, restored: &mut Vec<PathBuf>) -> Result<(), PathBuf> {
-        for segment in self.view().segments.iter().filter(|segment| segment.pin.is_deleted_or_replaced(&segment.path)) {
-            let mut unsynced = self.writer.lock();
-            // The writer may have restored the segment meanwhile.
-            if segment.pin.is_deleted_or_replaced(&segment.path) {
-                // Make the writer reopen the segment, because its handle belongs to the deleted file.
-                unsynced.retain(|(address, _)| *address != segment.start.address);
-                segment.pin.restore_over_replacement(&segment.path).map_err(|_| segment.path.clone())?;
-            }
-            restored.push(segment.path.clone());
-        }
-        Ok(())
+    /// Returns the path of a segment that is in use, but was deleted or replaced by another program. Blocks.
+    pub(crate) fn find_deleted_file(&self) -> Option<PathBuf> {
+        self.view().segments.iter().find(|segment| segment.is_deleted()).map(|segment| segment.path.clone())
     }
 
     /// Writes and fsyncs all records. Blocks.
@@ -551,6 +541,10 @@ impl Segment {
             .open(&self.path)
             .and_then(|file| media::read_exact_at(&file, &self.path, offset, length, Retries::Spread));
         read.map_err(|error| self.marks.classify_read_error(self.as_corrupt_data(), &self.path, error))
+    }
+
+    fn is_deleted(&self) -> bool {
+        self.pin.is_deleted_or_replaced(&self.path)
     }
 
     fn as_corrupt_data(&self) -> CorruptData {

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use rustix::process::{Resource, getrlimit};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-use super::{recreate_subdir, rename_to_new_name, sync_dir};
+use super::{rename_to_new_name, sync_dir};
 
 static PERMITS: LazyLock<Semaphore> = LazyLock::new(|| Semaphore::new(max_pinned_files()));
 
@@ -57,8 +57,15 @@ impl FilePin {
         };
     }
 
-    /// Opens the file for reading, even if it was deleted. The handle may be shared, so read only at explicit offsets.
+    /// Opens the file for reading, even if it was deleted or replaced. The handle may be shared, so read only at explicit
+    /// offsets.
     pub(crate) fn open(&self, path: &Path) -> io::Result<Arc<File>> {
+        if let Some(pinned) = self.pinned_file()
+            && matches!(leads_to_file(path, &pinned), Ok(false))
+            && path.is_file()
+        {
+            return Ok(pinned);
+        }
         match File::open(path) {
             Err(error) if error.kind() == ErrorKind::NotFound => self.pinned_file().ok_or(error),
             opened => opened.map(Arc::new),
@@ -84,19 +91,9 @@ impl FilePin {
         }
     }
 
-    /// Like [`Self::restore`], but first renames any file that has taken the name.
-    pub(crate) fn restore_over_replacement(&self, path: &Path) -> io::Result<()> {
-        if self.pinned_file().is_some() && path.try_exists()? {
-            rename_to_new_name(path, &path.with_extension(format!("replaced-{}", muster_cluster::world::uuid())))?;
-        }
-        self.restore(path)
-    }
-
     /// Durably copies a deleted file back to `path`. Nothing may be written to the deleted file any more.
     pub(crate) fn restore(&self, path: &Path) -> io::Result<()> {
         let mut deleted = FileCursor::new(self.pinned_file().ok_or(ErrorKind::NotFound)?);
-        let dir = path.parent().unwrap_or(path);
-        recreate_subdir(dir)?;
         let temporary = path.with_extension("restoring");
         let mut copy = File::create(&temporary)?;
         let copied = io::copy(&mut deleted, &mut copy).and_then(|_| copy.sync_all());
@@ -105,7 +102,7 @@ impl FilePin {
             return Err(error);
         }
         self.pin(path);
-        sync_dir(dir)
+        sync_dir(path.parent().unwrap_or(path))
     }
 
     /// Returns the open handle, which may be of a file that has since been replaced.

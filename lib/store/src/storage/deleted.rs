@@ -1,12 +1,12 @@
 //! Finds the files that were deleted while in use. Writes to such files succeed, but are lost when the process exits.
 //!
 //! ```text
-//! a value file, a history segment or a small file ──> restored from its open handle
-//! a file of the log or of the LSM tree ─────────────> its keyspace refuses writes, and the node needs a rebuild
+//! a file of the log, the tree, the values or the history ──> its keyspace refuses writes, and the node needs a rebuild
+//! a small file, such as the lock ──────────────────────────> rewritten
 //! ```
 //!
-//! - Reads keep working, because all files with data stay open.
-//! - Nothing is restored next to a file that cannot be, because the data may only have been moved.
+//! - Reads keep working, because the files with data stay open, up to [a limit](crate::files::pin).
+//! - No small file is rewritten while data is missing, because the data may only have been moved.
 //! - If the files are moved back, the keyspace accepts writes again.
 
 use std::path::{Path, PathBuf};
@@ -31,7 +31,7 @@ const PINNED_METADATA: [&str; 3] = [muster_common::data_dir::SECURED_MARKER, INC
 /// What the last check has found.
 #[derive(Debug)]
 pub(super) struct DeletedFiles {
-    /// The first file of each keyspace that could not be restored. This lock is never held during disk I/O.
+    /// The first deleted file of each keyspace. This lock is never held during disk I/O.
     pub(super) lost: Mutex<Vec<CorruptFile>>,
     /// Locked during a check.
     metadata: Mutex<Vec<(PathBuf, FilePin)>>,
@@ -46,12 +46,12 @@ impl DeletedFiles {
 }
 
 impl Storage {
-    /// Returns whether the last check has found deleted files that it could not restore. Does no disk I/O.
+    /// Returns whether the last check has found deleted files with data. Does no disk I/O.
     pub fn has_deleted_files(&self) -> bool {
         self.log.disk_monitor().state().has_any_deleted_files()
     }
 
-    /// Looks for deleted files, restores those that it can, and returns their paths. Blocks.
+    /// Looks for deleted files. Rewrites the small files among them, and returns their paths. Blocks.
     pub fn check_for_deleted_files(&self) -> Result<Vec<PathBuf>, StateError> {
         let metadata = self.deleted.metadata.lock();
         let mut restored = Vec::new();
@@ -66,8 +66,8 @@ impl Storage {
                 Ok(log
                     .find_deleted_file()
                     .or_else(|| engine.find_deleted_tree_file())
-                    .or_else(|| engine.value_log().restore_deleted_files(&mut restored).err())
-                    .or_else(|| engine.event_log().restore_deleted_files(&mut restored).err()))
+                    .or_else(|| engine.value_log().find_deleted_file())
+                    .or_else(|| engine.event_log().find_deleted_file()))
             })?;
             lost.extend(path.map(|path| CorruptFile {
                 path: self.relative_path(&path),

@@ -115,11 +115,16 @@ impl ValueFile {
         Some(u64::from(extent.offset) + (pointer.address - extent.address))
     }
 
+    /// Returns whether another program has deleted or replaced the file. Blocks.
+    pub(super) fn is_deleted(&self) -> bool {
+        self.pin.is_deleted_or_replaced(&self.path)
+    }
+
     /// Returns whether the next start would accept the file: it exists, is long enough, and has an intact index.
     pub(super) fn has_intact_layout(&self) -> Result<bool, OpenError> {
         // Take the end first, because the file may grow.
         let end = self.end();
-        if !path_exists(&self.path)? || self.pin.is_deleted_or_replaced(&self.path) {
+        if !path_exists(&self.path)? {
             return Ok(false);
         }
         match Self::open(self.path.clone()) {
@@ -129,14 +134,10 @@ impl ValueFile {
         }
     }
 
-    /// Restores a deleted file from its open handle, or else the file's length and index from memory. Missing values
-    /// then become zeros, which do not match their checksums.
+    /// Restores the file's length and index from memory. Missing values become zeros, which do not match their checksums.
     ///
     /// No value may be appended to the file any more, and the caller must fsync the directory.
     pub(super) fn restore_layout(&self) -> io::Result<()> {
-        if self.pin.is_deleted_or_replaced(&self.path) {
-            return self.pin.restore_over_replacement(&self.path);
-        }
         let file = File::options().write(true).create(true).truncate(false).open(&self.path)?;
         let index = self.extents.as_deref().map(encode_extent_index).unwrap_or_default();
         file.set_len(self.bytes() + index.len() as u64)?;

@@ -44,7 +44,7 @@ pub(crate) use self::repair::RepairQueue;
 pub use self::repair::{CorruptValue, RepairRequest};
 pub(crate) use self::stub::{Pointer, Stub, full_row_len, hash_value, len_in_value_log};
 use crate::corruption::CorruptionMarks;
-use crate::files::{Access, OpenError, create_dir_durably, media, path_exists, recreate_subdir, sync_dir};
+use crate::files::{Access, OpenError, create_dir_durably, media, path_exists, sync_dir};
 use crate::model::ClusterVersion;
 use crate::options::Thresholds;
 use crate::threads::Mutex;
@@ -204,6 +204,8 @@ impl ValueLog {
         remains.iter().try_for_each(|file| fs::remove_file(&file.path))?;
         if let Some(last) = last.filter(|last| !last.is_packed()) {
             media::truncate(&last.path, end - last.start)?.sync_all()?;
+            // A file with a bad block has been replaced with a copy.
+            last.pin.pin(&last.path);
         }
         if remains.is_empty() { Ok(()) } else { self.sync_directory() }
     }
@@ -270,7 +272,6 @@ impl ValueLog {
     }
 
     fn create_next_file(&self, tail: &mut Tail) -> io::Result<(Arc<ValueFile>, Arc<File>)> {
-        recreate_subdir(&self.dir)?;
         let file = Arc::new(ValueFile::plain(&self.dir, tail.end));
         let handle = File::create_new(&file.path)?;
         file.pin.pin(&file.path);

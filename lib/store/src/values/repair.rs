@@ -113,12 +113,12 @@ impl RepairQueue {
 
 impl ValueLog {
     /// Overwrites a corrupt value with `row`, which must come from [`CorruptValue::restore_row`]. Returns false if the
-    /// value has been repaired or freed in the meantime. Blocks.
+    /// value has been repaired or freed in the meantime, or its file was deleted. Blocks.
     pub(crate) fn rewrite_value(&self, value: &CorruptValue, row: &[u8]) -> Result<bool, StateError> {
         let _alone = self.restoring.lock();
         let values = self.view();
         let Ok((file, offset)) = values.locate_value(value.pointer) else { return Ok(false) };
-        if !Arc::ptr_eq(&value.marks, &values.marks) || values.read(value.pointer).is_ok() {
+        if !Arc::ptr_eq(&value.marks, &values.marks) || file.is_deleted() || values.read(value.pointer).is_ok() {
             return Ok(false);
         }
         // Reading the whole file for each of its corrupt values would be slow, so look at the value's blocks first.
@@ -135,7 +135,8 @@ impl ValueLog {
         Ok(true)
     }
 
-    /// Restores the files that are missing, are too short or have a corrupt index, and returns their paths. Blocks.
+    /// Restores the files that were missing at the start, are too short or have a corrupt index, and returns their paths.
+    /// Blocks.
     pub(crate) fn restore_layouts(&self) -> Result<Vec<PathBuf>, OpenError> {
         let mut restored = Vec::new();
         for file in self.view().files.values() {
@@ -147,17 +148,16 @@ impl ValueLog {
         Ok(restored)
     }
 
-    /// Restores the files that were deleted while in use, and adds their paths to `restored`. Blocks.
-    ///
-    /// # Errors
-    /// Returns the path of the first file that cannot be restored.
-    pub(crate) fn restore_deleted_files(&self, restored: &mut Vec<PathBuf>) -> Result<(), PathBuf> {
-        for file in self.view().files.values().filter(|file| file.pin.is_deleted_or_replaced(&file.path)) {
+    /// Returns the path of a file that is in use, but was deleted or replaced by another program. Blocks.
+    pub(crate) fn find_deleted_file(&self) -> Option<PathBuf> {
+        let view = self.view();
+        let mut suspects = view.files.values().filter(|file| file.is_deleted());
+        let deleted = suspects.find(|file| {
+            // A repair replaces a file before it pins the new one.
             let _alone = self.restoring.lock();
-            self.restore_layout(file).map_err(|_| file.path.clone())?;
-            restored.push(file.path.clone());
-        }
-        Ok(())
+            file.is_deleted()
+        });
+        deleted.map(|file| file.path.clone())
     }
 
     /// Replaces a file that has bad blocks. The values in those blocks then fail their checksums until they are repaired.
@@ -180,11 +180,10 @@ impl ValueLog {
 
     /// The caller must hold `restoring`.
     fn restore_layout(&self, file: &ValueFile) -> Result<bool, OpenError> {
-        if file.has_intact_layout()? {
+        if file.is_deleted() || file.has_intact_layout()? {
             return Ok(false);
         }
         self.replace_if_unreadable(file)?;
-        // The open handle may belong to a deleted file.
         self.stop_appending_to(file);
         let restored = file.restore_layout().and_then(|()| self.sync_directory());
         restored.map_err(|error| OpenError::io("write", &file.path, error))?;

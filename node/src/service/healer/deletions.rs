@@ -22,7 +22,7 @@ impl Healer {
             return pending().await;
         }
         loop {
-            warnings::track_task("find or restore deleted files", &self.check_for_deleted_files().await);
+            warnings::track_task("check for deleted files", &self.check_for_deleted_files().await);
             if self.storage.has_deleted_files() && self.storage.cluster_id().is_none() {
                 let dir = self.storage.dir().given_path().display();
                 return OpenError::Io(format!(

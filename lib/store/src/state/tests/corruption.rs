@@ -114,7 +114,7 @@ fn truncated_files_are_marked_but_other_io_errors_are_not() {
         fs::create_dir(&file).unwrap();
         assert_eq!(marked_after_recheck(&state), slice::from_ref(&file), "an I/O error clears no mark");
         fs::remove_dir(&file).unwrap();
-        fs::write(&file, &bytes).unwrap();
+        std::os::unix::fs::FileExt::write_all_at(&deleted, &bytes, 0).unwrap();
         assert!(marked_after_recheck(&state).is_empty());
     }
 }

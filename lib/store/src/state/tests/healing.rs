@@ -107,34 +107,26 @@ fn plain_and_packed_value_files_are_restored_byte_for_byte() {
 }
 
 #[test]
-fn deleted_values_and_history_are_restored_with_the_writes_since_the_deletion() {
-    let (dir, state) = filled();
-    state.persist().unwrap();
-    for kind in ["1/values", "1/history"] {
-        fs::remove_dir_all(dir.path().join(kind)).unwrap();
+fn a_deleted_or_replaced_file_is_found_and_stays_readable_until_it_is_back() {
+    for (kind, is_replaced) in [("values", false), ("values", true), ("history", false), ("history", true)] {
+        let dir = stored();
+        let state = open(&dir);
+        let expected = page(&state, &everything());
+        let generation = state.current_generation();
+        let engine = generation.engine().unwrap();
+        let find = || engine.value_log().find_deleted_file().or_else(|| engine.event_log().find_deleted_file());
+        let (file, moved) = (first_file(&dir, kind), dir.path().join("moved"));
+        fs::rename(&file, &moved).unwrap();
+        if is_replaced {
+            fs::write(&file, "").unwrap();
+        }
+        assert_eq!(engine.value_log().restore_layouts(), Ok(Vec::new()));
+        assert_eq!((find(), file.exists()), (Some(file.clone()), is_replaced));
+        assert_eq!(page(&state, &everything()), expected);
+        state.read_events(&Keys::ALL, Cursor::start_of_revision(2).into()).unwrap();
+        fs::rename(&moved, &file).unwrap();
+        assert_eq!(find(), None);
     }
-    fill(&state, 500..520);
-    let generation = state.current_generation();
-    let engine = generation.engine().unwrap();
-    engine.value_log().restore_deleted_files(&mut Vec::new()).unwrap();
-    engine.event_log().restore_deleted_files(&mut Vec::new()).unwrap();
-    fill(&state, 520..540);
-    state.persist().unwrap();
-
-    let copy = crashed_copy(&dir);
-    let restarted = open(&copy);
-    assert!(scrub(&restarted).is_empty());
-    assert_eq!(digest(&restarted), digest(&state));
-}
-
-#[test]
-fn a_replaced_value_file_is_restored_without_a_peer() {
-    let (dir, state) = filled();
-    let file = first_file(&dir, "values");
-    let intact = fs::read(&file).unwrap();
-    fs::remove_file(&file).and_then(|()| fs::write(&file, "")).unwrap();
-    state.current_generation().engine().unwrap().value_log().restore_deleted_files(&mut Vec::new()).unwrap();
-    assert_eq!(fs::read(&file).unwrap(), intact);
 }
 
 #[test]
