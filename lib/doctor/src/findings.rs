@@ -199,12 +199,7 @@ impl<'a> Report<'a> {
             let Ok(status) = &node.status else { continue };
             let Some(health) = &node.health else { continue };
             let check = health.checks.get("cluster").filter(|check| check.ok);
-            // Release 4.1 reports only the text.
-            let is_conflict = |check: &&Check| match status.conditions {
-                Some(conditions) => conditions.name_conflict,
-                None => !check.message.starts_with("part of cluster"),
-            };
-            if let Some(check) = check.filter(is_conflict) {
+            if let Some(check) = check.filter(|_| conditions(status).name_conflict) {
                 reporters.entry(&check.message).or_default().push(&status.name);
             }
         }
@@ -669,14 +664,8 @@ fn describe_owners(owners: &[&RingNode], state: &str) -> Option<String> {
     }
 }
 
-/// Returns the conditions that explain a missing leader. Release 4.1 reports them only as text.
 fn conditions(status: &Status) -> Conditions {
-    let says = |text| status.no_leader_reason.as_ref().is_some_and(|why| why.contains(text));
-    status.conditions.unwrap_or_else(|| Conditions {
-        outdated_disk: says(" is an old copy"),
-        too_few_voters: says("not seen: "),
-        name_conflict: false,
-    })
+    status.conditions.unwrap_or_default()
 }
 
 fn node_statuses(evidence: &Evidence) -> impl Iterator<Item = &Status> {

@@ -18,8 +18,9 @@ use crate::threads::run_blocking_in_place;
 const FIRST_FORMAT: u16 = 4;
 /// The format of a new data directory, and the oldest one in which this release accepts a cluster's data.
 pub(crate) const OLDEST_FORMAT: u16 = format_for_version(ClusterVersion::OLDEST);
-/// The format of release 3.8. Release 4.1 also uses it for new directories and for restored data.
+/// The formats in which releases 4.1 and 4.2 create directories and stage restored data.
 const FORMAT_3_8: u16 = format_for_version(ClusterVersion::V3_8);
+const FORMAT_4_0: u16 = format_for_version(ClusterVersion::V4_0);
 const NEWEST_FORMAT: u16 = format_for_version(ClusterVersion::NEWEST);
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -82,11 +83,12 @@ pub(crate) fn read_format(dir: &Path) -> Result<Option<FormatFile>, OpenError> {
     match (format, cluster_id) {
         (OLDEST_FORMAT.., _) => {}
         // Earlier releases create directories in these formats, and raise the format only once they are in a cluster.
-        (FIRST_FORMAT | FORMAT_3_8, None) => {}
+        (FIRST_FORMAT | FORMAT_3_8 | FORMAT_4_0, None) => {}
         // The node was admitted to a cluster, but has not received anything from it.
-        (FORMAT_3_8, Some(_)) if Log::is_unused(&dir.join(LOG)) => {}
-        (FORMAT_3_8, Some(_)) => return Err(OpenError::NotFinalized(dir.to_owned())),
-        (..FORMAT_3_8, _) => return Err(OpenError::Older { dir: dir.to_owned(), format }),
+        (FORMAT_3_8 | FORMAT_4_0, Some(_)) if Log::is_unused(&dir.join(LOG)) => {}
+        (FORMAT_4_0, Some(_)) => return Err(OpenError::NotFinalized(dir.to_owned())),
+        (FORMAT_3_8, Some(_)) => return Err(OpenError::Older { dir: dir.to_owned(), format, release: "4.1" }),
+        (..FORMAT_3_8, _) => return Err(OpenError::Older { dir: dir.to_owned(), format, release: "3.8" }),
     }
     Ok(Some(FormatFile { format, cluster_id, lacks_checksum: !has_checksum }))
 }

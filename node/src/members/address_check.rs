@@ -62,7 +62,7 @@ impl AddressReport {
     }
 }
 
-/// Asks the peer on a new [`ADDRESS_STREAM`] for its report. Returns `None` if it refuses, like release 4.1.
+/// Asks the peer on a new [`ADDRESS_STREAM`] for its report. Returns `None` if it refuses.
 pub(crate) async fn request_report(mut stream: PeerStream) -> Result<Option<AddressReport>, Elapsed> {
     let request = async {
         // Name no cluster, because a peer without a cluster would join it.

@@ -85,8 +85,7 @@ const BEFORE_VERSION: [u8; 2] = [1, 1];
 /// The bytes that are encoded in place of a [`BootstrapVote`] when the node has no vote. No release can mistake them
 /// for a vote.
 const NO_VOTE: [u8; 2] = [0, 2];
-/// Release 4.1 knows no read replicas, and would give them votes and slots. So until a read replica has joined, it claims
-/// to hold this backup, and a leader of 4.1 refuses it like any node with other data.
+/// Until a read replica of release 4.2 has joined, it claims to hold this backup, so that release 4.1 refuses it.
 const UNKNOWN_BACKUP: RestoreId = RestoreId { checksum: 0, has_ring: false, time: 0 };
 
 impl NodeMetadata {
@@ -101,9 +100,7 @@ impl NodeMetadata {
         bytes.extend(BEFORE_VERSION);
         bytes.extend(postcard::to_stdvec(&self.version).unwrap_or_default());
         bytes.extend(postcard::to_stdvec(&self.phase).unwrap_or_default());
-        let restore =
-            if self.is_read_replica && self.cluster_id.is_none() { Some(UNKNOWN_BACKUP) } else { self.restore };
-        bytes.extend(postcard::to_stdvec(&(self.has_users, self.holds_version, restore)).unwrap_or_default());
+        bytes.extend(postcard::to_stdvec(&(self.has_users, self.holds_version, self.restore)).unwrap_or_default());
         bytes.push(self.is_read_replica.into());
         bytes.into()
     }
@@ -141,7 +138,7 @@ impl NodeMetadata {
     pub fn unsupported_release_warning(&self) -> Option<String> {
         let Self { name, http, .. } = self;
         self.runs_unsupported_release().then(|| {
-            format!("{name} at {http} runs a release before 4.0, which this release refuses; upgrade it to 4.1 first")
+            format!("{name} at {http} runs a release before 4.2, which this release refuses; upgrade it to 4.2 first")
         })
     }
 
@@ -316,35 +313,33 @@ mod tests {
     }
 
     #[test]
-    fn metadata_is_encoded_as_in_release_4_1() {
+    fn metadata_is_encoded_as_in_release_4_2() {
         let metadata = NodeMetadata {
             name: "n1".into(),
             zone: "z".into(),
-            version: ClusterVersion::V4_0,
+            version: ClusterVersion::V4_2,
             ..NodeMetadata::default()
         };
-        let of_4_1 = b"\x02n1\0\0\0\x02\0\x02\x01z\x01\x01\x05\0\0\0\0";
-        assert!(metadata.encode().starts_with(of_4_1));
-        assert_eq!(NodeMetadata::decode(of_4_1).as_ref(), Some(&metadata));
+        let of_4_2 = b"\x02n1\0\0\0\x02\0\x02\x01z\x01\x01\x06\0\0\0\0\0";
+        assert!(metadata.encode().starts_with(of_4_2));
+        assert_eq!(NodeMetadata::decode(of_4_2).as_ref(), Some(&metadata));
         assert_eq!(metadata.unsupported_release_warning(), None);
     }
 
     #[test]
-    fn release_4_1_takes_a_new_read_replica_for_a_node_with_other_data() {
+    fn a_new_read_replica_of_release_4_2_holds_no_backup() {
         let metadata = NodeMetadata { is_read_replica: true, ..NodeMetadata::default() };
-        let bytes = metadata.encode();
-        assert_eq!(NodeMetadata::decode(&bytes), Some(metadata));
-        let restored = NodeMetadata { restore: Some(UNKNOWN_BACKUP), ..NodeMetadata::default() }.encode();
-        assert_eq!(bytes[..bytes.len() - 1], restored[..restored.len() - 1]);
+        let of_4_2 = NodeMetadata { restore: Some(UNKNOWN_BACKUP), ..metadata.clone() }.encode();
+        assert_eq!(NodeMetadata::decode(&of_4_2), Some(metadata));
     }
 
     #[test]
-    fn a_node_before_release_4_0_is_outdated() {
-        let of_3_8 = b"\x02n1\0\0\0\x02\0\x02\x01z\x01\x01\x04\0\0";
+    fn a_node_before_release_4_2_is_outdated() {
+        let of_4_1 = b"\x02n1\0\0\0\x02\0\x02\x01z\x01\x01\x05\0\0\0\0";
         // Earlier releases end earlier.
-        for length in 6..=of_3_8.len() {
-            let warning = NodeMetadata::decode(&of_3_8[..length]).unwrap().unsupported_release_warning().unwrap();
-            assert!(warning.starts_with("n1 ") && warning.ends_with("upgrade it to 4.1 first"), "{warning}");
+        for length in 6..=of_4_1.len() {
+            let warning = NodeMetadata::decode(&of_4_1[..length]).unwrap().unsupported_release_warning().unwrap();
+            assert!(warning.starts_with("n1 ") && warning.ends_with("upgrade it to 4.2 first"), "{warning}");
         }
     }
 

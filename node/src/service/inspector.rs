@@ -8,7 +8,6 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use muster_store::model::ClusterVersion;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
@@ -53,8 +52,6 @@ pub(crate) enum InspectError {
     UnknownAddress,
     #[error("node has not joined a cluster yet")]
     NoCluster,
-    #[error("node runs an older release")]
-    Outdated,
     #[error("connection refused")]
     Refused,
     #[error("{0}")]
@@ -113,9 +110,6 @@ impl Inspector {
         // nodes.
         if metadata.cluster_id.is_none() {
             return Err(InspectError::NoCluster);
-        }
-        if matches!(question, InspectRequest::Events) && metadata.version < ClusterVersion::V4_2 {
-            return Err(InspectError::Outdated);
         }
         self.calls.start_call(id, question).await.map_err(|error| match error {
             RpcError::Unsent(ConnectError::Refused(_)) => InspectError::Refused,

@@ -14,7 +14,7 @@ use muster_store::datadir::restored::RestoredData;
 use muster_store::files::layout::INCARNATION;
 #[cfg(simulated)]
 pub use muster_store::model::BrokenRule;
-use muster_store::model::{ClusterVersion, settings};
+use muster_store::model::settings;
 use muster_store::options::StorageOptions;
 use muster_store::storage::Storage;
 use parking_lot::Mutex;
@@ -140,15 +140,9 @@ fn check_may_be_read_replica(
 ) -> Result<(), StartError> {
     let knows_peers =
         !flags.registry_address.is_empty() || !flags.join.is_empty() || !identity.peer_addresses().is_empty();
-    let version = ClusterVersion::from_configuration(&storage.state().subscribe_configuration().borrow());
     let why = match storage.cluster_id() {
         None if is_restored => "its restored data needs a node that can bootstrap a cluster",
         None if !knows_peers => "it could never find a cluster; add --registry-address or --join",
-        // The stored state may be older than the log, so only a known old version counts.
-        Some(_) if version == ClusterVersion::V4_0 && !identity.has_never_been_ready() => {
-            "the upgrade from release 4.1 is not finalized; restart it with the flag after `muster cluster \
-             finalize-upgrade`"
-        }
         None | Some(_) => return Ok(()),
     };
     Err(StartError::ReadReplica(why))

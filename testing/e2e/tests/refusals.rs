@@ -191,13 +191,13 @@ async fn a_data_dir_at_an_unsupported_cluster_version_is_left_untouched() {
     // A start would also add the missing checksums, create the lock file, and replay the log into new tables.
     edit(&dir.join("identity.json"), |_| {}).unwrap();
     fs::remove_file(dir.join("lock")).unwrap();
-    for (old, advice) in [(7, "muster_cluster_version 4"), (8, "Finalize that upgrade with release 4.1")] {
+    for (old, advice) in [(7, "by release 3.8"), (8, "by release 4.1"), (9, "Finalize that upgrade with release 4.2")] {
         edit(&dir.join("format"), |format| drop(format.insert("format".to_owned(), old.into()))).unwrap();
         let before = read_tree(dir);
         let started = start(dir, &[]).await.exits(1);
         let recovered = run("muster-node", &["recover", "--data-dir", &dir.display().to_string()], b"").await.exits(1);
         for said in [error_message(&started), error_message(&recovered)] {
-            names(&said, &["release 3.8", advice, "nothing was changed"]);
+            names(&said, &[advice, "nothing was changed"]);
             assert!(!said.contains("corrupt"), "{said}");
         }
         assert!(read_tree(dir) == before, "the data directory has changed");

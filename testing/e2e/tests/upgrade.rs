@@ -29,8 +29,8 @@ const STOP: Duration = Duration::from_secs(10);
 const LONG_TIMEOUTS: [&str; 4] = ["--heartbeat", "200ms", "--election-timeout", "1500ms"];
 
 /// The cluster versions of the previous release and of this release.
-const PREVIOUS_VERSION: u16 = 5;
-const NEW_VERSION: u16 = 6;
+const PREVIOUS_VERSION: u16 = 6;
+const NEW_VERSION: u16 = 7;
 
 fn old(name: &str) -> PathBuf {
     binaries::old_program(name).expect("MUSTER_OLD_BIN_DIR must name the binaries of the previous release")
@@ -251,10 +251,10 @@ async fn the_previous_release_agrees_on_the_keys_after_a_large_delete() {
     assert!(!cluster.nodes.iter().any(|node| node.process.whole_log().contains("is corrupt")));
 }
 
-/// A member of gossip with the metadata of release 3.8 plays the old node, so this test needs no old binaries.
+/// A member of gossip with the metadata of release 4.1 plays the old node, so this test needs no old binaries.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_before_4_0_is_refused_and_told_why() {
-    const ADVICE: &str = "upgrade it to 4.1 first";
+async fn a_node_before_4_2_is_refused_and_told_why() {
+    const ADVICE: &str = "upgrade it to 4.2 first";
     let mut cluster = Cluster::start(1).await;
     let cluster_id = cluster.status(0).await.cluster_id.unwrap();
     let node = &cluster.nodes[0];
@@ -265,7 +265,7 @@ async fn a_node_before_4_0_is_refused_and_told_why() {
     let mut options = Options::new(Config::lan("muster"), Uuid::new_v4(), address, stamps);
     options.seeds = vec![node.peer().to_string()];
     options.metadata =
-        [&b"\x03old\x03h:1\x01\x10"[..], cluster_id.as_bytes(), b"\0\x02\0\x02\0\x01\x01\x04\0\0"].concat().into();
+        [&b"\x03old\x03h:1\x01\x10"[..], cluster_id.as_bytes(), b"\0\x02\0\x02\0\x01\x01\x05\0\0\0\0"].concat().into();
     let (old_node, _incoming) = runtime::Cluster::start(options, udp, tcp).await.unwrap();
 
     eventually("the node warns", SOON, async || node.process.has_logged(ADVICE).then_some(())).await;
@@ -375,7 +375,7 @@ async fn a_held_upgrade_is_rolled_back_with_all_writes_or_finalized() {
     let mut cluster =
         old_cluster_with(&["--hold-version", "--archive", archive, "--archive-snapshot-interval", "5s"]).await;
     let run = async |cluster: &Cluster, args: &[&str]| muster(&[&["-e", &cluster.endpoint(0)], args].concat()).await;
-    // With that flag, release 4.1 starts a cluster at the version of 3.8.
+    // With that flag, release 4.2 starts a cluster at version 5.
     run(&cluster, &["finalize-upgrade"]).await.exits(0);
     has_version(&cluster, PREVIOUS_VERSION).await;
     let mut histories = roll(&mut cluster, true, "up").await;
@@ -450,7 +450,7 @@ async fn a_new_cluster_with_a_held_version_has_the_features_of_the_previous_rele
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs the previous release"]
-async fn a_cluster_that_is_held_at_3_8_must_be_finalized_with_4_1() {
+async fn a_cluster_that_is_held_at_version_5_must_be_finalized_with_4_2() {
     let mut cluster = old_cluster_with(&["--hold-version"]).await;
     has_version(&cluster, PREVIOUS_VERSION - 1).await;
     let node = &mut cluster.nodes[0];
@@ -458,7 +458,7 @@ async fn a_cluster_that_is_held_at_3_8_must_be_finalized_with_4_1() {
     node.process.run_as(binaries::program("muster-node"));
     node.spawn();
     assert_eq!(node.process.wait(SOON).await.code(), Some(1));
-    assert!(node.process.has_logged("Finalize that upgrade with release 4.1"), "{}", node.process.run_log());
+    assert!(node.process.has_logged("Finalize that upgrade with release 4.2"), "{}", node.process.run_log());
 
     node.process.run_as(old("muster-node"));
     node.start().await;
@@ -496,12 +496,15 @@ async fn a_restore_that_the_previous_release_has_staged_starts() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs the previous release"]
-async fn the_previous_release_gives_a_read_replica_no_vote() {
-    let mut cluster = old_cluster().await;
-    let replica = cluster.add(&["--replica"]);
-    cluster.nodes[replica].start().await;
-    crate::findings::wait_for_output(&cluster.endpoint(replica), "ready", "once the upgrade is finalized").await;
-    tokio::time::sleep(Duration::from_secs(3)).await;
-    let status = cluster.status(0).await;
-    assert_eq!((status.voters.len(), status.learners.len()), (3, 0));
+async fn a_directory_that_the_previous_release_has_created_but_not_joined_starts() {
+    let mut cluster = Plan::new(2).lay();
+    cluster.run_as(old);
+    // Without its registry, the node finds no cluster.
+    cluster.nodes[1].start().await;
+    assert!(cluster.nodes[1].stop().await.success());
+    cluster.nodes[1].process.run_as(binaries::program("muster-node"));
+    cluster.registry.start().await;
+    cluster.start_all().await;
+    cluster.http.put(cluster.nodes[1].url("/kv/key"), "").ok().await;
+    has_version(&cluster, PREVIOUS_VERSION).await;
 }

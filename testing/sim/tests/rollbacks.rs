@@ -41,7 +41,7 @@ fn a_node_never_replaces_its_committed_entries() {
     assert!(story.contains(expected), "{story}");
 }
 
-/// Without the jump, as under a leader of release 4.1, both histories continue with the same term.
+/// Without the jump, both histories continue with the same term.
 #[test]
 fn a_term_that_is_used_twice_hides_no_divergence() {
     let scene = || {

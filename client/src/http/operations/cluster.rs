@@ -11,7 +11,6 @@ use crate::api::cluster::{Config, ConfigValue, Leader, Members, Revision, State,
 use crate::api::events::ClusterEvents;
 use crate::api::health::{Check, ClusterHealth, Health};
 use crate::api::integrity::CheckReport;
-use crate::api::quantity::Span;
 use crate::http::client::Client;
 use crate::http::error::Error;
 use crate::http::routing::routes::Destination;
@@ -119,9 +118,7 @@ impl Client {
     /// - [`ErrorCode::Forbidden`] without the role `root`, and the [common errors](Error#common-errors).
     pub async fn set_config(&self, name: &str, value: impl Into<String>) -> Result<(), Error> {
         let target = RequestTarget::new("/cluster/config").with_path_segment(name);
-        let value = value.into();
-        // Release 4.1 does not read days.
-        let value = ConfigValue::new(value.parse::<Span>().map_or(value, |duration| duration.to_string()));
+        let value = ConfigValue::new(value.into());
         let request = Request::new_json_write(Method::PUT, target.into_string(), &value)?;
         // Setting a value is idempotent, so the request can be retried.
         self.send_with_retries(

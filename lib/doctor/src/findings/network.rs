@@ -114,8 +114,7 @@ impl Report<'_> {
                 // tried.
                 let Some(to) = here.get(&link.id) else { continue };
                 let Some(why) = &link.last_error else { continue };
-                // Release 4.1 reports only the text.
-                let is_declined = link.declined.unwrap_or_else(|| why.starts_with("declined"));
+                let is_declined = link.declined == Some(true);
                 // Ignore two kinds of connection failure. Nodes of different clusters never connect to each other. And
                 // a peer without a leader may decline the connection, but another finding already reports the missing
                 // leader.

@@ -507,6 +507,8 @@ fn another_cluster_that_a_node_has_met_is_critical() {
     evidence.nodes[0].health = health("part of cluster 5");
     assert_eq!(found(&evidence).len(), 1);
     evidence.nodes[1].health = health("n9 at h:9 is part of another cluster of this name, 7; the two never merge");
+    let conditions = Conditions { name_conflict: true, ..Conditions::default() };
+    change(&mut evidence, 2, |status| status.conditions = Some(conditions));
     let first = &found(&evidence)[0];
     assert_eq!(first.0, Level::Critical);
     assert!(first.1.starts_with("two clusters have the same name, according to n2: n9 at h:9"), "{first:?}");
@@ -518,6 +520,7 @@ fn a_peer_that_declines_has_answered() {
     let decline = |status: &mut Status| {
         status.network[1].connected = false;
         status.network[1].last_error = Some("declined: no member".to_owned());
+        status.network[1].declined = Some(true);
     };
     change(&mut evidence, 2, decline);
     let first = &diagnose(&evidence)[0];
@@ -533,12 +536,15 @@ fn old_disks_of_a_majority_need_a_decision() {
     for n in 1..=3 {
         let why = if n == 3 { "no majority" } else { old };
         change(&mut evidence, n, |status| (status.leader, status.no_leader_reason) = (None, Some(why.to_owned())));
+        let conditions = Conditions { outdated_disk: n != 3, ..Conditions::default() };
+        change(&mut evidence, n, |status| status.conditions = Some(conditions));
         let check = Check { ok: false, message: why.to_owned() };
         evidence.nodes[n - 1].health = Some(Health::new(BTreeMap::from([("leader".to_owned(), check)])));
     }
     change(&mut evidence, 3, |status| {
         status.network[0].connected = false;
         status.network[0].last_error = Some(format!("declined: {old}"));
+        status.network[0].declined = Some(true);
     });
     let all = diagnose(&evidence);
     let what = "there is no leader, so writes fail (no majority; nodes with outdated disks must not vote: n1, n2)";

@@ -20,23 +20,25 @@ pub enum OpenError {
     /// A newer release has written the data directory. Nothing was changed.
     #[error("{0}")]
     Newer(String),
-    /// The data directory has not reached the cluster version of release 3.8. Nothing was changed.
+    /// The data directory is too old even for the previous release. Nothing was changed.
     #[error(
-        "{dir}: this data directory (format {format}) must be upgraded by release 3.8 first; nothing was changed. Run \
-         3.8 on this node and all others until this node's /metrics shows `muster_cluster_version 4`, and then upgrade \
-         to 4.1. If the node cannot rejoin its cluster with 3.8, {KEEP_DATA_DIR}"
+        "{dir}: this data directory (format {format}) must be upgraded by release {release} first; nothing was changed. \
+         Follow docs/operations/upgrading.md from there, one release at a time. If the node cannot rejoin its cluster \
+         with {release}, {KEEP_DATA_DIR}"
     )]
     Older {
         /// The data directory.
         dir: PathBuf,
         /// The format version of the data directory.
         format: u16,
+        /// The newest release that can open the directory.
+        release: &'static str,
     },
-    /// The data belongs to a cluster that is still at the version of release 3.8. Nothing was changed.
+    /// The data belongs to a cluster that is still at version 5. Nothing was changed.
     #[error(
-        "{0}: this data is still at the cluster version of release 3.8; nothing was changed. Finalize that upgrade \
-         with release 4.1 first: run 4.1 on all nodes, run `muster finalize-upgrade`, and wait until this node's \
-         /metrics shows `muster_cluster_version 5`"
+        "{0}: this data is still at the cluster version of release 4.1; nothing was changed. Finalize that upgrade \
+         with release 4.2 first: run 4.2 on all nodes, run `muster cluster finalize-upgrade`, and wait until this \
+         node's /metrics shows `muster_cluster_version 6`"
     )]
     NotFinalized(PathBuf),
     /// The data directory belongs to another cluster. Nothing was changed.

@@ -7,6 +7,7 @@
 //! version 5   releases 4.0 and 4.1: the setting `min_voters`, and peers that report their health
 //! version 6   release 4.2: read replicas, authors, rebuilds that keep their ring slots, peers that compare logs, and
 //!             rows of less than 2 KiB in the value log
+//! version 7   release 4.3
 //! ```
 //!
 //! - The version is replicated, and never decreases.
@@ -17,6 +18,7 @@
 //! - From then on, older releases refuse to open the data directories.
 //! - A node refuses every peer that does not support [`ClusterVersion::OLDEST`], and every data directory whose
 //!   cluster has not reached it.
+//! - The rules of older versions remain, because a new node replays the log from version 0, and so does a restore.
 
 use std::collections::BTreeMap;
 
@@ -36,12 +38,14 @@ impl ClusterVersion {
     /// Release 4.2: read replicas, authors, rebuilds that keep their ring slots, peers that compare logs, and rows of
     /// less than 2 KiB in the value log.
     pub const V4_2: Self = Self(6);
-    /// The version that every peer must support. This release cannot write entries for an older version.
-    pub const OLDEST: Self = Self::V4_0;
+    /// Release 4.3.
+    pub const V4_3: Self = Self(7);
+    /// The version that every peer must support, and that every member's data directory must have reached.
+    pub const OLDEST: Self = Self::V4_2;
     /// The newest version that this release supports.
-    pub const NEWEST: Self = Self::V4_2;
+    pub const NEWEST: Self = Self::V4_3;
     /// The version before [`Self::NEWEST`]. `--hold-version` keeps the cluster at this version.
-    pub const PREVIOUS: Self = Self::V4_0;
+    pub const PREVIOUS: Self = Self::V4_2;
     /// The name of the version in the replicated configuration.
     pub const SETTING: &str = "version";
 

@@ -193,7 +193,7 @@ impl RingStore {
         })?;
         let generation = Generation::open_current(&dir.join("state"), options)?;
         let engine = generation.engine()?;
-        engine.value_log().enable_if_supported_by(ClusterVersion::OLDEST);
+        engine.value_log().enable_if_supported_by(ClusterVersion::V3_7);
         let is_new = log.bounds().last.is_none();
         let shared = StoreShared {
             dir: dir.to_owned(),

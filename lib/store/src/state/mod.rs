@@ -316,9 +316,9 @@ impl State {
         let generation = self.current_generation();
         applier.applied = AppliedState { revision, log_time_ms, ..AppliedState::from_position(position) };
         let mut batch = Applier::new(self, &generation, &mut applier);
-        // Give the restored state the previous cluster version. The first leader then raises it to the
-        // newest version, unless `--hold-version` prevents that.
-        batch.raise_cluster_version(ClusterVersion::PREVIOUS)?;
+        // Release 4.2 uses this version too, so the nodes that restore a backup get the same state with either release.
+        // The first leader raises it.
+        batch.raise_cluster_version(ClusterVersion::V4_0)?;
         items(&mut |item| batch.load_backup_item(item))?;
         batch.commit()?;
         self.progress.send_replace(to_apply_progress(&applier.applied, generation.is_dropped));

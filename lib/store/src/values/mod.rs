@@ -44,7 +44,7 @@ pub(crate) use self::repair::RepairQueue;
 pub use self::repair::{CorruptValue, RepairRequest};
 pub(crate) use self::stub::{Pointer, Stub, full_row_len, hash_value, len_in_value_log};
 use crate::corruption::CorruptionMarks;
-use crate::files::{Access, OpenError, create_dir_durably, media, path_exists, sync_dir};
+use crate::files::{Access, OpenError, create_dir_durably, media, path_exists, recreate_subdir, sync_dir};
 use crate::model::ClusterVersion;
 use crate::options::Thresholds;
 use crate::threads::Mutex;
@@ -70,7 +70,7 @@ pub(crate) struct ValueLog {
     /// Whether large rows are moved to the value log. False while the state is below cluster version 3, as it is when a
     /// node replays the start of an old log.
     is_enabled: AtomicBool,
-    /// Whether the cluster version allows medium rows in the value log. Release 4.1 cannot read their stubs.
+    /// Whether the cluster version allows medium rows in the value log.
     may_store_medium_rows: AtomicBool,
     is_store_large: AtomicBool,
     /// The current files. This lock is never held during disk I/O. It is taken under the lock of the engine's status, where
@@ -272,6 +272,7 @@ impl ValueLog {
     }
 
     fn create_next_file(&self, tail: &mut Tail) -> io::Result<(Arc<ValueFile>, Arc<File>)> {
+        recreate_subdir(&self.dir)?;
         let file = Arc::new(ValueFile::plain(&self.dir, tail.end));
         let handle = File::create_new(&file.path)?;
         file.pin.pin(&file.path);

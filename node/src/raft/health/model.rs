@@ -474,11 +474,7 @@ impl ClusterHealth {
     /// the request waits.
     fn serves_slot(&self, node: NodeNumber, slot: &Slot) -> bool {
         let Some(report) = self.layout.node_id(node).and_then(|id| self.node_report(id)) else { return false };
-        let knows_epoch = match report.ring_version {
-            Some(version) => version >= slot.epoch,
-            None => slot.next.is_none(),
-        };
-        knows_epoch || report.keeps_up_with_log()
+        report.ring_version >= slot.epoch || report.keeps_up_with_log()
     }
 
     fn has_too_few_live_owners(&self, slot: &Slot) -> bool {

@@ -248,7 +248,7 @@ impl HealthMonitor {
             if let Some(lag) = lags.get(&id) {
                 report.lag = report.lag.max(*lag);
             }
-            report.ring_version = response.ring_version;
+            report.ring_version = response.ring_version.unwrap_or(0);
             report.table_order = response.table_order;
             if report.is_departing {
                 departing.insert(id);
@@ -324,7 +324,7 @@ impl HealthMonitor {
             ring_corruption: corruption(true),
             clock_offset_ms: self.clock_offset_ms(),
             joined_cluster_of: joined.map(|(size, _)| size),
-            ring_version: None,
+            ring_version: 0,
             table_order: self.table_order(),
         }
     }

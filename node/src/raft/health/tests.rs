@@ -132,8 +132,8 @@ fn a_slot_is_unavailable_if_its_quorum_needs_an_owner_that_lacks_the_layout() {
         slot.epoch = 7;
         health.unavailable_slot_count()
     };
-    assert_eq!([Some(6), None, Some(7)].map(|version| unavailable(version, true)), [1, 1, 0]);
-    assert_eq!(unavailable(Some(6), false), 0, "the report is older than the layout");
+    assert_eq!([6, 7].map(|version| unavailable(version, true)), [1, 0]);
+    assert_eq!(unavailable(6, false), 0, "the report is older than the layout");
 }
 
 #[test]

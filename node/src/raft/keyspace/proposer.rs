@@ -140,48 +140,17 @@ impl Proposer {
 
     async fn propose_without_retry(
         &self,
-        writes: Vec<Write>,
+        mut writes: Vec<Write>,
         forwarded: bool,
         deadline: Instant,
     ) -> Result<Vec<Outcome>, Refusal> {
-        if writes.iter().any(|write| is_costly_write(&write.command)) {
+        // A costly write is always proposed and forwarded by itself.
+        if matches!(&writes[..], [write] if is_costly_write(&write.command)) {
             // Box this rare path, so that it doesn't enlarge the future of every request.
-            return Box::pin(self.propose_with_costly_writes_separated(writes, forwarded, deadline)).await;
+            let proposing = Box::pin(self.admit_and_propose_costly_write(writes.remove(0), forwarded, deadline));
+            return Ok(vec![proposing.await?]);
         }
         self.propose_batched(writes, forwarded, deadline).await
-    }
-
-    /// Proposes the ordinary writes together, and then each costly write by itself. A follower of release 4.1
-    /// may forward a costly write together with the setup commands of a new cluster.
-    async fn propose_with_costly_writes_separated(
-        &self,
-        writes: Vec<Write>,
-        forwarded: bool,
-        deadline: Instant,
-    ) -> Result<Vec<Outcome>, Refusal> {
-        let mut ordinary = Vec::new();
-        let mut costly = Vec::new();
-        for (position, write) in writes.into_iter().enumerate() {
-            if is_costly_write(&write.command) {
-                costly.push((position, write));
-            } else {
-                ordinary.push(write);
-            }
-        }
-        let mut outcomes = Vec::new();
-        if !ordinary.is_empty() {
-            outcomes = self.propose_batched(ordinary, forwarded, deadline).await?;
-        }
-        for (position, write) in costly {
-            match self.admit_and_propose_costly_write(write, forwarded, deadline).await {
-                Ok(outcome) => outcomes.insert(position.min(outcomes.len()), outcome),
-                Err(refusal) if outcomes.is_empty() => return Err(refusal),
-                // Some writes were already applied, and every refusal except `Unknown` would claim that nothing was
-                // written. When the follower retries, the applied writes return their original outcomes.
-                Err(_) => return Err(Refusal::Unknown),
-            }
-        }
-        Ok(outcomes)
     }
 
     async fn admit_and_propose_costly_write(
@@ -413,14 +382,10 @@ async fn append_or_forward<P>(
 /// Prepends the commands that a new or restored cluster must apply before its first write, and returns how many were
 /// added. If this node is behind, a command may be proposed twice, which is harmless.
 fn prepend_setup_commands(context: &Context, writes: &mut Vec<Write>) -> usize {
-    let mut commands = Vec::new();
-    if context.progress.borrow().history.is_none() {
-        commands.push(ClusterOperation::BeginHistory);
+    if context.progress.borrow().history.is_some() {
+        return 0;
     }
-    // Nodes of release 4.1 may be holding their cluster at the version of 3.8, and a write must not end that hold.
-    if context.view.cluster_version() < ClusterVersion::V3_8 {
-        commands.push(ClusterOperation::RaiseVersion(ClusterVersion::OLDEST));
-    }
+    let commands = [ClusterOperation::BeginHistory, ClusterOperation::RaiseVersion(ClusterVersion::OLDEST)];
     let count = commands.len();
     writes.splice(..0, commands.into_iter().map(Write::from));
     count
@@ -655,13 +620,8 @@ mod tests {
         let rejected = node.proposer.propose_forwarded(vec![keep(0..17)]).await.unwrap();
         assert_eq!(rejected, [Outcome::Rejected(Rejection::TooManyKeys)]);
         assert_eq!(applied(), before, "the write has reached the log");
-
-        let delete = Operation::Delete("absent".into(), Condition::Always).into();
-        let outcomes = node.proposer.propose_forwarded(vec![keep(0..17), delete, keep(0..16)]).await.unwrap();
-        assert!(
-            matches!(outcomes[..], [Outcome::Rejected(_), Outcome::Deleted { .. }, Outcome::Txn { .. }]),
-            "{outcomes:?}"
-        );
+        let accepted = node.proposer.propose_forwarded(vec![keep(0..16)]).await.unwrap();
+        assert!(matches!(accepted[..], [Outcome::Txn { .. }]), "{accepted:?}");
         node.shutdown().await;
     }
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use muster_cluster::swim::MemberState;
-use muster_store::model::{ClusterOperation, ClusterVersion, settings};
+use muster_store::model::{ClusterOperation, settings};
 use openraft::async_runtime::WatchReceiver;
 use openraft::{ChangeMembers, Instant as _};
 use tokio::time::{Instant, timeout};
@@ -204,11 +204,10 @@ impl MembershipController {
             } else {
                 cluster.is_removed(id)
             };
-            // Don't add a node if it shares its id with another running node, runs an unsupported release, would lose
-            // restored data by joining, or is a read replica while release 4.1 may still return.
+            // Don't add a node if it shares its id with another running node, runs an unsupported release, or would
+            // lose restored data by joining.
             // These checks only apply to new members, so they never remove an existing learner or demote a voter.
             let may_join = entry.is_none_or(|entry| !entry.duplicate && !metadata.runs_unsupported_release())
-                && (!metadata.is_read_replica || cluster.cluster_version() >= ClusterVersion::V4_2)
                 && (metadata.restore_id_if_not_joined().is_none()
                     || cluster.cluster_id().is_some_and(|own| cluster.member_list().may_join_cluster(id, own)));
             let may_learn = !metadata.is_in_other_cluster(cluster.cluster_id()) && (learners.contains(&id) || may_join);

@@ -20,7 +20,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use muster_store::model::{ClusterOperation, ClusterVersion, Position, settings};
+use muster_store::model::{ClusterOperation, Position, settings};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;
@@ -102,9 +102,6 @@ impl Lineage {
     /// Asks `peer` whether its log continues this node's committed entries.
     pub(super) async fn compare_with(&self, peer: Uuid) -> Result<(), LineageError> {
         let Some(committed) = self.log.last_committed() else { return Ok(()) };
-        if self.view.member_list().members.get(&peer).is_some_and(|it| it.metadata.version < ClusterVersion::V4_2) {
-            return Ok(());
-        }
         let sample = LogSample { committed, checksums: self.log.read_checksums(committed.index).await };
         let timeout = CALL_TIMEOUT.max(self.view.expected_response_delay());
         match self.calls.call(peer, Call::CompareLog(sample), timeout).await {

@@ -13,7 +13,7 @@ use muster_store::model::{AccessError, Author, LeaseId, Outcome, Position, Write
 use openraft::raft::{
     AppendError, AppendResult, ConflictHint, TransferLeaderRequest, TransferLeaderResponse, VoteResponse,
 };
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use self::node_report::ProbeResponse;
@@ -60,7 +60,7 @@ pub(crate) enum Call {
     Retired,
     /// A health probe. If a log index is given, the peer also reports whether it has applied that index.
     Probe(Option<u64>),
-    /// Asks whether the peer's log continues the caller's committed entries. Only for peers of release 4.2 and later.
+    /// Asks whether the peer's log continues the caller's committed entries.
     CompareLog(LogSample),
 }
 
@@ -125,8 +125,8 @@ pub(crate) enum AppendResponse {
     /// Only the entries up to the given log id are on the disk.
     PartialSuccess(Option<LogId>),
     /// The follower's log does not contain the request's `prev_log_id`. The field is the follower's last entry, which
-    /// saves the leader a binary search. Releases before 4.1 omit the field, and ignore it as trailing bytes.
-    Conflict(#[serde(deserialize_with = "deserialize_trailing_field")] Option<LogId>),
+    /// saves the leader a binary search.
+    Conflict(Option<LogId>),
     /// The follower knows a later term.
     HigherVote(Vote),
 }
@@ -150,11 +150,6 @@ impl AppendResponse {
             Self::HigherVote(vote) => Err(AppendError::HigherVote(vote)),
         })
     }
-}
-
-/// Decodes the last field of a message, or returns `None` if the field is missing or malformed.
-fn deserialize_trailing_field<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<LogId>, D::Error> {
-    Ok(Option::deserialize(deserializer).unwrap_or_default())
 }
 
 /// The term and applied index that a follower sends with a read index request. One request serves a batch of reads. The
@@ -247,8 +242,7 @@ pub(crate) struct PeerRecord {
     pub(crate) voters: Vec<Uuid>,
     /// Whether the caller was removed from the cluster.
     pub(crate) removed: bool,
-    /// The member's term, unless that may come from an old copy of its disk. Releases before 4.2 omit the field.
-    #[serde(deserialize_with = "crate::peers::frame::trailing")]
+    /// The member's term, unless that may come from an old copy of its disk.
     pub(crate) current_term: Option<u64>,
 }
 
@@ -372,14 +366,11 @@ mod tests {
     }
 
     #[test]
-    fn a_conflict_hint_is_compatible_with_release_4_0() {
-        const CONFLICT: u8 = 2;
-        assert_eq!(postcard::from_bytes(&[CONFLICT]), Ok(AppendResponse::Conflict(None)));
+    fn a_conflict_is_encoded_as_in_release_4_2() {
         let hinted = AppendResponse::Conflict(Some(to_raft_log_id(Position { term: 3, index: 300 })));
         let encoded = postcard::to_stdvec(&hinted).unwrap();
-        assert_eq!(encoded, [CONFLICT, 1, 3, 0xac, 2]);
+        assert_eq!(encoded, [2, 1, 3, 0xac, 2]);
         assert_eq!(postcard::from_bytes(&encoded), Ok(hinted));
-        assert_eq!(postcard::from_bytes(&encoded), Ok(CONFLICT), "4.0 reads only the variant");
     }
 
     /// The transcript was written by release 3.8. If it changes, a rolling upgrade breaks.

@@ -38,7 +38,7 @@ pub(crate) struct NodeReport {
     pub(crate) joined_cluster_of: Option<usize>,
     /// A copy of [`ProbeResponse::ring_version`].
     #[serde(skip)]
-    pub(crate) ring_version: Option<u64>,
+    pub(crate) ring_version: u64,
     /// A copy of [`ProbeResponse::table_order`].
     #[serde(skip)]
     pub(crate) table_order: TableOrder,
@@ -67,9 +67,8 @@ pub(crate) struct ProbeResponse {
     /// The members that are down, unready or unhealthy. Only the leader fills this in, and the other nodes then probe
     /// these members too.
     pub(in crate::raft) suspects: BTreeSet<Uuid>,
-    /// The version of the node's ring layout, or 0 if the node is not a member in that layout. Release 4.1 does not
-    /// report it.
-    #[serde(deserialize_with = "crate::peers::frame::trailing")]
+    /// The version of the node's ring layout, or 0 if the node is not a member in that layout. It is `None` only
+    /// if the node did not respond.
     pub(in crate::raft) ring_version: Option<u64>,
     #[serde(deserialize_with = "crate::peers::frame::trailing")]
     pub(in crate::raft) table_order: TableOrder,

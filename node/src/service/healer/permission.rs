@@ -39,8 +39,6 @@ pub(super) struct Applicant {
 #[derive(Debug, Default)]
 pub(super) struct Observations {
     pub(super) is_turned_off: bool,
-    /// Whether every possible leader knows [`RebuildPermit::keeps_slots`]. Release 4.1 does not.
-    pub(super) can_keep_slots: bool,
     pub(super) health: ClusterHealth,
     /// The names and phases of the nodes that gossip considers alive.
     pub(super) live_nodes: BTreeMap<Uuid, (String, Phase)>,
@@ -145,7 +143,7 @@ fn decide_about_slots(applicant: &Applicant, seen: &Observations) -> Result<bool
     not_intact.remove(&applicant.id);
     match (applicant.ring, seen.health.ring_dependence_on(applicant.id, &not_intact)) {
         (Intact | Outdated | Lost, None) => Ok(false),
-        (Intact, Some(Data(_))) if seen.can_keep_slots => Ok(true),
+        (Intact, Some(Data(_))) => Ok(true),
         (Outdated, Some(Data(Blocker::Unhealthy(others))))
             if others.keys().all(|id| seen.waiting.get(id) == Some(&Outdated)) =>
         {
@@ -156,7 +154,9 @@ fn decide_about_slots(applicant: &Applicant, seen: &Observations) -> Result<bool
         {
             Err(WaitReason::RingMajorityLost(others.into_keys().chain([applicant.id]).collect()))
         }
-        (Intact | Outdated | Lost, Some(Data(blocker) | Service(blocker))) => Err(WaitReason::RingQuorum(blocker)),
+        (Outdated | Lost, Some(Data(blocker))) | (Intact | Outdated | Lost, Some(Service(blocker))) => {
+            Err(WaitReason::RingQuorum(blocker))
+        }
     }
 }
 
@@ -192,7 +192,7 @@ mod tests {
 
     /// Five voters, and a slot on n1, n2 and n3.
     fn five(up: &[u32]) -> Observations {
-        Observations { health: cluster(up, FIVE, &[1, 2, 3]), can_keep_slots: true, ..Observations::default() }
+        Observations { health: cluster(up, FIVE, &[1, 2, 3]), ..Observations::default() }
     }
 
     impl Observations {
@@ -227,7 +227,6 @@ mod tests {
             ("rebuilds are off", Observations { is_turned_off: true, ..others() }),
             ("n2 is down", five(&[3, 4, 5])),
             ("n2 is down, and there is no ring", of(&[3, 4, 5], FIVE, &[])),
-            ("n2 is down, and a node runs 4.1", Observations { can_keep_slots: false, ..five(&[3, 4, 5]) }),
             ("n2 is down, and n1 runs", five(&[1, 3, 4, 5])),
             ("n2 waits with intact ring files", five(&[3, 4, 5]).waits(2, Intact)),
             ("n2 waits with outdated ring files", five(&[3, 4, 5]).waits(2, Outdated)),

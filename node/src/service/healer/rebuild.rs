@@ -15,7 +15,7 @@ use muster_store::corruption::CorruptFile;
 use muster_store::datadir::quarantine;
 use muster_store::files::layout::INCARNATION;
 use muster_store::model::rebuild::RebuildPermit;
-use muster_store::model::{Author, ClusterOperation, ClusterVersion, rebuild, settings};
+use muster_store::model::{Author, ClusterOperation, rebuild, settings};
 use parking_lot::MutexGuard;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
@@ -125,13 +125,6 @@ pub(crate) struct RebuildRequest {
     pub(crate) knows_cluster: bool,
     is_ring_lost: bool,
     free_bytes: u64,
-    #[serde(deserialize_with = "crate::peers::frame::trailing")]
-    details: RequestDetails,
-}
-
-/// The part of a request that release 4.1 neither sends nor reads.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
-struct RequestDetails {
     reason: String,
     is_outdated: bool,
     /// The gossip incarnation on the node's disk, if it can be read. It is 0 if the file is missing.
@@ -151,23 +144,27 @@ impl RebuildRequest {
         last_index: Option<u64>,
     ) -> Self {
         let stamp = TimestampFile::new(flags.data_dir.join(INCARNATION)).load();
-        let details = RequestDetails {
+        Self {
+            id,
+            name: flags.name.clone(),
+            knows_cluster,
+            is_ring_lost: cause.is_ring_lost,
+            free_bytes,
             reason: cause.reason.clone(),
             is_outdated: cause.is_rollback(),
             incarnation: stamp.ok().map(|stamp| stamp.to_bits()),
             last_index,
-        };
-        Self { id, name: flags.name.clone(), knows_cluster, is_ring_lost: cause.is_ring_lost, free_bytes, details }
+        }
     }
 
     /// Returns the state of the node's ring files. A node that cannot start does not know whether its disk was rolled
     /// back, so its disk is compared with the incarnation and the log index that the leader has witnessed.
     fn ring_files(&self, (incarnation, index): (u64, u64)) -> RingFiles {
-        let is_behind = self.details.incarnation.is_some_and(|on_disk| on_disk < incarnation)
-            || self.details.last_index.is_some_and(|on_disk| on_disk < index);
+        let is_behind = self.incarnation.is_some_and(|on_disk| on_disk < incarnation)
+            || self.last_index.is_some_and(|on_disk| on_disk < index);
         if self.is_ring_lost {
             RingFiles::Lost
-        } else if self.details.is_outdated || is_behind {
+        } else if self.is_outdated || is_behind {
             RingFiles::Outdated
         } else {
             RingFiles::Intact
@@ -243,9 +240,9 @@ impl Healer {
         let free_bytes = self.storage.subscribe_disk_state().borrow().free_bytes;
         let mut request = RebuildRequest::new(&self.context.flags, Some(self.view.me()), true, cause, free_bytes, None);
         // A corrupt disk may also be an old copy, unless the rollback guard has confirmed it.
-        request.details.is_outdated |= !self.view.may_vote();
+        request.is_outdated |= !self.view.may_vote();
         // The guard has already checked the incarnation, whose file may have been deleted since.
-        request.details.incarnation = None;
+        request.incarnation = None;
         match self.call(leader, HealerCall::Rebuild(request), DECISION_TIMEOUT).await {
             // The node was removed after the copy of its disk was made, so it needs no permission.
             HealerResponse::Rebuild(Err(RebuildRefusal::NotAMember)) if cause.is_rollback() => Ok(()),
@@ -267,6 +264,11 @@ impl Healer {
         let seen = self.observe_cluster().await;
         let id = self.identify_requester(&request, &seen.health).ok_or(RebuildRefusal::NotAMember)?;
         let ring = request.ring_files(self.replication.guard.witnessed_progress(id));
+        #[cfg(simulated)]
+        let ring = match ring {
+            RingFiles::Intact if muster_store::model::BrokenRule::IntactFilesCountAsLost.is_active() => RingFiles::Lost,
+            ring => ring,
+        };
         let applicant = Applicant { id, name: request.name, ring, free_bytes: request.free_bytes };
         let decision = match decide_rebuild(&applicant, &seen) {
             Ok(permit) => self.issue_permit(&applicant.name, permit, term, &mut compared_for).await,
@@ -281,7 +283,7 @@ impl Healer {
             let status = WaitingRebuild {
                 id,
                 name: applicant.name,
-                cause: request.details.reason,
+                cause: request.reason,
                 blocker: refusal.to_string(),
                 needs_replacement: refusal.needs_operator(),
             };
@@ -313,13 +315,8 @@ impl Healer {
         let member_list = self.view.member_list();
         let live = member_list.members.iter().filter(|(_, node)| node.state.is_live());
         let sizes = self.storage.status();
-        let can_keep_slots = self.view.cluster_version() >= ClusterVersion::V4_2
-            || self.view.all_nodes_support_version(ClusterVersion::V4_2);
-        #[cfg(simulated)]
-        let can_keep_slots = can_keep_slots && !muster_store::model::BrokenRule::IntactFilesCountAsLost.is_active();
         Observations {
             is_turned_off,
-            can_keep_slots,
             health,
             live_nodes: live.map(|(id, node)| (*id, (node.metadata.name.clone(), node.metadata.phase))).collect(),
             waiting,
@@ -400,16 +397,9 @@ mod tests {
     }
 
     #[test]
-    fn a_request_is_compatible_with_release_4_1_and_reveals_an_old_disk() {
-        let old = (Some(Uuid::max()), "n1".to_owned(), true, false, 7_u64);
-        let mut request: RebuildRequest = postcard::from_bytes(&postcard::to_stdvec(&old).unwrap()).unwrap();
-        assert_eq!(request.ring_files((5, 9)), RingFiles::Intact);
-
-        request.details.incarnation = Some(4);
-        let bytes = postcard::to_stdvec(&request).unwrap();
-        assert_eq!(postcard::from_bytes(&bytes), Ok(old));
-        let mut request: RebuildRequest = postcard::from_bytes(&bytes).unwrap();
-        request.details.last_index = Some(8);
+    fn a_request_reveals_an_old_disk() {
+        let of_4_2 = (Some(Uuid::max()), "n1", true, false, 7_u64, "reason", false, Some(4_u64), Some(8_u64));
+        let request: RebuildRequest = postcard::from_bytes(&postcard::to_stdvec(&of_4_2).unwrap()).unwrap();
         let verdicts = [(4, 8), (5, 8), (4, 9)].map(|witnessed| request.ring_files(witnessed));
         assert_eq!(verdicts, [RingFiles::Intact, RingFiles::Outdated, RingFiles::Outdated]);
     }

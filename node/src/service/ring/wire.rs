@@ -59,7 +59,7 @@ pub(crate) enum RingCall {
     /// Asks an owner for the records with these hashes, after a key. The request uses hashes because slot numbers
     /// change when the slots are split.
     Scan { epoch: u64, hashes: HashBounds, after: Option<Bytes> },
-    /// Asks a rebuilt node which member its ring files belong to. Release 4.1 does not know this call.
+    /// Asks a rebuilt node which member its ring files belong to.
     StoredMember,
 }
 

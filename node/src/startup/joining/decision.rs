@@ -185,10 +185,7 @@ impl WaitReason {
             Self::FormerCluster => {
                 Admission.because(format!("waiting for a cluster member at one of {}", seeds.join(", ")))
             }
-            Self::ReadReplica => Admission.because(
-                "this read replica is waiting for a cluster to admit it. A cluster that is being upgraded from release \
-                 4.1 does that only once the upgrade is finalized",
-            ),
+            Self::ReadReplica => Admission.because("this read replica is waiting for a cluster to admit it"),
             Self::Peer(Obstacle::Conflict(conflict)) => Conflict.because(conflict),
             Self::Peer(cluster @ Obstacle::LiveCluster { .. }) => Admission.because(cluster),
             Self::Peer(obstacle) => Bootstrap.because(obstacle),

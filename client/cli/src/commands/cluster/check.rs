@@ -7,7 +7,6 @@ use std::time::Duration;
 use clap::Args;
 use indicatif::ProgressBar;
 use muster_client::Client;
-use muster_client::api::ErrorCode;
 use muster_client::api::integrity::{CheckReport, DataRepair, NodeCheck};
 use muster_doctor::words::format_count;
 
@@ -44,12 +43,7 @@ impl Check {
             return offline::exec(offline::node_command(connect)?.arg("--data-dir").arg(dir).arg("check"));
         }
         let client = connect.build_client()?;
-        let before = client.check_report().await.map_err(|error| match error.code() {
-            Some(ErrorCode::NotFound) => {
-                Failure::new(Status::Failed, "the check needs release 4.0; upgrade all nodes first")
-            }
-            _ => error.into(),
-        })?;
+        let before = client.check_report().await?;
         let mut progress = Progress { bar: ProgressBar::new_spinner(), printed: BTreeSet::new() };
         let report = run_rounds(&client, &mut progress).await;
         progress.bar.finish_and_clear();

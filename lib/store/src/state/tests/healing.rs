@@ -277,7 +277,7 @@ fn medium_rows_need_the_new_version_and_do_not_change_the_digest() {
         }
         (values.bytes(), digest(&state))
     };
-    assert_eq!(run(ClusterVersion::PREVIOUS, 0), run(ClusterVersion::PREVIOUS, u64::MAX));
+    assert_eq!(run(ClusterVersion::V4_0, 0), run(ClusterVersion::V4_0, u64::MAX));
     let [small, large] = [0, u64::MAX].map(|keys| run(ClusterVersion::NEWEST, keys));
     assert!(small.0 < large.0);
     assert_eq!(small.1, large.1);

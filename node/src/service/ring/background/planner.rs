@@ -13,7 +13,7 @@ use muster_ring_core::layout::{LayoutChange, NO_DATA};
 use muster_ring_core::plan::{self, PlannerInput, Report, WantedMembers};
 use muster_ring_core::{Layout, Member, NodeNumber};
 use muster_store::error::StateError;
-use muster_store::model::{Author, ClusterVersion, rebuild, settings};
+use muster_store::model::{Author, rebuild, settings};
 use muster_store::storage::Storage;
 use muster_store::threads::run_blocking_in_place;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -245,9 +245,6 @@ impl Planner {
     async fn has_files_of(&self, id: Uuid, member: (Uuid, NodeNumber)) -> Option<bool> {
         if id == self.shared.me {
             return Some(self.shared.replica.read_stored_member().ok()? == Some(member));
-        }
-        if self.shared.view.member_list().members.get(&id)?.metadata.version < ClusterVersion::V4_2 {
-            return Some(false);
         }
         match self.shared.calls.call(id, RingCall::StoredMember, CALL_TIMEOUT).await {
             Ok(RingResponse::StoredMember(stored)) => Some(stored == Some(member)),
