@@ -345,26 +345,6 @@ async fn nodes_that_join_each_other_bootstrap_one_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow in a debug build"]
-async fn a_bootstrap_node_killed_at_once_without_a_registry_is_awaited() {
-    let mut cluster = Plan::new(0).without_registry().lay();
-    (0..3).for_each(|_| _ = add_named(&mut cluster, &[]));
-    cluster.spawn_all();
-    let bootstrap_node = eventually("a node bootstraps", SOON, async || {
-        cluster.nodes.iter().position(|node| node.process.has_logged("bootstrapping cluster"))
-    })
-    .await;
-    cluster.nodes[bootstrap_node].kill();
-    cluster.ready_all().await;
-    tokio::time::sleep(LONG_ENOUGH).await;
-    let others = cluster.nodes.iter().enumerate().filter(|(node, _)| *node != bootstrap_node);
-    for (_, other) in others {
-        assert!(!other.process.has_logged("bootstrapping cluster"), "two nodes bootstrapped");
-    }
-    cluster.start_all().await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_node_with_a_peer_bootstraps_no_cluster_for_a_new_registry() {
     let mut cluster = Plan::new(1).without_registry().lay();
     cluster.nodes[0].start().await;

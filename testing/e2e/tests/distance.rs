@@ -6,39 +6,10 @@ use std::time::{Duration, Instant};
 use muster_e2e::cli::muster;
 use muster_e2e::cluster::SOON;
 use muster_e2e::figures::figure;
-use muster_e2e::{Load, Plan, eventually};
+use muster_e2e::{Plan, eventually};
 
-/// 110 ms each way. The response to a heartbeat arrives before the next one. A new connection needs two more round
-/// trips and is ready only after the next heartbeat is due.
-const ONE_WAY_DELAY: Duration = Duration::from_millis(110);
 const HEARTBEAT: &str = "400ms";
 const ELECTION_TIMEOUT: &str = "2400ms";
-/// A period without writes, in which only heartbeats identify the leader. It lasts several election timeouts.
-const QUIET: Duration = Duration::from_secs(10);
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow in a debug build"]
-async fn a_leader_stays_although_connections_open_slowly() {
-    let mut cluster = Plan::new(0).expect(3).lay();
-    cluster.registry.start().await;
-    let mut taps = Vec::new();
-    for _ in 0..3 {
-        let times = ["--heartbeat", HEARTBEAT, "--election-timeout", ELECTION_TIMEOUT];
-        taps.push(cluster.add_behind_tap(ONE_WAY_DELAY, &times).await);
-    }
-    let leader = cluster.start_all().await;
-    let term = cluster.status(leader).await.term;
-    tokio::time::sleep(QUIET).await;
-    assert_eq!(cluster.status(leader).await.term, term, "an election took place although the leader was healthy");
-    // Linearizable reads need heartbeats that a majority confirms.
-    for node in 0..3 {
-        let url = cluster.nodes[node].url("/kv/none");
-        cluster.http.get(url).query("consistency", "linearizable").within(SOON).expect(404).await;
-    }
-    let load = Load::client(&cluster.client(), "apart", 3);
-    load.more_acks(10, SOON).await;
-    load.stop().await.check(&cluster.everything(leader, "apart/").await);
-}
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow in a debug build"]

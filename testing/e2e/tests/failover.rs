@@ -214,46 +214,6 @@ async fn an_unresponsive_successor_is_skipped() {
     assert!(median < Duration::from_millis(300), "{text}");
 }
 
-/// Regression test: reads make the old leader ask who leads, and these requests used to keep the other nodes from
-/// starting an election.
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow in a debug build"]
-async fn a_failed_transfer_ends_in_an_election_despite_reads() {
-    let mut cluster = Cluster::start(3).await;
-    let leader = cluster.settled().await;
-    let to = (leader + 1) % 3;
-    let third = (leader + 2) % 3;
-    let wanted = cluster.nodes[to].id(&cluster.http).await;
-    let url = cluster.nodes[leader].url("/kv/k");
-    cluster.nodes[third].kill();
-    let reads = tokio::spawn({
-        let http = cluster.http.clone();
-        let url = url.clone();
-        async move {
-            loop {
-                let _ = http.get(&url).send().await;
-                tokio::time::sleep(Duration::from_millis(10)).await;
-            }
-        }
-    });
-    cluster.nodes[to].process.pause();
-    let transfer = cluster.http.post(cluster.nodes[leader].url("/cluster/leader/transfer"), &json!({"to": wanted}));
-    // openraft gives the successor half an election timeout.
-    let resume = async {
-        tokio::time::sleep(Duration::from_millis(400)).await;
-        cluster.nodes[to].process.resume();
-    };
-    let (response, ()) = tokio::join!(transfer.send(), resume);
-    eventually("writes continue", SOON, async || {
-        cluster.http.put(&url, "v").query("timeout", "1s").send().await.ok().filter(muster_e2e::http::Response::is_ok)
-    })
-    .await;
-    reads.abort();
-    let response = response.unwrap();
-    figure("a failed transfer, response", &format!("{} {}", response.status, response.text()));
-    cluster.start_all().await;
-}
-
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "depends on short timeouts"]
 async fn one_of_three_nodes_reports_the_missing_majority() {

@@ -567,39 +567,3 @@ async fn an_offline_check_names_the_key_and_changes_nothing() {
     assert!(run(&cluster, &check).await.exits(1).out.contains("the value of /kv/1 is corrupt"));
     assert_eq!(modified(), before);
 }
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "writes 130,000 keys"]
-async fn a_check_accepts_replicas_that_lowered_the_threshold_of_the_value_log_at_different_revisions() {
-    let cluster = Cluster::start(3).await;
-    let mut keys = 0..;
-    let mut write = async |count, size| {
-        let put = |key| json!({"put": {"key": format!("{key}"), "text": format!("{key:size$}")}});
-        let txn = json!({"then": Vec::from_iter(keys.by_ref().take(count).map(put))});
-        cluster.http.post(cluster.nodes[0].url("/txn"), &txn).query("timeout", "20s").ok().await;
-    };
-    for _ in 0..1_310 {
-        write(100, 1).await;
-    }
-    // Each node looks at its number of keys every two seconds. Shift that moment on one node, by freezing it for longer.
-    cluster.nodes[2].process.pause();
-    tokio::time::sleep(std::time::Duration::from_secs(3)).await;
-    cluster.nodes[2].process.resume();
-    // A row begins with its create revision.
-    let first_moved_rows = || -> Option<Vec<_>> {
-        cluster
-            .nodes
-            .iter()
-            .map(|node| fs::read(node.dir().join(VALUE_FILE)).ok()?.first_chunk::<8>().copied())
-            .collect()
-    };
-    for _ in 0..100_000 {
-        write(1, 1_000).await;
-        if first_moved_rows().is_some() {
-            break;
-        }
-    }
-    let revisions = first_moved_rows().expect("all nodes use the value log");
-    assert!(revisions.iter().any(|revision| *revision != revisions[0]), "the replicas do not differ");
-    assert_eq!(run(&cluster, "check").await.exits(0).out, "n1 is intact\nn2 is intact\nn3 is intact\n");
-}

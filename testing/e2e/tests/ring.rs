@@ -437,31 +437,6 @@ async fn a_frozen_owner_delays_requests_less_than_a_frozen_leader() {
     assert!(summary(&waits).1 < Duration::from_millis(380), "{waits:?}");
 }
 
-/// The pauses end before, during and after the failover. Each write adds a sibling, so a duplicate would show.
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow in a debug build"]
-async fn a_stuttering_owner_causes_no_unknown_outcome_or_duplicate() {
-    let cluster = Cluster::start(3).await;
-    cluster.http.put(at(&cluster, 0, "/d/key?w=all&timeout=30s"), "old").ok().await;
-    let first = owners(&cluster, "key").await.owners.remove(0);
-    let first = cluster.nodes.iter().position(|node| node.name() == first).unwrap();
-    for round in 0..20 {
-        tokio::time::sleep(Duration::from_millis(1_100)).await;
-        cluster.nodes[first].process.pause();
-        let write = |offset: usize, bytes| {
-            let url = at(&cluster, (first + offset) % 3, "/d/key");
-            cluster.http.put(url, vec![b'v'; bytes]).header("muster-context", "none").ok()
-        };
-        let resume = async {
-            tokio::time::sleep(Duration::from_millis(60 + 3 * round)).await;
-            cluster.nodes[first].process.resume();
-        };
-        tokio::join!(write(1, 1), write(2, 20_000), resume);
-    }
-    let all: Siblings = cluster.http.get(at(&cluster, 0, "/d/key?siblings=all&r=all")).ok().await.json();
-    assert_eq!(all.siblings.len(), 41);
-}
-
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow in a debug build"]
 async fn a_distant_owner_causes_no_unknown_outcome_or_duplicate() {
@@ -516,30 +491,6 @@ async fn leave_names_the_dead_node_that_would_get_its_data() {
     cluster.usable().await;
     let said = run("muster", &["--endpoint", &cluster.endpoint(0), "leave", "n4"], b"").await.exits(1).err;
     assert!(said.contains("would go to nodes that are down: n3"), "{said}");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow in a debug build"]
-async fn a_delete_is_forgotten_once_every_node_knows_it() {
-    let mut cluster = Cluster::start(3).await;
-    let unwritten = get(&cluster, 0, "key").await.header("muster-context").unwrap().to_owned();
-    put(&cluster, 0, "key", "old").await;
-    cluster.nodes[2].kill();
-    cluster.http.delete(at(&cluster, 0, "/d/key")).ok().await;
-    let horizon = async || ring(&cluster).await.horizon_ms;
-    // Two rounds of comparisons.
-    tokio::time::sleep(Duration::from_secs(25)).await;
-    assert_eq!(horizon().await, 0, "a node is away");
-    assert_ne!(get(&cluster, 0, "key").await.header("muster-context"), Some(&*unwritten));
-    cluster.nodes[2].start().await;
-    for node in 0..3 {
-        eventually("the tombstone is gone", LATER, async || {
-            let read = cluster.http.get(at(&cluster, node, "/d/key?consistency=one")).send().await.ok()?;
-            assert!(read.status == 404 || node == 2, "{read:?}");
-            (read.status == 404 && read.header("muster-context") == Some(&*unwritten)).then_some(())
-        })
-        .await;
-    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -22,7 +22,7 @@ use crate::configuration::Configuration;
 use crate::faults::{ALL, ActiveFault, Fault, isolate, repair};
 use crate::ring::{RingClient, are_equal, copies, unserved};
 use crate::ring_faults::{RingFaults, Situation};
-use crate::scene::{set_check_interval, spawn};
+use crate::scene::{set_setting, spawn};
 use crate::watchdog;
 
 /// After a fault, every node must accept writes within this time. The torture test has the same limit.
@@ -200,7 +200,7 @@ impl Run {
         self.perform(0, begin)?;
         if plan.control.is_none() {
             // Scrub and compare throughout the run, so that the checks meet every fault.
-            set_check_interval(&mut self.cluster, "10s")?;
+            set_setting(&mut self.cluster, "check_interval", "10s")?;
         }
         for number in 0..self.client_count() {
             let control = match plan.control {

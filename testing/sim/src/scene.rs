@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex, PoisonError};
 
 use muster_sim_runtime::Millis;
-use muster_store::model::{Author, settings};
+use muster_store::model::Author;
 use muster_test_support::history::operation::{Call, Condition, Seen};
 
 use crate::cluster::Cluster;
@@ -101,15 +101,15 @@ pub fn start_cluster(seed: u64, count: usize) -> Cluster {
     cluster
 }
 
-/// Sets how often the nodes scrub and compare their data.
+/// Changes a setting of the cluster.
 ///
 /// # Errors
 /// If the first node does not accept the setting.
-pub fn set_check_interval(cluster: &mut Cluster, interval: &'static str) -> Result<(), String> {
+pub fn set_setting(cluster: &mut Cluster, name: &'static str, value: &'static str) -> Result<(), String> {
     let keyspace = cluster.inspect_parts(0, |parts| parts.keyspace.clone()).ok_or("n0 is not running")?;
     let set = async move {
         let timeout = std::time::Duration::from_secs(10);
-        keyspace.set_cluster_setting(settings::CHECK_INTERVAL.name, interval, &Author::Node, timeout).await
+        keyspace.set_cluster_setting(name, value, &Author::Node, timeout).await
     };
     spawn_on(cluster, 0, set).try_wait(cluster)?.map_err(|error| error.to_string())
 }

@@ -6,7 +6,7 @@ use std::fs::File;
 use muster_sim::cluster::Cluster;
 use muster_sim::faults::Fault;
 use muster_sim::run::{Plan, run};
-use muster_sim::scene::{ask, put, run_for, set_check_interval, start_cluster, until};
+use muster_sim::scene::{ask, put, run_for, set_setting, start_cluster, until};
 use muster_sim_runtime::disk::{BadBlock, Moment};
 use muster_test_support::history::operation::{Call, Freshness, Seen};
 
@@ -47,7 +47,7 @@ fn fail_power_during_a_repair(sync: u64, moment: Moment) -> bool {
         assert!(ask(&cluster, 0, put(&"x".repeat(1_500))).wait(&mut cluster).is_acked());
     }
     // A first repair flushes these writes. Only the log has the next write, in the same segment.
-    set_check_interval(&mut cluster, "2s").unwrap();
+    set_setting(&mut cluster, "check_interval", "2s").unwrap();
     break_log(&mut cluster, 4096);
     until(&mut cluster, "a repair", |cluster| (count_repairs(cluster) == 1).then_some(()));
     assert!(ask(&cluster, 0, put("last")).wait(&mut cluster).is_acked());

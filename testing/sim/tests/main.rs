@@ -20,3 +20,4 @@ mod seeds;
 mod slow_disks;
 mod starved;
 mod stopped_raft;
+mod voters;

@@ -61,6 +61,34 @@ fn a_write_counts_once_if_its_coordinator_dies() {
     assert!(acked.iter().all(|value| found.contains(value)), "{acked:?}, {found:?}");
 }
 
+/// The pauses end before, during and after the failover. Each write adds a sibling, so a duplicate would show.
+#[test]
+fn a_stuttering_owner_causes_no_unknown_outcome_or_duplicate() {
+    let cluster = &mut start(3, 3);
+    let [first, second, third] = owners(cluster);
+    let mut written = Vec::new();
+    for pause in (10..200).step_by(10) {
+        // Let the nodes forget the previous pause.
+        run_for(cluster, 1_100);
+        cluster.sim.pause(first);
+        let responses = [(second, 1), (third, 20_000)].map(|(node, length)| {
+            let value = format!("{pause:3}-{node:length$}");
+            written.push(value.clone());
+            begin(cluster, node, "key", Some(RingWrite { value: Some(value), context: Some(VersionVector::default()) }))
+        });
+        run_for(cluster, pause);
+        cluster.sim.resume(first);
+        for response in responses {
+            assert!(matches!(response.wait(cluster), RingResponse::Found(_)), "after a pause of {pause} ms");
+        }
+    }
+    settle(cluster);
+    let mut found = perform(cluster, first, "key", None);
+    found.sort();
+    written.sort();
+    assert!(found == written, "{} values instead of {}", found.len(), written.len());
+}
+
 /// The second owner cannot hear the first one, so it repeats a write itself. Meanwhile the first owner gives the third
 /// one newer versions. Then it fails, so no further attempt could get its vote.
 #[test]
