@@ -204,6 +204,11 @@ async fn nodes_wait_for_a_bootstrap_node_killed_after_the_record() {
         (nodes.nodes.len() == 2).then_some(())
     })
     .await;
+    let waiting = format!("waiting for cluster {} to admit this node", ids[0]);
+    eventually("both other nodes have decided to wait", SOON, async || {
+        (cluster.nodes.iter().filter(|node| node.process.has_logged(&waiting)).count() == 2).then_some(())
+    })
+    .await;
     tokio::time::sleep(LONG_ENOUGH).await;
     no_node_accepts_a_write(&mut cluster).await;
     assert_eq!(recorded(&cluster).await, ids, "no other cluster is bootstrapped");

@@ -90,7 +90,8 @@ async fn a_request_that_the_client_gave_up_does_not_arrive_later() {
     let client = client.build().unwrap();
     eventually("an open connection", SOON, async || client.put("first", "x").await.ok()).await;
     net.cut(0);
-    client.put("late", "x").await.unwrap_err();
+    let error = client.put("late", "x").await.unwrap_err();
+    assert_eq!(error.outcome(), muster_api::error::Outcome::Unknown, "the request must be in the socket's buffer");
     sleep(time_limit).await;
     net.heal(0);
     // TCP would send the request again 3 s and 6 s after the first time.

@@ -215,10 +215,9 @@ async fn new_nodes_wait_for_the_survivor_with_a_wiped_registry() {
         cluster.nodes[node].start().await;
     }
     recover(cluster.nodes[survivor].dir(), &["--confirm", &old.to_string()]).await.exits(0);
-    // Longer than a registry without data waits before it lets a cluster bootstrap. Here, bootstrapping needs three
-    // nodes.
-    tokio::time::sleep(Duration::from_secs(4)).await;
     for node in lost {
+        let is_waiting = async || cluster.nodes[node].process.has_logged("2 of 3").then_some(());
+        eventually("the registry has told the node to wait for a third one", SOON, is_waiting).await;
         assert_eq!(cluster.status(node).await.cluster_id, None, "a second cluster was bootstrapped");
     }
     cluster.nodes[survivor].start().await;

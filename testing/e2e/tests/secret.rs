@@ -217,11 +217,14 @@ async fn a_secret_file_that_hangs_blocks_no_request() {
     let profile = site.add_app().await;
     std::fs::remove_file(site.file("secret")).unwrap();
     system("mkfifo", &[&site.file("secret")]).await.exits(0);
-    // The node looks at the file every second or so. Each client makes a new TLS handshake.
-    for _ in 0..10 {
-        Http::with(&profile).put(site.url("/kv/k"), "").ok().await;
-        tokio::time::sleep(Duration::from_millis(500)).await;
-    }
+    // Each client makes a new TLS handshake.
+    let put = async || Http::with(&profile).put(site.url("/kv/k"), "").ok().await;
+    eventually("the node has looked at the pipe", SOON, async || {
+        put().await;
+        site.cluster.nodes[0].process.has_logged("not a regular file").then_some(())
+    })
+    .await;
+    put().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

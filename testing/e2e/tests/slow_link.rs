@@ -100,8 +100,8 @@ async fn writes_during_a_snapshot_do_not_cause_another() {
         write(&cluster, leader, key, &mut value).await;
     }
     let last = index(&cluster, leader, "last_log").await;
-    // The leader checks its log every second. It must not purge the entries that follow the snapshot.
-    tokio::time::sleep(Duration::from_secs(3)).await;
+    // The leader must not purge the entries that follow the snapshot.
+    looked(&cluster, leader).await;
     net.remove_bandwidth_limit(away);
     eventually("the follower has caught up", 2 * SOON, async || {
         let series = "muster_raft_applied_index";

@@ -147,8 +147,15 @@ async fn a_damaged_archive_keeps_its_last_good_snapshot_while_uploads_fail() {
     for part in ["/log/", "/snapshots/"] {
         fs::remove_file(it.objects(part).last().unwrap()).unwrap();
     }
-    // The damaged snapshot becomes older than the retention, which then runs twice.
-    tokio::time::sleep(Duration::from_secs(45)).await;
+    // The damaged snapshot becomes older than the retention. A run of retention then deletes an unfinished snapshot.
+    tokio::time::sleep(Duration::from_secs(21)).await;
+    let snapshot = good_chunk.parent().unwrap();
+    let id = snapshot.file_name().unwrap().to_str().unwrap().replace(|c: char| c.is_ascii_hexdigit(), "0");
+    let unfinished = snapshot.with_file_name(id).join(good_chunk.file_name().unwrap());
+    for _ in 0..2 {
+        fs::create_dir_all(unfinished.parent().unwrap()).and_then(|()| fs::write(&unfinished, "")).unwrap();
+        eventually("retention runs", 2 * SOON, async || (!unfinished.exists()).then_some(())).await;
+    }
     assert!(good_chunk.exists());
 
     drop(outage);
