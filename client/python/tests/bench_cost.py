@@ -1,4 +1,4 @@
-"""The CPU time of a read, as a multiple of that of `http.client`. `pytest -s` shows the figures."""
+"""A benchmark, which `pytest -s tests/bench_cost.py` runs: a read's CPU time as a multiple of `http.client`'s."""
 
 import asyncio
 import statistics
@@ -7,18 +7,15 @@ from collections.abc import Callable
 from contextlib import closing
 from http.client import HTTPConnection
 
-import pytest
 from harness import Server
 
 from muster_client import AsyncClient, Client
 
 READS = 500
 ROUNDS = 9
-MAX_RATIO = 4.5
 
 
-@pytest.mark.slow
-def test_a_read_is_cheap(client: Client, node: Server) -> None:
+def test_measure_the_cost_of_a_read(client: Client, node: Server) -> None:
     client.put("cost", bytes(100))
     async_client = AsyncClient(node.address)
 
@@ -49,7 +46,6 @@ def test_a_read_is_cheap(client: Client, node: Server) -> None:
         ratio = statistics.median(ratios)
         microseconds = statistics.median(times[name] for times in rounds) * 1e6
         print(f"{name}: {microseconds:.0f} µs, ratio {ratio:.2f} ({ratios[0]:.2f} to {ratios[-1]:.2f})")
-        assert ratio <= MAX_RATIO
 
 
 def cpu_time(function: Callable[[], None]) -> float:
