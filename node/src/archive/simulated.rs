@@ -7,8 +7,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use futures_util::{FutureExt, TryStreamExt};
 use muster_cluster::keyring::Keyring;
 use muster_cluster::world;
 use muster_common::archive::PointFlags;
@@ -33,6 +33,12 @@ pub fn reset() {
     STORE.set(Some(Arc::new(InMemory::new())));
     LATE_UPLOADS.take();
     FAILURE_PERCENT.set(0);
+}
+
+/// Returns the names of all objects in the bucket.
+pub fn object_names() -> BTreeSet<String> {
+    let names = store().map(|store| store.list(None).map_ok(|object| object.location.to_string()).try_collect());
+    names.and_then(FutureExt::now_or_never).and_then(Result::ok).unwrap_or_default()
 }
 
 /// Lets the late uploads arrive, newest first, and returns their number.

@@ -1,6 +1,7 @@
 //! All tests of whole nodes, in one program: it is built faster than one for each file.
 #![cfg(simulated)]
 
+mod archive;
 mod bad_blocks;
 mod crash_points;
 mod distance;

@@ -88,20 +88,6 @@ fn a_restore_refuses_a_time_during_a_jump_of_the_clock() {
     assert_eq!(transcripts.filter(|transcript| transcript.contains("ClockJump")).take(4).count(), 4);
 }
 
-/// In this run, a snapshot is taken while the clock is an hour behind, and the snapshots before it then grow old.
-#[test]
-fn retention_does_not_hide_a_jump_of_the_clock() {
-    let seed = 1_798_950_885;
-    copies::run(seed, Configuration::draw(seed)).unwrap();
-}
-
-/// In this run, the leader reads the timeline of a clone between the uploads of its key and its first manifest.
-#[test]
-fn a_leader_notices_a_timeline_that_it_first_saw_half_created() {
-    let seed = 1_798_920_787;
-    copies::run(seed, Configuration::draw(seed)).unwrap();
-}
-
 /// The second run has to share the processors, so it takes longer.
 #[test]
 #[ignore = "keeps all cores busy"]

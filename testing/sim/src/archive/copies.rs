@@ -25,6 +25,8 @@ use crate::scene::{ask, run_for, spawn, until};
 
 const HOUR: i64 = 3_600_000;
 const POLL_INTERVAL: Millis = 100;
+const ONE_NODE: Configuration =
+    Configuration { nodes: 1, replicas: 0, ring: false, archive: true, peer_keys: false, held_version: false };
 
 type Keys = BTreeSet<String>;
 
@@ -66,6 +68,67 @@ struct Scenario {
 /// # Errors
 /// The transcript, with the violation as its last part.
 pub fn run(seed: u64, configuration: Configuration) -> Result<String, String> {
+    run_script(seed, configuration, Scenario::play_all)
+}
+
+/// A snapshot is taken while the clock is an hour behind, and the snapshots before it then grow old.
+///
+/// # Errors
+/// Like [`run`].
+pub fn outlive_a_snapshot_of_a_slow_clock() -> Result<String, String> {
+    run_script(1, ONE_NODE, |this| {
+        this.mark_time();
+        this.cluster.sim.move_clock(0, -HOUR);
+        let before = simulated::object_names();
+        this.write(0);
+        until(&mut this.cluster, "a snapshot", |_| {
+            simulated::object_names().difference(&before).any(|name| name.contains("/snapshots/")).then_some(())
+        });
+        run_for(&mut this.cluster, 5_000);
+        this.cluster.sim.move_clock(0, HOUR);
+        this.has_clock_jumped = true;
+        (0..40).try_for_each(|_| {
+            this.write(0);
+            run_for(&mut this.cluster, 1_000);
+            this.check_marks()
+        })
+    })
+}
+
+/// The leader reads the timeline of a clone between the uploads of its key and its first manifest.
+///
+/// # Errors
+/// Like [`run`].
+pub fn meet_a_half_created_timeline() -> Result<String, String> {
+    run_script(1, ONE_NODE, |this| {
+        // The clone lacks a write, so it cannot continue production's timeline.
+        this.copy_disks();
+        this.write(0);
+        // A new leader reads all timelines at its first three heartbeats.
+        run_for(&mut this.cluster, 4 * HEARTBEAT);
+        let is_key = |name: &&String| name.contains("/keys/");
+        let before = simulated::object_names();
+        this.cluster.start_alone(1);
+        until(&mut this.cluster, "a new key", |_| simulated::object_names().difference(&before).find(is_key).map(drop));
+        this.cluster.sim.pause(1);
+        run_for(&mut this.cluster, 2 * HEARTBEAT);
+        this.cluster.sim.resume(1);
+        this.sides.push(Side { machines: 1..2, ..Side::default() });
+        this.write(1);
+        this.last_clone = Some(now());
+        (0..4 * HEARTBEAT / 1_000).try_for_each(|_| {
+            run_for(&mut this.cluster, 1_000);
+            this.observe(0);
+            this.check_plain_restore()
+        })
+    })
+}
+
+fn run_script(
+    seed: u64,
+    configuration: Configuration,
+    script: fn(&mut Scenario) -> Result<(), String>,
+) -> Result<String, String> {
     let size = if configuration.nodes == 3 { 3 } else { 1 };
     let mut cluster = Configuration { nodes: 2 * size, replicas: 0, ..configuration }.create_cluster(seed);
     simulated::reset();
@@ -84,16 +147,16 @@ pub fn run(seed: u64, configuration: Configuration) -> Result<String, String> {
         has_clock_jumped: false,
         transcript: Vec::new(),
     };
-    let result = this.play_all();
+    this.start(0);
+    this.cluster.set_bootstrapped();
+    this.wait_until_archived();
+    let result = script(&mut this);
     let transcript = this.transcript.join(", ");
     result.map(|()| transcript.clone()).map_err(|violation| format!("{transcript}: {violation}"))
 }
 
 impl Scenario {
     fn play_all(&mut self) -> Result<(), String> {
-        self.start(0);
-        self.cluster.set_bootstrapped();
-        self.wait_until_archived();
         for _ in 0..2 {
             let scenes = [Scene::Clone, Scene::Clone, Scene::Clone, Scene::Drill, Scene::ClockJump, Scene::Restart];
             let scene = scenes[self.cluster.sim.draw(0..scenes.len())];
@@ -128,12 +191,17 @@ impl Scenario {
         self.work(1..HEARTBEAT)
     }
 
-    fn run_clone(&mut self) -> Result<(), String> {
+    fn copy_disks(&self) {
         let size = self.sides[0].machines.end;
         for node in 0..size {
             let [from, to] = [node, node + size].map(|node| self.cluster.directory().join(format!("n{node}")));
             disk::keep(&from).and_then(|()| std::fs::rename(from.with_extension("kept"), to)).expect("a copy");
         }
+    }
+
+    fn run_clone(&mut self) -> Result<(), String> {
+        let size = self.sides[0].machines.end;
+        self.copy_disks();
         self.work(0..HEARTBEAT / 2)?;
         self.sides.push(Side { machines: size..2 * size, ..Side::default() });
         self.last_clone = Some(now());
