@@ -10,9 +10,9 @@ use muster_api::ErrorCode;
 use muster_api::cluster::{MemberState, Status};
 use muster_api::kv::Page;
 use muster_client::Client;
-use tempfile::TempDir;
 use uuid::Uuid;
 
+use crate::TestDir;
 use crate::http::Http;
 use crate::node::Node;
 use crate::registry::RegistryServer;
@@ -45,7 +45,7 @@ pub struct Cluster {
     pub ip: Ipv4Addr,
     args: Vec<String>,
     // Dropped last, so that the processes end before their directories are removed.
-    dir: TempDir,
+    dir: TestDir,
 }
 
 impl Plan {
@@ -80,7 +80,7 @@ impl Plan {
 
     /// Creates the cluster without starting any process.
     pub fn lay(self) -> Cluster {
-        let dir = tempfile::Builder::new().prefix("muster-e2e-").tempdir().expect("a temporary directory");
+        let dir = TestDir::new("e2e");
         let ip = own_loopback();
         let at = registry_address(ip);
         let more: Vec<&str> = self.registry_args.iter().map(String::as_str).collect();

@@ -14,13 +14,12 @@ use muster_etcd_wire::messages::{
 };
 use muster_etcd_wire::{Client, Code, Method, Status};
 use serde_json::{Value, json};
-use tempfile::TempDir;
 use tokio::net::TcpStream;
 
 use crate::cli::{self, CommandOutput};
 use crate::cluster::own_loopback;
 use crate::tap::Tap;
-use crate::{Http, Process, eventually};
+use crate::{Http, Process, TestDir, eventually};
 
 /// 20 s to elect a leader, which takes a second on an idle machine.
 const SOON: Duration = Duration::from_secs(20);
@@ -33,7 +32,7 @@ pub struct Etcd {
     clients: Vec<SocketAddr>,
     _taps: Vec<Tap>,
     // Dropped last, so that the processes end before their directories are removed.
-    dir: TempDir,
+    dir: TestDir,
 }
 
 /// The path of `etcd` or `etcdctl`. The first call on a machine installs them.
@@ -111,7 +110,7 @@ impl Etcd {
 
     /// Like [`Self::start`], with this one-way delay between the members.
     pub async fn start_apart(program: PathBuf, count: usize, way: Option<Duration>, more: &[&str]) -> io::Result<Self> {
-        let dir = tempfile::Builder::new().prefix("muster-etcd-").tempdir()?;
+        let dir = TestDir::new("etcd");
         // etcd needs its ports in advance. No other program uses this address, so they stay free.
         let ip = own_loopback();
         let held: Vec<_> = (0..3 * count).map(|_| TcpListener::bind((ip, 0))).collect::<io::Result<_>>()?;

@@ -24,6 +24,7 @@ pub mod cluster;
 pub mod directory;
 pub mod disk;
 pub mod etcd;
+pub mod evidence;
 pub mod faults;
 pub mod figures;
 pub mod firewall;
@@ -46,6 +47,7 @@ pub mod wait;
 pub mod wire;
 
 pub use cluster::{Cluster, Plan};
+pub use evidence::TestDir;
 pub use history::History;
 pub use http::Http;
 pub use load::Load;

@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 
+use crate::evidence;
 use crate::ready::{self, Ready};
 use crate::wait::until;
 
@@ -348,6 +349,10 @@ impl Drop for Process {
                 let _ = writeln!(text, "{:>10} | {line}", self.name);
             }
             eprint!("=== log of {} ({} of {} lines)\n{text}", self.name, shown.min(lines.len()), lines.len());
+            match evidence::save(format!("{}.log", self.name.replace('/', "-")).as_ref(), lines.join("\n").as_bytes()) {
+                Ok(path) => eprintln!("=== kept {}", path.display()),
+                Err(error) => eprintln!("=== failed to keep the log of {}: {error}", self.name),
+            }
         }
     }
 }

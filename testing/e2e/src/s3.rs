@@ -4,11 +4,9 @@ use std::fs;
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::path::PathBuf;
 
-use tempfile::TempDir;
-
 use crate::cli::system;
 use crate::cluster::{SOON, own_loopback};
-use crate::{Process, eventually};
+use crate::{Process, TestDir, eventually};
 
 /// The archive in a server's only bucket.
 pub const URL: &str = "s3://backups/muster";
@@ -24,18 +22,18 @@ pub struct S3Server {
     /// Where clients connect.
     pub address: SocketAddr,
     /// Holds the server's data, and `ca.pem` if it uses TLS.
-    dir: TempDir,
+    dir: TestDir,
 }
 
 impl S3Server {
     /// Starts MinIO.
     pub async fn minio() -> Self {
-        Self::start_minio(TempDir::new().unwrap(), own_loopback()).await
+        Self::start_minio(TestDir::new("s3"), own_loopback()).await
     }
 
     /// Starts MinIO with a certificate from a private CA.
     pub async fn minio_with_tls() -> Self {
-        let (dir, ip) = (TempDir::new().unwrap(), own_loopback());
+        let (dir, ip) = (TestDir::new("s3"), own_loopback());
         let root = dir.path().display();
         fs::create_dir(dir.path().join("certs")).unwrap();
         for flags in [
@@ -51,7 +49,7 @@ impl S3Server {
         Self::start_minio(dir, ip).await
     }
 
-    async fn start_minio(dir: TempDir, ip: Ipv4Addr) -> Self {
+    async fn start_minio(dir: TestDir, ip: Ipv4Addr) -> Self {
         let (root, address) = (dir.path().display(), SocketAddr::from((ip, 9000)));
         fs::create_dir_all(dir.path().join("data/backups")).unwrap();
         let args = [
@@ -70,7 +68,7 @@ impl S3Server {
 
     /// Starts Garage, which ignores the conditions of a put.
     pub async fn garage() -> Self {
-        let (dir, ip) = (TempDir::new().unwrap(), own_loopback());
+        let (dir, ip) = (TestDir::new("s3"), own_loopback());
         let root = dir.path().display();
         let config = format!("{root}/garage.toml");
         let text = format!(
@@ -105,7 +103,7 @@ impl S3Server {
         ]
     }
 
-    async fn start(mut process: Process, address: SocketAddr, dir: TempDir) -> Self {
+    async fn start(mut process: Process, address: SocketAddr, dir: TestDir) -> Self {
         process.spawn();
         eventually("the S3 server listens", SOON, async || TcpStream::connect(address).ok()).await;
         Self { process, address, dir }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use muster_e2e::cli::{CommandOutput, muster, muster_reading};
 use muster_e2e::cluster::SOON;
 use muster_e2e::process::Process;
-use muster_e2e::{Cluster, Http, binaries, eventually};
+use muster_e2e::{Cluster, Http, TestDir, binaries, eventually};
 
 /// Runs `muster` with a node of the cluster.
 async fn at(cluster: &Cluster, node: usize, args: &[&str]) -> CommandOutput {
@@ -364,7 +364,7 @@ async fn bench() {
 }
 
 /// Starts `muster up` with free ports. Returns the processes that it lists.
-async fn start_up(dir: &tempfile::TempDir) -> (Process, Vec<serde_json::Value>) {
+async fn start_up(dir: &TestDir) -> (Process, Vec<serde_json::Value>) {
     let data = dir.path().join("up").display().to_string();
     let args = ["up", "--nodes", "3", "--dir", &data, "--base-port", "0", "--registry-port", "0", "-o", "json"];
     let mut up = Process::new("up", binaries::program("muster"), args.map(str::to_owned)).with_children();
@@ -383,7 +383,7 @@ async fn start_up(dir: &tempfile::TempDir) -> (Process, Vec<serde_json::Value>) 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Linux"]
 async fn up_continues_without_a_node_that_left() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = TestDir::new("files");
     let (mut up, processes) = start_up(&dir).await;
     let endpoint = processes[1]["http"].as_str().unwrap();
     muster(&["--endpoint", endpoint, "wait", "voters=3"]).await.exits(0);
@@ -406,7 +406,7 @@ async fn up_continues_without_a_node_that_left() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn up() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = TestDir::new("files");
     let http = Http::default();
     for round in 0..2 {
         let (mut up, processes) = start_up(&dir).await;

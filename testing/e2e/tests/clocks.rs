@@ -8,7 +8,7 @@ use std::time::{Duration, Instant, SystemTime};
 use muster_e2e::cli::muster;
 use muster_e2e::clock::{Clock, Shift};
 use muster_e2e::cluster::SOON;
-use muster_e2e::{Cluster, Plan, Process, binaries, eventually, until};
+use muster_e2e::{Cluster, Plan, Process, TestDir, binaries, eventually, until};
 use rustix::time::{ClockId, clock_gettime};
 use serde_json::Value;
 
@@ -29,7 +29,7 @@ async fn a_simulated_clock_changes_no_timers() {
         tokio::task::spawn_blocking(by_a_wrong_clock).await.unwrap();
         return;
     }
-    let directory = tempfile::tempdir().unwrap();
+    let directory = TestDir::new("files");
     let clock = Clock::new(&directory.path().join("clock")).expect("this test needs faketime");
     let args = ["--exact", "a_simulated_clock_changes_no_timers", "--nocapture"];
     let process = Process::new("child", std::env::current_exe().unwrap(), args.map(str::to_owned));
@@ -259,7 +259,7 @@ async fn an_import_does_not_depend_on_the_clock_of_its_machine() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs faketime"]
 async fn a_node_whose_clock_is_in_1970_serves_tls() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = TestDir::new("files");
     let secret = dir.path().join("secret").display().to_string();
     muster(&["secret", "new", &secret]).await.exits(0);
     let flags = ["--secret", &secret];

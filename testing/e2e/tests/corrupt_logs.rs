@@ -5,7 +5,7 @@ use std::fs;
 
 use muster_e2e::cli::{self, CommandOutput};
 use muster_e2e::cluster::SOON;
-use muster_e2e::{Cluster, Plan, eventually};
+use muster_e2e::{Cluster, Plan, TestDir, eventually};
 
 use crate::healing::{file, files, has_quarantine, run, wait_for_log, xor};
 
@@ -104,7 +104,7 @@ async fn a_follower_that_needs_the_corrupt_entry_gets_a_snapshot() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow in a debug build"]
 async fn an_archive_that_needs_the_corrupt_entry_continues_from_a_snapshot() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = TestDir::new("files");
     let (archive, away) = (dir.path().join("archive"), dir.path().join("away"));
     fs::create_dir(&archive).unwrap();
     let location = archive.to_str().unwrap();

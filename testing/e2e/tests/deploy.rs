@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use muster_e2e::cli::muster;
 use muster_e2e::cluster::SOON;
-use muster_e2e::{Cluster, Plan, eventually};
+use muster_e2e::{Cluster, Plan, TestDir, eventually};
 use serde_json::json;
 
 const FILES: [&str; 2] =
@@ -13,7 +13,7 @@ const FILES: [&str; 2] =
 
 #[tokio::test]
 async fn every_metric_in_the_dashboard_and_the_alerts_exists() {
-    let archive = tempfile::tempdir().unwrap();
+    let archive = TestDir::new("files");
     let mut cluster = Plan::new(2).args(&["--archive", archive.path().to_str().unwrap()]).start().await;
     let leader = cluster.leader().await;
     let url = |path| cluster.nodes[leader].url(path);

@@ -6,7 +6,7 @@ use std::fs;
 use muster_e2e::browser::Browser;
 use muster_e2e::cli::muster;
 use muster_e2e::cluster::SOON;
-use muster_e2e::{Plan, Process, eventually};
+use muster_e2e::{Plan, Process, TestDir, eventually};
 
 const PAGE: &str = include_str!("../../../docs/guide/javascript.md");
 
@@ -47,7 +47,7 @@ async fn wait_for_output(process: &Process, text: &str) {
 #[ignore = "needs Chromium and Node.js"]
 async fn the_examples_survive_a_restart_a_proxys_error_and_a_restore() {
     let mut cluster = Plan::new(1).without_registry().start().await;
-    let dir = tempfile::tempdir().unwrap();
+    let dir = TestDir::new("files");
     let [proxy_file, page, script, backup] =
         ["proxy.mjs", "index.html", "example.mjs", "backup"].map(|name| dir.path().join(name).display().to_string());
     fs::write(&proxy_file, PROXY).unwrap();

@@ -3,7 +3,7 @@
 
 use std::fs;
 
-use muster_e2e::{Cluster, Plan, binaries};
+use muster_e2e::{Cluster, Plan, TestDir, binaries};
 use tokio::process::Command;
 
 /// Runs a page of `docs/operations` in an empty directory, against a cluster.
@@ -21,7 +21,7 @@ async fn run_with(page: &str, endpoint: &str, variables: &[(&str, &str)]) {
 }
 
 async fn run_text(text: &str, endpoint: &str, variables: &[(&str, &str)]) {
-    let directory = tempfile::tempdir().unwrap();
+    let directory = TestDir::new("files");
     fs::write(directory.path().join("page.md"), text).unwrap();
     let programs = binaries::program("muster").parent().unwrap().canonicalize().unwrap();
     let output = Command::new(env!("CARGO_BIN_EXE_tutorial"))
@@ -81,7 +81,7 @@ async fn guides_with_curl() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Linux, curl and jq"]
 async fn http_reference() {
-    let archive = tempfile::tempdir().unwrap();
+    let archive = TestDir::new("files");
     let mut cluster = Plan::new(4).args(&["--archive", archive.path().to_str().unwrap()]).start().await;
     let live = cluster.nodes[2].id(&cluster.http).await.to_string();
     let dead = cluster.nodes[3].id(&cluster.http).await.to_string();

@@ -10,7 +10,7 @@ use muster_e2e::cli::{muster, muster_reading};
 use muster_e2e::cluster::SOON;
 use muster_e2e::http::Http;
 use muster_e2e::process::Process;
-use muster_e2e::{Cluster, Plan, binaries, etcd, eventually};
+use muster_e2e::{Cluster, Plan, TestDir, binaries, etcd, eventually};
 use serde_json::{Value, json};
 
 /// Runs a command at the first node, and returns its plain output. All passwords are `secret`.
@@ -197,7 +197,7 @@ async fn json_logs_identify_the_node_peer_term_and_user() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn secure_servers_log_json_and_have_a_plain_port() {
-    let directory = tempfile::tempdir().unwrap();
+    let directory = TestDir::new("files");
     let secret = directory.path().join("secret").display().to_string();
     muster(&["secret", "new", &secret]).await.exits(0);
     for (program, more) in [("muster-node", &["--peer", "127.0.0.1:0"][..]), ("muster-registry", &[])] {

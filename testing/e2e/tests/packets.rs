@@ -9,8 +9,7 @@ use muster_cluster::swim::wire::PACKET_BUDGET;
 use muster_e2e::figures::figure;
 use muster_e2e::keys::new_key;
 use muster_e2e::netns::Net;
-use muster_e2e::{Process, eventually, firewall};
-use tempfile::TempDir;
+use muster_e2e::{Process, TestDir, eventually, firewall};
 
 /// Far longer than any step takes.
 const SOON: Duration = Duration::from_secs(30);
@@ -24,12 +23,12 @@ const FULL: std::ops::RangeInclusive<usize> = PACKET_BUDGET + 8 - 16..=PACKET_BU
 struct Broadcasters {
     net: Net,
     members: Vec<Process>,
-    _directory: TempDir,
+    _directory: TestDir,
 }
 
 async fn broadcasters(address: impl Fn(&Net, usize) -> Result<IpAddr, String>) -> Broadcasters {
     let net = Net::new(3).expect("this test needs root and network namespaces");
-    let directory = TempDir::new().unwrap();
+    let directory = TestDir::new("files");
     let path = |name: String| directory.path().join(name).to_str().unwrap().to_owned();
     fs::write(path("keys".into()), new_key()).unwrap();
     let port = format!("{PORT}");

@@ -13,7 +13,7 @@ use muster_e2e::cli::{CommandOutput, run};
 use muster_e2e::cluster::SOON;
 use muster_e2e::directory::edit;
 use muster_e2e::figures::rounds;
-use muster_e2e::{Cluster, Load, Plan, Process, binaries, eventually};
+use muster_e2e::{Cluster, Load, Plan, Process, TestDir, binaries, eventually};
 
 /// A single node that has been started once and has some data.
 async fn single_node() -> Cluster {
@@ -91,7 +91,7 @@ async fn new_data_is_private_and_wider_modes_get_a_warning() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn variables_of_etcd_get_a_warning_without_their_values() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = TestDir::new("files");
     let args = ["--data-dir", dir.path().to_str().unwrap(), "--http", "127.0.0.1:0", "--peer", "127.0.0.1:0"];
     let node = Process::new("n1", binaries::program("muster-node"), args.map(str::to_owned));
     let mut node = node.with_env("ETCD_ROOT_PASSWORD", "hunter2");
@@ -356,7 +356,7 @@ async fn an_incomplete_last_record_is_removed_and_logged() {
 async fn ports_that_are_in_use() {
     let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = taken.local_addr().unwrap().to_string();
-    let dir = tempfile::tempdir().unwrap();
+    let dir = TestDir::new("files");
     let dir = dir.path().display().to_string();
     for (flag, other) in [("--http", "--peer"), ("--peer", "--http")] {
         let said = run("muster-node", &["--data-dir", &dir, flag, &address, other, "127.0.0.1:0"], b"").await.exits(1);
@@ -374,7 +374,7 @@ async fn ports_that_are_in_use() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_could_never_find_the_others() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = TestDir::new("files");
     let dir = dir.path().display().to_string();
     let at = ["--data-dir", &dir, "--http", "127.0.0.1:0", "--peer", "127.0.0.1:8066"];
     let said = run("muster-node", &[&at[..], &["--bootstrap-expect", "3"]].concat(), b"").await.exits(1);

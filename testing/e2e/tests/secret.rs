@@ -14,21 +14,20 @@ use muster_e2e::cluster::SOON;
 use muster_e2e::figures::figure;
 use muster_e2e::http::Http;
 use muster_e2e::process::status_bytes;
-use muster_e2e::{Cluster, Load, Plan, Process, binaries, eventually, raw_sockets};
+use muster_e2e::{Cluster, Load, Plan, Process, TestDir, binaries, eventually, raw_sockets};
 use serde_json::json;
-use tempfile::TempDir;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 
 struct Secured {
     cluster: Cluster,
-    files: TempDir,
+    files: TestDir,
 }
 
 impl Secured {
     /// Makes a secret, and adds it to the flags of all servers.
     async fn new(cluster: Cluster, flags: &[&str]) -> Self {
-        let mut this = Self { cluster, files: TempDir::new().unwrap() };
+        let mut this = Self { cluster, files: TestDir::new("files") };
         let secret = this.file("secret");
         muster(&[&["secret", "new", &secret], flags].concat()).await.exits(0);
         let nodes = this.cluster.nodes.iter_mut().map(|node| &mut node.process);

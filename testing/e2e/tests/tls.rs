@@ -12,7 +12,7 @@ use muster_client::http::{Credentials, Source};
 use muster_e2e::cli::{muster, muster_reading, run};
 use muster_e2e::cluster::SOON;
 use muster_e2e::etcd::etcdctl;
-use muster_e2e::{Http, Plan, eventually};
+use muster_e2e::{Http, Plan, TestDir, eventually};
 
 /// Makes `NAME.pem` and `NAME.key`. Without a signer, it is a CA.
 fn certificate(dir: &Path, name: &str, signer: Option<&str>, ip: &str) {
@@ -31,7 +31,7 @@ fn certificate(dir: &Path, name: &str, signer: Option<&str>, ip: &str) {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs etcd"]
 async fn certificates_guard_nodes_and_registry_and_can_be_renewed() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = TestDir::new("files");
     let file = |name: &str| dir.path().join(name).display().to_string();
     let ca = file("ca.pem");
     let token = file("token");

@@ -15,7 +15,7 @@ use muster_e2e::cli::{muster, system};
 use muster_e2e::cluster::{SOON, own_loopback};
 use muster_e2e::figures::figure;
 use muster_e2e::http::{Http, Response};
-use muster_e2e::{Cluster, History, Load, Plan, binaries, etcd, eventually};
+use muster_e2e::{Cluster, History, Load, Plan, TestDir, binaries, etcd, eventually};
 use muster_etcd_wire::messages::RangeRequest;
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -150,7 +150,7 @@ async fn has_version(cluster: &Cluster, version: u16) {
 /// An upgraded node must serve etcd's API and backups, and another node must see its write.
 async fn serves_grpc_and_backups(cluster: &Cluster, new: usize, other: usize) {
     let endpoint = cluster.endpoint(new);
-    let backup = tempfile::tempdir().unwrap();
+    let backup = TestDir::new("files");
     let revision = etcd::put(&etcd::connect(&endpoint).await.unwrap(), "grpc", "new", 0).await;
     let read = cluster.http.get(cluster.nodes[other].url("/kv/grpc")).query("min_revision", revision).ok().await;
     assert_eq!(read.text(), "new");
@@ -370,7 +370,7 @@ async fn restores_archive(cluster: &mut Cluster, archive: &str, program: PathBuf
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs the previous release"]
 async fn a_held_upgrade_is_rolled_back_with_all_writes_or_finalized() {
-    let archive_dir = tempfile::tempdir().unwrap();
+    let archive_dir = TestDir::new("files");
     let archive = archive_dir.path().to_str().unwrap();
     let mut cluster =
         old_cluster_with(&["--hold-version", "--archive", archive, "--archive-snapshot-interval", "5s"]).await;

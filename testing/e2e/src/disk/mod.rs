@@ -114,5 +114,12 @@ impl Drop for Disk {
         // Unmount without waiting. A network namespace created in the meantime has a copy of the mount, and may exist
         // for long.
         drop(self.session.take());
+        if std::thread::panicking() {
+            let name = Path::new(self.path().file_name().unwrap_or_default());
+            for file in self.files() {
+                self.rot(&file, |content| crate::evidence::save(&name.join(&file), content));
+            }
+            eprintln!("=== kept the files of {} beside the logs", self.path().display());
+        }
     }
 }

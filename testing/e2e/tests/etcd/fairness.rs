@@ -10,7 +10,7 @@ use futures_util::future::join_all;
 use muster_e2e::cli::muster_reading;
 use muster_e2e::cluster::SOON;
 use muster_e2e::etcd::{connect, prefix, put, range};
-use muster_e2e::{Cluster, Http, Plan, binaries, eventually, raw_sockets};
+use muster_e2e::{Cluster, Http, Plan, TestDir, binaries, eventually, raw_sockets};
 use muster_etcd_wire::messages::*;
 use muster_etcd_wire::{Client, Method, Status, Stream};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -262,7 +262,7 @@ async fn crowd(to: SocketAddr) -> Vec<TcpStream> {
 #[ignore = "needs Linux"]
 async fn connections_without_credentials_are_closed_first() {
     let mut cluster = Plan::new(1).lay();
-    let directory = tempfile::tempdir().unwrap();
+    let directory = TestDir::new("files");
     cluster.run_as(|name| {
         let script = directory.path().join(name);
         let text = format!("#!/bin/sh\nulimit -n 200\nexec {} \"$@\"\n", binaries::program(name).display());
