@@ -1,5 +1,5 @@
-# Runs the process tests that the gate ignores. Some of them assert durations, so each step of .ci/release gets a
-# runner to itself. A step that is skipped fails its job.
+# Runs the checks that the gate leaves out, with ten times as long for seeds and tortures. Some tests assert durations, so
+# each step of .ci/release gets a runner to itself. A step that is skipped fails its job.
 name: Nightly
 
 on:
@@ -12,6 +12,8 @@ permissions:
 
 env:
   RUSTUP_TOOLCHAIN: "1.95"
+  MUSTER_EFFORT: "10"
+  MUSTER_PROFILE: simulated-long
 
 jobs:
   tests:
@@ -20,9 +22,9 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        step: [processes, upgrade, browser]
+        step: [processes, upgrade, browser, tortures, store, simulation, seeds, operator]
     runs-on: ubuntu-24.04
-    timeout-minutes: 180
+    timeout-minutes: 240
     steps:
       - uses: actions/checkout@v5
         with:
@@ -36,3 +38,10 @@ jobs:
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
       - name: Run the tests as root, for network namespaces and simulated disks
         run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" .ci/release ${{ matrix.step }}
+      - if: failure()
+        run: sudo tar --ignore-failed-read -czf evidence.tar.gz target/release-checks /tmp/muster-*
+      - if: failure()
+        uses: actions/upload-artifact@v4
+        with:
+          name: ${{ matrix.step }}
+          path: evidence.tar.gz
