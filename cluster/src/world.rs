@@ -11,10 +11,11 @@ pub use system::*;
 
 #[cfg(not(simulated))]
 mod system {
+    use std::any::Any;
     pub use std::hash::RandomState;
     use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-    pub use tokio::task::spawn_blocking;
+    use tokio::task::JoinError;
     use uuid::Uuid;
 
     /// Sockets.
@@ -38,6 +39,15 @@ mod system {
         Uuid::new_v4()
     }
 
+    /// Like [`tokio::task::spawn_blocking`]. It erases the types, so that tokio's task is not compiled for each caller.
+    pub fn spawn_blocking<T: Send + 'static, F: FnOnce() -> T + Send + 'static>(
+        run: F,
+    ) -> impl Future<Output = Result<T, JoinError>> + use<T, F> {
+        let run: Box<dyn FnOnce() -> Box<dyn Any + Send> + Send> = Box::new(|| Box::new(run()));
+        let task = tokio::task::spawn_blocking(run);
+        async { task.await.map(|output| *output.downcast().unwrap_or_else(|_| unreachable!("`run` returns a T"))) }
+    }
+
     /// Runs a function on its own thread, without waiting for it.
     pub fn detach(run: impl FnOnce() + Send + 'static) {
         std::thread::spawn(run);
@@ -46,6 +56,8 @@ mod system {
 
 #[cfg(simulated)]
 mod simulated {
+    use std::pin::Pin;
+
     pub use muster_sim_runtime::{disk, net, now, uuid, wall_clock};
     use tokio::task::JoinHandle;
 
@@ -59,7 +71,8 @@ mod simulated {
 
     /// Runs a function as a task. A real thread would make runs nondeterministic.
     pub fn spawn_blocking<T: Send + 'static>(run: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
-        tokio::spawn(async move { run() })
+        let task: Pin<Box<dyn Future<Output = T> + Send>> = Box::pin(async move { run() });
+        tokio::spawn(task)
     }
 
     /// Runs a function on the calling thread, because a real thread would make runs nondeterministic.

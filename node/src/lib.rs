@@ -10,6 +10,7 @@
 //! - [`flags`]: command-line flags and configuration.
 //! - `clock`: the cluster's wall-clock time, which tolerates a wrong clock on one node.
 //! - `uptime`: a clock that also runs while the machine is suspended.
+//! - `tasks`: spawns and joins futures.
 //!
 //! Below them is the crate `muster-store`, with the data model and all data on disk.
 #![cfg_attr(
@@ -28,4 +29,5 @@ pub mod peers;
 pub mod raft;
 pub mod service;
 pub mod startup;
+mod tasks;
 mod uptime;

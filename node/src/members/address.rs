@@ -6,7 +6,6 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use log::{info, warn};
 use muster_common::warnings;
 use tokio::net::lookup_host;
@@ -15,6 +14,7 @@ use tokio::time::{sleep, timeout};
 use super::context::NodeContext;
 use super::discovery::Discovery;
 use crate::members::route;
+use crate::tasks::join_all;
 
 /// How often a node checks its address. This is about the time that other nodes take to declare it failed.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);

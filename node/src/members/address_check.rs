@@ -16,7 +16,6 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use bytes::BytesMut;
-use futures_util::future::join_all;
 use muster_cluster::runtime::{Cluster, OpenError, Peer};
 use serde::{Deserialize, Serialize};
 use tokio::io::AsyncWriteExt;
@@ -30,6 +29,7 @@ use super::discovery::Discovery;
 use crate::peers::frame::{self, FrameReader};
 use crate::peers::greeting::{self, Hello, Welcome};
 use crate::peers::{NO_PROTOCOL, PeerStream};
+use crate::tasks::join_all;
 
 /// The stream kind of address checks.
 pub(crate) const ADDRESS_STREAM: u8 = 22;

@@ -16,6 +16,7 @@ use uuid::Uuid;
 use super::address::{OwnAddress, ResolveError};
 use super::context::NodeContext;
 use super::member_list::{MemberList, NodeMetadata, Phase};
+use crate::tasks;
 
 /// Why gossip cannot start.
 #[derive(Debug, thiserror::Error)]
@@ -99,7 +100,7 @@ impl Gossip {
         }
         let (cluster, incoming) = Cluster::start(options, udp, tcp).await?;
         if let Some(file) = context.peer_keys.clone() {
-            tokio::spawn(file.apply_key_changes_to_gossip(cluster.clone()));
+            tasks::spawn(file.apply_key_changes_to_gossip(cluster.clone()));
         }
         let members = spawn_member_list_updater(&cluster);
         let (own, published) = watch::channel(own);
@@ -153,7 +154,7 @@ fn spawn_member_list_updater(cluster: &Cluster) -> watch::Receiver<Arc<MemberLis
     let mut views = cluster.watch_members();
     let read = |view: &View| Arc::new(MemberList::from_gossip_members(&view.members));
     let (members, seen) = watch::channel(read(&views.borrow_and_update().clone()));
-    tokio::spawn(async move {
+    tasks::spawn(async move {
         while views.changed().await.is_ok() {
             let next = read(&views.borrow_and_update().clone());
             // Probe results change constantly, so don't wake subscribers for them.

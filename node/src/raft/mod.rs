@@ -87,6 +87,7 @@ pub(crate) use wire::{CALL_STREAM, LeaseCall, Refusal};
 use crate::members::member_list::MemberList;
 use crate::peers::Peers;
 use crate::peers::rpc::RpcClient;
+use crate::tasks;
 
 /// How long a leader that is shutting down waits for its successor. A transfer takes a few milliseconds, and some hosts
 /// give a container only a second to stop.
@@ -256,10 +257,10 @@ impl Replication {
             activity,
         };
         let tasks = [
-            tokio::spawn(campaign::run_election_driver(election, campaigning)),
-            tokio::spawn(options::run_heartbeat_timer(view.clone(), options.clone())),
-            tokio::spawn(reads.clone().run_freshness_checks(progress)),
-            tokio::spawn(compaction::run_log_compaction(
+            tasks::spawn(campaign::run_election_driver(election, campaigning)),
+            tasks::spawn(options::run_heartbeat_timer(view.clone(), options.clone())),
+            tasks::spawn(reads.clone().run_freshness_checks(progress)),
+            tasks::spawn(compaction::run_log_compaction(
                 view.clone(),
                 storage.clone(),
                 health.clone(),
@@ -267,13 +268,13 @@ impl Replication {
                 min_log_index.clone(),
                 options.compaction,
             )),
-            tokio::spawn(health.clone().run()),
-            tokio::spawn(controller.run()),
-            tokio::spawn(step_down::transfer_leadership_when_unfit(transfer.clone())),
-            tokio::spawn(check_quorum::run_quorum_check(transfer.clone(), calls.clone())),
-            tokio::spawn(guard.clone().run()),
-            tokio::spawn(lineage.clone().record_term_jumps(proposer.clone())),
-            tokio::spawn(leases.clone().run()),
+            tasks::spawn(health.clone().run()),
+            tasks::spawn(controller.run()),
+            tasks::spawn(step_down::transfer_leadership_when_unfit(transfer.clone())),
+            tasks::spawn(check_quorum::run_quorum_check(transfer.clone(), calls.clone())),
+            tasks::spawn(guard.clone().run()),
+            tasks::spawn(lineage.clone().record_term_jumps(proposer.clone())),
+            tasks::spawn(leases.clone().run()),
         ];
         Ok(Arc::new(Self {
             view,

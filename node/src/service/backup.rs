@@ -26,6 +26,7 @@ use uuid::Uuid;
 
 use crate::service::admin::Admin;
 use crate::service::ring::{RingError, RingScan};
+use crate::tasks;
 
 /// The size of one chunk of the backup stream. It must stay below the 4 MiB message limit of gRPC clients.
 const CHUNK_BYTES: usize = 256 << 10;
@@ -115,7 +116,7 @@ impl Admin {
         };
         // Buffer only one chunk, so that a slow client applies backpressure.
         let (pieces, mut written) = mpsc::channel(1);
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             let _permit = permit;
             if let Err(error) = write_backup(reader, ring, summary, pieces.clone()).await
                 && !pieces.is_closed()

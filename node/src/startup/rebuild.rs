@@ -7,7 +7,6 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use muster_client::http::{Credentials, Registry};
 use muster_cluster::world;
 use muster_store::datadir::identity::Identity;
@@ -25,6 +24,7 @@ use crate::peers::{Peers, ReportedCluster};
 use crate::service::healer::rebuild::{DECISION_TIMEOUT, RebuildCause, RebuildRefusal, RebuildRequest};
 use crate::service::healer::wire::{HEALER_STREAM, HealerCall, HealerResponse};
 use crate::service::readiness::WaitKind;
+use crate::tasks::join_all;
 
 /// The pause after a refusal.
 const RETRY_DELAY: Duration = Duration::from_secs(2);

@@ -204,11 +204,11 @@ impl StoreShared {
             return;
         }
         let shared = self.clone();
-        spawn_blocking(move || {
+        drop(spawn_blocking(move || {
             muster_common::warnings::track_task("purge the ring's log", &shared.purge_log());
             shared.publish_merge_space_needed();
             shared.is_purging.store(false, Ordering::Relaxed);
-        });
+        }));
     }
 }
 

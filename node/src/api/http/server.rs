@@ -21,6 +21,7 @@ use tokio::task::JoinHandle;
 use super::response;
 use crate::api::{AppState, activity, etcd, security};
 use crate::service::readiness::Waiting;
+use crate::tasks;
 
 /// The listen backlog. It is large because all clients may reconnect at once, for example after the leader failed.
 const BACKLOG: u32 = 1_024;
@@ -98,10 +99,10 @@ impl BoundSocket {
         let (in_use, released) = mpsc::channel(1);
         let app = Arc::new(AppState { _in_use: Some(in_use), ..app });
         app.admin.inspector.set_handler(Arc::<AppState>::downgrade(&app));
-        tokio::spawn(refresh_staleness(Arc::downgrade(&app)));
-        tokio::spawn(activity::sample_periodically(Arc::downgrade(&app)));
-        tokio::spawn(security::keep_auth_enabled(Arc::downgrade(&app)));
-        tokio::spawn(security::gossip_auth_status(
+        tasks::spawn(refresh_staleness(Arc::downgrade(&app)));
+        tasks::spawn(activity::sample_periodically(Arc::downgrade(&app)));
+        tasks::spawn(security::keep_auth_enabled(Arc::downgrade(&app)));
+        tasks::spawn(security::gossip_auth_status(
             app.keyspace.subscribe_users(),
             app.admin.lifecycle.metadata.clone(),
         ));
@@ -146,7 +147,7 @@ impl BoundSocket {
         let site = SiteConfig { add_headers: Some(Arc::new(add_headers)), has_users: true, grpc, ..site };
         let server = muster_listener::serve(self.listener, limits, site, routes)?;
         let handle = server.handle();
-        Ok(RunningServer { app, handle, task: tokio::spawn(server), released })
+        Ok(RunningServer { app, handle, task: tasks::spawn(server), released })
     }
 
     /// Starts a standby server, which runs as long as `runtime` does.

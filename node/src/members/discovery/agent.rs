@@ -21,6 +21,7 @@ use uuid::Uuid;
 use super::schedule::Schedule;
 use super::status::{ClusterStatus, LastResponse, RegistryResponse, merge_registry_responses, successful_responses};
 use crate::members::route;
+use crate::tasks::join_all;
 
 /// The grace period before reporting that a cluster has no registered members. Having no members is normal for a short
 /// time in a new cluster, or when all nodes restart.
@@ -229,7 +230,7 @@ impl Discovery {
                 );
             }
         });
-        futures_util::future::join_all(goodbyes).await;
+        join_all(goodbyes).await;
     }
 }
 

@@ -17,6 +17,7 @@ use uuid::Uuid;
 
 use super::agent::{Discovery, DiscoveryState};
 use super::status::ClusterStatus;
+use crate::tasks::join_all;
 
 /// How long to wait for [`DiscoveryState`] to show a cluster that a registry has just named in a response. A node
 /// without a cluster polls each registry several times within this period.
@@ -89,7 +90,7 @@ impl Discovery {
         let Some((first, others)) = self.shared.registries.split_first() else { return Ok(()) };
         self.record_bootstrap_in_registry(first, cluster_id, true).await?;
         let others = others.iter().map(|registry| self.record_bootstrap_in_registry(registry, cluster_id, false));
-        futures_util::future::join_all(others).await.into_iter().collect()
+        join_all(others).await.into_iter().collect()
     }
 
     async fn record_bootstrap_in_registry(
@@ -125,7 +126,7 @@ impl Discovery {
                 );
             }
         });
-        futures_util::future::join_all(released).await;
+        join_all(released).await;
         // The caller may know the winner only from a refusal. Without this wait, it would be advised to bootstrap again.
         let mut states = self.subscribe_state();
         let caught_up = states.wait_for(|state| state.status == ClusterStatus::Cluster(winner));

@@ -32,6 +32,7 @@ use uuid::Uuid;
 
 use super::frame::{self, FrameReader};
 use super::{ConnectError, PeerStream, Peers, TransportError};
+use crate::tasks;
 
 #[cfg(test)]
 mod tests;
@@ -155,7 +156,7 @@ impl<Q: Request> RpcClient<Q> {
     /// this node. The peer may have restarted, and a connection to its former process looks open until a request fails.
     pub(crate) fn ping_open_connections(&self, peer: Uuid) {
         for (_, queue) in self.queues.lock().range((peer, false)..=(peer, true)) {
-            tokio::spawn(PendingResponse::new(queue, Q::ping()).wait_with_timeout(PING_TIMEOUT));
+            tasks::spawn(PendingResponse::new(queue, Q::ping()).wait_with_timeout(PING_TIMEOUT));
         }
     }
 }
@@ -237,7 +238,7 @@ async fn maintain_connection<Q: Request>(
                 Ok(Some(fresh)) => {
                     log::debug!(peer_id:% = peer; "replaced an unresponsive stream to peer {peer}");
                     let again = take_repeatable_requests(&mut in_flight);
-                    tokio::spawn(drain_responses(halves, in_flight));
+                    tasks::spawn(drain_responses(halves, in_flight));
                     next = Some((fresh, again));
                 }
                 Err(error) => {

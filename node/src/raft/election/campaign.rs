@@ -27,6 +27,7 @@ use crate::peers::rpc::RpcError;
 use crate::raft::view::ClusterView;
 use crate::raft::view::leadership::Leadership;
 use crate::raft::wire::{Call, RaftRpcClient};
+use crate::tasks;
 
 /// The capacity of the queue of election messages from peers. When it is full, new messages are dropped.
 pub(in crate::raft) const MESSAGE_QUEUE_CAPACITY: usize = 256;
@@ -139,7 +140,7 @@ pub(in crate::raft) async fn run_election_driver(mut election: Election, mut con
                 log::debug!(peer_id:% = peer; "a stream from {peer} broke");
                 if view.leadership.borrow().leader == Some(peer) && probed_leaders.insert(peer) {
                     let timeout = context.config.leader_silence_timeout();
-                    tokio::spawn(check_if_leader_dead(context.peers.clone(), peer, timeout, results.clone()));
+                    tasks::spawn(check_if_leader_dead(context.peers.clone(), peer, timeout, results.clone()));
                 }
             }
             refused = context.refusals.recv() => {
@@ -283,14 +284,14 @@ impl ElectionInputs {
             let results = results.clone();
             let round_trips = view.round_trips.clone();
             // A late response still measures the round-trip time, so the ping keeps running after the timeout.
-            let ping = tokio::spawn(async move {
+            let ping = tasks::spawn(async move {
                 let response = calls.call(peer, Call::Ping, limit.max(STABLE_PING_INTERVAL)).await;
                 if response.is_ok() {
                     round_trips.record_sample(peer, now.elapsed());
                 }
                 response.is_ok()
             });
-            tokio::spawn(async move {
+            tasks::spawn(async move {
                 let reached = matches!(timeout(limit, ping).await, Ok(Ok(true)));
                 let _: Result<_, _> = results.send(ProbeResult::Reachability(peer, reached)).await;
             });
@@ -317,7 +318,7 @@ fn handle_election_output(
             let calls = context.calls.clone();
             let results = results.clone();
             let limit = context.view.round_trips.extend_timeout_to_cover_round_trips(context.config.lease);
-            tokio::spawn(async move {
+            tasks::spawn(async move {
                 if let Err(RpcError::Unsent(_)) = calls.call(to, Call::Election(message.encode()), limit).await {
                     let _: Result<_, _> = results.send(ProbeResult::Reachability(to, false)).await;
                 }
@@ -353,7 +354,7 @@ fn handle_election_output(
                 view.term()
             );
             let view = view.clone();
-            *campaign = Some(tokio::spawn(async move {
+            *campaign = Some(tasks::spawn(async move {
                 let stopped = match leader_lease::campaign_if_lease_expired(&view).await {
                     Ok(()) => view.raft.is_initialized().await.err(),
                     Err(stopped) => Some(stopped),

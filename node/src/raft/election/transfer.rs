@@ -22,6 +22,7 @@ use crate::raft::health::{HealthMonitor, NodeReport};
 use crate::raft::types::{LogId, NodeId, Vote};
 use crate::raft::view::ClusterView;
 use crate::raft::wire::AdminRefusal;
+use crate::tasks;
 
 /// The timeout for a leadership transfer, which normally takes a few milliseconds. If an election is expected to take
 /// longer, the expected election time is used instead.
@@ -65,7 +66,7 @@ impl LeadershipTransfer {
         };
         let name = self.view.name(successor);
         // Spawn a task, because a transfer that has started must be completed even if the caller gives up.
-        let passing = tokio::spawn(self.clone().try_successors_in_turn(successor, voters));
+        let passing = tasks::spawn(self.clone().try_successors_in_turn(successor, voters));
         let deadline = deadline.min(Instant::now() + TRANSFER_TIMEOUT.max(self.expected_election_time()));
         match timeout_at(deadline, passing).await.map(|ended| ended.unwrap_or_else(|_| Err(raft_stopped_error()))) {
             Ok(Ok(leader)) if to.is_none_or(|wanted| wanted == leader) => {

@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use muster_cluster::swim::MemberState;
 use muster_cluster::world;
@@ -28,6 +27,7 @@ use crate::raft::view::ClusterView;
 use crate::raft::wire::lag::Lag;
 use crate::raft::wire::node_report::{NodeReport, ProbeResponse, TableOrder};
 use crate::raft::wire::{Call, RaftRpcClient, Response};
+use crate::tasks::join_all;
 use crate::uptime::Uptime;
 
 /// The time between two rounds of probes. It starts at the minimum after each change of the cluster, and doubles.

@@ -37,6 +37,7 @@ use crate::peers::rpc::RpcError;
 use crate::raft::types::Batch;
 use crate::raft::view::ClusterView;
 use crate::raft::wire::{Call, Commit, RaftRpcClient, Refusal, Response};
+use crate::tasks;
 
 /// How many requests may wait for a batch. Additional requests are refused as overloaded.
 const QUEUE_CAPACITY: usize = 16 * 1024;
@@ -113,7 +114,7 @@ impl Proposer {
             noted_time: Mutex::default(),
         });
         let in_flight = Arc::new(Semaphore::new(IN_FLIGHT_PERMITS as usize));
-        tokio::spawn(run_batcher(context.clone(), in_flight.clone(), jobs));
+        tasks::spawn(run_batcher(context.clone(), in_flight.clone(), jobs));
         Self { queue, context, in_flight }
     }
 
@@ -179,7 +180,7 @@ impl Proposer {
         // The task keeps the permit until the write is applied, even if the client disconnects.
         let context = self.context.clone();
         let submitted =
-            tokio::spawn(async move { append_or_forward(&context, leader, vec![write], permit, None).await });
+            tasks::spawn(async move { append_or_forward(&context, leader, vec![write], permit, None).await });
         match timeout_at(deadline, submitted).await {
             Ok(Ok(outcomes)) => outcomes?.pop().ok_or(Refusal::Unknown),
             Ok(Err(_)) | Err(_) => Err(Refusal::Unknown),
@@ -249,7 +250,7 @@ async fn run_batcher(context: Arc<Context>, in_flight: Arc<Semaphore>, mut jobs:
         let bytes: usize = batch.iter().map(Job::size).sum();
         let units = WINDOW_UNITS.min(1 + (bytes / (memory::PROPOSALS.bytes() / WINDOW_UNITS as usize)) as u32);
         let Ok(window_permit) = window.clone().acquire_many_owned(units).await else { return };
-        tokio::spawn(propose_batch(context.clone(), batch, (permit, window_permit)));
+        tasks::spawn(propose_batch(context.clone(), batch, (permit, window_permit)));
     }
 }
 

@@ -27,6 +27,7 @@ use crate::raft::store::log_store::LogStore;
 use crate::raft::types::NodeId;
 use crate::raft::view::ClusterView;
 use crate::raft::wire::{Call, FollowerState, RaftRpcClient, Refusal, Response};
+use crate::tasks;
 use crate::uptime::Uptime;
 
 /// The timeout for one attempt to get a read index, including the round of heartbeats that confirms the leadership.
@@ -71,8 +72,8 @@ impl ReadIndex {
         let (point, points) = coalescing_channel();
         let (here, asked_here) = coalescing_channel();
         let this = Self { reader_requests: point, leadership_checks: here.clone(), freshness: Arc::default() };
-        tokio::spawn(run_leadership_checks(view.raft.clone(), asked_here));
-        tokio::spawn(fetch_read_indexes(view, calls, log, here, points));
+        tasks::spawn(run_leadership_checks(view.raft.clone(), asked_here));
+        tasks::spawn(fetch_read_indexes(view, calls, log, here, points));
         this
     }
 

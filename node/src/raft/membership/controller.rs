@@ -22,6 +22,7 @@ use crate::raft::keyspace::read_index::ReadIndex;
 use crate::raft::types::{Node, NodeId};
 use crate::raft::view::ClusterView;
 use crate::raft::wire::{AdminCall, Call, RaftRpcClient};
+use crate::tasks;
 
 /// How often the leader re-evaluates the membership rules. Polling is needed because no event signals that a replica
 /// has caught up or that a timeout has expired.
@@ -342,7 +343,7 @@ fn notify_removed_nodes(cluster: &ClusterView, calls: &RaftRpcClient) {
             && cluster.is_removed_and_has_no_ring_data(id)
         {
             let calls = calls.clone();
-            tokio::spawn(async move { calls.call(id, Call::Admin(AdminCall::YouHaveLeft), CHANGE_TIMEOUT).await });
+            tasks::spawn(async move { calls.call(id, Call::Admin(AdminCall::YouHaveLeft), CHANGE_TIMEOUT).await });
         }
     }
 }

@@ -6,7 +6,6 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use muster_cluster::swim::MemberState;
 use muster_store::storage::Storage;
 use openraft::async_runtime::WatchReceiver;
@@ -27,6 +26,7 @@ use crate::raft::transport::intake::LeaderGuard;
 use crate::raft::types::{LogId, TypeConfig, Vote, to_log_position};
 use crate::raft::view::{ClusterView, Disqualification, Eligibility};
 use crate::raft::wire::{CALL_STREAM, Call, DiskReport, DurableState, PeerRecord, RaftRpcClient, Response};
+use crate::tasks::join_all;
 
 /// How often a node queries its peers until it may vote.
 const QUERY_INTERVAL: Duration = Duration::from_millis(100);

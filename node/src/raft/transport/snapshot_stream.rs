@@ -31,6 +31,7 @@ use crate::raft::store::state_machine::SnapshotData;
 use crate::raft::store::{Raft, Snapshot};
 use crate::raft::types::{NodeId, SnapshotMeta, TypeConfig, Vote, to_log_position};
 use crate::raft::wire::SNAPSHOT_STREAM;
+use crate::tasks;
 
 /// How many frames of 256 KiB are buffered between the disk and the socket on each side. This is enough for disk I/O
 /// and network I/O to overlap.
@@ -171,7 +172,7 @@ async fn stream_snapshot_frames(
     let mut source = run_on_blocking_thread(move || view.start_reading()).await.map_err(io::Error::other)?;
     let expected = source.expected_bytes();
     let (frames, mut ready) = mpsc::channel::<Result<(Bytes, u8), StateError>>(BUFFERED_FRAMES);
-    let reading = tokio::spawn(async move {
+    let reading = tasks::spawn(async move {
         loop {
             let read = spawn_blocking(move || (source.next_frame(), source));
             let Ok((frame, back)) = read.await else { return Err(io::Error::other("reading the state panicked")) };
@@ -308,7 +309,7 @@ type StagingTask = tokio::task::JoinHandle<Result<Option<StagedSnapshot>, StateE
 /// task discards everything. Its result is `None` if the disk ran out of space.
 fn spawn_snapshot_writer(state: Arc<State>) -> (mpsc::Sender<Bytes>, StagingTask) {
     let (frames, mut arriving) = mpsc::channel::<Bytes>(BUFFERED_FRAMES);
-    let staged = tokio::spawn(async move {
+    let staged = tasks::spawn(async move {
         let mut writer = run_on_blocking_thread(move || state.receive_snapshot()).await?;
         while let Some(frame) = arriving.recv().await {
             if frame.is_empty() {

@@ -16,6 +16,7 @@ use super::commit_timeline::CommitTimeline;
 use crate::members::member_list::MemberList;
 use crate::raft::store::Raft;
 use crate::raft::types::{NodeId, StoredMembership, TypeConfig, Vote};
+use crate::tasks;
 
 /// The leader that Raft knows. It may be down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -37,7 +38,7 @@ pub(crate) fn spawn_leadership_watcher(
     let mut metrics = raft.server_metrics();
     let (leader, term) = leader_and_term(&metrics.borrow_watched());
     let (sender, receiver) = watch::channel(Leadership { leader, term, since: Instant::now() });
-    tokio::spawn(async move {
+    tasks::spawn(async move {
         // The last leader that this node has known, and its term.
         let mut predecessor = None;
         while metrics.changed().await.is_ok() {

@@ -3,7 +3,6 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use muster_api::integrity::{CheckReport, DataRepair, Integrity, NodeCheck};
 use muster_common::metrics::MetricsPage;
 use muster_store::corruption::CorruptFile;
@@ -15,6 +14,7 @@ use super::rebuild::RebuildRefusal;
 use super::wire::{HealerCall, HealerResponse};
 use super::{CALL_TIMEOUT, Healer, STARTUP_DELAY};
 use crate::members::member_list::Phase;
+use crate::tasks::join_all;
 
 /// A repair counts as recent for this long.
 const RECENT: Duration = Duration::from_secs(7 * 24 * 3_600);

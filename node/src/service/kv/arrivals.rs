@@ -12,6 +12,8 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::task::AbortHandle;
 
+use crate::tasks;
+
 /// The senders that wake the waiting reads, keyed by the awaited revision and a sequence number.
 type WaitersByRevision = BTreeMap<(u64, u64), oneshot::Sender<()>>;
 
@@ -34,7 +36,7 @@ impl RevisionWaiters {
     /// the returned value is dropped. Must be called within a tokio runtime.
     pub(crate) fn start(progress: watch::Receiver<ApplyProgress>) -> Self {
         let list = Arc::<WaitList>::default();
-        let task = tokio::spawn(wake_ready_reads(list.clone(), progress)).abort_handle();
+        let task = tasks::spawn(wake_ready_reads(list.clone(), progress)).abort_handle();
         Self { list, task }
     }
 

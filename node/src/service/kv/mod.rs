@@ -31,6 +31,7 @@ use uuid::Uuid;
 use crate::clock::ClusterClock;
 use crate::raft::{ClusterView, Leases, Proposer, ReadIndex, Refusal, Replication};
 use crate::service::kv::arrivals::RevisionWaiters;
+use crate::tasks;
 
 /// The delay before retrying a request that the leader refused or never received.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
@@ -86,7 +87,7 @@ impl Keyspace {
             storage.subscribe_disk_state(),
         );
         let upgrade = raise_cluster_version_when_ready(replication.view.clone(), replication.proposer.clone());
-        let tasks = [tokio::spawn(watches.clone().run_dispatcher()), tokio::spawn(retention), tokio::spawn(upgrade)];
+        let tasks = [tasks::spawn(watches.clone().run_dispatcher()), tasks::spawn(retention), tasks::spawn(upgrade)];
         let progress = state.subscribe_progress();
         let arrivals = RevisionWaiters::start(progress.clone());
         let had_data = progress.borrow().applied.is_some() && !state.is_dropped();

@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::join_all;
 use muster_api::ring::Repair;
 use muster_common::metrics::MetricsPage;
 use muster_ring_core::record::{timestamp_from_millis, timestamp_to_millis};
@@ -38,6 +37,7 @@ use crate::peers::rpc::RpcClient;
 use crate::peers::{PeerStream, rpc};
 use crate::raft::Replication;
 use crate::service::kv::Keyspace;
+use crate::tasks::{self, join_all};
 
 /// The timeout for fetching another node's repair status, which it serves from memory.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
@@ -104,11 +104,11 @@ impl Ring {
         let coordinator =
             Coordinator::new(shared.clone(), planner.clone(), repairer.hints(), metrics.clone(), flags.heartbeat.0);
         let tasks = [
-            tokio::spawn(layouts.publish_committed_layouts(storage, used)),
-            tokio::spawn(mover.clone().run()),
-            tokio::spawn(planner.clone().run()),
-            tokio::spawn(repairer.clone().run()),
-            tokio::spawn(repairer.clone().run_hinted_handoff()),
+            tasks::spawn(layouts.publish_committed_layouts(storage, used)),
+            tasks::spawn(mover.clone().run()),
+            tasks::spawn(planner.clone().run()),
+            tasks::spawn(repairer.clone().run()),
+            tasks::spawn(repairer.clone().run_hinted_handoff()),
         ];
         let ring = Arc::new(Self { shared, coordinator, repairer, mover, planner, metrics });
         RunningRing { ring, _tasks: tasks.map(AbortOnDropHandle::new) }

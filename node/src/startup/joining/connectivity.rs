@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use futures_util::future::{OptionFuture, join_all};
+use futures_util::future::OptionFuture;
 use muster_api::health::{Warning, WarningKind};
 use muster_cluster::runtime::{Metrics, OpenError, Peer};
 use muster_cluster::swim::MemberState;
@@ -27,6 +27,7 @@ use super::ClusterJoiner;
 use crate::members::address::resolve_all;
 use crate::members::address_check::{self, ADDRESS_STREAM, AddressReport, choose_better_host, describe_open_error};
 use crate::members::discovery::Discovery;
+use crate::tasks::join_all;
 
 /// The shortest pause between two rounds. The pause doubles as long as nothing changes.
 const MIN_PAUSE: Duration = Duration::from_millis(250);

@@ -20,6 +20,7 @@ use crate::service::healer::Healer;
 use crate::service::healer::wire::HEALER_STREAM;
 use crate::service::inspector::{INSPECT_STREAM, Inspector};
 use crate::service::ring::{RING_STREAM, Ring};
+use crate::tasks;
 
 /// The parts of a node that serve its peers.
 #[derive(Clone)]
@@ -40,7 +41,7 @@ pub(super) async fn accept_peer_connections(services: PeerServices, mut incoming
     while let Some(IncomingStream { kind, from, stream, .. }) = incoming.recv().await {
         let address = stream.address().ip();
         let services = services.clone();
-        let serving = tokio::spawn(async move {
+        let serving = tasks::spawn(async move {
             if let Err(error) = serve_peer_connection(services, from, kind, stream).await {
                 debug!(peer_id:% = from, error:%; "a stream of kind {kind} from {from} ended: {error}");
             }

@@ -6,7 +6,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use log::warn;
 use muster_api::registry::Seed;
 use muster_cluster::runtime::View;
@@ -22,6 +21,7 @@ use super::ClusterJoiner;
 use crate::members::discovery::DiscoveryState;
 use crate::members::route;
 use crate::raft::{MemberHints, RegistryListing};
+use crate::tasks::join_all;
 
 /// The number of peer addresses saved for a restart without a registry. At least one of these peers must be up when the
 /// node restarts.

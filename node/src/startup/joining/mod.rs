@@ -39,6 +39,7 @@ use crate::service::readiness::Waiting;
 use crate::service::ring::Ring;
 use crate::service::warnings::Connectivity;
 use crate::startup::StartError;
+use crate::tasks;
 
 /// Bootstraps or joins the cluster, and publishes this node's state to gossip and the registries.
 #[derive(Debug)]
@@ -72,7 +73,7 @@ impl ClusterJoiner {
             gossip: self.gossip.cluster.clone(),
             context: self.context.clone(),
         };
-        tokio::spawn(incoming::accept_peer_connections(services, incoming));
+        tasks::spawn(incoming::accept_peer_connections(services, incoming));
     }
 
     /// Bootstraps or joins a cluster unless the data directory already belongs to one. Returns `Ok` only if the node

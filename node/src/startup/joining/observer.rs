@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU32;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use tokio::time::Instant;
 use uuid::Uuid;
 
@@ -16,6 +15,7 @@ use super::obstacles::{Obstacle, RestoreConflict};
 use crate::members::discovery::{Advice, DiscoveryState};
 use crate::members::member_list::{BootstrapVote, MemberList};
 use crate::startup::StartError;
+use crate::tasks::join_all;
 
 /// How long a node waits for gossip to find a member of an existing cluster before it relies on the registries, which
 /// may be newer than that cluster. Gossip needs a few round trips.

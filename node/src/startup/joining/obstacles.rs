@@ -6,7 +6,6 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use muster_store::datadir::restored::RestoredData;
 use tokio::net::lookup_host;
 use tokio::time::timeout;
@@ -15,6 +14,7 @@ use uuid::Uuid;
 use super::ClusterJoiner;
 use crate::members::member_list::MemberList;
 use crate::peers::ReportedCluster;
+use crate::tasks::join_all;
 
 /// How long a name may take to resolve.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use actix_web::web::Payload;
 use actix_web::{HttpRequest, HttpResponse};
-use futures_util::future::join_all;
 use muster_api::Key;
 use muster_api::error::ErrorCode;
 use muster_api::ring::{ForgetRequest, KeyOwners, Ring, RingNode, SlotTable, Tombstones};
@@ -26,6 +25,7 @@ use crate::api::http::openapi::{params, responses::*};
 use crate::api::http::query::{Query, invalid_parameter};
 use crate::api::http::{caller, response};
 use crate::service::ring::RingError;
+use crate::tasks::join_all;
 
 /// The overview of the ring may read from the disk. If that takes longer, `/metrics` responds without it.
 const METRICS_TIMEOUT: Duration = Duration::from_secs(2);

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use actix_web::{HttpRequest, HttpResponse};
-use futures_util::future::{BoxFuture, join_all};
+use futures_util::future::BoxFuture;
 use muster_api::FailureKind;
 use muster_api::cluster::Member;
 use muster_api::events::ClusterEvents;
@@ -26,6 +26,7 @@ use crate::api::http::{caller, recheck_privilege, response};
 use crate::api::traffic::{TrafficCounter, TrafficRows};
 use crate::service::events;
 use crate::service::inspector::{InspectError, InspectHandler, InspectRequest};
+use crate::tasks::join_all;
 
 /// How long a result is cached, so that clients cannot make a node flood its peers.
 const CACHE_TTL: Duration = Duration::from_secs(1);
@@ -176,7 +177,7 @@ async fn collect_cluster_traffic(app: &AppState) -> (TrafficRows, Vec<String>) {
     (sum.into_rows(), silent)
 }
 
-async fn query_all_members<T: DeserializeOwned>(
+async fn query_all_members<T: DeserializeOwned + Send>(
     app: &AppState,
     question: InspectRequest,
 ) -> Vec<(Member, Result<T, InspectError>)> {

@@ -7,7 +7,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use muster_cluster::world;
 use muster_ring_core::layout::{LayoutChange, NO_DATA};
 use muster_ring_core::plan::{self, PlannerInput, Report, WantedMembers};
@@ -28,6 +27,7 @@ use crate::service::kv::Keyspace;
 use crate::service::ring::shared::RingShared;
 use crate::service::ring::wire::{RingCall, RingError, RingResponse};
 use crate::service::ring::{CALL_TIMEOUT, REPLICATION_FACTOR};
+use crate::tasks::join_all;
 
 /// How often the leader looks for dead members.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

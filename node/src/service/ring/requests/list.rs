@@ -11,7 +11,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
 use muster_ring_core::quorum::{Consistency, majority};
 use muster_ring_core::{HashRange, Layout, NodeNumber};
@@ -23,6 +22,7 @@ use super::coordinator::Coordinator;
 use crate::service::ring::CALL_TIMEOUT;
 use crate::service::ring::shared::RingShared;
 use crate::service::ring::wire::{KeysQuery, RingCall, RingRequest, RingResponse};
+use crate::tasks::join_all;
 
 /// The maximum number of query rounds. Each unresponsive owner and each step of a slot move can cost one round.
 const MAX_ROUNDS: usize = 8;

@@ -15,7 +15,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::join_all;
 use muster_ring_core::quorum::majority;
 use muster_ring_core::{Layout, NodeNumber, Record};
 use muster_store::error::StateError;
@@ -26,6 +25,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::service::ring::shared::RingShared;
 use crate::service::ring::wire::{RingCall, RingError, RingResponse};
+use crate::tasks::join_all;
 
 /// The size of a page that one owner sends.
 const PAGE_BYTES: usize = 256 << 10;
