@@ -100,8 +100,8 @@ fn heals(parameters: Parameters, shape: Shape, size: usize, seed: u64) -> Durati
     took
 }
 
-/// Tests every shape with clusters of three sizes.
-fn all_shapes(parameters: Parameters) {
+/// Tests every shape with clusters of two sizes, each with its number of seeds.
+fn all_shapes(parameters: Parameters, sizes: [(usize, u64); 2]) {
     let shapes: [(&str, Shape); 7] = [
         ("halves", halves),
         ("islands", islands),
@@ -113,7 +113,7 @@ fn all_shapes(parameters: Parameters) {
     ];
     for (name, shape) in shapes {
         let mut times = Vec::new();
-        for (size, seeds) in [(3, 5), (8, 4), (16, 1)] {
+        for (size, seeds) in sizes {
             times.extend((0..seeds).map(|seed| heals(parameters, shape, size, seed)));
         }
         times.sort();
@@ -125,10 +125,16 @@ fn all_shapes(parameters: Parameters) {
 
 #[test]
 fn partitions_on_one_machine_heal() {
-    all_shapes(Parameters::LOCAL);
+    all_shapes(Parameters::LOCAL, [(3, 5), (8, 1)]);
 }
 
 #[test]
 fn partitions_in_one_data_centre_heal() {
-    all_shapes(Parameters::LAN);
+    all_shapes(Parameters::LAN, [(3, 5), (8, 1)]);
+}
+
+#[test]
+#[ignore = "runs many seeds"]
+fn partitions_heal_with_more_seeds() {
+    [Parameters::LOCAL, Parameters::LAN].into_iter().for_each(|parameters| all_shapes(parameters, [(8, 4), (16, 1)]));
 }

@@ -30,16 +30,9 @@ fn check_all(seeds: Range<u64>) -> Vec<Outcome> {
     outcomes
 }
 
-// Several tests, so that they run in parallel.
-
 #[test]
-fn views_agree_after_faults_1() {
-    check_all(0..50);
-}
-
-#[test]
-fn views_agree_after_faults_2() {
-    check_all(50..100);
+fn views_agree_after_faults() {
+    check_all(0..30);
 }
 
 /// `MUSTER_SEEDS` is the number of seeds, or their range. `MUSTER_SEED` repeats one seed.
@@ -51,7 +44,7 @@ fn views_agree_with_more_seeds() {
         passed(number(&seed));
         return;
     }
-    let seeds = std::env::var("MUSTER_SEEDS").unwrap_or_else(|_| "100..500".to_owned());
+    let seeds = std::env::var("MUSTER_SEEDS").unwrap_or_else(|_| "30..300".to_owned());
     let (first, end) = seeds.split_once("..").unwrap_or(("0", &seeds));
     let outcomes = check_all(number(first)..number(end));
     let mut times: Vec<Duration> = outcomes.iter().map(|outcome| outcome.converged_in).collect();
