@@ -188,7 +188,7 @@ impl StorageOptions {
             min_memtable_bytes: 2 << 10,
             table_bytes: 4 << 10,
             block_bytes: 512,
-            l0_runs: [4, 2, 1, 2, 3, 2, 1][seed as usize % 7],
+            l0_runs: [4, 1, 1, 2, 3, 2, 2][seed as usize % 7],
             level_ratio: 1.2,
             throttle_step_bytes: 2 << 10,
             min_garbage_bytes: 2 << 10,

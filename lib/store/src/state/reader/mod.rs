@@ -138,8 +138,11 @@ pub type Version = (u64, Option<Versioned>);
 
 impl Reader {
     pub(super) fn new(generation: Arc<Generation>, hold: HistoryGuard) -> Result<Self, ReadError> {
-        let reader = Self::including_partial_write(generation, hold)?;
-        let applied = &reader.applied;
+        Self::including_partial_write(generation, hold)?.unless_mid_write()
+    }
+
+    fn unless_mid_write(self) -> Result<Self, ReadError> {
+        let applied = &self.applied;
         // Readers must not see a partially applied write. They can avoid it only by reading the previous revision from
         // the history, so fail if the history lacks that revision.
         if applied.is_write_partially_applied()
@@ -147,7 +150,7 @@ impl Reader {
         {
             return Err(ReadError::NotReady(MID_WRITE.to_owned()));
         }
-        Ok(reader)
+        Ok(self)
     }
 
     /// Like [`Self::new`], but does not check that the history can hide a partially applied write.
@@ -158,13 +161,12 @@ impl Reader {
         Ok(Self { generation, snapshot, applied, budget: ScanBudget::new(i64::MAX), _hold: hold })
     }
 
-    /// Returns a reader of the state that a crash would leave, and the last entry in that state.
+    /// Returns a reader of the state that a crash would leave, if that is readable.
     #[cfg(test)]
-    pub(super) fn into_flushed(self) -> (Self, Option<crate::model::Position>) {
+    pub(super) fn into_flushed(self) -> Option<Self> {
         let snapshot = self.generation.engine().unwrap().flushed_snapshot();
         let applied = read::parse_applied_or_default(&self.generation, snapshot.get(APPLIED).unwrap()).unwrap();
-        let position = applied.position;
-        (Self { snapshot, applied, ..self }, position)
+        Self { snapshot, applied, ..self }.unless_mid_write().ok()
     }
 
     /// Limits the reader's scans to `budget`.

@@ -21,6 +21,7 @@ use super::*;
 use crate::integrity::scrub::{Scrub, ScrubCursor};
 use crate::model::retry::idempotency::RETRY_WINDOW_MS;
 use crate::model::{Compare, Event, Field, LeaseId, Lifetime, Rejection, Step, StepResult, Txn, TxnOutcome};
+use crate::rows::{APPLIED, parse_applied_state};
 use crate::threads::sleep;
 use crate::threads::tests::crash::{Crash, fast_temp_dir};
 use crate::threads::tests::run_seeds;
@@ -42,6 +43,8 @@ struct Features {
     /// Whether garbage is freed and snapshots are installed. Both empty the upper levels.
     flattens_tree: bool,
     defragments: bool,
+    /// Whether the history, the leases and the counters are in use. Without them, a second has many more merges.
+    uses_everything: bool,
     /// Whether the process crashes, which also ends the races that take long.
     crashes: bool,
     /// Whether the node may drop history that was not compacted.
@@ -66,7 +69,6 @@ struct Run<'a> {
     /// The last position that the state has reported as durable before `crash` was scheduled.
     persisted: Option<Position>,
     crash: Option<Crash>,
-    has_used_all_levels: bool,
     scheduler: Scheduler,
     /// How often each situation has occurred.
     seen: &'a mut BTreeMap<&'static str, usize>,
@@ -104,25 +106,34 @@ fn start_jobs(state: &Arc<State>, features: Features) -> Jobs {
     if features.defragments {
         repeat("defragment", Box::new(|state| state.defragment(&ApplyProgress::default(), roomy_disk())));
     }
-    repeat("values", Box::new(|state| state.collect_value_garbage(roomy_disk())));
-    repeat("counters", Box::new(State::update_key_counters));
+    if features.uses_everything {
+        repeat("values", Box::new(|state| state.collect_value_garbage(roomy_disk())));
+        repeat("counters", Box::new(State::update_key_counters));
+        let mut earlier = ApplyProgress::default();
+        let delete_history = move |state: &State| {
+            let earlier = std::mem::replace(&mut earlier, *state.subscribe_progress().borrow());
+            if state.has_history_to_delete(&earlier) { state.delete_old_history(&earlier) } else { Ok(()) }
+        };
+        repeat("history", Box::new(delete_history));
+        let mut scrub = Scrub::resume(ScrubCursor::default());
+        let scrub = move |state: &State| {
+            if scrub.step(None, state.current_generation().engine()?)?.is_none() {
+                scrub = Scrub::resume(ScrubCursor::default());
+            }
+            Ok(())
+        };
+        repeat("scrub", Box::new(scrub));
+    }
     if features.limits_history {
         state.set_history_size_limit(20_000);
     }
-    let mut earlier = ApplyProgress::default();
-    let delete_history = move |state: &State| {
-        let earlier = std::mem::replace(&mut earlier, *state.subscribe_progress().borrow());
-        if state.has_history_to_delete(&earlier) { state.delete_old_history(&earlier) } else { Ok(()) }
-    };
-    repeat("history", Box::new(delete_history));
-    let mut scrub = Scrub::resume(ScrubCursor::default());
-    let scrub = move |state: &State| {
-        if scrub.step(None, state.current_generation().engine()?)?.is_none() {
-            scrub = Scrub::resume(ScrubCursor::default());
-        }
-        Ok(())
-    };
-    repeat("scrub", Box::new(scrub));
+    let state = state.clone();
+    jobs.observe("durability", move || {
+        let persisted = state.persisted_position();
+        let flushed = state.current_generation().engine().unwrap().flushed_snapshot().get(APPLIED).unwrap();
+        let flushed = flushed.and_then(|row| parse_applied_state(&row).unwrap().position);
+        assert!(flushed >= persisted, "a crash would lose the entries from {flushed:?} to {persisted:?}");
+    });
     jobs
 }
 
@@ -153,12 +164,15 @@ impl<'a> Run<'a> {
         let scheduler = Scheduler::start(seed);
         let dice = StdRng::seed_from_u64(seed);
         // The first seeds are the ones that always run, so let them differ in each feature.
+        let uses_everything = seed.is_multiple_of(2);
+        let turn = seed / 2;
         let features = Features {
-            fillers: [0, 150, 700][seed as usize % 3],
-            flattens_tree: seed % 4 != 2,
-            defragments: seed % 2 == 1,
-            crashes: seed % 4 != 1,
-            limits_history: matches!(seed % 5, 0 | 3),
+            fillers: if uses_everything { [0, 150, 700] } else { [700, 150, 300] }[turn as usize % 3],
+            flattens_tree: seed % 8 != 1 && seed % 8 != 4,
+            defragments: turn % 2 == 1,
+            uses_everything,
+            crashes: turn % 4 != 1,
+            limits_history: uses_everything && matches!(turn % 5, 0 | 3),
         };
         eprintln!("seed {seed}: {features:?}");
         let options = StorageOptions::tiny(seed);
@@ -179,7 +193,6 @@ impl<'a> Run<'a> {
             log: Vec::new(),
             persisted: None,
             crash: None,
-            has_used_all_levels: false,
             scheduler,
             seen,
         }
@@ -285,7 +298,9 @@ impl<'a> Run<'a> {
         let condition = conditions.get(self.dice.random_range(0..9)).cloned().unwrap_or_default();
         let index = self.log.len() as u64;
         let write: Write = match self.dice.random_range(0..100) {
-            _ if self.model.floor.is_none() && self.one_in(5) => ClusterOperation::BeginHistory.into(),
+            _ if self.model.floor.is_none() && self.features.uses_everything && self.one_in(5) => {
+                ClusterOperation::BeginHistory.into()
+            }
             0..8 => Operation::Delete(self.key(), condition).into(),
             8..11 => Operation::DeletePrefix(self.key().slice(..1)).into(),
             _ if self.model.floor.is_none() => Operation::Put(Put::new(self.key(), self.value()), condition).into(),
@@ -464,8 +479,8 @@ impl<'a> Run<'a> {
     /// Checks that a state has exactly the keys of the revision that it reports.
     fn check_latest(&self, state: &State) {
         match state.reader() {
-            // The size limit has taken the revision before a partially applied write.
-            Err(ReadError::NotReady(_)) if self.features.limits_history => {}
+            // There is no history of the revision before a partially applied write.
+            Err(ReadError::NotReady(_)) if self.features.limits_history || self.model.floor.is_none() => {}
             reader => self.check_reader(&reader.unwrap()),
         }
     }
@@ -484,7 +499,7 @@ impl<'a> Run<'a> {
     }
 
     fn check_reads(&mut self) {
-        if self.one_in(1 + self.features.fillers / 100) {
+        if self.one_in(1 + self.features.fillers / 30) {
             self.check_latest(&self.state);
         }
         let latest = self.model.at(self.model.revision);
@@ -522,10 +537,8 @@ impl<'a> Run<'a> {
     /// Checks the state that a crash would leave now. Other reads prefer the cache and the memtable to the tables.
     fn check_flushed_state(&mut self) {
         let _hold = self.state.hold_history(0);
-        let persisted = self.state.persisted_position();
-        let (reader, position) = self.state.reader().unwrap().into_flushed();
-        assert!(position >= persisted, "a crash would lose the entries from {position:?} to {persisted:?}");
-        if self.one_in(2 + self.features.fillers / 50) {
+        let Some(reader) = self.state.reader().unwrap().into_flushed() else { return };
+        if self.one_in(2 + self.features.fillers / 15) {
             self.check_reader(&reader);
         }
         let expected = self.model.at(reader.revision());
@@ -601,7 +614,6 @@ impl<'a> Run<'a> {
         assert!(!engine.has_misordered_tables(), "the versions of a row must get older from level to level");
         // The levels fill from the bottom up.
         if engine.estimate_levels().iter().any(|level| level.number == 1) {
-            self.has_used_all_levels = true;
             self.note("all levels used");
         }
         if engine.value_log().bytes() < engine.value_log().end_address() {
@@ -673,7 +685,7 @@ impl<'a> Run<'a> {
                 self.persisted = self.state.persisted_position();
                 self.crash = Some(Crash::schedule(&self.scheduler, self.dir.path().to_owned()));
             }
-            3 if self.features.flattens_tree => match self.old_view.take() {
+            3 if self.features.flattens_tree && self.features.uses_everything => match self.old_view.take() {
                 Some(view) => self.exchange_snapshots(&view),
                 None => self.old_view = Some(self.state.snapshot_view().unwrap()),
             },
@@ -708,11 +720,7 @@ async fn the_state_agrees_with_the_model() {
     let mut seen = BTreeMap::new();
     run_seeds(async |seed| {
         let mut run = Run::start(seed, &mut seen);
-        for _ in 0..100 {
-            run.step().await;
-        }
-        let can_fill_levels = run.features.fillers > 500 && !run.features.flattens_tree;
-        while can_fill_levels && !run.has_used_all_levels && run.log.len() < 300 {
+        for _ in 0..if run.features.uses_everything { 120 } else { 300 } {
             run.step().await;
         }
         run.close().await;

@@ -27,7 +27,7 @@ fn acquire<G>(usage: &LockUsage, try_lock: impl Fn() -> Option<G>, lock: impl Fn
     loop {
         match try_lock() {
             Some(guard) => return guard,
-            None => task.pause_while_blocked(),
+            None => task.wait_for_lock(usage),
         }
     }
 }

@@ -9,8 +9,8 @@
 //! - Time counts the points at which a thread can be paused. A pause lasts from one to thousands of them, so that other
 //!   threads can finish whole jobs meanwhile.
 //! - A place in the code that a thread reaches rarely is more likely to pause. Otherwise nearly all pauses would be in reads.
-//! - Some runs of a job are slow: before a lock, and most often before a rarely used one, they wait until other threads
-//!   have taken it a few times. A job that has looked first and locks later then finds that things have changed.
+//! - Some runs of a job are slow: before a lock, and most often before a rarely used or contended one, they wait until
+//!   other threads have taken it a few times. A job that has looked first and locks later then finds that things have changed.
 //! - Only the threads that a scheduled thread starts are scheduled. All others use the locks as usual.
 
 use std::cell::{Cell, RefCell};
@@ -59,6 +59,8 @@ pub(crate) struct Task {
 #[derive(Debug, Default)]
 pub(super) struct LockUsage {
     requests: AtomicUsize,
+    /// How often a thread has found it locked.
+    conflicts: AtomicUsize,
     last_task: AtomicUsize,
 }
 
@@ -174,7 +176,8 @@ impl Task {
             *visits += 1;
             *visits
         });
-        if IS_SLOW.get() && is_shared && schedule.dice.random_ratio(1, 2 + requests / 100) {
+        let conflicts = lock.conflicts.load(Relaxed) as u32;
+        if IS_SLOW.get() && is_shared && schedule.dice.random_ratio(1, 1 + requests / (30 + 30 * conflicts)) {
             let count = schedule.dice.random_range(1..=MAX_OVERTAKES);
             drop(schedule);
             self.let_others_overtake(lock, count);
@@ -202,6 +205,12 @@ impl Task {
         }
     }
 
+    /// Like [`Self::pause_while_blocked`], because another thread holds `lock`.
+    pub(super) fn wait_for_lock(&self, lock: &LockUsage) {
+        lock.conflicts.fetch_add(1, Relaxed);
+        self.pause_while_blocked();
+    }
+
     /// Lets other threads run, because this one cannot continue yet.
     pub(super) fn pause_while_blocked(&self) {
         let mut schedule = self.schedule.lock();
@@ -217,6 +226,12 @@ impl Task {
         let until = next_change + schedule.dice.random_range(1..256);
         self.pause_until(schedule, until);
         self.schedule.lock().blocked.remove(&self.id);
+    }
+
+    fn pause_for(&self, bits: RangeInclusive<u32>) {
+        let mut schedule = self.schedule.lock();
+        let until = schedule.draw_time(bits);
+        self.pause_until(schedule, until);
     }
 
     fn be_slow_one_in(&self, count: u32) {
@@ -342,10 +357,10 @@ pub(crate) fn spawn_blocking<T: Send + 'static>(
 
 /// Like [`std::thread::sleep`], but a scheduled thread pauses for a random time instead.
 pub(crate) fn sleep(duration: Duration) {
-    let Some(task) = Task::current() else { return std::thread::sleep(duration) };
-    let mut schedule = task.schedule.lock();
-    let until = schedule.draw_time(SLEEP_BITS);
-    task.pause_until(schedule, until);
+    match Task::current() {
+        Some(task) => task.pause_for(SLEEP_BITS),
+        None => std::thread::sleep(duration),
+    }
 }
 
 /// Background jobs that repeat until this is dropped, like the maintenance threads of a node.
@@ -357,12 +372,26 @@ pub(crate) struct Jobs {
 
 impl Jobs {
     pub(crate) fn repeat(&mut self, name: &str, mut job: impl FnMut() + Send + 'static) {
+        self.spawn_loop(name, move || {
+            Task::current().inspect(|task| task.be_slow_one_in(2));
+            job();
+            sleep(Duration::ZERO);
+        });
+    }
+
+    /// Repeats a check so often that it sees states that last for only a part of a job.
+    pub(crate) fn observe(&mut self, name: &str, mut check: impl FnMut() + Send + 'static) {
+        self.spawn_loop(name, move || {
+            check();
+            Task::current().inspect(|task| task.pause_for(PAUSE_BITS));
+        });
+    }
+
+    fn spawn_loop(&mut self, name: &str, mut turn: impl FnMut() + Send + 'static) {
         let is_stopped = self.is_stopped.clone();
         let repeat = move || {
             while !*is_stopped.lock() {
-                Task::current().inspect(|task| task.be_slow_one_in(2));
-                job();
-                sleep(Duration::ZERO);
+                turn();
             }
         };
         self.threads.push(Builder::new().name(name.to_owned()).spawn(repeat).unwrap());
