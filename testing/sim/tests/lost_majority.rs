@@ -85,6 +85,26 @@ fn a_key_with_a_ttl_gets_the_time_of_an_outage_back() {
     assert!(!has_key(&mut cluster, leader, Freshness::Linearizable));
 }
 
+/// The counterexample of `testing/models/leases.pml` with `LOG_TIME_COUNTS_OUTAGES`. The leader keeps its term through the
+/// outage, so its next entry could tell the next leader that the TTL has passed.
+#[test]
+fn the_next_leader_does_not_count_an_outage_against_a_ttl() {
+    let mut cluster = start_cluster(1, 1);
+    assert_eq!(send(&mut cluster, 0, Invocation::Attach("key".to_owned(), None)), Reply::Done);
+    run_for(&mut cluster, 300);
+    cluster.sim.pause(0);
+    run_for(&mut cluster, 7_000);
+    cluster.sim.resume(0);
+    assert_eq!(send(&mut cluster, 0, Invocation::Attach("other".to_owned(), None)), Reply::Done);
+    cluster.stop(0, false);
+    cluster.start(0);
+    until(&mut cluster, "a leader", working_leader);
+    run_for(&mut cluster, LIFE / 4);
+    assert!(has_key(&mut cluster, 0, Freshness::Linearizable));
+    run_for(&mut cluster, LIFE);
+    assert!(!has_key(&mut cluster, 0, Freshness::Linearizable));
+}
+
 #[test]
 fn a_follower_reads_its_write_without_a_leader() {
     let mut cluster = start_cluster(1, 3);

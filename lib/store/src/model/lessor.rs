@@ -40,6 +40,8 @@ pub struct Lessor {
     term: Option<u64>,
     /// When the cluster was last known to accept renewals.
     last_quorum_contact: Option<Instant>,
+    /// [`Self::paused_time`] at the last contact.
+    paused_time: Duration,
 }
 
 /// The timer of one lease.
@@ -101,6 +103,7 @@ impl Lessor {
     /// Records that the cluster can accept renewals at `now`, and extends the deadlines if there was an outage since
     /// the previous call. Call this before any decision about a lease.
     pub fn record_quorum_contact(&mut self, now: Instant) {
+        self.paused_time = self.paused_time(now);
         let Some(last) = self.last_quorum_contact.replace(now) else { return };
         let gap = now - last;
         if gap <= MAX_GAP {
@@ -112,6 +115,13 @@ impl Lessor {
             timer.extend_deadline(gap, now);
         }
         self.rebuild_deadline_index();
+    }
+
+    /// Returns the total length of the outages up to `now`, each without its first [`MAX_GAP`]. An outage counts even
+    /// before it has ended. The result grows no faster than `now`.
+    pub fn paused_time(&self, now: Instant) -> Duration {
+        let gap = self.last_quorum_contact.map_or(Duration::ZERO, |last| now - last);
+        self.paused_time + gap.saturating_sub(MAX_GAP)
     }
 
     /// Adjusts the deadlines when this node becomes the leader, at most once per term. `log_time_ms` is the log time of
@@ -127,7 +137,7 @@ impl Lessor {
             timer.deadline = if timer.is_logged {
                 // If this node restarted, its timer began long after the lease was last granted or renewed, so subtract
                 // the log time that has passed since then. This cannot expire the lease early, because log time never
-                // advances faster than real time.
+                // advances faster than real time, and stands still during outages.
                 timer.deadline.min(now + timer.ttl.saturating_sub(age))
             } else {
                 // The previous leader may have just renewed the lease without logging it, so restart the full TTL.

@@ -5,6 +5,8 @@
 //! clock. As a result:
 //!
 //! - A jump of the wall clock has no effect.
+//! - The caller stops that clock during outages, because a later leader counts log time against the TTLs of long leases.
+//!   As for the timers of leases, an outage includes any time in which the leader is too far behind with applying entries.
 //! - Time may be lost when all nodes restart, or when the leader changes while there are no writes. Idempotency records
 //!   then live longer, which is harmless.
 //! - A leader discards the time that it counted in an earlier term. The leaders in between may have lost time, and

@@ -21,7 +21,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use muster_store::memory;
 use muster_store::model::{ClusterOperation, ClusterVersion, Command, Outcome, Rejection, Write};
-use muster_store::state::ApplyProgress;
+use muster_store::state::{ApplyProgress, State};
 use muster_store::storage::Storage;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, ForwardToLeader, RaftError};
@@ -94,6 +94,7 @@ pub(crate) struct Proposer {
 struct Context {
     view: Arc<ClusterView>,
     calls: RaftRpcClient,
+    state: Arc<State>,
     progress: watch::Receiver<ApplyProgress>,
     costly_writes: CostlyWrites,
     log_clock: Mutex<LogClock>,
@@ -108,6 +109,7 @@ impl Proposer {
         let context = Arc::new(Context {
             view,
             calls,
+            state: storage.state().clone(),
             progress: storage.state().subscribe_progress(),
             costly_writes: CostlyWrites::new(storage),
             log_clock: Mutex::default(),
@@ -418,7 +420,9 @@ async fn append_as_leader(context: &Context, mut writes: Vec<Write>) -> Result<V
     if notes_time {
         writes.insert(prepended, ClusterOperation::NoteTime(time.as_secs()).into());
     }
-    let log_time_ms = context.log_clock.lock().next_log_time_ms(Instant::now(), term, applied, time);
+    let now = Instant::now();
+    let paused_time = context.state.lock_lessor().paused_time(now);
+    let log_time_ms = context.log_clock.lock().next_log_time_ms(now - paused_time, term, applied, time);
 
     // Propose the entry, and return only the outcomes of the caller's writes.
     match view.raft.client_write(Batch::new(log_time_ms, writes)).await {
