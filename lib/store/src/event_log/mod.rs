@@ -231,7 +231,7 @@ impl EventLog {
             if unsynced.last().is_none_or(|(address, _)| *address != segment.start.address) {
                 // A file that has taken the segment's name may lack its last records.
                 if segment.is_deleted() {
-                    return Err(ErrorKind::NotFound.into());
+                    return Err(io::Error::other("a history segment was deleted or replaced while in use"));
                 }
                 recreate_subdir(&self.dir)?;
                 let file = File::options().write(true).create_new(segment.start == *start).open(&segment.path)?;

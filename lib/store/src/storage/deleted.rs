@@ -72,7 +72,7 @@ impl Storage {
             lost.extend(path.map(|path| CorruptFile {
                 path: self.relative_path(&path),
                 in_ring: keyspace == KeyspaceKind::Ring,
-                reason: "the file was deleted while in use".to_owned(),
+                reason: "the file was deleted or replaced while in use".to_owned(),
                 remedy: Remedy::Rebuild,
             }));
         }

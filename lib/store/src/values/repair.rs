@@ -150,14 +150,21 @@ impl ValueLog {
 
     /// Returns the path of a file that is in use, but was deleted or replaced by another program. Blocks.
     pub(crate) fn find_deleted_file(&self) -> Option<PathBuf> {
-        let view = self.view();
-        let mut suspects = view.files.values().filter(|file| file.is_deleted());
-        let deleted = suspects.find(|file| {
-            // A repair replaces a file before it pins the new one.
-            let _alone = self.restoring.lock();
-            file.is_deleted()
-        });
-        deleted.map(|file| file.path.clone())
+        self.view().files.values().find(|file| self.is_deleted(file)).map(|file| file.path.clone())
+    }
+
+    /// Like [`Self::find_deleted_file`], but looks only at the file that has the latest values.
+    pub(crate) fn is_last_file_deleted(&self) -> bool {
+        self.view().files.values().next_back().is_some_and(|file| self.is_deleted(file))
+    }
+
+    fn is_deleted(&self, file: &ValueFile) -> bool {
+        if !file.is_deleted() {
+            return false;
+        }
+        // A repair replaces a file before it pins the new one.
+        let _alone = self.restoring.lock();
+        file.is_deleted()
     }
 
     /// Replaces a file that has bad blocks. The values in those blocks then fail their checksums until they are repaired.

@@ -130,6 +130,22 @@ fn a_deleted_or_replaced_file_is_found_and_stays_readable_until_it_is_back() {
 }
 
 #[test]
+fn values_that_went_into_a_replaced_file_stay_in_the_log() {
+    let dir = tempfile::tempdir().unwrap();
+    let state = with_history(&dir);
+    write(&state, ClusterOperation::RaiseVersion(ClusterVersion::NEWEST));
+    fill(&state, 0..1);
+    let persisted = state.persist().unwrap();
+    let (file, copy) = (first_file(&dir, "values"), dir.path().join("copy"));
+    fs::copy(&file, &copy).and_then(|_| fs::rename(&copy, &file)).unwrap();
+    fill(&state, 1..2);
+    state.persist().unwrap_err();
+    drop(state);
+    let state = open(&dir);
+    assert_eq!((state.applied(), scrub(&state)), (persisted, Vec::new()));
+}
+
+#[test]
 fn foreign_files_outlast_their_generation_and_an_interrupted_start() {
     let dir = stored();
     fs::write(dir.path().join("1/tables/._muster-notes"), "").unwrap();
