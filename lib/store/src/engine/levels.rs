@@ -101,7 +101,13 @@ impl LockedLevels<'_> {
         let before = shared.tree.current_version();
         assert!(before.iter_levels().skip(1).all(|level| level.run_count() <= 1), "a deeper level has several runs");
         if !self.merge(Arc::new(strategy))? {
-            return Ok(false);
+            // The strategy looks only at the level that is furthest over its size, and may find no tables to merge there.
+            // Level 0 would then fill up, and writers would stall for good.
+            let is_due = before.l0().run_count() >= usize::from(l0_runs);
+            let next = self.list().iter().map(|level| level.number).find(|number| *number > 0).unwrap_or(LAST_LEVEL);
+            if !is_due || !self.merge(Arc::new(PullDown(0, next)))? {
+                return Ok(false);
+            }
         }
         // Only flushes add tables to level 0.
         let after = shared.tree.current_version();
