@@ -49,7 +49,7 @@ impl Thresholds {
     }
 
     /// Full memtables are not flushed while level 0 has more runs than this, because reads have to check every run.
-    fn max_l0_runs(&self) -> usize {
+    pub(super) fn max_l0_runs(&self) -> usize {
         2 * usize::from(self.l0_runs)
     }
 
