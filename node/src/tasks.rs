@@ -1,4 +1,4 @@
-//! Spawns and joins futures without compiling the machinery for that again for each type of future.
+//! Spawns and joins futures through trait objects, which keeps the generated code small.
 //!
 //! tokio's tasks and `FuturesUnordered` are generic over the future. Their copies were a sixth of the node's generated code.
 

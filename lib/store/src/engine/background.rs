@@ -201,7 +201,7 @@ impl EngineShared {
         // The rows point into the event log and the value log, so both logs must be durable before the rows are.
         self.events.sync()?;
         self.values.sync()?;
-        // A copy that has replaced the file lacks the latest values. Without this flush, the next start replays them.
+        // A copy that has replaced the file lacks the latest values. Fail, so that the next start replays them.
         if self.values.is_last_file_deleted() {
             return Err(std::io::Error::other("a value file was deleted or replaced while in use").into());
         }

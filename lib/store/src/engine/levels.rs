@@ -102,7 +102,7 @@ impl LockedLevels<'_> {
         assert!(before.iter_levels().skip(1).all(|level| level.run_count() <= 1), "a deeper level has several runs");
         if !self.merge(Arc::new(strategy))? {
             // The strategy looks only at the level that is furthest over its size, and may find no tables to merge there.
-            // Once level 0 is too full for another flush, writers would then stall for good.
+            // Once level 0 is too full for another flush, writers would then stall permanently.
             let is_due = before.l0().run_count() > shared.thresholds.max_l0_runs();
             let next = self.list().iter().map(|level| level.number).find(|number| *number > 0).unwrap_or(LAST_LEVEL);
             if !is_due || !self.merge(Arc::new(PullDown(0, next)))? {
