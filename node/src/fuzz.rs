@@ -17,8 +17,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::api::{etcd, http};
+use crate::offline::{recovery, restore};
 use crate::raft;
-use crate::startup::{recovery, restore};
 
 /// The name of a target, and its function.
 type Target = (&'static str, fn(&[u8]));

@@ -1,6 +1,7 @@
 //! The Muster server. Each module imports only from the modules below it in this list:
 //!
-//! - [`startup`]: supervises the parts, joins a cluster, restores and recovers. Start reading here.
+//! - [`lifecycle`]: supervises the parts of a running node, and joins a cluster. Start reading here.
+//! - [`offline`]: the commands for a stopped node, such as `restore` and `recover`.
 //! - `api`: the client port: HTTP, etcd's API, authentication and admission.
 //! - [`service`]: what clients can ask for: keys, watches, locks, the ring, backups and administration.
 //! - [`archive`]: the format of the continuous backup, and its replay.
@@ -10,6 +11,7 @@
 //! - [`flags`]: command-line flags and configuration.
 //! - `clock`: the cluster's wall-clock time, which tolerates a wrong clock on one node.
 //! - `uptime`: a clock that also runs while the machine is suspended.
+//! - `signals`: SIGTERM and SIGINT.
 //! - `tasks`: spawns and joins futures.
 //!
 //! Below them is the crate `muster-store`, with the data model and all data on disk.
@@ -24,10 +26,12 @@ mod clock;
 pub mod flags;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzz;
+pub mod lifecycle;
 pub mod members;
+pub mod offline;
 pub mod peers;
 pub mod raft;
 pub mod service;
-pub mod startup;
+mod signals;
 mod tasks;
 mod uptime;

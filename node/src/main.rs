@@ -14,7 +14,7 @@ use clap::CommandFactory;
 use log::{error, warn};
 use muster_common::logging;
 use muster_node::flags::{Flags, NodeCommand};
-use muster_node::startup::check::{CheckError, check_data_dir};
+use muster_node::offline::check::{CheckError, check_data_dir};
 
 /// Use mimalloc, because the C library's allocator retains the memory freed after short bursts and causes lock
 /// contention between worker threads.
@@ -51,22 +51,22 @@ fn main() -> ExitCode {
     }
     match &flags.command {
         Some(NodeCommand::Recover(how)) => {
-            to_exit_code(muster_node::startup::recovery::run_recover_command(&flags.data_dir, how).map(print_to_stdout))
+            to_exit_code(muster_node::offline::recovery::run_recover_command(&flags.data_dir, how).map(print_to_stdout))
         }
         Some(NodeCommand::Rejoin { even_if_only_copy }) => to_exit_code(
-            muster_node::startup::run_rejoin_command(&flags.data_dir, *even_if_only_copy).map(print_to_stdout),
+            muster_node::offline::rejoin::run_rejoin_command(&flags.data_dir, *even_if_only_copy).map(print_to_stdout),
         ),
         Some(NodeCommand::Restore(how)) => {
-            to_exit_code(muster_node::startup::restore::run_restore_command(how, &flags).map(print_to_stdout))
+            to_exit_code(muster_node::offline::restore::run_restore_command(how, &flags).map(print_to_stdout))
         }
         Some(NodeCommand::Verify(how)) => {
-            to_exit_code(muster_node::startup::restore::rehearse_restore(how, &flags).map(print_to_stdout))
+            to_exit_code(muster_node::offline::restore::rehearse_restore(how, &flags).map(print_to_stdout))
         }
         Some(NodeCommand::Archive { json, store, command }) => {
-            to_exit_code(muster_node::startup::archive::run_archive_command(command, *json, *store, &flags))
+            to_exit_code(muster_node::offline::archive::run_archive_command(command, *json, *store, &flags))
         }
         Some(NodeCommand::Check) => to_exit_code(run_check(&flags.data_dir)),
-        None => to_exit_code(muster_node::startup::run_node(flags)),
+        None => to_exit_code(muster_node::lifecycle::run_node(flags)),
     }
 }
 

@@ -5,6 +5,7 @@ pub(crate) mod address_check;
 pub mod context;
 pub mod discovery;
 pub mod gossip;
+pub mod incarnation;
 pub mod member_list;
 pub mod peer_keys;
 pub(crate) mod route;

@@ -28,10 +28,10 @@ use crate::members::peer_keys::PeerKeys;
 use crate::raft::health::{ClusterHealth, NodeReport};
 use crate::raft::{AdminRefusal, ClusterView, RaftRole, Replication};
 use crate::service::archiver::Archiver;
+use crate::service::handover::Handover;
 use crate::service::healer::Healer;
 use crate::service::inspector::Inspector;
 use crate::service::kv::Keyspace;
-use crate::service::lifecycle::Lifecycle;
 use crate::service::ring::Ring;
 
 /// How often to poll while waiting for a new leader or a new ring layout to reach this node.
@@ -48,7 +48,7 @@ pub(crate) struct Admin {
     pub(crate) healer: Arc<Healer>,
     pub(crate) archiver: Option<Archiver>,
     pub(crate) inspector: Arc<Inspector>,
-    pub(crate) lifecycle: Arc<Lifecycle>,
+    pub(crate) handover: Arc<Handover>,
     pub(crate) replication: Arc<Replication>,
     pub(crate) view: Arc<ClusterView>,
     pub(crate) storage: Arc<Storage>,

@@ -91,7 +91,7 @@ impl Admin {
         } else {
             Check::failed("this node has not yet caught up with the others")
         };
-        let takeover = self.lifecycle.join_readiness_check();
+        let takeover = self.handover.join_readiness_check();
         let checks =
             [("leader", leader), ("disk", disk), ("cluster", cluster), ("replica", replica), ("takeover", takeover)];
         checks.into_iter().chain(self.run_fault_checks()).map(|(name, check)| (name.to_owned(), check)).collect()
@@ -125,7 +125,7 @@ impl Admin {
         if self.view.is_assembling() {
             return Check::failed(self.view.assembly_message());
         }
-        let takeover = self.lifecycle.join_readiness_check();
+        let takeover = self.handover.join_readiness_check();
         if !takeover.ok {
             return takeover;
         }

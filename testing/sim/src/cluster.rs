@@ -8,12 +8,13 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use muster_node::flags::{self, Flags, Recover, Restore};
+use muster_node::lifecycle::StartError;
+use muster_node::lifecycle::parts::{NodeParts, StopReason};
+use muster_node::lifecycle::supervisor::{ClientPort, StopRequest, Supervisor};
 use muster_node::members::peer_keys::PeerKeys;
+use muster_node::offline::{recovery, restore};
 use muster_node::raft::{RaftRole, Replication};
 use muster_node::service::readiness::Waiting;
-use muster_node::startup::parts::{NodeParts, StopReason};
-use muster_node::startup::supervisor::{ClientPort, StopRequest, Supervisor};
-use muster_node::startup::{StartError, recovery, restore};
 use muster_ring_core::Layout;
 use muster_sim_runtime::{Simulation, disk};
 use muster_store::datadir::identity::Identity;
@@ -328,7 +329,7 @@ impl Cluster {
     pub fn rejoin(&mut self, node: usize) -> Result<String, String> {
         let flags = self.flags(node);
         self.sim
-            .within(node, || muster_node::startup::run_rejoin_command(&flags.data_dir, false))
+            .within(node, || muster_node::offline::rejoin::run_rejoin_command(&flags.data_dir, false))
             .map_err(|error| error.to_string())
     }
 

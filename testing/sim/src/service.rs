@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use muster_node::lifecycle::parts::SimulatedRing;
 use muster_node::service::kv::Keyspace;
-use muster_node::startup::parts::SimulatedRing;
 use muster_ring_core::quorum::Consistency;
 use muster_ring_core::{Layout, Record};
 use muster_sim_runtime::disk;

@@ -139,7 +139,7 @@ fn a_dead_node_without_slots_holds_up_no_move() {
     cluster.stop(owner, false);
     let parts = cluster.inspect_parts(leader, Arc::clone).unwrap();
     let removal = spawn_on(&cluster, leader, async move {
-        while !parts.lifecycle.check_safe_to_stop(None).await.ok {
+        while !parts.handover.check_safe_to_stop(None).await.ok {
             let deadline = Instant::now() + Duration::from_secs(1);
             let _: Result<_, _> = parts.replication.requests.remove_dead_member(id, &Author::Node, deadline).await;
             sleep(Duration::from_secs(1)).await;

@@ -1,7 +1,7 @@
 //! All disks are restored from copies of different moments.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests")]
 
-use muster_node::startup::parts::BrokenRule;
+use muster_node::lifecycle::parts::BrokenRule;
 use muster_sim::operator::{Rollback, run_with_rollbacks};
 use muster_sim::scene::{ask, put, run_for, until};
 

@@ -102,10 +102,7 @@ impl BoundSocket {
         tasks::spawn(refresh_staleness(Arc::downgrade(&app)));
         tasks::spawn(activity::sample_periodically(Arc::downgrade(&app)));
         tasks::spawn(security::keep_auth_enabled(Arc::downgrade(&app)));
-        tasks::spawn(security::gossip_auth_status(
-            app.keyspace.subscribe_users(),
-            app.admin.lifecycle.metadata.clone(),
-        ));
+        tasks::spawn(security::gossip_auth_status(app.keyspace.subscribe_users(), app.admin.handover.metadata.clone()));
         let shared = Arc::clone(&app);
         let routes = move |routes: &mut ServiceConfig| {
             let app = Arc::clone(&shared);

@@ -389,7 +389,7 @@ impl RollbackGuard {
     }
 
     /// Asks nodes of other clusters whether their cluster has replaced this node's cluster. After a
-    /// [recovery](crate::startup::recovery) from one disk, the abandoned nodes may return, and must not keep running
+    /// [recovery](crate::offline::recovery) from one disk, the abandoned nodes may return, and must not keep running
     /// next to the new cluster. A single response is trusted, because a false claim only stops this node from voting
     /// until it restarts, and loses no data.
     async fn check_if_cluster_replaced(&self, foreign_nodes: &mut ForeignQueryLimiter) {

@@ -169,7 +169,7 @@ impl Operator {
         let asked = self.pick(&self.running());
         self.note(format!("n{asked} is asked for safe-to-stop"));
         let parts = self.cluster.inspect_parts(asked, Arc::clone).ok_or("the node is starting")?;
-        let check = spawn_on(&self.cluster, asked, async move { parts.lifecycle.check_safe_to_stop(id).await });
+        let check = spawn_on(&self.cluster, asked, async move { parts.handover.check_safe_to_stop(id).await });
         Ok(check.try_wait(&mut self.cluster)?.ok)
     }
 

@@ -229,7 +229,7 @@ impl Operator {
                     let deadline = Instant::now() + Duration::from_secs(5);
                     let _: Result<_, _> = replication.requests.remove_dead_member(id, &Author::Node, deadline).await;
                 }
-                parts.lifecycle.check_safe_to_stop(None).await
+                parts.handover.check_safe_to_stop(None).await
             });
             let check = asking.try_wait(&mut this.cluster)?;
             require(check.ok, check.message)

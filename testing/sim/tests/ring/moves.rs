@@ -1,6 +1,6 @@
 //! Slots that move to other owners.
 
-use muster_node::startup::parts::BrokenRule;
+use muster_node::lifecycle::parts::BrokenRule;
 use muster_ring_core::Step;
 use muster_sim::faults::{isolate, repair};
 use muster_sim::ring::unserved;

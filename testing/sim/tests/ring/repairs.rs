@@ -1,6 +1,6 @@
 //! Owners that have missed writes or deletes.
 
-use muster_node::startup::parts::BrokenRule;
+use muster_node::lifecycle::parts::BrokenRule;
 
 use super::*;
 

@@ -1,6 +1,6 @@
 //! Reads and writes while the owners stay the same.
 
-use muster_node::startup::parts::BrokenRule;
+use muster_node::lifecycle::parts::BrokenRule;
 use muster_ring_core::VersionVector;
 
 use super::*;

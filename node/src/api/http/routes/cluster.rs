@@ -111,7 +111,7 @@ pub(super) async fn check_safe_to_stop(app: &AppState, request: &HttpRequest) ->
     {
         return Err(AdminError::NotFound(format!("member {id} not found")).into());
     }
-    Ok(response::ok_json(&app.admin.lifecycle.check_safe_to_stop(node).await))
+    Ok(response::ok_json(&app.admin.handover.check_safe_to_stop(node).await))
 }
 
 /// Show this node's activity in the last ten minutes.

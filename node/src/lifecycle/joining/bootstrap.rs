@@ -20,9 +20,9 @@ use super::ClusterJoiner;
 use super::archive::ArchiveWatcher;
 use super::decision::{Decision, WaitReason, decide};
 use super::observer::Observer;
+use crate::lifecycle::StartError;
 use crate::members::discovery::{BootstrapRefusal, Discovery};
 use crate::service::readiness::{WaitKind, Waiting};
-use crate::startup::StartError;
 
 /// The timeout for writing one initial setting to the new cluster's configuration.
 const CONFIGURE_TIMEOUT: Duration = Duration::from_secs(5);

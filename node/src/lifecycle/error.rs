@@ -12,13 +12,14 @@ use muster_store::corruption::Remedy;
 use muster_store::datadir::identity::IdentityError;
 use muster_store::datadir::state::DirError;
 use muster_store::error::StateError;
-use muster_store::files::{KEEP_DATA_DIR, OpenError};
+use muster_store::files::OpenError;
 use muster_store::storage::Storage;
 
-use super::recovery::RecoveryError;
-use super::restore;
 use crate::members::address::ResolveError;
 use crate::members::gossip::GossipError;
+use crate::members::incarnation::IncarnationError;
+use crate::offline::recovery::RecoveryError;
+use crate::offline::restore;
 use crate::raft;
 use crate::service::healer::rebuild::{DiskFault, RebuildCause};
 
@@ -66,13 +67,8 @@ pub enum StartError {
     #[error(transparent)]
     Identity(#[from] IdentityError),
     /// The file with the last gossip incarnation cannot be read.
-    #[error("failed to read {path}: {cause}; {}", advice_for_incarnation_error(.cause))]
-    Incarnation {
-        /// The file.
-        path: PathBuf,
-        /// The system's error.
-        cause: io::Error,
-    },
+    #[error(transparent)]
+    Incarnation(#[from] IncarnationError),
     /// The path of the data directory has come to lead elsewhere.
     #[error(transparent)]
     Displaced(#[from] DirDisplaced),
@@ -94,12 +90,6 @@ pub enum StartError {
     /// The state of the data directory cannot be read, or does not allow the command.
     #[error(transparent)]
     Refused(#[from] DirError),
-    /// `rejoin` would give up data that no other node is known to have.
-    #[error(
-        "{0} may hold the only copy of its cluster's data, because it knows no other voter; nothing was changed. If you \
-         ran `recover` on this disk, just start the node. To quarantine the data anyway, add --even-if-only-copy"
-    )]
-    OnlyCopy(PathBuf),
     /// The restored data cannot be read or moved into place.
     #[error("failed to open the restored data in {dir}: {cause}")]
     Restored {
@@ -209,7 +199,7 @@ impl StartError {
             | Self::Identity(IdentityError::Corrupt { .. } | IdentityError::Missing { .. }) => {
                 (self.to_string(), false)
             }
-            Self::Incarnation { cause, .. } if cause.kind() == io::ErrorKind::InvalidData => (self.to_string(), false),
+            Self::Incarnation(error) if error.cause.kind() == io::ErrorKind::InvalidData => (self.to_string(), false),
             Self::RingData(OpenError::Corrupt(message)) => (message.clone(), true),
             Self::RingFailed(error) if error.is_corruption() => (error.to_string(), true),
             _ => return None,
@@ -227,12 +217,5 @@ impl From<GossipError> for StartError {
             GossipError::Socket(cause) => Self::System(cause),
             GossipError::Protocol(cause) => Self::Gossip(cause),
         }
-    }
-}
-
-fn advice_for_incarnation_error(cause: &io::Error) -> String {
-    match cause.kind() {
-        io::ErrorKind::InvalidData => format!("restore it. Otherwise {KEEP_DATA_DIR}"),
-        _ => IoCause::classify(cause).to_string(),
     }
 }

@@ -1,4 +1,4 @@
-//! Starts a node's process, and runs the commands for a stopped node.
+//! The life of a running node, from the start of its process to the exit.
 //!
 //! ```text
 //! run_node     signals, credentials, runtimes
@@ -7,16 +7,11 @@
 //! joining      the cluster: read from disk, bootstrapped, or joined
 //! ```
 
-pub mod archive;
-pub mod check;
 mod error;
 mod http_port;
 pub mod joining;
 pub mod parts;
 mod rebuild;
-pub mod recovery;
-mod rejoin;
-pub mod restore;
 pub mod supervisor;
 
 use std::io;
@@ -30,16 +25,17 @@ use muster_store::datadir::identity::Identity;
 use muster_store::memory;
 use muster_store::options::StorageOptions;
 use tokio::runtime::Runtime;
-use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::signal::unix::Signal;
 use tokio::sync::{mpsc, watch};
 
 pub use self::error::StartError;
 use self::http_port::HttpPort;
 use self::parts::StopReason;
-pub use self::rejoin::run_rejoin_command;
 use self::supervisor::{StopRequest, Supervisor};
 use crate::flags::Flags;
 use crate::members::peer_keys::PeerKeys;
+use crate::offline::restore;
+use crate::signals::{install_stop_signals, wait_for_stop_signal};
 
 /// A shutdown has three stages that another signal can cut short. Further signals are dropped.
 const MAX_STOP_REQUESTS: usize = 4;
@@ -180,15 +176,4 @@ fn open_peer_keys(flags: &Flags, tls: Option<&Tls>) -> Result<Option<PeerKeys>, 
     let Some(path) = &flags.keys_file else { return Ok(None) };
     warn_unless_private("--keys-file", path);
     Ok(Some(PeerKeys::open_keys_file(path)?))
-}
-
-fn install_stop_signals() -> io::Result<[Signal; 2]> {
-    Ok([signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?])
-}
-
-async fn wait_for_stop_signal([terminate, interrupt]: &mut [Signal; 2]) -> &'static str {
-    tokio::select! {
-        _ = terminate.recv() => "SIGTERM",
-        _ = interrupt.recv() => "SIGINT",
-    }
 }

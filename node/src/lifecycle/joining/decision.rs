@@ -216,7 +216,7 @@ mod tests {
     use std::fmt::Debug;
 
     use super::*;
-    use crate::startup::joining::obstacles::RestoreConflict;
+    use crate::lifecycle::joining::obstacles::RestoreConflict;
 
     /// Returns the names of the variants in `value`, without their other contents.
     fn variants(value: &impl Debug) -> String {

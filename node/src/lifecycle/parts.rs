@@ -1,17 +1,15 @@
 //! The components of a running node. The supervisor creates them anew at each restart.
 
 use std::net::SocketAddr;
-use std::path::Path;
 use std::sync::Arc;
 
 use futures_util::future::OptionFuture;
 use muster_api::registry::Registration;
-use muster_cluster::runtime::{Cluster, TimestampFile, TimestampStore};
+use muster_cluster::runtime::Cluster;
 use muster_cluster::world::net::{TcpListener, UdpSocket};
 use muster_common::data_dir::LockedDir;
 use muster_store::datadir::identity::Identity;
 use muster_store::datadir::restored::RestoredData;
-use muster_store::files::layout::INCARNATION;
 #[cfg(simulated)]
 pub use muster_store::model::BrokenRule;
 use muster_store::model::settings;
@@ -22,9 +20,12 @@ use tokio::sync::{Semaphore, watch};
 use uuid::Uuid;
 
 use crate::flags::Flags;
+use crate::lifecycle::StartError;
+use crate::lifecycle::joining::ClusterJoiner;
 use crate::members::context::NodeContext;
 use crate::members::discovery::Discovery;
 use crate::members::gossip::Gossip;
+use crate::members::incarnation::read_last_incarnation;
 use crate::members::member_list::NodeMetadata;
 use crate::members::peer_keys::PeerKeys;
 use crate::peers::Peers;
@@ -32,16 +33,14 @@ use crate::raft::{self, Compaction, Eligibility, Replication};
 use crate::service::admin::Admin;
 use crate::service::archiver::Archiver;
 use crate::service::events;
+use crate::service::handover::Handover;
 use crate::service::healer::Healer;
 pub use crate::service::healer::rebuild::RebuildCause;
 use crate::service::inspector::Inspector;
 use crate::service::kv::Keyspace;
-use crate::service::lifecycle::Lifecycle;
 #[cfg(simulated)]
 pub use crate::service::ring::SimulatedRing;
 use crate::service::ring::{Ring, RunningRing};
-use crate::startup::StartError;
-use crate::startup::joining::ClusterJoiner;
 
 /// Why the node stopped running.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -160,7 +159,7 @@ pub struct NodeParts {
     /// Raft replication.
     pub replication: Arc<Replication>,
     /// Handles the last steps of joining the cluster, and leaves the cluster on request.
-    pub lifecycle: Arc<Lifecycle>,
+    pub handover: Arc<Handover>,
     /// The service behind `/cluster`.
     pub(crate) admin: Arc<Admin>,
     /// The handle to the gossip protocol.
@@ -206,9 +205,8 @@ impl NodeParts {
         let keyspace = Arc::new(Keyspace::new(&replication, &storage));
         let ring = Ring::start(&replication, keyspace.clone(), storage.clone(), &context, gossip.members.clone());
         let metadata = gossip.own_metadata.clone();
-        let lifecycle =
-            Lifecycle::new(context.clone(), metadata, replication.clone(), keyspace.clone(), storage.clone());
-        let lifecycle = Arc::new(lifecycle);
+        let handover = Handover::new(context.clone(), metadata, replication.clone(), keyspace.clone(), storage.clone());
+        let handover = Arc::new(handover);
         let (waits_for, waiting) = watch::channel(None);
         let connectivity = watch::Sender::default();
         let inspector = Arc::new(Inspector::new(&replication));
@@ -224,7 +222,7 @@ impl NodeParts {
             flags: context.flags.clone(),
             keyspace: keyspace.clone(),
             ring: ring.ring.clone(),
-            lifecycle: lifecycle.clone(),
+            handover: handover.clone(),
             view: replication.view.clone(),
             replication: replication.clone(),
             storage: storage.clone(),
@@ -250,7 +248,7 @@ impl NodeParts {
         joining.spawn_peer_acceptor(inspector, healer, incoming);
         let id = joining.gossip.cluster.id();
         let gossip = joining.gossip.cluster.clone();
-        Ok(Self { id, keyspace, ring, replication, lifecycle, admin: Arc::new(admin), gossip, joining })
+        Ok(Self { id, keyspace, ring, replication, handover, admin: Arc::new(admin), gossip, joining })
     }
 
     /// Returns the ring keyspace, for simulations that bypass HTTP.
@@ -306,13 +304,13 @@ impl NodeParts {
         self.joining.storage.state().simulate_dropped_keys().map_err(|error| error.to_string())
     }
 
-    /// Leaves the cluster permanently, see [`Lifecycle::leave_cluster`]. [`Self::run`] must keep being polled
+    /// Leaves the cluster permanently, see [`Handover::leave_cluster`]. [`Self::run`] must keep being polled
     /// meanwhile.
     ///
     /// # Errors
     /// Fails if the node has left but cannot record that on disk.
     pub async fn leave_cluster(&self) -> Result<StopReason, StartError> {
-        if let Err(why) = self.lifecycle.leave_cluster().await {
+        if let Err(why) = self.handover.leave_cluster().await {
             log::warn!(
                 error:% = why;
                 "failed to leave the cluster: {why}; this node is still a member, so keep its data"
@@ -358,7 +356,7 @@ impl NodeParts {
         let background = async {
             let archiving = OptionFuture::from(self.admin.archiver.as_ref().map(Archiver::run));
             let saving_events = events::keep_saved(&self.admin.flags.data_dir);
-            tokio::join!(self.lifecycle.finish_joining(), archiving, saving_events, self.admin.log_setting_changes());
+            tokio::join!(self.handover.finish_joining(), archiving, saving_events, self.admin.log_setting_changes());
             std::future::pending().await
         };
         let healer = &self.admin.healer;
@@ -380,16 +378,6 @@ impl NodeParts {
             },
         }
     }
-}
-
-/// Reads this node's last gossip incarnation, or 0 if there is none.
-pub(super) fn read_last_incarnation(dir: &Path) -> Result<u64, StartError> {
-    let path = dir.join(INCARNATION);
-    let stamp = TimestampFile::new(path.clone()).load().map_err(|cause| {
-        let cause = muster_store::files::media::find_bad_block(&path).unwrap_or(cause);
-        StartError::Incarnation { path, cause }
-    })?;
-    Ok(stamp.to_bits())
 }
 
 #[cfg(test)]

@@ -22,8 +22,8 @@ use tokio::time::{Instant, sleep};
 use super::ClusterJoiner;
 use super::decision::{ArchiveState, AutoRestore};
 use crate::archive::{ArchiveError, Bucket, Catalog, HEARTBEAT_INTERVAL, REQUIRED_SILENCE, Target, UploadId};
+use crate::offline::restore::{self, ArchivePlan, RestoreError};
 use crate::service::readiness::WaitKind;
-use crate::startup::restore::{self, ArchivePlan, RestoreError};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
 /// The pause after a failed restore. It is long, because each attempt may download all data.

@@ -29,6 +29,7 @@ use muster_store::model::settings;
 use muster_store::storage::Storage;
 use tokio::sync::{mpsc, watch};
 
+use crate::lifecycle::StartError;
 use crate::members::context::NodeContext;
 use crate::members::gossip::Gossip;
 use crate::raft::Replication;
@@ -38,7 +39,6 @@ use crate::service::kv::Keyspace;
 use crate::service::readiness::Waiting;
 use crate::service::ring::Ring;
 use crate::service::warnings::Connectivity;
-use crate::startup::StartError;
 use crate::tasks;
 
 /// Bootstraps or joins the cluster, and publishes this node's state to gossip and the registries.

@@ -41,7 +41,7 @@ use muster_store::options::StorageOptions;
 use muster_store::storage::Storage;
 use uuid::Uuid;
 
-pub(super) use self::archive::ArchivePlan;
+pub(crate) use self::archive::ArchivePlan;
 use self::archive::{ArchiveSource, OnCorruption};
 use self::bolt::Bolt;
 use crate::archive::ArchiveError;
@@ -49,6 +49,7 @@ use crate::flags::{ArchiveLocation, Flags, Restore, Verify};
 use crate::members::peer_keys::PeerKeys;
 use crate::raft::offline::{self, RecoveryEntries, SKIPPED_REVISIONS};
 use crate::service::backup::{self, BackupHeader};
+use crate::signals;
 
 /// Explains how to migrate an etcd data directory. Only etcd can replay its write-ahead log, so etcd must run once
 /// more.
@@ -108,7 +109,7 @@ pub enum RestoreError {
 }
 
 impl RestoreError {
-    pub(super) fn archive(url: &impl ToString, source: ArchiveError) -> Self {
+    pub(crate) fn archive(url: &impl ToString, source: ArchiveError) -> Self {
         Self::Archive { url: url.to_string(), source }
     }
 }
@@ -131,17 +132,17 @@ struct BackupSummary {
 }
 
 /// Data that has been loaded and verified. [`Self::stage`] completes the restore.
-pub(super) struct LoadedRestore {
+pub(crate) struct LoadedRestore {
     data: RestoredData,
     is_secured: bool,
     /// A human-readable description.
-    pub(super) description: String,
+    pub(crate) description: String,
     /// The revision at which the store continues.
     revision: u64,
 }
 
 impl LoadedRestore {
-    pub(super) fn stage(&self, dir: &Path) -> io::Result<()> {
+    pub(crate) fn stage(&self, dir: &Path) -> io::Result<()> {
         if self.is_secured {
             muster_listener::mark_data_dir_secured(dir)?;
         }
@@ -242,12 +243,12 @@ pub(super) fn create_temp_dir() -> io::Result<tempfile::TempDir> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
     let mut signals = {
         let _context = runtime.enter();
-        super::install_stop_signals()?
+        signals::install_stop_signals()?
     };
     let dir = tempfile::TempDir::with_prefix("muster-archive-")?;
     let path = dir.path().to_owned();
     world::detach(move || {
-        runtime.block_on(super::wait_for_stop_signal(&mut signals));
+        runtime.block_on(signals::wait_for_stop_signal(&mut signals));
         // The other threads may still be creating files.
         while fs::remove_dir_all(&path).is_err_and(|error| error.kind() == io::ErrorKind::DirectoryNotEmpty) {}
         std::process::exit(1);
@@ -256,7 +257,7 @@ pub(super) fn create_temp_dir() -> io::Result<tempfile::TempDir> {
 }
 
 /// Loads an archive for the node `node`. Unlike `muster restore`, this tolerates no corruption. Blocks.
-pub(super) fn load_archive(
+pub(crate) fn load_archive(
     location: &ArchiveLocation,
     plan: ArchivePlan,
     node: Uuid,

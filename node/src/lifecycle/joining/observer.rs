@@ -12,9 +12,9 @@ use super::archive::ArchiveWatcher;
 use super::decision::{ArchiveState, Nomination, Observations, Origin, WaitReason};
 use super::election::{BootstrapElection, ElectionStep};
 use super::obstacles::{Obstacle, RestoreConflict};
+use crate::lifecycle::StartError;
 use crate::members::discovery::{Advice, DiscoveryState};
 use crate::members::member_list::{BootstrapVote, MemberList};
-use crate::startup::StartError;
 use crate::tasks::join_all;
 
 /// How long a node waits for gossip to find a member of an existing cluster before it relies on the registries, which

@@ -27,12 +27,13 @@ use muster_store::options::StorageOptions;
 use muster_store::storage::Storage;
 use tokio::sync::mpsc;
 
+use super::StartError;
 use super::parts::{DataDir, NodeParts, RebuildCause, StopReason};
 use super::rebuild::Applicant;
-use super::{StartError, recovery};
 use crate::flags::Flags;
 use crate::members::discovery::Discovery;
 use crate::members::peer_keys::PeerKeys;
+use crate::offline::recovery;
 use crate::peers::port;
 use crate::service::events;
 use crate::service::readiness::{WaitKind, Waiting};

@@ -7,7 +7,7 @@ use muster_store::datadir::state::{Command, DirError};
 use muster_store::files::OpenError;
 use muster_store::storage;
 
-use super::parts::read_last_incarnation;
+use crate::members::incarnation::read_last_incarnation;
 
 /// Why a data directory has not passed the check. Nothing was changed.
 #[derive(Debug, thiserror::Error)]

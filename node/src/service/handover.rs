@@ -55,7 +55,7 @@ pub enum LeaveError {
 
 /// Moves this node from one [`Phase`] to the next.
 #[derive(Debug)]
-pub struct Lifecycle {
+pub struct Handover {
     context: NodeContext,
     pub(crate) metadata: watch::Sender<NodeMetadata>,
     replication: Arc<Replication>,
@@ -66,7 +66,7 @@ pub struct Lifecycle {
     join_check: Mutex<Check>,
 }
 
-impl Lifecycle {
+impl Handover {
     pub(crate) fn new(
         context: NodeContext,
         metadata: watch::Sender<NodeMetadata>,

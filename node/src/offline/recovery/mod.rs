@@ -180,7 +180,7 @@ fn resume_recovery(locked: &LockedDir) -> Result<Plan, RecoveryError> {
 ///
 /// # Errors
 /// Fails on a disk error or an invalid plan. The next start tries again.
-pub(super) fn finish_interrupted_recovery(dir: &LockedDir) -> Result<(), RecoveryError> {
+pub(crate) fn finish_interrupted_recovery(dir: &LockedDir) -> Result<(), RecoveryError> {
     let plan = resume_recovery(dir)?;
     log::warn!(cluster:% = plan.to; "completed an interrupted recovery: cluster {} replaces {}", plan.to, plan.from);
     Ok(())

@@ -20,11 +20,11 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::{BackupSummary, Source};
 use crate::archive::{ArchiveError, Branch, Bucket, Catalog, Replay, ReplayOptions, Target};
 use crate::flags::{ArchiveLocation, Flags, Restore};
+use crate::offline::archive::CommandRuntime;
 use crate::service::backup::BackupHeader;
-use crate::startup::archive::CommandRuntime;
 
 /// The point of an archive that a restore has chosen.
-pub(in crate::startup) struct ArchivePlan {
+pub(crate) struct ArchivePlan {
     runtime: CommandRuntime,
     pub(super) catalog: Catalog,
     pub(super) branch: Branch,
@@ -81,10 +81,7 @@ impl ArchivePlan {
     }
 
     /// Plans the restore of an archive that this node has already seen silent for long enough. Blocks.
-    pub(in crate::startup) fn after_silence(
-        location: &ArchiveLocation,
-        secrets: &Keyring,
-    ) -> Result<Self, ArchiveError> {
+    pub(crate) fn after_silence(location: &ArchiveLocation, secrets: &Keyring) -> Result<Self, ArchiveError> {
         let mut this = Self::new(location, secrets, &Restore::default())?;
         this.succession.was_silent = true;
         Ok(this)
