@@ -355,6 +355,9 @@ pub struct Conditions {
     pub outdated_disk: bool,
     /// The node sees too few voters for a quorum.
     pub too_few_voters: bool,
+    /// A rollback has left the voters with logs that contradict each other, so that they cannot elect a leader.
+    #[serde(default)]
+    pub conflicting_logs: bool,
     /// Another cluster has the same name.
     pub name_conflict: bool,
 }

@@ -15,7 +15,7 @@ use muster_api::ring::{Ring, RingNode};
 use uuid::Uuid;
 
 use self::integrity::waiting_rebuilds;
-use super::{Evidence, RESTORED_DISKS_ADVICE};
+use super::{CONFLICTING_LOGS, Evidence, RESTORED_DISKS_ADVICE};
 use crate::views::{self, nodes_reachable_only_via_peers};
 use crate::words::{describe_tombstones, format_age, format_count, format_short_id, name_or_short_id};
 
@@ -220,8 +220,11 @@ impl<'a> Report<'a> {
             None => false,
         };
         if !all.iter().any(leads) {
-            let what = self.describe_missing_leader(&all);
-            let advice = self.advice_for_no_leader();
+            let (what, advice) = if all.iter().any(|status| conditions(status).conflicting_logs) {
+                (format!("there is no leader, so writes fail: {CONFLICTING_LOGS}"), format!("{RESTORED_DISKS_ADVICE}."))
+            } else {
+                (self.describe_missing_leader(&all), self.advice_for_no_leader())
+            };
             self.no_leader = Some(self.findings.len());
             return self.add_finding(Level::Critical, what, advice);
         }

@@ -65,6 +65,8 @@ pub(crate) const DROPPED: &[u8] = b"mdropped";
 pub(crate) const MISORDERED: &[u8] = b"mmisordered";
 /// The row of the membership.
 pub(crate) const MEMBERSHIP: &[u8] = b"mmembership";
+/// The [`Landmarks`](crate::model::Landmarks) of the applied entries.
+pub(crate) const LANDMARKS: &[u8] = b"mlandmarks";
 
 /// The maximum size of a key's row, excluding its content type and value.
 pub(crate) const MAX_HEADER: usize = 42;

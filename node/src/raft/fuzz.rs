@@ -53,7 +53,7 @@ pub(crate) fn frame_samples() -> Vec<Vec<u8>> {
         to_frame_bytes(&Welcome::NotReady("starting".to_owned())),
         to_frame_bytes(&Call::Ping),
         to_frame_bytes(&Response::Probe(Box::default())),
-        to_frame_bytes(&Call::ReadIndex(Some(FollowerState { term: 3, applied: 300 }))),
+        to_frame_bytes(&Call::ReadIndex(Some(FollowerState { term: 3, applied: 300, leader_run_id: Some(7) }))),
         to_frame_bytes(&Call::Election(vec![1, 2, 3])),
         to_frame_bytes(&Call::Admin(AdminCall::Leave(id))),
         to_frame_bytes(&Call::Report(DiskReport { mark: Default::default(), full: true })),

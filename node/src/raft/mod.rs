@@ -160,7 +160,9 @@ impl Replication {
         let (refusals, refused) = mpsc::channel(tally::REFUSAL_QUEUE_CAPACITY);
         let min_log_index = compaction::MinLogIndex::default();
         let round_trips = RoundTrips::default();
+        let run_id = world::random();
         let network = network::Network {
+            run_id,
             round_trips: round_trips.clone(),
             peers: peers.clone(),
             calls: calls.clone(),
@@ -186,6 +188,7 @@ impl Replication {
         let contact = Arc::new(LeaderContact::new());
         let view = Arc::new(ClusterView {
             me: options.id,
+            run_id,
             leadership: leadership::spawn_leadership_watcher(&raft, member_list.clone(), contact.clone()),
             raft,
             started,

@@ -244,6 +244,7 @@ impl Admin {
             conditions: Some(Conditions {
                 outdated_disk: self.wait_kind() == Some(WaitKind::Rebuild),
                 too_few_voters: self.view.sees_too_few_voters(),
+                conflicting_logs: self.view.has_conflicting_logs(),
                 name_conflict: self.other_cluster_warning().is_some(),
             }),
             last_log_index: raft.last_log_index,

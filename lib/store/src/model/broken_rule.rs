@@ -25,6 +25,8 @@ pub enum BrokenRule {
     ReusesTerms,
     /// Like [`Self::ReusesTerms`], and a node also follows a leader that contradicts its committed entries.
     TrustsEveryLeader,
+    /// As in release 4.2, a node compares no landmarks, and follows the leader of the next term without a comparison.
+    TrustsNextTerm,
 }
 
 impl BrokenRule {

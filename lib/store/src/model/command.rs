@@ -125,6 +125,9 @@ pub enum ClusterOperation {
     /// Pauses automatic compaction for the given number of milliseconds of log time. During the pause, the age limit
     /// `history_keep` is suspended, and the size limit `history_size` is quadrupled.
     PauseRetention(u64),
+    /// Names the run id of the leader's process, for the [`Landmarks`](super::Landmarks). It must be the first write of its
+    /// entry, and needs [`ClusterVersion::V4_3`].
+    IdentifyLeader(u64),
 }
 
 impl Origin {
@@ -220,6 +223,7 @@ enum Encoded<B = Bytes> {
     SkipTo(u64),
     NoteTime(u64),
     PauseRetention(u64),
+    IdentifyLeader(u64),
 }
 
 impl From<Encoded> for Command {
@@ -246,6 +250,7 @@ impl From<Encoded> for Command {
             Encoded::SkipTo(revision) => Self::Cluster(ClusterOperation::SkipTo(revision)),
             Encoded::NoteTime(second) => Self::Cluster(ClusterOperation::NoteTime(second)),
             Encoded::PauseRetention(ms) => Self::Cluster(ClusterOperation::PauseRetention(ms)),
+            Encoded::IdentifyLeader(run_id) => Self::Cluster(ClusterOperation::IdentifyLeader(run_id)),
         }
     }
 }
@@ -282,6 +287,7 @@ impl<'a> From<&'a Command> for Encoded<&'a Bytes> {
             Command::Cluster(ClusterOperation::SkipTo(revision)) => Self::SkipTo(revision),
             Command::Cluster(ClusterOperation::NoteTime(second)) => Self::NoteTime(second),
             Command::Cluster(ClusterOperation::PauseRetention(ms)) => Self::PauseRetention(ms),
+            Command::Cluster(ClusterOperation::IdentifyLeader(run_id)) => Self::IdentifyLeader(run_id),
         }
     }
 }

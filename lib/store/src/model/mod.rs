@@ -10,6 +10,7 @@ pub mod command;
 pub mod error;
 mod etcd_status;
 pub mod kv;
+mod landmarks;
 pub mod legacy;
 pub mod lessor;
 mod position;
@@ -31,6 +32,7 @@ pub use kv::operation::{
 };
 pub use kv::reading::{Freshness, Page, PageQuery, ReadResult, Versioned};
 pub use kv::transaction::{Compare, Field, Step, StepResult, Txn, TxnOutcome, TxnResult};
+pub use landmarks::Landmarks;
 pub use muster_api::lease::LeaseId;
 pub use position::Position;
 pub use retry::idempotency::IdempotencyRecord;

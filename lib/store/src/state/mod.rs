@@ -22,13 +22,17 @@ use parking_lot::MutexGuard;
 use tokio::sync::watch;
 
 use self::snapshot::{SnapshotView, SnapshotWriter, StagedSnapshot};
+use xxhash_rust::xxh3::xxh3_64;
+
 use crate::disk::{DiskSpace, DiskState};
 use crate::files::{Access, OpenError};
 use crate::format::Format;
 use crate::model::auth::users::Users;
 use crate::model::backup::Item;
 use crate::model::lessor::Lessor;
-use crate::model::{ClusterVersion, LeaseId, Outcome, Position, ReadError, Versioned, Write};
+use crate::model::{
+    ClusterOperation, ClusterVersion, Command, Landmarks, LeaseId, Outcome, Position, ReadError, Versioned, Write,
+};
 use crate::options::StorageOptions;
 use crate::rows;
 use crate::threads::{Mutex, RwLock};
@@ -61,7 +65,7 @@ pub use reader::{KeyRow, Reader, RevisionView, ScanBudget, Version};
 
 use crate::engine::Engine;
 use crate::error::StateError;
-use crate::rows::{AppliedState, History, MEMBERSHIP};
+use crate::rows::{APPLIED, AppliedState, History, LANDMARKS, MEMBERSHIP};
 
 /// The state machine's data on disk. Share it in an [`Arc`].
 #[derive(Debug)]
@@ -136,6 +140,23 @@ pub enum StateChange {
         /// The writes, in the order in which they are applied.
         writes: Arc<[Write]>,
     },
+}
+
+impl StateEntry {
+    /// Passes this entry to [`Landmarks::record_entry`], and returns whether it is a landmark.
+    pub fn record_in(&self, landmarks: &mut Landmarks) -> bool {
+        let mut run_id = None;
+        if let StateChange::Writes { writes, .. } = &self.change
+            && let [Write { command: Command::Cluster(ClusterOperation::IdentifyLeader(id)), .. }, ..] = &writes[..]
+        {
+            run_id = Some(*id);
+        }
+        landmarks.record_entry(self.position, run_id, || match &self.change {
+            StateChange::Nothing => 0,
+            StateChange::Membership(membership) => xxh3_64(membership),
+            StateChange::Writes { writes, .. } => xxh3_64(&postcard::to_stdvec(&writes[..]).unwrap_or_default()),
+        })
+    }
 }
 
 impl StateChange {
@@ -301,6 +322,14 @@ impl State {
     /// Returns the membership that was applied last.
     pub fn read_membership(&self) -> Result<Option<Bytes>, StateError> {
         read::read_row(&self.current_generation(), MEMBERSHIP)
+    }
+
+    /// Returns the last applied entry, and the landmarks up to it. Blocks.
+    pub fn read_landmarks(&self) -> Result<(Option<Position>, Landmarks), StateError> {
+        let generation = self.current_generation();
+        let snapshot = generation.engine()?.snapshot();
+        let applied = read::parse_applied_or_default(&generation, snapshot.get(APPLIED)?)?;
+        Ok((applied.position, read::decode_row_or_default(&generation, &snapshot, LANDMARKS)?))
     }
 
     /// Fills an empty state with the items of a backup, as if the entry at `position` had written them. Afterwards the

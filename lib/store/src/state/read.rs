@@ -63,7 +63,7 @@ impl ClusterRows {
     }
 }
 
-fn decode_row_or_default<T: DeserializeOwned + Default>(
+pub(super) fn decode_row_or_default<T: DeserializeOwned + Default>(
     generation: &Generation,
     snapshot: &Snapshot,
     row: &[u8],

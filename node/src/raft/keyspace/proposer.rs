@@ -15,7 +15,7 @@
 //! node has acknowledged, without having to wait.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -101,6 +101,8 @@ struct Context {
     /// The term and the Unix time in seconds at which this node last recorded the wall-clock time in the log, with a
     /// `NoteTime` command.
     noted_time: Mutex<(u64, u64)>,
+    /// The last term in which this node has committed its run id.
+    identified_term: AtomicU64,
 }
 
 impl Proposer {
@@ -114,6 +116,7 @@ impl Proposer {
             costly_writes: CostlyWrites::new(storage),
             log_clock: Mutex::default(),
             noted_time: Mutex::default(),
+            identified_term: AtomicU64::new(0),
         });
         let in_flight = Arc::new(Semaphore::new(IN_FLIGHT_PERMITS as usize));
         tasks::spawn(run_batcher(context.clone(), in_flight.clone(), jobs));
@@ -414,11 +417,19 @@ async fn append_as_leader(context: &Context, mut writes: Vec<Write>) -> Result<V
     // Prepend internal commands: the setup commands of a new cluster, and, once per second, a `NoteTime` that records
     // the wall-clock time.
     let applied = context.progress.borrow().log_time_ms;
-    let prepended = prepend_setup_commands(context, &mut writes);
+    let mut prepended = prepend_setup_commands(context, &mut writes);
     let time = view.clock.now();
     let notes_time = *context.noted_time.lock() != (term, time.as_secs());
     if notes_time {
         writes.insert(prepended, ClusterOperation::NoteTime(time.as_secs()).into());
+        prepended += 1;
+    }
+    // Batches can overtake each other, so each of them has the run id until one is committed.
+    let identifies =
+        context.identified_term.load(Ordering::Relaxed) != term && view.cluster_version() >= ClusterVersion::V4_3;
+    if identifies {
+        writes.insert(0, ClusterOperation::IdentifyLeader(view.run_id).into());
+        prepended += 1;
     }
     let now = Instant::now();
     let paused_time = context.state.lock_lessor().paused_time(now);
@@ -430,7 +441,10 @@ async fn append_as_leader(context: &Context, mut writes: Vec<Write>) -> Result<V
             if notes_time {
                 *context.noted_time.lock() = (term, time.as_secs());
             }
-            Ok(response.data.outcomes.into_iter().skip(prepended + usize::from(notes_time)).collect())
+            if identifies {
+                context.identified_term.store(term, Ordering::Relaxed);
+            }
+            Ok(response.data.outcomes.into_iter().skip(prepended).collect())
         }
         Err(RaftError::APIError(ClientWriteError::ForwardToLeader(ForwardToLeader { leader_id, .. }))) => {
             Err(Refusal::NotLeader(leader_id.map(Uuid::from)))

@@ -95,6 +95,10 @@ impl ReadIndex {
         from: Uuid,
         follower: Option<FollowerState>,
     ) -> Result<u64, Refusal> {
+        // After a rollback, the follower may have its entries of this term from another leader.
+        if follower.and_then(|follower| follower.leader_run_id).is_some_and(|run_id| run_id != view.run_id) {
+            return Err(Refusal::NotLeader(None));
+        }
         if let Some(follower) = follower
             && let Ok(Some(index)) =
                 timeout(ROUND_TIMEOUT, read_index_if_quorum_with_follower(view, NodeId(from), follower.term)).await
@@ -254,7 +258,7 @@ async fn request_read_index(
     let committed = log.last_committed();
     // Only send this node's term if it may vote. Until the rollback guard has confirmed that the disk was not rolled
     // back, the node may have forgotten a later vote, so its term cannot confirm the leader.
-    let state = log.follower_state();
+    let state = log.follower_state(view.contact.checked_leader().map(|leader| leader.run_id));
     let follower = if view.may_vote() { state } else { None };
     match send_call_to_leader(view, calls, leader, Call::ReadIndex(follower), ROUND_TIMEOUT).await? {
         // A leader can only be behind this node if it has lost committed entries.

@@ -15,6 +15,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use muster_doctor::{CONFLICTING_LOGS, RESTORED_DISKS_ADVICE};
 use tokio::time::Instant;
 use uuid::Uuid;
 
@@ -46,6 +47,8 @@ pub(super) enum Input<'a> {
     LateResponses(&'a BTreeMap<Uuid, PeerRecord>),
     /// The leader's log contradicts this node's committed entries.
     Diverged(String),
+    /// Whether the voters' logs conflict in such a way that no leader can commit.
+    Deadlocked(bool),
     /// Two nodes are running with this node's id.
     Duplicate(String),
     /// Gossip sees only one node with this node's id again. `on_disk` is the incarnation, term and log index now on
@@ -133,6 +136,12 @@ impl GuardState {
                 }
             }
             Input::Diverged(why) => self.disqualify(Disqualification::Diverged(why)),
+            Input::Deadlocked(is_deadlocked) => {
+                if is_deadlocked && !self.eligibility.is_deadlocked {
+                    log::error!(event = "recovery_needed"; "{CONFLICTING_LOGS}. {RESTORED_DISKS_ADVICE}");
+                }
+                self.eligibility.is_deadlocked = is_deadlocked;
+            }
             Input::Duplicate(why) => {
                 self.duplicate_heard = now;
                 self.disqualify(Disqualification::Duplicate(why));
@@ -254,6 +263,7 @@ impl GuardState {
         use Disqualification::{Diverged, Duplicate, Replaced, RolledBack};
         self.eligibility.may_vote = false;
         self.eligibility.may_campaign = false;
+        self.eligibility.is_deadlocked = false;
         let is_changed = match (&self.eligibility.disqualification, &new) {
             (None, _)
             | (Some(Duplicate(_) | Replaced(_)), RolledBack(_))

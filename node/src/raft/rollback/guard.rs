@@ -17,7 +17,9 @@ use uuid::Uuid;
 
 use super::core::{GuardState, Input};
 use super::lineage::{Lineage, LineageError};
-use super::verdict::{MemberHints, RecallRound, find_leader, is_record_superseded, majority_confirms_removal};
+use super::verdict::{
+    MemberHints, RecallRound, find_leader, is_deadlocked, is_record_superseded, majority_confirms_removal,
+};
 use super::witness::Witness;
 use crate::members::member_list::MemberList;
 use crate::peers::{ConnectError, Peers};
@@ -264,6 +266,11 @@ impl RollbackGuard {
             // why there is no leader.
             let round = self.query_members_for_own_records().await;
             self.apply_input(Input::Responses(&round));
+            let voters = round.responses.iter().filter(|(_, record)| record.votes).map(|(id, _)| *id);
+            self.context.lineage.find_conflicts(voters.collect()).await;
+            self.apply_input(Input::Deadlocked(is_deadlocked(&round, &self.build_peer_record(view.me()))));
+        } else {
+            self.apply_input(Input::Deadlocked(false));
         }
     }
 
@@ -320,6 +327,8 @@ impl RollbackGuard {
             voters: voters.into_iter().collect(),
             removed: view.is_removed_and_has_no_ring_data(id),
             current_term: view.contact.is_term_current().then(|| view.term()),
+            last_entry: self.context.storage.log().bounds().last,
+            conflicts: self.context.lineage.conflicts(),
         }
     }
 
@@ -466,17 +475,17 @@ impl RollbackGuard {
 }
 
 impl LeaderGuard for RollbackGuard {
-    async fn check_append(&self, request: &AppendEntriesRequest<TypeConfig>) -> io::Result<()> {
+    async fn check_append(&self, request: &AppendEntriesRequest<TypeConfig>, run_id: Option<u64>) -> io::Result<()> {
         let mut named = Vec::from_iter(request.prev_log_id.into_iter().chain(request.leader_commit));
         named.extend(request.entries.iter().map(|entry| entry.log_id));
-        let checked = self.context.lineage.check_request(request.vote, &named).await;
+        let checked = self.context.lineage.check_request(request.vote, run_id, &named).await;
         checked.map_err(|error| self.handle_lineage_error(request.vote.leader_id.voted_for.0, error))
     }
 
     async fn check_snapshot(&self, vote: Vote, last: Option<LogId>) -> io::Result<()> {
         let leader = vote.leader_id.voted_for.0;
         let refuse = |error| self.handle_lineage_error(leader, error);
-        self.context.lineage.check_request(vote, last.as_slice()).await.map_err(refuse)?;
+        self.context.lineage.check_request(vote, None, last.as_slice()).await.map_err(refuse)?;
         self.context.lineage.compare_with(leader).await.map_err(refuse)
     }
 }

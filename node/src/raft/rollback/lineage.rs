@@ -9,18 +9,23 @@
 //! on that guarantee: n3 would keep the effects of `c` and `d`, and never apply `x` and `y`.
 //!
 //! - Each request of a leader is checked against the last committed entry before openraft sees it.
-//! - After a start, after a gap in the terms, and before a snapshot, the node also sends the leader a [`LogSample`]. Its
-//!   checksums tell entries apart even if a term was used twice.
-//! - A history can only fork where the term jumps (`election/term_jump.rs`). Leaders record these places in the
-//!   replicated state, so that they can still compare a sample after they have purged their log.
+//! - Before it follows a new leader, and before a snapshot, the node also sends the leader a [`LogSample`]. Its
+//!   [`Landmarks`] tell two logs apart even if a term was used twice, and even if the leader has purged its log.
+//! - Entries from before cluster version 7 have no landmarks. For them, the sample has a few checksums, and leaders record
+//!   where the term has jumped (`election/term_jump.rs`).
 //! - A deposed leader may lack committed entries, which proves nothing about this node.
+//! - If two logs conflict and no quorum confirms either node as the leader, neither has diverged. But they stop voting
+//!   for each other, so that a node that can commit gets elected, or else the operator is told to recover the cluster.
+//!
+//! The model is `testing/models/logs.pml`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use muster_store::model::{ClusterOperation, Position, settings};
+use muster_store::model::{ClusterOperation, Landmarks, Position, settings};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;
@@ -31,7 +36,9 @@ use crate::raft::keyspace::read_index::ReadIndex;
 use crate::raft::store::log_store::LogStore;
 use crate::raft::types::{LogId, Vote, to_log_position};
 use crate::raft::view::ClusterView;
+use crate::raft::view::leadership::CheckedLeader;
 use crate::raft::wire::{Call, LogComparison, LogSample, RaftRpcClient, Response, VoteRequest};
+use crate::tasks::join_all;
 
 /// The timeout for a comparison, for which the leader may have to confirm its leadership.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -66,15 +73,24 @@ pub(in crate::raft) struct Lineage {
     reads: ReadIndex,
     /// The highest term whose leader has passed the check since this node started, or 0.
     checked_term: AtomicU64,
+    /// The peers whose last response to a sample was [`LogComparison::Conflicts`].
+    conflicts: Mutex<BTreeSet<Uuid>>,
 }
 
 impl Lineage {
     pub(in crate::raft) fn new(view: Arc<ClusterView>, log: LogStore, calls: RaftRpcClient, reads: ReadIndex) -> Self {
-        Self { view, log, calls, reads, checked_term: AtomicU64::new(0) }
+        Self { view, log, calls, reads, checked_term: AtomicU64::new(0), conflicts: Mutex::default() }
     }
 
     /// Checks a request of the leader with `vote`. `named` are the entries of the leader's log that the request names.
-    pub(super) async fn check_request(&self, vote: Vote, named: &[LogId]) -> Result<(), LineageError> {
+    pub(super) async fn check_request(
+        &self,
+        vote: Vote,
+        run_id: Option<u64>,
+        named: &[LogId],
+    ) -> Result<(), LineageError> {
+        #[cfg(simulated)]
+        let run_id = muster_store::model::BrokenRule::TrustsNextTerm.pick_right_or_wrong(run_id, None);
         let term = vote.leader_id.term;
         // Read the vote last, so that it is at least as new as the leader that has committed the entry.
         if let Some(committed) = self.log.last_committed()
@@ -83,12 +99,40 @@ impl Lineage {
         {
             return Err(LineageError::Contradicted(committed));
         }
-        // An ordinary failover leads to the next term, and should not cost another round trip.
-        let checked = self.checked_term.load(Ordering::Relaxed);
-        if checked == 0 || term.saturating_sub(checked) > 1 {
-            self.compare_with(vote.leader_id.voted_for.0).await?;
+        let checked_term = self.checked_term.load(Ordering::Relaxed);
+        let leader = run_id.map(|run_id| CheckedLeader { term, run_id });
+        if term < checked_term {
+            // A deposed leader must not change the log any more. openraft refuses it once it has the later term.
+            return if term < self.log.saved_term() { Ok(()) } else { Err(LineageError::Unconfirmed) };
         }
-        self.checked_term.fetch_max(term, Ordering::Relaxed);
+        if leader.is_none() && checked_term != 0 && term - checked_term <= 1 {
+            // A leader of release 4.2 has no run id, so only its term can tell.
+            self.checked_term.fetch_max(term, Ordering::Relaxed);
+        } else if leader.is_none() || leader != self.view.contact.checked_leader() {
+            // The box keeps the future of each request small.
+            Box::pin(self.check_new_leader(vote, leader)).await?;
+        }
+        Ok(())
+    }
+
+    async fn check_new_leader(&self, vote: Vote, leader: Option<CheckedLeader>) -> Result<(), LineageError> {
+        loop {
+            let (_, landmarks) = self.read_end_and_landmarks().await?;
+            self.compare_with(vote.leader_id.voted_for.0).await?;
+            if self.checked_term.fetch_max(vote.leader_id.term, Ordering::Relaxed) > vote.leader_id.term {
+                return Err(LineageError::Unconfirmed);
+            }
+            // The previous leader is refused from now on, but may have appended landmarks during the comparison.
+            let is_unchanged = self.read_end_and_landmarks().await?.1 == landmarks;
+            // A leader has several streams, and another one may have passed the check first.
+            if is_unchanged || (leader.is_some() && leader == self.view.contact.checked_leader()) {
+                break;
+            }
+        }
+        if let Some(leader) = leader {
+            self.view.contact.record_checked_leader(leader);
+        }
+        self.conflicts.lock().clear();
         Ok(())
     }
 
@@ -96,42 +140,88 @@ impl Lineage {
     /// a history that the cluster has lost.
     pub(in crate::raft) async fn may_vote_for(&self, request: &VoteRequest) -> bool {
         let (Some(committed), Some(last)) = (self.log.last_committed(), request.last_log_id) else { return true };
-        last.leader_id.term <= committed.term || self.compare_with(request.vote.leader_id.voted_for.0).await.is_ok()
+        let candidate = request.vote.leader_id.voted_for.0;
+        let is_suspect = last.leader_id.term > committed.term || self.conflicts.lock().contains(&candidate);
+        !is_suspect || self.compare_with(candidate).await.is_ok()
+    }
+
+    /// Compares this node's log with the logs of `peers`, which updates [`Self::conflicts`].
+    pub(super) async fn find_conflicts(&self, peers: Vec<Uuid>) {
+        join_all(peers.into_iter().map(|peer| self.compare_with(peer))).await;
+    }
+
+    /// Returns the peers that this node can neither follow nor lead.
+    pub(super) fn conflicts(&self) -> Vec<Uuid> {
+        self.conflicts.lock().iter().copied().collect()
     }
 
     /// Asks `peer` whether its log continues this node's committed entries.
     pub(super) async fn compare_with(&self, peer: Uuid) -> Result<(), LineageError> {
         let Some(committed) = self.log.last_committed() else { return Ok(()) };
-        let sample = LogSample { committed, checksums: self.log.read_checksums(committed.index).await };
+        let (last, landmarks) = self.read_end_and_landmarks().await?;
+        let checksums = self.log.read_checksums(committed.index).await;
+        let call = Call::CompareLog(LogSample { committed, checksums, last, landmarks });
         let timeout = CALL_TIMEOUT.max(self.view.expected_response_delay());
-        match self.calls.call(peer, Call::CompareLog(sample), timeout).await {
-            Ok(Response::CompareLog(LogComparison::Continues)) => Ok(()),
-            Ok(Response::CompareLog(LogComparison::Contradicts(entry))) => Err(LineageError::Contradicted(entry)),
-            Ok(_) | Err(_) => Err(LineageError::Unconfirmed),
+        let Ok(Response::CompareLog(comparison)) = self.calls.call(peer, call, timeout).await else {
+            return Err(LineageError::Unconfirmed);
+        };
+        if comparison == LogComparison::Conflicts {
+            self.conflicts.lock().insert(peer);
+        } else {
+            self.conflicts.lock().remove(&peer);
         }
+        match comparison {
+            LogComparison::Continues => Ok(()),
+            LogComparison::Contradicts(entry) => Err(LineageError::Contradicted(entry)),
+            LogComparison::Unknown | LogComparison::Conflicts => Err(LineageError::Unconfirmed),
+        }
+    }
+
+    /// Returns the last entry and the landmarks of this node's log.
+    async fn read_end_and_landmarks(&self) -> Result<(Option<Position>, Landmarks), LineageError> {
+        #[cfg(simulated)]
+        if muster_store::model::BrokenRule::TrustsNextTerm.is_active() {
+            return Ok(Default::default());
+        }
+        let ids = self.view.raft.with_raft_state(|state| state.log_ids.clone()).await;
+        let ids = ids.map_err(|_| LineageError::Unconfirmed)?;
+        let landmarks = self.log.read_landmarks(|index| ids.get(index).map(to_log_position)).await;
+        Ok((ids.last().copied().map(to_log_position), landmarks))
     }
 
     /// Compares a peer's sample with this node's log.
     pub(in crate::raft) async fn handle_sample(&self, sample: &LogSample) -> LogComparison {
-        if self.compare_with_own_log(sample).await == LogComparison::Continues {
-            return LogComparison::Continues;
+        let Some((comparison, last)) = self.compare_with_own_log(sample).await else { return LogComparison::Unknown };
+        if comparison == LogComparison::Continues {
+            return comparison;
         }
         // Only a leader that a quorum confirms after the sample was taken must have all of its committed entries.
-        if !self.view.may_vote() || self.reads.get_read_index_as_leader().await.is_err() {
-            return LogComparison::Unknown;
+        if self.view.may_vote() && self.reads.get_read_index_as_leader().await.is_ok() {
+            return self
+                .compare_with_own_log(sample)
+                .await
+                .map_or(LogComparison::Unknown, |(comparison, _)| comparison);
         }
-        self.compare_with_own_log(sample).await
+        if sample.last.is_some() && last >= sample.last { LogComparison::Conflicts } else { LogComparison::Unknown }
     }
 
-    async fn compare_with_own_log(&self, sample: &LogSample) -> LogComparison {
+    /// Returns the comparison and the last entry of the compared log, or `None` if Raft has stopped.
+    async fn compare_with_own_log(&self, sample: &LogSample) -> Option<(LogComparison, Option<Position>)> {
         let index = sample.committed.index;
-        let ids = self.view.raft.with_raft_state(move |state| {
-            [state.log_ids.purged().copied(), state.log_ids.get(index), state.log_ids.last().copied()]
+        let state = self.view.raft.with_raft_state(move |state| {
+            let ids = [state.log_ids.purged().copied(), state.log_ids.get(index), state.log_ids.last().copied()];
+            (state.server_state.is_leader(), ids.map(|id| id.map(to_log_position)))
         });
-        let Ok(ids) = ids.await else { return LogComparison::Unknown };
+        let (leads, ids @ [.., last]) = state.await.ok()?;
+        let (_, landmarks) = self.read_end_and_landmarks().await.ok()?;
+        // No node can have an entry of this leader's term that the leader has not appended yet.
+        let is_ahead = |theirs: &Position| leads && last.is_some_and(|own| own.term == theirs.term && own < *theirs);
+        if let Some(entry) = sample.landmarks.find_fork(&landmarks).or(sample.last.filter(is_ahead)) {
+            return Some((LogComparison::Contradicts(entry), last));
+        }
         let mut known = self.recorded_jumps().entries;
-        known.extend(ids.into_iter().flatten().map(to_log_position));
-        compare_sample(sample, &known, &self.log.read_checksums(index).await)
+        known.extend(ids.into_iter().flatten().chain(landmarks.known_entries()));
+        Some((compare_sample(sample, &known, &self.log.read_checksums(index).await), last))
     }
 
     /// Records the jumps of the term while this node leads. Runs until Raft stops.
@@ -212,7 +302,7 @@ mod tests {
 
     #[test]
     fn a_log_must_contain_the_committed_entry() {
-        let sample = LogSample { committed: at((4, 100)), checksums: Vec::new() };
+        let sample = LogSample { committed: at((4, 100)), ..LogSample::default() };
         for (case, known, continues) in [
             ("the same log", &[(4, 100)][..], true),
             ("a longer log", &[(4, 100), (6, 300)], true),
@@ -233,7 +323,7 @@ mod tests {
     #[test]
     fn equal_terms_and_indexes_do_not_prove_equal_entries() {
         let [committed, next, replacement] = [(4, 100), (4, 101), (5, 101)].map(at);
-        let sample = LogSample { committed, checksums: vec![(committed, 1), (next, 2)] };
+        let sample = LogSample { committed, checksums: vec![(committed, 1), (next, 2)], ..LogSample::default() };
         for (checksums, expected) in [
             ([(committed, 1), (next, 2)], LogComparison::Continues),
             ([(committed, 1), (replacement, 9)], LogComparison::Continues),

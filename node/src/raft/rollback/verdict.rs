@@ -205,6 +205,23 @@ pub(super) fn has_too_few_eligible_voters(round: &RecallRound) -> bool {
     !round.responses.is_empty() && able * 2 <= voters.len()
 }
 
+/// Whether logs conflict in such a way that no voter has a quorum that would elect it and follow it. Without a rollback,
+/// the most up-to-date log conflicts with no other. `own` describes this node.
+pub(super) fn is_deadlocked(round: &RecallRound, own: &PeerRecord) -> bool {
+    let voters = round.latest_voters();
+    // Assume the best about a voter that has not responded.
+    let unknown = PeerRecord { votes: true, ..PeerRecord::default() };
+    let record_of = |id: &Uuid| if *id == round.me { own } else { round.responses.get(id).unwrap_or(&unknown) };
+    let eligible = Vec::from_iter(voters.iter().map(|id| (id, record_of(id))).filter(|(_, record)| record.votes));
+    let is_viable = |(id, candidate): &(&Uuid, &PeerRecord)| {
+        let is_up_to_date =
+            |voter: &PeerRecord| candidate.last_entry.is_none() || candidate.last_entry >= voter.last_entry;
+        let supporters = eligible.iter().filter(|(_, voter)| is_up_to_date(voter) && !voter.conflicts.contains(id));
+        supporters.count() * 2 > voters.len()
+    };
+    eligible.iter().any(|(_, record)| !record.conflicts.is_empty()) && !eligible.iter().any(is_viable)
+}
+
 /// Whether a majority of the latest voters, this node not counted, says that this node was removed.
 pub(super) fn majority_confirms_removal(round: &RecallRound) -> bool {
     let voters = round.latest_voters();
@@ -375,5 +392,35 @@ mod tests {
         let learner = Uuid::from_u128(9);
         assert!(waits(&ask(&[ME], &[(learner, knows(2))], listed, SINGLE_VOTER_WAIT * 100)));
         assert_eq!(ask(&[ME], &[(learner, knows(0))], listed, Duration::ZERO), Verdict::Vote(None));
+    }
+
+    #[test]
+    fn only_conflicts_that_leave_no_candidate_are_a_deadlock() {
+        let third = Uuid::from_u128(3);
+        let voter = |index, conflicts: &[Uuid]| PeerRecord {
+            votes: true,
+            last_entry: Some(muster_store::model::Position { term: 2, index }),
+            conflicts: conflicts.to_vec(),
+            ..PeerRecord::default()
+        };
+        let disqualified = || Some(PeerRecord::default());
+        for (case, own, third_voter, expected) in [
+            ("this node only lags", voter(5, &[]), disqualified(), false),
+            ("the two eligible voters conflict", voter(5, &[OTHER]), disqualified(), true),
+            ("the third voter may return", voter(5, &[OTHER]), None, false),
+            ("the other two agree", voter(5, &[OTHER, third]), Some(voter(8, &[])), false),
+            ("the two shorter logs agree", voter(5, &[OTHER]), Some(voter(4, &[OTHER])), false),
+            ("three histories", voter(5, &[OTHER, third]), Some(voter(8, &[OTHER])), true),
+        ] {
+            let round = RecallRound {
+                me: ME,
+                incarnation: 1,
+                voters: [ME, OTHER, third].into(),
+                membership_index: None,
+                responses: [(OTHER, voter(9, &[]))].into_iter().chain(third_voter.map(|it| (third, it))).collect(),
+                foreign_nodes: BTreeSet::new(),
+            };
+            assert_eq!(is_deadlocked(&round, &own), expected, "{case}");
+        }
     }
 }

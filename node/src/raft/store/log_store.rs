@@ -15,7 +15,7 @@ use muster_cluster::world::spawn_blocking;
 use muster_store::log::recent::Recent;
 use muster_store::log::{Callback, Log, LogError, Record};
 use muster_store::memory;
-use muster_store::model::{LeaseId, Position};
+use muster_store::model::{Landmarks, LeaseId, Position};
 use muster_store::state::State;
 use openraft::OptionalSend;
 use openraft::entry::RaftEntry;
@@ -28,6 +28,7 @@ use tokio::sync::oneshot;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::lease_ends::LeaseEnds;
+use super::state_machine::to_state_entry;
 use crate::raft::types::{Entry, LeaderId, LogId, Payload, TypeConfig, Vote, to_log_position, to_raft_log_id};
 use crate::raft::wire::{Commit, FollowerState};
 
@@ -117,10 +118,11 @@ impl LogStore {
 
     /// Returns the term and the applied index that this follower sends with a read index request. The term of the saved
     /// vote is recent enough, because openraft saves a vote before it grants that vote or acknowledges a leader.
-    pub(in crate::raft) fn follower_state(&self) -> Option<FollowerState> {
+    pub(in crate::raft) fn follower_state(&self, leader_run_id: Option<u64>) -> Option<FollowerState> {
         Some(FollowerState {
             term: self.saved_vote().ok()??.leader_id.term,
             applied: self.state.as_ref()?.applied()?.index,
+            leader_run_id,
         })
     }
 
@@ -162,6 +164,33 @@ impl LogStore {
             }
         }
         checksums
+    }
+
+    /// Returns the landmarks of the log whose entries `entry_at` returns, up to the first entry that is unreadable or has
+    /// been replaced since.
+    pub(in crate::raft) async fn read_landmarks(&self, entry_at: impl Fn(u64) -> Option<Position>) -> Landmarks {
+        let Some(state) = self.state.clone() else { return Landmarks::default() };
+        let Ok(Ok((Some(applied), mut landmarks))) = spawn_blocking(move || state.read_landmarks()).await else {
+            return Landmarks::default();
+        };
+        if entry_at(applied.index) != Some(applied) {
+            return landmarks;
+        }
+        for position in (applied.index + 1..).map_while(entry_at) {
+            if landmarks.has_identified(position.term) {
+                continue;
+            }
+            // While the cluster version is held, the search for the first run id would read every entry in vain.
+            if landmarks.is_empty() && position.index > applied.index + SAMPLED_ENTRIES {
+                break;
+            }
+            let entry = self.read_chunk(position.index, position.index + 1).await.unwrap_or_default().pop();
+            match entry.map(to_state_entry) {
+                Some(Ok(entry)) if entry.position == position => entry.record_in(&mut landmarks),
+                Some(_) | None => break,
+            };
+        }
+        landmarks
     }
 
     fn saved_vote(&self) -> io::Result<Option<Vote>> {

@@ -34,6 +34,7 @@ const MAX_BACKOFF: Duration = Duration::from_millis(500);
 /// Creates the connections that openraft asks for.
 #[derive(Clone)]
 pub(crate) struct Network {
+    pub(in crate::raft) run_id: u64,
     pub(in crate::raft) peers: Peers,
     pub(in crate::raft) calls: RaftRpcClient,
     pub(in crate::raft) snapshots: SnapshotTransfers,
@@ -45,7 +46,7 @@ pub(crate) struct Network {
 
 impl Network {
     fn new_connection(&self, target: NodeId, purpose: StreamPurpose) -> Connection {
-        let appends = ReplicationStream::new(self.peers.clone(), target, purpose);
+        let appends = ReplicationStream::new(self.peers.clone(), target, purpose, self.run_id);
         Connection { target, appends, network: self.clone() }
     }
 }

@@ -29,7 +29,7 @@ use crate::peers::frame::{self, FrameReader};
 use crate::peers::{PeerReader, PeerStream, PeerWriter, Peers};
 use crate::raft::types::{LogId, NodeId, TypeConfig};
 use crate::raft::view::leadership::LeaderContact;
-use crate::raft::wire::{APPEND_STREAM, AppendResponse};
+use crate::raft::wire::{APPEND_STREAM, AppendFrame, AppendResponse};
 
 /// The maximum number of append requests in flight. It is high enough to keep the follower's disk busy, and low enough
 /// that little is resent after a log conflict.
@@ -54,6 +54,7 @@ pub(crate) struct ReplicationStream {
     peers: Peers,
     target: NodeId,
     purpose: StreamPurpose,
+    run_id: u64,
     connection: Option<Connection>,
     session: u32,
 }
@@ -97,6 +98,7 @@ struct Session<'s, S, R = PeerReader, W = PeerWriter> {
     /// The session's id, which forms the upper 32 bits of the frame number of each of its requests.
     number: u32,
     purpose: &'s StreamPurpose,
+    run_id: Option<u64>,
     /// A request that was already taken from `input`, but has not been sent yet.
     first: Option<AppendEntriesRequest<TypeConfig>>,
     input: Option<S>,
@@ -110,8 +112,8 @@ struct Session<'s, S, R = PeerReader, W = PeerWriter> {
 type AppendOutcome = Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>;
 
 impl ReplicationStream {
-    pub(crate) fn new(peers: Peers, target: NodeId, purpose: StreamPurpose) -> Self {
-        Self { peers, target, purpose, connection: None, session: 0 }
+    pub(crate) fn new(peers: Peers, target: NodeId, purpose: StreamPurpose, run_id: u64) -> Self {
+        Self { peers, target, purpose, run_id, connection: None, session: 0 }
     }
 
     /// Sends the requests from `input`, and yields the responses in order. The stream ends after the last response or
@@ -136,7 +138,11 @@ impl ReplicationStream {
             self.connection = Some(Connection::new(opened.into_split()));
         }
         self.session = self.session.wrapping_add(1);
-        let session = Session { first, ..Session::new(&mut self.connection, self.session, &self.purpose, input) };
+        let session = Session {
+            first,
+            run_id: Some(self.run_id),
+            ..Session::new(&mut self.connection, self.session, &self.purpose, input)
+        };
         Ok(Box::pin(stream::unfold(Some(session), |session| async move {
             let mut session = session?;
             match session.next_response().await {
@@ -165,6 +171,7 @@ where
             connection,
             number,
             purpose,
+            run_id: None,
             first: None,
             input: Some(input),
             commit_delay,
@@ -246,7 +253,7 @@ where
         let number = u64::from(self.number) << 32 | u64::from(self.sent);
         self.sent = self.sent.wrapping_add(1);
         frame::clear_frame_buffer(&mut connection.buffer);
-        frame::encode_frame(&mut connection.buffer, number, request)?;
+        frame::encode_frame(&mut connection.buffer, number, &AppendFrame { request, run_id: self.run_id })?;
         connection.has_partial_frame = true;
         frame::write_with_stall_timeout(&mut connection.writer, &connection.buffer, STALL_TIMEOUT).await?;
         connection.has_partial_frame = false;
@@ -306,9 +313,9 @@ pub(crate) async fn serve_append_stream(
         let has_capacity =
             pending.is_empty() || (pending.len() < MAX_IN_FLIGHT_REQUESTS && !intake.must_append_serially());
         tokio::select! {
-            request = reader.next_frame::<AppendEntriesRequest<TypeConfig>>(), if has_capacity => {
-                let Some((number, request)) = request? else { return Ok(()) };
-                guard.check_append(&request).await?;
+            request = reader.next_frame::<AppendFrame<AppendEntriesRequest<TypeConfig>>>(), if has_capacity => {
+                let Some((number, AppendFrame { request, run_id })) = request? else { return Ok(()) };
+                guard.check_append(&request, run_id).await?;
                 bytes_at_last_keepalive = 0;
                 let commit = request.leader_commit.map_or(0, |commit| commit.index);
                 let mut append =

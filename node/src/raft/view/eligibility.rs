@@ -28,6 +28,8 @@ pub struct Eligibility {
     pub(in crate::raft) membership_index: Option<u64>,
     /// Whether too few voters remain for a quorum without this node and the `disqualified_voters`.
     pub(in crate::raft) too_few_eligible_voters: bool,
+    /// Whether the logs of the eligible voters conflict in such a way that no leader can commit.
+    pub(in crate::raft) is_deadlocked: bool,
     /// The leader according to the peers' last responses. A disqualified node does not hear from the leader otherwise.
     pub(crate) reported_leader: Option<Uuid>,
     /// The highest term among the other voters that know their term to be current.
@@ -47,6 +49,7 @@ impl Default for Eligibility {
             newer_voters: None,
             membership_index: None,
             too_few_eligible_voters: false,
+            is_deadlocked: false,
             reported_leader: None,
             current_peer_term: None,
             removed: false,

@@ -101,6 +101,13 @@ fn leader_and_term(metrics: &RaftServerMetrics<TypeConfig>) -> (Option<Uuid>, u6
     (metrics.current_leader.map(Uuid::from), metrics.vote.leader_id.term)
 }
 
+/// A leader whose log is known to continue this node's log.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct CheckedLeader {
+    pub(crate) term: u64,
+    pub(crate) run_id: u64,
+}
+
 /// After this long without contact to a leader, a node may have missed changes. A normal election takes less.
 const MAX_CONTACT_GAP: Duration = Duration::from_secs(1);
 
@@ -125,6 +132,7 @@ pub(crate) struct LeaderContact {
     stream_broke: Notify,
     commits: Mutex<CommitTimeline>,
     is_term_current: AtomicBool,
+    checked_leader: Mutex<Option<CheckedLeader>>,
 }
 
 impl LeaderContact {
@@ -140,6 +148,7 @@ impl LeaderContact {
             stream_broke: Notify::new(),
             commits: Mutex::default(),
             is_term_current: AtomicBool::new(false),
+            checked_leader: Mutex::default(),
         }
     }
 
@@ -234,6 +243,15 @@ impl LeaderContact {
 
     pub(crate) fn record_term_is_current(&self) {
         self.is_term_current.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns the last leader with which this node has compared its log.
+    pub(crate) fn checked_leader(&self) -> Option<CheckedLeader> {
+        *self.checked_leader.lock()
+    }
+
+    pub(crate) fn record_checked_leader(&self, leader: CheckedLeader) {
+        *self.checked_leader.lock() = Some(leader);
     }
 
     /// Records the current commit index of the leader, which may be this node.

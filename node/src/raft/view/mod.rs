@@ -48,6 +48,8 @@ pub(crate) type Configuration = Arc<BTreeMap<String, String>>;
 /// The cluster as this node sees it.
 pub struct ClusterView {
     pub(in crate::raft) me: Uuid,
+    /// A random number that distinguishes this run of the node from all others, even if they began with the same disk.
+    pub(in crate::raft) run_id: u64,
     pub(in crate::raft) raft: Raft,
     pub(in crate::raft) started: Instant,
     pub(in crate::raft) cluster_id: watch::Receiver<Option<Uuid>>,

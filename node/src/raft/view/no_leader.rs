@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use muster_cluster::election::Activity;
+use muster_doctor::{CONFLICTING_LOGS, RESTORED_DISKS_ADVICE};
 use muster_store::storage::DELETED_FILES_ADVICE;
 use uuid::Uuid;
 
@@ -40,6 +41,9 @@ impl ClusterView {
         let eligibility = self.eligibility.borrow().clone();
         if let Some(why) = eligibility.disqualification_message() {
             return why;
+        }
+        if eligibility.is_deadlocked {
+            return format!("{CONFLICTING_LOGS}. {RESTORED_DISKS_ADVICE}");
         }
 
         let barred = self.disqualified_voters();
@@ -84,6 +88,11 @@ impl ClusterView {
             }
         };
         if count.is_empty() { doing.to_owned() } else { format!("{doing} (according to gossip, {count})") }
+    }
+
+    /// Returns whether a rollback has left the voters with logs that keep them from electing a leader.
+    pub fn has_conflicting_logs(&self) -> bool {
+        self.leader().is_none() && self.eligibility.borrow().is_deadlocked
     }
 
     /// Returns whether too few voters appear to be up for a quorum.

@@ -9,7 +9,7 @@ pub(super) mod node_report;
 
 use std::time::Duration;
 
-use muster_store::model::{AccessError, Author, LeaseId, Outcome, Position, Write};
+use muster_store::model::{AccessError, Author, Landmarks, LeaseId, Outcome, Position, Write};
 use openraft::raft::{
     AppendError, AppendResult, ConflictHint, TransferLeaderRequest, TransferLeaderResponse, VoteResponse,
 };
@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use self::node_report::ProbeResponse;
+use crate::peers::frame::trailing;
 use crate::peers::rpc::{Request, RpcClient};
 use crate::raft::types::{LogId, TypeConfig, Vote};
 
@@ -117,6 +118,15 @@ impl From<openraft::raft::VoteRequest<TypeConfig>> for VoteRequest {
     }
 }
 
+/// A leader's request on an [`APPEND_STREAM`].
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct AppendFrame<R> {
+    pub(crate) request: R,
+    /// The run id of the leader's process.
+    #[serde(deserialize_with = "trailing")]
+    pub(crate) run_id: Option<u64>,
+}
+
 /// A follower's response on an [`APPEND_STREAM`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum AppendResponse {
@@ -161,6 +171,9 @@ pub(crate) struct FollowerState {
     pub(crate) term: u64,
     /// The index of the last entry that the follower has applied.
     pub(crate) applied: u64,
+    /// The run id of the last leader with which the follower has compared its log.
+    #[serde(deserialize_with = "trailing")]
+    pub(crate) leader_run_id: Option<u64>,
 }
 
 /// A committed log entry and the sender's vote, from which a follower can build a heartbeat that advances its commit
@@ -244,15 +257,27 @@ pub(crate) struct PeerRecord {
     pub(crate) removed: bool,
     /// The member's term, unless that may come from an old copy of its disk.
     pub(crate) current_term: Option<u64>,
+    /// The last entry of the member's log.
+    #[serde(deserialize_with = "trailing")]
+    pub(crate) last_entry: Option<Position>,
+    /// The nodes whose logs [conflict](LogComparison::Conflicts) with the member's log.
+    #[serde(deserialize_with = "trailing")]
+    pub(crate) conflicts: Vec<Uuid>,
 }
 
 /// Identifies the history that a node's log belongs to.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct LogSample {
     /// The last entry that the node has applied or knows to be committed.
     pub(crate) committed: Position,
     /// The checksums of a few entries from `committed` on, as far as the log has them.
     pub(crate) checksums: Vec<(Position, u64)>,
+    /// The last entry of the log. Only release 4.2 omits it.
+    #[serde(deserialize_with = "trailing")]
+    pub(crate) last: Option<Position>,
+    /// The landmarks of the log, including those that are not committed.
+    #[serde(deserialize_with = "trailing")]
+    pub(crate) landmarks: Landmarks,
 }
 
 /// How a log relates to a [`LogSample`].
@@ -263,6 +288,9 @@ pub(crate) enum LogComparison {
     Contradicts(Position),
     /// The log may lack an entry, but its node is not a confirmed leader.
     Unknown,
+    /// Like `Unknown`, but the log is at least as up to date as the sampled one. Neither node can then lead the other.
+    /// Never sent to release 4.2.
+    Conflicts,
 }
 
 /// The response to a [`Call`].

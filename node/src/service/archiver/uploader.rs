@@ -277,7 +277,9 @@ fn is_lease_timekeeping(record: &Record) -> bool {
     let change = offline::decode_entry(record.position, &record.payload).map(|entry| entry.change);
     let Ok(StateChange::Writes { writes, .. }) = change else { return false };
     writes.iter().all(|write| match &write.command {
-        Command::Cluster(ClusterOperation::NoteTime(_) | ClusterOperation::Renew(_)) => true,
+        Command::Cluster(
+            ClusterOperation::NoteTime(_) | ClusterOperation::IdentifyLeader(_) | ClusterOperation::Renew(_),
+        ) => true,
         Command::Cluster(ClusterOperation::Expire { leases, .. }) => leases.is_empty(),
         _ => false,
     })

@@ -38,12 +38,14 @@ use crate::model::auth::users::Users;
 use crate::model::backup::Item;
 use crate::model::lessor::Timer;
 use crate::model::{
-    ClusterOperation, ClusterVersion, Command, Cursor, LeaseId, Outcome, Position, Rejection, Write, settings,
+    ClusterOperation, ClusterVersion, Command, Cursor, Landmarks, LeaseId, Outcome, Position, Rejection, Write,
+    settings,
 };
 use crate::options::Thresholds;
 use crate::rows;
 use crate::rows::{
-    APPLIED, AppliedState, CLUSTER_VERSION, CONFIGURATION, History, KEY, LAYOUT, MEMBERSHIP, PartialEntry, USERS,
+    APPLIED, AppliedState, CLUSTER_VERSION, CONFIGURATION, History, KEY, LANDMARKS, LAYOUT, MEMBERSHIP, PartialEntry,
+    USERS,
 };
 
 /// A batch that is this many times too large is committed even in the middle of an entry.
@@ -62,6 +64,8 @@ pub(super) struct ApplierState {
     sessions: Sessions,
     /// Read from the engine when the first write needs it.
     authors: Option<authors::NewestAuthors>,
+    /// Read from the engine for the first entry.
+    landmarks: Option<Landmarks>,
     expiry_scan: retries::ExpiryScan,
     /// Lets tests simulate a crash after this many more batches.
     #[cfg(test)]
@@ -203,8 +207,21 @@ impl<'a> Applier<'a> {
             StateChange::Writes { .. } if self.generation.is_dropped => Vec::new(),
             StateChange::Writes { log_time_ms, writes } => self.apply_writes(*log_time_ms, writes)?,
         };
+        self.record_landmark(entry)?;
         self.finish_entry()?;
         Ok(outcomes)
+    }
+
+    fn record_landmark(&mut self, entry: &StateEntry) -> Result<(), StateError> {
+        let mut landmarks = match self.applier_state.landmarks.take() {
+            Some(landmarks) => landmarks,
+            None => self.get_decoded_row(LANDMARKS)?.unwrap_or_default(),
+        };
+        if entry.record_in(&mut landmarks) {
+            self.set_row(LANDMARKS.to_vec(), Some(encode_row_value(&landmarks)?));
+        }
+        self.applier_state.landmarks = Some(landmarks);
+        Ok(())
     }
 
     fn finish_entry(&mut self) -> Result<(), StateError> {
@@ -379,7 +396,7 @@ impl<'a> Applier<'a> {
                 applied.skip_to_revision(applied.revision.saturating_add(*count))
             }
             ClusterOperation::SkipTo(revision) if *revision > applied.revision => applied.skip_to_revision(*revision),
-            ClusterOperation::SkipTo(_) => {}
+            ClusterOperation::SkipTo(_) | ClusterOperation::IdentifyLeader(_) => {}
             ClusterOperation::ChangeLayout { change } => {
                 let mut layout: Layout = self.get_decoded_row(LAYOUT)?.unwrap_or_default();
                 if layout.try_apply_change(change.clone()) {
