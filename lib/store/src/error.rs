@@ -103,6 +103,9 @@ pub enum StateError {
     /// This node has not caught up with the layout that a request refers to. Retry later.
     #[error("the node has not received the current ring layout yet")]
     StaleLayout,
+    /// This node's ring files may lack writes that it has acknowledged. Use another owner.
+    #[error("the node's ring files are an old copy")]
+    RingOutdated,
     /// A record of the ring was in transit for so long that storing it could undo a delete. Nothing was written.
     #[error("rejected a delayed ring record, because its key may have been deleted since it was sent")]
     StaleRecord,

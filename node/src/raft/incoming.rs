@@ -118,6 +118,10 @@ async fn handle_call(this: &Replication, from: Uuid, call: Call) -> Response {
         Call::CompareLog(sample) => Response::CompareLog(this.lineage.handle_sample(&sample).await),
         Call::Recall => Response::Recall(this.guard.build_peer_record(from)),
         Call::Report(report) => Response::Report { full: this.guard.handle_disk_report(from, report).await },
+        Call::RingProgress(progress) => {
+            this.guard.handle_ring_progress(from, progress);
+            Response::RingProgress
+        }
         Call::Election(message) => {
             // Drop the message if the mailbox is full. The election tolerates lost messages.
             let _: Result<_, _> = this.election_messages.try_send((from, message));

@@ -80,6 +80,12 @@ pub fn last_log_index(data_dir: &Path) -> u64 {
     in_log.or_else(in_state).unwrap_or(0)
 }
 
+/// Returns how many entries the ring's log of a stopped node is known to have had. Blocks.
+pub fn ring_log_length(data_dir: &Path) -> u64 {
+    let survey = Survey::read(&data_dir.join(RING).join(LOG)).ok();
+    survey.and_then(|survey| survey.last_known_index()).map_or(0, |index| index + 1)
+}
+
 /// What is intact in one keyspace of a stopped node.
 #[derive(Debug)]
 pub struct Salvage {

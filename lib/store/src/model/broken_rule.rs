@@ -27,6 +27,8 @@ pub enum BrokenRule {
     TrustsEveryLeader,
     /// As in release 4.2, a node compares no landmarks, and follows the leader of the next term without a comparison.
     TrustsNextTerm,
+    /// A node ignores what its peers have seen of its ring files.
+    TrustsOldRingFiles,
 }
 
 impl BrokenRule {

@@ -113,6 +113,9 @@ impl StoreShared {
         let entries = records.iter().map(|merged| merged.entry.clone()).collect();
         self.log.append(entries, Box::new(move |result| drop(done.send(result)))).map_err(to_io_error)?;
         synced.await.map_err(|_| ring_store_closed_error())?.map_err(to_io_error)?;
+        if let Some(last) = records.last() {
+            self.durable_entries.store(last.entry.position.index + 1, Ordering::Relaxed);
+        }
         let engine = self.generation.engine()?;
         engine.add_garbage(*garbage);
         let has_large_row = records

@@ -26,6 +26,15 @@ pub struct RingMember {
     pub promised: u64,
 }
 
+/// How far a node's ring log has got. On an intact disk, it never decreases.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct RingProgress {
+    /// The node's number in the ring. A node that begins a new log gets a higher number.
+    pub member: NodeNumber,
+    /// The number of entries that the log has ever had.
+    pub entries: u64,
+}
+
 impl RingMember {
     /// Replaces `member.json` in `dir`. The new file is durable when this returns.
     pub fn write(&self, dir: &Path) -> io::Result<()> {

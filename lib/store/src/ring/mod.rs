@@ -40,7 +40,7 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use self::journal::{Batch, EncodedMerge};
-pub use self::member::RingMember;
+pub use self::member::{RingMember, RingProgress};
 use self::ranges::RangeSummary;
 pub use self::ranges::{KeyDigests, xor_key_digests};
 pub use self::rows::RingKey;
@@ -70,6 +70,7 @@ pub struct RingStore {
     /// lock, which is held during disk writes.
     pub number: NodeNumber,
     member: Mutex<RingMember>,
+    entries_at_open: u64,
     /// Wakes the task that writes the batches. The task ends when this is dropped.
     wake: mpsc::Sender<()>,
     writing: JoinHandle<()>,
@@ -93,6 +94,8 @@ struct StoreShared {
     /// removed.
     tombstone_horizon: AtomicU64,
     is_purging: AtomicBool,
+    /// The length of the log at this process's last fsync, or 0 before the first one.
+    durable_entries: AtomicU64,
     /// The number of the engine's last batch that has removed records. Removals are not logged, so a crash before the
     /// flush of that batch would undo them.
     last_removal: AtomicU64,
@@ -213,11 +216,13 @@ impl RingStore {
             committing: Mutex::default(),
             tombstone_horizon: AtomicU64::new(0),
             is_purging: AtomicBool::new(false),
+            durable_entries: AtomicU64::new(0),
             last_removal: AtomicU64::new(0),
             failure,
             _in_use: in_use,
         };
         shared.replay_log()?;
+        let entries_at_open = shared.waiting.lock().next;
         let scanner = Scanner::start().map_err(|error| OpenError::io("start a thread for", dir, error))?;
         let shared = Arc::new(shared);
         let (wake, woken) = mpsc::channel(1);
@@ -228,6 +233,7 @@ impl RingStore {
             shared,
             number: member.number,
             member: Mutex::new(member),
+            entries_at_open,
             wake,
             writing,
             scanner,
@@ -248,6 +254,17 @@ impl RingStore {
     /// Returns this node's identity in the ring.
     pub fn member(&self) -> RingMember {
         *self.member.lock()
+    }
+
+    /// Returns where the log ended when the store was opened.
+    pub fn progress_at_open(&self) -> RingProgress {
+        RingProgress { member: self.number, entries: self.entries_at_open }
+    }
+
+    /// Returns how much of the log survives a power failure, or `None` if nothing was written since the store was opened.
+    pub fn durable_progress(&self) -> Option<RingProgress> {
+        let entries = self.shared.durable_entries.load(Ordering::Relaxed);
+        (entries > 0).then_some(RingProgress { member: self.number, entries })
     }
 
     /// Updates the member metadata. The change is durable when this returns. Blocks.

@@ -16,6 +16,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use muster_doctor::{CONFLICTING_LOGS, RESTORED_DISKS_ADVICE};
+use muster_store::ring::RingProgress;
 use tokio::time::Instant;
 use uuid::Uuid;
 
@@ -45,6 +46,12 @@ pub(super) enum Input<'a> {
     StartedVoting { incarnation: u64 },
     /// Responses from peers that this node had not reached before it started to vote.
     LateResponses(&'a BTreeMap<Uuid, PeerRecord>),
+    /// This node has opened its ring files.
+    RingOpened(RingProgress),
+    /// The peer `by` has this report from an earlier run of this node.
+    RingWitnessed { by: Uuid, progress: RingProgress },
+    /// All peers that could be reached have said what they know about this node's ring files.
+    RingPeersAsked,
     /// The leader's log contradicts this node's committed entries.
     Diverged(String),
     /// Whether the voters' logs conflict in such a way that no leader can commit.
@@ -69,6 +76,10 @@ pub(super) struct GuardState {
     /// The incarnation, term and log index that were on disk when this node started to query its peers: at process
     /// start, or after a duplicate was gone.
     on_disk: DurableState,
+    /// Where the ring's log ended when this process first opened it.
+    ring_on_disk: Option<RingProgress>,
+    /// The highest report of an earlier run, and the peer that has it.
+    ring_witnessed: Option<(RingProgress, Uuid)>,
     others: Option<MemberHints>,
     /// This node's incarnation when its peers confirmed that its disk was not rolled back, or 0 if gossip did not know
     /// the incarnation yet. `None` until that confirmation.
@@ -89,6 +100,8 @@ impl GuardState {
         Self {
             started: now,
             on_disk,
+            ring_on_disk: None,
+            ring_witnessed: None,
             others: None,
             confirmed_incarnation: None,
             duplicate_heard: now,
@@ -135,6 +148,15 @@ impl GuardState {
                     }
                 }
             }
+            Input::RingOpened(progress) => {
+                self.ring_on_disk.get_or_insert(progress);
+                self.check_ring_for_rollback();
+            }
+            Input::RingWitnessed { by, progress } => {
+                self.ring_witnessed = self.ring_witnessed.max(Some((progress, by)));
+                self.check_ring_for_rollback();
+            }
+            Input::RingPeersAsked => self.eligibility.has_asked_about_ring = true,
             Input::Diverged(why) => self.disqualify(Disqualification::Diverged(why)),
             Input::Deadlocked(is_deadlocked) => {
                 if is_deadlocked && !self.eligibility.is_deadlocked {
@@ -196,6 +218,21 @@ impl GuardState {
                 let alone = round.voters.len() == 1 && round.voters.contains(&round.me);
                 self.allow_voting(!alone || !peer_knows_newer_voters(round));
             }
+        }
+    }
+
+    fn check_ring_for_rollback(&mut self) {
+        #[cfg(simulated)]
+        if muster_store::model::BrokenRule::TrustsOldRingFiles.is_active() {
+            return;
+        }
+        if let (Some(on_disk), Some((witnessed, id))) = (self.ring_on_disk, self.ring_witnessed)
+            && witnessed > on_disk
+        {
+            self.disqualify(Disqualification::RolledBack(format!(
+                "peer {id} has seen {} entries in this node's ring log, but the disk has {}",
+                witnessed.entries, on_disk.entries
+            )));
         }
     }
 
@@ -429,5 +466,20 @@ mod tests {
         assert_eq!(rights(&core), (true, false), "no answer tells nothing");
         core.handle_input(now, Input::Responses(&round(HELD)));
         assert_eq!(rights(&core), (true, true));
+    }
+
+    #[test]
+    fn only_a_shorter_ring_log_of_the_same_member_is_a_rollback() {
+        let at = |member, entries| RingProgress { member: muster_ring_core::NodeNumber(member), entries };
+        for (on_disk, is_rollback) in [(at(1, 8), true), (at(1, 9), false), (at(1, 10), false), (at(2, 0), false)] {
+            for first in 0..2 {
+                let now = Instant::now();
+                let mut core = voting(now);
+                let mut inputs = [Input::RingOpened(on_disk), Input::RingWitnessed { by: OTHER, progress: at(1, 9) }];
+                inputs.rotate_left(first);
+                inputs.into_iter().for_each(|input| core.handle_input(now, input));
+                assert_eq!(core.eligibility().needs_rebuild(), is_rollback, "{on_disk:?}");
+            }
+        }
     }
 }

@@ -3,10 +3,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use muster_cluster::swim::MemberState;
+use muster_store::ring::RingStore;
 use muster_store::storage::Storage;
 use openraft::async_runtime::WatchReceiver;
 use openraft::raft::AppendEntriesRequest;
@@ -33,7 +34,7 @@ use crate::tasks::join_all;
 /// How often a node queries its peers until it may vote.
 const QUERY_INTERVAL: Duration = Duration::from_millis(100);
 /// The timeout for a peer's response. A live peer takes one round trip.
-const CALL_TIMEOUT: Duration = Duration::from_millis(500);
+pub(super) const CALL_TIMEOUT: Duration = Duration::from_millis(500);
 /// The timeout for connecting to a node of another cluster. It is generous because a new connection takes up to four
 /// round trips, and the round-trip time to that node is not known.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -45,7 +46,7 @@ const WRITE_INTERVAL: Duration = Duration::from_secs(5);
 /// The most non-voters that are queried in one round. All voters are always queried.
 const MAX_QUERIED_NON_VOTERS: usize = 32;
 /// The most replicas that a voter reports to.
-const MAX_REPORT_TARGETS: usize = 16;
+pub(super) const MAX_REPORT_TARGETS: usize = 16;
 /// The most nodes of other clusters that are queried in one round. Any node of another cluster can tell whether its
 /// cluster has replaced this node's cluster.
 const MAX_FOREIGN_NODES: usize = 3;
@@ -64,8 +65,9 @@ pub(in crate::raft) struct Context {
 pub struct RollbackGuard {
     core: Mutex<GuardState>,
     eligibility: watch::Sender<Eligibility>,
-    witness: Witness,
-    context: Context,
+    pub(super) witness: Witness,
+    pub(super) context: Context,
+    pub(super) ring_store: Mutex<Weak<RingStore>>,
     /// Locked while this node verifies that it was removed. The leader repeats its removal notice, and one check at a
     /// time is enough.
     removal_check_lock: tokio::sync::Mutex<()>,
@@ -100,7 +102,14 @@ impl RollbackGuard {
         context: Context,
     ) -> Self {
         let core = Mutex::new(GuardState::new(context.view.started, on_disk));
-        Self { core, eligibility, witness, context, removal_check_lock: tokio::sync::Mutex::default() }
+        Self {
+            core,
+            eligibility,
+            witness,
+            context,
+            ring_store: Mutex::default(),
+            removal_check_lock: tokio::sync::Mutex::default(),
+        }
     }
 
     /// Subscribes to whether this node may vote and campaign.
@@ -129,7 +138,7 @@ impl RollbackGuard {
         self.apply_input(Input::Bootstrapped);
     }
 
-    fn apply_input(&self, input: Input<'_>) -> Eligibility {
+    pub(super) fn apply_input(&self, input: Input<'_>) -> Eligibility {
         let mut core = self.core.lock();
         core.handle_input(Instant::now(), input);
         // Publish under the lock, so that an older decision cannot overwrite a newer one.
@@ -187,11 +196,11 @@ impl RollbackGuard {
         }
     }
 
-    /// Returns the highest incarnation and log index that node `id` is known to have fsynced, or zeros. A learner sends no
-    /// reports, so the entries that it has acknowledged count too.
-    pub(crate) fn witnessed_progress(&self, id: Uuid) -> (u64, u64) {
-        let PeerRecord { mark, acknowledged, .. } = self.build_peer_record(id);
-        (mark.incarnation, mark.index.max(acknowledged))
+    /// Returns the highest incarnation, log index and length of the ring's log that node `id` is known to have fsynced, or
+    /// zeros. A learner reports no log index, so the entries that it has acknowledged count too.
+    pub(crate) fn witnessed_progress(&self, id: Uuid) -> (u64, u64, u64) {
+        let PeerRecord { mark, acknowledged, ring, .. } = self.build_peer_record(id);
+        (mark.incarnation, mark.index.max(acknowledged), ring.map_or(0, |ring| ring.entries))
     }
 
     /// Writes the witness file before the node stops.
@@ -329,6 +338,7 @@ impl RollbackGuard {
             current_term: view.contact.is_term_current().then(|| view.term()),
             last_entry: self.context.storage.log().bounds().last,
             conflicts: self.context.lineage.conflicts(),
+            ring: self.witness.ring_progress(id),
         }
     }
 
@@ -381,7 +391,7 @@ impl RollbackGuard {
         }
     }
 
-    async fn fetch_peer_records(&self, ids: Vec<Uuid>) -> BTreeMap<Uuid, PeerRecord> {
+    pub(super) async fn fetch_peer_records(&self, ids: Vec<Uuid>) -> BTreeMap<Uuid, PeerRecord> {
         let ask = |id: Uuid| async move {
             match self.context.calls.call(id, Call::Recall, CALL_TIMEOUT).await {
                 Ok(Response::Recall(record)) => Some((id, record)),

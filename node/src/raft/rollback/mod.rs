@@ -18,11 +18,12 @@
 //!
 //! [`core`] is the state machine, [`verdict`] has its rules, [`witness`] stores the reports, and [`guard`] connects
 //! them to the network. If a majority of the disks was rolled back, the reports may be lost too. [`lineage`] then finds
-//! the nodes that have committed more than the new leader has.
+//! the nodes that have committed more than the new leader has. [`ring`] extends the reports to the ring's files.
 
 mod core;
 mod guard;
 mod lineage;
+mod ring;
 mod verdict;
 mod witness;
 

@@ -3,10 +3,10 @@
 //! | offset | bytes | |
 //! |---|---|---|
 //! | 0 | 8 | `MUSTRWIT` |
-//! | 8 | 2 | format version, 1 |
+//! | 8 | 2 | format version: 2 if any node has reported on its ring files, and otherwise 1 |
 //! | 10 | 2 | number of nodes |
 //! | 12 | 4 | checksum (CRC-32) of all the rest of the file |
-//! | 16 | 40 each | id, u64 incarnation, u64 term, u64 index |
+//! | 16 | 40 or 52 each | id, u64 incarnation, u64 term, u64 index; in version 2 also u32 ring member, u64 ring entries |
 //!
 //! The file is replaced atomically: a temporary file is written, fsynced and renamed.
 
@@ -19,19 +19,22 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::{Buf, BufMut};
 use muster_cluster::world::spawn_blocking;
 use muster_common::warnings;
+use muster_ring_core::NodeNumber;
 use muster_store::files::OpenError;
 use muster_store::files::layout::WITNESS;
+use muster_store::ring::RingProgress;
 use parking_lot::Mutex;
 use uuid::Uuid;
 
 use crate::raft::wire::DurableState;
 
 const MAGIC: &[u8; 8] = b"MUSTRWIT";
-const VERSION: u16 = 1;
+const VERSION: u16 = 2;
 const HEADER_BYTES: usize = 16;
 const ROW_BYTES: usize = 40;
-/// The most nodes that the file stores, far more than there are voters. Beyond that, the nodes with the oldest
-/// incarnations are dropped.
+const RING_BYTES: usize = 12;
+/// The most nodes that the file stores, far more than there are voters. Beyond that, the oldest members of the ring,
+/// or the nodes with the oldest incarnations, are dropped.
 const MAX_NODES: usize = 256;
 
 /// How a report has changed the stored record of its sender.
@@ -99,7 +102,18 @@ impl Witness {
     }
 
     pub(super) fn reported_state(&self, id: Uuid) -> DurableState {
-        self.states.lock().get(&id).copied().unwrap_or_default()
+        self.states.lock().get(&id).copied().unwrap_or_default().kv
+    }
+
+    pub(super) fn ring_progress(&self, id: Uuid) -> Option<RingProgress> {
+        self.states.lock().get(&id)?.ring
+    }
+
+    pub(super) fn record_ring_progress(&self, id: Uuid, progress: RingProgress) {
+        let mut states = self.states.lock();
+        let reported = find_or_add_node(&mut states, id);
+        reported.ring = reported.ring.max(Some(progress));
+        self.is_dirty.store(true, Ordering::Release);
     }
 
     /// Records the incarnation, term and log index that node `id` has reported.
@@ -130,23 +144,34 @@ impl Witness {
     }
 }
 
-/// The highest incarnation, term and log index that each node has reported.
-type DurableStates = BTreeMap<Uuid, DurableState>;
+/// The highest values that a node has reported.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+struct Reported {
+    kv: DurableState,
+    ring: Option<RingProgress>,
+}
+
+type DurableStates = BTreeMap<Uuid, Reported>;
+
+fn find_or_add_node(marks: &mut DurableStates, id: Uuid) -> &mut Reported {
+    if marks.len() >= MAX_NODES
+        && !marks.contains_key(&id)
+        && let Some(oldest) = marks.iter().min_by_key(|(_, mark)| (mark.ring, mark.kv.incarnation)).map(|(id, _)| *id)
+    {
+        marks.remove(&oldest);
+    }
+    marks.entry(id).or_default()
+}
 
 fn merge_report(marks: &mut DurableStates, id: Uuid, mark: DurableState) -> RecordChange {
-    let before = marks.get(&id).copied().unwrap_or_default();
+    let stored = &mut find_or_add_node(marks, id).kv;
+    let before = *stored;
     if before.max(mark) == before {
         return RecordChange::None;
     }
     // The index can decrease in a later term if a majority of the disks was rolled back.
     let index = if mark.term > before.term { mark.index } else { before.index.max(mark.index) };
-    marks.insert(id, DurableState { index, ..before.max(mark) });
-    while marks.len() > MAX_NODES {
-        let oldest = marks.iter().min_by_key(|(_, mark)| mark.incarnation).map(|(id, _)| *id);
-        if let Some(id) = oldest {
-            marks.remove(&id);
-        }
-    }
+    *stored = DurableState { index, ..before.max(mark) };
     if before.incarnation < mark.incarnation { RecordChange::Incarnation } else { RecordChange::TermOrIndex }
 }
 
@@ -165,13 +190,19 @@ fn replace_file_atomically(path: &Path, bytes: &[u8]) -> io::Result<()> {
 fn encode_witness_file(marks: &DurableStates) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(HEADER_BYTES + ROW_BYTES * marks.len());
     bytes.put_slice(MAGIC);
-    bytes.put_u16_le(VERSION);
+    // Release 4.2 must be able to read the file until the cluster version allows reports on the ring.
+    let has_ring = marks.values().any(|mark| mark.ring.is_some());
+    bytes.put_u16_le(if has_ring { VERSION } else { 1 });
     bytes.put_u16_le(u16::try_from(marks.len()).unwrap_or(u16::MAX));
     bytes.put_u32_le(0);
-    for (id, mark) in marks {
+    for (id, Reported { kv, ring }) in marks {
         bytes.put_slice(id.as_bytes());
-        for number in [mark.incarnation, mark.term, mark.index] {
+        for number in [kv.incarnation, kv.term, kv.index] {
             bytes.put_u64_le(number);
+        }
+        if has_ring {
+            bytes.put_u32_le(ring.map_or(0, |ring| ring.member.0));
+            bytes.put_u64_le(ring.map_or(0, |ring| ring.entries));
         }
     }
     let sum = compute_file_checksum(&bytes);
@@ -194,16 +225,19 @@ fn decode_witness_file(bytes: &[u8]) -> Result<DurableStates, DecodeError> {
         return corrupt("checksum mismatch");
     }
     let count = usize::from(u16::from_le_bytes([bytes[10], bytes[11]]));
-    let (rows, rest) = bytes[HEADER_BYTES..].as_chunks::<ROW_BYTES>();
-    if rows.len() != count || !rest.is_empty() {
+    let has_ring = version == VERSION;
+    let mut rows = &bytes[HEADER_BYTES..];
+    if rows.len() != count * if has_ring { ROW_BYTES + RING_BYTES } else { ROW_BYTES } {
         return corrupt("invalid length");
     }
-    let parse = |row: &[u8; ROW_BYTES]| {
-        let mut row = &row[..];
-        let id = Uuid::from_u128(row.get_u128());
-        (id, DurableState { incarnation: row.get_u64_le(), term: row.get_u64_le(), index: row.get_u64_le() })
-    };
-    Ok(rows.iter().map(parse).collect())
+    let mut marks = DurableStates::new();
+    for _ in 0..count {
+        let id = Uuid::from_u128(rows.get_u128());
+        let kv = DurableState { incarnation: rows.get_u64_le(), term: rows.get_u64_le(), index: rows.get_u64_le() };
+        let ring = has_ring.then(|| RingProgress { member: NodeNumber(rows.get_u32_le()), entries: rows.get_u64_le() });
+        marks.insert(id, Reported { kv, ring: ring.filter(|ring| ring.entries > 0) });
+    }
+    Ok(marks)
 }
 
 /// Decodes arbitrary bytes for the fuzzer, both as they are and with a valid checksum.
@@ -224,9 +258,11 @@ pub(in crate::raft) fn fuzz_decode(bytes: &[u8]) {
 /// Returns a valid file with this many rows, as a seed for the fuzzer.
 #[cfg(any(test, feature = "fuzzing"))]
 pub(in crate::raft) fn sample_file(rows: u64) -> Vec<u8> {
-    encode_witness_file(
-        &(0..rows).map(|n| (Uuid::from_u128(n.into()), DurableState { incarnation: n, term: n, index: n })).collect(),
-    )
+    let reported = |n| Reported {
+        kv: DurableState { incarnation: n, term: n + 1, index: n << 40 },
+        ring: (n > 1).then_some(RingProgress { member: NodeNumber(7), entries: n }),
+    };
+    encode_witness_file(&(0..rows).map(|n| (Uuid::from_u128(n.into()), reported(n))).collect())
 }
 
 /// Computes the checksum over everything except the checksum field.
@@ -242,9 +278,14 @@ mod tests {
     use super::*;
 
     fn some() -> DurableStates {
-        (1..4)
-            .map(|n| (Uuid::from_u128(n.into()), DurableState { incarnation: n, term: n + 1, index: n << 40 }))
-            .collect()
+        decode_witness_file(&sample_file(3)).unwrap()
+    }
+
+    #[test]
+    fn only_reports_on_the_ring_need_the_new_format() {
+        assert_eq!([2, 3].map(|rows| sample_file(rows)[8]), [1, 2]);
+        let entries = Vec::from_iter(some().values().map(|mark| mark.ring.map(|ring| ring.entries)));
+        assert_eq!(entries, [None, None, Some(2)]);
     }
 
     #[test]
@@ -300,7 +341,7 @@ mod tests {
         rollback_evidence.extend([7; 9]);
         fs::write(dir.path().join(WITNESS), &rollback_evidence).unwrap();
         let error = Witness::open(dir.path()).unwrap_err().to_string();
-        assert!(error.contains("newer release (format 2)"), "{error}");
+        assert!(error.contains("newer release (format 3)"), "{error}");
         assert_eq!(fs::read(dir.path().join(WITNESS)).unwrap(), rollback_evidence);
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
     }

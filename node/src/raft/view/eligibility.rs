@@ -34,6 +34,8 @@ pub struct Eligibility {
     pub(crate) reported_leader: Option<Uuid>,
     /// The highest term among the other voters that know their term to be current.
     pub(in crate::raft) current_peer_term: Option<u64>,
+    /// Whether the reachable peers have had their chance to prove that this node's ring files are an old copy.
+    pub(crate) has_asked_about_ring: bool,
     /// Whether the node was removed from the cluster.
     pub removed: bool,
 }
@@ -52,6 +54,7 @@ impl Default for Eligibility {
             is_deadlocked: false,
             reported_leader: None,
             current_peer_term: None,
+            has_asked_about_ring: false,
             removed: false,
         }
     }

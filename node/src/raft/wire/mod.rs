@@ -10,6 +10,7 @@ pub(super) mod node_report;
 use std::time::Duration;
 
 use muster_store::model::{AccessError, Author, Landmarks, LeaseId, Outcome, Position, Write};
+use muster_store::ring::RingProgress;
 use openraft::raft::{
     AppendError, AppendResult, ConflictHint, TransferLeaderRequest, TransferLeaderResponse, VoteResponse,
 };
@@ -63,6 +64,8 @@ pub(crate) enum Call {
     Probe(Option<u64>),
     /// Asks whether the peer's log continues the caller's committed entries.
     CompareLog(LogSample),
+    /// Reports how much of the ring's log the caller has fsynced. Needs cluster version 7.
+    RingProgress(RingProgress),
 }
 
 /// Sends [`Call`]s to other nodes.
@@ -86,6 +89,7 @@ impl Request for Call {
             | Self::Retired
             | Self::Probe(_)
             | Self::CompareLog(_)
+            | Self::RingProgress(_)
             | Self::Lease(_) => true,
             // Never send these calls twice. Forwarded writes would be safe to repeat, but they are the usual reason why
             // a peer is slow to respond, so a repeat would add to its load.
@@ -263,6 +267,9 @@ pub(crate) struct PeerRecord {
     /// The nodes whose logs [conflict](LogComparison::Conflicts) with the member's log.
     #[serde(deserialize_with = "trailing")]
     pub(crate) conflicts: Vec<Uuid>,
+    /// The highest progress of the ring that the caller has reported to the member.
+    #[serde(deserialize_with = "trailing")]
+    pub(crate) ring: Option<RingProgress>,
 }
 
 /// Identifies the history that a node's log belongs to.
@@ -327,6 +334,8 @@ pub(crate) enum Response {
     Probe(Box<ProbeResponse>),
     /// The response to `CompareLog`.
     CompareLog(LogComparison),
+    /// The response to `RingProgress`.
+    RingProgress,
 }
 
 /// Why a write or a read index was refused.

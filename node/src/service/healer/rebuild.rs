@@ -131,10 +131,13 @@ pub(crate) struct RebuildRequest {
     incarnation: Option<u64>,
     /// The last entry that the disk of a node that cannot start is known to have held.
     last_index: Option<u64>,
+    /// The length of the ring's log on the disk of such a node.
+    #[serde(deserialize_with = "crate::peers::frame::trailing")]
+    ring_entries: Option<u64>,
 }
 
 impl RebuildRequest {
-    /// Creates a request. Reads one small file in the data directory.
+    /// Creates a request. Reads one small file in the data directory, and also the ring's log if `last_index` is given.
     pub(crate) fn new(
         flags: &Flags,
         id: Option<Uuid>,
@@ -154,14 +157,16 @@ impl RebuildRequest {
             is_outdated: cause.is_rollback(),
             incarnation: stamp.ok().map(|stamp| stamp.to_bits()),
             last_index,
+            ring_entries: last_index.map(|_| muster_store::integrity::salvage::ring_log_length(&flags.data_dir)),
         }
     }
 
     /// Returns the state of the node's ring files. A node that cannot start does not know whether its disk was rolled
-    /// back, so its disk is compared with the incarnation and the log index that the leader has witnessed.
-    fn ring_files(&self, (incarnation, index): (u64, u64)) -> RingFiles {
+    /// back, so its disk is compared with what the leader has witnessed.
+    fn ring_files(&self, (incarnation, index, ring_entries): (u64, u64, u64)) -> RingFiles {
         let is_behind = self.incarnation.is_some_and(|on_disk| on_disk < incarnation)
-            || self.last_index.is_some_and(|on_disk| on_disk < index);
+            || self.last_index.is_some_and(|on_disk| on_disk < index)
+            || self.ring_entries.is_some_and(|on_disk| on_disk < ring_entries);
         if self.is_ring_lost {
             RingFiles::Lost
         } else if self.is_outdated || is_behind {
@@ -400,7 +405,8 @@ mod tests {
     fn a_request_reveals_an_old_disk() {
         let of_4_2 = (Some(Uuid::max()), "n1", true, false, 7_u64, "reason", false, Some(4_u64), Some(8_u64));
         let request: RebuildRequest = postcard::from_bytes(&postcard::to_stdvec(&of_4_2).unwrap()).unwrap();
-        let verdicts = [(4, 8), (5, 8), (4, 9)].map(|witnessed| request.ring_files(witnessed));
+        assert_eq!(request.ring_files((4, 8, 1)), RingFiles::Outdated);
+        let verdicts = [(4, 8, 0), (5, 8, 0), (4, 9, 0)].map(|witnessed| request.ring_files(witnessed));
         assert_eq!(verdicts, [RingFiles::Intact, RingFiles::Outdated, RingFiles::Outdated]);
     }
 }

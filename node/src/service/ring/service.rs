@@ -87,7 +87,13 @@ impl Ring {
             members,
             calls,
             layouts: layouts.clone(),
-            replica: Arc::new(Replica::new(me, layouts.clone(), storage.clone(), context.clone())),
+            replica: Arc::new(Replica::new(
+                me,
+                layouts.clone(),
+                storage.clone(),
+                context.clone(),
+                replication.guard.clone(),
+            )),
             throttle: Throttle::new(flags.ring_rate.0),
         });
         let metrics = Arc::new(RingMetrics::default());
@@ -220,7 +226,7 @@ impl Ring {
                 self.mover.handle_page_request(epoch, slot, after, digest).await
             }
             RingCall::Scan { epoch, hashes, after } => {
-                scan::handle_scan_request(&self.shared, epoch, hashes, after).await
+                scan::handle_scan_request(&self.shared, epoch, hashes, after, false).await
             }
             RingCall::Compare { version, node, digest } => {
                 self.repairer.handle_compare_request(version, node, digest).await
@@ -260,7 +266,7 @@ impl Ring {
         if !replica.may_have_records() {
             return Ok(None);
         }
-        match replica.get_or_open_store().await {
+        match replica.get_store_even_if_outdated().await {
             Err(StateError::NotInRing) => Ok(None),
             opened => opened.map(Some),
         }

@@ -53,7 +53,7 @@ impl SimulatedRing {
         if !self.0.shared.replica.may_have_records() {
             return Ok(Vec::new());
         }
-        let store = self.0.shared.replica.get_or_open_store().await.map_err(|error| error.to_string())?;
+        let store = self.0.shared.replica.get_store_even_if_outdated().await.map_err(|error| error.to_string())?;
         store.wait_for_merges().await.map_err(|error| error.to_string())?;
         let (records, _) = store.read_page((0, None), None, usize::MAX).await.map_err(|error| error.to_string())?;
         let text = |key: &[u8]| String::from_utf8_lossy(key).into_owned();
@@ -65,7 +65,7 @@ impl SimulatedRing {
     /// # Errors
     /// Fails on a disk error.
     pub async fn erase_local_record(&self, key: &str) -> Result<(), String> {
-        let store = self.0.shared.replica.get_or_open_store().await.map_err(|error| error.to_string())?;
+        let store = self.0.shared.replica.get_store_even_if_outdated().await.map_err(|error| error.to_string())?;
         let key = self.0.shared.layouts.to_ring_key(key.as_bytes());
         let layout = self.layout();
         let range = HashRange::containing(layout.hash_key(key.key()), layout.anti_entropy_range(0).count);

@@ -71,7 +71,10 @@ impl Mover {
             };
             // Open the store now, so that the first client request does not have to wait for it.
             if now.slots.iter().any(|slot| slot.is_held_by(me)) {
-                warnings::track_task("open the ring's storage", &self.shared.replica.get_or_open_store().await);
+                warnings::track_task(
+                    "open the ring's storage",
+                    &self.shared.replica.get_store_even_if_outdated().await,
+                );
             }
             self.copied_slots.lock().retain(|(at, epoch)| now.slots.get(*at).is_some_and(|slot| slot.epoch == *epoch));
             // Don't hand off records if the cluster has declared this node's data lost (`--abandon-data`). The

@@ -195,7 +195,8 @@ impl PageReader {
         let epoch = layout.slots[at].epoch;
         let hashes = layout.slot_hash_bounds(at);
         if id == self.shared.me {
-            return timeout(PAGE_TIMEOUT, handle_scan_request(&self.shared, epoch, hashes, after)).await.ok()?.ok();
+            let page = handle_scan_request(&self.shared, epoch, hashes, after, self.allow_stale);
+            return timeout(PAGE_TIMEOUT, page).await.ok()?.ok();
         }
         self.shared.calls.call(id, RingCall::Scan { epoch, hashes, after }, PAGE_TIMEOUT).await.ok()
     }
@@ -222,11 +223,16 @@ pub(crate) async fn handle_scan_request(
     epoch: u64,
     hashes: HashBounds,
     after: Option<Bytes>,
+    allow_outdated: bool,
 ) -> Result<RingResponse, StateError> {
     shared.layouts.wait_for_version(epoch).await?;
     let after = after.map(|key| shared.layouts.to_ring_key(&key));
-    let (records, more) =
-        shared.replica.get_or_open_store().await?.read_page(hashes, after.as_ref(), PAGE_BYTES).await?;
+    let store = if allow_outdated {
+        shared.replica.get_store_even_if_outdated().await?
+    } else {
+        shared.replica.get_or_open_store().await?
+    };
+    let (records, more) = store.read_page(hashes, after.as_ref(), PAGE_BYTES).await?;
     // In a later epoch, this node may have handed off some of the records.
     let layout = shared.layout();
     let last_hash = hashes.1.map_or(u64::MAX, |end| end.saturating_sub(1));

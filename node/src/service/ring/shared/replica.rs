@@ -20,6 +20,7 @@ use uuid::Uuid;
 use super::actors::VersionVectorActors;
 use super::layouts::LayoutTracker;
 use crate::members::context::NodeContext;
+use crate::raft::RollbackGuard;
 use crate::service::ring::wire::RingResponse;
 
 /// How often to check whether all tasks have dropped their references to the record store, so that it can be closed and
@@ -35,6 +36,7 @@ pub(crate) struct Replica {
     runtime: Handle,
     storage: Arc<Storage>,
     context: NodeContext,
+    guard: Arc<RollbackGuard>,
     /// The record store, which is opened on first use.
     store: RwLock<Option<Arc<RingStore>>>,
     /// Whether the node started without a store, and has not opened one since.
@@ -47,7 +49,13 @@ pub(crate) struct Replica {
 }
 
 impl Replica {
-    pub(crate) fn new(me: Uuid, layouts: Arc<LayoutTracker>, storage: Arc<Storage>, context: NodeContext) -> Self {
+    pub(crate) fn new(
+        me: Uuid,
+        layouts: Arc<LayoutTracker>,
+        storage: Arc<Storage>,
+        context: NodeContext,
+        guard: Arc<RollbackGuard>,
+    ) -> Self {
         Self {
             me,
             layouts,
@@ -56,6 +64,7 @@ impl Replica {
             is_unused: AtomicBool::new(storage.read_ring_member() == Ok(None)),
             storage,
             context,
+            guard,
             store: RwLock::default(),
             opening: Arc::new(Mutex::new(Instant::now())),
             failure: Arc::default(),
@@ -67,8 +76,15 @@ impl Replica {
         self.failure.wait().await
     }
 
-    /// Returns the store, opening it if necessary. This node must be a member of the ring.
+    /// Returns the store, opening it if necessary. This node must be a member of the ring. Fails if the store was rolled
+    /// back, and waits after a start until that is known.
     pub(crate) async fn get_or_open_store(self: &Arc<Self>) -> Result<Arc<RingStore>, StateError> {
+        let store = self.get_store_even_if_outdated().await?;
+        if self.guard.is_ring_current().await { Ok(store) } else { Err(StateError::RingOutdated) }
+    }
+
+    /// Like [`Self::get_or_open_store`], for callers that do not count this node toward a quorum.
+    pub(crate) async fn get_store_even_if_outdated(self: &Arc<Self>) -> Result<Arc<RingStore>, StateError> {
         match self.store_if_open() {
             Some(store) => Ok(store),
             // The box keeps the future of each request small.
@@ -120,6 +136,7 @@ impl Replica {
             let _: Result<_, _> = self.failure.set(RingStoreFailure { error: error.clone(), is_full: false });
         }
         let store = Arc::new(store?);
+        self.guard.handle_opened_ring(&store);
         self.actors.advance_timestamp_to(store.member().promised);
         *self.store.write() = Some(store.clone());
         self.is_unused.store(false, Ordering::Relaxed);
