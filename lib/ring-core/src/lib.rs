@@ -33,5 +33,5 @@ pub use context::{CausalContext, ContextError};
 pub use layout::{HashRange, Layout, LayoutChange, Member, Move, NodeNumber, Slot, Step};
 pub use metadata::Metadata;
 pub use operation::{Coordinator, Operation, Output, Reply};
-pub use recent::{Attempt, DedupStatus, RecentWrites};
+pub use recent::{Attempt, DedupStatus, DedupToken, RecentWrites};
 pub use record::{Actor, Dot, Record, Version, VersionVector, Write};

@@ -9,6 +9,12 @@
 //! n1 and n3 store the write              n3 reports the write as stored  ──> n2 stores n3's copy at a quorum
 //! n1 and n3 vote for attempt 0           only n2 votes for attempt 1     ──> the outcome is unknown
 //! ```
+//!
+//! An owner forgets its votes after a while, and when it restarts. No clock can tell how late an attempt is, because a
+//! suspended machine does not notice that time has passed. So all attempts of a write carry the same [`DedupToken`] of
+//! each owner, which is older than the write. An owner votes only if it has forgotten nothing since it issued that token.
+//!
+//! The model is `testing/models/ring.pml`.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -35,6 +41,17 @@ pub struct Attempt {
     pub number: u32,
     /// The time since the write's first attempt was sent, ignoring attempts that are known to have had no effect.
     pub age: Duration,
+    /// The token of the owner that is asked, or `None` before cluster version 7. It has a field of its own in a request.
+    #[serde(skip)]
+    pub token: Option<DedupToken>,
+}
+
+/// A moment in the life of one [`RecentWrites`]. The default value is never valid.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DedupToken {
+    instance: u64,
+    /// The number of the generation that took new writes at that moment, starting at 1.
+    generation: u64,
 }
 
 /// Whether an owner has seen a write before.
@@ -64,17 +81,32 @@ pub struct RecentWrites {
     newer_since: Duration,
     newer: HashMap<u64, WriteState>,
     max_writes: usize,
+    token: DedupToken,
 }
 
 impl RecentWrites {
-    /// Creates an empty set. `now` must come from a monotonic clock.
-    pub fn new(now: Duration) -> Self {
-        Self::with_limit(now, MAX_WRITES)
+    /// Creates an empty set. `now` must come from a monotonic clock, and `instance` must be random.
+    pub fn new(now: Duration, instance: u64) -> Self {
+        Self::with_limit(now, instance, MAX_WRITES)
     }
 
     /// Like [`Self::new`], with a custom limit instead of [`MAX_WRITES`].
-    pub fn with_limit(now: Duration, max_writes: usize) -> Self {
-        Self { max_writes, since: now, older: HashMap::new(), newer_since: now, newer: HashMap::new() }
+    pub fn with_limit(now: Duration, instance: u64, max_writes: usize) -> Self {
+        let token = DedupToken { instance, generation: 1 };
+        Self { max_writes, token, since: now, older: HashMap::new(), newer_since: now, newer: HashMap::new() }
+    }
+
+    /// Returns a token for writes that have not been sent yet.
+    pub fn issue_token(&self) -> DedupToken {
+        self.token
+    }
+
+    /// Whether this owner would still remember every earlier attempt of the write.
+    fn remembers_since_first(&self, attempt: Attempt, now: Duration) -> bool {
+        let kept = (self.token.generation - 1).max(1)..=self.token.generation;
+        let is_valid = |token: DedupToken| token.instance == self.token.instance && kept.contains(&token.generation);
+        // The retry of a client has new tokens, so only its age covers the earlier requests.
+        attempt.token.is_none_or(is_valid) && now.saturating_sub(self.since) >= attempt.age
     }
 
     /// Records the writes contained in a stored copy.
@@ -88,7 +120,7 @@ impl RecentWrites {
         match self.newer.get(&attempt.write).or_else(|| self.older.get(&attempt.write)) {
             Some(WriteState::Stored) => DedupStatus::Known,
             Some(WriteState::Voted(number)) if *number == attempt.number => DedupStatus::New,
-            None if now.saturating_sub(self.since) >= attempt.age => DedupStatus::New,
+            None if self.remembers_since_first(attempt, now) => DedupStatus::New,
             Some(WriteState::Voted(_)) | None => DedupStatus::Unsure,
         }
     }
@@ -111,6 +143,7 @@ impl RecentWrites {
             self.older = std::mem::replace(&mut self.newer, HashMap::with_capacity(capacity));
             self.since = self.newer_since;
             self.newer_since = now;
+            self.token.generation += 1;
         }
     }
 }
@@ -123,7 +156,7 @@ mod tests {
     const AT: fn(u64) -> Duration = Duration::from_secs;
 
     fn attempt(write: u64, number: u32, age: u64) -> Attempt {
-        Attempt { write, number, age: AT(age) }
+        Attempt { write, number, age: AT(age), token: None }
     }
 
     #[test]
@@ -141,7 +174,7 @@ mod tests {
                 metadata: Default::default(),
             })
             .unwrap();
-        let mut recent = RecentWrites::new(AT(100));
+        let mut recent = RecentWrites::new(AT(100), 1);
         recent.record_stored_writes(&record, AT(110));
         assert_eq!(recent.dedup_status(attempt(8, 1, 5), AT(111)), DedupStatus::New);
         assert_eq!(recent.dedup_status(attempt(8, 1, 12), AT(111)), DedupStatus::Unsure, "sent before the start");
@@ -151,17 +184,30 @@ mod tests {
 
     #[test]
     fn an_owner_votes_for_one_attempt() {
-        let mut recent = RecentWrites::new(AT(0));
+        let mut recent = RecentWrites::new(AT(0), 1);
         let votes = [1, 0, 1].map(|number| recent.vote_for_attempt(attempt(7, number, 0), AT(5)));
         assert_eq!(votes, [DedupStatus::New, DedupStatus::Unsure, DedupStatus::New]);
     }
 
     #[test]
     fn an_owner_without_room_knows_that_it_has_forgotten() {
-        let mut recent = RecentWrites::new(AT(0));
+        let mut recent = RecentWrites::new(AT(0), 1);
         recent.vote_for_attempt(attempt(0, 0, 0), AT(1));
         (1..=2 * MAX_WRITES as u64).for_each(|write| _ = recent.vote_for_attempt(attempt(write, 0, 0), AT(2)));
         assert_eq!(recent.older.len() + recent.newer.len(), MAX_WRITES + 1);
         assert_eq!(recent.dedup_status(attempt(0, 1, 2), AT(3)), DedupStatus::Unsure);
+    }
+
+    #[test]
+    fn a_token_is_valid_until_a_later_vote_may_be_forgotten() {
+        let mut recent = RecentWrites::new(AT(0), 0);
+        let late = Attempt { token: Some(recent.issue_token()), ..attempt(7, 0, 0) };
+        let without_token = Attempt { token: Some(DedupToken::default()), ..late };
+        assert_eq!(recent.dedup_status(without_token, AT(0)), DedupStatus::Unsure);
+        assert_eq!(RecentWrites::new(AT(0), 1).dedup_status(late, AT(9)), DedupStatus::Unsure, "after a restart");
+        recent.expire_old_writes(AT(61));
+        assert_eq!(recent.dedup_status(late, AT(61)), DedupStatus::New);
+        recent.expire_old_writes(AT(122));
+        assert_eq!(recent.dedup_status(late, AT(122)), DedupStatus::Unsure);
     }
 }

@@ -110,7 +110,7 @@ impl Node {
 
     fn recall(&mut self, request: Request, votes: bool, broken: Broken, at: usize) -> DedupStatus {
         let age = time(at - request.first_sent);
-        let attempt = Attempt { write: request.operation as u64, number: request.number, age };
+        let attempt = Attempt { write: request.operation as u64, number: request.number, age, token: None };
         match broken {
             Broken::Recall => DedupStatus::New,
             _ if votes && broken != Broken::Votes => self.recent.vote_for_attempt(attempt, time(at)),
@@ -170,7 +170,7 @@ fn node_without_data() -> Node {
         layout: Layout::default(),
         record: Record::default(),
         start: 0,
-        recent: RecentWrites::new(Duration::ZERO),
+        recent: RecentWrites::new(Duration::ZERO, 0),
         epoch_since: 0,
         filled: BTreeSet::new(),
         sources: BTreeMap::new(),
@@ -453,7 +453,7 @@ impl World {
         if !now.is_held_by(number) && node.record != Record::default() {
             // It gives its copy up. If it becomes an owner again, it is another actor.
             node.record = Record::default();
-            node.recent = RecentWrites::new(time(at));
+            node.recent = RecentWrites::new(time(at), 0);
             node.start += 1;
         }
         if now.receiving_nodes().any(|newcomer| newcomer == number) {
@@ -467,7 +467,7 @@ impl World {
     fn restart(&mut self, number: NodeNumber, at: usize) {
         let node = self.nodes.get_mut(&number).unwrap();
         node.start += 1;
-        node.recent = RecentWrites::new(time(at));
+        node.recent = RecentWrites::new(time(at), 0);
         let lost = self.network.extract_if(.., |sent| sent.to == number).collect::<Vec<_>>();
         for Sent { from, epoch, message, .. } in lost {
             if let Message::Read { request, .. } | Message::Store { request, .. } = message {

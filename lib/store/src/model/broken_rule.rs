@@ -29,6 +29,8 @@ pub enum BrokenRule {
     TrustsNextTerm,
     /// A node ignores what its peers have seen of its ring files.
     TrustsOldRingFiles,
+    /// Writes to the ring carry no tokens, so an owner takes an attempt of a forgotten write for a new one.
+    TrustsLateAttempts,
 }
 
 impl BrokenRule {

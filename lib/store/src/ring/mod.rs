@@ -33,7 +33,7 @@ use bytes::Bytes;
 use muster_api::users::KeyspaceKind;
 use muster_ring_core::layout::MIN_RANGES;
 use muster_ring_core::recent::MAX_WRITES;
-use muster_ring_core::{Attempt, DedupStatus, HashRange, NodeNumber, RecentWrites, Record};
+use muster_ring_core::{Attempt, DedupStatus, DedupToken, HashRange, NodeNumber, RecentWrites, Record};
 use serde::Deserialize;
 use tokio::sync::{OwnedMutexGuard, SetOnce, mpsc, oneshot};
 use tokio::task::JoinHandle;
@@ -211,7 +211,11 @@ impl RingStore {
                 records: HashMap::new(),
                 digests: vec![RangeSummary { is_complete: is_new, ..RangeSummary::default() }; MIN_RANGES],
                 digest_resets: 0,
-                recent: RecentWrites::with_limit(Duration::ZERO, memory::scale_to_memory_limit(MAX_WRITES)),
+                recent: RecentWrites::with_limit(
+                    Duration::ZERO,
+                    muster_cluster::world::random(),
+                    memory::scale_to_memory_limit(MAX_WRITES),
+                ),
             }),
             committing: Mutex::default(),
             tombstone_horizon: AtomicU64::new(0),
@@ -347,6 +351,11 @@ impl RingStore {
                 waiting.recent.dedup_status(attempt, now)
             },
         ))
+    }
+
+    /// Returns a token that later writes can present, see [`RecentWrites::issue_token`].
+    pub fn issue_token(&self) -> DedupToken {
+        self.shared.waiting.lock().recent.issue_token()
     }
 
     /// Merges a record into a key's stored record. The result is visible to [`Self::get_including_pending`] when this

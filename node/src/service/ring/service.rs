@@ -7,7 +7,7 @@ use bytes::Bytes;
 use muster_api::ring::Repair;
 use muster_common::metrics::MetricsPage;
 use muster_ring_core::record::{timestamp_from_millis, timestamp_to_millis};
-use muster_ring_core::{Layout, NodeNumber, Record};
+use muster_ring_core::{Attempt, Layout, NodeNumber, Record};
 use muster_store::error::StateError;
 use muster_store::ring::{RingStore, RingStoreFailure};
 use muster_store::storage::Storage;
@@ -25,6 +25,7 @@ use super::metrics::RingMetrics;
 use super::requests::coordinator::Coordinator;
 use super::requests::list::{self, KeyPage};
 use super::requests::scan::{self, RingScan};
+use super::requests::tokens::TokenCache;
 use super::shared::RingShared;
 use super::shared::layouts::LayoutTracker;
 use super::shared::replica::Replica;
@@ -62,7 +63,7 @@ impl std::fmt::Debug for Ring {
 #[derive(Debug)]
 pub(crate) struct RunningRing {
     pub(crate) ring: Arc<Ring>,
-    _tasks: [AbortOnDropHandle<()>; 5],
+    _tasks: [AbortOnDropHandle<()>; 6],
 }
 
 impl Ring {
@@ -107,10 +108,18 @@ impl Ring {
             repairer.clone(),
             replication.health.clone(),
         ));
-        let coordinator =
-            Coordinator::new(shared.clone(), planner.clone(), repairer.hints(), metrics.clone(), flags.heartbeat.0);
+        let tokens = Arc::new(TokenCache::new(shared.clone()));
+        let coordinator = Coordinator::new(
+            shared.clone(),
+            planner.clone(),
+            tokens.clone(),
+            repairer.hints(),
+            metrics.clone(),
+            flags.heartbeat.0,
+        );
         let tasks = [
             tasks::spawn(layouts.publish_committed_layouts(storage, used)),
+            tasks::spawn(tokens.run()),
             tasks::spawn(mover.clone().run()),
             tasks::spawn(planner.clone().run()),
             tasks::spawn(repairer.clone().run()),
@@ -215,11 +224,13 @@ impl Ring {
             RingCall::Ping => Ok(RingResponse::Pong),
             RingCall::Forward(..) if let Err(error) = self.check_not_outdated() => Ok(RingResponse::Done(Err(error))),
             _ if let Err(error) = self.check_not_outdated() => Ok(RingResponse::Failed(error.to_string())),
-            RingCall::Read { epoch, key, attempt, votes, digest } => {
+            RingCall::Read { epoch, key, attempt, votes, digest, token } => {
+                let attempt = attempt.map(|attempt| Attempt { token, ..attempt });
                 self.shared.replica.handle_read_request(epoch, &key, attempt, votes, digest).await
             }
             RingCall::RepairStatus => Ok(self.repairer.repair_status()),
-            RingCall::Store { horizon, epoch, key, record, offered } => {
+            RingCall::Store { horizon, epoch, key, record, offered, token } => {
+                let offered = offered.map(|attempt| Attempt { token, ..attempt });
                 self.shared.replica.handle_store_request(horizon, epoch, &key, &record, offered).await
             }
             RingCall::Page { epoch, slot, after, digest } => {
@@ -233,6 +244,7 @@ impl Ring {
             }
             RingCall::Versions { range, digest } => self.repairer.handle_versions_request(range, digest).await,
             RingCall::StoredMember => self.shared.replica.read_stored_member().map(RingResponse::StoredMember),
+            RingCall::Token => self.shared.replica.handle_token_request().await,
             RingCall::Keys(query) => list::handle_keys_request(&self.shared, query).await,
             RingCall::Report { settled } => self.planner.build_progress_report(settled).await.map(RingResponse::Report),
             // A wrong clock could push all later timestamps of this node into the future, so refuse the write until the
@@ -302,7 +314,8 @@ impl Ring {
         let ask = async |node: NodeNumber| {
             let id = self.node_id_if_alive(layout, node)?;
             let key = Bytes::copy_from_slice(key);
-            let call = RingCall::Read { epoch: slot.epoch, key, attempt: None, votes: false, digest: None };
+            let call =
+                RingCall::Read { epoch: slot.epoch, key, attempt: None, votes: false, digest: None, token: None };
             let RingResponse::Copy(mut copy, _) = self.call_node(id, call, CALL_TIMEOUT).await? else { return None };
             copy.remove_old_tombstones(layout.horizon);
             Some(copy)

@@ -5,11 +5,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use muster_ring_core::plan::Report;
 use muster_ring_core::quorum::Consistency;
-use muster_ring_core::{Attempt, CausalContext, DedupStatus, Metadata, NodeNumber, Record};
+use muster_ring_core::{Attempt, CausalContext, DedupStatus, DedupToken, Metadata, NodeNumber, Record};
 use muster_store::ring::HashBounds;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use crate::peers::frame::trailing;
 use crate::peers::rpc::{Request, RpcClient};
 
 /// The stream type of ring connections.
@@ -34,6 +35,9 @@ pub(crate) enum RingCall {
         votes: bool,
         /// The digest of the caller's copy. An owner with the same digest responds with [`RingResponse::Same`].
         digest: Option<u64>,
+        /// The [`Attempt::token`].
+        #[serde(deserialize_with = "trailing")]
+        token: Option<DedupToken>,
     },
     /// Asks an owner to merge this copy into its own. `horizon` is the sender's tombstone horizon at the time it read
     /// the record.
@@ -41,7 +45,16 @@ pub(crate) enum RingCall {
     /// `offered` is set if the copy contains a new write. The owner then stores the copy only if the copy supersedes
     /// all of the owner's versions and the write is not a duplicate. Otherwise the owner responds as for
     /// [`Self::Read`].
-    Store { horizon: u64, epoch: u64, key: Bytes, record: Record, offered: Option<Attempt> },
+    Store {
+        horizon: u64,
+        epoch: u64,
+        key: Bytes,
+        record: Record,
+        offered: Option<Attempt>,
+        /// The [`Attempt::token`].
+        #[serde(deserialize_with = "trailing")]
+        token: Option<DedupToken>,
+    },
     /// Asks an owner for a slot's records after a key. The owner sends none if its digest of the slot equals `digest`.
     Page { epoch: u64, slot: usize, after: Option<Bytes>, digest: u64 },
     /// Compares the records that both nodes own. `digest` is the caller's digest of them.
@@ -61,6 +74,8 @@ pub(crate) enum RingCall {
     Scan { epoch: u64, hashes: HashBounds, after: Option<Bytes> },
     /// Asks a rebuilt node which member its ring files belong to.
     StoredMember,
+    /// Asks an owner for a [`DedupToken`]. Needs cluster version 7.
+    Token,
 }
 
 /// The part of a key listing that one owner serves.
@@ -91,12 +106,29 @@ pub(crate) struct RingRequest {
 }
 
 /// The attempt number and layout version that are sent with each attempt to execute a client's request on an owner.
-#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct AttemptInfo {
     /// The [`Attempt::number`].
     pub(super) attempt: u32,
     /// The newest layout version known to the node that received the client's request.
     pub(super) version: u64,
+    /// `None` for a read, and before cluster version 7.
+    #[serde(deserialize_with = "trailing")]
+    pub(super) tokens: Option<WriteTokens>,
+}
+
+/// What a node knew before it sent the first attempt of a write that may take effect.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct WriteTokens {
+    /// The layout version.
+    pub(super) version: u64,
+    pub(super) by_owner: Vec<(NodeNumber, DedupToken)>,
+}
+
+impl WriteTokens {
+    pub(super) fn of(&self, owner: NodeNumber) -> Option<DedupToken> {
+        self.by_owner.iter().find(|(node, _)| *node == owner).map(|(_, token)| *token)
+    }
 }
 
 /// A write to a ring key: a put or a delete.
@@ -153,6 +185,7 @@ pub(crate) enum RingResponse {
     Same,
     /// The id of the ring and the number of the member, or `None` if the node has no complete ring files.
     StoredMember(Option<(Uuid, NodeNumber)>),
+    Token(DedupToken),
 }
 
 /// The state of a key after a request.
@@ -222,7 +255,8 @@ impl Request for RingCall {
             | Self::Keys(_)
             | Self::Report { .. }
             | Self::RepairStatus
-            | Self::StoredMember => true,
+            | Self::StoredMember
+            | Self::Token => true,
         }
     }
 

@@ -6,13 +6,16 @@
 //!
 //! A slow owner gets a quarter of the request's timeout. A [silent](crate::service::ring::shared::silence) owner is
 //! given up after a few round trips, and its response still counts if it arrives later.
+//!
+//! Only the votes of a majority keep two attempts from both applying a write. So a write with a lower consistency goes to
+//! no other owner once its outcome is in doubt. It prefers this node, where that cannot happen.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use muster_cluster::world;
 use muster_ring_core::recent::MAX_REQUEST;
-use muster_ring_core::{Attempt, Layout, NodeNumber, Operation, Step, Write};
+use muster_ring_core::{Attempt, Layout, NodeNumber, Operation, Slot, Step, Write};
 use muster_store::error::StateError;
 use muster_store::memory;
 use tokio::runtime::Handle;
@@ -21,6 +24,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use uuid::Uuid;
 
 use super::running::{PreparedOperation, RunningOperation};
+use super::tokens::TokenCache;
 use crate::peers::rpc::{PendingResponse, RpcError};
 use crate::service::ring::background::planner::Planner;
 use crate::service::ring::hints::Hints;
@@ -39,8 +43,8 @@ const ROUND_TRIPS_PER_ATTEMPT: u32 = 4;
 /// How suitable an owner is for executing a request. Owners are tried in the order of these variants.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Preference {
-    /// This node, which can start a read without a network round trip.
-    LocalRead,
+    /// This node, which can start a request without a network round trip.
+    Local,
     Alive,
     Down,
 }
@@ -59,6 +63,8 @@ struct RetryState {
     effect: WriteEffect,
     /// The attempt number and the layout version to send to the next owner.
     next_attempt: AttemptInfo,
+    /// Whether an attempt of this request may still take effect. All later attempts must then have the same tokens.
+    has_attempt_in_doubt: bool,
     /// The most informative error so far.
     best_error: Option<RingError>,
     /// How many more owners may report a full disk in this round before the request cannot succeed.
@@ -82,6 +88,7 @@ pub(crate) struct Coordinator {
     shared: Arc<RingShared>,
     /// Creates the ring when the cluster receives its first ring request.
     planner: Arc<Planner>,
+    tokens: Arc<TokenCache>,
     /// The writes that other owners have missed, which the repairer delivers later.
     hints: Arc<Hints>,
     metrics: Arc<RingMetrics>,
@@ -98,6 +105,7 @@ impl Coordinator {
     pub(crate) fn new(
         shared: Arc<RingShared>,
         planner: Arc<Planner>,
+        tokens: Arc<TokenCache>,
         hints: Arc<Hints>,
         metrics: Arc<RingMetrics>,
         heartbeat: Duration,
@@ -105,6 +113,7 @@ impl Coordinator {
         Self {
             shared,
             planner,
+            tokens,
             hints,
             metrics,
             record_budget: Semaphore::new(memory::RING_READS.bytes()),
@@ -151,13 +160,27 @@ impl Coordinator {
         self.planner.create_ring_if_missing(deadline).await.map_err(|error| effect.to_client_error(error))?;
 
         let mut retries = RetryState::new(effect, abandoned);
+        let needs_tokens = request.change.is_some() && self.tokens.is_enabled();
         'round: loop {
             // Look up the owners again in every round, because the slot may have moved.
             let layout = self.shared.layout();
-            let owners = self.owners_by_preference(&layout, &request);
-            let quorum = request.consistency.required_responses(owners.len());
+            let slot = layout.slot_for_hash(layout.hash_key(&request.key));
+            let readers = slot.map_or(&[][..], Slot::read_group);
+            let quorum = request.consistency.required_responses(readers.len());
+            // Without a majority, both attempts of a write could get enough votes.
+            let is_safe_to_repeat = request.change.is_none() || 2 * quorum > readers.len();
+            let has_one_attempt = needs_tokens && !is_safe_to_repeat;
+            let owners = self.owners_by_preference(&layout, readers, &request, has_one_attempt);
             let spare_owners = owners.len().saturating_sub(quorum);
             retries.start_round(layout.version, spare_owners);
+            if let Some(slot) = slot
+                && needs_tokens
+                && !retries.has_attempt_in_doubt
+            {
+                let until = Instant::now() + timeout / 4;
+                retries.next_attempt.tokens =
+                    Some(self.tokens.collect(&layout, slot, request.consistency, until.min(last_try)).await);
+            }
 
             for &owner in &owners {
                 let now = Instant::now();
@@ -171,8 +194,6 @@ impl Coordinator {
                 if let Some(change) = &mut request.change {
                     change.sent_before = retries.effect.first_attempt_age_at(now);
                 }
-                // Without a majority, both attempts of a write could get enough votes.
-                let is_safe_to_repeat = request.change.is_none() || 2 * quorum > owners.len();
                 let may_fail_over_early = is_safe_to_repeat && retries.may_fail_over_early();
                 // Wait even if this attempt cannot fail over, so that later requests avoid a silent owner.
                 let give_up = async {
@@ -184,6 +205,9 @@ impl Coordinator {
                     Err(error) => error,
                 };
                 match retries.handle_error(error, now) {
+                    NextStep::NextOwner if has_one_attempt && retries.has_attempt_in_doubt => {
+                        return Err(retries.into_error());
+                    }
                     NextStep::NextOwner => {}
                     NextStep::NewRound => continue 'round,
                     NextStep::Fail(error) => return Err(error),
@@ -207,7 +231,7 @@ impl Coordinator {
         retries: &mut RetryState,
         give_up: impl Future<Output = bool>,
     ) -> Result<KeyState, RingError> {
-        let this_try = retries.next_attempt;
+        let this_try = retries.next_attempt.clone();
         if owner == self.shared.me {
             return self.execute_as_owner(request, this_try).await;
         }
@@ -242,10 +266,15 @@ impl Coordinator {
     }
 
     /// Returns the owners that can execute a request, best first. All writes to a key prefer the same owner, which
-    /// serializes them and so avoids conflicts. Reads prefer this node.
-    fn owners_by_preference(&self, layout: &Layout, request: &RingRequest) -> Vec<Uuid> {
-        let Some(slot) = layout.slot_for_hash(layout.hash_key(&request.key)) else { return Vec::new() };
-        let mut owners: Vec<Uuid> = slot.read_group().iter().filter_map(|node| layout.node_id(*node)).collect();
+    /// serializes them and so avoids conflicts. Reads, and writes that get only one attempt, prefer this node.
+    fn owners_by_preference(
+        &self,
+        layout: &Layout,
+        readers: &[NodeNumber],
+        request: &RingRequest,
+        has_one_attempt: bool,
+    ) -> Vec<Uuid> {
+        let mut owners: Vec<Uuid> = readers.iter().filter_map(|node| layout.node_id(*node)).collect();
         // Try the owners in reverse order for a retried write. The usual first owner is probably down, and gossip takes
         // seconds to detect a failure.
         if request.change.as_ref().is_some_and(|change| change.sent_before.is_some()) {
@@ -253,8 +282,8 @@ impl Coordinator {
         }
         // The sort is stable, so owners with the same preference keep their order.
         owners.sort_by_key(|id| {
-            if request.change.is_none() && *id == self.shared.me {
-                Preference::LocalRead
+            if (request.change.is_none() || has_one_attempt) && *id == self.shared.me {
+                Preference::Local
             } else if self.shared.is_node_responsive(*id) {
                 Preference::Alive
             } else {
@@ -333,6 +362,7 @@ impl Coordinator {
             write: change.id,
             number: this_try.attempt,
             age: change.sent_before.unwrap_or_default(),
+            token: None,
         });
         let write = change.map(|change| Write {
             id: change.id,
@@ -347,7 +377,8 @@ impl Coordinator {
         let away = slot.read_group().iter().copied().filter(is_down).collect();
         let coordinator = muster_ring_core::Coordinator { me, suspected_down: away };
         let operation = Operation::new(coordinator, slot, consistency, write);
-        let prepared = PreparedOperation { store, layout, key, attempt, began, operation, writing };
+        let prepared =
+            PreparedOperation { store, layout, key, attempt, tokens: this_try.tokens, began, operation, writing };
         RunningOperation::new(self.shared.clone(), self.hints.clone(), self.runtime.clone(), prepared)
             .run_for_client(deadline)
             .await
@@ -381,7 +412,8 @@ impl RetryState {
         };
         Self {
             effect,
-            next_attempt: AttemptInfo { attempt, version: 0 },
+            next_attempt: AttemptInfo { attempt, version: 0, tokens: None },
+            has_attempt_in_doubt: false,
             best_error: None,
             tolerated_full_disks: 0,
             abandoned: Some(abandoned),
@@ -430,6 +462,7 @@ impl RetryState {
                 if matches!(self.effect, WriteEffect::NotApplied) {
                     self.effect = WriteEffect::InDoubt { age: Duration::ZERO, measured_at: sent_at };
                 }
+                self.has_attempt_in_doubt = true;
                 self.next_attempt.attempt = new_attempt_number();
                 self.best_error = Some(RingError::TooFew(reason));
             }

@@ -4,3 +4,4 @@ pub(super) mod coordinator;
 pub(super) mod list;
 pub(super) mod running;
 pub(super) mod scan;
+pub(super) mod tokens;

@@ -17,7 +17,7 @@ use crate::peers::rpc::{PendingResponse, RpcError};
 use crate::service::ring::CALL_TIMEOUT;
 use crate::service::ring::hints::Hints;
 use crate::service::ring::shared::RingShared;
-use crate::service::ring::wire::{KeyState, RingCall, RingError, RingResponse};
+use crate::service::ring::wire::{KeyState, RingCall, RingError, RingResponse, WriteTokens};
 
 /// If an owner takes longer than this to respond, it may have just failed, so the other owners are asked too.
 const HEDGE_DELAY: Duration = Duration::from_millis(30);
@@ -32,6 +32,7 @@ pub(crate) struct PreparedOperation {
     pub(crate) layout: Arc<Layout>,
     pub(crate) key: RingKey,
     pub(crate) attempt: Option<Attempt>,
+    pub(crate) tokens: Option<WriteTokens>,
     pub(crate) began: Instant,
     pub(crate) operation: Operation,
     pub(crate) writing: Option<OwnedMutexGuard<()>>,
@@ -52,6 +53,7 @@ pub(crate) struct RunningOperation {
     /// Identifies this attempt of the write, and says how long before `began` the write was first sent. `None` for a
     /// read.
     attempt: Option<Attempt>,
+    tokens: Option<WriteTokens>,
     began: Instant,
     operation: Operation,
     /// This node's copy of the record, kept during a read. Other owners send their copy only if it differs from this
@@ -99,7 +101,7 @@ impl RunningOperation {
         runtime: Handle,
         prepared: PreparedOperation,
     ) -> Self {
-        let PreparedOperation { store, layout, key, attempt, began, operation, writing } = prepared;
+        let PreparedOperation { store, layout, key, attempt, tokens, began, operation, writing } = prepared;
         Self {
             shared,
             hints,
@@ -110,6 +112,7 @@ impl RunningOperation {
             layout,
             key,
             attempt,
+            tokens,
             began,
             operation,
             local_record: None,
@@ -151,7 +154,7 @@ impl RunningOperation {
                 Some(Output::Read(owner)) => self.request_record_from_owner(owner, false),
                 Some(Output::Vote(owner)) => self.request_record_from_owner(owner, true),
                 Some(Output::Offer(owner, record)) => {
-                    self.send_record_to_owner(owner, &record, self.attempt_with_updated_age())
+                    self.send_record_to_owner(owner, &record, self.attempt_for(owner))
                 }
                 Some(Output::Store(owner, record)) if owner == self.me => self.store_record_locally(&record),
                 Some(Output::Store(owner, record)) => self.send_record_to_owner(owner, &record, None),
@@ -199,27 +202,32 @@ impl RunningOperation {
         }
     }
 
-    /// Returns the metadata of this write attempt, with its age brought up to date. Returns `None` for a read.
-    fn attempt_with_updated_age(&self) -> Option<Attempt> {
-        self.attempt.map(|attempt| Attempt { age: attempt.age.saturating_add(self.began.elapsed()), ..attempt })
+    /// Returns this write attempt with its current age and the token of `owner`. Returns `None` for a read.
+    fn attempt_for(&self, owner: NodeNumber) -> Option<Attempt> {
+        let attempt = self.attempt?;
+        // An owner whose token is missing gets an invalid one, so that it does not vote.
+        let token = self.tokens.as_ref().map(|tokens| tokens.of(owner).unwrap_or_default());
+        Some(Attempt { age: attempt.age.saturating_add(self.began.elapsed()), token, ..attempt })
     }
 
     fn request_record_from_owner(&mut self, owner: NodeNumber, votes: bool) {
         let epoch = self.operation.epoch();
-        let attempt = self.attempt_with_updated_age();
+        let attempt = self.attempt_for(owner);
         if owner != self.me {
             let digest = self.local_record.as_ref().map(|own| self.key.record_digest(own));
+            let token = attempt.and_then(|attempt| attempt.token);
             return self.send_call_to_owner(
                 owner,
-                RingCall::Read { epoch, key: self.key.key_bytes(), attempt, votes, digest },
+                RingCall::Read { epoch, key: self.key.key_bytes(), attempt, votes, digest, token },
             );
         }
         // This node cannot tell whether a retried write was already applied if the slot has moved since the first
         // attempt, because the slot's former owners may have voted for that attempt.
-        let is_unsure = votes
-            && attempt.is_some_and(|attempt| {
-                attempt.number != 0 && self.shared.layouts.version_used_ago(attempt.age) < epoch
-            });
+        let has_moved = |attempt: Attempt| {
+            self.tokens.as_ref().is_some_and(|tokens| tokens.version < epoch)
+                || self.shared.layouts.version_used_ago(attempt.age) < epoch
+        };
+        let is_unsure = votes && attempt.is_some_and(|attempt| attempt.number != 0 && has_moved(attempt));
         let response = if is_unsure {
             RingResponse::Copy(Record::default(), DedupStatus::Unsure)
         } else {
@@ -238,7 +246,8 @@ impl RunningOperation {
         let horizon = self.horizon;
         let epoch = self.operation.epoch();
         let key = self.key.key_bytes();
-        self.send_call_to_owner(owner, RingCall::Store { horizon, epoch, key, record: record.clone(), offered });
+        let token = offered.and_then(|attempt| attempt.token);
+        self.send_call_to_owner(owner, RingCall::Store { horizon, epoch, key, record: record.clone(), offered, token });
     }
 
     fn send_call_to_owner(&mut self, owner: NodeNumber, call: RingCall) {

@@ -234,6 +234,12 @@ impl Replica {
         self.storage.subscribe_disk_state().borrow().is_full()
     }
 
+    /// Issues a token. The caller may have learned of a new ring before this node.
+    pub(crate) async fn handle_token_request(self: &Arc<Self>) -> Result<RingResponse, StateError> {
+        self.layouts.wait_for_version(1).await?;
+        Ok(RingResponse::Token(self.get_store_even_if_outdated().await?.issue_token()))
+    }
+
     /// Handles a read from another owner. The response omits the record if it matches the caller's `digest`.
     pub(crate) async fn handle_read_request(
         self: &Arc<Self>,
