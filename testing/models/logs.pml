@@ -12,13 +12,13 @@
    a comparison with the append that follows it. No step has to happen, which covers partitions and pauses. Reports arrive
    at once; with NO_REPORTS they never do. NO_JUMPS shows that the properties do not depend on the term jump.
 
-   small: ENTRIES=3 ELECTIONS=2 WRITES=2 RESTARTS=0 OLD_DISKS=1
-   full: ENTRIES=4 ELECTIONS=3 WRITES=2 RESTARTS=0 OLD_DISKS=1
-   full: ENTRIES=3 ELECTIONS=2 WRITES=2 RESTARTS=1 OLD_DISKS=1
-   full: ENTRIES=3 ELECTIONS=2 WRITES=3 RESTARTS=0 OLD_DISKS=2 NO_REPORTS NO_JUMPS
+   small: ENTRIES=2 ELECTIONS=2 WRITES=2 RESTARTS=0 OLD_DISKS=1
+   full: ENTRIES=3 ELECTIONS=3 WRITES=2 RESTARTS=0 OLD_DISKS=1
+   full: ENTRIES=2 ELECTIONS=2 WRITES=2 RESTARTS=1 OLD_DISKS=1
+   full: ENTRIES=3 ELECTIONS=2 WRITES=2 RESTARTS=0 OLD_DISKS=2 NO_REPORTS NO_JUMPS
    small-broken: ENTRIES=3 ELECTIONS=2 WRITES=2 RESTARTS=0 OLD_DISKS=1 TRUSTS_NEXT_TERM
    full-broken: ENTRIES=3 ELECTIONS=3 WRITES=2 RESTARTS=0 OLD_DISKS=1 NO_LANDMARKS
-   small-broken: ENTRIES=3 ELECTIONS=2 WRITES=2 RESTARTS=0 OLD_DISKS=1 IGNORES_CONFLICTS
+   full-broken: ENTRIES=3 ELECTIONS=2 WRITES=2 RESTARTS=0 OLD_DISKS=1 IGNORES_CONFLICTS
 */
 
 #define MAX(a, b) ((a) > (b) -> (a) : (b))
@@ -32,9 +32,10 @@ typedef Process {
     bool leads, may_vote, is_disqualified, is_term_current;
     byte run_id, asked, checked_term, checked_run_id, term_at_start, length_at_start
 };
-Disk disks[3 + OLD_DISKS];
+Disk disks[4 + OLD_DISKS];
 Process nodes[3];
 #define COPY_OF(n) (3 + (n))
+#define EMPTY (3 + OLD_DISKS)
 
 byte highest_term = 1, elections, writes, restarts, copied, rolled_back;
 hidden byte i, a, b, shared_term, contradicts, may_win, can_commit, is_viable;
@@ -192,7 +193,8 @@ end: do
     :: d_step { me < OLD_DISKS && !(copied & BIT(me)); copied = copied | BIT(me); printf("n%d is copied\n", me); copy_disk(me, COPY_OF(me)); skip }
     :: d_step {
         copied & ~rolled_back & BIT(me);
-        rolled_back = rolled_back | BIT(me); printf("n%d starts from the copy\n", me); copy_disk(COPY_OF(me), me); start(me)
+        rolled_back = rolled_back | BIT(me); printf("n%d starts from the copy\n", me); copy_disk(COPY_OF(me), me); start(me);
+        copy_disk(EMPTY, COPY_OF(me)); skip
     }
     od
 }

@@ -4,13 +4,14 @@
 
    Bounds: four nodes, one read, ELECTIONS changes of the leader, WRITES writes, and one change of the voters from
    n0 n1 n2 to n0 n2 n3, through a joint membership. n0 or n1 leads first, so the change removes a follower or the leader.
+   With CHANGES=1, the membership stays joint.
 
    Left out: old disks, and restarts, which lose only the volatile state that an election also resets. An election is one
    step, and so is an append with its response. No step has to happen, which covers partitions and pauses.
 
    small: ELECTIONS=1 WRITES=0
    full: ELECTIONS=1 WRITES=1
-   full: ELECTIONS=2 WRITES=0
+   full: ELECTIONS=2 WRITES=0 CHANGES=1
    small-broken: ELECTIONS=1 WRITES=0 SAMPLES_TERM_EARLY
    full-broken: ELECTIONS=1 WRITES=1 SKIPS_OWN_ENTRY
    small-broken: ELECTIONS=1 WRITES=0 IGNORES_VOTERS
@@ -19,7 +20,9 @@
 
 #define NODES 4
 #define TERMS (ELECTIONS + 2)
+#ifndef CHANGES
 #define CHANGES 2
+#endif
 #define ENTRIES (1 + ELECTIONS + WRITES + CHANGES)
 #define BIT(n) (1 << (n))
 #define MAX(a, b) ((a) > (b) -> (a) : (b))

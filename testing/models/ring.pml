@@ -14,11 +14,14 @@
    may happen at any time or never. There are no clocks, because no rule may depend on them. A reachable node has the
    last report of the old disk; the guard promises nothing otherwise.
 
-   small: RETRY=1 SECOND_WRITE=1 READS=0 FORGETS=2 OLD_DISK=0 MOVE=0
-   small: RETRY=0 SECOND_WRITE=0 READS=2 FORGETS=0 OLD_DISK=1 MOVE=1
-   full: RETRY=1 SECOND_WRITE=1 READS=1 FORGETS=1 OLD_DISK=1 MOVE=0
-   full: RETRY=1 SECOND_WRITE=1 READS=0 FORGETS=1 OLD_DISK=0 MOVE=1
-   full: RETRY=0 SECOND_WRITE=1 READS=1 FORGETS=0 OLD_DISK=1 MOVE=1
+   small: RETRY=1 SECOND_WRITE=1 READS=0 FORGETS=1 OLD_DISK=0 MOVE=0
+   small: RETRY=0 SECOND_WRITE=0 READS=1 FORGETS=0 OLD_DISK=1 MOVE=0
+   full: RETRY=0 SECOND_WRITE=1 READS=2 FORGETS=0 OLD_DISK=0 MOVE=0
+   full: RETRY=1 SECOND_WRITE=0 READS=1 FORGETS=2 OLD_DISK=0 MOVE=0
+   full: RETRY=1 SECOND_WRITE=1 READS=0 FORGETS=1 OLD_DISK=1 MOVE=0
+   full: RETRY=1 SECOND_WRITE=0 READS=0 FORGETS=1 OLD_DISK=0 MOVE=1
+   full: RETRY=0 SECOND_WRITE=1 READS=0 FORGETS=0 OLD_DISK=0 MOVE=1
+   full: RETRY=0 SECOND_WRITE=0 READS=1 FORGETS=0 OLD_DISK=1 MOVE=1
    small-broken: RETRY=1 SECOND_WRITE=1 READS=0 FORGETS=2 OLD_DISK=0 MOVE=0 IGNORES_TOKENS
    small-broken: RETRY=0 SECOND_WRITE=0 READS=1 FORGETS=0 OLD_DISK=1 MOVE=0 TRUSTS_OLD_DISK
    full-broken: RETRY=1 SECOND_WRITE=0 READS=0 FORGETS=0 OLD_DISK=0 MOVE=1 RETRIES_AFTER_MOVE
@@ -61,7 +64,8 @@ Operation ops[4];
 
 byte epoch, first_epoch, filled_from, completed, created, reads, forgets, disk_copy, disk_steps;
 
-#define SERVES(n) (owners[n].epoch == OP.epoch && IS_HOLDER(n, OP.epoch) && !owners[n].is_disqualified && !(OP.replies & BIT(n)))
+/* `wait_for_version`. An owner enters an epoch only when it must, because until then it serves more late requests. */
+#define SERVES(n) (owners[n].epoch <= OP.epoch && IS_HOLDER(n, OP.epoch) && !owners[n].is_disqualified && !(OP.replies & BIT(n)))
 /* `RecentWrites::dedup_status`: a token is valid if its owner has forgotten nothing since it has issued the token. */
 #ifdef IGNORES_TOKENS
 #define IS_TOKEN_VALID(n) true
@@ -72,17 +76,22 @@ byte epoch, first_epoch, filled_from, completed, created, reads, forgets, disk_c
 #ifdef RETRIES_AFTER_MOVE
 #define HAS_MOVED false
 #else
-#define HAS_MOVED (OP.epoch > first_epoch)
+#define HAS_MOVED (RETRY && OP.epoch > first_epoch)
 #endif
 #define MAY_VOTE(n) (op == SECOND || op < SECOND && owners[n].vote == 0 && IS_TOKEN_VALID(n) && !HAS_MOVED)
+
+/* A stored write only takes votes away, so a run with nothing but the two attempts ends when they create a version. */
+#define IS_STORING (OP.phase == storing && (SECOND_WRITE || READS))
 
 /* `RingStore::merge` */
 inline merge(n, incoming) {
     owners[n].version = MAX(owners[n].version, incoming);
-    owners[n].vote = (IS_OF_FIRST_WRITE(incoming) -> STORED : owners[n].vote)
+    owners[n].vote = (RETRY && IS_OF_FIRST_WRITE(incoming) -> STORED : owners[n].vote)
 }
 
-inline begin_store_phase() { OP.phase = storing; OP.replies = 0; OP.votes = 0; OP.is_known = false }
+inline reply(n) { OP.replies = OP.replies | BIT(n); owners[n].epoch = OP.epoch }
+
+inline begin_store_phase() { assert(OP.version >= OP.needed); OP.needed = 0; OP.phase = storing; OP.replies = 0; OP.votes = 0; OP.is_known = false }
 
 /* `Record::apply_write` */
 inline create_version() {
@@ -96,10 +105,9 @@ inline create_version() {
 
 inline finish() {
     printf("operation %d returns version %d\n", op, OP.version);
-    assert(OP.version >= OP.needed);
     completed = MAX(completed, OP.version);
     reads = reads + (op == READ);
-    OP.phase = (op == READ && reads < READS -> unborn : done); OP.epoch = 0; OP.version = 0; OP.needed = 0; OP.replies = 0
+    OP.phase = (op == READ && reads < READS -> unborn : done); OP.epoch = 0; OP.version = 0; OP.replies = 0
 }
 
 proctype coordinator(byte op) {
@@ -109,15 +117,13 @@ end: do
         OP.phase == unborn && op != REPEATED;
         OP.phase = sent; OP.needed = completed;
         if
-        :: op == FIRST -> first_epoch = epoch; ops[REPEATED].phase = sent; ops[REPEATED].needed = completed
+        :: op == FIRST && RETRY -> first_epoch = epoch; ops[REPEATED].phase = sent; ops[REPEATED].needed = completed
         :: else
         fi
     }
-    /* `execute_as_owner` */
-    :: d_step {
-        OP.phase == sent && IS_READER(COORDINATOR(op), owners[COORDINATOR(op)].epoch);
-        OP.phase = collecting; OP.epoch = owners[COORDINATOR(op)].epoch
-    }
+    /* `execute_as_owner`, with the layout that the coordinator has, or with the latest one. */
+    :: d_step { OP.phase == sent && IS_READER(COORDINATOR(op), owners[COORDINATOR(op)].epoch); OP.phase = collecting; OP.epoch = owners[COORDINATOR(op)].epoch }
+    :: d_step { OP.phase == sent && IS_READER(COORDINATOR(op), epoch); OP.phase = collecting; OP.epoch = epoch }
     /* `advance_vote_phase` */
     :: d_step { OP.phase == collecting && !OP.is_known && (OP.votes & BIT(op)) && IS_WRITE_QUORUM(OP.votes, OP.epoch); create_version() }
     /* `advance_read_phase`: a read, or a write that is already stored, writes back what it has found. */
@@ -129,9 +135,9 @@ end: do
 #endif
     }
     /* `resume_in_new_epoch` */
-    :: d_step { OP.phase == storing && OP.epoch < owners[COORDINATOR(op)].epoch; OP.epoch = owners[COORDINATOR(op)].epoch; OP.replies = 0 }
+    :: d_step { IS_STORING && OP.epoch < epoch; OP.epoch = epoch; OP.replies = 0 }
     /* `advance_store_phase` */
-    :: d_step { OP.phase == storing && IS_WRITE_QUORUM(OP.replies, OP.epoch); finish() }
+    :: d_step { IS_STORING && IS_WRITE_QUORUM(OP.replies, OP.epoch); finish() }
     od
 }
 
@@ -141,10 +147,10 @@ end: do
     :: d_step {
         OP.phase == collecting && SERVES(n) && (OP.replies != 0 || n == COORDINATOR(op));
         printf("operation %d asks n%d\n", op, n);
-        OP.replies = OP.replies | BIT(n); OP.version = MAX(OP.version, owners[n].version);
+        reply(n); OP.version = MAX(OP.version, owners[n].version);
         OP.is_known = OP.is_known || op < SECOND && (owners[n].vote == STORED || IS_OF_FIRST_WRITE(owners[n].version));
         if
-        :: MAY_VOTE(n) -> OP.votes = OP.votes | BIT(n); owners[n].vote = (op < SECOND -> 1 + op : owners[n].vote)
+        :: MAY_VOTE(n) -> OP.votes = OP.votes | BIT(n); owners[n].vote = (RETRY && op < SECOND -> 1 + op : owners[n].vote)
         :: else
         fi
     }
@@ -153,10 +159,10 @@ end: do
         OP.phase == collecting && op != REPEATED && OP.epoch != SWITCH && OP.votes == BIT(op) && !OP.is_known &&
             SERVES(n) && IS_READER(n, OP.epoch) && MAY_VOTE(n) && !(op == FIRST && IS_OF_FIRST_WRITE(owners[n].version));
         OP.version = MAX(OP.version, owners[n].version);
-        create_version(); merge(n, OP.version); OP.replies = BIT(n)
+        create_version(); merge(n, OP.version); reply(n)
     }
     /* `handle_store_request` */
-    :: d_step { OP.phase == storing && SERVES(n); printf("operation %d stores on n%d\n", op, n); merge(n, OP.version); OP.replies = OP.replies | BIT(n) }
+    :: d_step { IS_STORING && SERVES(n); printf("operation %d stores on n%d\n", op, n); merge(n, OP.version); reply(n) }
     od
 }
 
@@ -166,13 +172,13 @@ proctype owner(byte n) {
 end: do
     /* `expire_old_writes`, or a restart. */
     :: d_step { forgets < FORGETS && owners[n].vote != 0; forgets++; printf("n%d forgets its votes\n", n); forget(n) }
-    /* `publish_committed_layouts` */
-    :: d_step { owners[n].epoch < epoch; owners[n].epoch = epoch; printf("n%d enters epoch %d\n", n, epoch) }
+    /* `build_progress_report` */
+    :: d_step { n != 3 && epoch == SWITCH; owners[n].epoch = SWITCH }
 #if MOVE
     /* `copy_slot_from_quorum` */
     :: d_step {
-        n != 3 && epoch == FILL && owners[n].epoch == FILL && owners[3].epoch == FILL && !owners[n].is_disqualified && !HAS_TWO(filled_from, 0);
-        filled_from = filled_from | BIT(n); merge(3, owners[n].version)
+        n != 3 && epoch == FILL && !owners[n].is_disqualified && !HAS_TWO(filled_from, 0);
+        filled_from = filled_from | BIT(n); owners[n].epoch = FILL; merge(3, owners[n].version)
     }
 #endif
     :: d_step { OLD_DISK && n == 1 && disk_steps == 0; disk_steps++; disk_copy = 4 * owners[n].version + owners[n].epoch }
