@@ -2,15 +2,14 @@
 
 import json
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
 from typing import Any
 
 import pytest
-from harness import TIMEOUT, FakeServer, Server, http_response, wait_until
+from harness import TIMEOUT, FakeServer, Server, http_response
 
-from muster_client import Client, UnavailableError
+from muster_client import Client, ProtocolError, UnavailableError
 
 TLS_HANDSHAKE = b"\x16"
 
@@ -56,7 +55,6 @@ def test_a_registry_cannot_turn_tls_off(impostor: FakeServer, certificates: dict
 
 def test_a_redirect_is_not_followed(impostor: FakeServer) -> None:
     with closing(FakeServer(http_response(307, "", f"location: http://{impostor.address}/kv/k"))) as server:
-        with ThreadPoolExecutor() as pool, Client(server.address, timeout=TIMEOUT) as client:
-            pool.submit(client.get, "k")
-            wait_until(lambda: len(server.requests) > 2 or impostor.requests)
+        with Client(server.address, timeout=TIMEOUT) as client, pytest.raises(ProtocolError, match="307"):
+            client.get("k")
     assert impostor.requests == []

@@ -15,13 +15,22 @@ Invariants:
 
 import logging
 import math
-from dataclasses import dataclass, replace
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import dataclass, field, replace
 from typing import Any
 
-from ..errors import ClusterReplacedError, CompactedError, ConditionFailedError, MusterError, UnavailableError
+from ..errors import (
+    ClusterReplacedError,
+    CompactedError,
+    ConditionFailedError,
+    MusterError,
+    ProtocolError,
+    UnavailableError,
+)
 from .arguments import format_duration
 from .cluster import Cluster
-from .messages import Kind, NoResponseError, Request, Response
+from .messages import Cause, Kind, NoResponseError, Request, Response
 from .retry import Next, max_backoff, next_step
 from .session import DEDUP_WINDOW, WriteId
 
@@ -31,22 +40,46 @@ MAX_IN_FLIGHT = 3
 """The most concurrent attempts of one call. Three reach a live node when two out of five are down."""
 MAX_NODE_WAIT = 60.0
 """The longest `timeout` that a node accepts."""
+MAX_TIMEOUT_FACTOR = 5
+"""How far the limits of an attempt grow while no node responds."""
+
+
+@dataclass(slots=True)
+class Activity:
+    """What the concurrent attempts of a call are doing. The transport keeps it current.
+
+    Attributes:
+        hedge_delay: How long a transfer may pause before it counts as stalled.
+        busy_until: Until when a large body counts as moving. Another copy would only take its bandwidth.
+        awaited: The endpoints and IP addresses that have not yet responded.
+    """
+
+    hedge_delay: float = 0
+    busy_until: float = -math.inf
+    awaited: list[tuple[str, str]] = field(default_factory=list)
+
+    def record_progress(self, at: float) -> None:
+        """Postpones the next hedged request."""
+        self.busy_until = max(self.busy_until, at + self.hedge_delay)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Attempt:
-    """A request to one node, whose response must begin within `head_timeout` and end within `timeout` seconds.
+    """A request to one node, whose response must end within `timeout` seconds.
 
     Attributes:
-        needs_new_connection: Whether the call is still waiting for the same address. If that is a load balancer's,
-            only a new connection reaches another node.
+        connect_timeout: The limit for the TCP handshake.
+        step_timeout: The limit for the name lookup, and for the TLS handshake.
+        head_timeout: How soon after the last progress of the upload the response must begin.
     """
 
     endpoint: str
     request: Request[Any]
+    connect_timeout: float
+    step_timeout: float
     head_timeout: float
     timeout: float
-    needs_new_connection: bool = False
+    activity: Activity = field(default_factory=Activity)
 
 
 class Call:
@@ -57,7 +90,10 @@ class Call:
         next_attempt_at: When `poll_attempt` is due. It is infinite while the call only waits for responses.
     """
 
-    def __init__(self, request: Request[Any], cluster: Cluster, now: float) -> None:
+    def __init__(
+        self, request: Request[Any], cluster: Cluster, now: float, count_addresses: Callable[[str], int] = lambda _: 1
+    ) -> None:
+        self._count_addresses = count_addresses
         self._request = request
         self._cluster = cluster
         self._timeout = request.timeout or cluster.settings.timeout
@@ -65,6 +101,9 @@ class Call:
         self.next_attempt_at = now
         self._cluster_id = request.cluster_id
         self._in_flight: list[Attempt] = []
+        self._activity = Activity()
+        self._timeouts: Counter[str] = Counter()
+        self._rejections: Counter[str] = Counter()
         self._was_hedged = False
         self._failures = 0
         self._maybe_applied = False
@@ -95,22 +134,32 @@ class Call:
         """Returns the attempt to start now, if there is one."""
         if now < self.next_attempt_at:
             return None
+        if self._in_flight and now < self._activity.busy_until:
+            self.next_attempt_at = self._activity.busy_until
+            return None
         self.next_attempt_at = math.inf
         endpoint = self._pick_hedge_endpoint(now) if self._in_flight else self._pick_endpoint(now)
         if endpoint is None:
             return None
 
-        # Each MiB of the body gets an extra second, for slow links.
-        upload_time = len(self._request.body) >> 20
+        settings = self._cluster.settings
+        # Each MiB of the body gets an extra second, to leave the buffers on its way and to be replicated.
+        extra_time = len(self._request.body) / (1 << 20)
+        if not self._in_flight:
+            self._activity = Activity(settings.hedge_after + extra_time)
+        # While no node responds, the network may just be slow, and the same limits would fail again.
+        factor = 1 if self._last_refusal else min(1 + self._timeouts[endpoint], MAX_TIMEOUT_FACTOR)
+        step_timeout = settings.attempt_timeout * factor
         time_left = self.deadline - now
-        head_timeout = time_left
-        if self._request.kind is not Kind.LONG_POLL:
-            head_timeout = min(time_left, self._cluster.settings.attempt_timeout + upload_time)
-        is_busy = any(other.endpoint == endpoint for other in self._in_flight)
-        attempt = Attempt(endpoint, self._prepare_request(now, head_timeout), head_timeout, time_left, is_busy)
+        if self._request.kind is Kind.LONG_POLL:
+            extra_time = math.inf
+        request = self._prepare_request(min(time_left, settings.attempt_timeout + extra_time))
+        attempt = Attempt(
+            endpoint, request, step_timeout / 2, step_timeout, step_timeout + extra_time, time_left, self._activity
+        )
         self._in_flight.append(attempt)
         if self._request.kind in (Kind.READ, Kind.WRITE) and len(self._in_flight) < MAX_IN_FLIGHT:
-            self.next_attempt_at = now + self._cluster.settings.hedge_after + upload_time
+            self.next_attempt_at = now + self._activity.hedge_delay
         return attempt
 
     def handle_response(self, attempt: Attempt, response: Response, now: float) -> bool:
@@ -131,6 +180,8 @@ class Call:
             return True
 
         error = response.to_error(writes=writes)
+        if isinstance(error, ProtocolError) and self._is_final_status(response.status):
+            self._rejections[attempt.endpoint] += 1
         # `Retry-After` counts whole seconds, which is too long to wait for an election.
         retry_after = response.header_number("retry-after") if error.code == "overloaded" else None
         self.handle_failure(attempt, error, now, retry_after or 0)
@@ -148,9 +199,16 @@ class Call:
             # A rejected session does not reveal the outcome of the other attempts, but another node may know it.
             step = Next.ELSEWHERE
 
+        is_unreachable = False
         if isinstance(error, NoResponseError):
             self._maybe_applied |= self._request.writes and error.was_sent
             self._silent_nodes[attempt.endpoint] = str(error)
+            is_unreachable = not error.was_sent and error.cause is not Cause.SLOW
+            if error.cause is Cause.SLOW:
+                self._timeouts[attempt.endpoint] += 1
+            # Certificates that have worked before may be in the middle of a rotation.
+            elif error.cause is Cause.CERTIFICATE and not self._cluster.has_responded:
+                self._rejections[attempt.endpoint] += 1
         else:
             self._maybe_applied |= error.maybe_applied
             self._last_refusal = error
@@ -164,10 +222,27 @@ class Call:
             return
         # With less time than this, the next attempt would time out, and the timeout would hide the real error.
         least_time = min(self._timeout / 10, 0.5)
-        is_unreachable = isinstance(error, NoResponseError) and not error.was_sent and pause > 0
-        is_wrong_address = is_unreachable and not (self._cluster.has_responded or self._cluster.settings.wait_for_ready)
-        if is_wrong_address or self.next_attempt_at + least_time >= self._latest_start():
+        is_wrong_address = is_unreachable and pause > 0 and not (self._expects_nodes() or self._timeouts)
+        if (
+            is_wrong_address
+            or self._is_rejected_everywhere()
+            or self.next_attempt_at + least_time >= self._latest_start()
+        ):
             raise self._final_error(self._last_refusal)
+
+    def _expects_nodes(self) -> bool:
+        return self._cluster.has_responded or self._cluster.settings.wait_for_ready
+
+    def _is_final_status(self, status: int) -> bool:
+        """Returns whether a server that is not a node would send the same status again."""
+        if status == 404:
+            # Some proxies have no route while no node is ready.
+            return not self._expects_nodes()
+        return 300 <= status < 500 and status not in (408, 425, 429)
+
+    def _is_rejected_everywhere(self) -> bool:
+        endpoints = self._cluster.routes.endpoints
+        return all(self._rejections[endpoint] >= max(self._count_addresses(endpoint), 1) for endpoint in endpoints)
 
     def _pick_endpoint(self, now: float) -> str:
         if not self._maybe_applied:
@@ -182,18 +257,24 @@ class Call:
         return self._cluster.routes.pick(now, to_leader=self._request.to_leader)
 
     def _pick_hedge_endpoint(self, now: float) -> str | None:
-        asked = [attempt.endpoint for attempt in self._in_flight]
-        endpoint = self._cluster.routes.pick_usable(now, to_leader=self._request.to_leader, excluded=asked)
-        if self._cluster.routes.endpoints == asked:
-            # The only address may be a load balancer's.
-            endpoint = asked[0]
+        routes = self._cluster.routes
+        asked = Counter(attempt.endpoint for attempt in self._in_flight)
+        endpoint = routes.pick_usable(now, to_leader=self._request.to_leader, excluded=asked)
+        if endpoint is None and not any(map(self._count_addresses, asked)):
+            # Another attempt would wait for the same name lookup.
+            self.next_attempt_at = now + self._activity.hedge_delay
+            return None
+        # Each address of a name is a node. The only address may be a load balancer's, with several nodes behind it.
+        least_nodes = 2 if len(routes.endpoints) == 1 else 1
+        untried = (name for name in asked if asked[name] < max(self._count_addresses(name), least_nodes))
+        endpoint = endpoint or next(untried, None)
         is_in_time = now < self._latest_start() and self._is_deduplicated(now)
         if endpoint is None or not is_in_time or not self._cluster.try_spend_on_hedge():
             return None
         self._was_hedged = True
         return endpoint
 
-    def _prepare_request(self, now: float, head_timeout: float) -> Request[Any]:
+    def _prepare_request(self, head_timeout: float) -> Request[Any]:
         """Adds the parameters and headers that depend on the client's state or on the attempt."""
         query = dict(self._request.query)
         headers = dict(self._request.headers)
@@ -203,13 +284,14 @@ class Call:
         )
         if self._request.reads_own_writes:
             query["min_revision"] = max(int(query.get("min_revision") or 0), self._cluster.revision) or None
-        if self._request.kind is Kind.RING_WRITE and self._maybe_applied:
-            query["sent_before"] = format_duration(now - self._first_sent_at + 0.001)
+        first_sent_at = self._first_sent_at if self._request.kind is Kind.RING_WRITE and self._maybe_applied else None
         if self._write_id:
             query["session"] = str(self._write_id)
         if self._idempotency_key:
             headers["idempotency-key"] = self._idempotency_key
-        return replace(self._request, query=query, headers=headers, cluster_id=self._cluster_id)
+        return replace(
+            self._request, query=query, headers=headers, cluster_id=self._cluster_id, first_sent_at=first_sent_at
+        )
 
     def _avoid_node(self, endpoint: str, step: Next, now: float) -> float:
         """Steers the next attempt away from a node, and returns the pause before that attempt."""

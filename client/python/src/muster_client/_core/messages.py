@@ -6,11 +6,13 @@ import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from enum import Enum, auto
+from http.client import responses
 from typing import Any, Generic, TypeVar
 from urllib.parse import quote, urlencode
 
 from .. import errors
 from ..errors import MusterError
+from .arguments import format_duration
 from .codec import MALFORMED, Json
 
 T = TypeVar("T")
@@ -30,6 +32,16 @@ _ERROR_CLASSES: dict[str, type[MusterError]] = {
     "too_few_copies": errors.UnavailableError,
     "too_stale": errors.UnavailableError,
 }
+
+
+class Cause(Enum):
+    """Why an attempt got no response."""
+
+    SLOW = auto()
+    """A step timed out that may succeed with more time."""
+    CERTIFICATE = auto()
+    """One side has rejected the other side's certificate."""
+    OTHER = auto()
 
 
 class Kind(Enum):
@@ -56,6 +68,7 @@ class Request(Generic[T_co]):
         in_background: Whether the client makes this request by itself, for a lease, a lock or a cache.
         cluster_id: The cluster that the request's revisions or leases belong to.
         timeout: Replaces the client's timeout.
+        first_sent_at: For the retry of a ring write, when the first attempt began that may have been applied.
     """
 
     path: str
@@ -71,20 +84,22 @@ class Request(Generic[T_co]):
     in_background: bool = False
     cluster_id: str | None = None
     timeout: float | None = None
+    first_sent_at: float | None = None
 
     @property
     def writes(self) -> bool:
         """Whether the request changes data."""
         return self.kind is not Kind.READ
 
-    @property
-    def target(self) -> str:
-        """The path and the query, escaped."""
+    def target(self, now: float) -> str:
+        """Returns the path and the query, escaped, for a request that is sent now."""
         query = {
             name: "true" if value is True else value
             for name, value in self.query.items()
             if value is not None and value is not False
         }
+        if self.first_sent_at is not None:
+            query["sent_before"] = format_duration(now - self.first_sent_at + 0.001)
         return f"{self.path}?{urlencode(query, quote_via=quote)}" if query else self.path
 
 
@@ -149,7 +164,10 @@ class Response:
         if is_outage:
             message = f"the proxy at {self.endpoint} got no response from a node (status {self.status})"
             return errors.UnavailableError(message, maybe_applied=writes)
-        return self.to_protocol_error(f"status {self.status} without a Muster error", writes=writes)
+        # With these statuses, a proxy rejects the request itself. With others, it may reject a node's response.
+        may_be_forwarded = self.status not in (400, 401, 405, 407, 411, 413, 414, 431)
+        reason = f"status {self.status} ({responses.get(self.status, 'unknown')}) without a Muster error"
+        return self.to_protocol_error(reason, writes=writes and may_be_forwarded)
 
     def to_protocol_error(self, reason: str, *, writes: bool) -> errors.ProtocolError:
         """Returns the error for a response that no Muster server would send."""
@@ -160,9 +178,10 @@ class Response:
 class NoResponseError(MusterError):
     """One attempt got no response. The application never sees this error, only the summary of all attempts."""
 
-    def __init__(self, endpoint: str, reason: str, *, was_sent: bool) -> None:
+    def __init__(self, endpoint: str, reason: str, *, was_sent: bool, cause: Cause = Cause.OTHER) -> None:
         super().__init__(f"{endpoint}: {reason}")
         self.was_sent = was_sent
+        self.cause = cause
 
 
 def error_from_json(detail: Json, endpoint: str, *, writes: bool) -> MusterError:

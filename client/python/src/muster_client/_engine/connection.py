@@ -11,22 +11,42 @@ import socket
 import ssl
 import sys
 from collections.abc import Callable
+from enum import Enum
 from typing import cast
 from urllib.parse import urlsplit
 
 import httptools
 
-from .._core.settings import Settings
+from .._core.call import Activity, Attempt
 from .tasks import Signal, TimeLimitError, now, race
 
 MAX_RESPONSE = 64 << 20
 """Four times the largest value that a node can be configured to accept."""
 MAX_UNREAD_STREAM = 64 << 10
 """With this many unread bytes of a stream, the connection stops reading from its socket."""
+PIECE = 16 << 10
+"""A body is sent in pieces of this size. The buffers are as small, so that a piece leaves only when the link moves."""
+MAX_UPLOAD_TIME = 60.0
+"""More than a node allows for a body. It keeps a retry from arriving after the cluster has forgotten the write."""
+
+# Builds of Python for an old C library, such as those of conda-forge, lack these constants of Linux.
+_TCP_USER_TIMEOUT = 18
+_TCP_NOTSENT_LOWAT = 25
+
+
+class Step(Enum):
+    """What a request is busy with, in the words of its error."""
+
+    LOOKUP = "looking up the name"
+    CONNECT = "connecting"
+    HANDSHAKE = "in the TLS handshake"
+    SEND = "sending the request"
+    WAIT = "waiting for a response"
+    READ = "reading the response"
 
 
 class Connection(asyncio.Protocol):
-    """A connection to one endpoint, which serves one request at a time. Methods raise `OSError` or `TimeLimitError`.
+    """A connection to one address, which serves one request at a time. Methods raise `OSError` or `TimeLimitError`.
 
     Attributes:
         has_sent: Whether the server may have received some of the current request.
@@ -34,8 +54,10 @@ class Connection(asyncio.Protocol):
         status: The status of the response, or 0 until its head is complete.
     """
 
-    def __init__(self, endpoint: str, context: ssl.SSLContext | None, server_name: str | None) -> None:
+    def __init__(self, endpoint: str, address: str, context: ssl.SSLContext | None, server_name: str | None) -> None:
         self.endpoint = endpoint
+        self.address = address
+        self.step = Step.CONNECT
         self.context = context
         self.has_sent = False
         self.idle_since = 0.0
@@ -51,6 +73,9 @@ class Connection(asyncio.Protocol):
         self._unread = 0
         self._max_unread = MAX_RESPONSE
         self._is_complete = True
+        self._can_write = True
+        self._is_reusable = False
+        self._activity = Activity()
         self._failure: Exception | None = None
 
     @property
@@ -58,44 +83,45 @@ class Connection(asyncio.Protocol):
         """Whether either side has closed the connection."""
         return self._failure is not None
 
-    async def open(self, settings: Settings, deadline: float) -> None:
-        """Connects, unless the connection is already open."""
-        if self._transport:
-            return
-        host = self._url.hostname or ""
-        connecting = asyncio.get_running_loop().create_connection(
-            lambda: self,
-            host,
-            self._url.port or 0,
-            ssl=self.context,
-            server_hostname=self._server_name,
-            happy_eyeballs_delay=None if host.replace(".", "").isdigit() else 0.25,
-        )
-        # The TCP handshake and the TLS handshake get half of an attempt each.
-        timeout = settings.attempt_timeout * (1 if self.context else 0.5)
-        transport, _ = await race(connecting, timeout=min(timeout, deadline - now()))
-        # Without this limit, the kernel keeps retransmitting an abandoned request. It could arrive long after its
-        # retry, when the ring no longer deduplicates the write.
-        if sys.platform == "linux" and not self._failure and (raw := transport.get_extra_info("socket")):
-            limit = round(min(settings.attempt_timeout, 60) * 1000)
-            raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, limit)
+    async def open(self, attempt: Attempt, deadline: float) -> None:
+        """Connects, and completes the TLS handshake."""
+        loop = asyncio.get_running_loop()
+        connecting = loop.create_connection(lambda: self, self.address, self._url.port or 0)
+        transport, _ = await race(connecting, timeout=min(attempt.connect_timeout, deadline - now()))
+        if self._failure:
+            raise self._failure
+        if sys.platform == "linux":
+            raw = transport.get_extra_info("socket")
+            # Without this limit, the kernel keeps retransmitting an abandoned request. It could arrive long after its
+            # retry, when the ring no longer deduplicates the write.
+            raw.setsockopt(socket.IPPROTO_TCP, _TCP_USER_TIMEOUT, round(min(2 * attempt.connect_timeout, 60) * 1000))
+            # Some sandboxes lack this option.
+            with contextlib.suppress(OSError):
+                raw.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, PIECE)
+        transport.set_write_buffer_limits(PIECE)
+        if self.context:
+            self.step = Step.HANDSHAKE
+            name = self._server_name or self._url.hostname
+            handshake = loop.start_tls(transport, self, self.context, server_hostname=name)
+            secured = await race(handshake, timeout=min(attempt.step_timeout, deadline - now()))
+            if self._failure or not secured:
+                raise self._failure or OSError("the connection was closed")
+            self._transport = secured
+            secured.set_write_buffer_limits(PIECE)
 
-    async def send(self, method: str, target: str, headers: dict[str, str], body: bytes, deadline: float) -> None:
+    async def send(self, attempt: Attempt, headers: dict[str, str], deadline: float) -> None:
         """Sends a request, and returns once the head of the response has arrived."""
+        method, target, body = attempt.request.method, attempt.request.target(now()), attempt.request.body
+        self.step = Step.SEND
+        self._activity = attempt.activity
         lines = [f"{method} {target} HTTP/1.1", f"host: {self._url.netloc}", *map(": ".join, headers.items())]
         if method != "GET":
             lines.append(f"content-length: {len(body)}")
         # Ids of clusters and leases come from the network, and a line break in them could forge a request.
         if not "".join(lines).isprintable():
             raise OSError("the head of the request contains a control character")
-        if self._failure:
-            raise self._failure
-        assert self._transport
-        self.status = 0
-        self.has_sent = True
-        self._is_complete = False
-        self._transport.write("\r\n".join([*lines, "", ""]).encode() + body)
-        await self._wait_until(lambda: self.status, deadline)
+        sent_at = await self._upload("\r\n".join([*lines, "", ""]).encode(), attempt, deadline)
+        await self._wait_until(lambda: self.status, min(sent_at + attempt.head_timeout, deadline))
         if self.headers.get("content-encoding", "identity") != "identity":
             raise OSError("the response is compressed, although the request did not allow that")
 
@@ -128,6 +154,38 @@ class Connection(asyncio.Protocol):
                     tcp_socket.shutdown(socket.SHUT_RDWR)
             self._transport.abort()
 
+    async def _upload(self, head: bytes, attempt: Attempt, deadline: float) -> float:
+        """Sends a request for as long as it makes progress, and returns when its end should reach the server."""
+        body = attempt.request.body
+        deadline = min(deadline, now() + MAX_UPLOAD_TIME)
+        # Another attempt of the call may have begun its upload while this attempt was connecting.
+        while len(body) > PIECE and now() < self._activity.busy_until:
+            await race(asyncio.sleep(self._activity.busy_until - now()), timeout=deadline - now())
+        if self._failure:
+            raise self._failure
+        assert self._transport
+        self.status = 0
+        self.has_sent = True
+        self._is_complete = False
+        self._transport.write(head + body[:PIECE])
+        started = arrives_at = now()
+        if len(body) > PIECE:
+            self._activity.record_progress(started)
+        for offset in range(PIECE, len(body), PIECE):
+            await self._wait_until(self._may_continue_upload, min(arrives_at + attempt.head_timeout, deadline))
+            if self.status:
+                return arrives_at
+            self._transport.write(body[offset : offset + PIECE])
+            # The slower the link has been, the longer its buffers take to drain.
+            arrives_at = now() + min(now() - started, attempt.step_timeout)
+            self._activity.record_progress(arrives_at)
+        self.step = Step.WAIT
+        return arrives_at
+
+    def _may_continue_upload(self) -> bool:
+        assert self._transport
+        return bool(self.status) or (self._can_write and not self._transport.is_closing())
+
     async def _wait_until(self, condition: Callable[[], object], deadline: float) -> None:
         await self._changed.wait_until(lambda: condition() or self._failure, deadline - now())
         if not condition():
@@ -151,6 +209,13 @@ class Connection(asyncio.Protocol):
         has_length = "content-length" in self.headers or "transfer-encoding" in self.headers
         self._is_complete |= bool(self.status) and not (has_length or error or self._failure)
         self.close(error)
+
+    def pause_writing(self) -> None:
+        self._can_write = False
+
+    def resume_writing(self) -> None:
+        self._can_write = True
+        self._changed.notify()
 
     def data_received(self, data: bytes) -> None:
         assert self._transport
@@ -177,13 +242,18 @@ class Connection(asyncio.Protocol):
         # A 1xx response is followed by the real one.
         if (status := self._parser.get_status_code()) >= 200:
             self.status = status
+            # A server may refuse a request before it has read all of it.
+            self._is_reusable = self.step is Step.WAIT
+            self.step = Step.READ
 
     def on_body(self, data: bytes) -> None:
         self._body += data
+        if len(self._body) > PIECE:
+            self._activity.record_progress(now())
 
     def on_message_complete(self) -> None:
         assert self._transport
         self._is_complete = bool(self.status)
-        # A server may refuse a request before it has read all of it.
-        if self._is_complete and (not self._parser.should_keep_alive() or self._transport.get_write_buffer_size()):
+        is_reusable = self._is_reusable and self._parser.should_keep_alive()
+        if self._is_complete and (not is_reusable or self._transport.get_write_buffer_size()):
             self.close()

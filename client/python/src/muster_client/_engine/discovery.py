@@ -1,7 +1,7 @@
 """Discovery of nodes: first through registries, then through the nodes themselves.
 
-A call waits for discovery only at the client's start. After that discovery runs in the background, one search at a
-time, and a failed search changes nothing.
+A call waits for discovery only at the client's start. After that discovery runs in the background, and a failed
+search changes nothing.
 """
 
 import asyncio
@@ -9,16 +9,17 @@ import contextlib
 import logging
 import math
 from collections.abc import Callable, Coroutine
+from functools import partial
 from typing import Any, TypeVar
 from urllib.parse import urlsplit
 
 from .._core.call import Attempt
 from .._core.cluster import BootstrapRecord, Cluster
 from .._core.codec import MALFORMED, Json
-from .._core.messages import Request, Response
+from .._core.messages import Cause, NoResponseError, Request, Response
 from .._core.settings import parse_discovered_endpoint
-from ..errors import MusterError, UnavailableError
-from .tasks import now, spawn
+from ..errors import AuthenticationError, MusterError, PermissionDeniedError, UnavailableError
+from .tasks import TimeLimitError, first_success, now, race, spawn
 from .transport import Transport
 
 T = TypeVar("T")
@@ -29,7 +30,7 @@ REFRESH_INTERVAL = 30.0
 URGENT_REFRESH_INTERVAL = 1.0
 """The interval between searches while the leader's address is unknown or requests keep failing."""
 TIMEOUT = 1.0
-"""The timeout of each request. Registries and nodes respond to these requests from memory."""
+"""How long a server may take while the client has an alternative. Servers respond to these requests from memory."""
 START_PAUSE = 0.25
 """The pause between searches while a call waits for the first node to register."""
 CONCURRENT_PROBES = 32
@@ -44,10 +45,10 @@ class Discovery:
         self._cluster = cluster
         self._settings = cluster.settings
         self._transport = transport
-        self._search: asyncio.Task[None] | None = None
-        self._searched_at = -math.inf
+        self._searches: dict[str, tuple[float, asyncio.Task[None]]] = {}
         self._first_lookup: asyncio.Task[None] | None = None
-        self._registry_failures = "the registries did not respond in time"
+        self._pin_deadline = math.inf
+        self._registry_failures: dict[str, MusterError] = {}
 
     async def prepare_call(self, timeout: float) -> None:
         """Asks the registries for the cluster's id before the first call, and for nodes whenever none is known.
@@ -64,66 +65,98 @@ class Discovery:
             self.search_registries_when_due()
         while True:
             if self._first_lookup is None or (self._first_lookup.done() and not self._cluster.routes.endpoints):
-                self._first_lookup = spawn(self._search_registries())
+                # The search ends a little earlier than the call, which can then report the step that timed out.
+                self._first_lookup = spawn(self._search_registries((deadline - now()) * 0.98))
+            if has_nodes:
+                # The call can do without the registries, so it soon stops waiting for them, and so do later calls.
+                self._pin_deadline = min(self._pin_deadline, now() + TIMEOUT * len(self._settings.registries))
+                deadline = min(now() + timeout / 2, self._pin_deadline)
             if not self._first_lookup.done():
-                await asyncio.wait([self._first_lookup], timeout=timeout / 2 if has_nodes else deadline - now())
-            if self._cluster.routes.endpoints or not self._settings.wait_for_ready or now() + START_PAUSE >= deadline:
-                break
+                await asyncio.wait([self._first_lookup], timeout=deadline - now())
+            if self._cluster.routes.endpoints:
+                return
+            failures = [self._registry_failures.get(registry) for registry in self._settings.registries]
+            if not any(map(self._may_pass, failures)) or now() + START_PAUSE >= deadline:
+                reasons = "; ".join(str(failure or "a registry did not respond in time") for failure in failures)
+                raise UnavailableError(f"the registries named no node: {reasons}")
             await asyncio.sleep(START_PAUSE)
-        if not self._cluster.routes.endpoints:
-            raise UnavailableError(f"no node is known: {self._registry_failures}")
 
     def refresh_members_when_due(self, endpoint: str) -> None:
         """Asks a node that has just responded for the other members."""
         if self._settings.discovery:
             interval = URGENT_REFRESH_INTERVAL if self._cluster.routes.needs_leader_address else REFRESH_INTERVAL
-            self._start_search_when_due(interval, lambda: self._refresh_members(endpoint))
+            self._start_search_when_due("members", interval, lambda: self._refresh_members(endpoint))
 
     def search_registries_when_due(self) -> None:
         """Asks the registries for nodes again, because requests are failing."""
         if self._settings.registries:
-            self._start_search_when_due(URGENT_REFRESH_INTERVAL, self._search_registries)
+            search = partial(self._search_registries, min(self._settings.timeout, REFRESH_INTERVAL))
+            self._start_search_when_due("registries", URGENT_REFRESH_INTERVAL, search)
 
     async def find_bootstrap_record(self) -> BootstrapRecord | None:
         """Returns the record of the first registry that has one."""
         for registry in self._settings.registries:
-            if record := _to_bootstrap_record(await self._fetch_cluster(registry)):
+            if record := _to_bootstrap_record(await self._fetch_cluster(registry, TIMEOUT)):
                 return record
         return None
 
     def close(self) -> None:
         """Stops the searches."""
-        for task in (self._search, self._first_lookup):
-            if task:
-                task.cancel()
+        for _, task in self._searches.values():
+            task.cancel()
+        if self._first_lookup:
+            self._first_lookup.cancel()
 
-    def _start_search_when_due(self, interval: float, search: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        if now() - self._searched_at >= interval and (self._search is None or self._search.done()):
-            self._searched_at = now()
-            self._search = spawn(search())
+    def _may_pass(self, failure: MusterError | None) -> bool:
+        """Returns whether a call should ask a registry again after this failure."""
+        if isinstance(failure, NoResponseError) and failure.cause is not Cause.OTHER:
+            return failure.cause is Cause.SLOW
+        return self._settings.wait_for_ready and not isinstance(failure, AuthenticationError | PermissionDeniedError)
 
-    async def _search_registries(self) -> None:
-        """Adds the nodes of the first registry that lists any."""
-        failures = []
-        for registry in self._settings.registries:
+    def _start_search_when_due(
+        self, kind: str, interval: float, search: Callable[[], Coroutine[Any, Any, None]]
+    ) -> None:
+        started_at, task = self._searches.get(kind, (-math.inf, None))
+        if now() - started_at >= interval and (task is None or task.done()):
+            self._searches[kind] = (now(), spawn(search()))
+
+    async def _search_registries(self, timeout: float) -> None:
+        """Adds the nodes of the first registry that lists any. A slow registry does not hold up the next."""
+        deadline = now() + timeout
+
+        async def ask(registry: str) -> dict[str, str]:
             try:
-                listed = await self._list_registered_nodes(registry)
-            except (MusterError, *MALFORMED) as error:
-                failures.append(f"the registry failed ({error})")
-                continue
-            if listed:
-                # With discovery, the nodes know better: the registry may be partitioned from some of them.
-                self._cluster.routes.merge(listed, is_complete=not self._settings.discovery)
-                return
-            failures.append(f"the registry {registry} knows no node of the cluster {self._settings.cluster!r}")
-        self._registry_failures = "; ".join(failures)
-        logger.debug("the registries returned no nodes: %s", self._registry_failures)
+                if listed := await self._list_registered_nodes(registry, deadline - now()):
+                    return listed
+                raise UnavailableError(f"{registry} knows no node of the cluster {self._settings.cluster!r}")
+            except MALFORMED as error:
+                self._registry_failures[registry] = UnavailableError(f"{registry} sent an invalid list: {error}")
+            except MusterError as error:
+                self._registry_failures[registry] = error
+            raise self._registry_failures[registry]
 
-    async def _list_registered_nodes(self, registry: str) -> dict[str, str]:
+        async def ask_again() -> dict[str, str]:
+            # While one registry is frozen, another may start, or get its first node.
+            while True:
+                await asyncio.sleep(URGENT_REFRESH_INTERVAL)
+                for registry in list(self._registry_failures):
+                    with contextlib.suppress(MusterError, TimeLimitError):
+                        return await race(ask(registry), timeout=TIMEOUT)
+
+        try:
+            listed = await race(first_success(ask, self._settings.registries, TIMEOUT), ask_again())
+        except MusterError as error:
+            logger.debug("the registries returned no nodes: %s", error)
+        else:
+            # With discovery, the nodes know better: the registry may be partitioned from some of them.
+            self._cluster.routes.merge(listed, is_complete=not self._settings.discovery)
+
+    async def _list_registered_nodes(self, registry: str, timeout: float) -> dict[str, str]:
         request = Request(path="/nodes", query={"cluster": self._settings.cluster}, decode=Response.json)
-        nodes = (await self._send(registry, request, to_registry=True))["nodes"]
-        nodes = [node for node in nodes if not node.get("replica")]
-        cluster = await self._fetch_cluster(registry)
+        listing, cluster = await asyncio.gather(
+            self._ask_registry(registry, request, timeout), self._fetch_cluster(registry, timeout)
+        )
+        nodes = [node for node in listing["nodes"] if not node.get("replica")]
         if record := _to_bootstrap_record(cluster):
             self._cluster.handle_record(record)
         if record or cluster.get("disputed"):
@@ -153,10 +186,10 @@ class Discovery:
         node_id = await self._probe_node_id(endpoint)
         return {endpoint: node_id} if node_id and node_id in listed.values() else {}
 
-    async def _fetch_cluster(self, registry: str) -> Json:
+    async def _fetch_cluster(self, registry: str, timeout: float) -> Json:
         """Returns what a registry knows about the cluster's name, which is nothing if it does not respond."""
         with contextlib.suppress(MusterError, *MALFORMED):
-            listed = await self._send(registry, Request(path="/clusters", decode=Response.json), to_registry=True)
+            listed = await self._ask_registry(registry, Request(path="/clusters", decode=Response.json), timeout)
             return next((cluster for cluster in listed["clusters"] if cluster["name"] == self._settings.cluster), {})
         return {}
 
@@ -197,9 +230,17 @@ class Discovery:
         except MusterError:
             return None
 
-    async def _send(self, endpoint: str, request: Request[T], *, to_registry: bool = False) -> T:
-        response, _ = await self._transport.send(Attempt(endpoint, request, TIMEOUT, TIMEOUT), to_registry=to_registry)
-        if to_registry and response.is_from_node:
+    async def _send(self, endpoint: str, request: Request[T]) -> T:
+        if not self._transport.count_addresses(endpoint):
+            await self._transport.look_up(endpoint, REFRESH_INTERVAL)
+        attempt = Attempt(endpoint, request, TIMEOUT, TIMEOUT, TIMEOUT, 3 * TIMEOUT)
+        response, _ = await self._transport.send(attempt)
+        return response.decode(request)
+
+    async def _ask_registry(self, endpoint: str, request: Request[T], timeout: float) -> T:
+        attempt = Attempt(endpoint, request, self._settings.attempt_timeout / 2, timeout, timeout, timeout)
+        response = await self._transport.send_to_registry(attempt, TIMEOUT)
+        if response.is_from_node:
             raise UnavailableError(f"{endpoint} is a node, not a registry")
         return response.decode(request)
 

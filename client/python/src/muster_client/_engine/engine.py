@@ -107,7 +107,7 @@ class Engine:
         if needs_permit and not await acquire_permit(self._permits, request.timeout or self.cluster.settings.timeout):
             raise UnavailableError(f"timed out waiting for one of {MAX_CONCURRENT_CALLS} concurrent calls to end")
         try:
-            with Call(request, self.cluster, started) as call:
+            with Call(request, self.cluster, started, self.transport.count_addresses) as call:
                 return await self._run_attempts(call)
         finally:
             if needs_permit:

@@ -4,11 +4,12 @@ import asyncio
 import math
 import sys
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, TypeVar
 
 from .host import forks_unsafely, start_thread
 
+S = TypeVar("S")
 T = TypeVar("T")
 
 # asyncio holds its tasks only weakly.
@@ -60,6 +61,28 @@ async def race(*coroutines: Coroutine[Any, Any, T], timeout: float | None = None
     if not done:
         raise TimeLimitError
     return done.pop().result()
+
+
+async def first_success(start: Callable[[S], Coroutine[Any, Any, T]], candidates: Sequence[S], delay: float) -> T:
+    """Tries the candidates in order, and returns the first result. If all fail, raises the last error.
+
+    The next candidate starts after a failure or after `delay` seconds, while the slow candidates keep running.
+    """
+    tasks: list[asyncio.Task[T]] = []
+    ended: set[asyncio.Task[T]] = set()
+    try:
+        while True:
+            if len(tasks) < len(candidates):
+                tasks.append(spawn(start(candidates[len(tasks)])))
+            if not (running := [task for task in tasks if not task.done()]):
+                return ended.pop().result()
+            ended, _ = await asyncio.wait(running, timeout=delay, return_when=asyncio.FIRST_COMPLETED)
+            for task in tasks:
+                if task.done() and not task.exception():
+                    return task.result()
+    finally:
+        for task in tasks:
+            abandon(task)
 
 
 async def run_in_thread(function: Callable[[], T]) -> T:

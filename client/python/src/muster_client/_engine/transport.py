@@ -1,22 +1,29 @@
 """Sends one request to one endpoint, without retries, over a pool of connections."""
 
+import functools
+import re
 import ssl
 import weakref
 
 from .._core.call import Attempt
-from .._core.messages import NoResponseError, Response
+from .._core.messages import Cause, NoResponseError, Response
+from .._core.routes import MAX_ENDPOINTS
 from .._core.settings import Settings
 from .._version import __version__
-from .connection import Connection
+from .connection import Connection, Step
 from .credentials import ANY_SERVER, Credentials
-from .tasks import TimeLimitError, now
+from .resolver import Resolver
+from .tasks import TimeLimitError, first_success, now
 
 KEEP_ALIVE = 30.0
 """How long an idle connection is kept. A firewall may silently forget an older one."""
 MAX_IDLE_CONNECTIONS = 64
+NEXT_ADDRESS_DELAY = 0.25
+"""How long connecting may take before the next address of a name is tried too, as in RFC 8305."""
 
 _HEADERS = {"user-agent": f"muster-client-python/{__version__}", "accept-encoding": "identity"}
 _X509_NAME_MISMATCHES = (62, 64)
+_CERTIFICATE_ALERT = re.compile(r"ALERT_\w*(CERTIFICATE|UNKNOWN_CA|DECRYPT_ERROR)\w*")
 
 
 class Transport:
@@ -27,34 +34,61 @@ class Transport:
         self._credentials = credentials
         self._connections: weakref.WeakSet[Connection] = weakref.WeakSet()
         self._idle: list[Connection] = []
+        self._resolver = functools.lru_cache(MAX_ENDPOINTS)(Resolver)
         # The endpoints whose certificates lack the name or the address that this client uses.
         self._unnamed_endpoints: set[str] = set()
 
-    async def send(self, attempt: Attempt, *, to_registry: bool = False) -> tuple[Response, Connection | None]:
-        """Returns the response. If its body is streamed, also returns the connection, which the caller must close.
+    def count_addresses(self, endpoint: str) -> int:
+        """Returns how many IP addresses the endpoint has, which is 0 until its first lookup has succeeded."""
+        return len(self._resolver(endpoint).addresses)
+
+    async def look_up(self, endpoint: str, timeout: float, *, allow_stale: bool = True) -> list[str]:
+        """Returns the IP addresses of an endpoint, or raises `NoResponseError`."""
+        resolver = self._resolver(endpoint)
+        try:
+            await resolver.refresh(now() + timeout, allow_stale=allow_stale)
+        except (OSError, TimeLimitError) as error:
+            raise _describe_failure(endpoint, Step.LOOKUP, error, was_sent=False) from error
+        return list(resolver.addresses)
+
+    async def send(self, attempt: Attempt) -> tuple[Response, Connection | None]:
+        """Returns a node's response. If it is streamed, also returns the connection, which the caller must close.
 
         Raises:
             NoResponseError: There was no complete response in time.
         """
-        headers = {**_HEADERS, **attempt.request.headers}
-        if authorization := self._credentials.registry_authorization if to_registry else self._settings.authorization:
-            headers["authorization"] = authorization
-        if attempt.request.cluster_id:
-            headers["muster-cluster"] = attempt.request.cluster_id
+        endpoint = attempt.endpoint
+        deadline = now() + attempt.timeout
+        authorization = self._settings.authorization
+        addresses = self._rank_addresses(attempt)
+        if not addresses or not self._find_idle_connection(endpoint, addresses[0]):
+            await self.look_up(endpoint, min(attempt.step_timeout, attempt.timeout))
+            addresses = self._rank_addresses(attempt)
+        response, connection = await self._exchange(attempt, addresses, authorization, deadline)
+        if response.status == 421:
+            # This node belongs to another cluster. It speaks for the name only if no current address is left to try.
+            current = await self.look_up(endpoint, deadline - now(), allow_stale=False)
+            for address in [address for address in current if address != connection.address]:
+                try:
+                    response, connection = await self._exchange(attempt, [address], authorization, deadline)
+                except NoResponseError as error:
+                    if error.was_sent or connection.address not in current:
+                        raise
+                if response.status != 421:
+                    break
+        return response, connection if attempt.request.streams and response.is_success else None
 
-        if attempt.needs_new_connection:
-            self._close_idle_connections(attempt.endpoint)
-        connection = self._take_connection(attempt.endpoint)
-        try:
-            return await self._exchange(connection, attempt, headers)
-        except (OSError, TimeLimitError) as error:
-            connection.close()
-            if not self._learn_unnamed_endpoint(connection, error):
-                raise self._handle_failure(connection, error) from error
-        except BaseException:
-            connection.close()
-            raise
-        return await self.send(attempt, to_registry=to_registry)
+    async def send_to_registry(self, attempt: Attempt, delay: float) -> Response:
+        """Like `send`, but also asks the next address of the name after `delay` seconds."""
+        deadline = now() + attempt.timeout
+        token = self._credentials.registry_authorization
+        addresses = await self.look_up(attempt.endpoint, attempt.timeout)
+        response, _ = await first_success(lambda it: self._exchange(attempt, [it], token, deadline), addresses, delay)
+        return response
+
+    def avoid(self, connection: Connection) -> None:
+        """Makes later requests prefer the other addresses of the connection's endpoint."""
+        self._resolver(connection.endpoint).avoid(connection.address)
 
     async def read_stream(self, connection: Connection, timeout: float) -> bytes:
         """Returns the next part of a streamed body.
@@ -73,37 +107,89 @@ class Transport:
             connection.close()
         self._idle.clear()
 
+    def _rank_addresses(self, attempt: Attempt) -> list[str]:
+        addresses = self._resolver(attempt.endpoint).addresses
+        return sorted(addresses, key=lambda address: (attempt.endpoint, address) in attempt.activity.awaited)
+
     async def _exchange(
-        self, connection: Connection, attempt: Attempt, headers: dict[str, str]
-    ) -> tuple[Response, Connection | None]:
-        started = now()
-        request = attempt.request
-        await connection.open(self._settings, started + attempt.head_timeout)
-        await connection.send(request.method, request.target, headers, request.body, started + attempt.head_timeout)
-        if request.streams and connection.status < 300:
-            return Response(attempt.endpoint, connection.status, connection.headers, b""), connection
-        body = await connection.read_body(started + attempt.timeout)
-        self._return_connection(connection)
-        return Response(attempt.endpoint, connection.status, connection.headers, body), None
+        self, attempt: Attempt, addresses: list[str], authorization: str | None, deadline: float
+    ) -> tuple[Response, Connection]:
+        """Sends the request to the first address that accepts a connection."""
+        endpoint, request = attempt.endpoint, attempt.request
+        headers = {**_HEADERS, **request.headers}
+        if authorization:
+            headers["authorization"] = authorization
+        if request.cluster_id:
+            headers["muster-cluster"] = request.cluster_id
 
-    def _take_connection(self, endpoint: str) -> Connection:
-        context = None
-        server_name = None
+        connection = await self._take_connection(attempt, addresses, deadline)
+        attempt.activity.awaited.append((endpoint, connection.address))
+        try:
+            await connection.send(attempt, headers, deadline)
+            body = b""
+            if not (request.streams and connection.status < 300):
+                body = await connection.read_body(deadline)
+                self._return_connection(connection)
+        except (OSError, TimeLimitError) as error:
+            raise self._handle_failure(connection, error) from error
+        except BaseException:
+            connection.close()
+            raise
+        finally:
+            attempt.activity.awaited.remove((endpoint, connection.address))
+        response = Response(endpoint, connection.status, connection.headers, body)
+        if response.is_success or (response.is_from_node and response.status < 421):
+            self._resolver(endpoint).prefer(connection.address)
+        else:
+            self.avoid(connection)
+        return response, connection
+
+    async def _take_connection(self, attempt: Attempt, addresses: list[str], deadline: float) -> Connection:
+        if (attempt.endpoint, addresses[0]) in attempt.activity.awaited:
+            # If this is a load balancer's address, only a new connection reaches another node.
+            self._close_idle_connections(attempt.endpoint, addresses[0])
+        if idle := self._find_idle_connection(attempt.endpoint, addresses[0]):
+            self._idle.remove(idle)
+            idle.has_sent = False
+            return idle
+        unused: list[Connection] = []
+        failures: list[NoResponseError] = []
+
+        async def connect(address: str) -> Connection:
+            connection = Connection(attempt.endpoint, address, *self._tls_settings(attempt.endpoint))
+            self._connections.add(connection)
+            unused.append(connection)
+            try:
+                await connection.open(attempt, deadline)
+            except (OSError, TimeLimitError) as error:
+                if self._learn_unnamed_endpoint(connection, error):
+                    return await connect(address)
+                failures.append(self._handle_failure(connection, error))
+                # An address that refuses connections must not hide what is wrong with another address.
+                raise min(failures, key=lambda failure: failure.cause is Cause.OTHER) from error
+            return connection
+
+        try:
+            winner = await first_success(connect, addresses, NEXT_ADDRESS_DELAY)
+            unused.remove(winner)
+            return winner
+        finally:
+            for connection in unused:
+                connection.close()
+
+    def _tls_settings(self, endpoint: str) -> tuple[ssl.SSLContext | None, str | None]:
+        """Returns the context, and the name to verify if that is not the endpoint's."""
         if endpoint in self._unnamed_endpoints and self._credentials.any_server_context:
-            context = self._credentials.any_server_context
-            server_name = ANY_SERVER
-        elif endpoint.startswith("https:"):
-            context = self._credentials.context
+            return self._credentials.any_server_context, ANY_SERVER
+        return self._credentials.context if endpoint.startswith("https:") else None, None
 
-        for connection in reversed(self._idle):
-            is_alive = not connection.is_closed and now() - connection.idle_since < KEEP_ALIVE
-            if is_alive and connection.endpoint == endpoint and connection.context is context:
-                self._idle.remove(connection)
-                connection.has_sent = False
-                return connection
-        connection = Connection(endpoint, context, server_name)
-        self._connections.add(connection)
-        return connection
+    def _find_idle_connection(self, endpoint: str, address: str) -> Connection | None:
+        context, _ = self._tls_settings(endpoint)
+        for idle in reversed(self._idle):
+            is_alive = not idle.is_closed and now() - idle.idle_since < KEEP_ALIVE
+            if is_alive and (idle.endpoint, idle.address, idle.context) == (endpoint, address, context):
+                return idle
+        return None
 
     def _return_connection(self, connection: Connection) -> None:
         connection.idle_since = now()
@@ -111,9 +197,9 @@ class Transport:
         while len(self._idle) > MAX_IDLE_CONNECTIONS or self._idle[0].idle_since < connection.idle_since - KEEP_ALIVE:
             self._idle.pop(0).close()
 
-    def _close_idle_connections(self, endpoint: str) -> None:
+    def _close_idle_connections(self, endpoint: str, address: str) -> None:
         for connection in self._idle:
-            if connection.endpoint == endpoint:
+            if (connection.endpoint, connection.address) == (endpoint, address):
                 connection.close()
 
     def _learn_unnamed_endpoint(self, connection: Connection, cause: BaseException) -> bool:
@@ -125,14 +211,29 @@ class Transport:
         self._unnamed_endpoints.add(connection.endpoint)
         return True
 
-    def _handle_failure(self, connection: Connection, cause: Exception) -> NoResponseError:
-        reason = str(cause) or "the connection was closed"
-        if isinstance(cause, TimeLimitError | TimeoutError):
-            reason = "timed out waiting for a response" if connection.has_sent else "timed out connecting"
+    def _handle_failure(self, connection: Connection, error: Exception) -> NoResponseError:
+        connection.close()
+        self.avoid(connection)
+        if isinstance(error, TimeLimitError | TimeoutError):
             # Behind a load balancer, the idle connections may all lead to the same silent node.
-            self._close_idle_connections(connection.endpoint)
-        elif isinstance(cause, ssl.SSLCertVerificationError):
-            reason = f"the server's certificate is not trusted ({cause.verify_message}); check the profile or the CA"
-        elif isinstance(cause, ConnectionRefusedError):
-            reason = "connection refused"
-        return NoResponseError(connection.endpoint, reason, was_sent=connection.has_sent)
+            self._close_idle_connections(connection.endpoint, connection.address)
+        return _describe_failure(connection.endpoint, connection.step, error, was_sent=connection.has_sent)
+
+
+def _describe_failure(endpoint: str, step: Step, error: Exception, *, was_sent: bool) -> NoResponseError:
+    reason = f"failed {step.value}: {str(error) or 'the connection was closed'}"
+    cause = Cause.OTHER
+    if isinstance(error, TimeLimitError | TimeoutError):
+        reason = f"timed out {step.value}"
+        cause = Cause.OTHER if step is Step.CONNECT else Cause.SLOW
+    elif isinstance(error, ssl.SSLCertVerificationError):
+        reason = f"the server's certificate is not trusted ({error.verify_message}); check the profile or the CA"
+        cause = Cause.CERTIFICATE
+    elif isinstance(error, ssl.SSLError) and (alert := _CERTIFICATE_ALERT.search(str(error))):
+        reason = f"the server rejects the client's certificate ({alert[0]}); check the profile or the certificate"
+        cause = Cause.CERTIFICATE
+        # In TLS 1.3, the alert arrives after the client has sent its request, but the server has not read that.
+        was_sent = False
+    elif isinstance(error, ConnectionRefusedError):
+        reason = "connection refused"
+    return NoResponseError(endpoint, reason, was_sent=was_sent, cause=cause)

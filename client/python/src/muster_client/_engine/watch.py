@@ -56,6 +56,7 @@ class EventStream:
             except NoResponseError as error:
                 logger.info("watch disconnected from %s", error)
                 self.disconnect()
+                self._engine.transport.avoid(connection)
                 self._engine.cluster.routes.record_failure(connection.endpoint, now())
                 self._engine.discovery.search_registries_when_due()
             except MusterError as error:
