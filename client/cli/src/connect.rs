@@ -193,17 +193,14 @@ impl ConnectOptions {
     /// Returns clients for the registries in `--registry-address`, or for the default registry.
     pub(crate) fn registries_or_default(&self) -> Result<Vec<Registry>, Error> {
         let given = self.configured_registries()?;
-        if given.is_empty() {
-            Ok(vec![Registry::with_credentials(DEFAULT_REGISTRY, &self.credentials_without_login()?)?])
-        } else {
-            Ok(given)
-        }
+        if given.is_empty() { Ok(vec![self.build_registry(DEFAULT_REGISTRY)?]) } else { Ok(given) }
     }
 
     pub(crate) fn configured_registries(&self) -> Result<Vec<Registry>, Error> {
-        self.registry_address
-            .iter()
-            .map(|url| Registry::with_credentials(url, &self.credentials_without_login()?))
-            .collect()
+        self.registry_address.iter().map(|url| self.build_registry(url)).collect()
+    }
+
+    fn build_registry(&self, url: &str) -> Result<Registry, Error> {
+        Ok(Registry::with_credentials(url, &self.credentials_without_login()?)?.with_timeout(self.timeout()))
     }
 }

@@ -81,7 +81,12 @@ fn dedup_by_node(views: impl Iterator<Item = NodeView>) -> Vec<NodeView> {
 
 async fn query_node(client: &Client, address: &str) -> NodeView {
     let address = address.to_owned();
-    let node = match client.at(&address) {
+    // A slow name server says nothing about the node, so the lookup does not count against the node's timeout.
+    let resolved = async {
+        let node = client.at(&address)?;
+        node.resolve(None).await.map(|()| node)
+    };
+    let node = match resolved.await {
         Ok(node) => node,
         Err(error) => {
             return NodeView::unreachable(address, error.failure_kind(), format_error_without_address(&error));

@@ -112,21 +112,23 @@ impl Builder {
     }
 
     /// Sets how long the client waits for a node to start responding before it tries another node. The default is 2 s,
-    /// six times the default election timeout. Each MiB of the request body adds a second.
+    /// six times the default election timeout. The time counts from the last progress of the upload, and each MiB of
+    /// the request body adds a second. While no node responds, later attempts get up to five times as long.
     pub fn attempt_timeout(mut self, timeout: Duration) -> Self {
         self.settings.attempt_timeout = timeout.min(FOREVER);
         self
     }
 
-    /// Sets how long it may take to connect. Default: 1 s.
+    /// Sets how long connecting and the TLS handshake may each take. Default: 1 s. After this time, the client also
+    /// tries other nodes while a name lookup continues.
     pub fn connect_timeout(mut self, timeout: Duration) -> Self {
-        self.settings.connect_timeout = timeout;
+        self.settings.connect_timeout = timeout.min(FOREVER);
         self
     }
 
     /// Sets how long the client waits for a node before it sends the same request to a second node and takes the first
     /// response (a *hedged request*). The default is 300 ms, the default election timeout. Each MiB of the request body
-    /// adds a second.
+    /// adds a second, and a request is not hedged while its upload or download makes progress.
     ///
     /// Both reads and writes are hedged, since the cluster deduplicates writes. A request is in flight at no more than
     /// three nodes, and on average at most one request in ten is hedged. A client with only one address, which may be a

@@ -1,9 +1,11 @@
 //! The [`Client`] and its retry loop, through which nearly every request goes.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use http::StatusCode;
 use tokio::time::{Instant, sleep, timeout_at};
 use uuid::Uuid;
 
@@ -18,15 +20,19 @@ use super::routing::retry::{self, RetryDecision};
 use super::routing::routes::{Destination, Endpoint, Routes};
 use super::routing::seen::SeenRevision;
 use super::routing::session::WriteSession;
-use super::transport::target::append_query_param;
-use super::transport::{AttemptTimeouts, Request, Response, ServerKind, Transport, time_reserved_for_response};
-use crate::api::{ErrorCode, Outcome, header};
+use super::transport::{
+    Activity, AttemptTimeouts, Request, Response, ServerKind, Transport, time_reserved_for_response,
+};
+use crate::api::{ErrorCode, FailureKind, Outcome, header};
 
 /// Stands in for "no timeout". A year is longer than any caller waits, and cannot overflow an `Instant`.
 pub(crate) const FOREVER: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
 /// How often a call that waits for a starting cluster asks the registries.
 const DISCOVERY_PAUSE: Duration = Duration::from_millis(250);
+
+/// How far the limits of an attempt grow while no node responds.
+const MAX_TIMEOUT_FACTOR: u32 = 5;
 
 /// A client of one Muster cluster.
 ///
@@ -47,6 +53,8 @@ pub(crate) struct Shared {
     pub(crate) settings: Settings,
     routes: Mutex<Routes>,
     pub(crate) discovery: Discovery,
+    /// Separate from `discovery`, so that a slow registry does not delay the lists of members.
+    pub(crate) registry_discovery: Discovery,
     pub(crate) owners: SlotTableCache,
     pub(crate) hedge_budget: HedgeBudget,
     /// The highest revision seen so far. The single-node clients from [`Client::at`] share it too.
@@ -91,6 +99,7 @@ impl Client {
             settings,
             routes: Mutex::new(Routes::new(endpoints, rand::random::<u32>() as usize)),
             discovery: Discovery::default(),
+            registry_discovery: Discovery::default(),
             owners: SlotTableCache::default(),
             hedge_budget: HedgeBudget::default(),
             seen,
@@ -192,7 +201,12 @@ impl Client {
             while self.lock_routes().has_no_endpoints()
                 && let Err(error) = self.discover_nodes(deadline).await
             {
-                if !self.shared.settings.waits_for_ready || Instant::now() + 2 * DISCOVERY_PAUSE >= deadline {
+                let is_refused = matches!(&error, Error::NoResponse { tried, .. }
+                    if tried.iter().all(|registry| registry.kind == FailureKind::Credentials));
+                if is_refused
+                    || !self.shared.settings.waits_for_ready
+                    || Instant::now() + 2 * DISCOVERY_PAUSE >= deadline
+                {
                     return Err(error);
                 }
                 sleep(DISCOVERY_PAUSE).await;
@@ -207,14 +221,14 @@ impl Client {
             // Send the request. A retried ring write must say how long ago it was first sent, so that the key's owners
             // can deduplicate it.
             let since = *attempts.dedup_window_start.get_or_insert_with(ClockReading::now);
-            let mut outgoing = Request { cluster, ..request.clone() };
-            if request.sends_age_on_retry && attempts.is_outcome_unknown {
-                append_query_param(
-                    &mut outgoing.target,
-                    "sent_before",
-                    format_args!("{}ms", since.elapsed().as_millis() + 1),
-                );
-            }
+            let hedge_delay = self.shared.settings.hedge_after.saturating_add(request.extra_time_for_upload());
+            let outgoing = Request {
+                cluster,
+                first_sent: (request.sends_age_on_retry && attempts.is_outcome_unknown).then_some(since),
+                timeout_factor: attempts.timeout_factor(&node),
+                activity: Arc::new(Activity::new(hedge_delay)),
+                ..request.clone()
+            };
             let (node, failed) = match self.send_hedged(node, &outgoing, destination, deadline, &mut attempts).await {
                 Ok(response) => return Ok(response),
                 Err(failed) => failed,
@@ -223,10 +237,9 @@ impl Client {
             // Record the failure. If no attempt so far can have been applied, restart the deduplication window.
             let pause = self.handle_failed_attempt(&node, request, destination, &failed, &mut attempts);
             destination = self.lock_routes().exclude_owner(destination, &node);
-            let is_wrong_address = attempts.all_unreachable
-                && !self.shared.settings.waits_for_ready
-                && !self.shared.has_any_node_responded.load(Ordering::Relaxed);
             let refusal = attempts.record_failure(&node, request, failed);
+            let is_wrong_address = (attempts.all_unreachable && attempts.timed_out.is_empty() && !self.expects_nodes())
+                || self.is_rejected_everywhere(&attempts);
             if !attempts.is_outcome_unknown {
                 attempts.dedup_window_start = None;
             }
@@ -252,13 +265,36 @@ impl Client {
         }
     }
 
+    fn expects_nodes(&self) -> bool {
+        self.shared.settings.waits_for_ready || self.shared.has_any_node_responded.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether a server that is not a node would send the same status again.
+    fn is_final_status(&self, status: StatusCode) -> bool {
+        match status.as_u16() {
+            // Some proxies have no route while no node is ready.
+            404 => !self.expects_nodes(),
+            408 | 425 | 429 => false,
+            other => (300..500).contains(&other),
+        }
+    }
+
+    fn is_rejected_everywhere(&self, attempts: &RetryState) -> bool {
+        let endpoints = self.lock_routes().endpoints();
+        !endpoints.is_empty()
+            && endpoints.iter().all(|endpoint| {
+                attempts
+                    .rejected
+                    .get(endpoint)
+                    .is_some_and(|count| *count >= self.shared.transport.count_addresses(endpoint))
+            })
+    }
+
     /// Sends a request to one node without retries, and returns the response whatever its status.
     pub(crate) async fn send_once(&self, request: &Request) -> Result<Response, Error> {
         let Settings { timeout, attempt_timeout, .. } = self.shared.settings;
         let limit = if request.ignores_attempt_timeout { timeout.min(FOREVER) } else { attempt_timeout };
-        if self.lock_routes().has_no_endpoints() {
-            self.discover_nodes(Instant::now() + limit).await?;
-        }
+        self.resolve(Some(timeout.max(limit))).await?;
         let none = || Error::NoResponse { outcome: Outcome::NotApplied, tried: Vec::new() };
         let node = self.lock_routes().pick_endpoint(Destination::Any, Instant::now()).ok_or_else(none)?;
         let sent =
@@ -299,27 +335,36 @@ impl Client {
                     response.header_uuid(header::LEADER),
                 );
                 self.observe_revision(response.header_number(header::REVISION));
-                if response.status == reqwest::StatusCode::PRECONDITION_FAILED && response.is_from_node() {
+                if response.status == StatusCode::PRECONDITION_FAILED && response.is_from_node() {
                     // When a conditional write fails, the ETag holds the key's current revision. Remember that
                     // revision, so that later reads do not show an older state.
                     self.observe_revision(response.etag_revision());
                 }
                 self.refresh_members_when_due(node);
-                let absent =
-                    response.status == reqwest::StatusCode::NOT_FOUND && !request.is_write && response.is_from_node();
+                let absent = response.status == StatusCode::NOT_FOUND && !request.is_write && response.is_from_node();
                 if response.status.is_success() || absent {
                     return Ok(response);
                 }
-                let is_client_error = response.status.is_client_error();
+                let status = response.status;
                 let error = response.into_error(request.is_write, ServerKind::Node);
                 if error.code() == Some(ErrorCode::TooStale) {
                     self.spawn_revision_reset_check(node);
                 }
                 // Such an error means that the address belongs to a registry, so no node has seen the request.
-                let unsent = is_client_error && matches!(error, Error::NoResponse { .. });
-                Err(AttemptError { unsent, error })
+                let unsent = status.is_client_error() && matches!(error, Error::NoResponse { .. });
+                let is_final = matches!(error, Error::InvalidResponse { .. }) && self.is_final_status(status);
+                Err(AttemptError { unsent, cause: if is_final { Cause::Rejected } else { Cause::Other }, error })
             }
-            Err(lost) => Err(AttemptError { unsent: lost.unsent, error: lost.into_error(node, request.is_write) }),
+            Err(lost) => {
+                // Certificates that have worked before may be in the middle of a rotation.
+                let has_worked = self.shared.has_any_node_responded.load(Ordering::Relaxed);
+                let cause = match lost.kind {
+                    FailureKind::Credentials if lost.unsent && !has_worked => Cause::Rejected,
+                    _ if lost.is_slow => Cause::Slow,
+                    _ => Cause::Other,
+                };
+                Err(AttemptError { unsent: lost.unsent, cause, error: lost.into_error(node, request.is_write) })
+            }
         }
     }
 
@@ -357,7 +402,7 @@ impl Client {
             endpoint: node.to_string(),
             retry_after: None,
         };
-        AttemptError { unsent: !may_be_applied, error }
+        AttemptError { unsent: !may_be_applied, cause: Cause::Other, error }
     }
 
     /// Updates the routes after a failed attempt. Returns how long to wait before the next attempt, or `None` to give
@@ -406,7 +451,17 @@ impl Client {
 pub(crate) struct AttemptError {
     /// Whether the request certainly reached no node.
     unsent: bool,
+    cause: Cause,
     pub(crate) error: Error,
+}
+
+/// What a failed attempt says about the next attempt at the same address.
+enum Cause {
+    /// It may succeed with more time.
+    Slow,
+    /// A proxy or the TLS handshake would reject it again.
+    Rejected,
+    Other,
 }
 
 /// The state of one call across all its attempts.
@@ -424,6 +479,10 @@ pub(crate) struct RetryState {
     dedup_window_start: Option<ClockReading>,
     /// Whether every known address has failed to accept a connection.
     all_unreachable: bool,
+    /// How many attempts at each endpoint have failed with [`Cause::Slow`].
+    timed_out: BTreeMap<Endpoint, u32>,
+    /// The same for [`Cause::Rejected`].
+    rejected: BTreeMap<Endpoint, usize>,
     /// The last failure of each address.
     failures: Vec<FailedAttempt>,
     /// The last error response from a node. If a later attempt times out, the call returns this error instead, because
@@ -432,6 +491,12 @@ pub(crate) struct RetryState {
 }
 
 impl RetryState {
+    /// While no node responds, the network may just be slow, and the same limits would fail again.
+    fn timeout_factor(&self, node: &Endpoint) -> u32 {
+        let timeouts = self.timed_out.get(node).filter(|_| self.last_error_response.is_none());
+        timeouts.map_or(1, |timeouts| (timeouts + 1).min(MAX_TIMEOUT_FACTOR))
+    }
+
     /// Returns whether the request may be sent or resent. A write may be resent only while the cluster would
     /// deduplicate it. After that it could be applied a second time and overwrite newer data.
     pub(crate) fn may_send(&self, request: &Request, dedup_window: Duration) -> bool {
@@ -454,6 +519,11 @@ impl RetryState {
     pub(crate) fn record_failure(&mut self, node: &Endpoint, request: &Request, failed: AttemptError) -> Option<Error> {
         self.count = self.count.saturating_add(1);
         self.is_outcome_unknown |= request.is_write && failed.error.outcome() == Outcome::Unknown;
+        match failed.cause {
+            Cause::Slow => *self.timed_out.entry(node.clone()).or_default() += 1,
+            Cause::Rejected => *self.rejected.entry(node.clone()).or_default() += 1,
+            Cause::Other => {}
+        }
         match failed.error {
             Error::NoResponse { tried, .. } => {
                 self.failures.retain(|old| *old.endpoint != **node);

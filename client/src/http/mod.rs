@@ -25,6 +25,9 @@
 //! **Hedging.** If a node does not respond within 300 ms ([`Builder::hedge_after`]), the client also sends the request
 //! to another node and takes the first response.
 //!
+//! **Slow networks.** A name lookup, an upload that makes progress, and a registry may take the whole timeout of a
+//! call. The client keeps the last good addresses of each name, and fails over between them.
+//!
 //! **Outcome of a write.** `Ok` means that a quorum has the write on disk. After an error, [`Error::outcome`] says
 //! whether the write was definitely not applied or its outcome is unknown.
 //!
@@ -69,7 +72,7 @@
 //! keyspace, `/d`, which is meant for large numbers of independent keys.
 //!
 //! To read the code, start with the retry loop in `client.rs`. `operations/` builds the requests, `routing/` chooses
-//! the node and decides on retries, and `transport/` sends a single request. No `reqwest` type is in a public
+//! the node and decides on retries, and `transport/` sends a single request. No `hyper` type is in a public
 //! signature.
 
 mod builder;
@@ -79,6 +82,7 @@ mod credentials;
 mod environment;
 mod error;
 mod operations;
+mod race;
 mod registry;
 mod routing;
 mod transport;

@@ -4,15 +4,16 @@
 
 use std::time::Duration;
 
-use reqwest::{Method, StatusCode};
+use http::{Method, StatusCode};
 use serde::de::DeserializeOwned;
 use uuid::Uuid;
 
+use super::client::FOREVER;
 use super::credentials::Credentials;
 use super::error::Error;
 use super::routing::routes::Endpoint;
 use super::transport::target::RequestTarget;
-use super::transport::{AttemptTimeouts, Request, Response, ServerKind, Transport};
+use super::transport::{Request, Response, ServerKind, Transport};
 use crate::api::ErrorCode;
 use crate::api::health::Health;
 use crate::api::registry::{
@@ -76,7 +77,7 @@ impl Registry {
 
     /// Sets how long a call may take. Default: [`Self::TIMEOUT`].
     pub fn with_timeout(mut self, timeout: Duration) -> Self {
-        self.timeout = timeout;
+        self.timeout = timeout.min(FOREVER);
         self
     }
 
@@ -199,8 +200,7 @@ impl Registry {
     }
 
     async fn send_once(&self, request: &Request) -> Result<Response, Error> {
-        let limits = AttemptTimeouts { first_byte: self.timeout, last_byte: self.timeout };
-        let sent = self.transport.with_registry_token().send(&self.endpoint, request, limits).await;
+        let sent = self.transport.with_registry_token().send_to_registry(&self.endpoint, request, self.timeout).await;
         sent.map_err(|lost| lost.into_error(&self.endpoint, request.is_write))
     }
 }

@@ -1,6 +1,6 @@
 //! Administration of the cluster: members, leader, configuration.
 
-use reqwest::Method;
+use http::Method;
 use serde::de::DeserializeOwned;
 use uuid::Uuid;
 

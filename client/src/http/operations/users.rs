@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use reqwest::Method;
+use http::Method;
 
 #[cfg(doc)]
 use crate::api::ErrorCode;

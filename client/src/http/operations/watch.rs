@@ -22,7 +22,7 @@ use crate::http::client::Client;
 use crate::http::error::Error;
 use crate::http::routing::routes::Destination;
 use crate::http::transport::target::RequestTarget;
-use crate::http::transport::{Request, ServerKind};
+use crate::http::transport::{Request, ResponseBody, ServerKind};
 
 /// How often the node is asked to send a progress notification. These notifications let the client notice a node that
 /// is down or has no leader.
@@ -97,7 +97,7 @@ struct ReconnectingWatch {
 
 struct WatchConnection {
     endpoint: String,
-    body: Box<reqwest::Response>,
+    body: Box<ResponseBody>,
     buffer: BytesMut,
     /// How many bytes of the buffer have already been searched for the end of a message.
     searched: usize,
@@ -250,6 +250,7 @@ impl ReconnectingWatch {
                 }
                 Err(why) => {
                     log::info!("watch disconnected from {}: {why}", connection.endpoint);
+                    connection.body.avoid_address();
                     self.client.lock_routes().record_failure(&connection.endpoint, Instant::now(), rand::random());
                     self.client.rediscover_in_background();
                     sleep(RECONNECT_DELAY).await;

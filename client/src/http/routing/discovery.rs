@@ -7,17 +7,18 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use futures_util::{StreamExt, future, stream};
-use reqwest::Url;
 use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
+use url::Url;
 use uuid::Uuid;
 
 use super::routes::Endpoint;
 use crate::api::cluster::{MemberState, Members};
 use crate::api::registry::Node;
-use crate::api::{Outcome, header};
-use crate::http::client::Client;
+use crate::api::{FailureKind, Outcome, header};
+use crate::http::client::{Client, FOREVER, Shared};
 use crate::http::error::{Error, FailedAttempt};
+use crate::http::race::first_success;
 use crate::http::registry::Registry;
 use crate::http::transport::{AttemptTimeouts, Request};
 
@@ -57,68 +58,100 @@ impl Discovery {
 }
 
 impl Client {
-    /// Asks the registries for nodes, until `deadline`.
-    pub(crate) async fn discover_nodes(&self, deadline: Instant) -> Result<(), Error> {
-        // The timeout also covers waiting for another call's search, because that call may have a later deadline.
-        let search = async {
-            let _searching = self.shared.discovery.initial_search.lock().await;
-            if !self.lock_routes().has_no_endpoints() {
-                return Ok(());
-            }
-            self.add_nodes_from_registries().await
-        };
-        match timeout_at(deadline, search).await {
-            Ok(found) => found,
-            Err(_) => Err(Error::NoResponse { outcome: Outcome::NotApplied, tried: Vec::new() }),
-        }
+    /// Waits until the client knows the IP address of a node. If necessary, it asks the registries and looks up names.
+    /// Every call does that by itself, so this is only useful before a call with a tight time limit. `timeout` replaces
+    /// the client's timeout.
+    ///
+    /// # Errors
+    /// [`Error::NoResponse`] if the registries name no node, or no name can be looked up in time.
+    pub async fn resolve(&self, timeout: Option<Duration>) -> Result<(), Error> {
+        let deadline = Instant::now() + timeout.unwrap_or(self.shared.settings.timeout).min(FOREVER);
+        self.discover_nodes(deadline).await?;
+        let endpoints = self.lock_routes().endpoints();
+        let lookups = endpoints.iter().map(|endpoint| self.shared.transport.look_up(endpoint, deadline)).collect();
+        first_success(lookups, self.shared.settings.connect_timeout)
+            .await
+            .or_else(|mut errors| errors.pop().map_or(Ok(()), Err))
     }
 
-    /// Adds the nodes from the first registry that lists any.
-    async fn add_nodes_from_registries(&self) -> Result<(), Error> {
-        let mut tried = Vec::new();
-        for url in &self.shared.settings.registries {
-            let registry = Registry::with_transport(url.clone(), self.shared.transport.clone());
-            let (nodes, record) =
-                tokio::join!(registry.nodes(&self.shared.settings.cluster), self.fetch_bootstrap_record(&registry));
-            let reason = match (nodes, record) {
-                (Ok(_), Err(dispute)) if self.cluster_id().is_none() => dispute.to_string(),
-                (Ok(mut nodes), record) => {
-                    if let Ok(Some(record)) = &record {
-                        self.switch_to_recorded_cluster(record);
-                    }
-                    let recorded = self.cluster_id().filter(|_| !matches!(record, Ok(None)));
-                    nodes.retain(|node| recorded.is_none() || node.cluster_id.is_none() || node.cluster_id == recorded);
-                    nodes.retain(|node| !node.replica);
-                    // Sort nodes that have not joined a cluster last. They have no data, and the client tries nodes in
-                    // this order.
-                    nodes.sort_by_key(|node| node.cluster_id.is_none());
-                    let mut listed: Vec<_> = nodes
-                        .iter()
-                        .filter_map(|node| {
-                            Some((
-                                node.id,
-                                self.shared.transport.parse_discovered_endpoint(&address_of_registered_node(node)?)?,
-                            ))
-                        })
-                        .collect();
-                    listed.splice(..0, self.find_node_on_docker_port(url, &listed).await);
-                    if !listed.is_empty() {
-                        // With discovery on, keep known addresses that the registry does not list, because the registry
-                        // may be partitioned from those nodes.
-                        self.lock_routes().merge_discovered_endpoints(&listed, None, !self.shared.settings.discovery);
-                        return Ok(());
-                    }
-                    format!("no nodes are registered for cluster `{}`", self.shared.settings.cluster)
-                }
-                (Err(Error::NoResponse { tried: mut reasons, .. }), _) => {
-                    let reason = reasons.pop().map(|tried| tried.reason).unwrap_or_default();
-                    format!("failed to reach the registry ({reason}); the nodes may still be running")
-                }
-                (Err(error), _) => error.to_string(),
-            };
-            tried.push(FailedAttempt { endpoint: url.to_string(), reason, kind: crate::api::FailureKind::Other });
+    /// Asks the registries for nodes until `deadline`, unless a node is known.
+    pub(crate) async fn discover_nodes(&self, deadline: Instant) -> Result<(), Error> {
+        // The timeout also covers waiting for another call's search, because that call may have a later deadline.
+        let Ok(_searching) = timeout_at(deadline, self.shared.discovery.initial_search.lock()).await else {
+            return Err(Error::NoResponse { outcome: Outcome::NotApplied, tried: Vec::new() });
+        };
+        if !self.lock_routes().has_no_endpoints() {
+            return Ok(());
         }
-        Err(Error::NoResponse { outcome: Outcome::NotApplied, tried })
+        self.add_nodes_from_registries(deadline).await
+    }
+
+    /// Adds the nodes from the first registry that lists any. A slow registry does not hold up the next.
+    async fn add_nodes_from_registries(&self, deadline: Instant) -> Result<(), Error> {
+        let registries = &self.shared.settings.registries;
+        let searches = registries.iter().map(|url| self.list_registered_nodes(url, deadline)).collect();
+        // While one registry is frozen, another may start, or get its first node.
+        let ask_again = async {
+            loop {
+                for url in registries {
+                    sleep(URGENT_REFRESH_INTERVAL).await;
+                    if let Ok(listed) = self.list_registered_nodes(url, Instant::now() + Registry::TIMEOUT).await {
+                        return listed;
+                    }
+                }
+            }
+        };
+        let listed = tokio::select! {
+            listed = first_success(searches, Registry::TIMEOUT) => listed,
+            listed = Box::pin(ask_again), if registries.len() > 1 => Ok(listed),
+        };
+        let listed = listed.map_err(|tried| Error::NoResponse { outcome: Outcome::NotApplied, tried })?;
+        // With discovery on, keep known addresses that the registry does not list, because the registry may be
+        // partitioned from those nodes.
+        self.lock_routes().merge_discovered_endpoints(&listed, None, !self.shared.settings.discovery);
+        Ok(())
+    }
+
+    async fn list_registered_nodes(
+        &self,
+        url: &Endpoint,
+        deadline: Instant,
+    ) -> Result<Vec<(Uuid, Endpoint)>, FailedAttempt> {
+        let Shared { settings, transport, .. } = &*self.shared;
+        let failure = |kind, reason| FailedAttempt { endpoint: url.to_string(), reason, kind };
+        let registry = Registry::with_transport(url.clone(), transport.clone()).with_timeout(deadline - Instant::now());
+        let (nodes, record) = tokio::join!(registry.nodes(&settings.cluster), self.fetch_bootstrap_record(&registry));
+        let mut nodes = nodes.map_err(|error| match &error {
+            Error::NoResponse { tried, .. } if let Some(FailedAttempt { reason, kind, .. }) = tried.last() => {
+                failure(*kind, format!("failed to reach the registry ({reason}); the nodes may still be running"))
+            }
+            _ => failure(error.failure_kind(), error.to_string()),
+        })?;
+        match &record {
+            Err(dispute) if self.cluster_id().is_none() => {
+                return Err(failure(FailureKind::Other, dispute.to_string()));
+            }
+            Ok(Some(record)) => self.switch_to_recorded_cluster(record),
+            Ok(None) | Err(_) => {}
+        }
+        let recorded = self.cluster_id().filter(|_| !matches!(record, Ok(None)));
+        nodes.retain(|node| recorded.is_none() || node.cluster_id.is_none() || node.cluster_id == recorded);
+        nodes.retain(|node| !node.replica);
+        // Sort nodes that have not joined a cluster last. They have no data, and the client tries nodes in this order.
+        nodes.sort_by_key(|node| node.cluster_id.is_none());
+        let mut listed: Vec<_> = nodes
+            .iter()
+            .filter_map(|node| {
+                Some((node.id, transport.parse_discovered_endpoint(&address_of_registered_node(node)?)?))
+            })
+            .collect();
+        let published = timeout_at(deadline, self.find_node_on_docker_port(url, &listed)).await;
+        listed.splice(..0, published.unwrap_or_default());
+        if listed.is_empty() {
+            let reason = format!("no nodes are registered for cluster `{}`", settings.cluster);
+            return Err(failure(FailureKind::Other, reason));
+        }
+        Ok(listed)
     }
 
     /// Looks for one of the `listed` nodes on localhost, in case its port is published by Docker. If the registry is on
@@ -154,11 +187,12 @@ impl Client {
     /// Queries the registries again in the background. This is called when requests keep failing.
     pub(crate) fn rediscover_in_background(&self) {
         if !self.shared.settings.registries.is_empty()
-            && let Some(running) = self.shared.discovery.try_start_search(URGENT_REFRESH_INTERVAL)
+            && let Some(running) = self.shared.registry_discovery.try_start_search(URGENT_REFRESH_INTERVAL)
         {
             let client = self.clone();
             tokio::spawn(async move {
-                if let Err(error) = client.add_nodes_from_registries().await {
+                let timeout = client.shared.settings.timeout.clamp(Registry::TIMEOUT, REFRESH_INTERVAL);
+                if let Err(error) = client.add_nodes_from_registries(Instant::now() + timeout).await {
                     log::debug!("the registries returned no nodes: {error}");
                 }
                 drop(running);
@@ -209,7 +243,8 @@ impl Client {
     /// Requests `/livez` from `endpoint`, and returns the id of the node that responds.
     async fn probe_node_id(&self, endpoint: &Endpoint) -> Option<Uuid> {
         let request = Request::get("/livez".to_owned());
-        let limits = AttemptTimeouts { first_byte: MEMBERS_TIMEOUT, last_byte: MEMBERS_TIMEOUT };
+        self.shared.transport.look_up(endpoint, Instant::now() + REFRESH_INTERVAL).await.ok()?;
+        let limits = AttemptTimeouts { first_byte: MEMBERS_TIMEOUT, last_byte: 3 * MEMBERS_TIMEOUT };
         self.shared.transport.send(endpoint, &request, limits).await.ok()?.header_uuid(header::NODE)
     }
 }
@@ -272,7 +307,7 @@ mod tests {
         let list = serde_json::to_string(&nodes).unwrap();
         let registry = StandIn::start(move |_| answer(200, 1, &list)).await;
         let client = Client::builder().registry(&registry.address).build().unwrap();
-        client.add_nodes_from_registries().await.unwrap();
+        client.discover_nodes(Instant::now() + REFRESH_INTERVAL).await.unwrap();
         assert_eq!(client.endpoints(), ["http://h:2", "http://h:1"]);
     }
 
@@ -291,7 +326,7 @@ mod tests {
         client.discover_nodes(Instant::now() + REFRESH_INTERVAL).await.unwrap();
         address.lock().unwrap().clone_from(&node.address);
         client.get("k").await.unwrap_err();
-        drop(client.shared.discovery.running.lock().await);
+        drop(client.shared.registry_discovery.running.lock().await);
         assert_eq!(client.endpoints().len(), 2);
     }
 

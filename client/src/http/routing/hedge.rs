@@ -69,8 +69,7 @@ impl Client {
             let response = self.send_attempt(&node, request, destination, deadline).await;
             (node, response)
         };
-        let hedge_delay = self.shared.settings.hedge_after.saturating_add(request.extra_time_for_upload());
-        let connections = self.shared.transport.pool.current();
+        let hedge_delay = request.activity.hedge_delay;
         let mut asked = vec![node.clone()];
         let mut running = FuturesUnordered::from_iter([ask(node)]);
         let may_hedge = request.is_idempotent && !request.ignores_attempt_timeout && !request.sends_age_on_retry;
@@ -110,15 +109,20 @@ impl Client {
                 }
                 // The hedge delay has passed, so ask another node if the budget allows.
                 () = sleep_until(hedge_at.unwrap_or(deadline)), if hedge_at.is_some() => {
+                    // Another copy of a body that is moving would only take its bandwidth.
+                    hedge_at = request.activity.busy_until();
+                    if hedge_at.is_some() {
+                        continue;
+                    }
                     let another = self.pick_hedge_endpoint(destination, &asked);
-                    hedge_at = None;
+                    if another.is_none() && asked.iter().any(|it| self.shared.transport.count_addresses(it) == 0) {
+                        // The name lookup may yet find more nodes.
+                        hedge_at = Some(Instant::now() + hedge_delay);
+                    }
                     let is_in_time = attempts.may_send(request, self.shared.settings.dedup_window)
                         && attempts.latest_attempt_start.is_none_or(|latest| Instant::now() < latest);
                     if let Some(another) = another && is_in_time && self.shared.hedge_budget.try_spend_on_hedge() {
                         log::debug!("no response from {} in {hedge_delay:?}, also trying {another}", asked.join(", "));
-                        if asked.contains(&another) {
-                            self.shared.transport.pool.replace(&connections);
-                        }
                         asked.push(another.clone());
                         running.push(ask(another));
                         if running.len() < MAX_IN_FLIGHT {
@@ -132,11 +136,17 @@ impl Client {
 
     fn pick_hedge_endpoint(&self, destination: Destination, asked: &[Endpoint]) -> Option<Endpoint> {
         let routes = self.lock_routes();
-        match asked {
-            // The address may be a load balancer, which sends a new connection to another node.
-            [only] if routes.endpoints().len() == 1 && !self.shared.settings.inspects_one_node => Some(only.clone()),
-            _ => routes.pick_hedge_endpoint(destination, Instant::now(), asked),
-        }
+        // Each address of a name is a node. The only address may be a load balancer's, with several nodes behind it.
+        let may_be_balancer = routes.endpoints().len() == 1 && !self.shared.settings.inspects_one_node;
+        let has_another_node = |endpoint: &&Endpoint| {
+            let attempts = asked.iter().filter(|other| other == endpoint).count();
+            match self.shared.transport.count_addresses(endpoint) {
+                1 if may_be_balancer => attempts < 2,
+                addresses => attempts < addresses,
+            }
+        };
+        let unasked = routes.pick_hedge_endpoint(destination, Instant::now(), asked);
+        unasked.or_else(|| asked.iter().find(has_another_node).cloned())
     }
 
     /// Backs off from the nodes that were asked earlier than the node that responded.

@@ -15,7 +15,7 @@ use uuid::Uuid;
 pub(crate) type Endpoint = Arc<str>;
 
 /// The maximum number of known addresses. It keeps a faulty member list from filling the client's memory.
-const MAX_ENDPOINTS: usize = 1024;
+pub(crate) const MAX_ENDPOINTS: usize = 1024;
 /// How long a node is avoided after its first failure: about the duration of an election.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(250);
 /// The maximum time for which a failed node is avoided. A node that recovers is used again within this time.

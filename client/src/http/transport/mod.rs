@@ -1,38 +1,53 @@
 //! Sends one request to one endpoint, without retries.
 
+mod activity;
+mod connection;
+mod failure;
+mod incoming;
 mod outgoing;
 mod pool;
+mod resolver;
 pub(crate) mod target;
 
-use std::sync::Arc;
+use std::collections::HashMap;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
+use http::header::{AUTHORIZATION, CONTENT_TYPE, HOST, HeaderMap, HeaderValue};
+use http::{Method, StatusCode};
 use muster_common::tls::{self, Reloading};
-use reqwest::header::{AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderValue};
-use reqwest::{Method, StatusCode};
+use rustls::ClientConfig;
 use serde::Serialize;
 use tokio::time::{Instant, timeout_at};
 use uuid::Uuid;
 
-use self::outgoing::SendState;
-use self::pool::Pool;
+pub(crate) use self::activity::Activity;
+use self::connection::{Connection, StepLimits};
+use self::failure::{SendError, Step};
+pub(crate) use self::incoming::ResponseBody;
+use self::pool::{NEXT_ADDRESS_DELAY, Pool};
+use self::resolver::{Lookup, system_lookup};
 use self::target::append_query_param;
 use crate::api::{ErrorBody, ErrorCode, FailureKind, Outcome, header};
+use crate::http::clock::ClockReading;
 use crate::http::credentials::{Credentials, Login};
-use crate::http::error::{Error, FailedAttempt};
-use crate::http::routing::routes::Endpoint;
+use crate::http::error::Error;
+use crate::http::race::first_success;
+use crate::http::routing::routes::{Endpoint, MAX_ENDPOINTS};
 
 /// The largest value that a node accepts for the `timeout` query parameter.
 const MAX_WAIT: Duration = Duration::from_secs(60);
 
-/// The maximum size of a response body: four times the largest value that a node can be configured to accept.
-const MAX_RESPONSE: usize = 64 << 20;
-
-/// The HTTP connection pool and the credentials for sending requests.
+/// The HTTP connection pools and the credentials for sending requests.
 #[derive(Debug, Clone)]
 pub(crate) struct Transport {
-    pub(crate) pool: Arc<Pool>,
+    pools: Arc<Mutex<HashMap<String, Arc<Pool>>>>,
+    tls: Arc<ClientConfig>,
+    lookup: Lookup,
+    connect_timeout: Duration,
+    attempt_timeout: Duration,
     /// The scheme to use for addresses that are given without one.
     scheme: &'static str,
     /// Whether the `http://` addresses of nodes are upgraded to `https://`.
@@ -69,6 +84,11 @@ pub(crate) struct Request {
     pub(crate) streams_response: bool,
     /// The cluster that the node must belong to.
     pub(crate) cluster: Option<Uuid>,
+    /// For a retry that must state its age, when the first attempt began that may have been applied.
+    pub(crate) first_sent: Option<ClockReading>,
+    /// Multiplies the limit of each step, because earlier attempts have timed out.
+    pub(crate) timeout_factor: u32,
+    pub(crate) activity: Arc<Activity>,
 }
 
 impl Request {
@@ -87,12 +107,15 @@ impl Request {
             waits_for_quorum: true,
             streams_response: false,
             cluster: None,
+            first_sent: None,
+            timeout_factor: 1,
+            activity: Arc::default(),
         }
     }
 
-    /// Returns the extra time allowed for uploading the body over a slow link: one second per MiB.
+    /// Returns the extra time for the body to leave the buffers on its way and to be replicated: one second per MiB.
     pub(crate) fn extra_time_for_upload(&self) -> Duration {
-        Duration::from_secs(self.body.len() as u64 >> 20)
+        Duration::from_secs(self.body.len() as u64) / (1 << 20)
     }
 
     /// Creates a non-idempotent write request with a JSON body.
@@ -113,7 +136,7 @@ pub(crate) fn time_reserved_for_response(timeout: Duration) -> Duration {
 /// The time limits of one attempt.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct AttemptTimeouts {
-    /// The time allowed until the first byte of the response.
+    /// The time allowed from the last progress of the upload until the first byte of the response.
     pub(crate) first_byte: Duration,
     /// The time allowed until the last byte of the response.
     pub(crate) last_byte: Duration,
@@ -127,7 +150,7 @@ pub(crate) struct Response {
     pub(crate) headers: HeaderMap,
     pub(crate) body: Bytes,
     /// The unread body, if the request set [`Request::streams_response`].
-    pub(crate) body_stream: Option<Box<reqwest::Response>>,
+    pub(crate) body_stream: Option<Box<ResponseBody>>,
 }
 
 /// The kind of Muster server that a request is meant for. Nodes are recognized by their `Muster-Node` response header.
@@ -135,27 +158,6 @@ pub(crate) struct Response {
 pub(crate) enum ServerKind {
     Node,
     Registry,
-}
-
-/// Why a request got no response.
-#[derive(Debug)]
-pub(crate) struct SendError {
-    /// Whether the request certainly reached no node.
-    pub(crate) unsent: bool,
-    reason: String,
-    kind: FailureKind,
-}
-
-impl SendError {
-    fn new(kind: FailureKind, unsent: bool, reason: impl Into<String>) -> Self {
-        Self { unsent, reason: reason.into(), kind }
-    }
-
-    pub(crate) fn into_error(self, endpoint: &str, writes: bool) -> Error {
-        let outcome = if writes && !self.unsent { Outcome::Unknown } else { Outcome::NotApplied };
-        let attempt = FailedAttempt { endpoint: endpoint.to_owned(), reason: self.reason, kind: self.kind };
-        Error::NoResponse { outcome, tried: vec![attempt] }
-    }
 }
 
 impl Transport {
@@ -169,7 +171,11 @@ impl Transport {
         let token = credentials.registry_token.clone();
         let token = token.map(|source| Reloading::new(source.paths(), move || tls::load_registry_token(&source)));
         Ok(Self {
-            pool: Arc::new(Pool::new(credentials.tls()?, connect_timeout, attempt_timeout)?),
+            pools: Arc::default(),
+            tls: Arc::new(credentials.tls()?),
+            lookup: system_lookup,
+            connect_timeout,
+            attempt_timeout,
             scheme: credentials.scheme(first),
             nodes_need_tls: credentials.requires_tls(),
             registries_need_tls: credentials.issuer.is_some(),
@@ -203,7 +209,7 @@ impl Transport {
     fn parse_address(&self, url: &str, needs_tls: bool) -> Result<Endpoint, Error> {
         let whole = if url.contains("://") { url.to_owned() } else { format!("{}://{url}", self.scheme) };
         let refuse = |why: &str| Error::Invalid(format!("invalid address `{url}`: {why}; expected http://HOST:PORT"));
-        let parsed = reqwest::Url::parse(&whole).map_err(|error| refuse(&error.to_string()))?;
+        let parsed = url::Url::parse(&whole).map_err(|error| refuse(&error.to_string()))?;
         let scheme @ ("http" | "https") = parsed.scheme() else {
             return Err(refuse("only http and https are supported"));
         };
@@ -217,106 +223,183 @@ impl Transport {
         }
     }
 
-    /// Sends `request` to `endpoint` (`http://host:port`) and reads the response to its end. The response must begin
-    /// within `limits.first_byte` and end within `limits.last_byte`.
+    /// Returns how many IP addresses `endpoint` has, which is 0 until its first lookup has succeeded.
+    pub(crate) fn count_addresses(&self, endpoint: &str) -> usize {
+        self.pool(endpoint).resolver.addresses().len()
+    }
+
+    /// Waits until `endpoint` has addresses. A request that is not retried needs this, because its attempt may be
+    /// shorter than the first lookup.
+    pub(crate) async fn look_up(&self, endpoint: &str, deadline: Instant) -> Result<(), Error> {
+        if self.count_addresses(endpoint) == 0 {
+            self.pool(endpoint).resolver.resolve(deadline).await.map_err(|error| error.into_error(endpoint, false))?;
+        }
+        Ok(())
+    }
+
+    /// Sends `request` to the node at `endpoint` (`http://host:port`) and reads the response to its end.
     pub(crate) async fn send(
         &self,
         endpoint: &str,
         request: &Request,
-        limits: AttemptTimeouts,
+        timeouts: AttemptTimeouts,
     ) -> Result<Response, SendError> {
-        let started = Instant::now();
-        let mut url = String::with_capacity(endpoint.len() + request.target.len() + 16);
-        url.push_str(endpoint);
-        url.push_str(&request.target);
-        if request.may_wait_on_node {
-            // Tell the node to time out slightly before the client does. The client then gets an error response that
-            // says whether the write was applied, instead of no response at all.
-            let wait = (limits.first_byte - time_reserved_for_response(limits.first_byte)).min(MAX_WAIT);
-            append_query_param(&mut url, "timeout", format_args!("{}ms", wait.as_millis().max(1)));
-        }
-        let http = self.pool.current();
-        let mut call = http.request(request.method.clone(), url).headers(request.headers.clone());
-        if let Some(authorization) = &self.authorization {
-            call = call.header(AUTHORIZATION, authorization);
-        }
-        if let Some(cluster) = request.cluster {
-            call = call.header(header::CLUSTER, cluster.to_string());
-        }
-        let (send_state, body_to_send) = SendState::track_body(request.body.clone());
-        if request.method != Method::GET {
-            call = call.body(body_to_send);
-        }
-
-        // Wait for the response headers. After a timeout, check whether the request was ever sent, because an unsent
-        // write was certainly not applied.
-        let mut raw = match timeout_at(started + limits.first_byte, call.send()).await {
-            Ok(Ok(raw)) => raw,
-            Ok(Err(error)) => return Err(to_send_error(&error)),
-            Err(_) if send_state.cancel_if_unsent() => {
-                return Err(SendError::new(FailureKind::Timeout, true, "connection timed out"));
-            }
-            Err(_) => {
-                self.pool.replace(&http);
-                return Err(SendError::new(FailureKind::Timeout, false, "no response before the timeout"));
-            }
-        };
-        let status = raw.status();
-        let headers = raw.headers().clone();
-        let mut response =
-            Response { endpoint: endpoint.to_owned(), status, headers, body: Bytes::new(), body_stream: None };
-
-        // Hand a streamed body to the caller, and read any other body to its end.
-        if request.streams_response && status.is_success() {
-            response.body_stream = Some(Box::new(raw));
+        let limits = self.step_limits(timeouts, request.timeout_factor);
+        let pool = self.pool(endpoint);
+        let connection = pool.take(&request.activity, limits).await?;
+        let address = connection.address;
+        let response = self.exchange(&pool, connection, request, limits).await?;
+        if response.status != StatusCode::MISDIRECTED_REQUEST {
             return Ok(response);
         }
-        match timeout_at(started + limits.last_byte.max(limits.first_byte), read_body(&mut raw)).await {
-            Ok(Ok(body)) => Ok(Response { body, ..response }),
-            Ok(Err(reason)) => Err(SendError::new(FailureKind::Other, false, reason)),
-            Err(_) => Err(SendError::new(FailureKind::Timeout, false, "timed out reading the response body")),
+        Ok(Box::pin(self.bypass_foreign_node(&pool, address, request, limits)).await?.unwrap_or(response))
+    }
+
+    /// Sends `request` to a registry. Only connecting has a shorter limit than `timeout`. A read also goes to the next
+    /// address of the name if the first is slow.
+    pub(crate) async fn send_to_registry(
+        &self,
+        endpoint: &str,
+        request: &Request,
+        timeout: Duration,
+    ) -> Result<Response, SendError> {
+        let timeouts = AttemptTimeouts { first_byte: timeout, last_byte: timeout };
+        let limits = StepLimits { handshake: timeout, ..self.step_limits(timeouts, 1) };
+        let pool = &self.pool(endpoint);
+        if request.is_write {
+            return self.exchange(pool, pool.take(&request.activity, limits).await?, request, limits).await;
+        }
+        let addresses = pool.resolver.resolve(limits.deadline).await?;
+        let candidates = addresses.into_iter().map(|address| self.send_at(pool, address, request, limits)).collect();
+        first_success(candidates, NEXT_ADDRESS_DELAY).await.map_err(SendError::most_telling)
+    }
+
+    fn step_limits(&self, timeouts: AttemptTimeouts, factor: u32) -> StepLimits {
+        StepLimits {
+            connect: self.connect_timeout * factor,
+            handshake: self.connect_timeout * factor,
+            delivery: (self.attempt_timeout * factor).min(MAX_WAIT),
+            response: timeouts.first_byte * factor,
+            deadline: Instant::now() + timeouts.last_byte,
         }
     }
-}
 
-async fn read_body(response: &mut reqwest::Response) -> Result<Bytes, String> {
-    let mut whole = match response.chunk().await.map_err(|error| to_send_error(&error).reason)? {
-        Some(first) => first,
-        None => return Ok(Bytes::new()),
-    };
-    while let Some(chunk) = response.chunk().await.map_err(|error| to_send_error(&error).reason)? {
-        if whole.len() + chunk.len() > MAX_RESPONSE {
-            return Err(format!("response body exceeds the limit of {} MiB", MAX_RESPONSE >> 20));
+    fn pool(&self, endpoint: &str) -> Arc<Pool> {
+        let mut pools = self.pools.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(pool) = pools.get(endpoint) {
+            return pool.clone();
         }
-        // Append the chunk. Most responses have only one chunk, so they are never copied.
-        let mut joined = match whole.try_into_mut() {
-            Ok(bytes) => bytes,
-            Err(shared) => BytesMut::from(shared),
+        // Most of so many endpoints belong to nodes that have left.
+        if pools.len() >= 2 * MAX_ENDPOINTS {
+            pools.clear();
+        }
+        let pool = Arc::new(Pool::new(endpoint, self.tls.clone(), self.lookup));
+        pools.insert(endpoint.to_owned(), pool.clone());
+        pool
+    }
+
+    /// Tries the other addresses of a name, after the node at `foreign` has refused a request for another cluster.
+    /// Returns `None` if that node speaks for the name: its address is current, and no other address responds.
+    async fn bypass_foreign_node(
+        &self,
+        pool: &Arc<Pool>,
+        foreign: SocketAddr,
+        request: &Request,
+        limits: StepLimits,
+    ) -> Result<Option<Response>, SendError> {
+        let current = pool.resolver.resolve_afresh(limits.deadline).await?;
+        let mut refusal = None;
+        for &address in &current {
+            if address == foreign {
+                continue;
+            }
+            match self.send_at(pool, address, request, limits).await {
+                Ok(response) if response.status == StatusCode::MISDIRECTED_REQUEST => refusal = Some(response),
+                Err(error) if error.unsent && current.contains(&foreign) => {}
+                result => return result.map(Some),
+            }
+        }
+        Ok(refusal)
+    }
+
+    async fn send_at(
+        &self,
+        pool: &Arc<Pool>,
+        address: SocketAddr,
+        request: &Request,
+        limits: StepLimits,
+    ) -> Result<Response, SendError> {
+        self.exchange(pool, pool.take_at(address, limits).await?, request, limits).await
+    }
+
+    /// Sends `request` on `connection`, and ranks its address by the result.
+    async fn exchange(
+        &self,
+        pool: &Arc<Pool>,
+        connection: Connection,
+        request: &Request,
+        limits: StepLimits,
+    ) -> Result<Response, SendError> {
+        let address = connection.address;
+        request.activity.set_awaiting(address, true);
+        let result = self.send_and_receive(pool, connection, request, limits).await;
+        request.activity.set_awaiting(address, false);
+        match &result {
+            Ok(response) if response.shows_working_server() => pool.resolver.prefer(address),
+            Ok(_) | Err(_) => pool.resolver.avoid(address),
+        }
+        if result.as_ref().is_err_and(|error| error.is_slow) {
+            pool.close_idle(address);
+        }
+        result
+    }
+
+    async fn send_and_receive(
+        &self,
+        pool: &Arc<Pool>,
+        mut connection: Connection,
+        request: &Request,
+        limits: StepLimits,
+    ) -> Result<Response, SendError> {
+        let outgoing =
+            self.encode(pool, request, limits).map_err(|error| Step::Send.failed(&error).before_sending())?;
+        let (head, body) = connection.send(outgoing, &request.activity, limits).await?.into_parts();
+        let body = ResponseBody::new(body, connection, pool.clone());
+        let (body, body_stream) = if request.streams_response && head.status.is_success() {
+            (Bytes::new(), Some(Box::new(body)))
+        } else {
+            let read = timeout_at(limits.deadline, body.read_to_end(&request.activity)).await;
+            (read.map_err(|_| Step::Read.timed_out())??, None)
         };
-        joined.extend_from_slice(&chunk);
-        whole = joined.freeze();
+        Ok(Response { endpoint: pool.endpoint.clone(), status: head.status, headers: head.headers, body, body_stream })
     }
-    Ok(whole)
-}
 
-/// Converts a reqwest error into a `SendError` with the message of its innermost cause, such as "connection refused".
-fn to_send_error(error: &reqwest::Error) -> SendError {
-    let mut cause: &(dyn std::error::Error + 'static) = error;
-    while let Some(inner) = cause.source() {
-        cause = inner;
+    /// Completes a request that is about to be sent.
+    fn encode(&self, pool: &Pool, request: &Request, limits: StepLimits) -> http::Result<http::Request<Bytes>> {
+        let mut target = request.target.clone();
+        if let Some(first_sent) = request.first_sent {
+            append_query_param(&mut target, "sent_before", format_args!("{}ms", first_sent.elapsed().as_millis() + 1));
+        }
+        if request.may_wait_on_node {
+            // Tell the node to time out slightly before the client does. The client then gets an error response that
+            // says whether the write was applied, instead of no response at all. The factor is for the network alone.
+            let time = (limits.response / request.timeout_factor).min(limits.deadline - Instant::now());
+            let wait = (time - time_reserved_for_response(time)).min(MAX_WAIT);
+            append_query_param(&mut target, "timeout", format_args!("{}ms", wait.as_millis().max(1)));
+        }
+        let mut outgoing = http::Request::builder().method(&request.method).uri(target).body(request.body.clone())?;
+        let headers = outgoing.headers_mut();
+        headers.clone_from(&request.headers);
+        let default_port = if pool.endpoint.starts_with("https:") { ":443" } else { ":80" };
+        headers.entry(HOST).or_insert(pool.authority.trim_end_matches(default_port).try_into()?);
+        if let Some(authorization) = &self.authorization {
+            headers.append(AUTHORIZATION, authorization.clone());
+        }
+        if let Some(cluster) = request.cluster {
+            headers.append(header::CLUSTER, cluster.to_string().try_into()?);
+        }
+        Ok(outgoing)
     }
-    let reason = if error.is_timeout() { "connection timed out".to_owned() } else { cause.to_string() };
-    // `source` skips the error that an `io::Error` wraps.
-    while let Some(inner) = cause.downcast_ref().and_then(std::io::Error::get_ref) {
-        cause = inner;
-    }
-    let kind = match cause.downcast_ref().map(std::io::Error::kind) {
-        _ if error.is_timeout() => FailureKind::Timeout,
-        _ if cause.is::<rustls::Error>() => FailureKind::Credentials,
-        Some(std::io::ErrorKind::ConnectionRefused) => FailureKind::ConnectionRefused,
-        _ => FailureKind::Other,
-    };
-    SendError::new(kind, error.is_connect() || error.is_builder(), tls::append_tls_error_hint(&reason))
 }
 
 impl Response {
@@ -363,8 +446,10 @@ impl Response {
             return SendError::new(FailureKind::Other, false, reason).into_error(&self.endpoint, writes);
         }
         let Some(error) = body else {
-            let reason = format!("HTTP status {} without a Muster error body", self.status.as_u16());
-            return self.invalid_response_error(writes, reason);
+            // With these statuses, a proxy rejects the request itself. With others, it may reject a node's response.
+            let may_be_forwarded = !matches!(self.status.as_u16(), 400 | 401 | 405 | 407 | 411 | 413 | 414 | 431);
+            let reason = format!("HTTP status {} without a Muster error body", self.status);
+            return self.invalid_response_error(writes && may_be_forwarded, reason);
         };
         let other = match (wanted, self.is_from_node()) {
             (ServerKind::Node, false) => Some("this is a registry, not a node"),
@@ -411,6 +496,11 @@ impl Response {
     /// Whether the response is from a Muster node.
     pub(crate) fn is_from_node(&self) -> bool {
         self.headers.contains_key(header::NODE)
+    }
+
+    /// Whether the server has served the request, or refused it as any other node would.
+    fn shows_working_server(&self) -> bool {
+        self.status.is_success() || (self.is_from_node() && self.status < StatusCode::MISDIRECTED_REQUEST)
     }
 
     pub(crate) fn invalid_response_error(&self, writes: bool, reason: String) -> Error {

@@ -1,79 +1,101 @@
-//! The connection pool.
-//!
-//! Behind a load balancer, one address stands for several nodes, and all idle connections may lead to the same silent
-//! node. reqwest cannot close idle connections, so the client replaces the whole pool. Requests in flight continue.
+//! The connections to one endpoint. Each address of its name may be another node.
 
+use std::collections::VecDeque;
+use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use reqwest::redirect::Policy;
+use futures_util::TryFutureExt;
 use rustls::ClientConfig;
+use tokio::time::Instant;
 
-use crate::http::error::Error;
+use super::activity::Activity;
+use super::connection::{Connection, StepLimits};
+use super::failure::SendError;
+use super::resolver::{Lookup, Resolver};
+use crate::http::race::first_success;
 
-/// The connections of a client and its clones.
+/// How long an address may take before the next address of its name is tried too, as in RFC 8305.
+pub(super) const NEXT_ADDRESS_DELAY: Duration = Duration::from_millis(250);
+/// How long an idle connection is reused. Nodes keep it open for longer.
+const MAX_IDLE_TIME: Duration = Duration::from_secs(90);
+
 #[derive(Debug)]
-pub(crate) struct Pool {
-    settings: PoolSettings,
-    current: Mutex<Arc<reqwest::Client>>,
-}
-
-#[derive(Debug)]
-struct PoolSettings {
-    tls: ClientConfig,
-    connect_timeout: Duration,
-    attempt_timeout: Duration,
+pub(super) struct Pool {
+    pub(super) endpoint: String,
+    /// `host:port`
+    pub(super) authority: String,
+    pub(super) resolver: Resolver,
+    tls: Option<Arc<ClientConfig>>,
+    /// The idle connections with the ends of their last responses, the oldest first.
+    idle: Mutex<VecDeque<(Connection, Instant)>>,
 }
 
 impl Pool {
-    pub(super) fn new(tls: ClientConfig, connect_timeout: Duration, attempt_timeout: Duration) -> Result<Self, Error> {
-        let settings = PoolSettings { tls, connect_timeout, attempt_timeout };
-        let http =
-            settings.build().map_err(|error| Error::Invalid(format!("failed to create the HTTP client: {error}")))?;
-        Ok(Self { settings, current: Mutex::new(Arc::new(http)) })
-    }
-
-    pub(crate) fn current(&self) -> Arc<reqwest::Client> {
-        self.lock().clone()
-    }
-
-    /// Makes later requests use new connections, unless `suspect` has already been replaced.
-    pub(crate) fn replace(&self, suspect: &Arc<reqwest::Client>) {
-        let mut current = self.lock();
-        if Arc::ptr_eq(&current, suspect)
-            && let Ok(new) = self.settings.build()
-        {
-            *current = Arc::new(new);
+    pub(super) fn new(endpoint: &str, tls: Arc<ClientConfig>, lookup: Lookup) -> Self {
+        let (scheme, authority) = endpoint.split_once("://").unwrap_or_default();
+        Self {
+            endpoint: endpoint.to_owned(),
+            authority: authority.to_owned(),
+            resolver: Resolver::new(authority, lookup),
+            tls: (scheme != "http").then_some(tls),
+            idle: Mutex::default(),
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Arc<reqwest::Client>> {
-        self.current.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Returns a connection to the best address, preferably one that the call is not already waiting for.
+    pub(super) async fn take(&self, activity: &Activity, limits: StepLimits) -> Result<Connection, SendError> {
+        if let Some(best) = self.resolver.addresses().into_iter().min_by_key(|it| activity.is_awaiting(*it)) {
+            if activity.is_awaiting(best) {
+                self.close_idle(best);
+            }
+            if let Some(idle) = self.take_idle(best, limits).await {
+                return Ok(idle);
+            }
+        }
+        let mut addresses = self.resolver.resolve(limits.after(limits.handshake)).await?;
+        addresses.sort_by_key(|address| activity.is_awaiting(*address));
+        let candidates = addresses.into_iter().map(|address| self.take_at(address, limits)).collect();
+        first_success(candidates, NEXT_ADDRESS_DELAY).await.map_err(SendError::most_telling)
     }
-}
 
-impl PoolSettings {
-    fn build(&self) -> reqwest::Result<reqwest::Client> {
-        // Ignore web proxies: they cannot reach the nodes, and would respond on behalf of a dead node.
-        builder_with_tcp_timeout(self.attempt_timeout)
-            .connect_timeout(self.connect_timeout)
-            .no_proxy()
-            .redirect(Policy::none())
-            .tls_backend_preconfigured(self.tls.clone())
-            .build()
+    /// Returns an idle or a new connection to this address.
+    pub(super) async fn take_at(&self, address: SocketAddr, limits: StepLimits) -> Result<Connection, SendError> {
+        if let Some(idle) = self.take_idle(address, limits).await {
+            return Ok(idle);
+        }
+        let (host, _) = self.authority.rsplit_once(':').unwrap_or_default();
+        let opening = Box::pin(Connection::open(address, host.trim_matches(['[', ']']), self.tls.clone(), limits));
+        opening.inspect_err(|_| self.resolver.avoid(address)).await
     }
-}
 
-/// Returns a builder whose connections are closed once sent data stays unacknowledged for `time`. Otherwise the kernel
-/// keeps retransmitting an abandoned request, which could arrive long after its retry, when the ring no longer
-/// deduplicates the write.
-#[cfg(target_os = "linux")]
-fn builder_with_tcp_timeout(time: Duration) -> reqwest::ClientBuilder {
-    reqwest::Client::builder().tcp_user_timeout(time.min(super::MAX_WAIT))
-}
+    pub(super) fn put_back(&self, connection: Connection) {
+        if connection.is_reusable() {
+            self.lock_idle().push_back((connection, Instant::now()));
+        }
+    }
 
-/// Returns a default builder, because reqwest supports `TCP_USER_TIMEOUT` only on Linux.
-#[cfg(not(target_os = "linux"))]
-fn builder_with_tcp_timeout(_: Duration) -> reqwest::ClientBuilder {
-    reqwest::Client::builder()
+    /// Closes the idle connections to a silent address. Behind a load balancer, they may all lead to the same node.
+    pub(super) fn close_idle(&self, address: SocketAddr) {
+        self.lock_idle().retain(|(connection, _)| connection.address != address);
+    }
+
+    async fn take_idle(&self, address: SocketAddr, limits: StepLimits) -> Option<Connection> {
+        loop {
+            let (mut connection, _) = {
+                let mut idle = self.lock_idle();
+                let expired = idle.iter().take_while(|(_, since)| since.elapsed() > MAX_IDLE_TIME).count();
+                idle.drain(..expired);
+                let newest = idle.iter().rposition(|(connection, _)| connection.address == address)?;
+                idle.remove(newest)?
+            };
+            if connection.becomes_ready(limits.after(limits.connect)).await {
+                return Some(connection);
+            }
+        }
+    }
+
+    fn lock_idle(&self) -> MutexGuard<'_, VecDeque<(Connection, Instant)>> {
+        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
+    }
 }

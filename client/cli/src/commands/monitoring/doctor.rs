@@ -2,6 +2,8 @@
 //!
 //! This file collects the responses; [`muster_doctor`] checks them without a network.
 
+use std::time::Duration;
+
 use clap::Args;
 use futures_util::future::join_all;
 use muster_client::api::health::{Finding, Level};
@@ -38,8 +40,10 @@ impl Doctor {
         let registries = connect.configured_registries()?;
         let mut anonymous = Credentials::default();
         anonymous.ca = connect.credentials_without_login()?.ca;
-        let registries =
-            join_all(registries.iter().map(|registry| query_registry(registry, cluster, &anonymous))).await;
+        let registries = join_all(
+            registries.iter().map(|registry| query_registry(registry, cluster, &anonymous, connect.timeout())),
+        )
+        .await;
         let mut registered = Vec::new();
         if client.discovers() {
             for listing in registries.iter().filter_map(|view| view.response.as_ref().ok()) {
@@ -65,14 +69,19 @@ impl Doctor {
     }
 }
 
-async fn query_registry(registry: &Registry, cluster: &str, anonymous: &Credentials) -> RegistryView {
+async fn query_registry(
+    registry: &Registry,
+    cluster: &str,
+    anonymous: &Credentials,
+    timeout: Duration,
+) -> RegistryView {
     let answer = registry::fetch_registry_view(registry, cluster)
         .await
         .map_err(|error| survey::format_error_without_address(&error));
     // Check whether the registry serves anonymous clients. If no CA is configured, connect without TLS.
     let url = if anonymous.ca.is_some() { registry.endpoint() } else { survey::strip_scheme(registry.endpoint()) };
     let is_open = match Registry::with_credentials(url, anonymous) {
-        Ok(unnamed) => answer.is_ok() && unnamed.clusters().await.is_ok(),
+        Ok(unnamed) => answer.is_ok() && unnamed.with_timeout(timeout).clusters().await.is_ok(),
         Err(_) => false,
     };
     RegistryView { address: registry.endpoint().to_owned(), response: answer, is_open }

@@ -92,6 +92,10 @@ impl Wait {
         };
         // Poll until the condition holds. `last` keeps the latest failure, which is reported on timeout.
         let seen = loop {
+            // A registry or a name server may need longer than one poll. The check reports their failures.
+            if let Some(time) = (deadline - Instant::now()).checked_sub(2 * POLL_TIMEOUT) {
+                let _: Result<_, _> = client.resolve(Some(time)).await;
+            }
             // `timeout_at` alone would never interrupt a check that fails without waiting.
             let checked = if Instant::now() < deadline {
                 timeout_at(deadline, condition.check(&client)).await.ok()

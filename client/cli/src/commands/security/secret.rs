@@ -123,7 +123,11 @@ async fn check_registries_have_secret(connect: &ConnectOptions, secrets: &Arc<Se
     let mut credentials = connect.credentials_without_login()?;
     credentials.issuer = Some(secrets.clone());
     for registry in connect.configured_registries()? {
-        if let Err(error) = Registry::with_credentials(registry.endpoint(), &credentials)?.clusters().await {
+        if let Err(error) = Registry::with_credentials(registry.endpoint(), &credentials)?
+            .with_timeout(connect.timeout())
+            .clusters()
+            .await
+        {
             let what = format!("the registry is unreachable or lacks the current secret file: {error}");
             return Err(Failure::new(
                 Status::ConditionNotMet,

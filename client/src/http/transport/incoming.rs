@@ -1,0 +1,71 @@
+//! The body of a response.
+
+use std::future::poll_fn;
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::Arc;
+
+use bytes::{Bytes, BytesMut};
+use hyper::body::{Body, Incoming};
+use tokio::time::Instant;
+
+use super::activity::Activity;
+use super::connection::Connection;
+use super::failure::{SendError, Step};
+use super::outgoing::PIECE;
+use super::pool::Pool;
+use crate::api::FailureKind;
+
+/// The maximum size of a response body: four times the largest value that a node can be configured to accept.
+const MAX_RESPONSE: usize = 64 << 20;
+
+/// An unread body. Its connection returns to the pool at the end of the body, and closes if it is dropped earlier.
+#[derive(Debug)]
+pub(crate) struct ResponseBody {
+    body: Incoming,
+    address: SocketAddr,
+    connection: Option<Connection>,
+    pool: Arc<Pool>,
+}
+
+impl ResponseBody {
+    pub(super) fn new(body: Incoming, connection: Connection, pool: Arc<Pool>) -> Self {
+        Self { body, address: connection.address, connection: Some(connection), pool }
+    }
+
+    /// Returns the next part of the body, or `None` at its end. Cancel-safe.
+    pub(crate) async fn chunk(&mut self) -> Result<Option<Bytes>, SendError> {
+        while let Some(frame) = poll_fn(|cx| Pin::new(&mut self.body).poll_frame(cx)).await {
+            if let Ok(data) = frame.map_err(|error| Step::Read.failed(&error))?.into_data() {
+                return Ok(Some(data));
+            }
+        }
+        if let Some(connection) = self.connection.take() {
+            self.pool.put_back(connection);
+        }
+        Ok(None)
+    }
+
+    /// Makes later requests prefer the other addresses of this endpoint.
+    pub(crate) fn avoid_address(&self) {
+        self.pool.resolver.avoid(self.address);
+    }
+
+    pub(super) async fn read_to_end(mut self, activity: &Activity) -> Result<Bytes, SendError> {
+        let Some(mut whole) = self.chunk().await? else { return Ok(Bytes::new()) };
+        while let Some(chunk) = self.chunk().await? {
+            if whole.len() + chunk.len() > MAX_RESPONSE {
+                let reason = format!("response body exceeds the limit of {} MiB", MAX_RESPONSE >> 20);
+                return Err(SendError::new(FailureKind::Other, false, reason));
+            }
+            // Append the chunk. Most responses have only one chunk, so they are never copied.
+            let mut joined = BytesMut::from(whole);
+            joined.extend_from_slice(&chunk);
+            whole = joined.freeze();
+            if whole.len() > PIECE {
+                activity.record_progress(Instant::now());
+            }
+        }
+        Ok(whole)
+    }
+}
