@@ -212,7 +212,8 @@ pub(super) async fn put_ring_key(
     let content_type = parse_content_type_header(request)?;
     let mut query = Query::parse(request.query_string())?;
     let ttl = query.take_duration("ttl")?.map(lease::validate_ttl_ms).transpose()?;
-    let options = parse_write_options(app, request, query, key.as_str())?;
+    let mut options = parse_write_options(app, request, query, key.as_str())?;
+    let began = tokio::time::Instant::now();
     // Keep the body's memory reservation (`_share`) until the write completes, because the bytes stay in memory until
     // then.
     let (value, _share) = body::read_request_body(app, request, payload, app.limits.value_size).await?;
@@ -221,6 +222,8 @@ pub(super) async fn put_ring_key(
         Some(ttl_ms) => Some(app.ring.compute_expiry_timestamp(ttl_ms, options.timeout).await?),
         None => None,
     };
+    // The client has stated the age before its upload, which may have been slow.
+    options.sent_before = options.sent_before.map(|age| age.saturating_add(began.elapsed()));
     write_to_ring(app, key, Some(value), Metadata { content_type, expires }, options).await
 }
 
