@@ -154,8 +154,8 @@ def start(resource: Resource) -> Steps[None]:
     except BaseException:
         # An interrupt may come just as the start succeeds, so only the caller's side knows when to clean up.
         resource.close_soon()
-        if now() < deadline:
-            yield Job(resource.engine, resource.close_quietly(), deadline - now(), is_cleanup=True)
+        if now() + GRACE < deadline:
+            yield Job(resource.engine, resource.close_quietly(), deadline - now() - GRACE, is_cleanup=True)
         raise
 
 

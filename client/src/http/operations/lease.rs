@@ -65,8 +65,20 @@ impl Client {
     /// # Errors
     /// As for [`Self::grant`]. A failed renewal is not an error: see [`Lease::lost`].
     pub async fn lease(&self, ttl: Duration) -> Result<Lease, Error> {
-        let asked = ClockReading::now();
-        let GrantResponse { id, ttl: Span(ttl), .. } = self.grant(ttl).await?;
+        self.lease_within(ttl, self.shared.settings.timeout).await
+    }
+
+    pub(crate) async fn lease_within(&self, ttl: Duration, timeout: Duration) -> Result<Lease, Error> {
+        let mut asked = ClockReading::now();
+        let GrantResponse { id, ttl: Span(ttl), .. } = self.grant_within(ttl, timeout).await?;
+        if asked.elapsed() > ttl / 3 {
+            // The grant was slow, perhaps because of a name lookup, so the lease would start with little time left.
+            let (asked_again, client) = (ClockReading::now(), self.for_background_task());
+            let renewal = tokio::time::timeout(timeout.saturating_sub(asked.elapsed()), client.renew(id));
+            if let Ok(Ok(Some(_))) = renewal.await {
+                asked = asked_again;
+            }
+        }
         let confirmed = Arc::new(watch::Sender::new(Some(asked)));
         let renewal_task =
             tokio::spawn(keep_lease_alive(self.for_background_task(), id, ttl, confirmed.clone())).abort_handle();
@@ -89,10 +101,14 @@ impl Client {
     /// [`ErrorCode::BadRequest`] unless `ttl` is between one second and ten years, and the
     /// [common errors](Error#common-errors).
     pub async fn grant(&self, ttl: Duration) -> Result<GrantResponse, Error> {
-        WriteBuilder::new(self, Method::POST, Ok("/leases".to_owned()), encode_json_body(&GrantRequest::new(ttl))?)
-            .send()
-            .await?
-            .parse_json(true)
+        self.grant_within(ttl, self.shared.settings.timeout).await
+    }
+
+    async fn grant_within(&self, ttl: Duration, timeout: Duration) -> Result<GrantResponse, Error> {
+        let body = encode_json_body(&GrantRequest::new(ttl))?;
+        let mut write = WriteBuilder::new(self, Method::POST, Ok("/leases".to_owned()), body);
+        write.timeout = Some(timeout);
+        write.send().await?.parse_json(true)
     }
 
     /// Renews a lease for its full TTL. Returns `None` if the lease has ended.

@@ -117,6 +117,8 @@ impl LockBuilder {
     }
 
     /// Gives up after this time with [`ErrorCode::Conflict`], if another client holds the lock. Default: never.
+    ///
+    /// With zero, the call tries once, and ends within the client's attempt timeout even if the cluster has no quorum.
     pub fn wait(self, wait: Duration) -> Self {
         Self { wait: wait.min(FOREVER), ..self }
     }
@@ -139,7 +141,7 @@ impl LockBuilder {
         let until = Instant::now() + self.wait;
         let mut cancel = pin!(cancel);
         let mut lease = tokio::select! {
-            lease = self.client.lease(self.ttl) => lease?,
+            lease = self.grant_lease(until) => lease?,
             cancelled = &mut cancel => return Ok(Err(cancelled)),
         };
         lease.revokes_on_drop = true;
@@ -151,8 +153,18 @@ impl LockBuilder {
             cancelled = cancel => Ok(Err(cancelled)),
         };
         // Revoke the lease to leave the lock's queue. If that fails, the lease expires on its own.
-        let _: Result<_, _> = timeout(LEAVE_TIMEOUT, lease.revoke_best_effort()).await;
+        let _: Result<_, _> = timeout(self.limit(LEAVE_TIMEOUT, until), lease.revoke_best_effort()).await;
         failed
+    }
+
+    async fn grant_lease(&self, until: Instant) -> Result<Lease, Error> {
+        self.client.lease_within(self.ttl, self.limit(self.client.shared.settings.timeout, until)).await
+    }
+
+    /// Returns the timeout of one request. If the caller does not wait, all requests share the time of one attempt.
+    fn limit(&self, usual: Duration, until: Instant) -> Duration {
+        let left = until + self.client.shared.settings.attempt_timeout - Instant::now();
+        if self.wait.is_zero() { usual.min(left) } else { usual }
     }
 
     /// Long-polls for the lock until it is acquired or the deadline `until` passes. If `lease` expires meanwhile, it is
@@ -173,7 +185,7 @@ impl LockBuilder {
             };
             let error = match self
                 .client
-                .send_with_retries(&request, Destination::Leader, Some(wait + LONG_POLL_DURATION))
+                .send_with_retries(&request, Destination::Leader, Some(self.limit(wait + LONG_POLL_DURATION, until)))
                 .await
             {
                 Ok(response) if !lease.remaining().is_zero() => return response.parse_json(true),
@@ -184,7 +196,7 @@ impl LockBuilder {
             let code = error.as_ref().and_then(Error::code);
             if let Some(error) = error {
                 let may_help = error.is_temporary() || matches!(code, Some(ErrorCode::Conflict | ErrorCode::NotFound));
-                if !may_help || Instant::now() >= until {
+                if !may_help || matches!(error, Error::InvalidResponse { .. }) || Instant::now() >= until {
                     return Err(error);
                 }
             }
@@ -196,7 +208,7 @@ impl LockBuilder {
             }
             if lease.remaining().is_zero() || code == Some(ErrorCode::NotFound) {
                 // Rejoin the queue with a new lease. If the grant fails temporarily, the next iteration retries it.
-                let mut new = match self.client.lease(self.ttl).await {
+                let mut new = match self.grant_lease(until).await {
                     Ok(new) => new,
                     Err(error) if error.is_temporary() => continue,
                     Err(error) => return Err(error),

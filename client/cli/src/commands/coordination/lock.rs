@@ -46,6 +46,8 @@ pub(crate) struct Lock {
 impl Lock {
     pub(crate) async fn run(self, client: &Client) -> Result<(), Failure> {
         let wait = self.wait.map_or(Duration::MAX, |wait| wait.0);
+        // A slow name lookup or registry must not use up a short `--wait`.
+        client.resolve(None).await?;
         let mut signals = TerminationSignals::install_handlers()?;
         let holder =
             format!("process {} on {}", std::process::id(), rustix::system::uname().nodename().to_string_lossy());

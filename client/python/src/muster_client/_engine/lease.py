@@ -5,15 +5,20 @@ import inspect
 import logging
 import math
 from collections.abc import Callable
+from dataclasses import replace
+from typing import TypeVar
 
 from .._core import arguments, leases
 from .._core.leases import Grant, Validity
+from .._core.messages import Request
 from ..errors import ClusterReplacedError, LeaseLostError, MusterError, NotFoundError
 from ..types import Duration
 from .engine import Engine
 from .host import check_has_thread
 from .resource import Resource
 from .tasks import now
+
+T = TypeVar("T")
 
 logger = logging.getLogger("muster_client")
 
@@ -40,6 +45,7 @@ class LeaseKeeper(Resource):
         self._renewing: asyncio.Task[None] | None = None
         self._loss_reason: str | None = None
         self._closed_at = math.inf
+        self._start_deadline = math.inf
 
     @property
     def grant(self) -> Grant:
@@ -85,15 +91,20 @@ class LeaseKeeper(Resource):
     async def _grant_lease(self) -> None:
         check_has_thread("a lease or a lock")
         requested_at = now()
-        self._grant = await self.engine.call(leases.grant(self._ttl))
+        self._grant = await self._call_during_start(leases.grant(self._ttl))
         if now() >= Validity(self._grant.ttl, requested_at).renew_at:
             # The grant was slow, perhaps because of an election, so the lease would start with little time left.
             renewal_requested_at = now()
-            if await self.engine.call(leases.renew(self._grant)):
+            if await self._call_during_start(leases.renew(self._grant)):
                 requested_at = renewal_requested_at
         self._validity = Validity(self._grant.ttl, requested_at)
         self._loss_reason = None
         self._renewing = self._supervise(self._keep_renewing)
+
+    async def _call_during_start(self, request: Request[T]) -> T:
+        """Ends a request before the caller stops waiting, because the request's own error names the cause."""
+        timeout = min(request.timeout or self.engine.cluster.settings.timeout, self._start_deadline - now())
+        return await self.engine.call(replace(request, timeout=max(timeout, 0.001)))
 
     async def _keep_renewing(self) -> None:
         while not await self.wait_until_lost(self._validity.renew_at - now()):

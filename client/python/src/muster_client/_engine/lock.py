@@ -4,13 +4,15 @@ import asyncio
 import contextlib
 import threading
 from collections.abc import Callable
+from dataclasses import replace
 
 from .._core import arguments, leases
+from .._core.messages import Request
 from .._core.retry import is_temporary
 from .._core.txn import Condition, txn
 from .._core.watch import watch_key
-from ..errors import ConflictError, LockLostError, LockTimeoutError, MusterError, NotFoundError
-from ..types import Duration, Holder, Key, Value
+from ..errors import ConflictError, LockLostError, LockTimeoutError, MusterError, NotFoundError, ProtocolError
+from ..types import Duration, Holder, Key, TxnResult, Value
 from .engine import Engine
 from .lease import RETRY_PAUSE, LeaseKeeper
 from .resource import CLEANUP_TIMEOUT
@@ -36,12 +38,12 @@ class LockKeeper(LeaseKeeper):
         self._has_passed_gate = False
         # A daemon thread is still working while the process exits.
         self.closes_at_exit = not threading.current_thread().daemon
-        if wait > 0:
-            # Even a lock that is free takes a few requests, so a short wait alone would be too short.
-            self.start_timeout = wait + engine.cluster.settings.attempt_timeout
+        # Even a lock that is free takes a few requests, so a short wait alone would be too short.
+        self.start_timeout = wait + engine.cluster.settings.attempt_timeout
 
     async def _start(self) -> None:
         deadline = now() + self._wait
+        self._start_deadline = now() + self.start_timeout
         if self.gate:
             self._has_passed_gate = await acquire_permit(self.gate, self._wait)
             if not self._has_passed_gate:
@@ -57,10 +59,10 @@ class LockKeeper(LeaseKeeper):
                 if self.remaining == 0:
                     await self._replace_lease()
                 wait = min(max(deadline - now(), 0), leases.LOCK_POLL)
-                holder = await self.engine.call(leases.acquire(self._name, self.grant, self._value, wait))
+                holder = await self._call_during_start(leases.acquire(self._name, self.grant, self._value, wait))
                 # The node's response has no revision. After this read, the client's reads on any node include the
                 # writes of the previous holders.
-                if await self._is_still_holder(holder) and self.remaining > 0:
+                if (await self._call_during_start(_check_holder(holder))).succeeded and self.remaining > 0:
                     return holder
             except NotFoundError:
                 self._mark_lost("its lease has ended")
@@ -68,7 +70,7 @@ class LockKeeper(LeaseKeeper):
                 if now() >= deadline:
                     raise self._timeout_error() from None
             except MusterError as error:
-                if not is_temporary(error) or now() >= deadline:
+                if not is_temporary(error) or isinstance(error, ProtocolError) or now() >= deadline:
                     raise
                 await asyncio.sleep(RETRY_PAUSE)
 
@@ -91,13 +93,8 @@ class LockKeeper(LeaseKeeper):
         with EventStream(self.engine, watch_key(self.holder.key)) as stream:
             # The watch must be running before the check, or a delete between the two would go unnoticed.
             await stream.receive()
-            while await self._is_still_holder(self.holder):
+            while (await self.engine.call(_check_holder(self.holder))).succeeded:
                 await stream.wait_for_event()
-
-    async def _is_still_holder(self, holder: Holder) -> bool:
-        """Checks the holder's key with a linearizable read."""
-        check = txn(when=[Condition.create_revision(holder.key, "==", holder.token)])
-        return (await self.engine.call_in_background(check)).succeeded
 
     def _timeout_error(self) -> LockTimeoutError:
         return LockTimeoutError(f"timed out after {self._wait:g} s waiting for lock {self._name!r}")
@@ -112,6 +109,11 @@ class LockKeeper(LeaseKeeper):
         finally:
             if self.gate and self._has_passed_gate:
                 self.gate.release()
+
+
+def _check_holder(holder: Holder) -> Request[TxnResult]:
+    """Checks the holder's key with a linearizable read."""
+    return replace(txn(when=[Condition.create_revision(holder.key, "==", holder.token)]), in_background=True)
 
 
 def open_lock(
@@ -133,7 +135,7 @@ def open_lock(
         name: The name of the lock, 1 to 256 bytes.
         ttl: The seconds for which the lock outlives a holder that has died, at least 1.
         timeout: How many seconds to wait. If the cluster is slow to respond, the call takes up to the client's
-            `attempt_timeout` longer. By default there is no limit, and 0 tries once, within the client's timeout.
+            `attempt_timeout` longer. By default there is no limit, and 0 tries once.
         value: Up to 2 KiB that other clients can read with `holder`, such as this process's address.
         on_lost: Called once if the lock is lost: in a new thread, or in the event loop of an `AsyncClient`.
 
