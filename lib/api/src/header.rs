@@ -5,6 +5,9 @@ pub const NODE: &str = "muster-node";
 /// The id of the cluster, on every response of a node that has one. A node refuses a request that names another
 /// cluster.
 pub const CLUSTER: &str = "muster-cluster";
+/// The path of a request as the client has sent it. A node refuses a request whose path means something else, which
+/// happens if a proxy normalizes it.
+pub const PATH: &str = "muster-path";
 /// The id of the leader, if the responding node knows it.
 pub const LEADER: &str = "muster-leader";
 /// The revision that the responding node had applied when it served the read.

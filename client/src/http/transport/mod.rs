@@ -392,6 +392,7 @@ impl Transport {
         headers.clone_from(&request.headers);
         let default_port = if pool.endpoint.starts_with("https:") { ":443" } else { ":80" };
         headers.entry(HOST).or_insert(pool.authority.trim_end_matches(default_port).try_into()?);
+        headers.entry(header::PATH).or_insert(request.target.split('?').next().unwrap_or_default().try_into()?);
         if let Some(authorization) = &self.authorization {
             headers.append(AUTHORIZATION, authorization.clone());
         }

@@ -31,6 +31,7 @@ use actix_web::{HttpMessage, HttpRequest, HttpResponse};
 use error::ApiError;
 use muster_api::ErrorCode;
 use muster_store::model::ReadError;
+use percent_encoding::percent_decode;
 use query::Query;
 pub(super) use routes::metrics::Metrics;
 pub(super) use routes::survey::ClusterReportCache;
@@ -91,6 +92,21 @@ fn check_cluster_id_header(app: &AppState, request: &HttpRequest) -> Result<(), 
         ))
         .into()),
     }
+}
+
+/// Refuses a request whose path differs from `Muster-Path` in more than its escaping. The path would name another key,
+/// another lock, or even another call.
+fn check_path_header(request: &HttpRequest) -> Result<(), ApiError> {
+    let Some(sent) = request.headers().get(muster_api::header::PATH) else { return Ok(()) };
+    let received = request.uri().path();
+    if sent == received || percent_decode(sent.as_bytes()).eq(percent_decode(received.as_bytes())) {
+        return Ok(());
+    }
+    Err(ApiError::bad_request(format!(
+        "a proxy has changed the path `{:.200}` to `{received:.200}`, so nothing was read or written. The proxy must \
+         pass paths on unchanged; in nginx, remove the slash after the address in `proxy_pass`",
+        String::from_utf8_lossy(sent.as_bytes())
+    )))
 }
 
 /// Checks the client's privilege level again. Call this after a wait, during which the privileges may have been
@@ -194,6 +210,8 @@ async fn handle_http_request(app: &Arc<AppState>, request: &HttpRequest, payload
     };
     let result = match (at, admitted) {
         (_, Err(overloaded)) => Err(overloaded.into()),
+        // This precedes the 404 for an unknown path, which a client would take for an absent key.
+        _ if let Err(changed) = check_path_header(request) => Err(changed),
         (None, Ok(_)) => Err(ApiError::no_such_path(path)),
         (Some(at), Ok(_share)) if is_read_request(request) && is_blocking_read(request) => observer
             .run_with_trace(Box::pin(cancel_on_disconnect(request, admit_and_handle(app, request, payload, at))))

@@ -15,8 +15,11 @@ export class ApiError extends Error {
 
 /** Sends a request with the options of `fetch`. A `signal` replaces the default timeout. Throws unless it succeeds. */
 export async function request(path, options) {
+  // With this header, the node notices if a proxy has turned the path into that of another key.
+  const headers = { ...options?.headers, "Muster-Path": path.split("?")[0] };
+  const signal = AbortSignal.timeout(DEFAULT_TIMEOUT_MS);
   // A relative URL would inherit any password in the page's URL, and `fetch` rejects URLs with credentials.
-  const response = await fetch(location.origin + path, { signal: AbortSignal.timeout(DEFAULT_TIMEOUT_MS), ...options });
+  const response = await fetch(location.origin + path, { signal, ...options, headers });
   if (!response.ok) {
     const body = await response.json();
     throw new ApiError(response.status, body.error);
