@@ -1,6 +1,7 @@
 """`update`, `increment` and JSON values."""
 
 import asyncio
+import itertools
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -43,30 +44,46 @@ def test_the_lease_and_the_content_type_are_kept(client: Client, key: str) -> No
         assert (updated.text, updated.lease, updated.content_type) == ("ab", lease.id, "text/plain")
 
 
-def test_a_key_whose_lease_ends_meanwhile_is_absent(client: Client, key: str) -> None:
-    lease = client.lease(60)
-    client.put(key, "a", lease=lease)
-
-    def revoke(entry: Entry | None) -> str:
-        lease.revoke()
+def test_a_key_that_ends_meanwhile_returns_only_with_a_ttl(client: Client, key: str) -> None:
+    def end(entry: Entry | None) -> str:
+        client.delete(key)
         return "present" if entry else "absent"
 
-    client.update(key, revoke)
+    client.put(key, "a", ttl=600)
+    with pytest.raises(ConditionFailedError, match="has expired"):
+        client.update(key, end)
+    client.put(key, "a", ttl=600, if_absent=True)
+    client.update(key, end, ttl=600)
     [updated] = client.list(key)
-    assert (updated.text, updated.lease, updated.version) == ("absent", None, 1)
+    assert (updated.text, bool(updated.lease), updated.version) == ("absent", True, 1)
 
 
 def test_a_ttl_keeps_counting_down(client: Client, node: Server, key: str) -> None:
-    client.put(key, "1", ttl=600)
-    assert client.increment(key) == 2
+    client.increment(key, ttl=600)
+    [created] = client.list(key)
+    assert client.increment(key, ttl=6000) == 2
     [updated] = client.list(key)
-    assert 0 < get_json(node.address, f"/leases/{updated.lease}")["remaining_ms"] < 600_000
+    assert updated.lease == created.lease
+    assert 0 < get_json(node.address, f"/leases/{updated.lease}")["remaining_ms"] <= 600_000
 
 
 @pytest.mark.slow
-def test_a_busy_counter_still_expires(client: Client, key: str) -> None:
-    client.put(key, "1", ttl=2)
-    wait_until(lambda: client.increment(key) == 1)
+def test_a_busy_counter_expires_in_every_window(client: Client, key: str) -> None:
+    for _ in range(3):
+        wait_until(lambda: client.increment(key, ttl=1) == 1)
+
+
+def test_the_updates_of_one_client_never_start_over(client: Client, key: str) -> None:
+    rounds = itertools.count()
+    with ThreadPoolExecutor(16) as pool:
+        list(pool.map(lambda _: client.update(key, lambda _: str(next(rounds))), range(16)))
+    assert next(rounds) == 16
+
+
+def test_a_failed_update_lets_the_next_one_run(client: Client, key: str) -> None:
+    with pytest.raises(UnavailableError, match="other updates"):
+        client.update(key, lambda _: str(client.increment(key, timeout=0.05)), timeout=3600)
+    assert client.increment(key) == 1
 
 
 def test_a_lost_response_is_not_counted_twice(proxied: Client, proxy: Proxy, key: str) -> None:

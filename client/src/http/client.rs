@@ -12,6 +12,7 @@ use uuid::Uuid;
 use super::builder::Builder;
 use super::clock::ClockReading;
 use super::error::{Error, FailedAttempt};
+use super::operations::update::UpdateGates;
 use super::routing::discovery::Discovery;
 use super::routing::hedge::HedgeBudget;
 use super::routing::owners::SlotTableCache;
@@ -63,6 +64,7 @@ pub(crate) struct Shared {
     has_any_node_responded: AtomicBool,
     pub(crate) session: WriteSession,
     pub(crate) pin: ClusterPin,
+    pub(crate) update_gates: UpdateGates,
 }
 
 #[derive(Debug, Clone)]
@@ -106,6 +108,7 @@ impl Client {
             has_any_node_responded: AtomicBool::new(false),
             session: WriteSession::default(),
             pin: ClusterPin::default(),
+            update_gates: UpdateGates::default(),
         };
         Self { shared: Arc::new(shared), is_background: false }
     }

@@ -120,14 +120,34 @@ async fn updates_are_atomic_and_keep_the_lifetime_and_the_type_of_a_key() {
     client.put_json("leased", &[1]).lease(lease.id()).await.unwrap();
     client.put_json("expiring", &[1]).ttl(LONG).await.unwrap();
     for key in ["leased", "expiring"] {
+        let before = client.get(key).await.unwrap().unwrap();
         client.update(key, |entry| Ok(entry.unwrap().text()?.replace(']', ",2]"))).await.unwrap();
         let entry = client.get(key).await.unwrap().unwrap();
         assert_eq!((entry.json(), entry.content_type.as_deref()), (Ok([1, 2]), Some("application/json")));
-        assert_eq!(entry.lease == Some(lease.id()), key == "leased");
+        assert_eq!(entry.lease, before.lease);
         let left = client.lease_info(entry.lease.unwrap(), None).await.unwrap().unwrap().remaining_ms;
         assert!((LONG / 2..=LONG).contains(&Duration::from_millis(left)));
         assert!(matches!(client.increment(key, 1).await, Err(Error::InvalidValue(_))));
     }
+
+    // The client's own updates do not make each other start over.
+    let rounds = std::cell::Cell::new(0);
+    let updates = (0..8).map(|_| client.update("rounds", |_| Ok(rounds.replace(rounds.get() + 1).to_string())));
+    futures_util::future::try_join_all(updates).await.unwrap();
+    assert_eq!(rounds.get(), 8);
+
+    // A key that vanishes between the read and the write returns only with a TTL.
+    let vanish = |entry: Option<&muster_client::http::Entry>| {
+        if let Some(entry) = entry {
+            let delete = client.delete(&entry.key).into_future();
+            tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(delete))?;
+        }
+        Ok("new")
+    };
+    assert_eq!(client.update("expiring", vanish).await.unwrap_err(), Error::ConditionFailed { current: None });
+    assert_eq!(client.increment_with_ttl("expiring", 1, LONG).await, Ok(1));
+    assert!(client.update_with_ttl("expiring", LONG, vanish).await.unwrap().created);
+    assert!(client.get("expiring").await.unwrap().unwrap().lease.is_some());
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -4,86 +4,105 @@ import asyncio
 import re
 from collections.abc import Callable
 from dataclasses import replace
-from functools import partial
 from typing import TypeVar, cast
 
 from ._base import EngineUser
-from ._core import arguments, kv, leases
+from ._core import arguments, kv
 from ._core.messages import Request
 from ._core.retry import max_backoff
 from ._core.txn import Operation, txn
-from ._engine.tasks import now
-from ._steps import Job, Steps, call
-from .errors import ConditionFailedError, ConflictError, NotFoundError, UnavailableError
+from ._engine.engine import Engine
+from ._engine.resource import Resource
+from ._engine.tasks import acquire_permit, now
+from ._steps import Job, Steps, call, start
+from .errors import ConditionFailedError, ConflictError, UnavailableError
 from .types import Duration, Entry, Key, PutResult, Value
 
 T = TypeVar("T")
 
 
 def update(
-    client: EngineUser, key: Key, function: Callable[[Entry | None], Value], *, timeout: Duration | None = None
+    client: EngineUser,
+    key: Key,
+    function: Callable[[Entry | None], Value],
+    *,
+    ttl: Duration | None = None,
+    timeout: Duration | None = None,
 ) -> Steps[PutResult]:
-    """Replaces a key's value with the result of `function`, atomically. The key keeps its lease and its content type.
+    """Replaces a key's value with the result of `function`, atomically. The key keeps its expiry and its content type.
 
-    If another client writes the key first, the update starts over after a pause, and calls `function` again. A key with
-    a `ttl` gets the rest of its TTL, and in its last second the update waits, and recreates it without one.
+    If another client writes the key first, the update starts over after a pause, and calls `function` again. This
+    client's own updates of a key run one at a time.
 
     Args:
         key: The key.
         function: Takes the current entry, or `None` if the key is absent. If it raises, nothing is written.
+        ttl: The TTL of the key if this call creates it.
         timeout: The seconds for all rounds together. By default, the client's timeout.
 
     Raises:
-        ConditionFailedError: Other clients kept changing the key until the timeout. Nothing was written.
+        ConditionFailedError: Other clients kept changing the key until the timeout. Or the key had a TTL or a lease
+            and vanished during the call, and there is no `ttl`. Nothing was written.
     """
     engine = client._engine
+    ttl = None if ttl is None else arguments.check_ttl(ttl)
     seconds = kv.optional_timeout(timeout) or engine.cluster.settings.timeout
     deadline = now() + seconds
+    # A round with too little time would turn a clean failure into an unknown outcome.
+    last_start = deadline - min(seconds / 4, 1)
 
     def send(request: Request[T], cluster_id: str | None = None) -> Steps[T]:
         if (time_left := deadline - now()) <= 0:
             raise UnavailableError(f"the update of {key!r} timed out after {seconds:g} s; nothing was written")
         return call(engine, replace(request, timeout=time_left, cluster_id=cluster_id))
 
-    def write(entry: Entry | None, value: Value, cluster_id: str | None) -> Steps[PutResult]:
-        if entry is None:
-            return (yield from send(kv.put(key, value, if_absent=True), cluster_id))
-        put = partial(kv.put, key, value, if_revision=entry.modify_revision, content_type=entry.content_type)
-        if entry.lease is None:
-            return (yield from send(put(), cluster_id))
-        try:
-            # Without an idempotency key, the conflict below would be mistaken for a rejected session.
-            identity = engine.cluster.session.new_idempotency_key()
-            return (yield from send(put(lease=entry.lease, idempotency_key=identity), cluster_id))
-        except ConflictError as error:
-            if error.maybe_applied:
-                raise
-        # The lease stands for the key's own TTL, and no put can name such a lease.
-        ttl = yield from send(leases.time_left(entry.lease))
-        if ttl < arguments.MIN_TTL:
-            raise ConditionFailedError("the key is about to expire; nothing was written")
-        return (yield from send(put(ttl=ttl), cluster_id))
+    def compare_and_swap() -> Steps[PutResult]:
+        failures = 0
+        expires = False
+        while True:
+            # Unlike `get`, a transaction tells a key without a content type from one with the default type.
+            read = yield from send(txn(then=[Operation.get(key)]))
+            entry = cast(Entry | None, read.results[0])
+            cluster_id = engine.cluster.id
+            if entry:
+                expires = entry.lease is not None
+                write = kv.put(
+                    key,
+                    function(entry),
+                    if_revision=entry.modify_revision,
+                    content_type=entry.content_type,
+                    keep_ttl=expires,
+                )
+            elif expires and ttl is None:
+                raise ConditionFailedError(
+                    f"{key!r} has expired or was deleted during the update, and nothing was written; pass ttl to "
+                    "create it again"
+                )
+            else:
+                write = kv.put(key, function(None), if_absent=True, ttl=ttl)
+            try:
+                return (yield from send(write, cluster_id))
+            except ConditionFailedError:
+                pause = max_backoff(failures) * engine.cluster.random.random()
+                if now() + pause >= last_start:
+                    raise
+            yield Job(engine, asyncio.sleep(pause), pause)
+            failures += 1
 
-    failures = 0
-    while True:
-        # Unlike `get`, a transaction tells a key without a content type from one with the default type.
-        read = yield from send(txn(then=[Operation.get(key)]))
-        entry = cast(Entry | None, read.results[0])
-        cluster_id = engine.cluster.id
-        value = function(entry)
-        try:
-            return (yield from write(entry, value, cluster_id))
-        except (ConditionFailedError, NotFoundError) as error:
-            pause = max_backoff(failures) * engine.cluster.random.random()
-            # A round with too little time would turn this clean failure into an unknown outcome.
-            if error.maybe_applied or now() + pause + min(seconds / 4, 1) >= deadline:
-                raise
-        yield Job(engine, asyncio.sleep(pause), pause)
-        failures += 1
+    permit = _UpdatePermit(engine, key, last_start, deadline)
+    try:
+        yield from start(permit)
+        return (yield from compare_and_swap())
+    finally:
+        permit.close_soon()
 
 
-def increment(client: EngineUser, key: Key, by: int = 1, *, timeout: Duration | None = None) -> Steps[int]:
-    """Adds `by` to the decimal integer in a key, like `update`, and returns the sum. An absent key counts as 0.
+def increment(
+    client: EngineUser, key: Key, by: int = 1, *, ttl: Duration | None = None, timeout: Duration | None = None
+) -> Steps[int]:
+    """Adds `by` to the decimal integer in a key, like `update`, and returns the sum.
+
+    An absent key counts as 0, and is created with `ttl`.
 
     Raises:
         ConflictError: The value or the sum is not a signed 64-bit integer.
@@ -99,5 +118,31 @@ def increment(client: EngineUser, key: Key, by: int = 1, *, timeout: Duration | 
         total = int(value) + by
         return str(total)
 
-    yield from update(client, key, add, timeout=timeout)
+    yield from update(client, key, add, ttl=ttl, timeout=timeout)
     return total
+
+
+class _UpdatePermit(Resource):
+    """Makes the client's other updates of a key wait, until it is closed or its own update has timed out."""
+
+    def __init__(self, engine: Engine, key: Key, last_start: float, deadline: float) -> None:
+        super().__init__(engine)
+        self.start_timeout = last_start - now()
+        self._key = arguments.normalize_key(key)
+        self._deadline = deadline
+        self._gate: asyncio.Semaphore | None = None
+
+    async def _start(self) -> None:
+        gate = self.engine.update_gates.setdefault(self._key, asyncio.Semaphore())
+        if not await acquire_permit(gate, self.start_timeout):
+            raise UnavailableError(f"timed out waiting for this client's other updates of {self._key!r}")
+        self._gate = gate
+        self._spawn(self._expire())
+
+    async def _expire(self) -> None:
+        await asyncio.sleep(self._deadline - now())
+        self.close_soon()
+
+    async def _clean_up(self, timeout: float | None) -> None:
+        if self._gate:
+            self._gate.release()

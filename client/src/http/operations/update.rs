@@ -1,31 +1,45 @@
 //! The compare-and-swap loop.
 
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
+use tokio::sync::Mutex as AsyncMutex;
 use tokio::time::{Instant, sleep, timeout_at};
-use uuid::Uuid;
 
 use super::list::entry_from_item;
 use super::read::{Entry, ReadInfo};
+use super::write::Put;
 use crate::api::kv::PutResponse;
 use crate::api::txn::{Operation, OperationResult};
-use crate::api::{ErrorCode, Key, Outcome};
+use crate::api::{FailureKind, Key, Outcome};
 use crate::http::client::{Client, FOREVER};
-use crate::http::error::Error;
+use crate::http::error::{Error, FailedAttempt};
 use crate::http::routing::retry::backoff_delay;
 
-/// The shortest TTL that a node accepts.
-const MIN_TTL: Duration = Duration::from_secs(1);
+/// A lock for each key that the client is updating, so that its own updates do not make each other start over.
+#[derive(Debug, Default)]
+pub(crate) struct UpdateGates(Mutex<HashMap<Key, Weak<AsyncMutex<()>>>>);
+
+impl UpdateGates {
+    fn gate(&self, key: &Key) -> Arc<AsyncMutex<()>> {
+        let mut gates = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        // Forget the finished updates before the table grows.
+        if gates.len() == gates.capacity() {
+            gates.retain(|_, gate| gate.strong_count() > 0);
+        }
+        let gate = gates.get(key).and_then(Weak::upgrade).unwrap_or_default();
+        gates.insert(key.clone(), Arc::downgrade(&gate));
+        gate
+    }
+}
 
 impl Client {
-    /// Replaces a key's value with the result of `function`, atomically. The key keeps its lease and its content type.
+    /// Replaces a key's value with the result of `function`, atomically. The key keeps its expiry and its content type.
     ///
     /// `function` takes the current entry, or `None` if the key is absent. If another client writes the key first, the
     /// update starts over after a pause, so `function` should have no side effects. A write whose outcome is unknown
-    /// ends the update.
-    ///
-    /// A key with a TTL keeps the rest of it, plus the duration of a request. In its last second, the update waits for
-    /// the key to expire, and then creates it again without a TTL.
+    /// ends the update. The updates of a key by this client and its clones run one at a time.
     ///
     /// ```no_run
     /// # async fn example(client: muster_client::Client) -> Result<(), muster_client::Error> {
@@ -39,35 +53,28 @@ impl Client {
     ///
     /// # Errors
     /// - An error of `function`, such as [`Error::InvalidValue`]. Nothing was written.
-    /// - [`Error::ConditionFailed`] if other clients kept changing the key for the client's whole timeout.
+    /// - [`Error::ConditionFailed`] if other clients kept changing the key for the client's whole timeout, or
+    ///   if the key had a TTL or a lease and vanished during the call. See [`Self::update_with_ttl`].
     /// - The errors of [`Self::put`].
     pub async fn update<V: Into<Vec<u8>>>(
         &self,
         key: impl Into<Key>,
-        mut function: impl FnMut(Option<&Entry>) -> Result<V, Error>,
+        function: impl FnMut(Option<&Entry>) -> Result<V, Error>,
     ) -> Result<PutResponse, Error> {
-        let key = Key::new(key)?;
-        let timeout = self.shared.settings.timeout.min(FOREVER);
-        let deadline = Instant::now() + timeout;
-        // A round with too little time would turn a clean failure into an unknown outcome.
-        let last_start = deadline - (timeout / 4).min(Duration::from_secs(1));
-        let mut failures = 0;
-        loop {
-            let entry = self.read_for_update(&key, deadline).await?;
-            let value = function(entry.as_ref())?.into();
-            let error = match self.write_if_unchanged(&key, entry, value, deadline).await {
-                Ok(written) => return Ok(written),
-                Err(error) => error,
-            };
-            // `NotFound` means that the key's lease has just ended.
-            let has_changed = matches!(error.code(), Some(ErrorCode::ConditionFailed | ErrorCode::NotFound));
-            let pause = backoff_delay(failures, rand::random(), None, Duration::ZERO);
-            if !has_changed || error.outcome() == Outcome::Unknown || Instant::now() + pause >= last_start {
-                return Err(error);
-            }
-            sleep(pause).await;
-            failures += 1;
-        }
+        self.compare_and_swap(key.into(), None, function).await
+    }
+
+    /// Like [`Self::update`], but creates the key with `ttl` if it is absent or expires during the call.
+    ///
+    /// # Errors
+    /// As for [`Self::update`].
+    pub async fn update_with_ttl<V: Into<Vec<u8>>>(
+        &self,
+        key: impl Into<Key>,
+        ttl: Duration,
+        function: impl FnMut(Option<&Entry>) -> Result<V, Error>,
+    ) -> Result<PutResponse, Error> {
+        self.compare_and_swap(key.into(), Some(ttl), function).await
     }
 
     /// Adds `by` to the decimal integer in a key, and returns the sum. An absent key counts as 0.
@@ -75,7 +82,19 @@ impl Client {
     /// # Errors
     /// As for [`Self::update`], and [`Error::InvalidValue`] if the value or the sum is not a signed 64-bit integer.
     pub async fn increment(&self, key: impl Into<Key>, by: i64) -> Result<i64, Error> {
-        let key = key.into();
+        self.add(key.into(), by, None).await
+    }
+
+    /// Like [`Self::increment`], but creates the key with `ttl` if it is absent or expires during the call. This counts
+    /// the requests in one window of a rate limiter.
+    ///
+    /// # Errors
+    /// As for [`Self::increment`].
+    pub async fn increment_with_ttl(&self, key: impl Into<Key>, by: i64, ttl: Duration) -> Result<i64, Error> {
+        self.add(key.into(), by, Some(ttl)).await
+    }
+
+    async fn add(&self, key: Key, by: i64, ttl: Option<Duration>) -> Result<i64, Error> {
         let mut sum = 0;
         let add = |entry: Option<&Entry>| {
             let current = entry.map_or(Some(0), |entry| entry.text().ok()?.trim().parse::<i64>().ok());
@@ -83,8 +102,43 @@ impl Client {
             sum = current.and_then(|current| current.checked_add(by)).ok_or_else(invalid)?;
             Ok(sum.to_string())
         };
-        self.update(&key, add).await?;
+        self.compare_and_swap(key.clone(), ttl, add).await?;
         Ok(sum)
+    }
+
+    async fn compare_and_swap<V: Into<Vec<u8>>>(
+        &self,
+        key: Key,
+        ttl: Option<Duration>,
+        mut function: impl FnMut(Option<&Entry>) -> Result<V, Error>,
+    ) -> Result<PutResponse, Error> {
+        let key = Key::new(key)?;
+        let timeout = self.shared.settings.timeout.min(FOREVER);
+        let deadline = Instant::now() + timeout;
+        // A round with too little time would turn a clean failure into an unknown outcome.
+        let last_start = deadline - (timeout / 4).min(Duration::from_secs(1));
+        let gate = self.shared.update_gates.gate(&key);
+        let Ok(_permit) = timeout_at(last_start, gate.lock()).await else {
+            let reason = format!("timed out waiting for this client's other updates of `{key}`");
+            let attempt = FailedAttempt { endpoint: self.endpoints().join(", "), reason, kind: FailureKind::Timeout };
+            return Err(Error::NoResponse { outcome: Outcome::NotApplied, tried: vec![attempt] });
+        };
+        let mut failures = 0;
+        let mut expires = false;
+        loop {
+            let entry = self.read_for_update(&key, deadline).await?;
+            if entry.is_none() && expires && ttl.is_none() {
+                return Err(Error::ConditionFailed { current: None });
+            }
+            expires = entry.as_ref().is_some_and(|entry| entry.lease.is_some());
+            let put = self.put(&key, function(entry.as_ref())?).timeout(time_until(deadline));
+            let pause = backoff_delay(failures, rand::random(), None, Duration::ZERO);
+            match if_unchanged(put, entry, ttl).await {
+                Err(Error::ConditionFailed { .. }) if Instant::now() + pause < last_start => sleep(pause).await,
+                result => return result,
+            }
+            failures += 1;
+        }
     }
 
     /// Reads through a transaction, which unlike `get` tells a key without a content type from one with the default.
@@ -93,34 +147,22 @@ impl Client {
         let Some(OperationResult::Get(Some(item))) = read.results.pop() else { return Ok(None) };
         Ok(Some(entry_from_item(item, ReadInfo { revision: read.revision, ..ReadInfo::default() })))
     }
+}
 
-    async fn write_if_unchanged(
-        &self,
-        key: &Key,
-        entry: Option<Entry>,
-        value: Vec<u8>,
-        deadline: Instant,
-    ) -> Result<PutResponse, Error> {
-        let mut put = self.put(key, value).timeout(time_until(deadline));
-        let Some(entry) = entry else { return put.if_absent().await };
-        put = put.if_revision(entry.modify_revision);
-        if let Some(content_type) = entry.content_type {
-            put = put.content_type(content_type);
-        }
-        let Some(lease) = entry.lease else { return put.await };
-        // A key that was written with a TTL has a private lease, and a put that names it gets a conflict. Without an
-        // idempotency key, the client would take that conflict for a rejected session.
-        match put.clone().lease(lease).idempotency_key(Uuid::new_v4()).await {
-            Err(error) if error.code() == Some(ErrorCode::Conflict) && error.outcome() == Outcome::NotApplied => {}
-            result => return result,
-        }
-        let lookup_deadline = Instant::now() + time_until(deadline) / 2;
-        let info = timeout_at(lookup_deadline, self.lease_info(lease, None)).await.unwrap_or(Ok(None))?;
-        match info.map(|info| Duration::from_millis(info.remaining_ms)) {
-            Some(ttl) if ttl >= MIN_TTL => put.ttl(ttl).timeout(time_until(deadline)).await,
-            Some(_) | None => Err(Error::ConditionFailed { current: Some(entry.modify_revision) }),
-        }
+/// Makes `put` replace only the value of `entry`, or create the key with `ttl` if there is no entry.
+fn if_unchanged(mut put: Put, entry: Option<Entry>, ttl: Option<Duration>) -> Put {
+    let entry = match (entry, ttl) {
+        (None, None) => return put.if_absent(),
+        (None, Some(ttl)) => return put.if_absent().ttl(ttl),
+        (Some(entry), _) => entry,
+    };
+    if let Some(content_type) = entry.content_type {
+        put = put.content_type(content_type);
     }
+    if entry.lease.is_some() {
+        put = put.keep_ttl();
+    }
+    put.if_revision(entry.modify_revision)
 }
 
 fn time_until(deadline: Instant) -> Duration {

@@ -389,6 +389,12 @@ impl Put {
         self
     }
 
+    /// Keeps the key's TTL or lease, instead of [`Self::ttl`] or [`Self::lease`]. The key must exist.
+    pub fn keep_ttl(mut self) -> Self {
+        self.write.add_query_param("keep_ttl", true);
+        self
+    }
+
     /// Attaches the key to a lease, so that it is deleted when the lease ends. See [`Client::lease`].
     pub fn lease(mut self, lease: LeaseId) -> Self {
         self.write.add_query_param("lease", lease);

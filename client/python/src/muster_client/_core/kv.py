@@ -69,6 +69,7 @@ def put(
     if_exists: bool = False,
     ttl: Duration | None = None,
     lease: HasLeaseId | str | None = None,
+    keep_ttl: bool = False,
     content_type: str | None = None,
     idempotency_key: str | None = None,
     timeout: Duration | None = None,
@@ -84,6 +85,7 @@ def put(
         if_exists: Writes only if the key exists.
         ttl: Deletes the key this many seconds after the write, at least 1.
         lease: Deletes the key when this lease ends.
+        keep_ttl: Keeps the key's TTL or lease, instead of `ttl` or `lease`. The key must exist.
         content_type: The media type that readers receive, such as `application/json`.
         idempotency_key: For ten minutes, the same write with the same key returns the first outcome and changes
             nothing, even if another process sends it. Up to 128 printable ASCII characters.
@@ -99,7 +101,7 @@ def put(
     return Request(
         method="PUT",
         path=f"/kv/{arguments.quote_key(key)}",
-        query=arguments.format_expiry(ttl, lease),
+        query={**arguments.format_expiry(ttl, lease), "keep_ttl": bool(keep_ttl)},
         headers=headers,
         body=body,
         kind=Kind.WRITE,

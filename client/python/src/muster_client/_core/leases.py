@@ -72,15 +72,6 @@ def renew(lease: Grant) -> Request[bool]:
     )
 
 
-def time_left(lease_id: str) -> Request[float]:
-    """Returns the seconds until a lease expires, or 0 if it has ended."""
-    return Request(
-        path=f"/leases/{lease_id}",
-        to_leader=True,
-        decode=lambda response: 0 if response.status == 404 else response.json()["remaining_ms"] / 1000,
-    )
-
-
 def revoke(lease: Grant, timeout: float | None) -> Request[int]:
     """Ends a lease, and returns how many keys that deleted."""
     return Request(

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import logging
+import weakref
 from dataclasses import replace
 from random import SystemRandom
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -46,6 +47,7 @@ class Engine:
         self.transport = Transport(settings, credentials)
         self.discovery = Discovery(self.cluster, self.transport)
         self.resources: set[Resource] = set()
+        self.update_gates: weakref.WeakValueDictionary[str, asyncio.Semaphore] = weakref.WeakValueDictionary()
         self.is_closed = False
         self._credentials = credentials
         self._permits = asyncio.Semaphore(MAX_CONCURRENT_CALLS)
