@@ -222,3 +222,12 @@ def test_an_observer_sees_that_a_restored_cluster_has_no_leader(servers: Servers
         assert next(leaders)
         replace_cluster(node, tmp_path / "backup")
         assert next(leaders) is None
+
+
+@pytest.mark.slow
+def test_a_dropped_lock_is_logged_and_stays_held(client: Client, key: str, caplog: pytest.LogCaptureFixture) -> None:
+    client.lock(key + "released").release()
+    client.lock(key, ttl=60)
+    wait_until(lambda: f"lock {key!r} is held, but nothing refers to it" in caplog.text)
+    assert client.holder(key)
+    assert key + "released" not in caplog.text

@@ -48,8 +48,10 @@ class Handle(Generic[R]):
 
     @classmethod
     def _open(cls, resource: R) -> "Steps[Self]":
+        # The handle comes first, so that its finalizer also runs after an interrupt that follows the start.
+        handle = cls(resource)
         yield from start(resource)
-        return cls(resource)
+        return handle
 
     @property
     def _resource(self) -> R:
@@ -142,6 +144,10 @@ class BaseLock(BaseLease[LockKeeper]):
     """The state of a lock."""
 
     _advice = "for a lock that can be stored, shared and used repeatedly, call client.mutex(name)"
+
+    def __init__(self, resource: LockKeeper) -> None:
+        super().__init__(resource)
+        weakref.finalize(self, resource.report_dropped).atexit = False
 
     @property
     def token(self) -> int:

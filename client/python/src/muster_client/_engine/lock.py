@@ -2,6 +2,8 @@
 
 import asyncio
 import contextlib
+import logging
+import sys
 import threading
 from collections.abc import Callable
 from dataclasses import replace
@@ -16,8 +18,10 @@ from ..types import Duration, Holder, Key, TxnResult, Value
 from .engine import Engine
 from .lease import RETRY_PAUSE, LeaseKeeper
 from .resource import CLEANUP_TIMEOUT
-from .tasks import acquire_permit, now
+from .tasks import acquire_permit, now, spawn
 from .watch import EventStream
+
+logger = logging.getLogger("muster_client")
 
 
 class LockKeeper(LeaseKeeper):
@@ -40,6 +44,21 @@ class LockKeeper(LeaseKeeper):
         self.closes_at_exit = not threading.current_thread().daemon
         # Even a lock that is free takes a few requests, so a short wait alone would be too short.
         self.start_timeout = wait + engine.cluster.settings.attempt_timeout
+
+    def report_dropped(self) -> None:
+        """Logs that the application has no way left to release the lock. Any thread may call it."""
+
+        async def warn() -> None:
+            # A release may be on its way, for example from a generator that is collected together with the lock.
+            await asyncio.sleep(CLEANUP_TIMEOUT)
+            if self.remaining > 0:
+                logger.warning(
+                    "lock %r is held, but nothing refers to it any more; it stays held until the client is closed",
+                    self._name,
+                )
+
+        if not self.is_closed and not sys.is_finalizing():
+            self.engine.thread.call_soon(lambda: spawn(warn()))
 
     async def _start(self) -> None:
         deadline = now() + self._wait
