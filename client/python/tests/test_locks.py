@@ -231,3 +231,11 @@ def test_a_dropped_lock_is_logged_and_stays_held(client: Client, key: str, caplo
     wait_until(lambda: f"lock {key!r} is held, but nothing refers to it" in caplog.text)
     assert client.holder(key)
     assert key + "released" not in caplog.text
+
+
+def test_a_mutex_stands_in_for_a_threading_lock(client: Client, key: str) -> None:
+    mutex = client.mutex(key)
+    assert mutex.acquire(True, -1)
+    assert mutex.locked()
+    mutex.release()
+    assert not mutex.locked()

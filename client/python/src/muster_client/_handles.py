@@ -178,6 +178,11 @@ class BaseMutex(Generic[Held]):
         self._gates: dict[Engine, asyncio.Semaphore] = {}
         self._held: Held | None = None
 
+    def locked(self) -> bool:
+        """Returns whether this process has acquired this mutex. To ask about other processes, call `holder`."""
+        held = self._held
+        return held is not None and not held._resource.engine.thread.is_inherited
+
     def _enter(self, **options: Any) -> Steps[Held]:
         engine = self._engine.in_this_process()
         keeper = open_lock(engine, self._name, **self._options | options)
@@ -199,9 +204,14 @@ class BaseMutex(Generic[Held]):
                 engine.thread.call_soon(self._gates[engine].release)
 
     def _acquire(self, blocking: bool = True, timeout: Duration | None = None) -> Steps[bool]:
-        """Acquires the lock. Returns false if it is not free within `timeout`, or at once without `blocking`."""
+        """Acquires the lock. Returns false if it is not free within `timeout`, or at once without `blocking`.
+
+        As for `threading.Lock`, a timeout of -1 means no limit.
+        """
         if timeout is None:
             timeout = self._options.get("timeout")
+        elif timeout == -1:
+            timeout = None
         try:
             yield from self._enter(timeout=timeout if blocking else 0)
         except LockTimeoutError:
