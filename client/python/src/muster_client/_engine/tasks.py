@@ -98,7 +98,11 @@ async def run_in_thread(function: Callable[[], T]) -> T:
         except Exception as error:
             loop.call_soon_threadsafe(outcomes.put_nowait, error)
 
-    start_thread(run_and_report)
+    try:
+        start_thread(run_and_report)
+    except RuntimeError:
+        # Python 3.12.0 to 3.12.2 start no threads during `atexit`.
+        return function()
     outcome = await outcomes.get()
     if isinstance(outcome, Exception):
         raise outcome

@@ -159,3 +159,7 @@ _threads = {0: IoThread()}
 
 if sys.platform != "win32":
     os.register_at_fork(before=lambda: current_thread().pause(), after_in_parent=lambda: current_thread().resume())
+
+# These releases start no threads during `atexit`, where a program may make its first call.
+if (3, 12) <= sys.version_info < (3, 12, 3):
+    current_thread().call_soon(lambda: None)
