@@ -3,7 +3,9 @@
 from pathlib import Path
 
 import pytest
-from harness import BIN_DIR
+from harness import BIN_DIR, Server
+
+from muster_client import Client
 
 TESTS = """
 import pytest
@@ -33,3 +35,56 @@ def test_a_missing_program_is_explained(pytester: pytest.Pytester, monkeypatch: 
     result = run_tests(pytester, monkeypatch, pytester.path)
     result.assert_outcomes(errors=2)
     result.stdout.fnmatch_lines(["muster-node is not in MUSTER_BIN_DIR=*; install Muster*"])
+
+
+APPLICATION_TESTS = """
+import os
+import pytest
+from muster_client import Client, UnavailableError
+
+KEY = os.environ["KEY"]
+clients = [Client(), Client(os.environ["MUSTER_ENDPOINT"]), Client(trust_env=False), Client("localhost:8050")]
+mutex = clients[0].mutex(KEY)
+cache = clients[0].cache(KEY)
+cache.ready(60)
+
+@pytest.fixture(scope="module")
+def wider():
+    with pytest.raises(UnavailableError):
+        clients[0].delete(KEY)
+
+@pytest.fixture
+def reset():
+    clients[0].delete(KEY)
+    yield
+    clients[0].delete(KEY)
+
+@pytest.mark.parametrize("run", range(2))
+def test_with_the_fixture(wider, reset, muster_client, run):
+    assert not cache.ready(60)
+    assert [client.increment(KEY) for client in clients] == [1, 2, 3, 4]
+    assert cache.wait_for(clients[-1].revision, 60)[KEY].text == "4"
+    with mutex:
+        assert muster_client.holder(KEY)
+
+def test_without_the_fixture():
+    assert clients[0].get(KEY).text == Client().get(KEY).text == cache.snapshot()[KEY].text == "real"
+"""
+
+
+@pytest.mark.slow
+def test_clients_from_the_import_leave_the_real_cluster_alone(
+    pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch, node: Server, client: Client, key: str, tmp_path: Path
+) -> None:
+    client.put(key, "real")
+    for name, value in {
+        "MUSTER_BIN_DIR": BIN_DIR,
+        "MUSTER_ENDPOINT": node.address,
+        "KEY": key,
+        "TMPDIR": tmp_path,
+    }.items():
+        monkeypatch.setenv(name, str(value))
+    pytester.makeconftest('pytest_plugins = ["muster_client.testing"]')
+    pytester.makepyfile(APPLICATION_TESTS)
+    pytester.runpytest_subprocess().assert_outcomes(passed=3)
+    assert [*tmp_path.iterdir(), *pytester.path.rglob("data")] == []

@@ -86,6 +86,7 @@ class BaseClient(EngineUser):
         """
         environment = _config.Environment(os.environ if trust_env else {})
         ca, cert, key = _config.resolve_certificates(environment, profile, ca, cert, key)
+        has_implicit_addresses = endpoints is None and registries is None
         nodes, registries, scheme = _config.resolve_addresses(
             environment, endpoints, registries, needs_tls=bool(ca or cert)
         )
@@ -99,6 +100,7 @@ class BaseClient(EngineUser):
             cluster=_config.check_cluster_name(environment.get("cluster") or "muster" if cluster is None else cluster),
             scheme=scheme,
             discovery=discovery,
+            has_implicit_addresses=has_implicit_addresses,
             wait_for_ready=wait_for_ready,
             timeout=arguments.check_timeout(timeout),
             attempt_timeout=arguments.check_timeout(attempt_timeout, "attempt_timeout"),

@@ -3,24 +3,48 @@
     pytest_plugins = ["muster_client.testing"]
 
 They need the program `muster-node`, in the directory that `MUSTER_BIN_DIR` names, or else on the `PATH`.
+
+During such a test, a client whose address is the default or comes from the environment uses the test's node instead,
+whenever it was created. Other tests are not affected.
 """
 
+import contextlib
 import os
 import shutil
 import socket
 import subprocess
-from collections.abc import Iterator
+import tempfile
+from collections.abc import Generator, Iterator
+from pathlib import Path
 
 import pytest
 
-from . import Client, UnavailableError
+from . import Client, InvalidArgumentError, UnavailableError, _config
+from ._engine.engine import Engine
 from ._engine.tasks import now
 
 START_TIMEOUT = 60.0
+NOWHERE = "127.0.0.1:1"
+"""The address for the parts of a test that run without its node: the fixtures of a wider scope."""
+
+
+@pytest.hookimpl(hookwrapper=True)
+def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, None]:
+    """Keeps the whole setup and teardown of a test away from real clusters."""
+    uses_node = "muster_endpoint" in getattr(item, "fixturenames", ())
+    with _divert_clients(NOWHERE) if uses_node else contextlib.nullcontext():
+        yield
+
+
+@pytest.fixture(autouse=True)
+def _start_muster_first(request: pytest.FixtureRequest) -> None:
+    """Lets the test's other fixtures use its node too, whatever their order."""
+    if "muster_endpoint" in request.fixturenames:
+        request.getfixturevalue("muster_endpoint")
 
 
 @pytest.fixture
-def muster_endpoint(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
+def muster_endpoint() -> Iterator[str]:
     """The address of a new node. It is also in `MUSTER_ENDPOINT`, and all other `MUSTER_*` settings are unset."""
     bin_dir = os.environ.get("MUSTER_BIN_DIR") or None
     if not (program := shutil.which("muster-node", path=bin_dir)):
@@ -28,23 +52,21 @@ def muster_endpoint(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytes
         pytest.fail(
             f"muster-node is not {searched}; install Muster, or set MUSTER_BIN_DIR to its directory", pytrace=False
         )
-    for name in [name for name in os.environ if name.startswith("MUSTER_") and name != "MUSTER_BIN_DIR"]:
-        monkeypatch.delenv(name)
-
     with socket.create_server(("127.0.0.1", 0)) as first, socket.create_server(("127.0.0.1", 0)) as second:
         endpoint, peer = (f"127.0.0.1:{listener.getsockname()[1]}" for listener in (first, second))
-    log = tmp_path_factory.mktemp("muster") / "log"
-    command = [program, "--data-dir", str(log.with_name("data")), "--http", endpoint, "--peer", peer]
-    with log.open("wb") as output, subprocess.Popen(command, stdout=output, stderr=output) as node:
-        try:
-            deadline = now() + START_TIMEOUT
-            while not _is_ready(endpoint):
-                if node.poll() is not None or now() > deadline:
-                    pytest.fail(f"muster-node did not start:\n{log.read_text()}", pytrace=False)
-            monkeypatch.setenv("MUSTER_ENDPOINT", endpoint)
-            yield endpoint
-        finally:
-            node.kill()
+    with contextlib.ExitStack() as stack:
+        log = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="muster-")), "log")
+        output = stack.enter_context(log.open("wb"))
+        command = [program, "--data-dir", str(log.with_name("data")), "--http", endpoint, "--peer", peer]
+        environment = {name: value for name, value in os.environ.items() if not name.startswith("MUSTER_")}
+        node = stack.enter_context(subprocess.Popen(command, stdout=output, stderr=output, env=environment))
+        stack.callback(node.kill)
+        stack.enter_context(_divert_clients(endpoint))
+        deadline = now() + START_TIMEOUT
+        while not _is_ready(endpoint):
+            if node.poll() is not None or now() > deadline:
+                pytest.fail(f"muster-node did not start:\n{log.read_text()}", pytrace=False)
+        yield endpoint
 
 
 @pytest.fixture
@@ -52,6 +74,48 @@ def muster_client(muster_endpoint: str) -> Iterator[Client]:
     """A client of the test's node."""
     with Client(muster_endpoint) as client:
         yield client
+
+
+@contextlib.contextmanager
+def _divert_clients(endpoint: str) -> Iterator[None]:
+    """Sends the calls of every client that may belong to a real cluster to `endpoint`."""
+    real_addresses = _find_real_addresses()
+    outer = Engine.find_stand_in
+    stand_ins: dict[Engine, Client] = {}
+
+    def find_stand_in(engine: Engine) -> Engine | None:
+        settings = engine.cluster.settings
+        addresses = {url.partition("://")[2] for url in settings.endpoints + settings.registries}
+        if engine.is_closed or addresses == {endpoint}:
+            return None
+        if not (settings.has_implicit_addresses or addresses & real_addresses or (outer and outer(engine))):
+            return None
+        if engine not in stand_ins:
+            client = Client(
+                endpoint, timeout=settings.timeout, attempt_timeout=settings.attempt_timeout, trust_env=False
+            )
+            stand_ins.setdefault(engine, client)
+        return stand_ins[engine]._first_engine
+
+    with pytest.MonkeyPatch.context() as patch:
+        for name in [name for name in os.environ if name.startswith("MUSTER_") and name != "MUSTER_BIN_DIR"]:
+            patch.delenv(name)
+        patch.setenv("MUSTER_ENDPOINT", endpoint)
+        patch.setattr(Engine, "find_stand_in", find_stand_in)
+        try:
+            yield
+        finally:
+            for client in list(stand_ins.values()):
+                client.close()
+
+
+def _find_real_addresses() -> set[str]:
+    """Returns the default address and the addresses in the environment, which a program may also pass as arguments."""
+    addresses = {_config.DEFAULT_ENDPOINT, "localhost:8050", "[::1]:8050"}
+    with contextlib.suppress(InvalidArgumentError):
+        nodes, registries, _ = _config.resolve_addresses(_config.Environment(os.environ), None, None, needs_tls=False)
+        addresses |= {url.partition("://")[2] for url in nodes + registries}
+    return addresses
 
 
 def _is_ready(endpoint: str) -> bool:

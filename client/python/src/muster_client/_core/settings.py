@@ -13,6 +13,7 @@ class Settings:
 
     Attributes:
         scheme: The scheme of discovered addresses.
+        has_implicit_addresses: Whether the addresses come from the environment or are the default.
         authorization: The `Authorization` header for nodes. Registries never get it.
     """
 
@@ -21,6 +22,7 @@ class Settings:
     cluster: str = "muster"
     scheme: str = "http"
     discovery: bool = True
+    has_implicit_addresses: bool = False
     wait_for_ready: bool = False
     timeout: float = 10.0
     attempt_timeout: float = 2.0

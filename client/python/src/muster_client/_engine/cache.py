@@ -58,9 +58,12 @@ class CacheFeeder(Resource):
         if engine is self.engine or self._closing:
             return self
         if engine not in self._successors:
-            latest = [self, *self._successors.values()][-1]
-            successor = CacheFeeder(engine, self.prefix, self._file, may_be_emptied=self._may_be_emptied)
-            successor.state = replace(latest.state.with_failure(None), has_listed=False)
+            # A test's node shares neither the contents nor the file with the real cluster.
+            file = None if self.engine.stand_in else self._file
+            successor = CacheFeeder(engine, self.prefix, file, may_be_emptied=self._may_be_emptied)
+            feeders = [self, *self._successors.values()]
+            if ancestors := [it for it in feeders if it.engine.cluster.settings is engine.cluster.settings]:
+                successor.state = replace(ancestors[-1].state.with_failure(None), has_listed=False)
             successor.catching_up_until = now() + engine.cluster.settings.attempt_timeout
             if self._successors.setdefault(engine, successor) is successor:
                 engine.thread.call_soon(lambda: spawn(successor._start_after_fork()))

@@ -4,9 +4,10 @@ import asyncio
 import contextlib
 import logging
 import weakref
+from collections.abc import Callable
 from dataclasses import replace
 from random import SystemRandom
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
 
 from .._core import paging
 from .._core.call import Attempt, Call
@@ -38,7 +39,10 @@ class Engine:
 
     Attributes:
         is_closed: Whether the client accepts no new work.
+        find_stand_in: Set by the pytest fixtures. Returns the engine that replaces a given engine during the test.
     """
+
+    find_stand_in: ClassVar["Callable[[Engine], Engine | None] | None"] = None
 
     def __init__(self, settings: Settings, credentials: Credentials) -> None:
         check_threads_can_run()
@@ -56,8 +60,16 @@ class Engine:
         self._is_disconnected = False
         self._successors: dict[object, Engine] = {}
 
+    @property
+    def stand_in(self) -> "Engine | None":
+        """The engine that replaces this engine during the current test, if there is one."""
+        find = Engine.find_stand_in
+        return find(self) if find else None
+
     def in_this_process(self) -> "Engine":
         """Returns this engine, or after `fork()` its successor, which has a new session. Any thread may call it."""
+        if stand_in := self.stand_in:
+            return stand_in.in_this_process()
         if not self.thread.is_inherited:
             return self
         if current_thread() not in self._successors:
@@ -133,6 +145,9 @@ class Engine:
             while True:
                 if self._is_disconnected:
                     raise ClosedError("the client was closed during the call", maybe_applied=call.maybe_applied)
+                if self.stand_in:
+                    message = "this object belongs to a real cluster, which a test with Muster's fixtures cannot reach"
+                    raise UnavailableError(message, maybe_applied=call.maybe_applied)
                 if attempt := call.poll_attempt(now()):
                     running[spawn(send(attempt))] = attempt
                 if not running:
