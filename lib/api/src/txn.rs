@@ -148,6 +148,8 @@ pub struct Put {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+// In generated clients, the name `List` would hide the list type of the language.
+#[cfg_attr(feature = "openapi", schema(as = ListArguments))]
 pub struct List {
     /// Only keys with this prefix.
     pub prefix: Key,

@@ -8,7 +8,7 @@ use serde_json::Value;
 use utoipa::OpenApi;
 use utoipa::openapi::path::Operation;
 use utoipa::openapi::security::{Http, HttpAuthScheme, SecurityScheme};
-use utoipa::openapi::{self, Components, Ref, RefOr, Schema};
+use utoipa::openapi::{self, Components, ObjectBuilder, Ref, RefOr, Schema};
 
 use super::responses;
 use crate::api::gate::PrivilegeLevel;
@@ -43,6 +43,7 @@ fn generate() -> openapi::OpenApi {
     let mut api = Frame::openapi().merge_from(Operations::openapi());
     let components = api.components.as_mut().unwrap();
     responses::register(components);
+    merge_variants(components, "OperationResult");
     name_variants(components);
     components.add_security_schemes_from_iter([
         ("password", SecurityScheme::Http(Http::new(HttpAuthScheme::Basic))),
@@ -65,6 +66,19 @@ fn generate() -> openapi::OpenApi {
     }
     add_info_and_components(&mut api, "Muster, client port of a node", INTRODUCTION);
     api
+}
+
+/// Describes an enum as one object with exactly one of several properties. The clients of OpenAPI Generator cannot
+/// tell a missing property from `null`, so in a `oneOf`, a nullable variant would match all other variants too.
+fn merge_variants(components: &mut Components, name: &str) {
+    let Some(RefOr::T(Schema::OneOf(choice))) = components.schemas.remove(name) else { panic!("{name} is no enum") };
+    let mut merged =
+        ObjectBuilder::new().description(choice.description).min_properties(Some(1)).max_properties(Some(1)).build();
+    for variant in choice.items {
+        let RefOr::T(Schema::Object(object)) = variant else { panic!("a variant of {name} has no data") };
+        merged.properties.extend(object.properties);
+    }
+    components.schemas.insert(name.to_owned(), merged.into());
 }
 
 /// Gives each enum variant that carries data its own named schema. For example, the variant `put` of `Operation`
