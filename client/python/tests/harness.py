@@ -187,6 +187,8 @@ class Proxy:
     """Forwards TCP connections to a node, and injects faults.
 
     Attributes:
+        delay: The seconds by which each part of a response is late.
+        upload_rate: The bytes per second that all requests share.
         lose_responses: How many of the next responses to replace with a closed connection.
         cut_after: Closes a connection once it has forwarded this many bytes of responses.
         flowing: While it is clear, responses are held back, and the connections stay open.
@@ -194,7 +196,10 @@ class Proxy:
         faults: How often a connection was closed on purpose.
     """
 
-    def __init__(self, target: str, host: str = "127.0.0.1") -> None:
+    def __init__(self, target: str, host: str = "127.0.0.1", port: int = 0) -> None:
+        self.delay = 0.0
+        self.upload_rate: int | None = None
+        self._uplink = threading.Lock()
         self.lose_responses = 0
         self.cut_after: int | None = None
         self.flowing = threading.Event()
@@ -204,9 +209,9 @@ class Proxy:
         self._silenced: list[socket.socket] = []
         self.requests = bytearray()
         self.dropped = bytearray()
-        target_host, _, port = target.partition(":")
-        self._target = (target_host, int(port))
-        self._listener = socket.create_server((host, 0))
+        target_host, _, target_port = target.partition(":")
+        self._target = (target_host, int(target_port))
+        self._listener = socket.create_server((host, port))
         self._sockets = [self._listener]
         self.address = f"{host}:{self._listener.getsockname()[1]}"
         threading.Thread(target=self._accept_connections, daemon=True).start()
@@ -231,7 +236,10 @@ class Proxy:
 
     def _forward_requests(self, client: socket.socket, node: socket.socket) -> None:
         with contextlib.suppress(OSError):
-            while data := client.recv(65536):
+            while data := client.recv(4096 if self.upload_rate else 65536):
+                if self.upload_rate:
+                    with self._uplink:
+                        time.sleep(len(data) / self.upload_rate)
                 self.requests += data
                 if self.is_dropping_requests or client in self._silenced:
                     self.dropped += data
@@ -243,6 +251,7 @@ class Proxy:
         forwarded = 0
         with contextlib.suppress(OSError):
             while data := node.recv(65536):
+                time.sleep(self.delay)
                 self.flowing.wait()
                 if self.lose_responses:
                     self.lose_responses -= 1

@@ -8,6 +8,8 @@ mod outgoing;
 mod pool;
 mod resolver;
 pub(crate) mod target;
+#[cfg(test)]
+mod tests;
 
 use std::collections::HashMap;
 use std::net::SocketAddr;

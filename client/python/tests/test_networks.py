@@ -1,0 +1,303 @@
+"""Slow networks and proxies. Most tests run both this client and the CLI, which stands for the Rust client."""
+
+import contextlib
+import os
+import re
+import shutil
+import socket
+import socketserver
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+from harness import (
+    BIN_DIR,
+    PACKAGE_DIR,
+    TIMEOUT,
+    FakeServer,
+    Proxy,
+    Server,
+    Servers,
+    free_address,
+    http_get,
+    http_response,
+    run_muster,
+    wait_until,
+)
+
+from muster_client import Client, RefusedError, UnavailableError
+
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="needs all of 127.0.0.0/8")]
+
+PUT = """
+import sys, muster_client
+try:
+    muster_client.Client().put(sys.argv[1], sys.stdin.read())
+except muster_client.MusterError as error:
+    print(error, file=sys.stderr)
+    sys.exit(6 if error.maybe_applied else 1)
+"""
+OUTCOME_UNKNOWN = 6
+
+
+class Writer:
+    """A program that writes a key. Its settings are the `MUSTER_*` variables."""
+
+    def __init__(self, command: list[str]) -> None:
+        self.command = command
+
+    def put(self, key: str, value: str = "v", **settings: str) -> str:
+        """Returns the error, which is empty after a success. The outcome must be known."""
+        settings = {"timeout": "30s", "no_discovery": "true", **settings}
+        environment = os.environ | {f"MUSTER_{name.upper()}": setting for name, setting in settings.items()}
+        ended = subprocess.run([*self.command, key], input=value, env=environment, text=True, capture_output=True)
+        assert ended.returncode != OUTCOME_UNKNOWN, ended.stderr
+        return ended.stderr if ended.returncode else ""
+
+
+class NameServer(socketserver.ThreadingUDPServer):
+    """Responds to each query for IPv4 addresses with `addresses`, after `delay` seconds."""
+
+    daemon_threads = True
+    delay = 0.0
+    addresses: tuple[str, ...] = ("127.0.0.1",)
+
+    def finish_request(self, request: Any, client_address: Any) -> None:
+        query, listener = request
+        addresses = self.addresses if query.endswith(b"\0\1\0\1") else ()
+        head = query[:2] + bytes([0x81, 0x80, 0, 1, 0, len(addresses), 0, 0, 0, 0])
+        records = [bytes([0xC0, 12, 0, 1, 0, 1, 0, 0, 0, 0, 0, 4]) + socket.inet_aton(it) for it in addresses]
+        time.sleep(self.delay)
+        with contextlib.suppress(OSError):
+            listener.sendto(b"".join([head, query[12:], *records]), client_address)
+
+
+@pytest.fixture(params=["python", "cli"])
+def writer(request: pytest.FixtureRequest) -> Writer:
+    return Writer([sys.executable, "-c", PUT] if request.param == "python" else [str(BIN_DIR / "muster"), "put"])
+
+
+@pytest.fixture
+def name_server(writer: Writer, tmp_path: Path) -> Iterator[NameServer]:
+    """The only name server of `writer`."""
+    if subprocess.run(["unshare", "--mount", "true"]).returncode:
+        pytest.skip("only root can replace resolv.conf")
+    host = socket.inet_ntoa(b"\x7f\x35" + os.urandom(2))
+    config = tmp_path / "resolv.conf"
+    config.write_text(f"nameserver {host}\noptions timeout:30\n")
+    writer.command[:0] = ["unshare", "--mount", "sh", "-c", 'mount -B "$0" /etc/resolv.conf && exec "$@"', str(config)]
+    with NameServer((host, 53), socketserver.BaseRequestHandler) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        yield server
+        server.shutdown()
+
+
+def port_of(server: Server | Proxy) -> int:
+    return int(server.address.partition(":")[2])
+
+
+def start_named_node(servers: Servers) -> Server:
+    return servers.start_node("--allowed-hosts", "db.test")
+
+
+def test_a_name_lookup_may_take_the_whole_timeout(writer: Writer, name_server: NameServer, servers: Servers) -> None:
+    endpoint = f"db.test:{port_of(start_named_node(servers))}"
+    name_server.delay = 5
+    assert writer.put("k", endpoint=endpoint) == ""
+    assert "timed out looking up the name" in writer.put("k", endpoint=endpoint, timeout="3s")
+
+
+def test_each_address_of_a_name_is_a_node(writer: Writer, name_server: NameServer, servers: Servers) -> None:
+    node = start_named_node(servers)
+    name_server.addresses = ("127.0.0.4", "127.0.0.5", "127.0.0.6")
+    with contextlib.ExitStack() as stack:
+        proxies = [stack.enter_context(closing(Proxy(node.address, it, port_of(node)))) for it in name_server.addresses]
+        proxies[0].is_dropping_requests = proxies[1].is_dropping_requests = True
+        # Two attempts in a row would take 4 s.
+        assert writer.put("k", endpoint=f"db.test:{port_of(node)}", timeout="3900ms") == ""
+        assert all(proxy.requests for proxy in proxies)
+
+
+def test_the_last_good_addresses_are_kept(proxy: Proxy, key: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    lookups = []
+    real_lookup = socket.getaddrinfo
+
+    def look_up(host: str, *arguments: Any, **options: Any) -> Any:
+        if host == "localhost":
+            lookups.append(host)
+            if len(lookups) > 1:
+                time.sleep(0 if len(lookups) == 2 else TIMEOUT)
+                raise socket.gaierror("the name server is down")
+        return real_lookup(host, *arguments, **options)
+
+    monkeypatch.setattr(socket, "getaddrinfo", look_up)
+    proxy.lose_responses = 3
+    with Client(f"localhost:{port_of(proxy)}", discovery=False) as client:
+        client.put(key, "a")
+    assert len(lookups) == 3
+
+
+def test_one_foreign_address_does_not_replace_the_cluster(
+    node: Server, servers: Servers, key: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    real_lookup = socket.getaddrinfo
+
+    def look_up(host: str, *arguments: Any, **options: Any) -> Any:
+        hosts = ["127.0.0.4", "127.0.0.5"] if host == "localhost" else [host]
+        return [record for host in hosts for record in real_lookup(host, *arguments, **options)]
+
+    monkeypatch.setattr(socket, "getaddrinfo", look_up)
+    with (
+        closing(Proxy(node.address, "127.0.0.4")) as ours,
+        closing(Proxy(servers.start_node().address, "127.0.0.5", port_of(ours))) as foreign,
+        Client(f"localhost:{port_of(ours)}", discovery=False) as client,
+    ):
+        foreign.is_dropping_requests = True
+        client.put(key, "a")
+        foreign.is_dropping_requests = False
+        ours.lose_responses = 1
+        assert client.get(key)
+        assert b"GET" in foreign.requests
+
+
+@pytest.mark.parametrize("has_tls", [False, True])
+def test_a_slow_upload_is_sent_once(
+    writer: Writer, node: Server, secured: tuple[Server, Path], key: str, has_tls: bool
+) -> None:
+    settings = {"profile_dir": str(secured[1])} if has_tls else {}
+    with closing(Proxy((secured[0] if has_tls else node).address)) as proxy:
+        proxy.upload_rate = 250_000
+        assert writer.put(key, "x" * 900_000, endpoint=proxy.address, **settings) == ""
+        assert 900_000 < len(proxy.requests) < 920_000
+
+
+def test_a_stalled_upload_moves_to_another_node(writer: Writer, name_server: NameServer, servers: Servers) -> None:
+    node = start_named_node(servers)
+    name_server.addresses = ("127.0.0.4", "127.0.0.5")
+    with (
+        socket.create_server(("127.0.0.4", port_of(node))) as frozen,
+        closing(Proxy(node.address, "127.0.0.5", port_of(node))),
+    ):
+        assert writer.put("k", "x" * 900_000, endpoint=f"db.test:{port_of(node)}", timeout="5s") == ""
+        frozen.accept()[0].close()
+
+
+def test_attempts_grow_while_no_node_responds(writer: Writer, proxy: Proxy, key: str) -> None:
+    proxy.delay = 2.5
+    assert writer.put(key, endpoint=proxy.address) == ""
+
+
+def test_a_registry_may_take_the_whole_timeout(writer: Writer, servers: Servers) -> None:
+    registry = servers.start_registry()
+    servers.start_node("-r", f"http://{registry.address}")
+    with closing(Proxy(registry.address)) as slow:
+        slow.delay = 3
+        assert writer.put("k", registry_address=slow.address) == ""
+        slow.is_dropping_requests = True
+        assert writer.put("k", registry_address=f"{slow.address},{registry.address}", timeout="5s") == ""
+        assert "timed out waiting for a response" in writer.put("k", registry_address=slow.address, timeout="2s")
+
+
+def test_a_frozen_registry_does_not_hide_one_that_recovers(writer: Writer, servers: Servers) -> None:
+    registry = servers.start_registry()
+    servers.start_node("-r", f"http://{registry.address}")
+    with closing(Proxy(registry.address)) as frozen, closing(Proxy(registry.address)) as starting:
+        frozen.is_dropping_requests = True
+        starting.lose_responses = 2
+        assert writer.put("k", registry_address=f"{frozen.address},{starting.address}") == ""
+
+
+def test_a_final_refusal_is_not_retried(writer: Writer) -> None:
+    with closing(FakeServer(http_response(413, "<html>"))) as proxy:
+        assert "413" in writer.put("k", endpoint=proxy.address, timeout="1h")
+
+
+def test_a_rejected_certificate_is_not_retried(
+    writer: Writer, secured: tuple[Server, Path], servers: Servers, tmp_path: Path
+) -> None:
+    secret, profile = tmp_path / "secret", tmp_path / "profile"
+    run_muster("secret", "new", secret)
+    other = servers.start_node("--secret", secret)
+    run_muster("-e", other.address, "--secret", secret, "user", "profile", "root", profile)
+    shutil.copy(secured[1] / "ca.pem", profile)
+    for node in (secured[0], other):
+        assert "certificate" in writer.put("k", endpoint=node.address, profile_dir=str(profile), timeout="1h")
+
+
+def test_a_lock_that_does_not_wait_ends_within_one_attempt(servers: Servers) -> None:
+    survivor, *others = servers.start_nodes(3)
+    wait_until(lambda: http_get(survivor.address, "/cluster/members")[1].count(b'"voter"') == 2)
+    for node in others:
+        node.kill()
+    wait_until(lambda: b'"leader":null' in http_get(survivor.address, "/cluster/members")[1])
+    with Client(survivor.address, timeout=TIMEOUT) as client:
+        started = time.monotonic()
+        with pytest.raises(UnavailableError, match="leader"):
+            client.lock("k", timeout=0)
+        with pytest.raises(UnavailableError):
+            client.election("k").campaign("me", timeout=0)
+        with pytest.raises(UnavailableError):
+            client.mutex("k").acquire(blocking=False)
+        with pytest.raises(subprocess.CalledProcessError):
+            run_muster("-e", survivor.address, "lock", "k", "--wait", "0s", "--", "true")
+        assert time.monotonic() - started < 4 * 3
+
+
+@contextlib.contextmanager
+def manuals_proxy(program: str, nodes: list[Server], directory: Path, *, slash: str = "") -> Iterator[str]:
+    """Runs nginx or HAProxy with the configuration in the manual, and returns its address."""
+    if not shutil.which(program):
+        pytest.skip(f"{program} is not installed")
+    address = free_address()
+    manual = (PACKAGE_DIR / "../../docs/operations/proxies.md").read_text()
+    config = manual.split(f"```{program}\n")[1].split("```")[0].replace("10.0.0.9:8050", address)
+    config = re.sub(r"10\.0\.0\.(\d):8050", lambda it: nodes[int(it[1]) % len(nodes)].address, config)
+    command = ["haproxy", "-f", "proxy.conf"]
+    if program == "nginx":
+        config = config.replace("http://muster", f"http://muster{slash}")
+        paths = "".join(f"{kind}_temp_path .;" for kind in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))
+        config = f"daemon off; master_process off; pid pid; events {{}} http {{ access_log off; {paths} {config} }}"
+        command = ["nginx", "-p", ".", "-e", "stderr", "-c", "proxy.conf"]
+    (directory / "proxy.conf").write_text(config)
+    with subprocess.Popen(command, cwd=directory) as process:
+        try:
+            run_muster("-e", address, "--no-discovery", "wait", "leader")
+            yield address
+        finally:
+            process.kill()
+
+
+@pytest.mark.parametrize("program", ["nginx", "haproxy"])
+def test_the_proxies_of_the_manual(program: str, servers: Servers, tmp_path: Path) -> None:
+    nodes = servers.start_nodes(3)
+    keys = ["a//b", "/a", "x/../b", "https://example.org/x?y#z", "ä %2F+", "ü" * 512]
+    with (
+        manuals_proxy(program, nodes, tmp_path) as address,
+        Client(address, discovery=False, timeout=TIMEOUT) as client,
+    ):
+        with client.watch() as events:
+            for key in keys:
+                client.put(key, bytes(50_000))
+                run_muster("-e", address, "--no-discovery", "del", key)
+                assert [next(events).key, next(events).key] == [key, key]
+        wait_until(lambda: http_get(address, "/cluster/members")[1].count(b'"voter"') == 2)
+        nodes[0].kill()
+        with client.lock("jobs//x", ttl=60) as lock:
+            assert lock.key.startswith("_locks/jobs%2F%2Fx/")
+
+
+def test_a_proxy_cannot_turn_a_key_into_another(writer: Writer, node: Server, key: str, tmp_path: Path) -> None:
+    with manuals_proxy("nginx", [node], tmp_path, slash="/") as address, Client(address, discovery=False) as client:
+        assert writer.put(f"{key}ä %41?", endpoint=address) == ""
+        for changed in (f"{key}/a", f"sessions/../{key}", "../unknown", f"../d/{key}"):
+            assert "a proxy has changed the path" in writer.put(changed, endpoint=address)
+            for call in (client.get, client.delete, client.lock, client.ring.siblings):
+                with pytest.raises(RefusedError, match="a proxy has changed the path"):
+                    call(changed)
+        assert [entry.key for entry in client.list(key)] == [f"{key}ä %41?"]

@@ -1,0 +1,62 @@
+//! Names with several addresses, and name servers that fail. `client/python/tests/test_networks.py` runs the CLI with a
+//! real resolver, and through proxies that delay and throttle.
+
+use std::io;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use muster_test_support::stand_in::{Action, StandIn, error, value};
+
+use super::*;
+use crate::Client;
+
+/// Resolves `p1-2.test:80` to the ports 1 and 2 on loopback.
+fn ports_in_name(authority: &str) -> io::Result<Vec<SocketAddr>> {
+    let (ports, _) = authority[1..].split_once('.').unwrap();
+    Ok(ports.split('-').map(|port| ([127, 0, 0, 1], port.parse().unwrap()).into()).collect())
+}
+
+fn client_of_name(nodes: &[&StandIn], lookup: Lookup) -> Client {
+    let ports: Vec<_> = nodes.iter().map(|node| node.address.split_once(':').unwrap().1).collect();
+    let builder = Client::builder().endpoint(format!("p{}.test", ports.join("-"))).discovery(false);
+    let mut client = builder.attempt_timeout(Duration::MAX).build().unwrap();
+    Arc::get_mut(&mut client.shared).unwrap().transport.lookup = lookup;
+    client
+}
+
+#[tokio::test]
+async fn a_call_moves_to_the_next_address_of_a_name() {
+    let forbidden = Action::Answer(403, Vec::new(), String::new());
+    for fault in [Action::Hang, error(503, "no_leader", "null"), error(421, "wrong_cluster", "null"), forbidden] {
+        let faulty = StandIn::start(move |_| fault.clone()).await;
+        let healthy = StandIn::start(|_| value("v", 1)).await;
+        client_of_name(&[&faulty, &healthy], ports_in_name).get("k").await.unwrap();
+        assert!(!faulty.kv().is_empty());
+    }
+}
+
+#[tokio::test]
+async fn the_last_good_addresses_serve_while_lookups_fail_or_hang() {
+    static LOOKUPS: AtomicUsize = AtomicUsize::new(0);
+    let lookup = |authority: &str| match LOOKUPS.fetch_add(1, Ordering::SeqCst) {
+        0 => ports_in_name(authority),
+        1 => Err(io::Error::other("the name server is down")),
+        _ => loop {
+            std::thread::park();
+        },
+    };
+    let node =
+        StandIn::start(|_| if LOOKUPS.load(Ordering::SeqCst) < 3 { Action::BreakOff } else { value("v", 1) }).await;
+    client_of_name(&[&node], lookup).get("k").await.unwrap();
+}
+
+#[tokio::test]
+async fn a_foreign_node_at_an_outdated_address_does_not_speak_for_the_name() {
+    static LOOKUPS: AtomicUsize = AtomicUsize::new(0);
+    let lookup = |authority: &str| match LOOKUPS.fetch_add(1, Ordering::SeqCst) {
+        0 => ports_in_name(authority),
+        _ => Err(io::Error::other("no such name")),
+    };
+    let foreign = StandIn::start(|_| error(421, "wrong_cluster", "null")).await;
+    let failed = client_of_name(&[&foreign], lookup).get("k").await.unwrap_err();
+    assert!(failed.to_string().ends_with("failed looking up the name: no such name"), "{failed}");
+}
