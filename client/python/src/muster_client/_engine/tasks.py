@@ -12,6 +12,9 @@ from .host import forks_unsafely, start_thread
 S = TypeVar("S")
 T = TypeVar("T")
 
+# Builds of Python for an old C library, such as some of conda-forge, lack this constant of Linux.
+_CLOCK_BOOTTIME = 7
+
 # asyncio holds its tasks only weakly.
 _running: set[asyncio.Task[Any]] = set()
 
@@ -23,7 +26,7 @@ class TimeLimitError(Exception):
 def now() -> float:
     """Returns monotonic seconds that include any time during which the machine was suspended."""
     if sys.platform == "linux":
-        return time.clock_gettime(time.CLOCK_BOOTTIME)
+        return time.clock_gettime(_CLOCK_BOOTTIME)
     elif sys.platform == "darwin":
         return time.clock_gettime(time.CLOCK_MONOTONIC)
     else:
