@@ -25,6 +25,7 @@ mod simulated {
     use muster_sim::course;
     use muster_sim::operator::{self, Signals};
     use muster_sim::run::{Plan, run};
+    use muster_store::model::BrokenRule;
 
     /// The allocator of `muster-node`. The system's allocator takes a tenth of a run.
     #[global_allocator]
@@ -54,6 +55,12 @@ mod simulated {
         /// With --operator: roll all disks back to different moments
         #[arg(long, requires = "operator", conflicts_with_all = ["believing", "restoring"])]
         rolling_back: bool,
+        /// With --operator: combine an old disk with partitions, long pauses and leader transfers
+        #[arg(long, requires = "operator", conflicts_with_all = ["believing", "restoring", "rolling_back"])]
+        failing_over: bool,
+        /// With --failing-over: compare logs as release 4.2 does, with which some seeds must diverge
+        #[arg(long, requires = "failing_over")]
+        old_comparison: bool,
         /// Give every seed an archive, instead of half of them
         #[arg(long, conflicts_with = "operator")]
         archive: bool,
@@ -96,6 +103,7 @@ mod simulated {
                         Arguments { believing: true, .. } => " --operator --believing",
                         Arguments { restoring: true, .. } => " --operator --restoring",
                         Arguments { rolling_back: true, .. } => " --operator --rolling-back",
+                        Arguments { failing_over: true, .. } => " --operator --failing-over",
                         Arguments { operator: true, .. } => " --operator",
                         Arguments { copies: true, .. } => " --copies",
                         Arguments { archive: true, .. } => " --archive",
@@ -151,6 +159,10 @@ mod simulated {
             Arguments { believing: true, .. } => operator::run_under_faults(seed, signals),
             Arguments { restoring: true, .. } => operator::run_with_restores(seed),
             Arguments { rolling_back: true, .. } => operator::run_with_rollbacks(seed),
+            Arguments { old_comparison: true, .. } => {
+                BrokenRule::TrustsNextTerm.run_with_defect(|| operator::run_with_failovers(seed))
+            }
+            Arguments { failing_over: true, .. } => operator::run_with_failovers(seed),
             _ => operator::run(seed, signals),
         };
         match &result {

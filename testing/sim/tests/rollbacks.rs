@@ -1,8 +1,9 @@
-//! All disks are restored from copies of different moments.
+//! Disks are restored from older copies.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests")]
 
 use muster_node::lifecycle::parts::BrokenRule;
-use muster_sim::operator::{Rollback, run_with_rollbacks};
+use muster_sim::cluster::Cluster;
+use muster_sim::operator::{Rollback, run_with_failovers, run_with_rollbacks};
 use muster_sim::scene::{ask, put, run_for, until};
 
 /// Restores n0 and n1 to one moment and n2 to a later moment, and lets n0 and n1 accept writes without n2.
@@ -107,4 +108,81 @@ fn random_restores_lose_no_later_write() {
     for seed in [2, 6] {
         run_with_rollbacks(seed).unwrap_or_else(|story| panic!("seed {seed}: {story}"));
     }
+}
+
+/// The nodes a and b use a term while c is cut off. Then b starts from an older copy, and uses the same term with c.
+fn use_a_term_twice() -> (Rollback, [usize; 3]) {
+    let mut it = Rollback::with_lasting_voters(1, 3);
+    let a = it.cluster.leader().unwrap();
+    let (b, c) = ((a + 1) % 3, (a + 2) % 3);
+    it.partition(&[c]);
+    it.copy_after(0, b);
+    it.transfer_to(b);
+    until(&mut it.cluster, "the transfer", |cluster| cluster.leader().filter(|leader| *leader == b));
+    assert!(ask(&it.cluster, b, put("left")).wait(&mut it.cluster).is_acked());
+    // This is long enough for a report of b.
+    run_for(&mut it.cluster, 1_700);
+    it.partition(&[a]);
+    it.restart(b, true);
+    it.copy_after(0, b);
+    run_for(&mut it.cluster, 5_000);
+    assert!(ask(&it.cluster, b, put("right")).wait(&mut it.cluster).is_acked());
+    let (left, right) = (it.end_of_log(a).unwrap(), it.end_of_log(b).unwrap());
+    assert!(left.0 == right.0 && left.1 < right.1, "the scene has not reused a term: {left:?}, {right:?}");
+    (it, [a, b, c])
+}
+
+fn heal_in_the_next_term(mut it: Rollback, [_, b, c]: [usize; 3]) -> Result<String, String> {
+    it.transfer_to(if it.cluster.leader() == Some(b) { c } else { b });
+    run_for(&mut it.cluster, 500);
+    it.partition(&[]);
+    it.finish_after_lost_writes()
+}
+
+/// The counterexample of `TRUSTS_NEXT_TERM` in `logs.pml`.
+#[test]
+fn the_leader_of_the_next_term_is_compared_too() {
+    let scene = || {
+        let (it, nodes) = use_a_term_twice();
+        heal_in_the_next_term(it, nodes)
+    };
+    assert_one_diverged(scene());
+    let story = BrokenRule::TrustsNextTerm.run_with_defect(scene).unwrap_err();
+    assert!(story.contains("the replicas differ"), "{story}");
+}
+
+/// The counterexample of `NO_LANDMARKS`.
+#[test]
+fn a_purge_hides_no_term_that_was_used_twice() {
+    let (mut it, nodes @ [a, b, c]) = use_a_term_twice();
+    let (_, end) = it.end_of_log(a).unwrap();
+    while [b, c].iter().any(|node| it.cluster.inspect(*node, |it| it.view.raft_metrics().purged_index) < Some(end + 20))
+    {
+        assert!(ask(&it.cluster, b, put(&"x".repeat(4_000))).wait(&mut it.cluster).is_acked());
+        run_for(&mut it.cluster, 50);
+    }
+    assert_one_diverged(heal_in_the_next_term(it, nodes));
+}
+
+/// The counterexample of `IGNORES_CONFLICTS`: b is disqualified, and c needs a to confirm that a has diverged.
+#[test]
+fn voters_with_conflicting_logs_advise_a_recovery() {
+    let (mut it, [a, b, c]) = use_a_term_twice();
+    it.cluster.stop(b, false);
+    it.partition(&[]);
+    run_for(&mut it.cluster, 5_000);
+    let advises = |cluster: &Cluster| cluster.inspect(a, |it| it.view.has_conflicting_logs()) == Some(true);
+    assert!(!advises(&it.cluster), "b may still return and side with c");
+    it.partition(&[c]);
+    it.restart(b, true);
+    run_for(&mut it.cluster, 3_000);
+    it.partition(&[]);
+    until(&mut it.cluster, "the advice", |cluster| advises(cluster).then_some(()));
+    let story = it.finish_after_lost_writes().unwrap_or_else(|story| panic!("{story}"));
+    assert!(story.contains("recovered as advised"), "{story}");
+}
+
+#[test]
+fn a_random_failover_leaves_equal_replicas() {
+    run_with_failovers(1).unwrap_or_else(|story| panic!("{story}"));
 }

@@ -3,6 +3,7 @@
 //! It waits for readiness after each start, and for `muster wait safe-to-stop` between two stops. It looks at nothing
 //! else, and acts within 20 ms. No acknowledged write may be lost, and writes must always resume.
 
+mod failovers;
 mod faults;
 mod restores;
 mod rollbacks;
@@ -18,6 +19,7 @@ use muster_test_support::history::ring::{RingExecutor, RingResponse, RingWrite};
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
+pub use self::failovers::run_with_failovers;
 pub use self::faults::run_under_faults;
 pub use self::restores::{run_with_isolated_restores, run_with_restores};
 pub use self::rollbacks::{Rollback, run_with_rollbacks};

@@ -9,6 +9,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use muster_sim_runtime::Millis;
+use muster_store::model::Author;
+use muster_store::model::settings::REPLACE_AFTER;
 use muster_test_support::checkers::{atomic, kept, linearizable};
 use muster_test_support::history::operation::{Call, Condition, Freshness, Seen};
 use muster_test_support::history::ring::{RingExecutor, RingWrite};
@@ -17,7 +19,7 @@ use muster_test_support::history::script::Executor;
 use crate::client::Worker;
 use crate::cluster::Cluster;
 use crate::ring::{RingClient, are_equal, copies};
-use crate::scene::{ask, run_for, spawn, start_cluster};
+use crate::scene::{ask, run_for, set_setting, spawn, spawn_on, start_cluster};
 use crate::watchdog;
 
 /// The limit for each wait. It allows for several rounds of anti-entropy.
@@ -62,7 +64,19 @@ impl Rollback {
     /// Starts a cluster, and clients of both keyspaces.
     pub fn new(seed: u64, count: usize) -> Self {
         watchdog::begin(seed);
+        Self::with_clients(start_cluster(seed, count))
+    }
+
+    /// Like [`Self::new`], but an absent node keeps its vote and its slots for as long as by default.
+    pub fn with_lasting_voters(seed: u64, count: usize) -> Self {
+        watchdog::begin(seed);
         let mut cluster = start_cluster(seed, count);
+        set_setting(&mut cluster, REPLACE_AFTER.name, "5m").expect("the cluster works");
+        Self::with_clients(cluster)
+    }
+
+    fn with_clients(mut cluster: Cluster) -> Self {
+        let count = cluster.count();
         cluster.set_bootstrapped();
         let mut this = Self { cluster, stop: Arc::default(), transcript: format!("{count} nodes\n") };
         this.start_clients("before");
@@ -75,6 +89,74 @@ impl Rollback {
         run_for(&mut self.cluster, time);
         self.cluster.copy_disk(node);
         self.note(&format!("n{node} is copied at {:?}", self.end_of_log(node)));
+    }
+
+    /// Cuts the nodes of `side` off from the others, and heals all other links.
+    pub fn partition(&mut self, side: &[usize]) {
+        let nodes = 0..self.cluster.count();
+        for (from, to) in nodes.clone().flat_map(|from| nodes.clone().map(move |to| (from, to))) {
+            self.cluster.sim.link(from, to, |link| link.cut = side.contains(&from) != side.contains(&to));
+        }
+        self.note(&format!("the nodes {side:?} are cut off"));
+    }
+
+    /// Cuts the power of a machine, and starts it with its disk or with the copy.
+    pub fn restart(&mut self, node: usize, from_copy: bool) {
+        self.note(&format!("n{node} restarts at {:?}; from the copy: {from_copy}", self.end_of_log(node)));
+        self.cluster.stop(node, true);
+        if from_copy {
+            self.cluster.roll_back_disk(node);
+        }
+        self.cluster.start(node);
+    }
+
+    /// Lets a node ask for the leadership.
+    pub fn transfer_to(&mut self, node: usize) {
+        let Some(replication) = self.cluster.inspect(node, Arc::clone) else { return };
+        spawn_on(&self.cluster, node, async move {
+            let deadline = tokio::time::Instant::now() + Duration::from_secs(1);
+            replication.requests.transfer_leadership(Some(replication.view.me()), &Author::Node, deadline).await
+        });
+        self.note(&format!("n{node} asks for the leadership at {:?}", self.end_of_log(node)));
+    }
+
+    /// Pauses a process, or suspends its machine together with the monotonic clock.
+    pub fn pause(&mut self, node: usize, time: Millis) {
+        self.note(&format!("n{node} pauses for {time} ms"));
+        self.cluster.sim.pause(node);
+        run_for(&mut self.cluster, time);
+        if self.cluster.sim.draw(0..2) == 0 {
+            self.cluster.sim.resume(node);
+        } else {
+            self.cluster.sim.wake(node);
+        }
+    }
+
+    /// Like [`Self::finish`], but excuses the writes that a rollback has lost until the nodes have reached each other.
+    ///
+    /// # Errors
+    /// What happened, and the violation.
+    pub fn finish_after_lost_writes(&mut self) -> Result<String, String> {
+        self.stop_clients();
+        run_for(&mut self.cluster, 5_000);
+        self.check_no_fork_is_served().map_err(|violation| format!("{}{violation}", self.transcript))?;
+        self.cluster.recorder.with(std::mem::take);
+        self.start_clients("after");
+        self.finish()
+    }
+
+    /// The clients only add keys, so of two linearizable listings, one must contain the other.
+    fn check_no_fork_is_served(&mut self) -> Result<(), String> {
+        let list = Call::List { prefix: String::new(), freshness: Freshness::Linearizable };
+        let mut listings = Vec::new();
+        for response in Vec::from_iter((0..self.cluster.count()).map(|node| ask(&self.cluster, node, list.clone()))) {
+            if let Seen::Listed { found, .. } = response.try_wait(&mut self.cluster)? {
+                listings.push(found);
+            }
+        }
+        listings.sort_by_key(Vec::len);
+        let are_nested = listings.is_sorted_by(|shorter, longer| shorter.iter().all(|key| longer.contains(key)));
+        if are_nested { Ok(()) } else { Err("the replicas differ".to_owned()) }
     }
 
     /// Kills and starts all nodes.
@@ -238,7 +320,7 @@ impl Rollback {
         (0..self.cluster.count()).for_each(|node| self.cluster.stop(node, false));
     }
 
-    fn shuffled_nodes(&mut self) -> Vec<usize> {
+    pub(super) fn shuffled_nodes(&mut self) -> Vec<usize> {
         let mut nodes = Vec::from_iter(0..self.cluster.count());
         nodes.sort_by_cached_key(|_| self.cluster.sim.draw(0..u64::MAX));
         nodes

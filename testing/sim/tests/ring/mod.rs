@@ -1,7 +1,9 @@
 //! The ring keyspace in scenes that each need one rule. This file has their helpers.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests")]
 
+mod late_attempts;
 mod moves;
+mod old_disks;
 mod repairs;
 mod requests;
 
