@@ -31,7 +31,7 @@ fn a_value_comes_back_as_it_was_put_with_its_revisions() {
     assert_eq!((got.status, got.body.as_slice()), (200, &b"<b>hello</b>\0\xff"[..]));
     assert_eq!(got.header("content-type"), Some("text/html"));
     assert_eq!(got.header("x-content-type-options"), Some("nosniff"));
-    assert_eq!(got.header("content-security-policy"), Some("sandbox"));
+    assert_eq!(got.header("content-security-policy"), Some("sandbox; default-src 'none'"));
     assert_eq!(got.header("etag"), Some("\"4\""));
     assert_eq!(got.header("muster-create-revision"), Some("2"));
     assert_eq!(got.header("muster-revision"), Some("4"));

@@ -86,7 +86,7 @@ async fn responses_match_the_description_of_the_api() {
     assert_eq!(read.text(), "<b>2</b>");
     assert_eq!(read.needs("content-type"), "text/html; charset=utf-8");
     assert_eq!(read.needs("x-content-type-options"), "nosniff");
-    assert_eq!(read.needs("content-security-policy"), "sandbox");
+    assert_eq!(read.needs("content-security-policy"), "sandbox; default-src 'none'");
     assert_eq!(read.needs("etag"), format!("\"{}\"", updated.revision));
     assert_eq!(read.needs(header::CREATE_REVISION), created.revision.to_string());
     assert_eq!(read.needs(header::NODE), follower_id);

@@ -75,7 +75,11 @@ fn headers() -> Vec<(&'static str, ObjectBuilder, &'static str)> {
         ("ETag", text(), "The key's modify revision in quotes."),
         ("Retry-After", number(), "Seconds."),
         ("X-Content-Type-Options", text().enum_values(Some(["nosniff"])), "The value may come from anyone."),
-        ("Content-Security-Policy", text().enum_values(Some(["sandbox"])), "The value may come from anyone."),
+        (
+            "Content-Security-Policy",
+            text().enum_values(Some(["sandbox; default-src 'none'"])),
+            "The value may come from anyone.",
+        ),
         (
             "Muster-Context",
             text(),

@@ -28,7 +28,7 @@ use crate::api::{AppState, audit};
 
 const OCTETS: HeaderValue = HeaderValue::from_static("application/octet-stream");
 const NOSNIFF: HeaderValue = HeaderValue::from_static("nosniff");
-const SANDBOX: HeaderValue = HeaderValue::from_static("sandbox");
+const SANDBOX: HeaderValue = HeaderValue::from_static("sandbox; default-src 'none'");
 const CONTENT_TYPE_OPTIONS: HeaderName = header::X_CONTENT_TYPE_OPTIONS;
 
 /// Read a key.
