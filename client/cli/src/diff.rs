@@ -9,14 +9,17 @@ use crate::output::{self, TextStyle};
 
 /// After this time, the diff settles for more lines than necessary.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(1);
+/// The diff of a value that is not UTF-8 ends after this much output, so that an image does not flood a log.
+const MAX_BINARY_OUTPUT: usize = 64 << 10;
 
 /// Prints the changed lines with some context. Values are untrusted, so their control characters are escaped.
 pub(crate) fn print_diff(old: &[u8], new: &[u8]) -> io::Result<()> {
-    let (Ok(old), Ok(new)) = (str::from_utf8(old), str::from_utf8(new)) else {
-        return output::print_line(&format!("  binary: {} bytes before, {} bytes after", old.len(), new.len()));
-    };
+    let sizes = format!("{} bytes before, {} bytes after", old.len(), new.len());
+    let is_binary = str::from_utf8(old).is_err() || str::from_utf8(new).is_err();
+    let (old, new) = (escape_lines(old), escape_lines(new));
+    let mut printed = 0;
     let has_colour = output::supports_colour(&io::stdout());
-    let diff = TextDiff::configure().timeout(SEARCH_TIMEOUT).diff_lines(old, new);
+    let diff = TextDiff::configure().timeout(SEARCH_TIMEOUT).diff_lines(old.as_str(), new.as_str());
     // Most values have no final newline, so it is worth a remark only if it comes or goes.
     let is_newline_changed = !old.is_empty() && !new.is_empty() && old.ends_with('\n') != new.ends_with('\n');
     for (number, hunk) in diff.unified_diff().iter_hunks().enumerate() {
@@ -29,7 +32,11 @@ pub(crate) fn print_diff(old: &[u8], new: &[u8]) -> io::Result<()> {
                 ChangeTag::Insert => ('+', TextStyle::Good),
                 ChangeTag::Equal => (' ', TextStyle::Plain),
             };
-            let text = output::escape_control_chars(&change.value().trim_end_matches('\n').replace('\t', "    "));
+            let text = change.value().trim_end_matches('\n');
+            printed += change.value().len();
+            if is_binary && printed > MAX_BINARY_OUTPUT {
+                return output::print_line(&format!("! this diff is incomplete; the value is binary: {sizes}"));
+            }
             let remark = if is_newline_changed && change.missing_newline() { " (no final newline)" } else { "" };
             output::print_line(&output::colourize(&format!("{sign} {text}{remark}"), style, has_colour))?;
         }
@@ -40,4 +47,11 @@ pub(crate) fn print_diff(old: &[u8], new: &[u8]) -> io::Result<()> {
 /// Prints the line that introduces a diff.
 pub(crate) fn print_heading(text: &str) -> io::Result<()> {
     output::print_line(&output::colourize(text, TextStyle::Strong, output::supports_colour(&io::stdout())))
+}
+
+/// Escapes a value except for its newlines and tabs. Different values give different results.
+fn escape_lines(value: &[u8]) -> String {
+    let escape_line =
+        |line: &[u8]| Vec::from_iter(line.split(|byte| *byte == b'\t').map(output::escape_bytes)).join("\t");
+    Vec::from_iter(value.split(|byte| *byte == b'\n').map(escape_line)).join("\n")
 }

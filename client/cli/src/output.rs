@@ -171,8 +171,11 @@ pub(crate) fn escape_control_chars(text: &str) -> String {
 
 /// Escapes `c` if it is a control character, is invisible, or changes the direction of text.
 fn escape_if_unprintable(c: char) -> Vec<char> {
-    let deceives =
-        matches!(c, '\u{200b}'..='\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2060}'..='\u{2069}' | '\u{feff}');
+    let deceives = matches!(c,
+        '\u{ad}' | '\u{34f}' | '\u{61c}' | '\u{115f}' | '\u{1160}' | '\u{180e}' | '\u{200b}'..='\u{200f}'
+        | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{3164}' | '\u{feff}' | '\u{ffa0}'
+        | '\u{e0000}'..='\u{e0fff}'
+    );
     if c.is_control() || deceives { c.escape_default().collect() } else { vec![c] }
 }
 

@@ -166,6 +166,27 @@ async fn the_page_defines_no_globals_and_runs_no_stored_script() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Chromium"]
+async fn a_diff_hides_no_change() {
+    let cluster = Cluster::start(1).await;
+    let mut browser = Browser::start();
+    let latin1 = |rule: &str| [&b"\xe4"[..], &[b'#'; 5000], b"\n", rule.as_bytes()].concat();
+    let nested = "[".repeat(1000) + &"]".repeat(1000);
+    for (key, old, new, shown) in [
+        ("latin1", latin1("deny all"), latin1("allow all"), "+ allow all"),
+        ("direction", "a".into(), "a\u{202e}b".into(), r"a\u{202e}b"),
+        ("spaces", "[1,2]".into(), "[1, 2]".into(), "[1, 2]"),
+        ("nested", "[]".into(), nested.clone().into(), &nested),
+    ] {
+        for value in [old, new] {
+            cluster.client().put(key, value).await.unwrap();
+        }
+        browser.open(&cluster.nodes[0].url(&format!("/#/key?key={key}")));
+        browser.shows("ins", shown);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Chromium"]
 async fn a_lock_names_its_holder() {
     let cluster = Cluster::start(1).await;
     let node = &cluster.nodes[0];

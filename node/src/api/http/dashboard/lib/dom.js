@@ -3,6 +3,9 @@
 // Children may be nested arrays. Falsy children are skipped, so `condition && child` works. A "tone" is one of the CSS
 // classes good, warning, critical, note and second.
 
+/** Characters that are invisible or change the direction of text, except for newlines and tabs. */
+const DECEPTIVE = /(?![\n\t])[\p{Cc}\p{Cf}\p{Zl}\p{Zp}\p{Default_Ignorable_Code_Point}]/gu;
+
 export function element(tag, properties, ...children) {
   const created = Object.assign(document.createElement(tag), properties);
   setChildren(created, children);
@@ -10,7 +13,12 @@ export function element(tag, properties, ...children) {
 }
 
 export function setChildren(parent, ...children) {
-  parent.replaceChildren(...children.flat(Infinity).filter(Boolean));
+  parent.replaceChildren(...children.flat(Infinity).filter(Boolean).map(escapeDeceptive));
+}
+
+function escapeDeceptive(child) {
+  const escape = (character) => (character === "\r" ? "\\r" : `\\u{${character.codePointAt(0).toString(16)}}`);
+  return typeof child === "string" ? child.replace(DECEPTIVE, escape) : child;
 }
 
 /** Replaces the children only if they differ, so that a refresh keeps the focus and the selection. */

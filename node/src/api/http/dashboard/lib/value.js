@@ -6,6 +6,9 @@ import { element, small } from "./dom.js";
 
 const MAX_BINARY_BYTES = 4096;
 
+/** Deeper JSON is not indented, because the indentation would multiply its size. */
+const MAX_JSON_DEPTH = 16;
+
 /** The time that a diff takes grows with the square of the number of lines. */
 const MAX_DIFF_LINES = 2000;
 const DIFF_CONTEXT_LINES = 3;
@@ -26,7 +29,8 @@ function indentJson(text) {
   }
   let indented;
   try {
-    indented = JSON.stringify(JSON.parse(text), null, 2);
+    const parsed = JSON.parse(text);
+    indented = isDeeperThan(MAX_JSON_DEPTH, parsed) ? text : JSON.stringify(parsed, null, 2);
   } catch {
     return text;
   }
@@ -34,20 +38,24 @@ function indentJson(text) {
   return indented.replace(/\s/g, "") === text.replace(/\s/g, "") ? indented : text;
 }
 
+function isDeeperThan(depth, json) {
+  return json instanceof Object && (depth === 0 || Object.values(json).some((item) => isDeeperThan(depth - 1, item)));
+}
+
 export function renderDiff(before, after) {
   if (before.value === after.value) {
     return small("The value is the same.");
   }
-  const oldLines = linesOf(before);
-  const newLines = linesOf(after);
+  // Compare the bytes if formatting would hide a change, as it does with the end of a binary value or spaces in JSON.
+  const values = [before, after].map((version) => atob(version.value ?? ""));
+  const texts = [before, after].map(formatValue);
+  const comparesBytes = texts[0] === texts[1] || values.some((bytes) => decodeUtf8(bytes) === null);
+  const [oldLines, newLines] = (comparesBytes ? values : texts).map((value) => (value ? value.split("\n") : []));
   if (Math.max(oldLines.length, newLines.length) > MAX_DIFF_LINES) {
-    return small("The values are too long to compare here.");
+    return small("The values differ, but are too long to compare here.");
   }
-  return element("pre", {}, Diff.diffArrays(oldLines, newLines).map(renderHunk));
-}
-
-function linesOf(version) {
-  return version.value ? formatValue(version).split("\n") : [];
+  const toText = (hunk) => (comparesBytes ? { ...hunk, value: hunk.value.map(printable) } : hunk);
+  return element("pre", {}, Diff.diffArrays(oldLines, newLines).map(toText).map(renderHunk));
 }
 
 function renderHunk({ added, removed, value: lines }) {
