@@ -9,6 +9,8 @@ use muster_client::Error;
 use muster_client::api::{ErrorCode, Outcome};
 use rustix::process::Signal;
 
+use crate::output::escape_control_chars;
+
 /// Why a command failed. The message is empty if the command's output already explains the failure.
 #[derive(Debug)]
 pub(crate) struct Failure {
@@ -51,7 +53,7 @@ impl Failure {
     /// Creates the failure for a file that cannot be read or is invalid. The path `-` means standard input.
     pub(crate) fn from_file_error(path: &Path, error: &io::Error) -> Self {
         let path = if path == "-" { Path::new("standard input") } else { path };
-        Self::new(Status::Failed, format!("cannot use {}: {error}", path.display()))
+        Self::new(Status::Failed, escape_control_chars(&format!("cannot use {}: {error}", path.display())))
     }
 
     /// Prefixes the message with `context`, such as how far the command got before it failed.
