@@ -15,6 +15,21 @@ use super::{PrefixContents, directory_prefix_parser};
 use crate::failure::{Failure, Status};
 use crate::output;
 
+/// The variables that hold credentials, or name a file that may hold them.
+const CREDENTIALS: [&str; 9] = [
+    "MUSTER_USER",
+    "MUSTER_PASSWORD",
+    "MUSTER_TOKEN",
+    "MUSTER_SECRET",
+    "MUSTER_PROFILE_DIR",
+    "MUSTER_CERT",
+    "MUSTER_KEY",
+    "MUSTER_REGISTRY_TOKEN",
+    "MUSTER_CONFIG",
+];
+/// Linux starts no program with a longer `NAME=VALUE`.
+const MAX_VARIABLE_BYTES: usize = (128 << 10) - 1;
+
 /// Run a program with keys in its environment
 ///
 /// Reads the prefix once, and replaces itself with the program. A user who may write the keys must not be able to set a
@@ -39,6 +54,14 @@ pub(crate) struct Env {
     #[arg(long, value_name = "NAME_PREFIX", value_parser = parse_name_prefix, group = "variables")]
     all: Option<String>,
 
+    /// Keep the final newline of a single-line value. Editors and `echo` add one, so it is removed by default
+    #[arg(long)]
+    keep_newline: bool,
+
+    /// Let the program inherit Muster's own credentials, such as MUSTER_PASSWORD, MUSTER_TOKEN and MUSTER_PROFILE_DIR
+    #[arg(long)]
+    pass_credentials: bool,
+
     /// The program and its arguments
     #[arg(last = true, required = true)]
     command: Vec<OsString>,
@@ -48,12 +71,22 @@ impl Env {
     pub(crate) async fn run(self, client: &Client) -> Result<(), Failure> {
         let contents = PrefixContents::fetch(client, &self.prefix).await?;
         let mut command = Command::new(&self.command[0]);
-        for (name, entry) in self.select_variables(&contents)? {
-            if entry.value.contains(&0) {
-                let message = format!("the value of {:?} has a NUL byte, which no variable can hold", entry.key);
-                return Err(Failure::new(Status::Failed, message));
+        if !self.pass_credentials {
+            for name in CREDENTIALS {
+                command.env_remove(name);
             }
-            command.env(name, OsStr::from_bytes(&entry.value));
+        }
+        for (name, entry) in self.select_variables(&contents)? {
+            let value = if self.keep_newline { &entry.value[..] } else { trim_single_line(&entry.value) };
+            if !value.contains(&0) && name.len() + "=".len() + value.len() <= MAX_VARIABLE_BYTES {
+                command.env(name, OsStr::from_bytes(value));
+                continue;
+            }
+            let problem = format!("cannot set {name}: the value of {:?} has a NUL byte or exceeds 128KiB", entry.key);
+            if self.names.iter().any(|(named, _)| *named == name) {
+                return Err(Failure::new(Status::Failed, problem));
+            }
+            log::warn!("{problem}");
         }
         let error = command.args(&self.command[1..]).exec();
         Err(Failure::new(Status::SpawnFailed, format!("failed to start {}: {error}", self.command[0].display())))
@@ -71,13 +104,16 @@ impl Env {
             if contents.entries.is_empty() {
                 return Err(not_found("*"));
             }
-            for (name, entry) in &contents.entries {
+            // The oldest key wins, so that a stray key neither changes a variable nor keeps the program from starting.
+            let mut entries = Vec::from_iter(&contents.entries);
+            entries.sort_by_key(|(_, entry)| entry.create_revision);
+            for (name, entry) in entries {
                 let to_char =
                     |byte: &u8| if byte.is_ascii_alphanumeric() { byte.to_ascii_uppercase().into() } else { '_' };
                 let variable: String = name_prefix.chars().chain(name.iter().map(to_char)).collect();
-                if let Some(other) = variables.insert(variable.clone(), entry) {
-                    let message = format!("both {:?} and {:?} would set {variable}", other.key, entry.key);
-                    return Err(Failure::new(Status::Failed, message));
+                let first = *variables.entry(variable.clone()).or_insert(entry);
+                if first.key != entry.key {
+                    log::warn!("ignored the key {:?}, because {:?} sets {variable}", entry.key, first.key);
                 }
             }
         }
@@ -86,6 +122,12 @@ impl Env {
         }
         Ok(variables)
     }
+}
+
+/// Removes the line ending of a single line. Longer texts keep theirs, because formats such as SSH keys need it.
+fn trim_single_line(value: &[u8]) -> &[u8] {
+    let line = value.strip_suffix(b"\r\n").or(value.strip_suffix(b"\n"));
+    line.filter(|line| !line.contains(&b'\n')).unwrap_or(value)
 }
 
 /// Parses `NAME` or `NAME=KEY` into the variable and the key.
