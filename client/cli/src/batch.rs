@@ -3,13 +3,13 @@
 //! A rejected transaction is split in half and retried, until only the keys that cannot be written remain.
 
 use muster_client::api::txn::{Condition, Operation, Put, TxnResponse};
-use muster_client::api::{ErrorCode, Key};
+use muster_client::api::{ErrorCode, Key, Outcome};
 use muster_client::{Client, Error};
 
-use crate::failure::Failure;
+use crate::failure::{Failure, Status};
 
 /// The maximum number of writes and bytes per batch. They match the transaction limits of a node with default settings.
-const MAX_WRITES: usize = 128;
+pub(crate) const MAX_WRITES: usize = 128;
 const MAX_BYTES: usize = 1 << 20;
 
 /// A put or a delete of one key.
@@ -71,7 +71,7 @@ impl Batch {
         let mut skipped = Vec::new();
         let mut parts = vec![&writes[..]];
         while let Some(part @ [first, ..]) = parts.pop() {
-            match send_as_transaction(client, part).await.map(|response| response.succeeded) {
+            match send_as_transaction(client, part, Vec::new()).await.map(|response| response.succeeded) {
                 Ok(true) => {}
                 Ok(false)
                 | Err(Error::Refused { code: BadRequest | Conflict | Forbidden | NotFound | TooLarge, .. })
@@ -105,9 +105,13 @@ impl KeyWrite {
     }
 }
 
-/// Sends `writes` in one transaction. It succeeds if all their conditions hold.
-pub(crate) async fn send_as_transaction(client: &Client, writes: &[KeyWrite]) -> Result<TxnResponse, Error> {
-    let mut txn = client.txn();
+/// Sends `writes` in one transaction. It succeeds if all their conditions hold, and the `extra` ones.
+pub(crate) async fn send_as_transaction(
+    client: &Client,
+    writes: &[KeyWrite],
+    extra: Vec<Condition>,
+) -> Result<TxnResponse, Error> {
+    let mut txn = extra.into_iter().fold(client.txn(), |txn, condition| txn.when(condition));
     for KeyWrite { key, condition, put } in writes {
         if let Some(condition) = condition {
             txn = txn.when(condition.clone());
@@ -115,4 +119,18 @@ pub(crate) async fn send_as_transaction(client: &Client, writes: &[KeyWrite]) ->
         txn = txn.then(put.clone().map_or_else(|| Operation::delete(key), Operation::Put));
     }
     txn.await
+}
+
+/// Returns whether a transaction was refused for its size or its cost.
+pub(crate) fn exceeds_limit(error: &Error) -> bool {
+    matches!(error.code(), Some(ErrorCode::BadRequest | ErrorCode::TooLarge)) && error.outcome() == Outcome::NotApplied
+}
+
+/// Explains the error of a transaction that must not be split.
+pub(crate) fn transaction_failure(error: Error) -> Failure {
+    if !exceeds_limit(&error) {
+        return error.into();
+    }
+    let message = format!("nothing was changed, because the cluster refused the change as one transaction: {error}");
+    Failure::new(Status::Failed, message)
 }

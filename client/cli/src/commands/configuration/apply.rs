@@ -104,7 +104,7 @@ impl Apply {
 
     async fn commit(&self, client: &Client, changes: Vec<Change>, format: Format) -> Result<(), Failure> {
         let writes: Vec<KeyWrite> = changes.into_iter().map(Change::into_write).collect();
-        let response = batch::send_as_transaction(client, &writes).await.map_err(|error| match error {
+        let response = batch::send_as_transaction(client, &writes, Vec::new()).await.map_err(|error| match error {
             Error::Refused { code: ErrorCode::BadRequest | ErrorCode::TooLarge, message, .. } => Failure::new(
                 Status::Failed,
                 format!("nothing was changed, because the cluster refused the change as one transaction: {message}"),

@@ -20,8 +20,9 @@ use muster_client::http::{Entry, List};
 use muster_client::{Client, Error};
 use muster_common::progress::Progress;
 use serde_json::json;
+use uuid::Uuid;
 
-use crate::batch::{Batch, KeyWrite, SkipReason};
+use crate::batch::{self, Batch, KeyWrite, SkipReason};
 use crate::commands::backups::export::MAX_CONCURRENT;
 use crate::failure::{Failure, Status};
 use crate::output::{self, Format};
@@ -33,20 +34,30 @@ const SHOWN_KEYS: usize = 20;
 ///
 /// Shows a preview, asks for confirmation, and writes the old state as new revisions. It skips a key that has changed
 /// since the preview, whose lease has ended, or that belongs to a lock. If it skips any keys, it lists them and exits
-/// with 4.
+/// with 4. With --change, it reverts all keys of that revision or none.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   muster revert config/ --to 10m
   muster revert config/ --to 2026-12-29T09:30:00Z --dry-run
-  muster revert config/ --to 4711 --only-missing --yes")]
+  muster revert config/ --to 4711 --only-missing --yes
+  muster revert config/ --change 4712")]
 pub(crate) struct Revert {
     /// Revert the keys of /kv that start with this prefix, except for locks
     #[arg(value_parser = crate::key_parser())]
     prefix: Key,
 
     /// An age such as 10m, a time such as 2026-12-29T09:30:00Z, or a revision
-    #[arg(long, value_name = "WHEN")]
-    to: RevertTarget,
+    #[arg(long, value_name = "WHEN", required_unless_present = "change")]
+    to: Option<RevertTarget>,
+
+    /// Undo only this revision, in one transaction. If one of its keys has changed since, write nothing and exit with 4
+    #[arg(long, value_name = "REVISION", conflicts_with_all = ["to", "only_missing"])]
+    #[arg(value_parser = clap::value_parser!(u64).range(2..))]
+    change: Option<u64>,
+
+    /// Fail unless the cluster has this id. A revision means something else in another cluster
+    #[arg(long, value_name = "ID")]
+    cluster_id: Option<Uuid>,
 
     /// Only bring back keys that are missing now. Never change or delete a key
     #[arg(long)]
@@ -79,10 +90,19 @@ impl Revert {
     pub(crate) async fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
         // Resolve both revisions up front, so that the preview and the writes see the same differences.
         let target = match self.to {
-            RevertTarget::Revision(revision) => revision,
-            RevertTarget::Time(time) => client.revision_at(Some(time)).await?,
+            Some(RevertTarget::Revision(revision)) => revision,
+            Some(RevertTarget::Time(time)) => client.revision_at(Some(time)).await?,
+            None => self.change.map_or(0, |change| change - 1),
         };
         let current = client.revision_at(None).await?;
+        if let Some(expected) = self.cluster_id.filter(|id| Some(*id) != client.cluster_id()) {
+            let message = format!("this is not cluster {expected}, or it has been restored since; nothing was changed");
+            return Err(Failure::new(Status::Failed, message));
+        }
+        if let Some(change) = self.change {
+            let differences = Differences::new(client, &self.prefix, target, change, false).await?;
+            return self.undo_change(client, differences, format).await;
+        }
         let differences = Differences::new(client, &self.prefix, target, current, self.only_missing).await?;
         if differences.old.next.is_none() && differences.current.next.is_none() {
             output::print_to_stderr(
@@ -125,6 +145,37 @@ impl Revert {
         fail_if_skipped(skipped)
     }
 
+    /// Reverts the differences that one revision has made, in one transaction.
+    async fn undo_change(&self, client: &Client, mut differences: Differences, format: Format) -> Result<(), Failure> {
+        let refuse = |status, why| Err(Failure::new(status, format!("{why}; nothing was changed")));
+        let preview = self.print_preview(client, differences.clone(), format).await?;
+        if preview.total() == 0 {
+            return refuse(Status::NotFound, "that revision changed no key with this prefix");
+        }
+        if preview.count_of(Action::Skip) > 0 {
+            return refuse(Status::ConditionNotMet, "some keys of that revision cannot be reverted");
+        }
+        if self.dry_run {
+            return Ok(());
+        }
+        let mut writes = Vec::new();
+        while let Some(difference) = differences.next().await? {
+            writes.push(difference.into_write());
+        }
+        if !self.yes {
+            ask_for_confirmation()?;
+        }
+        let response =
+            batch::send_as_transaction(client, &writes, Vec::new()).await.map_err(batch::transaction_failure)?;
+        if !response.succeeded {
+            return refuse(Status::ConditionNotMet, "one of these keys has been written again since that revision");
+        }
+        let (reverted, revision) = (writes.len(), response.revision);
+        let done =
+            format!("reverted {}; --change {revision} undoes that", output::format_count(reverted, "key", "keys"));
+        print_line_or_json(format, &done, json!({ "reverted": reverted, "skipped": 0, "revision": revision }))
+    }
+
     /// Prints the preview. Deletes and overwrites come first, so that a long list of harmless creates cannot hide them.
     async fn print_preview(
         &self,
@@ -162,7 +213,7 @@ impl Revert {
         if preview.total() > SHOWN_KEYS && !self.dry_run {
             line += "; --dry-run lists them all";
         }
-        if delete + change > 0 && create > 0 {
+        if delete + change > 0 && create > 0 && self.change.is_none() {
             line += "\nWith --only-missing, the revert only creates keys, and keeps all newer writes.";
         }
         if leased > 0 {
