@@ -10,6 +10,8 @@ use muster_client::http::{Credentials, Login, Registry, Source};
 use muster_client::{Client, Error};
 use muster_secret::SecretFile;
 
+use crate::output::shell_quote;
+
 /// The client port of a node that runs with its defaults on this machine.
 const DEFAULT_ENDPOINT: &str = "127.0.0.1:8050";
 /// A registry that runs with its defaults on this machine.
@@ -186,6 +188,40 @@ impl ConnectOptions {
         self.timeout.map(|timeout| format!("--timeout={timeout}"))
     }
 
+    /// Returns the flags with which another command reaches the same cluster, without any password or token.
+    pub(crate) fn to_shell_flags(&self) -> String {
+        let mut flags = Vec::new();
+        let mut add = |flag: &str, value: &str| flags.push(format!("--{flag} {}", shell_quote(value)));
+        self.endpoint.iter().for_each(|url| add("endpoint", &without_password(url)));
+        self.registry_address.iter().for_each(|url| add("registry-address", &without_password(url)));
+        if !self.registry_address.is_empty() {
+            add("cluster", &self.cluster);
+        } else if self.endpoint.is_empty() {
+            add("endpoint", DEFAULT_ENDPOINT);
+        }
+        let files = [
+            ("secret", &self.secret),
+            ("profile", &self.profile),
+            ("ca", &self.ca),
+            ("cert", &self.cert),
+            ("key", &self.cert_key),
+            ("registry-token", &self.registry_token),
+        ];
+        for (flag, path) in files {
+            if let Some(Ok(path)) = path.as_ref().map(std::path::absolute) {
+                add(flag, &path.to_string_lossy());
+            }
+        }
+        // The flag would override the variable, and with it a password in the variable.
+        if let Some(Login::Password(name, _)) = self.login.get()
+            && self.as_user != std::env::var("MUSTER_USER").ok()
+        {
+            add("user", name);
+        }
+        flags.extend(self.no_discovery.then(|| "--no-discovery".to_owned()));
+        flags.join(" ")
+    }
+
     pub(crate) fn cluster(&self) -> &str {
         &self.cluster
     }
@@ -203,4 +239,9 @@ impl ConnectOptions {
     fn build_registry(&self, url: &str) -> Result<Registry, Error> {
         Ok(Registry::with_credentials(url, &self.credentials_without_login()?)?.with_timeout(self.timeout()))
     }
+}
+
+fn without_password(url: &str) -> String {
+    let (scheme, rest) = url.split_at(url.find("://").map_or(0, |start| start + "://".len()));
+    format!("{scheme}{}", rest.rsplit_once('@').map_or(rest, |(_, host)| host))
 }

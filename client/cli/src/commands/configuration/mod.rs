@@ -10,7 +10,7 @@ use std::os::unix::ffi::OsStringExt;
 use clap::builder::{OsStringValueParser, TypedValueParser};
 use muster_client::api::Key;
 use muster_client::api::kv::MAX_PAGE;
-use muster_client::http::Entry;
+use muster_client::http::{Entry, ListBuilder};
 use muster_client::{Client, Error};
 
 /// The keys with a prefix at one revision.
@@ -28,7 +28,11 @@ impl PrefixContents {
 
     /// Reads the latest revision.
     async fn fetch(client: &Client, prefix: &Key) -> Result<Self, Error> {
-        let mut list = client.list(prefix).linearizable().page_size(MAX_PAGE).await?;
+        Self::collect(prefix, client.list(prefix).linearizable()).await
+    }
+
+    async fn collect(prefix: &Key, list: ListBuilder) -> Result<Self, Error> {
+        let mut list = list.page_size(MAX_PAGE).await?;
         let mut entries = Vec::new();
         while let Some(page) = list.next_page().await? {
             entries.extend(page);

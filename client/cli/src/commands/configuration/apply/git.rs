@@ -1,0 +1,69 @@
+//! Asks Git which files it ignores.
+
+use std::collections::BTreeSet;
+use std::ffi::OsStr;
+use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Output};
+
+/// The untracked files under a directory that Git ignores. All paths are canonical, except for their last name.
+pub(super) struct IgnoredFiles {
+    root: PathBuf,
+    files: BTreeSet<PathBuf>,
+    /// The directories that need no further check for a checkout of their own, such as a submodule.
+    visited: BTreeSet<PathBuf>,
+}
+
+impl IgnoredFiles {
+    /// Returns `None` if Git ignores `root` itself, as it does with the output of a build.
+    pub(super) fn under(root: &Path) -> io::Result<Option<Self>> {
+        let mut ignored = Self { root: root.to_owned(), files: BTreeSet::new(), visited: BTreeSet::new() };
+        if let Some(checkout) = root.ancestors().find(|above| is_checkout(above)).filter(|checkout| *checkout != root) {
+            if run_git(checkout, &["check-ignore".as_ref(), root.as_os_str()])?.status.success() {
+                return Ok(None);
+            }
+            ignored.load(root)?;
+        }
+        Ok(Some(ignored))
+    }
+
+    pub(super) fn contains(&mut self, path: &Path) -> io::Result<bool> {
+        for above in path.ancestors().skip(1) {
+            if above.starts_with(&self.root) && self.visited.insert(above.to_owned()) && is_checkout(above) {
+                self.load(above)?;
+            }
+        }
+        Ok(path.ancestors().any(|above| self.files.contains(above)))
+    }
+
+    fn load(&mut self, directory: &Path) -> io::Result<()> {
+        let listed = run_git(directory, &["ls-files", "-z", "--others", "--ignored", "--exclude-standard"])?.stdout;
+        let names = listed.split(|byte| *byte == 0).filter(|name| !name.is_empty());
+        self.files.extend(names.map(|name| directory.join(OsStr::from_bytes(name))));
+        Ok(())
+    }
+}
+
+/// In a submodule or a linked work tree, `.git` is a file.
+fn is_checkout(directory: &Path) -> bool {
+    directory.join(".git").is_file() || directory.join(".git/HEAD").exists()
+}
+
+/// Fails unless Git gives a result, because a guess could publish a password.
+fn run_git(directory: &Path, arguments: &[impl AsRef<OsStr>]) -> io::Result<Output> {
+    let mut git = Command::new("git");
+    // A checkout's own settings must not start a program.
+    git.current_dir(directory).args(["-c", "core.fsmonitor="]).args(arguments);
+    // In a hook, these variables point to the hook's repository.
+    git.env_remove("GIT_DIR").env_remove("GIT_WORK_TREE").env_remove("GIT_INDEX_FILE");
+    let cause = match git.output() {
+        // `check-ignore` says no with a silent status 1.
+        Ok(output) if output.status.success() || output.status.code() == Some(1) && output.stderr.is_empty() => {
+            return Ok(output);
+        }
+        Ok(output) => String::from_utf8_lossy(&output.stderr).lines().next().unwrap_or_default().to_owned(),
+        Err(error) => format!("failed to start git: {error}"),
+    };
+    Err(io::Error::other(format!("cannot tell which files Git ignores ({cause}); --include-ignored applies all files")))
+}

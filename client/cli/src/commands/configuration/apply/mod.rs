@@ -1,0 +1,284 @@
+//! `muster apply`
+//!
+//! No condition of a transaction can say "the keys without a lease are unchanged". So the transaction gets the strongest
+//! conditions that work, and the command then checks that the prefix matched the directory at the new revision.
+
+mod git;
+mod source;
+
+use std::io;
+use std::path::PathBuf;
+
+use bytes::Bytes;
+use clap::Args;
+use muster_client::Client;
+use muster_client::api::Key;
+use muster_client::api::kv::Value;
+use muster_client::api::txn::{Condition, Put, Relation};
+use muster_client::http::Entry;
+use serde_json::json;
+
+use self::source::{Filter, Source};
+use super::{PrefixContents, directory_prefix_parser};
+use crate::batch::{self, KeyWrite};
+use crate::commands::data::revert::Action;
+use crate::connect::ConnectOptions;
+use crate::diff;
+use crate::failure::{Failure, Status};
+use crate::output::{self, Format};
+
+/// The guards of successive attempts. A weaker guard follows if the cluster refuses the conditions as too many or too
+/// costly, or if they keep failing because of keys that do not matter, such as keys with a lease.
+const GUARDS: [Guard; 5] = [Guard::Prefix, Guard::Prefix, Guard::Prefix, Guard::Files, Guard::Changes];
+
+/// Make a prefix match a directory
+///
+/// Each file becomes one key, byte for byte; .git and untracked files that Git ignores are left out. The command shows a
+/// diff, and writes the changed keys in one transaction, so readers see all of the change or none. It fails if another
+/// client makes a conflicting change meanwhile; status 4 means that nothing was written. It never touches keys with a
+/// lease or a TTL.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  muster apply config/ shop/
+  muster apply config/ shop/ --prune --check       is the prefix the same as the directory?
+  muster apply . shop/ --exclude '.git*' --exclude '*.md'
+  muster apply secrets/ vault/ -o plain            name the keys, but do not show their values")]
+pub(crate) struct Apply {
+    #[arg(value_name = "DIR")]
+    directory: PathBuf,
+
+    /// The prefix of the keys. It must end with a slash
+    #[arg(value_parser = directory_prefix_parser())]
+    prefix: Key,
+
+    /// Delete the keys that have no file
+    #[arg(long)]
+    prune: bool,
+
+    /// Also prune under empty directories, which are otherwise taken for submodules that were not checked out
+    #[arg(long, requires = "prune")]
+    prune_empty: bool,
+
+    #[command(flatten)]
+    filter: Filter,
+
+    /// Write nothing, and exit with 4 if there is something to change
+    #[arg(long)]
+    check: bool,
+}
+
+/// A key that differs from its file.
+struct Change {
+    key: Key,
+    current: Option<Entry>,
+    wanted: Option<Bytes>,
+}
+
+/// What must be unchanged for the transaction to succeed. Each guard includes the ones before it.
+#[derive(Clone, Copy, PartialEq, PartialOrd)]
+enum Guard {
+    /// The keys that the transaction writes.
+    Changes,
+    /// The keys of the other files, as many as fit.
+    Files,
+    /// All keys with the prefix. That condition alone would miss a delete.
+    Prefix,
+}
+
+impl Apply {
+    pub(crate) async fn run(self, connect: &ConnectOptions, format: Format) -> Result<(), Failure> {
+        let client = &connect.build_client()?;
+        let source = Source::read(&self.directory, &self.filter, self.prune_empty)?;
+        let stored = PrefixContents::fetch(client, &self.prefix).await?;
+        source.print_omissions(&stored);
+        self.check_kept_keys_fit(&source, &stored)?;
+        let changes = self.plan(&source, &stored)?;
+        let kept = if self.prune { 0 } else { source.prunable_keys(&stored).count() };
+        print_changes(&changes, kept, format)
+            // Don't take a closed pipe for success, because nothing has been written yet.
+            .map_err(|error| Failure::new(Status::Failed, format!("failed to write to standard output: {error}")))?;
+        match (changes.len(), self.check) {
+            (0, _) => Ok(()),
+            (count, true) => {
+                Err(Failure::new(Status::ConditionNotMet, output::format_count(count, "key differs", "keys differ")))
+            }
+            (_, false) => {
+                let revision = self.commit(client, &source, stored, &changes).await?;
+                let printed = self.print_undo(connect, client, revision, format);
+                self.verify(client, &source, revision).await?;
+                Ok(printed?)
+            }
+        }
+    }
+
+    /// Returns the changes to make, in the order of the keys.
+    fn plan(&self, source: &Source, stored: &PrefixContents) -> Result<Vec<Change>, Failure> {
+        let mut changes = Vec::new();
+        for (name, content) in &source.files {
+            let key = Key::from([self.prefix.as_bytes(), name].concat());
+            match stored.entries.get(name) {
+                Some(current) if current.value == content => {}
+                Some(Entry { lease: Some(_), .. }) => {
+                    let problem = format!("the key {key:?} has a lease or a TTL, so it belongs to a running program");
+                    let message = format!("{problem}; nothing was changed; leave its file out with --exclude");
+                    return Err(Failure::new(Status::Failed, message));
+                }
+                current => changes.push(Change { key, current: current.cloned(), wanted: Some(content.clone()) }),
+            }
+        }
+        if self.prune {
+            let delete = |entry: &Entry| Change { key: entry.key.clone(), current: Some(entry.clone()), wanted: None };
+            changes.extend(source.prunable_keys(stored).map(delete));
+        }
+        changes.sort_by(|one, other| one.key.cmp(&other.key));
+        Ok(changes)
+    }
+
+    /// Writes the changes in one transaction, and returns its revision.
+    async fn commit(
+        &self,
+        client: &Client,
+        source: &Source,
+        mut stored: PrefixContents,
+        changes: &[Change],
+    ) -> Result<u64, Failure> {
+        let writes: Vec<KeyWrite> = changes.iter().map(Change::to_write).collect();
+        for guard in GUARDS {
+            let conditions = self.extra_conditions(guard, source, &stored, writes.len());
+            match batch::send_as_transaction(client, &writes, conditions).await {
+                Ok(response) if response.succeeded => return Ok(response.revision),
+                Ok(_) => {
+                    // Try again only if the diff that the user has seen is still right.
+                    stored = PrefixContents::fetch(client, &self.prefix).await?;
+                    let planned = self.plan(source, &stored)?;
+                    if !planned.iter().map(Change::condition).eq(changes.iter().map(Change::condition)) {
+                        break;
+                    }
+                }
+                Err(error) if guard > Guard::Changes && batch::exceeds_limit(&error) => {}
+                Err(error) => return Err(batch::transaction_failure(error)),
+            }
+        }
+        Err(Failure::new(
+            Status::ConditionNotMet,
+            "another client has changed the prefix meanwhile; nothing was changed",
+        ))
+    }
+
+    /// Returns the conditions of `guard`, without the one that each write has.
+    fn extra_conditions(
+        &self,
+        guard: Guard,
+        source: &Source,
+        stored: &PrefixContents,
+        writes: usize,
+    ) -> Vec<Condition> {
+        let mut conditions = Vec::new();
+        if guard >= Guard::Prefix {
+            let (prefix, revision) = (Some(self.prefix.clone()), Some(stored.revision + 1));
+            conditions.push(Condition { prefix, revision, is: Relation::Less, ..Condition::default() });
+        }
+        if guard >= Guard::Files {
+            let room = batch::MAX_WRITES.saturating_sub(writes + conditions.len());
+            let unchanged = stored.entries.iter().filter(|(name, entry)| source.files.get(*name) == Some(&entry.value));
+            conditions.extend(unchanged.take(room).map(|(_, it)| Condition::revision(&it.key, it.modify_revision)));
+        }
+        conditions
+    }
+
+    /// Fails unless the prefix matched the directory at `revision`.
+    async fn verify(&self, client: &Client, source: &Source, revision: u64) -> Result<(), Failure> {
+        let problem = match PrefixContents::collect(&self.prefix, client.list(&self.prefix).revision(revision)).await {
+            Ok(stored) if self.plan(source, &stored).is_ok_and(|changes| changes.is_empty()) => return Ok(()),
+            Ok(_) => "another client has changed the prefix meanwhile, so it does not match the directory".to_owned(),
+            Err(error) => format!("the result could not be checked: {error}"),
+        };
+        Err(Failure::new(Status::Failed, format!("the change was written, but {problem}; run the command again")))
+    }
+
+    fn print_undo(&self, connect: &ConnectOptions, client: &Client, revision: u64, format: Format) -> io::Result<()> {
+        let prefix = output::shell_quote(&String::from_utf8_lossy(self.prefix.as_bytes()));
+        let mut undo = format!("muster revert {prefix} --change {revision} {}", connect.to_shell_flags());
+        if let Some(id) = client.cluster_id() {
+            undo += &format!(" --cluster-id {id}");
+        }
+        match format {
+            Format::Json => output::print_json(&json!({ "revision": revision, "undo": undo })),
+            Format::Table | Format::Plain => {
+                output::print_line(&format!("applied at revision {revision}; to undo it: {undo}"))
+            }
+        }
+    }
+
+    /// Fails if a file has become a directory, or the reverse, while its old keys stay. No directory could hold both, so
+    /// `render` would refuse the prefix.
+    fn check_kept_keys_fit(&self, source: &Source, stored: &PrefixContents) -> Result<(), Failure> {
+        let files = &source.files;
+        for (name, entry) in &stored.entries {
+            let is_prunable = source.may_prune(name);
+            if entry.lease.is_some() || name.ends_with(b"/") || self.prune && is_prunable {
+                continue;
+            }
+            let directory = [name, &b"/"[..]].concat();
+            let is_directory_now =
+                files.range(directory.clone()..).next().is_some_and(|(file, _)| file.starts_with(&directory));
+            if is_directory_now || (0..name.len()).any(|end| name[end] == b'/' && files.contains_key(&name[..end])) {
+                let advice = if is_prunable { "add --prune to delete" } else { "first delete" };
+                let message = format!("a file has become a directory, or the reverse; {advice} {:?}", entry.key);
+                return Err(Failure::new(Status::Failed, message));
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Change {
+    fn action(&self) -> Action {
+        Action::between(self.current.is_some(), self.wanted.is_some())
+    }
+
+    fn condition(&self) -> Condition {
+        match &self.current {
+            Some(current) => Condition::revision(&self.key, current.modify_revision),
+            None => Condition::absent(&self.key),
+        }
+    }
+
+    fn to_write(&self) -> KeyWrite {
+        let put = self.wanted.clone().map(|value| Put {
+            key: self.key.clone(),
+            value: Some(Value(value)),
+            content_type: self.current.as_ref().and_then(|current| current.content_type.clone()),
+            ..Put::default()
+        });
+        KeyWrite { key: self.key.clone(), condition: Some(self.condition()), put }
+    }
+}
+
+/// `kept` is the number of keys that only `--prune` would delete.
+fn print_changes(changes: &[Change], kept: usize, format: Format) -> io::Result<()> {
+    for change in changes {
+        let (verb, key) = (change.action().verb(), output::escape_bytes(change.key.as_bytes()));
+        match format {
+            Format::Json => output::print_json(&json!({ "key": change.key, "action": verb }))?,
+            Format::Plain => output::print_tab_separated([verb.to_owned(), key])?,
+            Format::Table => {
+                diff::print_heading(&format!("{verb} {key}"))?;
+                let current = change.current.as_ref().map_or(&[][..], |current| &current.value);
+                diff::print_diff(current, change.wanted.as_deref().unwrap_or_default())?;
+            }
+        }
+    }
+    let [create, change, delete] = [Action::Create, Action::Change, Action::Delete]
+        .map(|action| changes.iter().filter(|change| change.action() == action).count());
+    let mut summary = format!("{create} to create, {change} to change, {delete} to delete");
+    if kept > 0 {
+        summary += &format!("; --prune would delete {} without a file", output::format_count(kept, "key", "keys"));
+    }
+    match format {
+        Format::Json => {
+            output::print_json(&json!({ "create": create, "change": change, "delete": delete, "kept": kept }))
+        }
+        Format::Table | Format::Plain => output::print_line(&summary),
+    }
+}
