@@ -149,6 +149,15 @@ impl ConnectOptions {
         Ok(credentials)
     }
 
+    /// Picks up a new password or token from the `--config` file. Each new client rereads the other files by itself.
+    pub(crate) fn reread_login(&mut self) {
+        let Ok(crate::Cli { connect: new, .. }) = muster_common::flags::try_parse(std::env::args_os()) else { return };
+        self.with_token = new.with_token.or(self.with_token.take());
+        if new.as_user.is_some() && new.as_user != self.as_user {
+            (self.as_user, self.login) = (new.as_user, OnceLock::new());
+        }
+    }
+
     pub(crate) fn build_client(&self) -> Result<Client, Error> {
         self.build_client_with_timeout(self.timeout())
     }

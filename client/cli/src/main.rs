@@ -158,7 +158,7 @@ async fn run_command(cli: Cli) -> Result<(), Failure> {
         Command::History(history) => history.run(&client()?, output).await,
         Command::Revert(revert) => revert.run(&client()?, output).await,
         Command::Apply(apply) => apply.run(&connect, output).await,
-        Command::Render(render) => render.run(&client()?, output).await,
+        Command::Render(render) => render.run(connect, output).await,
         Command::Env(env) => env.run(&client()?).await,
         Command::Txn(txn) => txn.run(&client()?, output).await,
         Command::Lease(lease) => lease.run(&client()?, output).await,

@@ -8,6 +8,7 @@
 mod processes;
 mod watchdog;
 
+use std::convert::Infallible;
 use std::ffi::OsString;
 use std::os::unix::process::ExitStatusExt;
 use std::process::{Child, Command, ExitStatus};
@@ -72,6 +73,8 @@ pub(crate) struct SupervisedCommand {
     pub(crate) child: Child,
     /// The last termination signal that this program received while the command was running.
     pub(crate) signal: Option<Signal>,
+    /// Whether signals spare the daemons that the command has started.
+    pub(crate) spares_daemons: bool,
     /// The children of this program that existed before the command started.
     unrelated: Vec<Pid>,
     /// The processes that received the most recent signal. They are remembered so that they can still be found if their
@@ -92,7 +95,7 @@ impl SupervisedCommand {
         let exits = unix::signal(SignalKind::child())?;
         let child = spawn_command(words, prepare)?;
         watchdog.set_child_pid(child.id());
-        Ok(Self { child, signal: None, unrelated, signalled: Vec::new(), exits, watchdog })
+        Ok(Self { child, signal: None, spares_daemons: false, unrelated, signalled: Vec::new(), exits, watchdog })
     }
 
     /// Waits for the command to exit, and forwards termination signals to it. Cancel-safe.
@@ -147,7 +150,23 @@ impl SupervisedCommand {
     fn list_descendants(&self) -> Vec<Process> {
         let mut candidates = processes::list_all();
         candidates.retain(|process| !self.unrelated.contains(&process.id));
+        if self.spares_daemons {
+            // A daemon has left our process group and lost its parent, and not because a signal of ours killed that.
+            let own_group = candidates.iter().find(|process| process.id == getpid()).and_then(|process| process.group);
+            let is_known = |id| id == Pid::from_child(&self.child) || self.signalled.iter().any(|it| it.id == id);
+            candidates.retain(|it| it.group == own_group || it.parent != Some(getpid()) || is_known(it.id));
+        }
         processes::select_descendants(getpid(), &self.signalled, candidates)
+    }
+}
+
+/// Reaps adopted orphans as they exit, and returns only on an error. Poll it only while no command is running, because it
+/// would take the command's exit status. Cancel-safe.
+pub(crate) async fn reap_orphans() -> io::Result<Infallible> {
+    let mut exits = unix::signal(SignalKind::child())?;
+    loop {
+        while let Ok(Some(_)) = wait(WaitOptions::NOHANG) {}
+        exits.recv().await;
     }
 }
 

@@ -14,7 +14,7 @@ pub(super) struct Process {
     pub(super) id: Pid,
     /// The parent's id, or `None` if the parent is outside this container.
     pub(super) parent: Option<Pid>,
-    group: Option<Pid>,
+    pub(super) group: Option<Pid>,
     /// Whether the process is in its terminal's foreground group, and so receives signals such as Ctrl-C.
     in_foreground: bool,
 }

@@ -1,198 +1,283 @@
-//! Publishes a set of files with one atomic switch.
+//! Publishes a set of files with one atomic switch, in the layout of a Kubernetes volume.
 //!
 //! ```text
-//! conf -> .conf.muster/41-9f3a07c2      the path that programs read
-//! .conf.muster/
-//!     41-9f3a07c2/                      a version: the files of revision 41
-//!     41-9f3a07c2.files                 their names, so that nothing else is ever deleted
-//!     lock                              keeps a second `render` away
-//!     reloaded                          the version for which the reload command last succeeded
+//! conf/
+//!     nginx.conf -> ..data/nginx.conf     one link for each top-level name
+//!     ..data -> ..41-9f3a07c2-5be1d0aa    the link that is switched
+//!     ..41-9f3a07c2-5be1d0aa/             a version: its revision, a random number, and its fingerprint
+//!     ..muster/
+//!         lock                            keeps a second `render` away
+//!         next/                           the version that is being written and validated
+//!         reloaded                        the version for which the reload command last succeeded
 //! ```
 //!
-//! A version is complete and synced before the link changes, so neither a kill nor a power failure shows a partial one.
+//! - A version is complete and synced before the link changes, so neither a kill nor a power failure shows a partial one.
+//! - A program that watches `conf` gets no event before a version is valid, and gets one after the old version is gone.
+//!   Traefik needs both, because it also reads hidden directories.
+//! - `conf` may belong to a hostile user. Files are written only below `..muster`, which no other user can change.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ffi::OsStr;
-use std::fs::{self, DirBuilder, File, Permissions};
-use std::io::{self, ErrorKind, Write};
+use std::ffi::{OsStr, OsString};
+use std::fs::File;
+use std::hash::Hash;
+use std::io::{self, Read, Write};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, symlink};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
+use rustix::fs::{AtFlags, FileType, OFlags, Timespec, Timestamps, UTIME_NOW, renameat, symlinkat, utimensat};
 use rustix::process::geteuid;
 
-use crate::output;
+use super::access::Access;
+use super::conversion::Conversion;
+use super::handle::Handle;
 
-const LIST_EXTENSION: &str = "files";
+const DATA: &str = "..data";
+const STATE: &str = "..muster";
+const STAGED: &str = "next";
+const RELOADED: &str = "reloaded";
+/// The mode of the directories that outlast a change of `--mode`. Each version has its own permissions.
+const PUBLIC: u32 = 0o755;
+const CREATE_NEW: OFlags = OFlags::WRONLY.union(OFlags::CREATE).union(OFlags::EXCL);
 
 /// The contents of files, by relative paths without `..`.
 pub(super) type Files = BTreeMap<PathBuf, Bytes>;
 
 /// A published directory, which this process has locked.
 pub(super) struct Directory {
-    link: PathBuf,
-    /// The directory of the versions.
-    store: PathBuf,
-    file_mode: u32,
-    _lock: File,
+    path: PathBuf,
+    root: Handle,
+    state: Handle,
+    lock: File,
+    access: Access,
+    /// Whether the command line gives the top-level names. Otherwise, they come from the keys.
+    has_fixed_names: bool,
+    conversion: Option<Conversion>,
 }
 
 impl Directory {
-    /// # Errors
-    /// If `link` or the directory of its versions exists and belongs to somebody else, or to a running `render`.
-    pub(super) fn open(link: &Path, file_mode: u32) -> io::Result<Self> {
-        let link = std::path::absolute(link)?;
-        let (Some(parent), Some(name)) = (link.parent(), link.file_name()) else {
+    /// Opens the directory, and creates it if necessary.
+    pub(super) fn open(path: &Path, access: Access, has_fixed_names: bool) -> io::Result<Self> {
+        let path = std::path::absolute(path)?;
+        let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else {
             return Err(io::Error::other("the path must end with a name"));
         };
-        // This also drops a final slash, with which the system would follow the link.
-        let (link, store) = (parent.join(name), parent.join(format!(".{}.muster", name.display())));
-        read_own_link(&link, &store)?;
-        match DirBuilder::new().mode(0o700).create(&store) {
-            Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(error),
-            Ok(()) | Err(_) => {}
+        let parent = Handle::resolve(parent)?;
+        let conversion = Conversion::begin(&parent, name)?;
+        let name = conversion.as_ref().map_or(name, |conversion| conversion.temporary_name.as_ref());
+        parent.create_directory(name, PUBLIC)?;
+        let root = Handle(parent.open_file(name, OFlags::DIRECTORY)?);
+        if !has_fixed_names && root.file_type(STATE).is_none() {
+            check_no_foreign_files(&root, &[])?;
         }
-        // Another user could have planted lists of files to delete.
-        let is_own = store.symlink_metadata().is_ok_and(|it| it.is_dir() && it.uid() == geteuid().as_raw());
-        if !is_own || (!store.join("lock").exists() && store.read_dir()?.next().is_some()) {
-            return Err(io::Error::other(format!(
-                "{} was not created by this user's `muster render`",
-                store.display()
-            )));
-        }
-        let lock = File::options().append(true).create(true).mode(0o600).open(store.join("lock"))?;
-        lock.try_lock().map_err(|_| io::Error::other("another `muster render` is writing this directory"))?;
-        fs::set_permissions(&store, directory_permissions(file_mode))?;
-        Ok(Self { link, store, file_mode, _lock: lock })
+
+        let access = access.within(&root.0.metadata()?);
+        root.create_directory(STATE, PUBLIC)?;
+        let state = root.open_own(STATE)?;
+        let lock = state.lock()?;
+        access.apply_to_directory(&state.0, PUBLIC)?;
+        Ok(Self { path, root, state, lock, access, has_fixed_names, conversion })
     }
 
-    /// Returns the path of the published version.
-    pub(super) fn current_version(&self) -> io::Result<Option<PathBuf>> {
-        read_own_link(&self.link, &self.store)
+    /// Returns the path for the user's commands. Nothing is written through it.
+    pub(super) fn path(&self) -> PathBuf {
+        self.conversion.as_ref().map_or(self.path.clone(), |it| self.path.with_file_name(&it.temporary_name))
     }
 
-    /// Returns whether the published version has exactly these files, with the right mode.
+    /// Returns whether the path still leads to the directory that this process has locked.
+    pub(super) fn is_in_place(&self) -> bool {
+        let [found, locked] = [self.path().join(STATE).join("lock").metadata(), self.lock.metadata()]
+            .map(|file| file.ok().map(|file| (file.dev(), file.ino())));
+        found == locked
+    }
+
+    /// Returns the name of the published version.
+    pub(super) fn current_version(&self) -> Option<OsString> {
+        self.root.read_link(DATA).map(PathBuf::into_os_string).filter(|name| is_version(name))
+    }
+
+    /// Returns whether exactly these files were published, and are still intact.
     pub(super) fn has_published(&self, files: &Files) -> bool {
-        let Ok(Some(version)) = self.current_version() else { return false };
-        let is_same = |(name, content): (&PathBuf, &Bytes)| {
-            let path = version.join(name);
-            path.metadata().is_ok_and(|it| it.permissions().mode() & 0o777 == self.file_mode)
-                && fs::read(path).is_ok_and(|found| found == *content)
+        let Some(version) = self.current_version() else { return false };
+        let is_intact = |path: &Path, content: &Bytes| -> io::Result<bool> {
+            let (parent, name) = open_parent(&self.root, &Path::new(&version).join(path))?;
+            let file = parent.open_file(name, OFlags::RDONLY)?;
+            let mut found = Vec::new();
+            (&file).take(content.len() as u64 + 1).read_to_end(&mut found)?;
+            Ok(found == *content && self.access.matches(&file.metadata()?))
         };
-        read_file_list(&version).is_ok_and(|names| names.iter().eq(files.keys())) && files.iter().all(is_same)
+        self.conversion.is_none()
+            && version.as_bytes().ends_with(self.fingerprint(files).as_bytes())
+            && top_level_names(files).iter().all(|name| is_own_link(&self.root, name))
+            && files.iter().all(|(path, content)| is_intact(path, content).unwrap_or(false))
     }
 
     /// Writes a version without publishing it, and returns its path.
-    pub(super) fn write_version(&self, revision: u64, files: &Files) -> io::Result<PathBuf> {
-        let version = self.store.join(format!("{revision}-{:08x}", rand::random::<u32>()));
-        let names: Vec<&[u8]> = files.keys().map(|name| name.as_os_str().as_bytes()).collect();
-        self.write_file(&version.with_extension(LIST_EXTENSION), &names.join(&0))?;
-        let directories = parent_directories(files.keys());
-        let about = |name: &Path, error: io::Error| {
-            io::Error::other(format!("failed to write {}: {error}", output::escape_bytes(name.as_os_str().as_bytes())))
+    pub(super) fn stage(&self, files: &Files) -> io::Result<PathBuf> {
+        self.check_names(files)?;
+        self.state.remove_tree(STAGED.as_ref())?;
+        let write = |path: &Path, content: Option<&Bytes>| {
+            self.write_staged(path, content)
+                .map_err(|error| io::Error::other(format!("failed to write {:?}: {error}", Path::new(".").join(path))))
         };
-        for name in &directories {
-            fs::create_dir(version.join(name)).map_err(|error| about(name, error))?;
-            fs::set_permissions(version.join(name), directory_permissions(self.file_mode))?;
+        // Parents sort before their children.
+        let directories: BTreeSet<_> =
+            files.keys().flat_map(|path| path.ancestors().skip(1)).chain([Path::new("")]).collect();
+        directories.iter().try_for_each(|path| write(path, None))?;
+        files.iter().try_for_each(|(path, content)| write(path, Some(content)))?;
+        for path in directories {
+            self.state.open_own(Path::new(STAGED).join(path))?.0.sync_all()?;
         }
-        for (name, content) in files {
-            self.write_file(&version.join(name), content).map_err(|error| about(name, error))?;
-        }
-        for directory in directories.iter().map(|name| version.join(name)).chain([self.store.clone()]) {
-            File::open(directory)?.sync_all()?;
-        }
-        Ok(version)
+        Ok(self.path().join(STATE).join(STAGED))
     }
 
-    /// Points the link to `version`.
-    pub(super) fn publish(&self, version: &Path) -> io::Result<()> {
-        // The link may have been replaced since the start.
-        self.current_version()?;
-        let parent = self.link.parent().unwrap_or(&self.store);
-        let next = self.store.join("next");
-        let _: Result<_, _> = fs::remove_file(&next);
-        // A relative link also works in a container that mounts the parent directory elsewhere.
-        symlink(version.strip_prefix(parent).unwrap_or(version), &next)?;
-        fs::rename(next, &self.link)?;
-        File::open(parent)?.sync_all()
+    /// Switches to the staged version, which has these files.
+    pub(super) fn publish(&mut self, revision: u64, files: &Files) -> io::Result<()> {
+        // Other files may have appeared during the validation.
+        self.check_names(files)?;
+        let version = format!("..{revision}-{:08x}-{}", rand::random::<u32>(), self.fingerprint(files));
+        renameat(&self.state.0, STAGED, &self.root.0, &version)?;
+        // New links dangle until the switch, so their files appear together with the rest of the change.
+        let names = top_level_names(files);
+        for name in names.iter().filter(|name| !is_own_link(&self.root, name)) {
+            self.set_link(name, &Path::new(DATA).join(name))?;
+        }
+        self.root.0.sync_all()?;
+        self.set_link(DATA.as_ref(), version.as_ref())?;
+        self.root.0.sync_all()?;
+
+        // Touch the links, for programs that react only to events with the name of their file.
+        let now = Timespec { tv_sec: 0, tv_nsec: UTIME_NOW };
+        let times = Timestamps { last_access: now, last_modification: now };
+        for name in names {
+            let _: Result<_, _> = utimensat(&self.root.0, name, &times, AtFlags::SYMLINK_NOFOLLOW);
+        }
+        self.conversion.take().map_or(Ok(()), Conversion::finish)
     }
 
     /// Returns the version for which the reload command last succeeded.
-    pub(super) fn reloaded_version(&self) -> Option<PathBuf> {
-        fs::read_to_string(self.store.join("reloaded")).ok().map(|name| self.store.join(name))
+    pub(super) fn reloaded_version(&self) -> Option<OsString> {
+        let file = self.state.open_file(RELOADED, OFlags::RDONLY).ok()?;
+        file.metadata().ok().filter(|file| file.uid() == geteuid().as_raw() && file.mode() & 0o022 == 0)?;
+        io::read_to_string(file).ok().map(Into::into)
     }
 
-    pub(super) fn record_reload(&self, version: &Path) -> io::Result<()> {
-        fs::write(self.store.join("reloaded"), version.file_name().unwrap_or_default().as_bytes())
+    pub(super) fn record_reload(&self, version: &OsStr) -> io::Result<()> {
+        self.state.unlink(RELOADED)?;
+        self.state.open_file(RELOADED, CREATE_NEW)?.write_all(version.as_bytes())
     }
 
-    /// Deletes all versions except for the published one, and the one that the program has loaded.
-    pub(super) fn delete_old_versions(&self) -> io::Result<()> {
-        let kept = [self.current_version()?, self.reloaded_version()];
-        for entry in self.store.read_dir()? {
-            let list = entry?.path();
-            let version = list.with_extension("");
-            if list.extension().is_some_and(|it| it == LIST_EXTENSION)
-                && !kept.iter().flatten().any(|it| *it == version)
-            {
-                delete_version(&version)?;
+    /// Deletes the links that lead nowhere, and all versions except for the published one and `in_use`.
+    pub(super) fn clean_up(&self, in_use: Option<OsString>) -> io::Result<()> {
+        let kept = [self.current_version(), in_use];
+        // One failure must not keep the other files from being deleted.
+        let mut result = self.state.remove_tree(STAGED.as_ref());
+        let published = BTreeSet::from_iter(self.published_names()?);
+        for name in self.root.list()? {
+            if is_version(&name) && !kept.iter().flatten().any(|kept| *kept == name) {
+                result = result.and(self.root.remove_tree(&name));
+            } else if is_own_link(&self.root, &name) && !published.contains(&name) {
+                result = result.and(self.root.unlink(&name));
             }
         }
-        Ok(())
+        result
     }
 
-    fn write_file(&self, path: &Path, content: &[u8]) -> io::Result<()> {
-        let mut file = File::options().write(true).create_new(true).mode(0o600).open(path)?;
+    /// Fails if a file would take a name that is not ours to take.
+    fn check_names(&self, files: &Files) -> io::Result<()> {
+        let collision =
+            |name: &OsStr| io::Error::other(format!("{name:?} was not created by `muster render`; move it away"));
+        if self.current_version().is_none() && self.root.file_type(DATA).is_some() {
+            return Err(collision(DATA.as_ref()));
+        }
+        let published = self.published_names().unwrap_or_default();
+        let mut has_new_names = false;
+        for name in top_level_names(files) {
+            if is_internal(name) {
+                return Err(io::Error::other(format!(
+                    "the name {name:?} is reserved, because it begins with two dots"
+                )));
+            }
+            if is_own_link(&self.root, name) {
+                continue;
+            }
+            match (self.root.file_type(name), published.iter().any(|published| published == name)) {
+                // Our link was deleted, or an editor such as `sed -i` has replaced it with a file.
+                (None | Some(FileType::RegularFile), true) => {}
+                (None, false) => has_new_names = true,
+                (Some(_), _) => return Err(collision(name)),
+            }
+        }
+        if has_new_names && !self.has_fixed_names { check_no_foreign_files(&self.root, &published) } else { Ok(()) }
+    }
+
+    fn published_names(&self) -> io::Result<Vec<OsString>> {
+        self.current_version().map_or(Ok(Vec::new()), |version| self.root.open_own(version)?.list())
+    }
+
+    /// Returns a checksum of the names and the permissions. Listing a version could not tell the file of a deleted key
+    /// from a file that a program has added, such as `__pycache__`.
+    fn fingerprint(&self, files: &Files) -> String {
+        let mut hasher = crc32fast::Hasher::new();
+        self.access.hash(&mut hasher);
+        files.keys().for_each(|path| path.as_os_str().hash(&mut hasher));
+        format!("{:08x}", hasher.finalize())
+    }
+
+    /// Creates a file in the staged version, or a directory if there is no content.
+    fn write_staged(&self, path: &Path, content: Option<&Bytes>) -> io::Result<()> {
+        let (parent, name) = open_parent(&self.state, &Path::new(STAGED).join(path))?;
+        let Some(content) = content else {
+            let mode = self.access.directory_mode();
+            parent.create_directory(&name, mode)?;
+            return self.access.apply_to_directory(&parent.open_own(name)?.0, mode);
+        };
+        let mut file = parent.open_file(name, CREATE_NEW)?;
         file.write_all(content)?;
-        file.set_permissions(Permissions::from_mode(self.file_mode))?;
+        self.access.apply(&file)?;
         file.sync_all()
     }
+
+    /// Creates or replaces a link atomically. Targets are relative, because a container mounts the directory elsewhere.
+    fn set_link(&self, name: &OsStr, target: &Path) -> io::Result<()> {
+        self.state.unlink("link")?;
+        symlinkat(target, &self.state.0, "link")?;
+        Ok(renameat(&self.state.0, "link", &self.root.0, name)?)
+    }
 }
 
-/// Returns the version that `link` points to, or `None` if `link` does not exist.
-fn read_own_link(link: &Path, store: &Path) -> io::Result<Option<PathBuf>> {
-    match link.read_link().map(|target| link.with_file_name(target)) {
-        Ok(version) if version.parent() == Some(store) => Ok(Some(version)),
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        Err(error) if error.kind() != ErrorKind::InvalidInput => Err(error),
-        Ok(_) | Err(_) => {
-            Err(io::Error::other("this path was not created by `muster render`; name one that does not exist yet"))
+/// Fails if the directory is shared. A writer of keys must not be able to add files to a directory such as `/etc`.
+fn check_no_foreign_files(root: &Handle, published: &[OsString]) -> io::Result<()> {
+    for name in root.list()? {
+        if !(is_internal(&name) || name == "lost+found" || is_own_link(root, &name) || published.contains(&name)) {
+            return Err(io::Error::other(format!(
+                "the directory has other files, such as {name:?}; name the files to create with --only or --template"
+            )));
         }
     }
+    Ok(())
 }
 
-fn read_file_list(version: &Path) -> io::Result<Vec<PathBuf>> {
-    let list = fs::read(version.with_extension(LIST_EXTENSION))?;
-    Ok(list
-        .split(|byte| *byte == 0)
-        .filter(|name| !name.is_empty())
-        .map(|name| OsStr::from_bytes(name).into())
-        .collect())
+/// Returns the directory that contains `path`, and the last name of `path`.
+fn open_parent(base: &Handle, path: &Path) -> io::Result<(Handle, OsString)> {
+    let (parent, name) = path.parent().zip(path.file_name()).ok_or(io::ErrorKind::InvalidInput)?;
+    Ok((base.open_own(parent)?, name.to_owned()))
 }
 
-/// Deletes the listed files of a version, and the directories that this leaves empty. The version may be incomplete.
-fn delete_version(version: &Path) -> io::Result<()> {
-    let names = read_file_list(version)?;
-    for name in &names {
-        let _: Result<_, _> = fs::remove_file(version.join(name));
-    }
-    for directory in parent_directories(&names).iter().rev() {
-        let _: Result<_, _> = fs::remove_dir(version.join(directory));
-    }
-    if version.exists() {
-        log::warn!("left {} in place, because it has files that `muster render` did not create", version.display());
-    }
-    fs::remove_file(version.with_extension(LIST_EXTENSION))
+fn top_level_names(files: &Files) -> BTreeSet<&OsStr> {
+    files.keys().filter_map(|path| path.iter().next()).collect()
 }
 
-/// Returns the directories that contain these files, including the empty path. Parents sort before their children.
-fn parent_directories<'a>(names: impl IntoIterator<Item = &'a PathBuf>) -> BTreeSet<&'a Path> {
-    names.into_iter().flat_map(|name| name.ancestors().skip(1)).chain([Path::new("")]).collect()
+fn is_own_link(root: &Handle, name: &OsStr) -> bool {
+    root.read_link(name) == Some(Path::new(DATA).join(name))
 }
 
-/// Lets those who may read the files enter the directories.
-fn directory_permissions(file_mode: u32) -> Permissions {
-    let readers = file_mode & 0o444;
-    Permissions::from_mode(0o700 | readers | readers >> 2)
+fn is_internal(name: &OsStr) -> bool {
+    name.as_bytes().starts_with(b"..")
+}
+
+fn is_version(name: &OsStr) -> bool {
+    let Some(numbers) = name.to_str().and_then(|name| name.strip_prefix("..")) else { return false };
+    numbers.split('-').map(|number| u128::from_str_radix(number, 16).is_ok()).eq([true; 3])
 }

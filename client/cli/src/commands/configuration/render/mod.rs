@@ -6,50 +6,59 @@
 //!
 //! A failure before the switch leaves the published files alone. With `--watch`, every failed step is tried again.
 
+mod access;
 mod content;
+mod conversion;
 mod directory;
+mod follower;
+mod handle;
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use clap::Args;
-use muster_client::Client;
 use muster_client::api::Key;
 use muster_client::api::quantity::Span;
-use muster_client::http::{Cache, Change};
+use muster_client::http::Snapshot;
+use rustix::process::Signal;
 use serde_json::json;
-use tokio::time::timeout;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
 
+use self::access::Access;
 use self::content::Templates;
-use self::directory::Directory;
+use self::directory::{Directory, Files};
+use self::follower::Follower;
 use super::{PrefixContents, directory_prefix_parser};
-use crate::child::{KILL_GRACE_PERIOD, SupervisedCommand, TerminationSignals};
+use crate::child::{self, KILL_GRACE_PERIOD, SupervisedCommand, TerminationSignals};
+use crate::connect::ConnectOptions;
 use crate::failure::{Failure, Status};
 use crate::output::{self, Format};
 
 /// The pause after a failed update starts at the first duration, and doubles up to the second.
 const RETRY_DELAYS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(60)];
-/// How often an idle `--watch` checks whether it still hears from the cluster.
-const CONTACT_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// How often an idle `--watch` checks whether the files are intact.
+const REPAIR_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Write the keys with a prefix as files
 ///
-/// DIR becomes a symbolic link to a hidden directory next to it. Each update writes a new directory and switches the
-/// link, so the files are always those of one revision. If the cluster is unreachable or an update fails, the last good
-/// files stay.
+/// DIR gets the layout of a Kubernetes volume: each name is a symbolic link into DIR/..data, and an update switches that
+/// one link, so the files are always those of one revision. If the cluster is unreachable or an update fails, the last
+/// good files stay.
 #[derive(Debug, Args)]
 #[command(after_help = r#"Examples:
   muster render shop/ /etc/shop/config
   muster render web/ /etc/nginx/muster --watch \
       --validate 'nginx -t -c "$MUSTER_RENDER_DIR/nginx.conf"' --reload 'nginx -s reload'
+  muster render lb/ /etc/haproxy --only haproxy.cfg --group haproxy --mode 640
   muster render services/api/ /etc/nginx/api --watch --template upstream.conf.j2"#)]
 pub(crate) struct Render {
     /// The prefix of the keys. It must end with a slash
     #[arg(value_parser = directory_prefix_parser())]
     prefix: Key,
 
-    /// Where the files appear. The first run creates this path
+    /// Where the files appear. If it has other files, name the new ones with --only or --template
     #[arg(value_name = "DIR")]
     directory: PathBuf,
 
@@ -61,6 +70,10 @@ pub(crate) struct Render {
     /// without .j2. The variable `keys` maps the keys, without the prefix, to their values. May be repeated
     #[arg(long, value_name = "FILE")]
     template: Vec<PathBuf>,
+
+    /// Write only the key PREFIX/NAME, or the keys under PREFIX/NAME/. May be repeated
+    #[arg(long, value_name = "NAME", value_parser = parse_name, conflicts_with = "template")]
+    only: Vec<String>,
 
     /// A shell command that must succeed before new files are published. They are in $MUSTER_RENDER_DIR
     #[arg(long, value_name = "COMMAND")]
@@ -78,11 +91,18 @@ pub(crate) struct Render {
     #[arg(long, value_name = "DURATION", default_value = "1s")]
     interval: Span,
 
-    /// The permissions of the files, in octal
-    #[arg(long, default_value = "600", value_parser = parse_mode)]
-    mode: u32,
+    /// Wait for a random time up to this long before replacing files, so that machines do not all reload at once
+    #[arg(long, value_name = "DURATION", default_value = "0s")]
+    splay: Span,
 
-    /// Publish even if the prefix has no keys, which is otherwise taken for a mistake
+    /// With --watch: exit if the cluster still refuses the credentials after this time
+    #[arg(long, value_name = "DURATION", default_value = "5m")]
+    refusal_timeout: Span,
+
+    #[command(flatten)]
+    access: Access,
+
+    /// Publish even if the prefix or a name of --only has no keys, which is otherwise taken for a mistake
     #[arg(long)]
     allow_empty: bool,
 }
@@ -93,55 +113,75 @@ struct Renderer {
     templates: Option<Templates>,
     directory: Directory,
     signals: TerminationSignals,
-    /// Whether a signal has arrived while a command was running.
-    is_stopping: bool,
+    /// The signal that ends this program, once it has arrived.
+    stop_signal: Option<Signal>,
+    /// The files as the last successful update has left them.
+    intact_files: Option<Files>,
 }
 
 impl Render {
-    pub(crate) async fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
+    pub(crate) async fn run(self, connect: ConnectOptions, format: Format) -> Result<(), Failure> {
+        let client = connect.build_client()?;
         let templates = if self.template.is_empty() { None } else { Some(Templates::load(&self.template)?) };
-        let directory = Directory::open(&self.directory, self.mode)
-            .map_err(|error| Failure::from_file_error(&self.directory, &error))?;
-        let contents = if self.watch { None } else { Some(PrefixContents::fetch(client, &self.prefix).await?) };
-        let signals = TerminationSignals::install_handlers()?;
-        let mut renderer = Renderer { options: self, format, templates, directory, signals, is_stopping: false };
-        match contents {
-            Some(contents) => renderer.update(&contents).await,
-            None => {
-                let cache = client.cache(&renderer.options.prefix).await;
-                renderer.follow(&cache).await;
-                Ok(())
-            }
+        let directory = self.open_directory()?;
+        let mut contents = None;
+        if !self.watch {
+            sleep(self.random_delay(&directory)).await;
+            contents = Some(PrefixContents::fetch(&client, &self.prefix).await?);
         }
+        let (prefix, refusal_timeout) = (self.prefix.clone(), self.refusal_timeout);
+        let signals = TerminationSignals::install_handlers()?;
+        let mut renderer =
+            Renderer { options: self, format, templates, directory, signals, stop_signal: None, intact_files: None };
+        if let Some(contents) = contents {
+            return renderer.update(&contents).await;
+        }
+
+        let (latest, snapshots) = watch::channel(None);
+        let follower = tokio::spawn(Follower { connect, prefix, refusal_timeout, latest }.run(client));
+        renderer.follow(snapshots).await?;
+        match renderer.stop_signal {
+            Some(Signal::TERM | Signal::INT) => Ok(()),
+            // Other signals are not a request to stop, so a supervisor must see a failure.
+            Some(signal) => Err(Failure::from_signal(signal, "ended by a signal; the files stay as they are")),
+            None => Err(follower.await.map_err(std::io::Error::from)?),
+        }
+    }
+
+    fn open_directory(&self) -> Result<Directory, Failure> {
+        let has_fixed_names = !self.only.is_empty() || !self.template.is_empty();
+        Directory::open(&self.directory, self.access, has_fixed_names)
+            .map_err(|error| Failure::from_file_error(&self.directory, &error))
+    }
+
+    /// Returns the delay of `--splay`. A program that has no files yet does not have to wait.
+    fn random_delay(&self, directory: &Directory) -> Duration {
+        directory.current_version().map_or(Duration::ZERO, |_| self.splay.0.mul_f64(rand::random()))
     }
 }
 
 impl Renderer {
-    /// Keeps the files current until a signal arrives.
-    async fn follow(&mut self, cache: &Cache) {
-        let mut changes = cache.changes();
+    /// Keeps the files current until a signal arrives or the snapshots end.
+    async fn follow(&mut self, mut snapshots: watch::Receiver<Option<Snapshot>>) -> Result<(), Failure> {
         let mut retry_delay = None;
-        let mut reported = None;
-        // The next notification is relative to this snapshot, so no newer one may be published before it.
-        let mut latest = None;
-        while !self.is_stopping {
-            let change = tokio::select! {
-                _ = self.signals.recv() => return,
-                change = timeout(retry_delay.unwrap_or(CONTACT_CHECK_INTERVAL), changes.next()) => change,
-            };
-            let is_due = match change {
-                Ok(Change::Keys { snapshot, .. } | Change::ClusterReplaced { snapshot, .. }) => {
-                    latest = Some(snapshot);
-                    true
+        while let Some(event) = self.idle(timeout(retry_delay.unwrap_or(REPAIR_INTERVAL), snapshots.changed())).await? {
+            let delay = match event {
+                Ok(Ok(())) => self.options.random_delay(&self.directory),
+                Ok(Err(_closed)) => break,
+                Err(_elapsed) if retry_delay.is_some() => Duration::ZERO,
+                Err(_elapsed) if self.needs_repair() => {
+                    log::warn!("the files were edited or deleted; restoring them");
+                    Duration::ZERO
                 }
-                Ok(Change::Failed(_)) | Err(_) => retry_delay.is_some(),
+                Err(_elapsed) => continue,
             };
-            let problem = describe_lost_contact(cache);
-            if problem != reported {
-                log::warn!("{}", problem.as_deref().unwrap_or("receiving changes again"));
-                reported = problem;
+            if self.idle(sleep(delay)).await?.is_none() {
+                break;
             }
-            let (true, Some(snapshot)) = (is_due, &latest) else { continue };
+            if !self.directory.is_in_place() {
+                self.directory = self.options.open_directory()?;
+            }
+            let Some(snapshot) = snapshots.borrow_and_update().clone() else { continue };
 
             let contents = PrefixContents::new(&self.options.prefix, snapshot.revision(), snapshot.iter().cloned());
             retry_delay = self.update(&contents).await.err().map(|failure| {
@@ -149,41 +189,74 @@ impl Renderer {
                 let [first, longest] = RETRY_DELAYS;
                 retry_delay.map_or(first, |delay| longest.min(2 * delay))
             });
-            if !self.is_stopping {
-                self.is_stopping = timeout(self.options.interval.0, self.signals.recv()).await.is_ok();
+            self.idle(sleep(self.options.interval.0)).await?;
+        }
+        Ok(())
+    }
+
+    /// Waits for `event`, and reaps the daemons of earlier commands meanwhile. Returns `None` once a signal has arrived.
+    async fn idle<T>(&mut self, event: impl Future<Output = T>) -> Result<Option<T>, Failure> {
+        if self.stop_signal.is_none() {
+            tokio::select! {
+                signal = self.signals.recv() => self.stop_signal = Some(signal),
+                Err(error) = child::reap_orphans() => return Err(error.into()),
+                result = event => return Ok(Some(result)),
             }
         }
+        Ok(None)
+    }
+
+    fn needs_repair(&self) -> bool {
+        !self.directory.is_in_place() || self.intact_files.as_ref().is_some_and(|it| !self.directory.has_published(it))
     }
 
     /// Publishes `contents` if they differ from the published files, and reloads the program if it is behind.
     async fn update(&mut self, contents: &PrefixContents) -> Result<(), Failure> {
         let revision = contents.revision;
         let published = self.publish(contents).await;
+        self.clean_up();
         // A reload that has failed earlier is due even if the newest files are invalid.
-        let reloaded = if self.is_stopping { Ok(()) } else { self.reload_if_behind().await };
-        published.map_err(|failure| failure.with_context(&format!("did not publish revision {revision}"))).and(reloaded)
+        let reloaded = if self.stop_signal.is_some() { Ok(()) } else { self.reload_if_behind().await };
+        let files =
+            published.map_err(|failure| failure.with_context(&format!("did not publish revision {revision}")))?;
+        // If the user's own commands edit the files, repairing them would reload the program forever.
+        let has_commands = self.options.validate.is_some() || self.options.reload.is_some();
+        self.intact_files = Some(files).filter(|files| !has_commands || self.directory.has_published(files));
+        reloaded
     }
 
-    async fn publish(&mut self, contents: &PrefixContents) -> Result<(), Failure> {
-        if contents.entries.is_empty() && !self.options.allow_empty {
-            return Err(Failure::new(Status::NotFound, "the prefix has no keys; if that is right, add --allow-empty"));
+    /// Deletes old files, and what a kill or a failed attempt has left. The version that the program has loaded stays.
+    fn clean_up(&self) {
+        let in_use = self.options.reload.as_ref().and_then(|_| self.directory.reloaded_version());
+        if let Err(error) = self.directory.clean_up(in_use) {
+            log::warn!("failed to delete old files: {error}");
+        }
+    }
+
+    async fn publish(&mut self, contents: &PrefixContents) -> Result<Files, Failure> {
+        let Render { only, allow_empty, .. } = &self.options;
+        let not_found = |what| {
+            Failure::new(Status::NotFound, format!("the prefix has no {what}; if that is right, add --allow-empty"))
+        };
+        if contents.entries.is_empty() && !allow_empty {
+            return Err(not_found("keys".to_owned()));
         }
         let files = match &self.templates {
             Some(templates) => templates.render(contents)?,
-            None => content::files_from_keys(contents)?,
+            None => content::files_from_keys(contents, only)?,
         };
+        if !allow_empty && let Some(name) = only.iter().find(|name| !files.keys().any(|path| path.starts_with(name))) {
+            return Err(not_found(format!("key {name:?}")));
+        }
         if self.directory.has_published(&files) {
-            return Ok(());
+            return Ok(files);
         }
 
-        // This also removes what a kill or a failed attempt has left. The version that is replaced now stays until the
-        // next update, because a program may still be reading it.
-        self.directory.delete_old_versions()?;
-        let version = self.directory.write_version(contents.revision, &files)?;
+        let staged = self.directory.stage(&files)?;
         if let Some(command) = self.options.validate.clone() {
-            self.run_command("--validate", command, &version).await?;
+            self.run_command("--validate", command, &staged).await?;
         }
-        self.directory.publish(&version)?;
+        self.directory.publish(contents.revision, &files)?;
 
         let (revision, count) = (contents.revision, files.len());
         // The files matter more than a closed standard output.
@@ -194,15 +267,16 @@ impl Renderer {
                 output::format_count(count, "file", "files")
             )),
         };
-        Ok(())
+        Ok(files)
     }
 
     async fn reload_if_behind(&mut self) -> Result<(), Failure> {
-        if let (Some(command), Some(version)) = (self.options.reload.clone(), self.directory.current_version()?)
+        if let (Some(command), Some(version)) = (self.options.reload.clone(), self.directory.current_version())
             && self.directory.reloaded_version().as_ref() != Some(&version)
         {
-            self.run_command("--reload", command, &version).await?;
+            self.run_command("--reload", command, &self.directory.path().join(&version)).await?;
             self.directory.record_reload(&version)?;
+            self.clean_up();
         }
         Ok(())
     }
@@ -212,9 +286,10 @@ impl Renderer {
             command.env("MUSTER_RENDER_DIR", version).stdin(Stdio::null());
         };
         let mut running = SupervisedCommand::start(&["/bin/sh".into(), "-c".into(), command.into()], prepare)?;
+        running.spares_daemons = true;
         let limit = self.options.command_timeout;
         let ended = timeout(limit.0, running.wait(&mut self.signals)).await;
-        self.is_stopping |= running.signal.is_some();
+        self.stop_signal = self.stop_signal.or(running.signal);
         let problem = match ended {
             Ok(Ok(status)) if status.success() => return Ok(()),
             Ok(status) => format!("failed ({})", status?),
@@ -227,18 +302,10 @@ impl Renderer {
     }
 }
 
-/// Returns why the cache is not receiving changes, if it is not.
-fn describe_lost_contact(cache: &Cache) -> Option<String> {
-    let is_stale = cache.snapshot().is_none_or(|snapshot| snapshot.is_stale());
-    let cause = cache.error().map(|error| error.to_string());
-    let cause = cause.or(is_stale.then(|| "the cluster is unreachable, or has no leader".to_owned()))?;
-    Some(format!("the files stay as they are: {cause}"))
-}
-
-fn parse_mode(text: &str) -> Result<u32, &'static str> {
-    let is_valid = |mode: &u32| *mode <= 0o777 && mode & 0o400 != 0;
-    u32::from_str_radix(text, 8)
-        .ok()
-        .filter(is_valid)
-        .ok_or("expected permissions that let the owner read, such as 640")
+fn parse_name(text: &str) -> Result<String, &'static str> {
+    let name = text.trim_end_matches('/');
+    if name.is_empty() || name.contains('/') {
+        return Err("expected one name without a slash; make the directories part of the prefix");
+    }
+    Ok(name.to_owned())
 }
