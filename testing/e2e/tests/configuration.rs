@@ -7,11 +7,56 @@ use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::Path;
 use std::time::Duration;
 
-use muster_e2e::cli::muster;
+use muster_e2e::cli::{muster, slow_system};
 use muster_e2e::cluster::SOON;
 use muster_e2e::{Cluster, Process, binaries, eventually};
 
 use crate::healing::run;
+
+/// Defines a test for each of these scripts in `testdata/configuration`.
+macro_rules! scenarios {
+    ($($(#[$attribute:meta])* $name:ident,)*) => {$(
+        #[tokio::test(flavor = "multi_thread")]
+        $(#[$attribute])*
+        async fn $name() {
+            run_scenario(stringify!($name)).await;
+        }
+    )*};
+}
+
+scenarios! {
+    concurrent_applies_leave_no_mix,
+    #[ignore = "keeps several processes busy"]
+    keys_with_a_lease_fail_no_apply,
+    #[ignore = "writes several megabytes"]
+    the_printed_undo_is_one_transaction,
+    #[ignore = "needs Git"]
+    apply_knows_a_checkout,
+    diffs_and_errors_hide_nothing,
+    env_passes_usable_values_and_no_credentials,
+    render_shares_a_directory,
+    render_converts_the_layout_of_4_2,
+    #[ignore = "needs Linux and root"]
+    render_distrusts_other_users,
+    #[ignore = "waits for several checks"]
+    render_repairs_its_files,
+    #[ignore = "needs Linux"]
+    a_reload_may_start_a_daemon,
+    #[ignore = "waits for several reconnections"]
+    render_rereads_its_credentials,
+}
+
+async fn run_scenario(name: &str) {
+    let cluster = Cluster::start_empty().await;
+    let scripts = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/configuration");
+    let programs = binaries::program("muster").parent().unwrap().canonicalize().unwrap();
+    let (work, endpoint) = (cluster.directory("work"), cluster.endpoint(0));
+    let script = format!(
+        "mkdir {work:?} && cd {work:?} || exit; export PATH={programs:?}:$PATH MUSTER_ENDPOINT={endpoint}
+        . {scripts:?}/prelude.sh; . {scripts:?}/{name}.sh"
+    );
+    slow_system("bash", &["-c", &script]).await.exits(0);
+}
 
 fn write_files(dir: &Path, files: &[(&str, &str)]) {
     for (name, content) in files {
@@ -39,7 +84,10 @@ async fn apply_writes_only_what_differs_and_refuses_what_is_unsafe() {
     write_files(&repo, &[("a", "\x1b[2Jnew")]);
     let before = revision().await;
     let printed = apply(" --prune").await.exits(0).out;
-    assert!(printed.contains(&format!("muster revert app/ --to {before}")) && !printed.contains('\x1b'), "{printed}");
+    assert!(
+        printed.contains(&format!("muster revert app/ --change {}", before + 1)) && !printed.contains('\x1b'),
+        "{printed}"
+    );
     assert_eq!(
         Vec::from_iter(cluster.everything(0, "app").await.into_keys()),
         ["app-dev/a", "app/a", "app/dir/b", "app/instance"]
@@ -68,19 +116,17 @@ async fn render_keeps_the_last_good_files_and_everything_that_is_not_its_own() {
         muster(&[&["-e", &cluster.endpoint(0), "render", "app/", dir.to_str().unwrap()], flags].concat()).await
     };
     let content = || fs::read_to_string(dir.join("dir/a")).unwrap();
-    fs::create_dir(&dir).unwrap();
-    assert!(render(&[]).await.exits(1).err.contains("not created by"));
-    fs::remove_dir(&dir).unwrap();
     render(&[]).await.exits(3);
     client.put("app/dir/a", "1").await.unwrap();
     render(&[]).await.exits(0);
     assert_eq!(dir.join("dir/a").metadata().unwrap().permissions().mode() & 0o777, 0o600);
     assert_eq!(render(&[]).await.exits(0).out, "");
     write_files(&dir, &[("mine", "")]);
-    let mine = dir.join("mine").canonicalize().unwrap();
 
     client.put("app/dir/a", "2").await.unwrap();
-    for key in ["app/../escape", "app//etc/escape", "app/nul\0", "app/dir", "app/dir/a/b"] {
+    for key in
+        ["app/../escape", "app//etc/escape", "app/nul\0", "app/dir", "app/dir/a/b", &format!("app{}", "/a".repeat(17))]
+    {
         client.put(key, "x").await.unwrap();
         assert!(render(&[]).await.exits(1).err.contains("the key"), "{key}");
         client.delete(key).await.unwrap();
@@ -98,7 +144,7 @@ async fn render_keeps_the_last_good_files_and_everything_that_is_not_its_own() {
     client.put("app/dir/a", "3").await.unwrap();
     render(&[]).await.exits(0);
     assert_eq!(content(), "3");
-    assert!(mine.exists() && !mine.with_file_name("dir").exists());
+    assert!(dir.join("mine").exists());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -185,18 +231,19 @@ async fn every_published_directory_is_a_revision_of_the_prefix_despite_kills() {
         assert_eq!(*files, keys.map(|entry| (entry.key.to_string()[4..].to_owned(), entry.value.to_vec())).collect());
     }
     println!("{} published versions matched their revisions", seen.len());
-    assert!(fs::read_dir(dir.with_file_name(".conf.muster")).unwrap().count() <= 6, "old versions are deleted");
+    assert!(fs::read_dir(dir).unwrap().count() <= 8, "old versions are deleted");
 }
 
 type Files = BTreeMap<String, Vec<u8>>;
 
 /// Returns the revision and the name of the published version, with its files. Returns `None` if it changed meanwhile.
 fn read_published(dir: &Path) -> Option<((u64, String), Files)> {
+    let dir = dir.join("..data");
     let version = dir.canonicalize().ok()?;
     let entries = fs::read_dir(&version).into_iter().flatten().flatten();
     let files =
         entries.map(|entry| (entry.file_name().into_string().unwrap(), fs::read(entry.path()).unwrap_or_default()));
     let files = files.collect();
-    let name = version.file_name()?.to_str()?.to_owned();
+    let name = version.file_name()?.to_str()?.strip_prefix("..")?.to_owned();
     (dir.canonicalize().ok()? == version).then(|| ((name.split_once('-').unwrap().0.parse().unwrap(), name), files))
 }

@@ -63,7 +63,7 @@ async fn monitoring() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs Linux, nginx, curl and the port 8180"]
+#[ignore = "needs Linux, Git, nginx, curl and the port 8180"]
 async fn configuration() {
     let cluster = Cluster::start_empty().await;
     crate::monitoring::add_reader(&cluster).await;

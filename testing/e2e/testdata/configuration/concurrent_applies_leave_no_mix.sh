@@ -1,0 +1,21 @@
+# Runs a command between the read and the write of an apply, which blocks on its long diff meanwhile.
+race() {
+    printf "%0300000d" $((++round)) >one/long
+    muster apply one app/ --prune | { read -r _; "$@" >&2; cat >/dev/null; }
+    return "${PIPESTATUS[0]}"
+}
+round=0
+mkdir one; echo 1 >one/a; echo 1 >one/b
+race true
+cp -r one two; echo 2 >two/b
+fails 4 'nothing was changed' race muster apply two app/ --prune
+muster apply two app/ --prune --check
+race true
+fails 4 'nothing was changed' race muster del app/b
+fails 4 'nothing was changed' race muster put app/new 1
+race muster put app/instance 1 --ttl 1h
+keys a b instance long
+
+# A full transaction has no room for more conditions, so only the check after it finds the conflict.
+for name in {1..127}; do : >one/$name; done
+fails 1 'does not match the directory' race muster del app/b
