@@ -89,7 +89,7 @@ impl LockedLevels<'_> {
     }
 
     /// Runs the next regular merge, which keeps the levels within their sizes. Returns false if none is due. Blocks.
-    pub(super) fn run_leveled_merge(&self) -> lsm_tree::Result<bool> {
+    pub(crate) fn run_leveled_merge(&self) -> lsm_tree::Result<bool> {
         let shared = self.shared;
         let Thresholds { l0_runs, table_bytes, level_ratio, .. } = *shared.thresholds;
         let is_cheap = shared.values.bytes() > shared.status.lock().view.tables.bytes * VALUES_FACTOR;
@@ -101,8 +101,10 @@ impl LockedLevels<'_> {
         let before = shared.tree.current_version();
         assert!(before.iter_levels().skip(1).all(|level| level.run_count() <= 1), "a deeper level has several runs");
         if !self.merge(Arc::new(strategy))? {
-            // The strategy looks only at the level that is furthest over its size, and may find no tables to merge there.
-            // Once level 0 is too full for another flush, writers would then stall permanently.
+            // The strategy looks only at the level that is furthest over its size. It merges a table of that level only if
+            // at most 50 times `table_bytes` of the next level enclose the table's keys, and otherwise does nothing at all.
+            // Once level 0 is too full for another flush, writers would then stall permanently. Merging the two deeper
+            // levels instead could rewrite the whole tree.
             let is_due = before.l0().run_count() > shared.thresholds.max_l0_runs();
             let next = self.list().iter().map(|level| level.number).find(|number| *number > 0).unwrap_or(LAST_LEVEL);
             if !is_due || !self.merge(Arc::new(PullDown(0, next)))? {

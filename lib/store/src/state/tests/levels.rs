@@ -1,11 +1,12 @@
 //! The order of the LSM tree's levels: newer rows must stay above older ones.
 
 use lsm_tree::AbstractTree;
-use lsm_tree::compaction::{MoveDown, PullDown};
+use lsm_tree::compaction::{Leveled, MoveDown, PullDown};
 
 use super::corruption::send_view;
 use super::*;
 use crate::engine::Rows;
+use crate::options::Thresholds;
 use crate::threads::Builder;
 use crate::threads::tests::scheduler::Scheduler;
 
@@ -83,18 +84,56 @@ fn misordered_tables_are_recognized_and_remembered_and_lose_no_write() {
     assert!(!state.has_misordered_tables());
 }
 
+fn flush_table(engine: &Engine, names: &[&str]) {
+    let rows = Rows::from_iter(names.iter().map(|name| (name.as_bytes().to_vec(), Some(Bytes::new()))));
+    engine.commit_without_log_entry(&rows).unwrap();
+    engine.flush().unwrap();
+}
+
 #[test]
 fn a_deeper_table_may_have_newer_rows_of_other_keys() {
     let dir = tempfile::tempdir().unwrap();
     let engine = Engine::open(dir.path(), &StorageOptions::small()).unwrap();
     let levels = engine.lock_levels();
     for (names, level) in [(&["b"][..], 5), (&["a", "c"], 6)] {
-        let rows = Rows::from_iter(names.iter().map(|name| (name.as_bytes().to_vec(), Some(Bytes::new()))));
-        engine.commit_without_log_entry(&rows).unwrap();
-        engine.flush().unwrap();
+        flush_table(&engine, names);
         engine.tree().compact(Arc::new(MoveDown(0, level)), 0).unwrap();
     }
     drop(levels);
     drop(engine);
     assert!(!Engine::open(dir.path(), &StorageOptions::small()).unwrap().has_misordered_tables());
+}
+
+/// If the first assertion fails with a new `lsm-tree`, `run_leveled_merge` may no longer need its workaround.
+#[test]
+fn level_0_is_merged_although_the_strategy_is_stuck_at_a_deeper_level() {
+    // The table of level 5 has about 80 bytes, which is far over the level's size.
+    let lower = ["B", "Deep down, this long key makes level 6 exceed 50 times 2 bytes, but not fifty times eight"];
+    for (case, upper, table_bytes, is_stuck) in [
+        ("level 6 encloses the table", ["B", "C"], 8, false),
+        ("the table begins before level 6", ["A", "C"], 8, true),
+        ("the enclosing table is too large", ["B", "C"], 2, true),
+    ] {
+        let dir = tempfile::tempdir().unwrap();
+        let thresholds =
+            Thresholds { table_bytes, min_memtable_bytes: 1, l0_runs: 1, level_ratio: 1.0, ..Thresholds::SMALL };
+        let options = StorageOptions { thresholds: Box::leak(Box::new(thresholds)), ..StorageOptions::small() };
+        let engine = Engine::open(dir.path(), &options).unwrap();
+        let levels = engine.lock_levels();
+        for (names, level) in [(lower, 6), (upper, 5)] {
+            flush_table(&engine, &names);
+            engine.tree().compact(Arc::new(MoveDown(0, level)), 0).unwrap();
+        }
+        // With three runs in level 0, full memtables have to wait.
+        (0..3).for_each(|_| flush_table(&engine, &["C"]));
+
+        let before = engine.tree().current_version().id();
+        let strategy = Leveled::default().with_l0_threshold(1).with_table_target_size(table_bytes);
+        engine.tree().compact(Arc::new(strategy.with_level_ratio_policy(vec![1.0])), 0).unwrap();
+        assert_eq!(engine.tree().current_version().id() == before, is_stuck, "{case}: {:?}", levels.list());
+
+        while levels.run_leveled_merge().unwrap() {}
+        assert_eq!(engine.tree().l0_run_count(), 0, "{case}: {:?}", levels.list());
+        assert!(!engine.check_table_order().unwrap(), "{case}");
+    }
 }
