@@ -19,6 +19,8 @@ pub enum BrokenRule {
     TakesLateCopies,
     /// The leader begins a move without checking that a quorum of the next owners can serve the slot.
     MovesToLaggingNodes,
+    /// The leader waits no longer for the progress report of a slow node than for that of a silent one.
+    DropsSlowReports,
     /// The leader refuses a rebuild whenever the ring needs the node, even if its ring files are intact.
     IntactFilesCountAsLost,
     /// After a restart of all nodes, the term does not jump.

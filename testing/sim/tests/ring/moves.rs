@@ -44,6 +44,24 @@ fn a_move_sends_the_records_only_to_the_new_owner() {
     assert!(sent < KEYS * LENGTH * 5 / 2, "{sent} bytes");
 }
 
+/// The responses of a new owner begin to take 550 ms. Returns whether its moves have ended after a while.
+fn move_to_a_slow_node() -> Result<(), String> {
+    let cluster = &mut start_with(3, 3, "5m");
+    perform_all(cluster, 0, 0..10, &put("value"));
+    cluster.start(3);
+    until(cluster, "a move", |cluster| layout(cluster).slots.iter().any(|slot| slot.next.is_some()).then_some(()));
+    let leader = cluster.leader().unwrap();
+    set_delay(cluster, 3, leader, 550);
+    run_for(cluster, 2 * ROUNDS);
+    cluster.is_ring_settled(0..4)
+}
+
+#[test]
+fn slots_move_to_a_node_whose_reports_are_slow() {
+    assert!(BrokenRule::DropsSlowReports.run_with_defect(move_to_a_slow_node).is_err());
+    move_to_a_slow_node().unwrap();
+}
+
 fn wait_for_step(cluster: &mut Cluster, step: Step) {
     until(cluster, &format!("{step:?}"), |cluster| cluster.layouts.at_step(step).next().map(drop));
 }

@@ -35,9 +35,9 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const MOVE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How often the leader collects progress reports from the members while no slot is moving.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
-/// The timeout for fetching a node's progress report. Slot moves that do not involve the node proceed without its
-/// report.
-const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
+/// The timeout for the progress report of a node that ignores heartbeats. It is short, because the moves that do not
+/// involve the node wait this long at each step.
+const SILENT_REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 /// The timeout for committing a layout change. The next poll shows whether the change took effect.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// A node that is unresponsive for this long is considered down even if gossip reports it as alive, because its disk
@@ -339,7 +339,12 @@ impl Planner {
         if id == self.shared.me {
             return self.build_progress_report(settled).await.ok();
         }
-        match self.shared.calls.call(id, RingCall::Report { settled }, REPORT_TIMEOUT).await {
+        // The moves of a node that is only slow or distant cannot proceed without its report.
+        let timeout = if self.shared.view.has_acked_recently(id) { CALL_TIMEOUT } else { SILENT_REPORT_TIMEOUT };
+        #[cfg(simulated)]
+        let timeout =
+            muster_store::model::BrokenRule::DropsSlowReports.pick_right_or_wrong(timeout, SILENT_REPORT_TIMEOUT);
+        match self.shared.calls.call(id, RingCall::Report { settled }, timeout).await {
             Ok(RingResponse::Report(report)) => Some(report),
             _ => None,
         }
