@@ -23,6 +23,8 @@ pub enum BrokenRule {
     DropsSlowReports,
     /// The leader refuses a rebuild whenever the ring needs the node, even if its ring files are intact.
     IntactFilesCountAsLost,
+    /// The leader takes a timeline of the archive that it first saw half-created for abandoned.
+    IgnoresHalfCreatedTimelines,
     /// After a restart of all nodes, the term does not jump.
     ReusesTerms,
     /// Like [`Self::ReusesTerms`], and a node also follows a leader that contradicts its committed entries.

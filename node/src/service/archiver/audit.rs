@@ -165,6 +165,10 @@ impl Uploader<'_> {
         }
         // A newer timeline that had only its key was probably just being created, so it cannot wait for its turn.
         for newer in audit.catalog.unreadable.iter().filter(|it| it.id > self.timeline.id && it.is_abandoned()) {
+            #[cfg(simulated)]
+            if muster_store::model::BrokenRule::IgnoresHalfCreatedTimelines.is_active() {
+                break;
+            }
             if !Timeline::is_abandoned(bucket, newer.id).await? {
                 return Ok(Some(Scope::All));
             }

@@ -95,11 +95,12 @@ pub fn outlive_a_snapshot_of_a_slow_clock() -> Result<String, String> {
     })
 }
 
-/// The leader reads the timeline of a clone between the uploads of its key and its first manifest.
+/// The leader reads the timeline of a clone between the uploads of its key and its first manifest, which are
+/// `heartbeats` apart.
 ///
 /// # Errors
 /// Like [`run`].
-pub fn meet_a_half_created_timeline() -> Result<String, String> {
+pub fn meet_a_half_created_timeline(heartbeats: u64) -> Result<String, String> {
     run_script(1, ONE_NODE, |this| {
         // The clone lacks a write, so it cannot continue production's timeline.
         this.copy_disks();
@@ -111,7 +112,7 @@ pub fn meet_a_half_created_timeline() -> Result<String, String> {
         this.cluster.start_alone(1);
         until(&mut this.cluster, "a new key", |_| simulated::object_names().difference(&before).find(is_key).map(drop));
         this.cluster.sim.pause(1);
-        run_for(&mut this.cluster, 2 * HEARTBEAT);
+        run_for(&mut this.cluster, heartbeats * HEARTBEAT);
         this.cluster.sim.resume(1);
         this.sides.push(Side { machines: 1..2, ..Side::default() });
         this.write(1);
@@ -127,7 +128,7 @@ pub fn meet_a_half_created_timeline() -> Result<String, String> {
 fn run_script(
     seed: u64,
     configuration: Configuration,
-    script: fn(&mut Scenario) -> Result<(), String>,
+    script: impl FnOnce(&mut Scenario) -> Result<(), String>,
 ) -> Result<String, String> {
     let size = if configuration.nodes == 3 { 3 } else { 1 };
     let mut cluster = Configuration { nodes: 2 * size, replicas: 0, ..configuration }.create_cluster(seed);
