@@ -267,6 +267,9 @@ impl<P: ClientPort> Supervisor<P> {
                 let _: Result<_, _> = parts.gossip.leave(LEAVE_TIMEOUT).await;
             }
             parts.replication.shutdown().await;
+            if matches!(end, Ok(StopReason::Stopped)) {
+                parts.admin.healer.report_deleted_files_at_exit().await;
+            }
             // After any other end, this node's data may be wrong or outdated.
             if matches!(end, Ok(StopReason::Stopped | StopReason::Left)) {
                 parts.flush_archive().await;

@@ -258,6 +258,21 @@ async fn a_single_node_with_deleted_files_refuses_writes_and_can_be_backed_up() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "a rare fault"]
+async fn a_node_that_is_stopped_right_after_a_deletion_says_what_is_lost() {
+    let mut cluster = filled(Cluster::start(1).await).await;
+    let node = &mut cluster.nodes[0];
+    fs::rename(node.dir().join("state/1/values"), node.dir().join("moved")).unwrap();
+    assert!(node.stop().await.success());
+    for text in ["was deleted or replaced", "move them back", "restore a backup"] {
+        wait_for_log(&node.process, text).await;
+    }
+    fs::rename(node.dir().join("moved"), node.dir().join("state/1/values")).unwrap();
+    cluster.start_all().await;
+    assert_has_all_keys(&cluster).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 #[ignore = "waits for three rebuilds"]
 async fn a_node_with_deleted_files_is_rebuilt_from_its_peers() {
     for (part, is_leader, is_busy) in [("log", true, false), ("state/1/values", false, false), ("", true, true)] {

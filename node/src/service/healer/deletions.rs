@@ -7,7 +7,7 @@ use muster_common::warnings;
 use muster_store::error::StateError;
 use muster_store::files::OpenError;
 use muster_store::storage::Storage;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::Healer;
 
@@ -54,6 +54,19 @@ impl Healer {
             self.journal.save().await;
         }
         Ok(())
+    }
+
+    /// Checks for deleted files a last time, and says what to do if the exit is about to lose some.
+    pub(crate) async fn report_deleted_files_at_exit(&self) {
+        // A hung disk must not prevent the exit.
+        let _: Result<_, _> = timeout(CHECK_INTERVAL, self.check_for_deleted_files()).await;
+        if self.storage.has_deleted_files() {
+            log::error!(
+                event = "shutdown";
+                "stopping as requested, which loses the deleted files. If they were only moved, move them back. \
+                 If no other node has the data, restore a backup; see docs/operations/corruption.md"
+            );
+        }
     }
 
     /// Waits for a `failure` that stops the node, but withholds it while files are deleted. A deletion causes such
