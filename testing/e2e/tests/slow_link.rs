@@ -100,8 +100,8 @@ async fn writes_during_a_snapshot_do_not_cause_another() {
         write(&cluster, leader, key, &mut value).await;
     }
     let last = index(&cluster, leader, "last_log").await;
-    // The leader must not purge the entries that follow the snapshot.
-    looked(&cluster, leader).await;
+    // The leader must not purge the entries that follow the snapshot. The third node shows that a purge is due.
+    looked(&cluster, (leader + 2) % 3).await;
     net.remove_bandwidth_limit(away);
     eventually("the follower has caught up", 2 * SOON, async || {
         let series = "muster_raft_applied_index";
