@@ -20,6 +20,7 @@ use uuid::Uuid;
 const LATER: Duration = Duration::from_secs(90);
 /// The pause between two rounds of the load.
 const PACE: Duration = Duration::from_millis(20);
+const BUILD: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docker/build");
 
 /// Images, a network, a registry and nodes. Dropping it removes them.
 struct Site {
@@ -33,6 +34,13 @@ async fn docker(args: &[&str]) -> String {
     system("docker", args).await.exits(0).out.trim().to_owned()
 }
 
+/// The images of concurrent tests share their layers, so only one test at a time may build or remove any.
+fn with_images_locked(program: &str) -> Command {
+    let mut command = Command::new("flock");
+    command.args([BUILD, program]);
+    command
+}
+
 async fn inspect(container: &str, template: &str) -> String {
     docker(&["inspect", "--format", template, container]).await
 }
@@ -41,7 +49,7 @@ impl Site {
     async fn start() -> Self {
         let name = format!("muster-{}", Uuid::new_v4().simple());
         let mut site = Self { name: name.clone(), registry: String::new(), nodes: VecDeque::new() };
-        let mut build = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docker/build"));
+        let mut build = with_images_locked(BUILD);
         build.env("MUSTER_IMAGES", &name).env("MUSTER_BIN_DIR", binaries::program("muster").parent().unwrap());
         assert!(build.arg("latest").status().unwrap().success());
         docker(&["network", "create", &name]).await;
@@ -94,7 +102,7 @@ impl Drop for Site {
         }
         let script =
             "docker rm -fv $(docker ps -aq --filter label=$0); docker network rm $0; docker rmi $0/node $0/registry";
-        let _: Result<_, _> = Command::new("sh").args(["-c", script, &self.name]).output();
+        let _: Result<_, _> = with_images_locked("sh").args(["-c", script, &self.name]).output();
     }
 }
 
