@@ -76,6 +76,7 @@ run_steps() {
             run_step "$name" > >(tee -a "$results/$name.log") 2>&1
             echo "$line" >"$results/$name"
         fi
+        echo "$line"
         summary+=("$line")
     done
     printf '\n%-8s %8s %8s  %-16s %s\n' '' checks builds step commit
@@ -106,5 +107,4 @@ run_step() { # run_step NAME: sets `line` to the step's line of the summary
     builds=$(awk '{ sum += $1 } END { print sum + 0 }' "$build_times")
     rm "$build_times"
     printf -v line '%-8s %6d s %6d s  %-16s %s' "$verdict" "$((SECONDS - began - builds))" "$builds" "$1" "$commit"
-    echo "$line"
 }
