@@ -8,7 +8,8 @@
    Bounds: three voters, logs of ENTRIES entries, ELECTIONS elections, WRITES writes and RESTARTS restarts. The disks of
    OLD_DISKS nodes are copied once, and put back once.
 
-   Left out: changes of the voters, learners, and the limit on the number of landmarks. An election is one step, and so is
+   Left out: changes of the voters, learners, the limit on the number of landmarks, and the election that a node forces
+   when it meets a second leader of its term. An election is one step, and so is
    a comparison with the append that follows it. No step has to happen, which covers partitions and pauses. Reports arrive
    at once; with NO_REPORTS they never do. NO_JUMPS shows that the properties do not depend on the term jump.
 

@@ -136,7 +136,7 @@ async fn handle_call(this: &Replication, from: Uuid, call: Call) -> Response {
                 return Response::Write(Err(Refusal::NotLeader(this.view.leader())), None);
             }
             let outcomes = this.proposer.propose_forwarded(writes).await;
-            Response::Write(outcomes, this.log_store.last_applied_entry_and_vote())
+            Response::Write(outcomes, this.log_store.last_applied_entry_and_vote(this.view.run_id))
         }
         Call::Admin(AdminCall::YouHaveLeft) => {
             this.guard.verify_removal_notice(from).await;

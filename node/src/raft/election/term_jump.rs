@@ -1,4 +1,4 @@
-//! Keeps a cluster whose disks were rolled back from using a term twice.
+//! Gives a cluster whose disks were rolled back later terms than its lost history had.
 //!
 //! ```text
 //!   terms:   4 ---- copies of n1 and n2 ---- 5 ---- 6 ---- copy of n3
@@ -18,7 +18,7 @@ use muster_cluster::world;
 use openraft::errors::Fatal;
 use openraft::raft::VoteRequest;
 
-use crate::raft::types::{NodeId, TypeConfig, Vote};
+use crate::raft::types::{LogId, NodeId, TypeConfig, Vote};
 use crate::raft::view::ClusterView;
 
 /// The smallest jump. It exceeds the number of elections that can take place within a few minutes.
@@ -39,16 +39,32 @@ pub(super) async fn skip_forgotten_terms(view: &ClusterView) -> Result<bool, Fat
     let (vote, last) = view.raft.with_raft_state(|state| (*state.vote_ref(), state.log_ids.last().copied())).await?;
     let peer_term = view.eligibility.borrow().current_peer_term;
     let term = peer_term.unwrap_or_else(|| term_after_jump(vote.leader_id.term, view.clock.now(), world::random()));
-    if term > vote.leader_id.term {
-        // openraft has no API for raising the term, so make up a vote request, as `step_down` does.
-        let mut request = VoteRequest::new(Vote::new(term, NodeId::default()), last);
-        request.leadership_transfer_from = Some(vote);
-        if !view.raft.vote(request).await.is_ok_and(|response| response.vote_granted) {
-            return Ok(false);
-        }
+    if term > vote.leader_id.term && !raise_term(view, vote, last, term).await {
+        return Ok(false);
     }
     view.contact.record_term_is_current();
     Ok(true)
+}
+
+/// Forces an election if this node has followed another node than `leader` in the same term, which takes a rollback.
+/// openraft would refuse the second leader for the rest of the term, and that leader would ignore the refusal.
+pub(in crate::raft) async fn end_term_with_two_leaders(
+    view: &ClusterView,
+    leader: Vote,
+) -> Result<(), Fatal<TypeConfig>> {
+    let (vote, last) = view.raft.with_raft_state(|state| (*state.vote_ref(), state.log_ids.last().copied())).await?;
+    if vote.committed && vote.leader_id.term == leader.leader_id.term && vote != leader {
+        raise_term(view, vote, last, vote.leader_id.term.saturating_add(1)).await;
+    }
+    Ok(())
+}
+
+/// Raises the term of a node with this `vote` and `last` entry, and returns whether that has succeeded.
+async fn raise_term(view: &ClusterView, vote: Vote, last: Option<LogId>, term: u64) -> bool {
+    // openraft has no API for this, so make up a vote request, as `step_down` does.
+    let mut request = VoteRequest::new(Vote::new(term, NodeId::default()), last);
+    request.leadership_transfer_from = Some(vote);
+    view.raft.vote(request).await.is_ok_and(|response| response.vote_granted)
 }
 
 fn term_after_jump(term: u64, wall_clock: Duration, random: u64) -> u64 {

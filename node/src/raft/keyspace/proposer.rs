@@ -497,10 +497,11 @@ async fn wait_until_applied(context: &Context, commit: Commit) -> Result<(), Ref
 /// Passes the leader's commit index to openraft as a synthetic heartbeat. The replication stream delivers the same
 /// index later (see `transport/commit_delay.rs`), so this only saves a millisecond per forwarded write
 /// (`testing/sim/tests/distance.rs`).
-fn advance_local_commit_index(view: &ClusterView, Commit { entry, vote }: Commit) {
+fn advance_local_commit_index(view: &ClusterView, Commit { entry, vote, run_id }: Commit) {
     let own_vote = view.raft.server_metrics().borrow_watched().vote;
     let follows = vote == own_vote && vote.committed && vote.leader_id.voted_for.0 != view.me();
-    if follows && view.may_vote() {
+    let is_checked = run_id.is_none() || run_id == view.contact.checked_leader().map(|leader| leader.run_id);
+    if follows && is_checked && view.may_vote() {
         let heartbeat =
             AppendEntriesRequest { vote, prev_log_id: None, leader_commit: Some(entry), entries: Vec::new() };
         // The first poll enqueues the heartbeat, and we don't need the response.

@@ -493,10 +493,8 @@ impl LeaderGuard for RollbackGuard {
     }
 
     async fn check_snapshot(&self, vote: Vote, last: Option<LogId>) -> io::Result<()> {
-        let leader = vote.leader_id.voted_for.0;
-        let refuse = |error| self.handle_lineage_error(leader, error);
-        self.context.lineage.check_request(vote, None, last.as_slice()).await.map_err(refuse)?;
-        self.context.lineage.compare_with(leader).await.map_err(refuse)
+        let checked = self.context.lineage.check_snapshot(vote, last).await;
+        checked.map_err(|error| self.handle_lineage_error(vote.leader_id.voted_for.0, error))
     }
 }
 

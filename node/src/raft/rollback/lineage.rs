@@ -30,7 +30,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
-use crate::raft::election::term_jump::MIN_TERM_JUMP;
+use crate::raft::election::term_jump::{MIN_TERM_JUMP, end_term_with_two_leaders};
 use crate::raft::keyspace::proposer::Proposer;
 use crate::raft::keyspace::read_index::ReadIndex;
 use crate::raft::store::log_store::LogStore;
@@ -42,6 +42,8 @@ use crate::tasks::join_all;
 
 /// The timeout for a comparison, for which the leader may have to confirm its leadership.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
+/// How often the landmarks are read while the log keeps changing under the reader.
+const READ_ATTEMPTS: usize = 3;
 /// The pause after a failure to record the jumps of the term.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The most entries in [`TermJumps`]. A node must have missed half as many restarts of the cluster to need an older one.
@@ -92,13 +94,7 @@ impl Lineage {
         #[cfg(simulated)]
         let run_id = muster_store::model::BrokenRule::TrustsNextTerm.pick_right_or_wrong(run_id, None);
         let term = vote.leader_id.term;
-        // Read the vote last, so that it is at least as new as the leader that has committed the entry.
-        if let Some(committed) = self.log.last_committed()
-            && named.iter().any(|id| contradict(to_log_position(*id), committed))
-            && term >= self.log.saved_term()
-        {
-            return Err(LineageError::Contradicted(committed));
-        }
+        self.check_named_entries(term, named)?;
         let checked_term = self.checked_term.load(Ordering::Relaxed);
         let leader = run_id.map(|run_id| CheckedLeader { term, run_id });
         if term < checked_term {
@@ -111,6 +107,23 @@ impl Lineage {
         } else if leader.is_none() || leader != self.view.contact.checked_leader() {
             // The box keeps the future of each request small.
             Box::pin(self.check_new_leader(vote, leader)).await?;
+        }
+        Ok(())
+    }
+
+    /// Checks a snapshot that ends with the entry `last`.
+    pub(super) async fn check_snapshot(&self, vote: Vote, last: Option<LogId>) -> Result<(), LineageError> {
+        self.check_named_entries(vote.leader_id.term, last.as_slice())?;
+        self.compare_with(vote.leader_id.voted_for.0).await
+    }
+
+    fn check_named_entries(&self, term: u64, named: &[LogId]) -> Result<(), LineageError> {
+        // Read the vote last, so that it is at least as new as the leader that has committed the entry.
+        if let Some(committed) = self.log.last_committed()
+            && named.iter().any(|id| contradict(to_log_position(*id), committed))
+            && term >= self.log.saved_term()
+        {
+            return Err(LineageError::Contradicted(committed));
         }
         Ok(())
     }
@@ -133,6 +146,7 @@ impl Lineage {
             self.view.contact.record_checked_leader(leader);
         }
         self.conflicts.lock().clear();
+        end_term_with_two_leaders(&self.view, vote).await.map_err(|_| LineageError::Unconfirmed)?;
         Ok(())
     }
 
@@ -183,10 +197,13 @@ impl Lineage {
         if muster_store::model::BrokenRule::TrustsNextTerm.is_active() {
             return Ok(Default::default());
         }
-        let ids = self.view.raft.with_raft_state(|state| state.log_ids.clone()).await;
-        let ids = ids.map_err(|_| LineageError::Unconfirmed)?;
-        let landmarks = self.log.read_landmarks(|index| ids.get(index).map(to_log_position)).await;
-        Ok((ids.last().copied().map(to_log_position), landmarks))
+        for _ in 0..READ_ATTEMPTS {
+            let Ok(ids) = self.view.raft.with_raft_state(|state| state.log_ids.clone()).await else { break };
+            if let Some(landmarks) = self.log.read_landmarks(|index| ids.get(index).map(to_log_position)).await {
+                return Ok((ids.last().copied().map(to_log_position), landmarks));
+            }
+        }
+        Err(LineageError::Unconfirmed)
     }
 
     /// Compares a peer's sample with this node's log.
@@ -205,7 +222,7 @@ impl Lineage {
         if sample.last.is_some() && last >= sample.last { LogComparison::Conflicts } else { LogComparison::Unknown }
     }
 
-    /// Returns the comparison and the last entry of the compared log, or `None` if Raft has stopped.
+    /// Returns the comparison and the last entry of the compared log, or `None` if the log cannot be read.
     async fn compare_with_own_log(&self, sample: &LogSample) -> Option<(LogComparison, Option<Position>)> {
         let index = sample.committed.index;
         let state = self.view.raft.with_raft_state(move |state| {

@@ -128,10 +128,10 @@ impl LogStore {
 
     /// Returns this node's last applied entry and its vote. The leader includes them in its response to forwarded
     /// writes, so that the follower can advance its commit index immediately.
-    pub(in crate::raft) fn last_applied_entry_and_vote(&self) -> Option<Commit> {
+    pub(in crate::raft) fn last_applied_entry_and_vote(&self, run_id: u64) -> Option<Commit> {
         let entry = to_raft_log_id(self.state.as_ref()?.applied()?);
         let vote = self.saved_vote().ok()??;
-        Some(Commit { entry, vote })
+        Some(Commit { entry, vote, run_id: Some(run_id) })
     }
 
     /// Returns the last entry that this node has applied or knows to be committed.
@@ -166,16 +166,21 @@ impl LogStore {
         checksums
     }
 
-    /// Returns the landmarks of the log whose entries `entry_at` returns, up to the first entry that is unreadable or has
-    /// been replaced since.
-    pub(in crate::raft) async fn read_landmarks(&self, entry_at: impl Fn(u64) -> Option<Position>) -> Landmarks {
-        let Some(state) = self.state.clone() else { return Landmarks::default() };
-        let Ok(Ok((Some(applied), mut landmarks))) = spawn_blocking(move || state.read_landmarks()).await else {
-            return Landmarks::default();
+    /// Returns the landmarks of the log whose entries `entry_at` returns, or `None` if a read fails or the log has changed.
+    /// Corruption only shortens the result, because a corrupt node needs a leader for its repair.
+    pub(in crate::raft) async fn read_landmarks(
+        &self,
+        entry_at: impl Fn(u64) -> Option<Position>,
+    ) -> Option<Landmarks> {
+        let state = self.state.clone()?;
+        let (applied, mut landmarks) = match spawn_blocking(move || state.read_landmarks()).await.ok()? {
+            Ok(read) => read,
+            Err(error) => return error.is_corruption().then(Landmarks::default),
         };
-        if entry_at(applied.index) != Some(applied) {
-            return landmarks;
-        }
+        // The state may have overtaken that log.
+        let Some(applied) = applied.filter(|applied| entry_at(applied.index) == Some(*applied)) else {
+            return Some(landmarks);
+        };
         for position in (applied.index + 1..).map_while(entry_at) {
             if landmarks.has_identified(position.term) {
                 continue;
@@ -187,10 +192,10 @@ impl LogStore {
             let entry = self.read_chunk(position.index, position.index + 1).await.unwrap_or_default().pop();
             match entry.map(to_state_entry) {
                 Some(Ok(entry)) if entry.position == position => entry.record_in(&mut landmarks),
-                Some(_) | None => break,
+                Some(_) | None => return self.log.is_corrupt().then_some(landmarks),
             };
         }
-        landmarks
+        Some(landmarks)
     }
 
     fn saved_vote(&self) -> io::Result<Option<Vote>> {

@@ -189,6 +189,9 @@ pub(crate) struct Commit {
     /// The sender's vote, which it read after it had applied `entry`. This order guarantees that the leader of the
     /// vote's term, and every later leader, has `entry` in its log.
     pub(crate) vote: Vote,
+    /// The run id of the sender's process.
+    #[serde(deserialize_with = "trailing")]
+    pub(crate) run_id: Option<u64>,
 }
 
 /// A request to the leader about a lease.
