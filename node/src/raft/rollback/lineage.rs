@@ -191,6 +191,13 @@ impl Lineage {
         }
     }
 
+    /// Whether this node's log has gone on in a later term without `entry`.
+    pub(super) async fn has_superseded(&self, entry: Position) -> bool {
+        let Ok((_, landmarks)) = self.read_end_and_landmarks().await else { return false };
+        let known = landmarks.known_entries();
+        known.last().is_some_and(|last| last.term > entry.term) && known.iter().any(|own| contradict(*own, entry))
+    }
+
     /// Returns the last entry and the landmarks of this node's log.
     async fn read_end_and_landmarks(&self) -> Result<(Option<Position>, Landmarks), LineageError> {
         #[cfg(simulated)]

@@ -29,8 +29,10 @@ const MIN_REACH_TIMEOUT: Duration = Duration::from_millis(500);
 const MAX_REACH_TIMEOUT: Duration = Duration::from_secs(4);
 /// The pause between two rounds while the ring waits for them.
 const QUERY_INTERVAL: Duration = Duration::from_millis(20);
-/// The pause between two later rounds. A round sends nothing unless the ring was written or a replica has appeared.
+/// The pause between two later rounds. Most rounds send nothing unless the ring was written or a replica has appeared.
 const REPORT_INTERVAL: Duration = Duration::from_millis(500);
+/// An unchanged report is repeated after this many rounds, because a peer that crashes loses its latest reports.
+const ROUNDS_PER_REPETITION: u64 = 60;
 
 /// The peers whose records this node has checked, and the last report that each has received.
 type CheckedPeers = BTreeMap<Uuid, Option<RingProgress>>;
@@ -65,19 +67,25 @@ impl RollbackGuard {
         let began = Instant::now();
         let mut checked = CheckedPeers::new();
         let mut timeout = MAX_REACH_TIMEOUT;
-        loop {
+        while view.cluster_version() >= ClusterVersion::V4_3 {
             let round_began = began.elapsed();
             self.check_ring_records(self.other_replicas(), &mut checked).await;
             if !checked.is_empty() {
                 timeout = timeout.min(MIN_REACH_TIMEOUT.max(2 * round_began));
             }
-            if began.elapsed() >= timeout || self.other_replicas().iter().all(|id| checked.contains_key(id)) {
+            let members = view.member_list();
+            let is_done =
+                |id: &Uuid| checked.contains_key(id) || members.members.get(id).is_some_and(|it| !it.state.is_live());
+            if began.elapsed() >= timeout || self.other_replicas().iter().all(is_done) {
                 break;
             }
             sleep(QUERY_INTERVAL).await;
         }
         self.apply_input(Input::RingPeersAsked);
-        loop {
+        for round in 1_u64.. {
+            if round.is_multiple_of(ROUNDS_PER_REPETITION) {
+                checked.values_mut().for_each(|received| *received = None);
+            }
             let live = Vec::from_iter(self.other_replicas().into_iter().filter(|id| view.appears_alive(*id)));
             self.check_ring_records(live.clone(), &mut checked).await;
             self.report_ring_progress(live, &mut checked).await;
@@ -94,21 +102,22 @@ impl RollbackGuard {
     async fn check_ring_records(&self, mut peers: Vec<Uuid>, checked: &mut CheckedPeers) {
         peers.retain(|id| !checked.contains_key(id));
         for (id, record) in self.fetch_peer_records(peers).await {
-            match record.ring {
-                Some(_) if self.may_be_of_lost_history(&record) => continue,
-                Some(progress) => drop(self.apply_input(Input::RingWitnessed { by: id, progress })),
-                None => {}
+            if let Some(progress) = record.ring {
+                if self.may_be_of_lost_history(&record).await {
+                    continue;
+                }
+                self.apply_input(Input::RingWitnessed { by: id, progress });
             }
             checked.insert(id, None);
         }
     }
 
-    /// Whether this voter has gone on to a later term without the peer. After a rollback of a majority, the peer's record
+    /// Whether this voter's log has gone on without the peer's last entry. After a rollback of a majority, the peer's record
     /// would disqualify the voters that have the only copies of the new writes. It counts once the peer has caught up.
-    fn may_be_of_lost_history(&self, record: &PeerRecord) -> bool {
+    async fn may_be_of_lost_history(&self, record: &PeerRecord) -> bool {
         let view = &self.context.view;
-        let own_term = self.context.storage.log().bounds().last.map(|last| last.term);
-        view.voters().contains(&view.me()) && record.last_entry.map(|last| last.term) < own_term
+        let Some(last) = record.last_entry else { return false };
+        view.voters().contains(&view.me()) && self.context.lineage.has_superseded(last).await
     }
 
     async fn report_ring_progress(&self, mut peers: Vec<Uuid>, checked: &mut CheckedPeers) {

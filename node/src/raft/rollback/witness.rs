@@ -112,8 +112,10 @@ impl Witness {
     pub(super) fn record_ring_progress(&self, id: Uuid, progress: RingProgress) {
         let mut states = self.states.lock();
         let reported = find_or_add_node(&mut states, id);
-        reported.ring = reported.ring.max(Some(progress));
-        self.is_dirty.store(true, Ordering::Release);
+        if reported.ring < Some(progress) {
+            reported.ring = Some(progress);
+            self.is_dirty.store(true, Ordering::Release);
+        }
     }
 
     /// Records the incarnation, term and log index that node `id` has reported.

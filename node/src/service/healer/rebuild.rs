@@ -405,7 +405,11 @@ mod tests {
     fn a_request_reveals_an_old_disk() {
         let of_4_2 = (Some(Uuid::max()), "n1", true, false, 7_u64, "reason", false, Some(4_u64), Some(8_u64));
         let request: RebuildRequest = postcard::from_bytes(&postcard::to_stdvec(&of_4_2).unwrap()).unwrap();
-        assert_eq!(request.ring_files((4, 8, 1)), RingFiles::Outdated);
+        let with_ring = RebuildRequest { ring_entries: Some(3), ..request.clone() };
+        assert_eq!(
+            [3, 4].map(|entries| with_ring.ring_files((4, 8, entries))),
+            [RingFiles::Intact, RingFiles::Outdated]
+        );
         let verdicts = [(4, 8, 0), (5, 8, 0), (4, 9, 0)].map(|witnessed| request.ring_files(witnessed));
         assert_eq!(verdicts, [RingFiles::Intact, RingFiles::Outdated, RingFiles::Outdated]);
     }
