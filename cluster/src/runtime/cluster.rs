@@ -47,6 +47,8 @@ pub struct View {
     pub at: Mono,
     /// All known members, sorted by id, including the local member and failed ones.
     pub members: Vec<Member>,
+    /// See [`Swim::outsiders`].
+    pub outsiders: Vec<Member>,
 }
 
 impl View {
@@ -155,7 +157,8 @@ impl Cluster {
         udp: UdpSocket,
         tcp: TcpListener,
     ) -> Result<(Self, mpsc::Receiver<IncomingStream>), StartError> {
-        let Options { config, id, boot, address, metadata, seeds: mut names, keys, mut timestamps, limits } = options;
+        let Options { config, id, boot, address, metadata, filter, seeds: mut names, keys, mut timestamps, limits } =
+            options;
         let keys = Arc::new(SharedKeyring::new(keys));
         // Validate the sockets and the seeds.
         let udp_address = udp.local_addr().map_err(StartError::Socket)?;
@@ -182,7 +185,8 @@ impl Cluster {
         let exchange_timeout = parameters.exchange_timeout;
         let seed_interval = parameters.seed_interval / 4;
         let identity = Identity { id, boot, address, metadata, last_timestamp };
-        let swim = Swim::new(config, identity, world::random(), clock.now())?;
+        let mut swim = Swim::new(config, identity, world::random(), clock.now())?;
+        swim.set_filter(filter);
         let counters = Arc::new(Counters::default());
         let dialler = Dialler {
             cluster: swim.cluster_hash(),
@@ -199,7 +203,7 @@ impl Cluster {
         let (stream_sender, streams) = mpsc::channel(limits.incoming_streams);
         let (to_store, timestamp_queue) = mpsc::channel(TIMESTAMP_QUEUE_CAPACITY);
         let (stored_sender, stored) = mpsc::channel(TIMESTAMP_QUEUE_CAPACITY);
-        let first_view = View { local: id, at: clock.now().mono, members: swim.members() };
+        let first_view = View { local: id, at: clock.now().mono, members: swim.members(), outsiders: Vec::new() };
         let (view_sender, view) = watch::channel(Arc::new(first_view));
         let (events, first_events) = broadcast::channel(EVENT_QUEUE_CAPACITY);
         let (stop, stop_receiver) = watch::channel(false);

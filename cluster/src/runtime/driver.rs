@@ -303,7 +303,12 @@ impl Driver {
     fn publish_view_and_events(&mut self) {
         if std::mem::take(&mut self.pending.view_changed) {
             let begin = Instant::now();
-            let view = View { local: self.swim.id(), at: self.clock.now().mono, members: self.swim.members() };
+            let view = View {
+                local: self.swim.id(),
+                at: self.clock.now().mono,
+                members: self.swim.members(),
+                outsiders: self.swim.outsiders(),
+            };
             self.view.send_replace(Arc::new(view));
             let pause = begin.elapsed().saturating_mul(VIEW_PAUSE_FACTOR).min(MAX_VIEW_PAUSE);
             self.pending.next_view = Instant::now() + pause;
@@ -341,8 +346,10 @@ impl Driver {
             | Event::Failed(_)
             | Event::Left(_)
             | Event::Forgotten { .. } => {}
+            // The exchange may have revealed an outsider.
+            Event::Synced { .. } => {}
             // These events do not change the member list.
-            Event::Broadcast { .. } | Event::Message { .. } | Event::Synced { .. } => return,
+            Event::Broadcast { .. } | Event::Message { .. } => return,
         }
         self.pending.view_changed = true;
     }

@@ -22,6 +22,8 @@ pub struct Options {
     pub address: SocketAddr,
     /// Data about this member that all others receive.
     pub metadata: Bytes,
+    /// Tells clusters with the same name and keys apart by their metadata. By default, such clusters merge.
+    pub filter: Option<swim::MemberFilter>,
     /// Addresses of other members, as `host:port`. Host names are resolved again for every attempt.
     pub seeds: Vec<String>,
     /// The cluster's keys. By default there are none, and nothing is encrypted.
@@ -41,6 +43,7 @@ impl Options {
             boot: world::random(),
             address,
             metadata: Bytes::new(),
+            filter: None,
             seeds: Vec::new(),
             keys: Keyring::default(),
             timestamps: Box::new(timestamps),

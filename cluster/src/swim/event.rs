@@ -22,7 +22,7 @@ pub enum Event {
     Failed(Member),
     /// A member left the cluster.
     Left(Member),
-    /// The record of a failed or departed member was deleted, because its tombstone expired.
+    /// A member's record was deleted, because its tombstone expired or the [filter](super::MemberFilter) rejects it.
     Forgotten {
         /// The member's id.
         id: Uuid,

@@ -82,6 +82,7 @@ pub use membership::hlc::HlcTimestamp;
 pub use membership::known::KnownMembers;
 use membership::leave::LeaveState;
 pub use membership::member::{Identity, Member, MemberState};
+pub use membership::outsiders::{Affiliation, MemberFilter};
 use membership::own::LocalMember;
 use membership::seeds::Seeds;
 use membership::table::{Slot, Table};
@@ -121,6 +122,9 @@ pub struct Swim {
     records: BTreeMap<Uuid, MemberHistory>,
     /// The members in state [`MemberState::Failed`].
     failed: BTreeSet<Uuid>,
+    filter: Option<MemberFilter>,
+    /// The processes that `filter` has recently kept out of `table`.
+    outsiders: BTreeMap<Uuid, Member>,
     own: LocalMember,
     seeds: Seeds,
     leaving: LeaveState,
@@ -180,6 +184,8 @@ impl Swim {
             peers: BTreeMap::new(),
             records: BTreeMap::new(),
             failed: BTreeSet::new(),
+            filter: None,
+            outsiders: BTreeMap::new(),
             own: LocalMember::default(),
             seeds: Seeds::default(),
             leaving: LeaveState::No,

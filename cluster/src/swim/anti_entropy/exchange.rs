@@ -179,8 +179,11 @@ impl Swim {
     pub(crate) fn handle_stream_closed(&mut self, stream: StreamId) {
         match stream {
             StreamId::Dialled(number) => {
-                if !self.probes.detach_stream(number) {
-                    self.exchanges.running.remove(&number);
+                if !self.probes.detach_stream(number)
+                    && let Some(failed) = self.exchanges.running.remove(&number)
+                    && failed.target.is_none()
+                {
+                    self.forget_outsider_at(failed.to);
                 }
             }
             // There is no state for accepted streams.

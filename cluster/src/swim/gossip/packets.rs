@@ -143,6 +143,9 @@ impl Swim {
                     self.apply_statement(now, statement, Some(source));
                 }
                 Message::Broadcast { .. } | Message::Direct { .. } if !fresh => self.stats.replayed += 1,
+                Message::Broadcast { .. } if self.filter.is_some() && self.address_of(sender).is_none() => {
+                    self.stats.not_for_us += 1;
+                }
                 Message::Broadcast { origin, boot, seq, payload } => {
                     self.handle_broadcast(now, origin, boot, seq, payload);
                 }

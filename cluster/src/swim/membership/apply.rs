@@ -66,6 +66,9 @@ impl Swim {
             self.handle_statement_about_self(now, &statement, source);
             return false;
         }
+        if !self.filter_statement(now.mono, &statement, source) {
+            return false;
+        }
         let age = match &statement {
             Statement::Removed { age_secs, .. } => Duration::from_secs(u64::from(*age_secs)),
             Statement::Alive { .. } | Statement::Suspect { .. } => Duration::ZERO,
@@ -337,6 +340,7 @@ impl Swim {
     pub(crate) fn delete_expired_records(&mut self, now: Now) {
         self.stats.broadcasts_dropped += self.dissemination.drop_expired_broadcasts(now.mono);
         self.own.expire_duplicate_report(now.mono);
+        self.forget_silent_outsiders(now.mono);
         // Find the tombstones that have expired, and those that are too old to be sent.
         let sent_for = self.tombstone_gossip_duration();
         let mut expired = Vec::new();
@@ -368,18 +372,25 @@ impl Swim {
                 // while leaving.
                 continue;
             }
-            let reported = row.incarnation.is_some();
-            if let Some(slot) = self.table.slot_of(&id) {
-                self.dissemination.updates.remove(slot);
-                self.peers.remove(&slot);
-            }
-            self.table.remove(&id);
-            self.failed.remove(&id);
-            self.records.remove(&id);
-            if reported {
-                self.emit_event(Event::Forgotten { id });
-            }
+            self.forget_member(id);
         }
+    }
+
+    /// Deletes everything that is known about another member, without a tombstone.
+    pub(crate) fn forget_member(&mut self, id: Uuid) {
+        let Some(slot) = self.table.slot_of(&id) else { return };
+        if self.is_live(id) {
+            self.probe_order.remove(slot);
+            self.end_suspicion(id, false);
+        }
+        if self.address_of(id).is_some() {
+            self.emit_event(Event::Forgotten { id });
+        }
+        self.dissemination.updates.remove(slot);
+        self.peers.remove(&slot);
+        self.table.remove(&id);
+        self.failed.remove(&id);
+        self.records.remove(&id);
     }
 }
 

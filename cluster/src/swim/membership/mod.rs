@@ -6,6 +6,7 @@
 //! | `table`, `digest` | all rows, and a digest of them for anti-entropy |
 //! | `apply` | handling of statements about other members |
 //! | `own` | handling of statements about this member: refutation, rollback and duplicate detection |
+//! | `outsiders` | the filter that keeps the members of other clusters out |
 //! | `seeds`, `leave` | joining and leaving |
 //! | `member` | the public description of a member |
 //! | `known` | a pre-populated member list for simulations |
@@ -18,6 +19,7 @@ pub(crate) mod known;
 pub(crate) mod leave;
 pub(crate) mod lww;
 pub(crate) mod member;
+pub(crate) mod outsiders;
 pub(crate) mod own;
 pub(crate) mod seeds;
 pub(crate) mod table;

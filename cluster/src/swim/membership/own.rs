@@ -141,6 +141,7 @@ impl Swim {
         } else {
             self.announce_self_if_ready(now);
         }
+        self.reapply_filter(now);
         for accuser in std::mem::take(&mut self.own.accusers) {
             self.send_own_incarnation(now, accuser.id, accuser.address);
         }
