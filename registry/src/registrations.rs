@@ -169,8 +169,8 @@ impl Registrations {
 
     /// Returns up to `limit` seed nodes in random order, with cluster members before nodes that have no cluster yet.
     ///
-    /// If several clusters share the name, new nodes and cluster members are not given each other as seeds. Otherwise
-    /// chance would decide which cluster a new node joins.
+    /// If several clusters share the name, new nodes meet only the members of the cluster that they should join.
+    /// Otherwise chance would decide.
     pub fn pick_seeds(&self, cluster: &str, limit: usize, requester: Option<Uuid>, rng: &mut impl Rng) -> Vec<Seed> {
         let Some(cluster) = self.clusters.get(cluster) else { return Vec::new() };
         // Start at a random position in the sorted ids. Node ids are random too, so this spreads the choice of seeds.
@@ -190,7 +190,8 @@ impl Registrations {
     }
 
     /// Returns the id of the cluster that new nodes should join. If several clusters share the name, this is the
-    /// cluster that replaced all the others in a recovery or restore, if there is such a cluster.
+    /// cluster that replaced all the others in a recovery or restore, or else the recorded cluster, unless the record is
+    /// disputed.
     fn cluster_for_new_nodes(&self, cluster: &KnownCluster) -> Option<Uuid> {
         if let Some(id) = cluster.only_cluster_id() {
             return Some(id);
@@ -201,7 +202,8 @@ impl Registrations {
         remaining.retain(|id| !replaced.contains(id));
         match remaining[..] {
             [only] => Some(only),
-            _ => None,
+            _ if self.is_disputed(cluster) => None,
+            _ => cluster.bootstrap_record().map(|record| record.cluster_id).filter(|id| remaining.contains(id)),
         }
     }
 

@@ -393,8 +393,8 @@ impl Inner {
             let record = recorded.map(|id| format!(" {id}")).unwrap_or_default();
             log::warn!(
                 event = "cluster_conflict", cluster_name:% = name;
-                "more than one cluster has the name {name}: {}; new nodes will join none of them. Stop the nodes of \
-                 all but one, or delete a wrong record with `muster cluster release-name --cluster {name:?}{record}`",
+                "more than one cluster has the name {name}: {}; new nodes may have to wait. Give each cluster its \
+                 own registry, or delete a wrong record with `muster cluster release-name --cluster {name:?}{record}`",
                 ids.iter().map(Uuid::to_string).collect::<Vec<_>>().join(", ")
             );
         }
