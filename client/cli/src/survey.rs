@@ -22,9 +22,22 @@ const MAX_ADDRESSES: usize = 256;
 
 /// Queries the client's endpoints, the addresses in `more`, and the members that those nodes list. Returns one view for
 /// each node that responds, and one view for each unresponsive address whose node was not reached another way.
+///
+/// Only the nodes of one cluster count. That is the client's cluster, if it has one.
 pub(crate) async fn query_all_nodes(client: &Client, more: impl IntoIterator<Item = String>) -> Vec<NodeView> {
-    let mut addresses: BTreeSet<String> = client.endpoints().iter().map(|url| strip_scheme(url).to_owned()).collect();
-    addresses.extend(more);
+    query_cluster(client, client.cluster_id(), more).await
+}
+
+/// Like [`query_all_nodes`], for the nodes of `cluster`. Without an id, the first responses decide.
+pub(crate) async fn query_cluster(
+    client: &Client,
+    mut cluster: Option<Uuid>,
+    more: impl IntoIterator<Item = String>,
+) -> Vec<NodeView> {
+    let mut given: Vec<String> = client.endpoints().iter().map(|url| strip_scheme(url).to_owned()).collect();
+    given.extend(more);
+    let mut addresses = BTreeSet::from_iter(given.clone());
+    let mut member_ids = BTreeSet::new();
     let mut asked: BTreeMap<String, NodeView> = BTreeMap::new();
     for _ in 0..ROUNDS {
         let new = addresses.iter().filter(|address| !asked.contains_key(*address));
@@ -32,18 +45,37 @@ pub(crate) async fn query_all_nodes(client: &Client, more: impl IntoIterator<Ite
         if new.is_empty() {
             break;
         }
-        for view in join_all(new.iter().map(|address| query_node(client, address))).await {
+        let views = join_all(new.iter().map(|address| query_node(client, address))).await;
+        cluster = cluster.or_else(|| find_intended_cluster(&views, &given));
+        for mut view in views {
+            let is_foreign = view.status.as_ref().is_ok_and(|status| match status.cluster_id {
+                Some(id) => Some(id) != cluster,
+                None => !given.contains(&view.address) && !member_ids.contains(&status.id),
+            });
+            if is_foreign {
+                view.mark_as_foreign();
+            }
             if let Ok(list) = &view.members
                 && client.discovers()
             {
                 let members = current_members(&list.members).filter(|member| !member.http.is_empty());
                 addresses.extend(members.map(|member| member.http.clone()));
-                addresses.extend(list.foreign.iter().cloned());
+                member_ids.extend(list.members.iter().map(|member| member.id));
             }
             asked.insert(view.address.clone(), view);
         }
     }
     dedup_by_node(asked.into_values())
+}
+
+/// Returns the cluster that has members, up or down, at most of the `given` addresses.
+fn find_intended_cluster(views: &[NodeView], given: &[String]) -> Option<Uuid> {
+    let coverage = |view: &&NodeView| {
+        let listed = view.members.iter().flat_map(|list| &list.members).map(|member| &member.http);
+        let reached = views.iter().filter(|it| it.cluster_id() == view.cluster_id()).map(|it| &it.address);
+        BTreeSet::from_iter(listed.chain(reached).filter(|address| given.contains(address))).len()
+    };
+    views.iter().filter(|view| view.cluster_id().is_some()).max_by_key(coverage)?.cluster_id()
 }
 
 /// Asks a reachable node to probe the other members, and returns the members that do not respond to that node. Returns
@@ -103,7 +135,7 @@ async fn query_node(client: &Client, address: &str) -> NodeView {
     );
     let failure = status.as_ref().err().map_or(FailureKind::Other, |(kind, _)| *kind);
     let (status, members) = (status.map_err(|(_, why)| why), members.map_err(|(_, why)| why));
-    NodeView { address, status, failure, members, health: health.ok(), ring }
+    NodeView { address, status, failure, members, health: health.ok(), ring, foreign: None }
 }
 
 async fn with_node_timeout<T>(answer: impl Future<Output = Result<T, Error>>) -> Result<T, (FailureKind, String)> {

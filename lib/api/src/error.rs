@@ -140,6 +140,8 @@ pub enum FailureKind {
     ConnectionRefused,
     /// The server did not respond in time.
     Timeout,
+    /// A node of another cluster responded.
+    OtherCluster,
     /// Any other cause.
     #[default]
     Other,

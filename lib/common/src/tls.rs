@@ -52,7 +52,10 @@ pub fn append_tls_error_hint(error: &str) -> String {
         ("not valid yet", "check the clocks of both machines"),
         ("certificate expired", "renew it, or check the clock of this machine"),
         ("CertificateExpired", "the peer rejected our certificate as expired; renew it, or check the clocks"),
-        ("UnknownCA", "the peer does not trust our certificate's CA; use the same secret or CA on both sides"),
+        (
+            "UnknownCA",
+            "the peer does not trust our certificate's CA; if it belongs to this cluster, check the secret or CA",
+        ),
         ("failed to parse private key", "use an RSA, P-256, P-384 or Ed25519 key; P-521 is not supported"),
     ];
     match ADVICE.iter().find(|(sign, _)| error.contains(sign)) {

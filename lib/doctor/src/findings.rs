@@ -169,14 +169,25 @@ impl<'a> Report<'a> {
                 None => waiting.push(status.name.as_str()),
             }
         }
+        // A foreign node at a member's address is merely its new owner. Any other was named by the user or a registry.
+        for node in evidence.nodes.iter().filter(|node| self.members.iter().all(|member| member.http != node.address)) {
+            if let Some(status) = &node.foreign
+                && let Some(id) = status.cluster_id
+            {
+                clusters.entry(id).or_default().push(status);
+            }
+        }
         if clusters.len() > 1 {
             let sides: Vec<String> = clusters.iter().map(|(id, nodes)| describe_cluster(*id, nodes)).collect();
             self.add_finding(
                 Level::Critical,
-                format!("several clusters have the same name, and they never merge: {}", sides.join("; ")),
-                "The cluster that looks broken may have the only copy of the data. Save each with `muster backup \
-                 --stale --endpoint NODE FILE`, and decide which to keep. Then stop the nodes of the others, move \
-                 their data directories away, and start them again.",
+                format!(
+                    "the endpoints and registries lead to several clusters, which never merge: {}",
+                    sides.join("; ")
+                ),
+                "Delete nothing. If each cluster is wanted, correct --endpoint or --registry-address. If they were \
+                 meant to be one, the cluster that looks broken may have the only copy of the data: save each with \
+                 `muster backup --stale --endpoint NODE FILE`, and see docs/operations/identity.md.",
             );
         } else {
             self.check_for_clusters_with_same_name(evidence);
@@ -191,7 +202,7 @@ impl<'a> Report<'a> {
         }
     }
 
-    /// Reports other clusters with the same name. A node that discovers such a cluster through gossip or a registry
+    /// Reports other clusters with the same name. A node that discovers such a cluster through a registry
     /// stays ready, but mentions the conflict in `/readyz`.
     fn check_for_clusters_with_same_name(&mut self, evidence: &Evidence) {
         let mut reporters: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
@@ -597,7 +608,8 @@ impl<'a> Report<'a> {
             if cluster.seen.len() > 1 {
                 let seen = list(&mut cluster.seen.iter());
                 let what = format!("nodes of different clusters ({seen}) register at {} under one name", view.address);
-                let advice = "`muster status registry` shows which nodes belong together. Rename one of the clusters.";
+                let advice = "`muster status registry` shows which nodes belong together. Give each cluster a registry of its \
+                    own. If a node has joined the wrong cluster, see docs/operations/identity.md.";
                 self.add_finding(Level::Critical, what, advice);
             }
             if let Some(record) = &cluster.record

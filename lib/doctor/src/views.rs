@@ -10,6 +10,8 @@ use muster_api::ring::Ring;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use crate::words::format_short_id;
+
 /// The responses of one node.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct NodeView {
@@ -26,6 +28,9 @@ pub struct NodeView {
     pub health: Option<Health>,
     /// The state of the ring keyspace as the node reports it, if there is a ring.
     pub ring: Option<Ring>,
+    /// The status of the node of another cluster that has responded at this address.
+    #[serde(skip)]
+    pub foreign: Option<Status>,
 }
 
 /// The response of one registry.
@@ -53,7 +58,26 @@ pub struct Registered {
 impl NodeView {
     /// Creates the view of a node that did not respond. `why` is the error message.
     pub fn unreachable(address: String, failure: FailureKind, why: String) -> Self {
-        Self { address, status: Err(why.clone()), failure, members: Err(why), health: None, ring: None }
+        Self { address, status: Err(why.clone()), failure, members: Err(why), health: None, ring: None, foreign: None }
+    }
+
+    /// Returns the cluster of the node, if it has responded and has a cluster.
+    pub fn cluster_id(&self) -> Option<Uuid> {
+        self.status.as_ref().ok()?.cluster_id
+    }
+
+    /// Discards the responses, because they come from a node outside the cluster that is being examined.
+    pub fn mark_as_foreign(&mut self) {
+        let Ok(status) = &self.status else { return };
+        let cluster = match status.cluster_id {
+            Some(id) => format!("belongs to another cluster ({})", format_short_id(id)),
+            None => "has not joined this cluster".to_owned(),
+        };
+        let why = format!("the address has a new owner, {}, which {cluster}", status.name);
+        *self = Self {
+            foreign: Some(status.clone()),
+            ..Self::unreachable(self.address.clone(), FailureKind::OtherCluster, why)
+        };
     }
 }
 

@@ -65,7 +65,9 @@ impl Report<'_> {
                     advice += " Or name another node with --endpoint, or a registry with --registry-address.";
                     level = Level::Critical;
                 }
-                self.add_finding(level, format!("{} does not respond: {why}", node.address), advice);
+                let verb = if node.foreign.is_some() { "is not a member" } else { "does not respond" };
+                let what = format!("{} {verb}: {why}", node.address);
+                self.add_finding(level, what, advice);
             }
         }
         if !unreachable.is_empty() {
@@ -214,6 +216,7 @@ fn advice_for_request_error(kind: FailureKind) -> &'static str {
         FailureKind::Timeout => {
             "The process is hung or the network is down. Check that the node is running, and check its log."
         }
+        FailureKind::OtherCluster => "Leave the new owner as it is, and use another address.",
         FailureKind::Other => "Check that the node is running, and check its log.",
     }
 }

@@ -98,6 +98,7 @@ fn members(local: u128) -> Members {
 
 fn well() -> Evidence {
     let node = |n| NodeView {
+        foreign: None,
         address: format!("h:{n}"),
         status: Ok(status(n, Some(1))),
         failure: FailureKind::Other,
@@ -294,6 +295,7 @@ fn a_node_that_has_left_says_so_itself() {
         members: Err(String::new()),
         health: Some(health),
         ring: None,
+        foreign: None,
     };
     evidence.nodes.push(left);
     let expected = (Level::Warning, "h:4 is not ready: cluster: this node has left".to_owned());

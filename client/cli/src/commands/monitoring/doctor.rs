@@ -10,12 +10,13 @@ use muster_client::api::health::{Finding, Level};
 use muster_client::http::{Credentials, Registry};
 use muster_doctor::views::RegistryView;
 use muster_doctor::{Evidence, diagnose};
+use uuid::Uuid;
 
 use crate::commands::monitoring::registry;
 use crate::connect::ConnectOptions;
 use crate::failure::{Failure, Status as Exit};
 use crate::output::{self, Format, TextStyle};
-use crate::survey::{self, query_all_nodes};
+use crate::survey::{self, query_cluster};
 
 /// Diagnose problems in the cluster and suggest fixes
 ///
@@ -55,7 +56,7 @@ impl Doctor {
             // whose port Docker has published on localhost.
             let _: Result<_, _> = tokio::time::timeout(survey::NODE_TIMEOUT, client.members()).await;
         }
-        let nodes = query_all_nodes(client, registered).await;
+        let nodes = query_cluster(client, registries.iter().find_map(recorded_cluster), registered).await;
         let silent_peers = survey::find_unresponsive_peers(client, &nodes).await.unwrap_or_default();
         let evidence = Evidence { cluster: cluster.to_owned(), nodes, registries, unresponsive_peers: silent_peers };
         let findings = diagnose(&evidence);
@@ -67,6 +68,13 @@ impl Doctor {
         let exit = if evidence.nodes.iter().any(|node| node.status.is_ok()) { Exit::Failed } else { Exit::Unavailable };
         Err(Failure::new(exit, ""))
     }
+}
+
+/// Returns the cluster in a registry's record, unless the registered nodes cast doubt on that record.
+fn recorded_cluster(view: &RegistryView) -> Option<Uuid> {
+    let cluster = view.response.as_ref().ok()?.cluster.as_ref()?;
+    let id = cluster.record.as_ref()?.cluster_id;
+    (!cluster.disputed && (cluster.seen.is_empty() || cluster.seen.contains(&id))).then_some(id)
 }
 
 async fn query_registry(

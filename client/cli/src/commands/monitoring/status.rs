@@ -157,6 +157,11 @@ fn print_overview(members: &Members, views: &[NodeView], answered: &[&NodeStatus
             output::print_line(&output::escape_bytes(format!("{} {}.", member.name, fault.message).as_bytes()))?;
         }
     }
+    for view in views.iter().filter(|view| view.foreign.is_some()) {
+        if let Err(why) = &view.status {
+            output::print_line(&output::escape_bytes(format!("{}: {why}.", view.address).as_bytes()))?;
+        }
+    }
     // A node that has been replaced is no longer a member, but keeps its slots until they have moved.
     for owner in views::merge_ring_reports(views).unwrap_or_default().nodes {
         if !owner.alive && owner.slots > 0 && shown.iter().all(|member| member.id != owner.id) {

@@ -9,7 +9,7 @@ use clap::Args;
 use muster_client::Client;
 use muster_client::api::Key;
 use muster_client::api::cluster::MemberState;
-use muster_client::api::health::WarningKind;
+use muster_client::api::health::{Level, WarningKind};
 use muster_client::api::quantity::Span;
 use muster_common::flags;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -134,8 +134,9 @@ async fn explain_missing_nodes(client: &Client) -> Option<String> {
     let status = tokio::time::timeout(POLL_TIMEOUT / 4, client.status()).await.ok()?.ok()?;
     status.leader?;
     let mut warnings = status.warnings.iter().filter(|it| matches!(it.kind, WarningKind::Address | WarningKind::Peer));
-    let problem =
-        warnings.next().map(|it| format!("{}: {}. {}", status.name, it.what, it.advice.trim_end_matches('.')));
+    let problem = warnings
+        .find(|it| it.level != Level::Note)
+        .map(|it| format!("{}: {}. {}", status.name, it.what, it.advice.trim_end_matches('.')));
     problem.or(status.assembling)
 }
 

@@ -206,6 +206,7 @@ impl InspectHandler for AppState {
 async fn build_local_node_view(app: &AppState) -> NodeView {
     let ring = timeout(RING_TIMEOUT, layout::build_ring_overview(app)).await.ok().and_then(Result::ok);
     NodeView {
+        foreign: None,
         address: String::new(),
         status: Ok(cluster::local_node_status(app)),
         failure: FailureKind::default(),
