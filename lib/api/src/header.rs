@@ -5,6 +5,8 @@ pub const NODE: &str = "muster-node";
 /// The id of the cluster, on every response of a node that has one. A node refuses a request that names another
 /// cluster.
 pub const CLUSTER: &str = "muster-cluster";
+/// How many seconds ago the node's cluster was bootstrapped or restored, or [`UNKNOWN`]; on a `wrong_cluster` error.
+pub const CLUSTER_AGE: &str = "muster-cluster-age";
 /// The path of a request as the client has sent it. A node refuses a request whose path means something else, which
 /// happens if a proxy normalizes it.
 pub const PATH: &str = "muster-path";
@@ -42,7 +44,7 @@ pub const IDEMPOTENCY_KEY: &str = "idempotency-key";
 
 /// The value of [`CONTEXT`] for a write that replaces no values.
 pub const EMPTY_CONTEXT: &str = "none";
-/// The value of [`STALENESS_MS`] if the node cannot tell how stale its data is.
+/// The value of [`STALENESS_MS`] or [`CLUSTER_AGE`] if the node cannot tell.
 pub const UNKNOWN: &str = "unknown";
 /// The maximum length of an idempotency key in bytes, enough for a UUID, a prefix and a counter. It is limited because
 /// every node stores each idempotency key for ten minutes.

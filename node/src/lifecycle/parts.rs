@@ -220,6 +220,7 @@ impl NodeParts {
             archiver,
             inspector: inspector.clone(),
             flags: context.flags.clone(),
+            is_isolated: context.with_identity(|identity| identity.is_isolated()).await,
             keyspace: keyspace.clone(),
             ring: ring.ring.clone(),
             handover: handover.clone(),

@@ -91,8 +91,10 @@ impl<'a> Applicant<'a> {
             let resolved = join_all(names.into_iter().map(lookup_host)).await;
             let addresses = BTreeSet::from_iter(resolved.into_iter().flatten().flatten());
             let asked = addresses.into_iter().map(|address| timeout(DECISION_TIMEOUT, self.ask(&peers, address)));
-            let mut decisions = join_all(asked).await.into_iter().flatten().flatten();
-            let refusal = match decisions.find(|decision| *decision != Err(RebuildRefusal::NoLeader)) {
+            let decisions = join_all(asked).await.into_iter().flatten().flatten();
+            let of_leaders = decisions.filter(|decision| *decision != Err(RebuildRefusal::NoLeader));
+            // A node that has lost its cluster id may also have asked the leader of another cluster.
+            let refusal = match of_leaders.min_by_key(|decision| *decision == Err(RebuildRefusal::NotAMember)) {
                 Some(Ok(())) => return Ok(true),
                 Some(Err(refusal)) => refusal,
                 None => RebuildRefusal::NoLeader,

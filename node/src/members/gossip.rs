@@ -86,6 +86,7 @@ impl Gossip {
                 None => context.with_identity(|identity| identity.restored_from()).await,
             },
             bootstrap_vote: None,
+            awaited_cluster: None,
             is_read_replica: flags.replica,
             zone: flags.zone.clone().unwrap_or_default(),
         };
@@ -94,6 +95,10 @@ impl Gossip {
         let config = swim::Config::lan(&flags.cluster);
         let mut options = Options::new(config, id, SocketAddr::new(host, peer_at.port()), stamps);
         options.metadata = own.encode();
+        options.filter = Some(|own, other| {
+            let [own, other] = [own, other].map(|bytes| NodeMetadata::decode(bytes).unwrap_or_default());
+            own.affiliation_with(&other)
+        });
         options.seeds = context.seed_addresses().await;
         if let Some(file) = &context.peer_keys {
             options.keys = file.current();
@@ -152,7 +157,7 @@ impl Gossip {
 /// Spawns a task that converts gossip's view into a member list, until gossip stops.
 fn spawn_member_list_updater(cluster: &Cluster) -> watch::Receiver<Arc<MemberList>> {
     let mut views = cluster.watch_members();
-    let read = |view: &View| Arc::new(MemberList::from_gossip_members(&view.members));
+    let read = |view: &View| Arc::new(MemberList::from_view(view));
     let (members, seen) = watch::channel(read(&views.borrow_and_update().clone()));
     tasks::spawn(async move {
         while views.changed().await.is_ok() {

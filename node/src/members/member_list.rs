@@ -5,7 +5,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
-use muster_cluster::swim::{Member, MemberState};
+use muster_cluster::runtime::View;
+use muster_cluster::swim::{Affiliation, Member, MemberState};
 use muster_cluster::time::Mono;
 use muster_store::model::ClusterVersion;
 use muster_store::model::backup::RestoreId;
@@ -55,6 +56,9 @@ pub struct NodeMetadata {
     /// Whether the node runs with `--replica`.
     #[serde(skip)]
     pub is_read_replica: bool,
+    /// The only cluster that may admit the node, while it has no `cluster_id`.
+    #[serde(skip)]
+    pub awaited_cluster: Option<Uuid>,
 }
 
 /// A node's lifecycle phase, which the leader uses to plan slot moves in the ring.
@@ -102,6 +106,7 @@ impl NodeMetadata {
         bytes.extend(postcard::to_stdvec(&self.phase).unwrap_or_default());
         bytes.extend(postcard::to_stdvec(&(self.has_users, self.holds_version, self.restore)).unwrap_or_default());
         bytes.push(self.is_read_replica.into());
+        bytes.extend(postcard::to_stdvec(&self.awaited_cluster).unwrap_or_default());
         bytes.into()
     }
 
@@ -115,17 +120,27 @@ impl NodeMetadata {
         matches!((own, self.cluster_id), (Some(own), Some(theirs)) if own != theirs)
     }
 
-    /// Returns a warning if the node belongs to a cluster other than `own`, unless `own` replaced that cluster.
-    pub fn other_cluster_warning(&self, own: Option<Uuid>, replaced: &[Uuid]) -> Option<String> {
-        let theirs = self.cluster_id?;
-        if !self.is_in_other_cluster(own) || replaced.contains(&theirs) {
-            return None;
-        }
-        Some(format!(
-            "{} at {} is part of another cluster of this name, {theirs}; the two never merge. Delete nothing \
-             yet: `muster doctor` compares them",
-            self.name, self.http
-        ))
+    /// Returns the cluster that the node belongs to or waits for.
+    pub(crate) fn chosen_cluster(&self) -> Option<Uuid> {
+        self.cluster_id.or(self.awaited_cluster)
+    }
+
+    /// Whether this is an empty node of release 4.2, which cannot say which cluster it waits for.
+    pub(crate) fn joins_any_cluster(&self) -> bool {
+        self.cluster_id.is_none() && self.version <= ClusterVersion::V4_2
+    }
+
+    /// Decides whether this node and `other` gossip with each other.
+    pub(crate) fn affiliation_with(&self, other: &Self) -> Affiliation {
+        let (decided, undecided) = match (self.chosen_cluster(), other.chosen_cluster()) {
+            (Some(own), Some(theirs)) if own != theirs => return Affiliation::Different,
+            (Some(_), Some(_)) | (None, None) => return Affiliation::Same,
+            (Some(_), None) => (self, other),
+            (None, Some(_)) => (other, self),
+        };
+        // Empty nodes still wait for the lost cluster when a restored node is about to replace it.
+        let bootstrap_together = undecided.restore.is_some() && decided.cluster_id.is_none();
+        if bootstrap_together || undecided.joins_any_cluster() { Affiliation::Same } else { Affiliation::Undecided }
     }
 
     /// Whether the node's release is too old to be a peer of this node.
@@ -162,8 +177,20 @@ impl NodeMetadata {
         let (has_users, bytes) = postcard::take_from_bytes(bytes).unwrap_or_default();
         let ((holds_version, restore), bytes) = postcard::take_from_bytes::<(_, Option<_>)>(bytes).unwrap_or_default();
         let restore = restore.filter(|restore| *restore != UNKNOWN_BACKUP);
-        let is_read_replica = postcard::from_bytes(bytes).unwrap_or_default();
-        Some(Self { bootstrap_vote, zone, version, phase, has_users, holds_version, restore, is_read_replica, ..self })
+        let (is_read_replica, bytes) = postcard::take_from_bytes(bytes).unwrap_or_default();
+        let awaited_cluster = postcard::from_bytes(bytes).unwrap_or_default();
+        Some(Self {
+            bootstrap_vote,
+            zone,
+            version,
+            phase,
+            has_users,
+            holds_version,
+            restore,
+            is_read_replica,
+            awaited_cluster,
+            ..self
+        })
     }
 }
 
@@ -193,11 +220,13 @@ pub struct MemberEntry {
 pub struct MemberList {
     /// The members, keyed by node id.
     pub members: BTreeMap<Uuid, MemberEntry>,
+    /// The nodes that were recently in contact with this node, but have not chosen the same cluster.
+    pub outsiders: BTreeMap<Uuid, MemberEntry>,
 }
 
 impl MemberList {
-    /// Builds the list from gossip's `members`, decoding the metadata of each.
-    pub fn from_gossip_members<'a>(members: impl IntoIterator<Item = &'a Member>) -> Self {
+    /// Builds the list from gossip's `view`, decoding the metadata of each node.
+    pub fn from_view(view: &View) -> Self {
         let entry = |member: &Member| MemberEntry {
             metadata: NodeMetadata::decode(&member.metadata).unwrap_or_default(),
             peer: member.address,
@@ -208,7 +237,8 @@ impl MemberList {
             suspected_by: member.suspected_by.clone(),
             duplicate: member.duplicate,
         };
-        Self { members: members.into_iter().map(|member| (member.id, entry(member))).collect() }
+        let by_id = |nodes: &[Member]| nodes.iter().map(|node| (node.id, entry(node))).collect();
+        Self { members: by_id(&view.members), outsiders: by_id(&view.outsiders) }
     }
 
     /// Whether the lists are equal apart from probe results: last contact, round-trip time and suspecting members.
@@ -219,12 +249,19 @@ impl MemberList {
             suspected_by: Vec::new(),
             ..entry.clone()
         };
-        self.members.len() == other.members.len()
-            && self
-                .members
-                .iter()
-                .zip(&other.members)
-                .all(|((a, x), (b, y))| a == b && without_probes(x) == without_probes(y))
+        [(&self.members, &other.members), (&self.outsiders, &other.outsiders)].into_iter().all(|(ours, theirs)| {
+            ours.keys().eq(theirs.keys()) && ours.values().map(without_probes).eq(theirs.values().map(without_probes))
+        })
+    }
+
+    /// Returns the outsiders that belong to a cluster other than `own`.
+    pub(crate) fn foreign_nodes(&self, own: Option<Uuid>) -> impl Iterator<Item = &MemberEntry> {
+        self.outsiders.values().filter(move |node| node.metadata.is_in_other_cluster(own))
+    }
+
+    /// Returns a member of `cluster` that gossip considers alive.
+    pub(crate) fn live_member_of(&self, cluster: Uuid) -> Option<&MemberEntry> {
+        self.members_of_cluster(cluster).find(|member| member.state.is_live())
     }
 
     /// Whether node `id` may join `cluster`. Any known node may join, unless it holds data restored from a backup,
@@ -247,7 +284,8 @@ impl MemberList {
 
     /// Returns the id of the backup restore from which `cluster` was bootstrapped, if a member has announced that id.
     pub fn restore_id_of_cluster(&self, cluster: Uuid) -> Option<RestoreId> {
-        self.members_of_cluster(cluster).find_map(|member| member.metadata.restore)
+        let nodes = self.members.values().chain(self.outsiders.values());
+        nodes.filter(|node| node.metadata.cluster_id == Some(cluster)).find_map(|node| node.metadata.restore)
     }
 
     fn members_of_cluster(&self, cluster: Uuid) -> impl Iterator<Item = &MemberEntry> {
@@ -278,12 +316,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_member_of_another_cluster_is_told_of_unless_this_one_took_its_place() {
-        let [own, theirs] = [1, 2].map(|n| Some(Uuid::from_u128(n)));
-        let metadata = NodeMetadata { cluster_id: theirs, ..NodeMetadata::default() };
-        assert!(metadata.other_cluster_warning(own, &[]).is_some());
-        for (own, replaced) in [(theirs, vec![]), (None, vec![]), (own, theirs.into_iter().collect())] {
-            assert_eq!(metadata.other_cluster_warning(own, &replaced), None);
+    fn nodes_gossip_only_within_the_cluster_that_they_have_chosen() {
+        use Affiliation::{Different, Same, Undecided};
+        let new = || NodeMetadata { version: ClusterVersion::NEWEST, ..NodeMetadata::default() };
+        let member = |n| NodeMetadata { cluster_id: Some(Uuid::from_u128(n)), ..new() };
+        let joiner = |n| NodeMetadata { awaited_cluster: Some(Uuid::from_u128(n)), ..new() };
+        let restored = || NodeMetadata { restore: Some(UNKNOWN_BACKUP), ..new() };
+        let of_4_2 = |node| NodeMetadata { version: ClusterVersion::V4_2, ..node };
+        for (one, other, expected) in [
+            (new(), new(), Same),
+            (member(1), joiner(1), Same),
+            (member(1), of_4_2(new()), Same),
+            (joiner(1), restored(), Same),
+            (member(1), new(), Undecided),
+            (member(1), restored(), Undecided),
+            (joiner(1), new(), Undecided),
+            (member(1), of_4_2(member(2)), Different),
+            (member(1), joiner(2), Different),
+            (joiner(1), joiner(2), Different),
+        ] {
+            assert_eq!(
+                [one.affiliation_with(&other), other.affiliation_with(&one)],
+                [expected; 2],
+                "{one:?} {other:?}"
+            );
         }
     }
 
@@ -302,6 +358,7 @@ mod tests {
             has_users: true,
             bootstrap_vote: Some(BootstrapVote { expects: 3, supports: Some(Uuid::from_u128(8)) }),
             zone: "rack 7".into(),
+            awaited_cluster: Some(Uuid::from_u128(9)),
         };
         let without = NodeMetadata { bootstrap_vote: None, ..metadata.clone() };
         assert_eq!(NodeMetadata::decode(&without.encode()), Some(without));
@@ -358,6 +415,7 @@ mod tests {
             has_users: true,
             bootstrap_vote: Some(BootstrapVote { expects: u32::MAX, supports: Some(Uuid::from_u128(8)) }),
             zone: "z".repeat(64),
+            awaited_cluster: None,
         };
         assert!(metadata.encode().len() <= 512);
     }

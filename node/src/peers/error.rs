@@ -22,14 +22,6 @@ pub(crate) enum ConnectError {
     /// The peer responded, but one of the two nodes declined the connection.
     #[error("declined: {0}")]
     Declined(#[from] DeclineReason),
-    /// The peer belongs to a cluster that replaced this node's cluster in a recovery or a restore.
-    #[error("the peer's cluster {by} has replaced this node's cluster")]
-    Replaced {
-        /// The peer's cluster.
-        by: Uuid,
-        /// How many seconds ago this node's cluster was replaced.
-        ago: u64,
-    },
 }
 
 impl From<OpenError> for ConnectError {

@@ -34,7 +34,7 @@ pub(crate) use muster_cluster::runtime::PeerReader;
 pub use muster_cluster::runtime::PeerStream;
 /// The write half of a connection.
 pub(crate) use muster_cluster::runtime::PeerWriter;
-use muster_cluster::runtime::{Cluster, Options, TimestampStore};
+use muster_cluster::runtime::{Cluster, Options, Peer, TimestampStore};
 use muster_cluster::swim::{Config, HlcTimestamp};
 use parking_lot::Mutex;
 pub use status::PeerStatus;
@@ -126,6 +126,17 @@ impl Peers {
         Some((stream.peer(), cluster))
     }
 
+    /// Asks the node `id` whether its cluster has replaced the cluster `old`, and returns how long ago. The node must be
+    /// known to have a cluster, because an empty node may join the cluster that a caller names.
+    pub(crate) async fn query_replacement(&self, id: Uuid, address: SocketAddr, old: Uuid) -> Option<Duration> {
+        let mut stream = self.gossip.open_stream(Peer::Member { id, address }, NO_PROTOCOL).await.ok()?;
+        let hello = Hello { cluster_id: Some(old) };
+        match tokio::time::timeout(WELCOME_TIMEOUT, greeting::perform_handshake(&mut stream, &hello)).await {
+            Ok(Ok(Some(Welcome::Replaced { ago, .. }))) => Some(Duration::from_secs(ago)),
+            Ok(_) | Err(_) => None,
+        }
+    }
+
     /// Opens a connection for the stream kind `kind`, and returns it once the peer has accepted the handshake.
     pub(crate) async fn connect(&self, peer: Uuid, kind: u8) -> Result<PeerStream, ConnectError> {
         let connected = self.dial_and_handshake(peer, kind).await;
@@ -161,9 +172,10 @@ impl Peers {
             };
         match welcome {
             Some(Welcome::Granted) => Ok(stream),
-            Some(Welcome::OtherCluster(id)) => Err(DeclineReason::OtherCluster(id).into()),
+            Some(Welcome::OtherCluster(id) | Welcome::Replaced { by: id, .. }) => {
+                Err(DeclineReason::OtherCluster(id).into())
+            }
             Some(Welcome::NotReady(why)) => Err(DeclineReason::NotReady(why).into()),
-            Some(Welcome::Replaced { by, ago }) => Err(ConnectError::Replaced { by, ago }),
             None => Err(TransportError::ClosedDuringGreeting.into()),
         }
     }

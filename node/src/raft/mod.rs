@@ -220,7 +220,6 @@ impl Replication {
             lineage: lineage.clone(),
             view: view.clone(),
             storage: storage.clone(),
-            peers: peers.clone(),
             calls: calls.clone(),
             transfer: transfer.clone(),
         };

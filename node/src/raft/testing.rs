@@ -84,10 +84,11 @@ pub(super) async fn start(
     others: impl IntoIterator<Item = Uuid>,
     election_timeout: Duration,
 ) -> TestNode {
+    let awaited_cluster = Some(id(100));
     let alive = |id| {
         let peer = SocketAddr::from((Ipv4Addr::LOCALHOST, 1));
         let entry = MemberEntry {
-            metadata: NodeMetadata { version: ClusterVersion::NEWEST, ..NodeMetadata::default() },
+            metadata: NodeMetadata { version: ClusterVersion::NEWEST, awaited_cluster, ..NodeMetadata::default() },
             peer,
             state: MemberState::Alive,
             incarnation: 1,
@@ -99,7 +100,7 @@ pub(super) async fn start(
         (id, entry)
     };
     let members: BTreeMap<Uuid, MemberEntry> = others.into_iter().map(alive).collect();
-    let (gossip, member_list) = watch::channel(Arc::new(MemberList { members }));
+    let (gossip, member_list) = watch::channel(Arc::new(MemberList { members, ..MemberList::default() }));
     let options = Options {
         id: id(1),
         name: "n1".to_owned(),

@@ -43,6 +43,8 @@ const RESTORATION_NOTICE: Duration = Duration::from_secs(7 * 24 * 3_600);
 #[derive(Debug)]
 pub(crate) struct Admin {
     pub(crate) flags: Arc<Flags>,
+    /// Whether this node serves an isolated copy, which is no cluster's successor.
+    pub(crate) is_isolated: bool,
     pub(crate) keyspace: Arc<Keyspace>,
     pub(crate) ring: Arc<Ring>,
     pub(crate) healer: Arc<Healer>,
@@ -106,10 +108,8 @@ impl Admin {
             _ => None,
         };
         let now = self.gossip.now();
-        // Gossip tells clusters apart only by name, and two clusters can share a name.
         let own = self.view.cluster_id();
-        let ours = member_list.members.iter().filter(|(_, entry)| !entry.metadata.is_in_other_cluster(own));
-        let members = ours.map(|(id, entry)| {
+        let members = member_list.members.iter().map(|(id, entry)| {
             let heard = entry.last_heard.map(|heard| now.saturating_since(heard));
             let heard = if *id == self.view.me() { Some(Duration::ZERO) } else { heard };
             Member {
@@ -147,11 +147,7 @@ impl Admin {
         });
         let mut members: Vec<Member> = members.chain(forgotten).collect();
         members.sort_by_key(|member| member.id);
-        let foreign = member_list
-            .members
-            .values()
-            .filter(|entry| entry.state.is_live() && entry.metadata.is_in_other_cluster(own));
-        let foreign = foreign.map(|entry| entry.metadata.http.clone()).collect();
+        let foreign = member_list.foreign_nodes(own).map(|entry| entry.metadata.http.clone()).collect();
         Members { cluster_id: own, local: self.view.me(), leader, members, foreign }
     }
 
@@ -245,7 +241,7 @@ impl Admin {
                 outdated_disk: self.wait_kind() == Some(WaitKind::Rebuild),
                 too_few_voters: self.view.sees_too_few_voters(),
                 conflicting_logs: self.view.has_conflicting_logs(),
-                name_conflict: self.other_cluster_warning().is_some(),
+                name_conflict: self.registry_conflict().is_some(),
             }),
             last_log_index: raft.last_log_index,
             committed_index: raft.committed_index,
@@ -306,13 +302,10 @@ impl Admin {
     /// Returns the connections to other members, with the round-trip times that gossip measured.
     fn peer_links(&self, member_list: &MemberList) -> Vec<Link> {
         let reach = self.replication.peers.connection_statuses();
-        let own = self.view.cluster_id();
-        let replaced = self.view.replaced_clusters();
         let others = member_list.members.iter().filter(|(id, _)| **id != self.view.me());
         let link = |(id, entry): (&Uuid, &crate::members::member_list::MemberEntry)| {
             let reached = reach.get(id);
             let alive = entry.state == swim::MemberState::Alive;
-            let other_cluster = if alive { entry.metadata.other_cluster_warning(own, &replaced) } else { None };
             let outdated = if alive { self.view.outdated_release_message(*id, &entry.metadata) } else { None };
             Link {
                 id: *id,
@@ -320,7 +313,7 @@ impl Admin {
                 version: reached.and_then(|reach| reach.version),
                 round_trip_ms: entry.round_trip.map(to_fractional_millis),
                 declined: Some(reached.is_some_and(|reach| reach.declined)),
-                last_error: other_cluster.or(outdated).or_else(|| reached.and_then(|reach| reach.last_error.clone())),
+                last_error: outdated.or_else(|| reached.and_then(|reach| reach.last_error.clone())),
             }
         };
         others.map(link).collect()

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use muster_api::health::{Check, FaultKind};
-use muster_cluster::swim;
 use muster_common::metrics::MetricsPage;
 use muster_common::paths::with_given_paths;
 use muster_store::disk::DiskSpace;
@@ -207,15 +206,12 @@ impl Admin {
         (self.view.cluster_id().is_none() || waiting.kind == WaitKind::Starting).then_some(waiting)
     }
 
-    /// Returns a warning if a registry or gossip knows of another cluster with the same name.
-    pub(super) fn other_cluster_warning(&self) -> Option<String> {
-        let registries = self.registries.as_ref().and_then(|picture| picture.borrow().cluster_conflict_message());
-        registries.or_else(|| {
-            let own = self.view.cluster_id();
-            let replaced = self.view.replaced_clusters();
-            let member_list = self.member_list.borrow();
-            let mut alive = member_list.members.values().filter(|entry| entry.state == swim::MemberState::Alive);
-            alive.find_map(|entry| entry.metadata.other_cluster_warning(own, &replaced))
-        })
+    /// Returns a warning if a registry knows another cluster with the same name.
+    pub(super) fn registry_conflict(&self) -> Option<String> {
+        self.registries.as_ref()?.borrow().cluster_conflict_message()
+    }
+
+    fn other_cluster_warning(&self) -> Option<String> {
+        self.registry_conflict().or_else(|| Some(self.connectivity.borrow().neighbors.values().next()?.what.clone()))
     }
 }

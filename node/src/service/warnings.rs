@@ -1,9 +1,12 @@
 //! Collects the lasting conditions that this node has noticed, for `/cluster/status`, `muster doctor` and the metrics.
 
+use std::collections::BTreeMap;
+
 use muster_api::health::{Level, Warning, WarningKind};
 use muster_common::metrics::MetricsPage;
 use muster_common::paths::with_given_paths;
 use muster_common::warnings::{self, Severity};
+use uuid::Uuid;
 
 use super::admin::Admin;
 
@@ -14,6 +17,8 @@ pub(crate) struct Connectivity {
     pub(crate) warnings: Vec<Warning>,
     /// The conditions that slow gossip down.
     pub(crate) gossip_warnings: Vec<Warning>,
+    /// A warning or a note about each other cluster that this node is in contact with.
+    pub(crate) neighbors: BTreeMap<Uuid, Warning>,
     /// Whether a peer has reached this node at its advertised address.
     pub(crate) is_address_confirmed: bool,
 }
@@ -21,15 +26,18 @@ pub(crate) struct Connectivity {
 impl Admin {
     /// Appends the first problem with this node's connections, if there is one, to the reason why it cannot serve.
     pub(super) fn with_connection_problem(&self, reason: String) -> String {
-        match self.connectivity.borrow().warnings.first() {
+        let connectivity = self.connectivity.borrow();
+        let neighbor = connectivity.neighbors.values().find(|it| it.level != Level::Note);
+        match neighbor.or(connectivity.warnings.first()) {
             Some(Warning { what, advice, .. }) => format!("{reason}; {what}. {}", advice.trim_end_matches('.')),
             None => reason,
         }
     }
 
     pub(crate) fn warnings(&self) -> Vec<Warning> {
-        let Connectivity { warnings: mut all, gossip_warnings, .. } = self.connectivity.borrow().clone();
+        let Connectivity { warnings: mut all, gossip_warnings, neighbors, .. } = self.connectivity.borrow().clone();
         all.extend(gossip_warnings);
+        all.extend(neighbors.into_values());
         let lost_registries = self.registries.iter().flat_map(|state| state.borrow().lost_registries.clone());
         for (url, error) in lost_registries {
             let advice = "The cluster keeps running, but new nodes and new clients cannot find it through this registry. \

@@ -382,9 +382,11 @@ async fn two_clusters_that_meet_report_it_without_a_registry() {
             (told(&ready.text()) && told(&cluster.nodes[0].process.run_log())).then_some(())
         })
         .await;
-        let doctor = muster(&["doctor", "--endpoint", &cluster.endpoint(0)]).await.exits(1);
-        assert!(doctor.out.starts_with("critical  several clusters have the same name"), "{}", doctor.out);
     }
+    // The other side cannot tell this from a reused address.
+    let doctor = muster(&["doctor", "--endpoint", &one.endpoint(0)]).await.exits(1);
+    assert!(doctor.out.contains("although --join names it"), "{}", doctor.out);
+    assert!(told(&muster(&["doctor", "--endpoint", &two.endpoint(0)]).await.out));
 }
 
 #[tokio::test(flavor = "multi_thread")]

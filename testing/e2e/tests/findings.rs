@@ -59,7 +59,7 @@ async fn a_member_with_another_secret_is_reported_and_a_stranger_is_not() {
     cluster.nodes[2].stop().await;
     cluster.nodes[2].process.args_mut().extend(["--secret".to_owned(), secret]);
     cluster.nodes[2].spawn();
-    wait_for_output(&cluster.endpoint(0), "doctor", "the same --secret").await;
+    wait_for_output(&cluster.endpoint(0), "doctor", "check --secret").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -48,6 +48,9 @@ struct IdentityFile {
     /// bootstraps.
     #[serde(default)]
     joins: bool,
+    /// The cluster that the quarantined data belonged to, if its id could be read.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    former_cluster: Option<Uuid>,
     /// Whether the data is a copy for inspection, in which case the node must not contact the original cluster.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     is_isolated: bool,
@@ -203,6 +206,7 @@ impl Identity {
             bootstrap_claim: None,
             supports: None,
             joins: true,
+            former_cluster: crate::storage::read_cluster_id(former).ok().flatten(),
             left: false,
             is_new: true,
             is_isolated: false,
@@ -305,6 +309,11 @@ impl Identity {
     /// Records that this node must ignore its registries and seeds.
     pub fn set_isolated(&mut self) -> Result<(), IdentityError> {
         self.update_and_save(|content| content.is_isolated = true)
+    }
+
+    /// Returns the cluster that this node's quarantined data belonged to, if that is known.
+    pub fn former_cluster(&self) -> Option<Uuid> {
+        self.content.former_cluster
     }
 
     /// Returns the id of the backup restore that provided this node's data, if the node bootstrapped its cluster from a

@@ -80,17 +80,27 @@ fn check_cluster_id_header(app: &AppState, request: &HttpRequest) -> Result<(), 
     let view = &app.admin.view;
     match view.cluster_id() {
         Some(own) if own == wanted => Ok(()),
-        Some(own) if view.replaced_clusters().contains(&wanted) => {
+        Some(own) if !app.admin.is_isolated && view.replaced_clusters().contains(&wanted) => {
             Err(ApiError::new(ErrorCode::ClusterReplaced, format!("cluster {wanted} was replaced by cluster {own}")))
         }
-        Some(own) => {
-            Err(ApiError::new(ErrorCode::WrongCluster, format!("this node belongs to cluster {own}, not to {wanted}")))
-        }
+        Some(own) => Err(ApiError::new(
+            ErrorCode::WrongCluster,
+            format!("the address has a new owner: this node belongs to cluster {own}, not to {wanted}"),
+        )),
         None => Err(ReadError::NotReady(format!(
             "this node has not joined a cluster yet: {}",
             app.admin.public_no_leader_reason()
         ))
         .into()),
+    }
+}
+
+/// Returns `Muster-Cluster-Age`, from which a client of another cluster tells whether this cluster may be its successor.
+fn cluster_age_header(app: &AppState) -> HeaderValue {
+    let view = &app.admin.view;
+    match view.unix_time_of_creation().filter(|_| !app.admin.is_isolated) {
+        Some(created) => view.clock.now().as_secs().saturating_sub(created).into(),
+        None => HeaderValue::from_static(muster_api::header::UNKNOWN),
     }
 }
 

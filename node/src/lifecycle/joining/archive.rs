@@ -18,6 +18,7 @@ use muster_store::model::archive::TimelineId;
 use muster_store::threads::run_blocking_in_place;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
+use uuid::Uuid;
 
 use super::ClusterJoiner;
 use super::decision::{ArchiveState, AutoRestore};
@@ -91,6 +92,11 @@ impl<'a> ArchiveWatcher<'a> {
         self.seen.lock().silent_since = Instant::now();
     }
 
+    /// Returns the cluster whose data the archive has.
+    pub(super) fn cluster(&self) -> Option<Uuid> {
+        if let Contents::Data(timeline, ..) = &self.seen.lock().contents { Some(timeline.cluster) } else { None }
+    }
+
     pub(super) fn state(&self) -> ArchiveState {
         let seen = self.seen.lock();
         let cluster = match &seen.contents {
@@ -142,7 +148,7 @@ impl<'a> ArchiveWatcher<'a> {
         });
         let loaded = loading.await.map_err(|error| failed(error.into()))??;
         if self.read_contents().await != before
-            || self.joiner.find_obstacle(&self.joiner.probe_seeds().await).is_some()
+            || self.joiner.find_obstacle(&self.joiner.probe_seeds(self.cluster()).await).is_some()
             || self.joiner.storage.cluster_id().is_some()
         {
             return Ok(false);

@@ -18,6 +18,7 @@ use uuid::Uuid;
 
 use super::ClusterJoiner;
 use super::archive::ArchiveWatcher;
+use super::choice::Choice;
 use super::decision::{Decision, WaitReason, decide};
 use super::observer::Observer;
 use crate::lifecycle::StartError;
@@ -43,8 +44,11 @@ impl ClusterJoiner {
     /// Bootstraps or joins the cluster. Returns `Ok` only if this node must restart to use its restored data.
     pub(super) async fn bootstrap_or_join(&self) -> Result<(), StartError> {
         let archive = ArchiveWatcher::new(self);
+        let choice = watch::Sender::new(Choice::None);
         let outcome = tokio::select! {
-            outcome = self.find_cluster(archive.as_ref()) => outcome?,
+            biased;
+            outcome = self.find_cluster(archive.as_ref(), choice.subscribe()) => outcome?,
+            never = self.keep_choosing_cluster(&choice) => match never {},
             Some(never) = OptionFuture::from(archive.as_ref().map(ArchiveWatcher::run)) => match never {},
         };
         let dir = &self.context.flags.data_dir;
@@ -70,8 +74,12 @@ impl ClusterJoiner {
     }
 
     /// Carries out one decision after another, until this node has a cluster or must create it.
-    async fn find_cluster(&self, archive: Option<&ArchiveWatcher<'_>>) -> Result<Outcome, StartError> {
-        let mut observer = Observer::new(self, archive);
+    async fn find_cluster(
+        &self,
+        archive: Option<&ArchiveWatcher<'_>>,
+        choice: watch::Receiver<Choice>,
+    ) -> Result<Outcome, StartError> {
+        let mut observer = Observer::new(self, archive, choice);
         let mut joined = self.storage.subscribe_cluster_id();
         let mut members = self.gossip.members.clone();
         let mut registries = self.context.discovery.as_ref().map(Discovery::subscribe_state);

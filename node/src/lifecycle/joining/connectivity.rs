@@ -47,8 +47,10 @@ const MIN_TCP_ONLY_PROBES: u64 = 3;
 
 const PORT_ADVICE: &str = "Publish or open the peer port of each node for TCP and UDP, under the same number. If a node \
     has another address, name it with --advertise.";
-const MISMATCH_ADVICE: &str = "Give all nodes the same --secret and --cluster. To secure a running cluster, follow \
+const MISMATCH_ADVICE: &str = "If a node of another cluster is the new owner of that address, leave that node as it is. \
+    If it was meant to be in this cluster, check --secret and --cluster. To secure a running cluster, follow \
     \"Securing an open cluster\" in docs/operations/secret.md.";
+const NEW_OWNER_ADVICE: &str = "Leave that node as it is. Start the missing node at another address, or replace it.";
 
 /// A peer to connect to.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -233,13 +235,31 @@ impl ClusterJoiner {
         }
         let tried = failures.iter().map(|(address, error)| format!("{address} ({})", describe_open_error(error)));
         let what = format!("cannot connect to {} at {}", contact.label, Vec::from_iter(tried).join(" or "));
-        if failures.iter().any(|(_, error)| suggests_mismatch(error)) {
+        if contact.id.is_some_and(|id| failures.iter().any(|(_, error)| self.shows_foreign_node(id, error))) {
+            let what =
+                format!("the address of {}, {}, has a new owner in another cluster", contact.label, contact.address);
+            Outcome::Failed(Warning::new(WarningKind::Peer, what, NEW_OWNER_ADVICE))
+        } else if failures.iter().any(|(_, error)| suggests_mismatch(error)) {
             let what = format!("{what}, which may have another secret or cluster name");
             Outcome::Failed(Warning::new(WarningKind::Peer, what, MISMATCH_ADVICE))
         } else if contact.is_joining && !failures.is_empty() {
             Outcome::Failed(Warning::new(WarningKind::Peer, what, PORT_ADVICE))
         } else {
             Outcome::Absent
+        }
+    }
+
+    /// Whether a node of another cluster has responded instead of the node `id`.
+    fn shows_foreign_node(&self, id: Uuid, error: &OpenError) -> bool {
+        let view = &self.replication.view;
+        match error {
+            OpenError::Refused { by, reason: Refusal::OtherCluster, .. } => *by != id,
+            OpenError::WrongMember { actual, .. } => view
+                .member_list()
+                .outsiders
+                .get(actual)
+                .is_some_and(|node| node.metadata.is_in_other_cluster(view.cluster_id())),
+            _ => false,
         }
     }
 

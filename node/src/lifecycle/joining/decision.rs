@@ -2,12 +2,16 @@
 //!
 //! | this node | it finds | it waits until |
 //! |---|---|---|
-//! | any | a member of a cluster | that cluster admits it |
+//! | any | a member of a cluster, through its own seeds | that cluster admits it |
+//! | any | members of several clusters | its seeds lead to only one |
 //! | empty | a restored node | that node has bootstrapped the cluster |
 //! | empty | an archive with data, or no access to the archive | the archive is restored, or turns out to be empty |
 //! | former member | nothing | its cluster admits it, or an operator abandons that cluster in the registry |
 //! | restored | its predecessor, or the cluster of an earlier restore | it is restarted, because that cluster may be down only for a moment |
 //! | restored | a cluster or a node with other data | that cluster or node is gone |
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
 
 use uuid::Uuid;
 
@@ -97,6 +101,8 @@ pub(super) enum WaitReason {
     /// The registries knew this cluster, and may have lost their data while its members are down.
     ForgottenCluster(Uuid),
     FormerCluster,
+    /// The seeds lead to these clusters, each with the address of a member.
+    SeveralClusters(BTreeMap<Uuid, SocketAddr>),
     /// This node is a read replica, which never bootstraps.
     ReadReplica,
     Peer(Obstacle),
@@ -185,6 +191,11 @@ impl WaitReason {
             Self::FormerCluster => {
                 Admission.because(format!("waiting for a cluster member at one of {}", seeds.join(", ")))
             }
+            Self::SeveralClusters(clusters) => Conflict.because(format!(
+                "this node joins no cluster, because its seeds lead to {}. An address may have a new owner; restart \
+                 this node with a --join that names only nodes of its own cluster",
+                Vec::from_iter(clusters.iter().map(|(id, at)| format!("cluster {id} at {at}"))).join(" and ")
+            )),
             Self::ReadReplica => Admission.because("this read replica is waiting for a cluster to admit it"),
             Self::Peer(Obstacle::Conflict(conflict)) => Conflict.because(conflict),
             Self::Peer(cluster @ Obstacle::LiveCluster { .. }) => Admission.because(cluster),

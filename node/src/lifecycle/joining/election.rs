@@ -134,8 +134,8 @@ impl BootstrapElection {
             .collect();
         if !silent.is_empty() {
             text += &format!(
-                "; no node responds at {} (--join takes peer ports, 8051 by default; all nodes need the same --secret \
-                 and --cluster)",
+                "; no node responds at {} (--join takes peer ports, 8051 by default; nodes with another --secret \
+                 or --cluster do not count)",
                 silent.join(", ")
             );
         }

@@ -32,9 +32,7 @@ impl ClusterJoiner {
         let me = self.replication.view.me();
         if let Event::Joined(member) | Event::Updated(member) = &event
             && let Some(metadata) = NodeMetadata::decode(&member.metadata)
-            && let Some(warning) = metadata
-                .other_cluster_warning(self.replication.view.cluster_id(), &self.replication.view.replaced_clusters())
-                .or_else(|| metadata.unsupported_release_warning())
+            && let Some(warning) = metadata.unsupported_release_warning()
         {
             warn!(peer = metadata.name, peer_id:% = member.id; "{warning}");
         }

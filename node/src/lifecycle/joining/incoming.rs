@@ -11,7 +11,7 @@ use uuid::Uuid;
 
 use crate::members::address_check::{self, ADDRESS_STREAM};
 use crate::members::context::NodeContext;
-use crate::members::member_list::MemberList;
+use crate::members::member_list::{MemberList, NodeMetadata};
 use crate::peers::PeerStream;
 use crate::peers::greeting::{self, Welcome};
 use crate::peers::limits::ConnectionLimits;
@@ -31,6 +31,7 @@ pub(super) struct PeerServices {
     pub(super) inspector: Arc<Inspector>,
     pub(super) healer: Arc<Healer>,
     pub(super) members: watch::Receiver<Arc<MemberList>>,
+    pub(super) own_metadata: watch::Receiver<NodeMetadata>,
     pub(super) gossip: Cluster,
     pub(super) context: NodeContext,
 }
@@ -51,7 +52,8 @@ pub(super) async fn accept_peer_connections(services: PeerServices, mut incoming
 }
 
 async fn serve_peer_connection(services: PeerServices, from: Uuid, kind: u8, mut stream: PeerStream) -> io::Result<()> {
-    let PeerServices { storage, replication, ring, inspector, healer, mut members, gossip, context } = services;
+    let PeerServices { storage, replication, ring, inspector, healer, mut members, own_metadata, gossip, context } =
+        services;
     let Some(hello) = greeting::read_hello(&mut stream).await? else { return Ok(()) };
     if kind == ADDRESS_STREAM {
         return address_check::send_report(&gossip, &context, stream).await;
@@ -74,6 +76,10 @@ async fn serve_peer_connection(services: PeerServices, from: Uuid, kind: u8, mut
     }
     // The leader of a cluster admits a new node by connecting to it.
     let joined = match (storage.cluster_id(), hello.cluster_id) {
+        (None, Some(theirs)) if own_metadata.borrow().chosen_cluster() != Some(theirs) => {
+            let why = "neither the node's registry nor its --join has led it to this cluster";
+            return greeting::send_welcome(&mut stream, &Welcome::NotReady(why.to_owned())).await;
+        }
         (None, Some(theirs)) if is_restored && !members.borrow().may_join_cluster(replication.view.me(), theirs) => {
             let why = "the node was restored from a backup, and only joins a cluster from the same restore";
             return greeting::send_welcome(&mut stream, &Welcome::NotReady(why.to_owned())).await;

@@ -11,7 +11,6 @@ use muster_api::registry::Seed;
 use muster_cluster::runtime::View;
 use muster_cluster::swim::MemberState;
 use muster_common::warnings;
-use muster_store::model::settings;
 use tokio::net::lookup_host;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -79,12 +78,7 @@ impl ClusterJoiner {
         let mut configuration = self.replication.view.subscribe_configuration();
         let mut told = Default::default();
         loop {
-            let origin = {
-                let settings = configuration.borrow_and_update();
-                let restored = settings::restored_from(&settings).map(|restore| restore.time);
-                let created = settings::cluster_creation_time(&settings).map(|time| time.as_secs());
-                (settings::replaced_clusters(&settings), restored.max(created))
-            };
+            let origin = (self.replication.view.replaced_clusters(), self.replication.view.unix_time_of_creation());
             if origin != told {
                 discovery.update_registration(|it| (it.replaces, it.created) = origin.clone());
                 told = origin;

@@ -6,19 +6,21 @@
 //! 2. The node bootstraps a cluster, because a registry chose it, the other nodes elected it (`election`), or it is
 //!    alone. A restored node takes precedence over empty nodes, and `decision` lists what prevents a bootstrap.
 //!    An empty node may first restore its `archive`.
-//! 3. The leader of an existing cluster admits the node by connecting to it (`incoming`).
+//! 3. The node chooses an existing cluster (`choice`), whose leader admits it by connecting to it (`incoming`).
 //!
 //! Until it hears from other members, a node cannot know whether its disk was rolled back. This module therefore also
 //! tells the [rollback guard](crate::raft) which other members may exist.
 
 mod archive;
 mod bootstrap;
+mod choice;
 mod connectivity;
 mod decision;
 mod election;
 mod events;
 mod incoming;
 mod known_peers;
+mod neighbors;
 mod observer;
 mod obstacles;
 
@@ -70,6 +72,7 @@ impl ClusterJoiner {
             inspector,
             healer,
             members: self.gossip.members.clone(),
+            own_metadata: self.gossip.own_metadata.subscribe(),
             gossip: self.gossip.cluster.clone(),
             context: self.context.clone(),
         };
@@ -96,6 +99,7 @@ impl ClusterJoiner {
                 self.gossip.publish_metadata_changes(),
                 self.gossip.announce_address_changes(&self.context),
                 self.check_connectivity(),
+                self.watch_neighbors(),
                 self.watch_gossip_counters(),
             )
         };
@@ -123,6 +127,7 @@ impl ClusterJoiner {
         let Ok(id) = cluster_id.wait_for(Option::is_some).await.map(|id| *id) else { return };
         self.gossip.own_metadata.send_if_modified(|own| {
             own.bootstrap_vote = None;
+            own.awaited_cluster = None;
             std::mem::replace(&mut own.cluster_id, id) != id
         });
         if let Some(discovery) = &self.context.discovery {

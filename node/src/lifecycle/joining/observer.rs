@@ -4,11 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU32;
 use std::time::Duration;
 
+use tokio::sync::watch;
 use tokio::time::Instant;
 use uuid::Uuid;
 
 use super::ClusterJoiner;
 use super::archive::ArchiveWatcher;
+use super::choice::Choice;
 use super::decision::{ArchiveState, Nomination, Observations, Origin, WaitReason};
 use super::election::{BootstrapElection, ElectionStep};
 use super::obstacles::{Obstacle, RestoreConflict};
@@ -25,6 +27,7 @@ const SEARCH_TIME: Duration = Duration::from_secs(2);
 pub(super) struct Observer<'a> {
     joiner: &'a ClusterJoiner,
     archive: Option<&'a ArchiveWatcher<'a>>,
+    choice: watch::Receiver<Choice>,
     started: Instant,
     /// The node at each address in `--join`.
     join_node_ids: Vec<Option<Uuid>>,
@@ -35,9 +38,21 @@ pub(super) struct Observer<'a> {
 }
 
 impl<'a> Observer<'a> {
-    pub(super) fn new(joiner: &'a ClusterJoiner, archive: Option<&'a ArchiveWatcher<'a>>) -> Self {
+    pub(super) fn new(
+        joiner: &'a ClusterJoiner,
+        archive: Option<&'a ArchiveWatcher<'a>>,
+        choice: watch::Receiver<Choice>,
+    ) -> Self {
         let join_node_ids = vec![None; joiner.context.flags.join.len()];
-        Self { joiner, archive, started: Instant::now(), join_node_ids, awaited_cluster: None, predecessor: None }
+        Self {
+            joiner,
+            archive,
+            choice,
+            started: Instant::now(),
+            join_node_ids,
+            awaited_cluster: None,
+            predecessor: None,
+        }
     }
 
     /// Looks at the registries, the other nodes and the archive, and publishes this node's part in the election.
@@ -58,7 +73,11 @@ impl<'a> Observer<'a> {
 
         // Find out which node should bootstrap.
         let names_peers = !context.flags.join.is_empty();
+        let choice = self.choice.borrow().clone();
         let (nomination, mut vote) = match &registries {
+            _ if let Choice::Ambiguous(clusters) = choice => {
+                (Nomination::Pending(WaitReason::SeveralClusters(clusters)), None)
+            }
             _ if context.flags.replica => (Nomination::Pending(WaitReason::ReadReplica), None),
             Some(state) => (self.ask_registries(state, claim), None),
             None if was_member => (Nomination::Pending(WaitReason::FormerCluster), None),
@@ -75,7 +94,8 @@ impl<'a> Observer<'a> {
         // Find out whether another node is in the way. Most nodes only wait for their admission, and need not ask.
         let may_act =
             !matches!(nomination, Nomination::Pending(_)) || origin == Origin::Restored || self.archive.is_some();
-        let contacts = if may_act { self.joiner.probe_seeds().await } else { Vec::new() };
+        let archived = self.archive.and_then(ArchiveWatcher::cluster);
+        let contacts = if may_act { self.joiner.probe_seeds(archived).await } else { Vec::new() };
         let mut obstacle = self.predecessor.clone().or_else(|| self.joiner.find_obstacle(&contacts));
         if registries.is_some() && (was_member || names_peers) && self.started.elapsed() < SEARCH_TIME {
             obstacle.get_or_insert(Obstacle::Searching);

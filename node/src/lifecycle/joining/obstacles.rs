@@ -22,9 +22,15 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// A node that has just responded to a direct request.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ProbedNode {
-    address: SocketAddr,
+    pub(super) address: SocketAddr,
     pub(super) id: Uuid,
     cluster: ReportedCluster,
+}
+
+impl ProbedNode {
+    pub(super) fn cluster_id(&self) -> Option<Uuid> {
+        if let ReportedCluster::Member(id) = self.cluster { Some(id) } else { None }
+    }
 }
 
 /// Why another node stands in the way of a bootstrap.
@@ -89,26 +95,47 @@ impl ClusterJoiner {
                 ReportedCluster::NoCluster => {}
             }
         }
-        let mut restored_peer = None;
-        for member in list.members.values().filter(|member| member.state.is_live()) {
-            if let Some(cluster) = member.metadata.cluster_id {
-                return Some(Obstacle::LiveCluster { cluster, address: member.peer });
-            }
-            if self.context.restored.is_none() && member.metadata.restore.is_some() {
-                restored_peer = Some(Obstacle::RestoredPeer(member.metadata.name.clone()));
-            }
+        if let Some(cluster) = self.awaited_cluster()
+            && let Some(member) = list.live_member_of(cluster)
+        {
+            return Some(Obstacle::LiveCluster { cluster, address: member.peer });
         }
-        restored_peer
+        let mut live = list.members.values().filter(|member| member.state.is_live());
+        let restored = live.find(|member| member.metadata.restore_id_if_not_joined().is_some())?;
+        self.context.restored.is_none().then(|| Obstacle::RestoredPeer(restored.metadata.name.clone()))
     }
 
-    /// Contacts every seed, and every member of a cluster that gossip considers alive.
-    pub(super) async fn probe_seeds(&self) -> Vec<ProbedNode> {
-        let mut names = BTreeSet::from_iter(self.context.seed_addresses().await);
-        for member in self.gossip.members.borrow().members.values() {
-            if member.state.is_live() && member.metadata.cluster_id.is_some() {
-                names.insert(member.peer.to_string());
-            }
-        }
+    /// Returns the responding nodes that concern this node: those in `--join` or in a registry, and the members of the
+    /// clusters that it knows by id. `archived` is the cluster in its archive.
+    pub(super) async fn probe_seeds(&self, archived: Option<Uuid>) -> Vec<ProbedNode> {
+        let context = &self.context;
+        let former = context.with_identity(|identity| identity.former_cluster()).await;
+        let mut clusters = Vec::from_iter([self.awaited_cluster(), former, archived].into_iter().flatten());
+        clusters.extend(context.restored.iter().flat_map(|restored| &restored.predecessors));
+        let registered =
+            Vec::from_iter(context.discovery.iter().flat_map(|it| it.subscribe_state().borrow().seeds.clone()));
+
+        let mut hints = BTreeSet::from_iter(context.seed_addresses().await);
+        hints.extend(self.addresses_in_clusters(&clusters));
+        let hints = Vec::from_iter(hints.into_iter().filter(|name| !context.flags.join.contains(name)));
+        let (named, mut others) = tokio::join!(self.probe_all(&context.flags.join), self.probe_all(&hints));
+        // A registered or remembered address may have a new owner.
+        others.retain(|node| {
+            registered.iter().any(|seed| seed.id == node.id)
+                || node.cluster_id().is_some_and(|id| clusters.contains(&id))
+        });
+        [named, others].concat()
+    }
+
+    /// Returns the peer addresses of the live members of `clusters` that gossip has met.
+    pub(super) fn addresses_in_clusters(&self, clusters: &[Uuid]) -> Vec<String> {
+        let list = self.gossip.members.borrow();
+        let live = list.members.values().chain(list.outsiders.values()).filter(|node| node.state.is_live());
+        let members = live.filter(|node| node.metadata.cluster_id.is_some_and(|id| clusters.contains(&id)));
+        members.map(|node| node.peer.to_string()).collect()
+    }
+
+    pub(super) async fn probe_all(&self, names: &[String]) -> Vec<ProbedNode> {
         join_all(names.iter().map(|name| self.probe_nodes_at(name))).await.concat()
     }
 

@@ -68,8 +68,8 @@ impl DiscoveryState {
             (ClusterStatus::Conflict(ids), _) => {
                 let ids = ids.iter().map(Uuid::to_string).collect::<Vec<_>>().join(", ");
                 Some(format!(
-                    "the registries know more than one cluster of this name ({ids}); stop the nodes of all but one, \
-                     and delete the record of a stopped cluster with `muster cluster release-name {} ID`",
+                    "the registries know more than one cluster of this name ({ids}); give each cluster a registry of \
+                     its own, and delete the record of a cluster that is gone with `muster cluster release-name {} ID`",
                     self.command_flags
                 ))
             }

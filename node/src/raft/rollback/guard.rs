@@ -23,21 +23,17 @@ use super::verdict::{
 };
 use super::witness::Witness;
 use crate::members::member_list::MemberList;
-use crate::peers::{ConnectError, Peers};
 use crate::raft::election::transfer::LeadershipTransfer;
 use crate::raft::transport::intake::LeaderGuard;
 use crate::raft::types::{LogId, TypeConfig, Vote, to_log_position};
 use crate::raft::view::{ClusterView, Disqualification, Eligibility};
-use crate::raft::wire::{CALL_STREAM, Call, DiskReport, DurableState, PeerRecord, RaftRpcClient, Response};
+use crate::raft::wire::{Call, DiskReport, DurableState, PeerRecord, RaftRpcClient, Response};
 use crate::tasks::join_all;
 
 /// How often a node queries its peers until it may vote.
 const QUERY_INTERVAL: Duration = Duration::from_millis(100);
 /// The timeout for a peer's response. A live peer takes one round trip.
 pub(super) const CALL_TIMEOUT: Duration = Duration::from_millis(500);
-/// The timeout for connecting to a node of another cluster. It is generous because a new connection takes up to four
-/// round trips, and the round-trip time to that node is not known.
-const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// How often a voter reports its durable state to the other replicas. If all nodes restart at once, a disk that was
 /// rolled back by less than this interval may go unnoticed.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
@@ -47,16 +43,12 @@ const WRITE_INTERVAL: Duration = Duration::from_secs(5);
 const MAX_QUERIED_NON_VOTERS: usize = 32;
 /// The most replicas that a voter reports to.
 pub(super) const MAX_REPORT_TARGETS: usize = 16;
-/// The most nodes of other clusters that are queried in one round. Any node of another cluster can tell whether its
-/// cluster has replaced this node's cluster.
-const MAX_FOREIGN_NODES: usize = 3;
 
 /// The dependencies of the rollback guard.
 pub(in crate::raft) struct Context {
     pub(in crate::raft) view: Arc<ClusterView>,
     pub(in crate::raft) storage: Arc<Storage>,
     pub(in crate::raft) lineage: Arc<Lineage>,
-    pub(in crate::raft) peers: Peers,
     pub(in crate::raft) calls: RaftRpcClient,
     pub(in crate::raft) transfer: LeadershipTransfer,
 }
@@ -133,6 +125,12 @@ impl RollbackGuard {
         self.apply_input(Input::NewerIncarnation { heard, on_disk });
     }
 
+    /// Handles the claim of the cluster `by`, to which this node's registry or `--join` leads, to have replaced the
+    /// cluster `own`. A false claim only stops this node from voting until it restarts, and loses no data.
+    pub(crate) fn handle_replacement_claim(&self, own: Uuid, by: Uuid, ago: Duration) {
+        self.apply_input(Input::Replaced { own, by, ago });
+    }
+
     /// Lets this node vote without asking peers, because it has just bootstrapped a new cluster.
     pub(in crate::raft) fn handle_bootstrap(&self) {
         self.apply_input(Input::Bootstrapped);
@@ -159,7 +157,6 @@ impl RollbackGuard {
         let mut member_list = view.member_list.clone();
         let mut cluster_id = view.cluster_id.clone();
         let mut asked = BTreeSet::new();
-        let mut foreign_nodes = ForeignQueryLimiter::default();
         let mut written = Instant::now();
         let mut disk = self.context.storage.subscribe_disk_state();
         loop {
@@ -168,7 +165,6 @@ impl RollbackGuard {
             // Query the peers until this node may campaign, and report to them from then on.
             self.check_if_duplicate_gone();
             if view.cluster_id().is_some() {
-                self.check_if_cluster_replaced(&mut foreign_nodes).await;
                 if self.eligibility.borrow().may_campaign {
                     self.check_new_peers_and_report_durable_state(&mut asked).await;
                 } else {
@@ -377,7 +373,7 @@ impl RollbackGuard {
         let responses =
             self.fetch_peer_records(voters.iter().chain(others).copied().filter(|id| *id != me).collect()).await;
         let member_list = view.member_list();
-        let foreign_nodes = member_list.members.values().filter_map(|entry| {
+        let foreign_nodes = member_list.members.values().chain(member_list.outsiders.values()).filter_map(|entry| {
             let foreign = entry.state == MemberState::Alive && entry.metadata.cluster_id != view.cluster_id();
             foreign.then(|| entry.peer.to_string())
         });
@@ -405,31 +401,6 @@ impl RollbackGuard {
             record.mark = DurableState::default();
         }
         records
-    }
-
-    /// Asks nodes of other clusters whether their cluster has replaced this node's cluster. After a
-    /// [recovery](crate::offline::recovery) from one disk, the abandoned nodes may return, and must not keep running
-    /// next to the new cluster. A single response is trusted, because a false claim only stops this node from voting
-    /// until it restarts, and loses no data.
-    async fn check_if_cluster_replaced(&self, foreign_nodes: &mut ForeignQueryLimiter) {
-        let Context { view, peers, .. } = &self.context;
-        let Some(own) = view.cluster_id() else { return };
-        let ids = {
-            let member_list = view.member_list();
-            let foreign = member_list.members.iter().filter(|(_, entry)| {
-                entry.state == MemberState::Alive && entry.metadata.is_in_other_cluster(Some(own))
-            });
-            foreign.map(|(id, _)| *id).take(MAX_FOREIGN_NODES).collect()
-        };
-        if !foreign_nodes.record_query_if_due(&ids) {
-            return;
-        }
-        let ask = |id: Uuid| timeout(CONNECT_TIMEOUT, peers.connect(id, CALL_STREAM));
-        for response in join_all(ids.into_iter().map(ask)).await {
-            if let Ok(Err(ConnectError::Replaced { by, ago })) = response {
-                self.apply_input(Input::Replaced { own, by, ago: Duration::from_secs(ago) });
-            }
-        }
     }
 
     /// Transfers the leadership away from this node, which is disqualified from voting and therefore must not lead
@@ -495,27 +466,6 @@ impl LeaderGuard for RollbackGuard {
     async fn check_snapshot(&self, vote: Vote, last: Option<LogId>) -> io::Result<()> {
         let checked = self.context.lineage.check_snapshot(vote, last).await;
         checked.map_err(|error| self.handle_lineage_error(vote.leader_id.voted_for.0, error))
-    }
-}
-
-/// The nodes of other clusters that were last queried, and when. Used to limit the rate of these queries.
-#[derive(Default)]
-struct ForeignQueryLimiter(Option<(Instant, BTreeSet<Uuid>)>);
-
-impl ForeignQueryLimiter {
-    /// Returns whether to query these nodes now: once per second, and immediately when the set changes.
-    fn record_query_if_due(&mut self, ids: &BTreeSet<Uuid>) -> bool {
-        if ids.is_empty() {
-            return false;
-        }
-        if let Some((at, asked)) = &self.0
-            && at.elapsed() < REPORT_INTERVAL
-            && asked == ids
-        {
-            return false;
-        }
-        self.0 = Some((Instant::now(), ids.clone()));
-        true
     }
 }
 

@@ -111,6 +111,13 @@ impl ClusterView {
         settings::replaced_clusters(&self.configuration.borrow())
     }
 
+    /// Returns when this cluster was bootstrapped or restored, in seconds since the Unix epoch.
+    pub(crate) fn unix_time_of_creation(&self) -> Option<u64> {
+        let configuration = self.configuration.borrow();
+        let restored = settings::restored_from(&configuration).map(|restore| restore.time);
+        restored.max(settings::cluster_creation_time(&configuration).map(|time| time.as_secs()))
+    }
+
     /// Returns when this cluster replaced `other`, in seconds since the Unix epoch, or `None` if it did not.
     pub(crate) fn unix_time_when_cluster_was_replaced(&self, other: Uuid) -> Option<u64> {
         let configuration = self.configuration.borrow().clone();

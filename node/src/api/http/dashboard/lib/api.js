@@ -4,6 +4,9 @@ import { toHex } from "./bytes.js";
 
 const DEFAULT_TIMEOUT_MS = 8000;
 
+/** The cluster that the page shows. Each request names it, so that a new owner of the address refuses the request. */
+let clusterId = null;
+
 /** An error response, as opposed to a network error or a timeout. */
 export class ApiError extends Error {
   constructor(status, { message, oldest_revision }) {
@@ -17,9 +20,13 @@ export class ApiError extends Error {
 export async function request(path, options) {
   // With this header, the node notices if a proxy has turned the path into that of another key.
   const headers = { ...options?.headers, "Muster-Path": path.split("?")[0] };
+  if (clusterId) {
+    headers["Muster-Cluster"] = clusterId;
+  }
   const signal = AbortSignal.timeout(DEFAULT_TIMEOUT_MS);
   // A relative URL would inherit any password in the page's URL, and `fetch` rejects URLs with credentials.
   const response = await fetch(location.origin + path, { signal, ...options, headers });
+  clusterId ??= response.headers.get("Muster-Cluster");
   if (!response.ok) {
     const body = await response.json();
     throw new ApiError(response.status, body.error);

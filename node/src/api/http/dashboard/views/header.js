@@ -48,6 +48,9 @@ function describeFailedPoll(lastHealth, error) {
     return problem;
   }
   const parts = [problem, ` The data is from ${lastHealth.receivedAt.toLocaleTimeString()}.`];
+  if (error.status === 421) {
+    parts.push(" Reload the page to see the other cluster.");
+  }
   const others = lastHealth.members.filter((member) => member.id !== lastHealth.local);
   if (others.length > 0) {
     parts.push(

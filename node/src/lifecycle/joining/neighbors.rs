@@ -1,0 +1,152 @@
+//! Reports the other clusters that a member meets, and asks them whether they have replaced its cluster.
+//!
+//! | the other cluster is found | it claims to have replaced this cluster | it does not |
+//! |---|---|---|
+//! | in a registry | the rollback guard stops the voter | the registry agent reports the conflict |
+//! | through `--join` | the rollback guard stops the voter | a warning, because `--join` is wrong |
+//! | at a remembered address, or it calls | a warning | a note |
+//!
+//! The last claim may come from a test cluster that was restored from this cluster's backup, so it stops no voter. A
+//! true survivor has no quorum, and gives the warning as the reason why it has no leader.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use futures_util::future::OptionFuture;
+use muster_api::health::{Level, Warning, WarningKind};
+use tokio::sync::watch;
+use tokio::time::timeout;
+use uuid::Uuid;
+
+use super::ClusterJoiner;
+use crate::members::address::resolve_all;
+use crate::members::discovery::{ClusterStatus, Discovery};
+use crate::peers::ReportedCluster;
+use crate::tasks::join_all;
+
+/// The pause between two rounds doubles from the minimum to the maximum, as long as no other node appears.
+const MIN_PAUSE: Duration = Duration::from_millis(250);
+const MAX_PAUSE: Duration = Duration::from_secs(15);
+/// The most nodes from gossip that are asked in one round. Any node can speak for its cluster.
+const MAX_FOREIGN_NODES: usize = 8;
+
+const CLAIM_ADVICE: &str = "If this cluster was meant to be replaced, stop its nodes, keep their data, and start them \
+    with an empty data directory. If the other cluster is only a copy, both can keep running.";
+const SURVIVOR_ADVICE: &str = "If that cluster was meant to be replaced, see \"If a lost disk turns up again\" in \
+    docs/operations/recovery.md. If this cluster is only a copy, both can keep running.";
+const JOIN_ADVICE: &str = "If the address has a new owner, remove it from --join. If both were meant to be one \
+    cluster, delete nothing yet, and see docs/operations/identity.md.";
+const NEIGHBOR_ADVICE: &str = "An address probably has a new owner, which does no harm. If both were meant to be one \
+    cluster, delete nothing yet, and see docs/operations/identity.md.";
+
+/// What gossip and the registries know about other clusters.
+#[derive(PartialEq, Eq)]
+struct Sightings {
+    /// The peer addresses of their nodes.
+    addresses: BTreeSet<String>,
+    /// The clusters that the registries know under this node's cluster name.
+    registered: Vec<Uuid>,
+}
+
+impl ClusterJoiner {
+    /// Runs from the moment that this node has a cluster until it stops.
+    pub(super) async fn watch_neighbors(&self) {
+        let mut cluster_id = self.storage.subscribe_cluster_id();
+        let Ok(Some(own)) = cluster_id.wait_for(Option::is_some).await.map(|id| *id) else { return };
+        let mut pause = MIN_PAUSE;
+        loop {
+            let sightings = self.sightings(own);
+            let (join, sighted) =
+                tokio::join!(resolve_all(self.context.flags.join.clone()), resolve_all(sightings.addresses.clone()));
+            let list = self.replication.view.member_list();
+            let has_member =
+                |address: &SocketAddr| list.members.values().any(|it| it.peer == *address && it.state.is_live());
+            let addresses = BTreeSet::from_iter(join.iter().copied().filter(|at| !has_member(at)).chain(sighted));
+            let checks =
+                addresses.iter().map(|at| self.check_neighbor(own, *at, join.contains(at), &sightings.registered));
+            self.publish_neighbors(join_all(checks).await.into_iter().flatten().collect());
+            pause = match timeout(pause, self.wait_for_other_sightings(own, &sightings)).await {
+                Ok(()) => MIN_PAUSE,
+                Err(_) => MAX_PAUSE.min(pause * 2),
+            };
+        }
+    }
+
+    fn sightings(&self, own: Uuid) -> Sightings {
+        let list = self.replication.view.member_list();
+        let state = self.context.discovery.as_ref().map(|it| it.subscribe_state().borrow().clone()).unwrap_or_default();
+        let met = list.foreign_nodes(Some(own)).take(MAX_FOREIGN_NODES).map(|node| node.peer.to_string());
+        let listed = state.seeds.into_iter().filter(|seed| seed.cluster_id.is_some_and(|id| id != own));
+        let registered = match state.status {
+            ClusterStatus::Cluster(id) => vec![id],
+            ClusterStatus::Conflict(ids) => ids,
+            _ => Vec::new(),
+        };
+        Sightings { addresses: met.chain(listed.map(|seed| seed.peer)).collect(), registered }
+    }
+
+    async fn wait_for_other_sightings(&self, own: Uuid, before: &Sightings) {
+        let mut members = self.gossip.members.clone();
+        let mut registries = self.context.discovery.as_ref().map(Discovery::subscribe_state);
+        while self.sightings(own) == *before {
+            tokio::select! {
+                Ok(()) = members.changed() => {}
+                Some(Ok(())) = OptionFuture::from(registries.as_mut().map(watch::Receiver::changed)) => {}
+                else => std::future::pending().await,
+            }
+        }
+    }
+
+    /// Returns the cluster of the node at `address` and a warning about it, unless that cluster is `own`.
+    async fn check_neighbor(
+        &self,
+        own: Uuid,
+        address: SocketAddr,
+        is_in_join: bool,
+        registered: &[Uuid],
+    ) -> Option<(Uuid, Warning)> {
+        let peers = &self.replication.peers;
+        let (id, theirs) = match peers.query_node_identity(address).await? {
+            (id, ReportedCluster::Member(theirs)) if theirs != own => (id, theirs),
+            _ => return None,
+        };
+        let is_configured = is_in_join || registered.contains(&theirs);
+        if is_configured {
+            // The other node needs this node's metadata to tell which of two restores was the later one.
+            let _: Result<_, _> = self.gossip.cluster.exchange_with(address).await;
+        }
+        let (level, detail, advice) = match peers.query_replacement(id, address, own).await {
+            Some(ago) if is_configured => {
+                self.replication.guard.handle_replacement_claim(own, theirs, ago);
+                (
+                    Level::Critical,
+                    ", which has replaced this node's cluster",
+                    "See \"If a lost disk turns up again\" in docs/operations/recovery.md.",
+                )
+            }
+            Some(_) => (Level::Warning, ", which says that it has replaced this node's cluster", CLAIM_ADVICE),
+            None if self.replication.view.replaced_clusters().contains(&theirs) => {
+                (Level::Warning, ", from which this cluster was restored or recovered", SURVIVOR_ADVICE)
+            }
+            None if is_in_join => (Level::Warning, ", although --join names it", JOIN_ADVICE),
+            None => (Level::Note, "; the two never merge", NEIGHBOR_ADVICE),
+        };
+        let what = format!("the node at {address} is part of another cluster of this name, {theirs}{detail}");
+        Some((theirs, Warning { level, ..Warning::new(WarningKind::Peer, what, advice) }))
+    }
+
+    /// Publishes the most severe warning about each cluster.
+    fn publish_neighbors(&self, mut found: Vec<(Uuid, Warning)>) {
+        found.sort_by_key(|(_, warning)| warning.level);
+        let neighbors = BTreeMap::from_iter(found);
+        self.connectivity.send_modify(|published| {
+            for (cluster, Warning { level, what, advice, .. }) in &neighbors {
+                if published.neighbors.get(cluster).is_none_or(|known| known.level < *level) {
+                    log::warn!(event = "other_cluster", peer_cluster:% = cluster; "{what}. {advice}");
+                }
+            }
+            published.neighbors = neighbors;
+        });
+    }
+}
