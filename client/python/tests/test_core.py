@@ -109,3 +109,11 @@ def test_a_cache_does_not_go_back_in_time() -> None:
     state = CacheState().with_listing(Snapshot({}, 9, "cluster"), 0)
     with pytest.raises(DataLossError, match="revision 8"):
         state.with_listing(Snapshot({}, 8, "cluster"), 1)
+
+
+@pytest.mark.parametrize(("age", "expected"), [("5", True), ("3600", False), ("unknown", False), (None, True)])
+def test_a_cluster_that_ran_next_to_the_clients_is_no_successor(age: str | None, expected: bool) -> None:
+    cluster = Cluster(Settings(endpoints=("a",)), Random(0))
+    cluster.record_response(Response("a", 200, {"muster-cluster": "ours"}, b""), 100, to_leader=False)
+    headers = {"muster-cluster": "theirs"} | ({"muster-cluster-age": age} if age else {})
+    assert cluster.may_be_successor(Response("a", 421, headers, b""), 110) == expected

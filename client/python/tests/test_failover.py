@@ -246,3 +246,15 @@ def test_a_node_of_another_cluster_gets_no_writes(servers: Servers) -> None:
             client.put("k", "a", timeout=2)
     with Client(theirs.address) as client:
         assert client.get("k") is None
+
+
+@pytest.mark.slow
+def test_most_endpoints_outvote_the_new_owner_of_an_address(servers: Servers) -> None:
+    ours, theirs = servers.start_node(), servers.start_node()
+    with Client(ours.address, timeout=TIMEOUT) as client, Client(theirs.address, timeout=TIMEOUT) as other:
+        client.put("k", "ours")
+        other.put("other", "theirs")
+    with closing(Proxy(ours.address)) as second:
+        for _ in range(20):
+            with Client([theirs.address, ours.address, second.address], timeout=TIMEOUT) as client:
+                assert client.get("k") is not None

@@ -184,13 +184,10 @@ impl Client {
             attempts.latest_attempt_start = Some(deadline - time_reserved_for_response(timeout));
         }
         let mut cluster = None;
-        // Before the first request, look up the cluster id in the registries. A client that knows no node addresses
+        // Before the first request, look up the cluster id. A client that knows no node addresses
         // skips this, because it gets the id along with the addresses in `discover_nodes` below.
-        if !self.shared.settings.registries.is_empty()
-            && !self.lock_routes().has_no_endpoints()
-            && self.cluster_id().is_none()
-        {
-            self.pin_cluster_from_registries(deadline).await;
+        if self.cluster_id().is_none() && !self.lock_routes().has_no_endpoints() {
+            Box::pin(self.pin_cluster(deadline)).await;
         }
         loop {
             // Stop retrying a write once it is so old that the cluster might not recognize the retry, and apply it
@@ -302,6 +299,10 @@ impl Client {
         let node = self.lock_routes().pick_endpoint(Destination::Any, Instant::now()).ok_or_else(none)?;
         let sent =
             self.shared.transport.send(&node, request, AttemptTimeouts { first_byte: limit, last_byte: limit }).await;
+        if sent.as_ref().is_ok_and(|response| response.status == StatusCode::MISDIRECTED_REQUEST) {
+            // The address has a new owner, so the next request goes to another node.
+            self.lock_routes().record_failure(&node, Instant::now(), rand::random());
+        }
         sent.map_err(|lost| {
             self.lock_routes().record_failure(&node, Instant::now(), rand::random());
             lost.into_error(&node, request.is_write)
@@ -374,10 +375,8 @@ impl Client {
     /// Returns the responding node's cluster id if it differs from the cluster that the request was meant for.
     fn foreign_cluster_id(&self, response: &Response, request: &Request) -> Option<Uuid> {
         let theirs = response.header_uuid(header::CLUSTER)?;
-        let is_ours = match request.cluster {
-            Some(ours) => ours == theirs,
-            None => self.pin_or_check_cluster(theirs),
-        };
+        let is_pinned = self.pin_or_check_cluster(theirs);
+        let is_ours = request.cluster.map_or(is_pinned, |ours| ours == theirs);
         if is_ours { None } else { Some(theirs) }
     }
 
@@ -391,8 +390,7 @@ impl Client {
         theirs: Uuid,
         deadline: Instant,
     ) -> AttemptError {
-        let is_replacement = response.into_error(false, ServerKind::Node).code() == Some(ErrorCode::ClusterReplaced);
-        let _: Result<_, _> = timeout_at(deadline, self.handle_foreign_node(node, theirs, is_replacement)).await;
+        let _: Result<_, _> = timeout_at(deadline, self.handle_foreign_node(node, theirs, response)).await;
         let ours = request.cluster.or(self.cluster_id()).unwrap_or_default();
         let why = if self.shared.settings.registries.is_empty() { "" } else { ", as recorded in the registry" };
         // A node rejects a request that names another cluster. But a client's first requests carry no cluster id, so
@@ -400,7 +398,9 @@ impl Client {
         let may_be_applied = request.is_write && request.cluster.is_none();
         let error = Error::Refused {
             code: ErrorCode::WrongCluster,
-            message: format!("this node belongs to cluster {theirs}, but the client uses cluster {ours}{why}"),
+            message: format!(
+                "the address has a new owner: this node belongs to cluster {theirs}, but the client uses cluster {ours}{why}"
+            ),
             outcome: if may_be_applied { Outcome::Unknown } else { Outcome::NotApplied },
             endpoint: node.to_string(),
             retry_after: None,

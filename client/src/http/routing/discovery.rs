@@ -20,7 +20,7 @@ use crate::http::client::{Client, FOREVER, Shared};
 use crate::http::error::{Error, FailedAttempt};
 use crate::http::race::first_success;
 use crate::http::registry::Registry;
-use crate::http::transport::{AttemptTimeouts, Request};
+use crate::http::transport::{AttemptTimeouts, Request, Response};
 
 /// The normal interval between refreshes of the member list.
 pub(crate) const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
@@ -242,10 +242,15 @@ impl Client {
 
     /// Requests `/livez` from `endpoint`, and returns the id of the node that responds.
     async fn probe_node_id(&self, endpoint: &Endpoint) -> Option<Uuid> {
-        let request = Request::get("/livez".to_owned());
+        self.probe(endpoint, "/livez").await?.header_uuid(header::NODE)
+    }
+
+    /// Sends a health check to whichever node listens at `endpoint`.
+    pub(super) async fn probe(&self, endpoint: &Endpoint, path: &str) -> Option<Response> {
+        let request = Request::get(path.to_owned());
         self.shared.transport.look_up(endpoint, Instant::now() + REFRESH_INTERVAL).await.ok()?;
         let limits = AttemptTimeouts { first_byte: MEMBERS_TIMEOUT, last_byte: 3 * MEMBERS_TIMEOUT };
-        self.shared.transport.send(endpoint, &request, limits).await.ok()?.header_uuid(header::NODE)
+        self.shared.transport.send(endpoint, &request, limits).await.ok()
     }
 }
 

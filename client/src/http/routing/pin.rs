@@ -1,15 +1,16 @@
 //! Pins a client to one cluster.
 //!
-//! The client takes the cluster id from the registry's bootstrap record, or else from the first response that includes
-//! a cluster id. It sends the id with every request, so a node of another cluster rejects the request without acting on
-//! it.
+//! The client takes the cluster id from the registry's bootstrap record, or else from most of its configured endpoints,
+//! or else from the first response. It sends the id with every request, so a node of another cluster rejects the
+//! request without acting on it.
 //!
 //! The client moves to another cluster only if
 //!
 //! - a registry has a bootstrap record for the other cluster and lists one of its nodes, or
-//! - a node reports that its cluster has replaced the client's cluster, or
-//! - the client has no registry, all configured endpoints belong to the other cluster, and no other known node
-//!   responds.
+//! - a node reports that its cluster has replaced the client's cluster, whose nodes are neither ready nor the
+//!   majority of those that respond, or
+//! - the client has no registry, all configured endpoints belong to the other cluster, no other known node
+//!   responds, and the other cluster did not exist yet when the client's cluster last responded.
 //!
 //! A registry that has lost its data may list two clusters without knowing which is right. A pinned client then stays
 //! with its cluster, and a new client takes no nodes from that registry.
@@ -17,23 +18,34 @@
 //! Nodes before release 4.0 neither send nor check the id.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
 use tokio::sync::OnceCell;
 use tokio::time::{Instant, timeout_at};
 use uuid::Uuid;
 
+use super::discovery::MEMBERS_TIMEOUT;
 use super::routes::Endpoint;
-use crate::api::Outcome;
 use crate::api::registry::Cluster;
+use crate::api::{ErrorCode, Outcome, header};
 use crate::http::client::Client;
+use crate::http::clock::ClockReading;
 use crate::http::error::Error;
 use crate::http::registry::Registry;
+use crate::http::transport::{Response, ServerKind};
+
+/// The fewest endpoints among which a foreign node can be outvoted.
+const MIN_ENDPOINTS_TO_COMPARE: usize = 3;
+/// The error of a cluster's reported age, which is computed from whole seconds.
+const AGE_TOLERANCE: Duration = Duration::from_secs(2);
 
 /// Tracks which cluster a client is pinned to.
 #[derive(Debug, Default)]
 pub(crate) struct ClusterPin {
     state: Mutex<State>,
-    /// Set once the registries have been asked for the cluster's bootstrap record.
+    /// Set once the registries or the endpoints have been asked for the cluster's id.
     first_lookup: OnceCell<()>,
 }
 
@@ -43,6 +55,8 @@ struct State {
     /// The id of the replaced cluster. It is kept until a call has returned [`Error::ClusterReplaced`] to the
     /// application.
     unreported_old_id: Option<Uuid>,
+    /// When a node of the cluster last responded.
+    last_response: Option<ClockReading>,
 }
 
 /// The parts of a registry's bootstrap record that decide which cluster the client uses.
@@ -82,36 +96,103 @@ impl Client {
         check_same_cluster(unreported.or(used_so_far), Some(new))
     }
 
-    /// Asks the registries which cluster to use, once, before the first call. The lookup may use at most half of the
-    /// time until `deadline`.
-    pub(crate) async fn pin_cluster_from_registries(&self, deadline: Instant) {
-        let lookup = async || {
-            let now = Instant::now();
-            if let Ok(Some(record)) = timeout_at(now + (deadline - now) / 2, self.find_bootstrap_record()).await {
+    /// Finds out which cluster to use, once, before the first call. The lookup may use at most half of the time until
+    /// `deadline`.
+    pub(crate) async fn pin_cluster(&self, deadline: Instant) {
+        let lookup = async {
+            if let Some(record) = self.find_bootstrap_record().await {
                 self.switch_to_recorded_cluster(&record);
+            } else if let Some(id) = self.find_cluster_of_most_endpoints().await {
+                self.pin_or_check_cluster(id);
             }
         };
-        self.shared.pin.first_lookup.get_or_init(lookup).await;
+        let now = Instant::now();
+        let limited = async { timeout_at(now + (deadline - now) / 2, lookup).await.unwrap_or_default() };
+        self.shared.pin.first_lookup.get_or_init(|| limited).await;
+    }
+
+    /// Returns the cluster to which a majority of the endpoints belongs, without waiting for the other endpoints.
+    async fn find_cluster_of_most_endpoints(&self) -> Option<Uuid> {
+        let endpoints = self.lock_routes().endpoints();
+        if endpoints.len() < MIN_ENDPOINTS_TO_COMPARE {
+            return None;
+        }
+        let mut probes =
+            FuturesUnordered::from_iter(endpoints.iter().map(|endpoint| self.probe_briefly(endpoint, "/livez")));
+        let mut ids = Vec::new();
+        while let Some(response) = probes.next().await {
+            ids.extend(response.and_then(|response| response.header_uuid(header::CLUSTER)));
+            // An endpoint that has failed does not count, but one that may still respond does.
+            let has_majority = |id: &&Uuid| ids.iter().filter(|it| it == id).count() * 2 > ids.len() + probes.len();
+            if let Some(id) = ids.iter().find(has_majority) {
+                return Some(*id);
+            }
+        }
+        None
     }
 
     /// Returns whether the client may use a response from the cluster `id`. A client that has no cluster yet is pinned
     /// to `id`.
     pub(crate) fn pin_or_check_cluster(&self, id: Uuid) -> bool {
-        self.shared.settings.inspects_one_node || *self.shared.pin.lock_state().id.get_or_insert(id) == id
+        if self.shared.settings.inspects_one_node {
+            return true;
+        }
+        let mut state = self.shared.pin.lock_state();
+        let is_ours = *state.id.get_or_insert(id) == id;
+        if is_ours {
+            state.last_response = Some(ClockReading::now());
+        }
+        is_ours
     }
 
-    /// Handles a response from a node of another cluster. `is_replacement` is set if the node says that its cluster has
-    /// replaced this client's cluster.
-    pub(crate) async fn handle_foreign_node(&self, node: &Endpoint, theirs: Uuid, is_replacement: bool) {
+    /// Handles the response of a node that belongs to the other cluster `theirs`.
+    pub(crate) async fn handle_foreign_node(&self, node: &Endpoint, theirs: Uuid, response: Response) {
         let is_the_only_one = self.lock_routes().record_foreign_cluster(node, theirs);
+        let is_new = self.is_cluster_new(&response);
+        let claims_replacement =
+            response.into_error(false, ServerKind::Node).code() == Some(ErrorCode::ClusterReplaced);
+        // A registry that is temporarily down may still name the client's current cluster as the right one.
+        let has_taken_over = is_the_only_one && is_new && self.shared.settings.registries.is_empty();
         match self.find_bootstrap_record().await {
             Some(record) if record.has_nodes => self.switch_to_cluster(record.id),
-            _ if is_replacement => self.switch_to_cluster(theirs),
-            // All reachable nodes belong to the other cluster. Switch to it only if no registry is configured, because
-            // a registry that is temporarily down may still name the client's current cluster as the right one.
-            _ if is_the_only_one && self.shared.settings.registries.is_empty() => self.switch_to_cluster(theirs),
+            // A test cluster that was restored from a backup makes the same claim as a true successor.
+            _ if (claims_replacement || has_taken_over) && !self.is_own_cluster_alive(theirs).await => {
+                self.switch_to_cluster(theirs)
+            }
             _ => {}
         }
+    }
+
+    /// Whether the cluster that has sent `response` was created after the client's cluster last responded.
+    fn is_cluster_new(&self, response: &Response) -> bool {
+        // Releases before 4.3 do not send their age.
+        let Some(age) = response.header_text(header::CLUSTER_AGE) else { return true };
+        let silence = self.shared.pin.lock_state().last_response.map_or(Duration::ZERO, ClockReading::elapsed);
+        age.parse().is_ok_and(|age| Duration::from_secs(age) <= silence + AGE_TOLERANCE)
+    }
+
+    /// Whether a node of the client's cluster is ready. No node is ready during an election, so it is also enough that
+    /// more nodes respond for the client's cluster than for the cluster `theirs`.
+    async fn is_own_cluster_alive(&self, theirs: Uuid) -> bool {
+        let endpoints = self.lock_routes().endpoints();
+        let mut probes =
+            FuturesUnordered::from_iter(endpoints.iter().map(|endpoint| self.probe_briefly(endpoint, "/readyz")));
+        let mut lead = 0;
+        while let Some(probed) = probes.next().await {
+            let Some(response) = probed else { continue };
+            match response.header_uuid(header::CLUSTER) {
+                id if id == self.cluster_id() && response.status.is_success() => return true,
+                id if id == self.cluster_id() => lead += 1,
+                id if id == Some(theirs) => lead -= 1,
+                _ => {}
+            }
+        }
+        lead > 0
+    }
+
+    /// Like [`Self::probe`], but gives up on a slow name server too, because a call is waiting.
+    async fn probe_briefly(&self, endpoint: &Endpoint, path: &str) -> Option<Response> {
+        timeout_at(Instant::now() + MEMBERS_TIMEOUT, self.probe(endpoint, path)).await.ok()?
     }
 
     /// Switches to the cluster in a registry's `record`. A record without registered nodes may be outdated, so it is

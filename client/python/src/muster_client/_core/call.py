@@ -169,7 +169,7 @@ class Call:
             self.handle_failure(attempt, self._foreign_node_error(attempt, response), now)
             return False
 
-        self._cluster.record_response(response, to_leader=self._request.to_leader)
+        self._cluster.record_response(response, now, to_leader=self._request.to_leader)
         if response.is_from_node and (response.is_success or (response.status == 404 and not writes)):
             # Avoid the nodes that were asked earlier. Those asked later had less time to respond.
             for slower in self._in_flight[: self._in_flight.index(attempt)]:
@@ -321,9 +321,9 @@ class Call:
         return self.deadline
 
     def _foreign_node_error(self, attempt: Attempt, response: Response) -> MusterError:
-        ours = attempt.request.cluster_id
+        ours = attempt.request.cluster_id or self._cluster.id
         theirs = response.headers.get("muster-cluster")
-        message = f"{response.endpoint} belongs to cluster {theirs}, but the client uses {ours or self._cluster.id}"
+        message = f"{response.endpoint} has a new owner: it belongs to cluster {theirs}, but the client uses {ours}"
         # A node rejects a request that names another cluster, but a client's first requests name none.
         maybe_applied = self._request.writes and response.status != 421
         return UnavailableError(message, code="wrong_cluster", maybe_applied=maybe_applied)

@@ -1,13 +1,16 @@
 """What a client knows about its cluster.
 
-A client is pinned to one cluster. It takes the id from a registry or from the first response, and sends it with every
-request, so that a node of another cluster rejects the request without acting on it. It moves to another cluster only if
+A client is pinned to one cluster. It takes the id from a registry, from most of its endpoints or from the first
+response, and sends it with every request, so that a node of another cluster rejects the request without acting on it.
+It moves to another cluster only if a registry records that cluster and lists a node of it. Or else, if the nodes of its
+own cluster are neither ready nor the majority of those that respond, and
 
-- a registry records that cluster, and lists a node of it, or else
 - a node reports that its cluster has replaced this one, or
-- the client has no registry, all configured addresses belong to that cluster, and no other known node responds.
+- the client has no registry, all configured addresses belong to that cluster, no other known node responds, and that
+  cluster did not exist yet when this one last responded.
 """
 
+import math
 from dataclasses import dataclass
 from random import Random
 
@@ -20,6 +23,8 @@ from .settings import Settings
 HEDGE_COST = 10
 """The tokens that a hedged request costs. Each unhedged response earns one, which limits the extra load to 10 %."""
 MAX_HEDGE_TOKENS = 10 * HEDGE_COST
+AGE_TOLERANCE = 2.0
+"""The error of a cluster's reported age, which is computed from whole seconds."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,6 +52,7 @@ class Cluster:
         self.id: str | None = None
         self.revision = 0
         self.has_responded = False
+        self._responded_at = -math.inf
         self._hedge_tokens = MAX_HEDGE_TOKENS
         self._unreported_old_id: str | None = None
 
@@ -56,15 +62,18 @@ class Cluster:
         self.id = parent.id
         self.revision = parent.revision
         self.has_responded = parent.has_responded
+        self._responded_at = parent._responded_at
 
     def observe_revision(self, revision: int | None) -> None:
         """Remembers a revision, so that later reads do not show an older state."""
         self.revision = max(self.revision, revision or 0)
 
-    def record_response(self, response: Response, *, to_leader: bool) -> None:
+    def record_response(self, response: Response, now: float, *, to_leader: bool) -> None:
         """Learns the leader and the revision from a response of the client's own cluster."""
         headers = response.headers
         self.id = self.id or headers.get("muster-cluster")
+        if "muster-cluster" in headers:
+            self._responded_at = now
         self.has_responded |= response.is_from_node
         self.routes.record_response(
             response.endpoint, headers.get("muster-node"), headers.get("muster-leader"), to_leader=to_leader
@@ -78,21 +87,21 @@ class Cluster:
         """Returns whether the response comes from a node of another cluster."""
         return self.id is not None and response.headers.get("muster-cluster", self.id) != self.id
 
-    def handle_foreign_node(self, response: Response, record: BootstrapRecord | None) -> None:
-        """Moves to another cluster if the response of a foreign node and the registries' record justify it."""
-        their_id = response.headers["muster-cluster"]
-        is_the_only_cluster = self.routes.record_foreign_cluster(response.endpoint, their_id)
-        is_replacement = response.to_error(writes=False).code == "cluster_replaced"
-        if record and record.has_nodes:
-            self._switch_to(record.cluster_id)
+    def may_be_successor(self, response: Response, now: float) -> bool:
+        """Records the response of a foreign node, and returns whether its cluster may have replaced this one."""
+        is_the_only_cluster = self.routes.record_foreign_cluster(response.endpoint, response.headers["muster-cluster"])
+        if response.to_error(writes=False).code == "cluster_replaced":
+            return True
+        # Releases before 4.3 do not send their age.
+        age = response.header_number("muster-cluster-age") if "muster-cluster-age" in response.headers else 0
+        is_new = age is not None and age <= now - self._responded_at + AGE_TOLERANCE
         # A registry that is merely down may still record the current cluster.
-        elif is_replacement or (is_the_only_cluster and not self.settings.registries):
-            self._switch_to(their_id)
+        return is_the_only_cluster and is_new and not self.settings.registries
 
     def handle_record(self, record: BootstrapRecord) -> None:
         """Moves to the recorded cluster. A record without nodes may be outdated, so it only pins a new client."""
         if record.has_nodes or self.id is None:
-            self._switch_to(record.cluster_id)
+            self.switch_to(record.cluster_id)
 
     def check_not_replaced(self, used_id: str | None, *, in_background: bool) -> None:
         """Raises `ClusterReplacedError` if an operation has so far used another cluster than the current one.
@@ -120,7 +129,8 @@ class Cluster:
         self._hedge_tokens -= HEDGE_COST
         return True
 
-    def _switch_to(self, new_id: str) -> None:
+    def switch_to(self, new_id: str) -> None:
+        """Pins the client to this cluster."""
         if self.id not in (None, new_id):
             # Revisions, sessions and nodes of the old cluster mean nothing in the new one.
             self._unreported_old_id = self.id

@@ -19,7 +19,7 @@ from .._core.codec import MALFORMED, Json
 from .._core.messages import Cause, NoResponseError, Request, Response
 from .._core.settings import parse_discovered_endpoint
 from ..errors import AuthenticationError, MusterError, PermissionDeniedError, UnavailableError
-from .tasks import TimeLimitError, first_success, now, race, spawn
+from .tasks import TimeLimitError, abandon, first_success, now, race, spawn
 from .transport import Transport
 
 T = TypeVar("T")
@@ -34,6 +34,8 @@ TIMEOUT = 1.0
 START_PAUSE = 0.25
 """The pause between searches while a call waits for the first node to register."""
 CONCURRENT_PROBES = 32
+MIN_ENDPOINTS_TO_COMPARE = 3
+"""The fewest endpoints among which a foreign node can be outvoted."""
 
 _LOOPBACK_HOSTS = ("localhost", "127.0.0.1", "::1")
 
@@ -51,12 +53,12 @@ class Discovery:
         self._registry_failures: dict[str, MusterError] = {}
 
     async def prepare_call(self, timeout: float) -> None:
-        """Asks the registries for the cluster's id before the first call, and for nodes whenever none is known.
+        """Finds the cluster's id before the first call, and asks the registries for nodes whenever none is known.
 
         Raises:
             UnavailableError: No node is known.
         """
-        if not self._settings.registries:
+        if not self._settings.registries and len(self._settings.endpoints) < MIN_ENDPOINTS_TO_COMPARE:
             return
         deadline = now() + timeout
         has_nodes = bool(self._cluster.routes.endpoints)
@@ -66,10 +68,11 @@ class Discovery:
         while True:
             if self._first_lookup is None or (self._first_lookup.done() and not self._cluster.routes.endpoints):
                 # The search ends a little earlier than the call, which can then report the step that timed out.
-                self._first_lookup = spawn(self._search_registries((deadline - now()) * 0.98))
+                self._first_lookup = spawn(self._find_cluster((deadline - now()) * 0.98))
             if has_nodes:
                 # The call can do without the registries, so it soon stops waiting for them, and so do later calls.
-                self._pin_deadline = min(self._pin_deadline, now() + TIMEOUT * len(self._settings.registries))
+                sources = len(self._settings.registries) or 1
+                self._pin_deadline = min(self._pin_deadline, now() + TIMEOUT * sources)
                 deadline = min(now() + timeout / 2, self._pin_deadline)
             if not self._first_lookup.done():
                 await asyncio.wait([self._first_lookup], timeout=deadline - now())
@@ -93,7 +96,22 @@ class Discovery:
             search = partial(self._search_registries, min(self._settings.timeout, REFRESH_INTERVAL))
             self._start_search_when_due("registries", URGENT_REFRESH_INTERVAL, search)
 
-    async def find_bootstrap_record(self) -> BootstrapRecord | None:
+    async def handle_foreign_node(self, response: Response) -> None:
+        """Moves to another cluster if the registries' record or the response of a foreign node justifies it."""
+        may_be_successor = self._cluster.may_be_successor(response, now())
+        record = await self._find_bootstrap_record()
+        if record and record.has_nodes:
+            self._cluster.handle_record(record)
+        elif may_be_successor:
+            # A test cluster that was restored from a backup makes the same claim as a true successor.
+            probes = await asyncio.gather(*(self._probe(it, "/readyz") for it in self._cluster.routes.endpoints))
+            ours, theirs = self._cluster.id, response.headers["muster-cluster"]
+            ids = [cluster_id for cluster_id, _ in probes]
+            # No node is ready during an election, so the number of nodes counts too.
+            if (ours, True) not in probes and ids.count(ours) <= ids.count(theirs):
+                self._cluster.switch_to(theirs)
+
+    async def _find_bootstrap_record(self) -> BootstrapRecord | None:
         """Returns the record of the first registry that has one."""
         for registry in self._settings.registries:
             if record := _to_bootstrap_record(await self._fetch_cluster(registry, TIMEOUT)):
@@ -119,6 +137,25 @@ class Discovery:
         started_at, task = self._searches.get(kind, (-math.inf, None))
         if now() - started_at >= interval and (task is None or task.done()):
             self._searches[kind] = (now(), spawn(search()))
+
+    async def _find_cluster(self, timeout: float) -> None:
+        """Pins the client to the recorded cluster, or else to the cluster of a majority of its endpoints."""
+        if self._settings.registries:
+            await self._search_registries(timeout)
+        if self._cluster.id or len(self._settings.endpoints) < MIN_ENDPOINTS_TO_COMPARE:
+            return
+        pending = {spawn(self._probe(endpoint, "/livez")) for endpoint in self._settings.endpoints}
+        ids: list[str] = []
+        try:
+            while pending and not self._cluster.id:
+                done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
+                ids += filter(None, (probe.result()[0] for probe in done))
+                # An endpoint that has failed does not count, but one that may still respond does.
+                majority = next((it for it in ids if 2 * ids.count(it) > len(ids) + len(pending)), None)
+                self._cluster.id = self._cluster.id or majority
+        finally:
+            for probe in pending:
+                abandon(probe)
 
     async def _search_registries(self, timeout: float) -> None:
         """Adds the nodes of the first registry that lists any. A slow registry does not hold up the next."""
@@ -230,12 +267,24 @@ class Discovery:
         except MusterError:
             return None
 
+    async def _probe(self, endpoint: str, path: str) -> tuple[str | None, bool]:
+        """Returns the cluster of the node at `endpoint`, and whether that node passes the health check at `path`."""
+        request = Request(path=path, decode=Response.json)
+        try:
+            response = await race(self._fetch(endpoint, request), timeout=TIMEOUT)
+        except (MusterError, TimeLimitError):
+            return None, False
+        return response.headers.get("muster-cluster"), response.is_success
+
     async def _send(self, endpoint: str, request: Request[T]) -> T:
+        return (await self._fetch(endpoint, request)).decode(request)
+
+    async def _fetch(self, endpoint: str, request: Request[T]) -> Response:
         if not self._transport.count_addresses(endpoint):
             await self._transport.look_up(endpoint, REFRESH_INTERVAL)
         attempt = Attempt(endpoint, request, TIMEOUT, TIMEOUT, TIMEOUT, 3 * TIMEOUT)
         response, _ = await self._transport.send(attempt)
-        return response.decode(request)
+        return response
 
     async def _ask_registry(self, endpoint: str, request: Request[T], timeout: float) -> T:
         attempt = Attempt(endpoint, request, self._settings.attempt_timeout / 2, timeout, timeout, timeout)

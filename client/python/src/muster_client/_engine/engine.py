@@ -186,8 +186,7 @@ class Engine:
         # A late response from the previous cluster is no reason to go back to that cluster.
         if self.cluster.is_foreign(response) and response.headers["muster-cluster"] != attempt.request.cluster_id:
             with contextlib.suppress(TimeLimitError):
-                record = await race(self.discovery.find_bootstrap_record(), timeout=deadline - now())
-                self.cluster.handle_foreign_node(response, record)
+                await race(self.discovery.handle_foreign_node(response), timeout=deadline - now())
         elif self.cluster.id is None and response.status == 503:
             self._start_revision_check(response)
         return response, connection
