@@ -69,6 +69,7 @@ mod snapshot;
 mod stalled_leader;
 mod tls;
 mod torture;
+mod two_clusters;
 mod undo;
 mod upgrade;
 #[cfg(target_os = "linux")]

@@ -80,6 +80,8 @@ struct Node {
     starts: u64,
     /// The node starts without seeds.
     alone: bool,
+    /// The machines in its `--join`, if they are not the usual seeds.
+    join: Option<Vec<usize>>,
     /// The disk only pretends to sync, and loses everything since then in a power failure.
     lies: bool,
     /// A fault has destroyed a file, so the node may rebuild itself.
@@ -122,6 +124,7 @@ impl Cluster {
             dir: directory.path().join(format!("n{number}")),
             starts: 0,
             alone: false,
+            join: None,
             lies: false,
             is_corrupt: false,
             process: Arc::default(),
@@ -185,7 +188,8 @@ impl Cluster {
         }
         // The first node creates the cluster. Later, with an empty disk, it has to join the others.
         if !self.nodes[node].alone && (node != 0 || self.bootstrapped) {
-            for other in (0..self.seeds).filter(|other| *other != node) {
+            let seeds = self.nodes[node].join.clone().unwrap_or_else(|| (0..self.seeds).collect());
+            for other in seeds.into_iter().filter(|other| *other != node) {
                 add("--join", format!("{}:{PEER_PORT}", address(other)));
             }
         }
@@ -229,6 +233,18 @@ impl Cluster {
         self.stop(node, false);
         self.start(node);
         self.nodes[node].alone = was_alone;
+    }
+
+    /// Starts a node whose `--join` names these machines from now on.
+    pub fn start_with_join(&mut self, node: usize, join: &[usize]) {
+        self.nodes[node].join = Some(join.to_vec());
+        self.start(node);
+    }
+
+    /// Exchanges the disks of two stopped machines, so that each node returns at the other's address.
+    pub fn exchange_disks(&mut self, one: usize, other: usize) {
+        assert!(!self.sim.runs(one) && !self.sim.runs(other), "a node still runs");
+        self.nodes.swap(one, other);
     }
 
     /// Cuts the first half of the nodes off from the second. Call this before the first start.

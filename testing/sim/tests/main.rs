@@ -21,4 +21,5 @@ mod seeds;
 mod slow_disks;
 mod starved;
 mod stopped_raft;
+mod two_clusters;
 mod voters;

@@ -1,0 +1,192 @@
+//! Two open clusters with the same name share a network, and take over each other's addresses.
+#![allow(clippy::unwrap_used, reason = "tests")]
+
+use std::collections::BTreeMap;
+
+use muster_sim::cluster::Cluster;
+use muster_sim::scene::{ask, put, run_for, until};
+use muster_test_support::history::operation::{Call, Freshness};
+use uuid::Uuid;
+
+const MACHINES: usize = 10;
+const VALUES: [&str; 2] = ["production", "staging"];
+
+struct Network {
+    machines: Cluster,
+    /// The machines of each cluster. The first machine keeps its node, and is the `--join` of the others.
+    sides: [Vec<usize>; 2],
+    ids: [Uuid; 2],
+    /// The side of each node that has ever run.
+    nodes: BTreeMap<Uuid, usize>,
+    /// Whether gossip has had to keep a node out.
+    has_met: bool,
+}
+
+fn cluster_of(machines: &Cluster, machine: usize) -> Option<Uuid> {
+    machines.inspect(machine, |it| it.view.cluster_id())?
+}
+
+fn says(machines: &Cluster, machine: usize, text: &str) -> Option<()> {
+    machines.inspect_parts(machine, |it| format!("{:?}", it.status()))?.contains(text).then_some(())
+}
+
+impl Network {
+    fn start(seed: u64) -> Self {
+        let mut machines = Cluster::new(seed, MACHINES);
+        machines.synchronize_clocks();
+        let sides = [vec![0, 1, 2], vec![3, 4, 5]];
+        let ids = sides.each_ref().map(|side| {
+            side.iter().for_each(|machine| machines.start_with_join(*machine, &side[..1]));
+            until(&mut machines, "a bootstrap", |machines| cluster_of(machines, side[0]))
+        });
+        let mut network = Self { machines, sides, ids, nodes: BTreeMap::new(), has_met: false };
+        network.settle();
+        for (side, value) in network.sides.iter().zip(VALUES) {
+            assert!(ask(&network.machines, side[0], put(value)).wait(&mut network.machines).is_acked());
+        }
+        network
+    }
+
+    /// Lets time pass, and checks that no node joins the other cluster or lists one of its nodes.
+    fn run_for(&mut self, time: u64) {
+        for _ in 0..time.div_ceil(20) {
+            run_for(&mut self.machines, 20);
+            for side in 0..2 {
+                for &machine in &self.sides[side] {
+                    let Some(view) = self.machines.inspect_parts(machine, |it| it.gossip.view()) else { continue };
+                    self.nodes.insert(view.local, side);
+                    let is_foreign = |id| self.nodes.get(&id) == Some(&(1 - side));
+                    assert!(!view.members.iter().any(|it| is_foreign(it.id)), "n{machine} lists a foreign node");
+                    assert!(cluster_of(&self.machines, machine).is_none_or(|id| id == self.ids[side]), "n{machine}");
+                    self.has_met |= view.outsiders.iter().any(|it| is_foreign(it.id));
+                }
+            }
+        }
+    }
+
+    /// Waits until the voters of each cluster are exactly its nodes, and all are ready.
+    fn settle(&mut self) {
+        for _ in 0..300 {
+            self.run_for(200);
+            let is_settled = |side: &Vec<usize>| {
+                let nodes = side.iter().filter_map(|machine| self.machines.identity(*machine)).collect();
+                side.iter().all(|machine| {
+                    self.machines.inspect_parts(*machine, |it| {
+                        let view = &it.replication.view;
+                        view.voters() == nodes && !view.is_membership_changing() && it.why_not_ready().is_empty()
+                    }) == Some(true)
+                })
+            };
+            if self.sides.iter().all(is_settled) {
+                return;
+            }
+        }
+        let reasons = (0..MACHINES).map(|machine| self.machines.inspect_parts(machine, |it| it.why_not_ready()));
+        panic!("the clusters {:?} have not settled: {:?}", self.sides, Vec::from_iter(reasons));
+    }
+
+    /// Exchanges the addresses of a node of each cluster. Each returns with its data, empty, or after `rejoin`.
+    fn exchange_addresses(&mut self) {
+        let places = [0, 1].map(|side| self.machines.sim.draw(1..self.sides[side].len()));
+        let old = [0, 1].map(|side| self.sides[side].remove(places[side]));
+        old.iter().for_each(|machine| self.machines.stop(*machine, false));
+        self.machines.exchange_disks(old[0], old[1]);
+        for side in 0..2 {
+            let pause = self.machines.sim.draw(0..3_000);
+            self.run_for(pause);
+            let machine = old[1 - side];
+            let mut join = vec![self.sides[side][0]];
+            match self.machines.sim.draw(0..3) {
+                0 => self.machines.wipe(machine),
+                1 => {
+                    // This node has only its remembered peers.
+                    self.machines.rejoin(machine).unwrap();
+                    join.clear();
+                }
+                _ => {}
+            }
+            self.machines.start_with_join(machine, &join);
+            self.sides[side].push(machine);
+        }
+    }
+
+    fn grow(&mut self) {
+        for side in 0..2 {
+            let machine = self.sides.concat().len();
+            self.machines.start_with_join(machine, &self.sides[side][..1]);
+            self.sides[side].push(machine);
+        }
+    }
+
+    fn check_values(&mut self) {
+        for (side, value) in self.sides.iter().zip(VALUES) {
+            for &machine in side {
+                let get = Call::Get { key: "key".to_owned(), freshness: Freshness::Linearizable };
+                let seen = format!("{:?}", ask(&self.machines, machine, get).wait(&mut self.machines));
+                assert!(seen.contains(value), "n{machine} returned {seen}");
+            }
+        }
+    }
+}
+
+fn exchange_addresses_and_grow(seed: u64) {
+    println!("seed {seed}");
+    let mut network = Network::start(seed);
+    for _ in 0..2 {
+        network.exchange_addresses();
+        network.settle();
+        network.grow();
+        network.settle();
+    }
+    network.check_values();
+    assert!(network.has_met);
+}
+
+#[test]
+fn two_clusters_stay_apart_and_grow_while_they_exchange_addresses() {
+    exchange_addresses_and_grow(1);
+}
+
+#[test]
+#[ignore = "repeats its scene for many seeds"]
+fn two_clusters_stay_apart_with_many_seeds() {
+    (2..=16).for_each(exchange_addresses_and_grow);
+}
+
+#[test]
+fn a_node_waits_while_its_seeds_lead_to_two_clusters() {
+    let Network { mut machines, ids, .. } = Network::start(1);
+    machines.start_with_join(6, &[1, 4]);
+    run_for(&mut machines, 3_000);
+    assert_eq!(cluster_of(&machines, 6), None);
+    assert!(ids.iter().all(|id| says(&machines, 6, &id.to_string()).is_some()));
+    machines.stop(6, false);
+    machines.start_with_join(6, &[1]);
+    assert_eq!(until(&mut machines, "the admission", |machines| cluster_of(machines, 6)), ids[0]);
+}
+
+#[test]
+fn a_claim_from_a_remembered_address_stops_no_quorum_but_informs_a_survivor() {
+    let Network { mut machines, ids, .. } = Network::start(1);
+    (0..6).for_each(|machine| machines.stop(machine, false));
+    machines.recover(2, ids[0]).unwrap();
+    machines.start(2);
+    run_for(&mut machines, 2_000);
+
+    machines.start(0);
+    until(&mut machines, "the survivor's report", |machines| {
+        let reason = machines.inspect_parts(0, |it| it.status().no_leader_reason)??;
+        reason.contains("has replaced this node's cluster").then_some(())
+    });
+    assert_eq!(machines.inspect(0, |it| it.view.may_vote()), Some(false));
+
+    machines.start(1);
+    until(&mut machines, "the second claim", |machines| says(machines, 1, "has replaced this node's cluster"));
+    until(&mut machines, "a leader", |machines| machines.inspect(1, |it| it.view.leader())?);
+    assert!(ask(&machines, 1, put("later")).wait(&mut machines).is_acked());
+
+    // The same claim counts if the node's own flags lead to it.
+    machines.stop(1, false);
+    machines.start_with_join(1, &[0, 2]);
+    until(&mut machines, "a stopped voter", |machines| says(machines, 1, "this node does not vote"));
+}
