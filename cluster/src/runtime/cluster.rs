@@ -157,15 +157,36 @@ impl Cluster {
         udp: UdpSocket,
         tcp: TcpListener,
     ) -> Result<(Self, mpsc::Receiver<IncomingStream>), StartError> {
-        let Options { config, id, boot, address, metadata, filter, seeds: mut names, keys, mut timestamps, limits } =
-            options;
-        let keys = Arc::new(SharedKeyring::new(keys));
-        // Validate the sockets and the seeds.
         let udp_address = udp.local_addr().map_err(StartError::Socket)?;
         let tcp_address = tcp.local_addr().map_err(StartError::Socket)?;
         if udp_address.port() != tcp_address.port() {
             return Err(StartError::Ports { udp: udp_address, tcp: tcp_address });
         }
+        Self::start_with(options, Some((udp, tcp)), tcp_address).await
+    }
+
+    /// Starts a member that opens no port. No other member can reach it, but it can open streams to addresses. Its seeds
+    /// are ignored.
+    ///
+    /// # Errors
+    /// See [`Self::start`].
+    pub async fn start_without_port(
+        mut options: Options,
+    ) -> Result<(Self, mpsc::Receiver<IncomingStream>), StartError> {
+        options.seeds.clear();
+        let address = options.address;
+        Self::start_with(options, None, address).await
+    }
+
+    async fn start_with(
+        options: Options,
+        sockets: Option<(UdpSocket, TcpListener)>,
+        local_address: SocketAddr,
+    ) -> Result<(Self, mpsc::Receiver<IncomingStream>), StartError> {
+        let (udp, tcp) = sockets.unzip();
+        let Options { config, id, boot, address, metadata, filter, seeds: mut names, keys, mut timestamps, limits } =
+            options;
+        let keys = Arc::new(SharedKeyring::new(keys));
         names.iter().try_for_each(|name| seeds::validate_seed(name))?;
         // Rebuild the seed list with `add_to_seed_list`, which removes duplicates and enforces the size limit.
         let first = std::mem::take(&mut names);
@@ -232,7 +253,9 @@ impl Cluster {
         });
         // The driver owns the helper tasks, so they stop when it does.
         let mut tasks = JoinSet::new();
-        tasks.spawn(accept::accept_connections(acceptor, tcp));
+        if let Some(tcp) = tcp {
+            tasks.spawn(accept::accept_connections(acceptor, tcp));
+        }
         tasks.spawn(seeds::resolve_periodically(resolver, name_receiver, address_sender, seed_interval));
         tasks.spawn(driver::run_timestamp_writer(timestamps, timestamp_queue, stored_sender, Arc::clone(&counters)));
 
@@ -265,7 +288,7 @@ impl Cluster {
         });
         let inner = Inner {
             id,
-            address: tcp_address,
+            address: local_address,
             clock,
             dialler,
             commands,

@@ -81,7 +81,7 @@ pub(super) enum Command {
 pub(super) struct Driver {
     pub(super) swim: Swim,
     pub(super) clock: Clock,
-    pub(super) udp: UdpSocket,
+    pub(super) udp: Option<UdpSocket>,
     pub(super) dialler: Dialler,
     pub(super) exchange_timeout: Duration,
     pub(super) commands: mpsc::Receiver<Command>,
@@ -162,7 +162,9 @@ impl Driver {
                 if self.pending.has_unpublished_changes() { refresh.min(self.pending.next_view) } else { refresh };
             let deadline = self.swim.next_deadline().map_or(wake, |at| self.clock.to_instant(at));
             select! {
-                received = self.udp.recv_from(&mut buffer) => self.handle_datagrams(received, &mut buffer).await,
+                Some(received) = async { Some(self.udp.as_ref()?.recv_from(&mut buffer).await) } => {
+                    self.handle_datagrams(received, &mut buffer).await;
+                }
                 Some(incoming) = self.incoming.recv() => self.handle_stream_event(incoming),
                 command = self.commands.recv() => match command {
                     Some(command) => self.handle_command(command),
@@ -218,10 +220,10 @@ impl Driver {
                     return sleep(RECEIVE_PAUSE).await;
                 }
             }
-            if more == 0 {
-                return;
+            match &self.udp {
+                Some(udp) if more > 0 => received = udp.try_recv_from(buffer),
+                Some(_) | None => return,
             }
-            received = self.udp.try_recv_from(buffer);
         }
     }
 
@@ -355,9 +357,10 @@ impl Driver {
     }
 
     async fn send_datagram(&self, to: SocketAddr, bytes: &[u8]) {
-        let sent = match self.udp.try_send_to(bytes, to) {
+        let Some(udp) = &self.udp else { return };
+        let sent = match udp.try_send_to(bytes, to) {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                match timeout(SEND_TIMEOUT, self.udp.send_to(bytes, to)).await {
+                match timeout(SEND_TIMEOUT, udp.send_to(bytes, to)).await {
                     Ok(sent) => sent,
                     Err(_) => return self.counters.datagrams_dropped.add(1),
                 }

@@ -19,7 +19,7 @@ mod status;
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -86,10 +86,9 @@ impl Peers {
         keys: Keyring,
         cluster_id: watch::Receiver<Option<Uuid>>,
     ) -> io::Result<Self> {
-        let (udp, tcp) = port::bind((Ipv4Addr::LOCALHOST, 0).into()).await?;
-        let mut options = Options::new(Config::lan(cluster_name), me, tcp.local_addr()?, NoDisk);
+        let mut options = Options::new(Config::lan(cluster_name), me, port::CLOSED, NoDisk);
         options.keys = keys;
-        let (gossip, _) = Cluster::start(options, udp, tcp).await.map_err(io::Error::other)?;
+        let (gossip, _) = Cluster::start_without_port(options).await.map_err(io::Error::other)?;
         Ok(Self::new(gossip, cluster_id, |_| None))
     }
 

@@ -1,10 +1,12 @@
 //! The peer port: UDP for gossip, and TCP for streams.
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use muster_cluster::world::net::{TcpListener, UdpSocket};
 
+/// The peer address of a node that opens no peer port. Gossip needs a valid address, so this is the discard port.
+pub(crate) const CLOSED: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 9);
 /// How many ephemeral ports to try. A port that is free for TCP may be in use for UDP.
 const PORT_TRIES: usize = 16;
 
