@@ -42,22 +42,19 @@ use crate::service::kv::Keyspace;
 pub use crate::service::ring::SimulatedRing;
 use crate::service::ring::{Ring, RunningRing};
 
-/// Why the node stopped running.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum StopReason {
-    /// The node received a stop signal.
+/// What ends one run of the node, and begins the next. [`muster_store::datadir::state`] decides what follows.
+#[derive(Debug)]
+#[allow(missing_docs, reason = "that module describes the events")]
+pub enum Event {
+    Started,
+    /// The node has received a stop signal, so no run follows.
     Stopped,
-    /// The node has permanently left its cluster.
-    Left,
-    /// The data is corrupt, rolled back or diverged, and the leader has permitted the node to quarantine it and rejoin
-    /// as a new node.
-    Rebuild(RebuildCause),
-    /// The data is too corrupt for the node to run. It must ask for the permission to rebuild itself.
-    Corrupt,
-    /// The storage engine ran out of disk space, and space is available again. The data directory must be reopened.
-    Reopen,
-    /// This node will bootstrap the cluster from a backup, and must restart to move the restored data into place.
+    Removed,
+    /// The error is reported if no leader can permit a rebuild.
+    CorruptionFound(RebuildCause, Box<StartError>),
+    RebuildPermitted(RebuildCause),
     Restored,
+    DiskRecovered,
 }
 
 /// An open data directory.
@@ -310,13 +307,13 @@ impl NodeParts {
     ///
     /// # Errors
     /// Fails if the node has left but cannot record that on disk.
-    pub async fn leave_cluster(&self) -> Result<StopReason, StartError> {
+    pub async fn leave_cluster(&self) -> Result<Event, StartError> {
         if let Err(why) = self.handover.leave_cluster().await {
             log::warn!(
                 error:% = why;
                 "failed to leave the cluster: {why}; this node is still a member, so keep its data"
             );
-            return Ok(StopReason::Stopped);
+            return Ok(Event::Stopped);
         }
         self.record_cluster_departure().await
     }
@@ -340,16 +337,16 @@ impl NodeParts {
         }
     }
 
-    async fn record_cluster_departure(&self) -> Result<StopReason, StartError> {
+    async fn record_cluster_departure(&self) -> Result<Event, StartError> {
         self.joining.context.with_identity(|identity| identity.mark_as_left_cluster()).await?;
-        Ok(StopReason::Left)
+        Ok(Event::Removed)
     }
 
     /// Bootstraps or joins a cluster, and runs until the node must stop. Call this only once.
     ///
     /// # Errors
     /// Fails after a fatal error, such as a disk failure.
-    pub async fn run(&self) -> Result<StopReason, StartError> {
+    pub async fn run(&self) -> Result<Event, StartError> {
         // Drop the guard that `wait_for` returns. Holding the guard while the identity file is written would block
         // other users of the watch channel.
         let until =
@@ -364,17 +361,17 @@ impl NodeParts {
         let ring_failure = healer.withhold_while_files_deleted(self.ring.ring.wait_for_storage_failure());
         let raft_failure = healer.withhold_while_files_deleted(self.replication.wait_for_failure());
         tokio::select! {
-            joined = healer.withhold_while_files_deleted(self.joining.run()) => joined.map(|()| StopReason::Restored),
+            joined = healer.withhold_while_files_deleted(self.joining.run()) => joined.map(|()| Event::Restored),
             never = background => never,
             error = healer.watch_for_deleted_files() => Err(error.into()),
-            cause = healer.run() => Ok(StopReason::Rebuild(cause)),
+            cause = healer.run() => Ok(Event::RebuildPermitted(cause)),
             Ok(()) = until(|now| now.removed) => self.record_cluster_departure().await,
             failure = ring_failure => match failure.is_full {
-                true => Ok(StopReason::Reopen),
+                true => Ok(Event::DiskRecovered),
                 false => Err(StartError::RingFailed(failure.error.clone())),
             },
             error = raft_failure => match self.joining.storage.state().ran_out_of_space() {
-                true => Ok(StopReason::Reopen),
+                true => Ok(Event::DiskRecovered),
                 false => Err(StartError::RaftFailed(error).with_known_corruption(&self.joining.storage)),
             },
         }

@@ -28,7 +28,7 @@ use muster_store::storage::Storage;
 use tokio::sync::mpsc;
 
 use super::StartError;
-use super::parts::{DataDir, NodeParts, RebuildCause, StopReason};
+use super::parts::{DataDir, Event, NodeParts, RebuildCause};
 use super::rebuild::Applicant;
 use crate::flags::Flags;
 use crate::members::discovery::Discovery;
@@ -76,16 +76,6 @@ pub struct Supervisor<P> {
     stop_requests: StopRequests,
     /// The data directory, once it is locked. From then on, `flags.data_dir` can lead to no other directory.
     dir: Option<LockedDir>,
-    next: NextStep,
-}
-
-/// What the next call of [`Supervisor::run_once`] begins with.
-#[derive(Debug)]
-enum NextStep {
-    Open,
-    /// The error is reported if no leader can permit the rebuild.
-    AskForRebuild(RebuildCause, StartError),
-    Quarantine(RebuildCause),
 }
 
 #[derive(Debug)]
@@ -104,77 +94,77 @@ impl<P: ClientPort> Supervisor<P> {
         stop_requests: mpsc::Receiver<StopRequest>,
     ) -> Self {
         let stop_requests = StopRequests { receiver: stop_requests, has_received_one: false };
-        Self { flags, options, peer_keys, port, stop_requests, dir: None, next: NextStep::Open }
+        Self { flags, options, peer_keys, port, stop_requests, dir: None }
     }
 
-    /// Runs the node until it stops. Unless the result is [`StopReason::Stopped`], the caller must drop the tokio
-    /// runtime, which ends all tasks of the node, and call this again on a new one.
+    /// Runs the node from `event` until the next event. Unless the result is [`Event::Stopped`], the caller must drop the tokio
+    /// runtime, which ends all tasks of the node, and pass the result to another call on a new runtime.
     ///
     /// # Errors
     /// If the node cannot go on without an operator. The process must exit.
-    pub async fn run_once(&mut self) -> Result<StopReason, StartError> {
+    pub async fn run_once(&mut self, event: Event) -> Result<Event, StartError> {
+        let command = match event {
+            Event::Stopped => return Ok(event),
+            Event::Started => {
+                Command::Start { requires_data: self.flags.require_data, leaves_on_stop: self.flags.leave_on_stop }
+            }
+            Event::Removed => Command::Removed,
+            Event::CorruptionFound(..) => Command::CorruptionFound,
+            Event::RebuildPermitted(_) => Command::RebuildPermitted,
+            Event::Restored => Command::Restored,
+            Event::DiskRecovered => {
+                info!(event = "disk_recovered"; "the disk has space again, reopening the data directory");
+                Command::DiskRecovered
+            }
+        };
         // If the port cannot be bound, a later step reports that. An error of the data directory says more, because the
         // usual cause is that the same node is already running.
         let _: Result<_, _> = self.port.stand_by(WaitKind::Starting.because("opening the data directory")).await;
-        let dir = self.lock_data_dir()?;
+        let dir = self.lock_data_dir(command)?;
         let end = tokio::select! {
-            end = Box::pin(self.take_next_step(&dir)) => end?,
+            end = Box::pin(self.handle_event(&dir, event, command)) => end?,
             displaced = dir.wait_until_displaced() => return Err(displaced.into()),
         };
-        if self.stop_requests.has_received_one {
-            return Ok(StopReason::Stopped);
-        }
-        match &end {
-            StopReason::Rebuild(cause) => self.next = NextStep::Quarantine(cause.clone()),
-            StopReason::Reopen => {
-                info!(event = "disk_recovered"; "the disk has space again, reopening the data directory")
-            }
-            StopReason::Stopped | StopReason::Left | StopReason::Corrupt | StopReason::Restored => {}
-        }
-        Ok(end)
+        Ok(if self.stop_requests.has_received_one { Event::Stopped } else { end })
     }
 
-    fn lock_data_dir(&mut self) -> Result<LockedDir, StartError> {
+    fn lock_data_dir(&mut self, start: Command) -> Result<LockedDir, StartError> {
         if let Some(dir) = &self.dir {
             return Ok(dir.clone());
         }
         super::refuse_etcd_data_dir(&self.flags.data_dir)?;
         muster_listener::warn_unless_private("--data-dir", &self.flags.data_dir);
-        let (dir, ..) = self.start_command().lock(&self.flags.data_dir)?;
+        let (dir, ..) = start.lock(&self.flags.data_dir)?;
         self.flags.data_dir = dir.path().to_owned();
         Ok(self.dir.insert(dir).clone())
     }
 
-    fn start_command(&self) -> Command {
-        Command::Start { requires_data: self.flags.require_data, leaves_on_stop: self.flags.leave_on_stop }
-    }
-
-    async fn take_next_step(&mut self, dir: &LockedDir) -> Result<StopReason, StartError> {
+    async fn handle_event(&mut self, dir: &LockedDir, event: Event, command: Command) -> Result<Event, StartError> {
         let failed = |cause| StartError::Quarantine { dir: dir.path().to_owned(), cause };
-        match std::mem::replace(&mut self.next, NextStep::Open) {
-            NextStep::Open => {}
-            NextStep::AskForRebuild(cause, error) => return self.wait_for_rebuild(cause, error).await,
-            NextStep::Quarantine(cause) => cause.quarantine(dir.path()).map_err(failed)?,
-        }
-        match self.start_command().admit(dir.path())?.1 {
-            Action::Proceed => {}
-            Action::Report => return self.wait_after_leaving().await,
-            Action::Quarantine => {
+        let (_, action) = command.admit(dir.path())?;
+        match (action, event) {
+            (Action::Proceed, _) => {}
+            (Action::AskForRebuild, Event::CorruptionFound(cause, error)) => {
+                return self.wait_for_rebuild(cause, *error).await;
+            }
+            (Action::Report, Event::CorruptionFound(_, error)) => return Err(*error),
+            (Action::Report | Action::AskForRebuild, _) => return self.wait_after_leaving().await,
+            (Action::Quarantine, Event::RebuildPermitted(cause)) => cause.quarantine(dir.path()).map_err(failed)?,
+            (Action::Quarantine, _) => {
                 info!("this node has left its cluster; rejoining as a new node");
                 quarantine::quarantine_data_dir(dir.path()).map_err(failed)?;
             }
-            Action::FinishQuarantine => quarantine::finish_quarantine(dir.path()).map_err(failed)?,
-            Action::FinishRecovery => recovery::finish_interrupted_recovery(dir)?,
+            (Action::FinishQuarantine, _) => quarantine::finish_quarantine(dir.path()).map_err(failed)?,
+            (Action::FinishRecovery, _) => recovery::finish_interrupted_recovery(dir)?,
         }
-        self.open_and_serve(dir).await.or_else(|error| {
-            let Some(cause) = error.rebuild_cause() else { return Err(error) };
-            self.next = NextStep::AskForRebuild(cause, error);
-            Ok(StopReason::Corrupt)
+        self.open_and_serve(dir).await.or_else(|error| match error.rebuild_cause() {
+            Some(cause) => Ok(Event::CorruptionFound(cause, error.into())),
+            None => Err(error),
         })
     }
 
     /// Opens the data and the peer port, starts the node's parts, and serves clients until the node stops.
-    async fn open_and_serve(&mut self, dir: &LockedDir) -> Result<StopReason, StartError> {
+    async fn open_and_serve(&mut self, dir: &LockedDir) -> Result<Event, StartError> {
         self.refuse_unauthenticated_restore(dir)?;
         let mut data = DataDir::open(&self.flags, dir, &self.options)?;
         logging::set_node_id(data.identity.id());
@@ -200,7 +190,7 @@ impl<P: ClientPort> Supervisor<P> {
         let discovery = self.start_discovery(&data, http_at, peer_at)?;
         let starting = NodeParts::start(&self.flags, data, sockets, http_at, discovery, self.peer_keys.clone());
         let parts = match self.stop_requests.unless_stopped(starting).await {
-            None => return Ok(StopReason::Stopped),
+            None => return Ok(Event::Stopped),
             Some(Err(_)) if storage.state().ran_out_of_space() => return self.wait_for_disk_space(&storage).await,
             Some(parts) => Arc::new(parts?),
         };
@@ -211,7 +201,7 @@ impl<P: ClientPort> Supervisor<P> {
             end = parts.run() => end,
             end = self.handle_stop_request(&parts) => end,
         };
-        if matches!(end, Ok(StopReason::Left)) {
+        if matches!(end, Ok(Event::Removed)) {
             info!(event = "removed"; "this node was removed from its cluster");
         }
         self.shut_down(&parts, &end).await;
@@ -219,7 +209,7 @@ impl<P: ClientPort> Supervisor<P> {
     }
 
     /// Waits for a stop request, and then drains the connections and leaves the cluster if the node should.
-    async fn handle_stop_request(&mut self, parts: &NodeParts) -> Result<StopReason, StartError> {
+    async fn handle_stop_request(&mut self, parts: &NodeParts) -> Result<Event, StartError> {
         let StopRequest { signal, leaves_cluster } = self.stop_requests.next().await;
         let delay = self.flags.shutdown_delay;
         if !delay.0.is_zero() {
@@ -230,17 +220,17 @@ impl<P: ClientPort> Supervisor<P> {
         if !leaves_cluster {
             info!(event = "shutdown"; "received {signal}, shutting down (send it again to exit immediately)");
             parts.check_archive().await;
-            return Ok(StopReason::Stopped);
+            return Ok(Event::Stopped);
         }
         info!(
             event = "shutdown";
             "received {signal}, leaving the cluster (send it again to shut down and remain a member)"
         );
-        self.stop_requests.unless_stopped(parts.leave_cluster()).await.unwrap_or(Ok(StopReason::Stopped))
+        self.stop_requests.unless_stopped(parts.leave_cluster()).await.unwrap_or(Ok(Event::Stopped))
     }
 
     /// Shuts the node's parts down gracefully, unless a stop request arrives first.
-    async fn shut_down(&mut self, parts: &NodeParts, end: &Result<StopReason, StartError>) {
+    async fn shut_down(&mut self, parts: &NodeParts, end: &Result<Event, StartError>) {
         let exits = self.stop_requests.has_received_one || end.as_ref().is_err_and(|it| it.rebuild_cause().is_none());
         let stopping = async {
             if end.is_ok() {
@@ -255,23 +245,23 @@ impl<P: ClientPort> Supervisor<P> {
             }
             parts.keyspace.wait_for_lock_cleanups().await;
             match (parts.discovery(), end) {
-                (Some(discovery), Ok(StopReason::Left)) => discovery.stop_and_deregister().await,
+                (Some(discovery), Ok(Event::Removed)) => discovery.stop_and_deregister().await,
                 (Some(discovery), _) => discovery.stop().await,
                 (None, _) => {}
             }
             // If this node is only restarting to open its restored data, stop gossip without a leave message. The other
             // nodes would otherwise conclude that their bootstrap node is gone.
-            if matches!(end, Ok(StopReason::Restored)) {
+            if matches!(end, Ok(Event::Restored)) {
                 parts.gossip.stop().await;
             } else {
                 let _: Result<_, _> = parts.gossip.leave(LEAVE_TIMEOUT).await;
             }
             parts.replication.shutdown().await;
-            if matches!(end, Ok(StopReason::Stopped)) {
+            if matches!(end, Ok(Event::Stopped)) {
                 parts.admin.healer.report_deleted_files_at_exit().await;
             }
             // After any other end, this node's data may be wrong or outdated.
-            if matches!(end, Ok(StopReason::Stopped | StopReason::Left)) {
+            if matches!(end, Ok(Event::Stopped | Event::Removed)) {
                 parts.flush_archive().await;
                 events::flush().await;
             }
@@ -282,7 +272,7 @@ impl<P: ClientPort> Supervisor<P> {
         }
     }
 
-    async fn wait_for_disk_space(&mut self, storage: &Storage) -> Result<StopReason, StartError> {
+    async fn wait_for_disk_space(&mut self, storage: &Storage) -> Result<Event, StartError> {
         let disk = *storage.subscribe_disk_state().borrow();
         let why = format!(
             "the disk is full: {} MiB are free, {} MiB are needed to apply the log. This node serves no requests until \
@@ -293,12 +283,12 @@ impl<P: ClientPort> Supervisor<P> {
         error!(event = "disk_full", free_bytes = disk.free_bytes, needed_bytes = disk.needed_bytes; "{why}");
         self.port.stand_by(WaitKind::DiskSpace.because(why)).await?;
         let has_space = self.stop_requests.unless_stopped(storage.wait_for_space()).await;
-        Ok(has_space.map_or(StopReason::Stopped, |()| StopReason::Reopen))
+        Ok(has_space.map_or(Event::Stopped, |()| Event::DiskRecovered))
     }
 
     /// Tells clients that this node has left its cluster. If the process exited instead, a restart policy would restart
     /// it in a loop.
-    async fn wait_after_leaving(&mut self) -> Result<StopReason, StartError> {
+    async fn wait_after_leaving(&mut self) -> Result<Event, StartError> {
         self.refuse_security_downgrade()?;
         let dir = self.flags.data_dir.display();
         let why = format!(
@@ -308,11 +298,11 @@ impl<P: ClientPort> Supervisor<P> {
         self.port.stand_by(WaitKind::Left.because(&why)).await?;
         warn!(event = "removed", path:% = dir; "{why}");
         self.stop_requests.unless_stopped(std::future::pending::<()>()).await;
-        Ok(StopReason::Stopped)
+        Ok(Event::Stopped)
     }
 
     /// Waits until the leader permits a rebuild. Fails with `error` if no leader ever can.
-    async fn wait_for_rebuild(&mut self, mut cause: RebuildCause, error: StartError) -> Result<StopReason, StartError> {
+    async fn wait_for_rebuild(&mut self, mut cause: RebuildCause, error: StartError) -> Result<Event, StartError> {
         let credentials = self.registry_credentials();
         let reason = cause.reason.clone();
         let applicant = Applicant::new(&self.flags, self.peer_keys.as_ref(), &credentials, &mut cause)?;
@@ -320,9 +310,9 @@ impl<P: ClientPort> Supervisor<P> {
         self.refuse_security_downgrade()?;
         error!(event = "corruption", error = reason; "this node cannot run, and asks to be rebuilt: {reason}");
         match self.stop_requests.unless_stopped(applicant.wait_for_permission(&mut self.port)).await.transpose()? {
-            Some(true) => Ok(StopReason::Rebuild(cause)),
+            Some(true) => Ok(Event::RebuildPermitted(cause)),
             Some(false) => Err(error),
-            None => Ok(StopReason::Stopped),
+            None => Ok(Event::Stopped),
         }
     }
 

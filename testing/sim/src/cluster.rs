@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use muster_node::flags::{self, Flags, Recover, Restore};
 use muster_node::lifecycle::StartError;
-use muster_node::lifecycle::parts::{NodeParts, StopReason};
+use muster_node::lifecycle::parts::{Event, NodeParts};
 use muster_node::lifecycle::supervisor::{ClientPort, StopRequest, Supervisor};
 use muster_node::members::peer_keys::PeerKeys;
 use muster_node::offline::{recovery, restore};
@@ -98,7 +98,7 @@ struct Process {
     /// The id of the node, and the layout that it uses.
     layout: Option<(Uuid, watch::Receiver<Arc<Layout>>)>,
     /// The node has stopped, and its supervisor waits for a new runtime.
-    ended: Option<(Supervisor<Port>, Result<StopReason, StartError>)>,
+    ended: Option<(Supervisor<Port>, Result<Event, StartError>)>,
 }
 
 /// The client port of a node, which is a request queue instead of a socket.
@@ -215,14 +215,14 @@ impl Cluster {
             ..StorageOptions::default()
         };
         let keys = flags.keys_file.as_deref().map(|file| PeerKeys::open_keys_file(file).expect("valid keys"));
-        self.run_on_new_runtime(node, Supervisor::new(flags, options, keys, port, stop_requests));
+        self.run_on_new_runtime(node, Supervisor::new(flags, options, keys, port, stop_requests), Event::Started);
     }
 
-    fn run_on_new_runtime(&mut self, node: usize, mut supervisor: Supervisor<Port>) {
+    fn run_on_new_runtime(&mut self, node: usize, mut supervisor: Supervisor<Port>, event: Event) {
         self.nodes[node].starts += 1;
         let process = self.nodes[node].process.clone();
         self.sim.start(node, || async move {
-            let end = supervisor.run_once().await;
+            let end = supervisor.run_once(event).await;
             process.lock().unwrap_or_else(PoisonError::into_inner).ended = Some((supervisor, end));
         });
     }
@@ -486,19 +486,20 @@ impl Cluster {
             let Some((supervisor, end)) = process.ended.take() else { continue };
             drop(process);
             match end.map_err(|why| format!("n{node} stopped: {why}"))? {
-                StopReason::Stopped => self.stop(node, false),
-                StopReason::Left => return Err(format!("n{node} was removed without a request")),
+                Event::Stopped => self.stop(node, false),
+                Event::Removed => return Err(format!("n{node} was removed without a request")),
                 // Writes to a simulated disk never fail for lack of space.
-                StopReason::Reopen => return Err(format!("n{node} reports that its disk was full")),
-                StopReason::Rebuild(cause) if !cause.is_rollback() && !self.nodes[node].is_corrupt => {
+                Event::DiskRecovered => return Err(format!("n{node} reports that its disk was full")),
+                Event::RebuildPermitted(cause) if !cause.is_rollback() && !self.nodes[node].is_corrupt => {
                     return Err(format!("n{node} raised a false alarm: {cause:?}"));
                 }
-                StopReason::Rebuild(_) | StopReason::Corrupt | StopReason::Restored => {
+                event
+                @ (Event::Started | Event::RebuildPermitted(_) | Event::CorruptionFound(..) | Event::Restored) => {
                     // The process lives on, and only the node's tasks end.
                     let process = self.nodes[node].process.clone();
                     self.stop(node, false);
                     self.nodes[node].process = process;
-                    self.run_on_new_runtime(node, supervisor);
+                    self.run_on_new_runtime(node, supervisor, event);
                 }
             }
         }

@@ -3,7 +3,7 @@
 //! ```text
 //! the files ──inspect──> DirState ──┐
 //!                                   ├──decide──> proceed, finish an interrupted operation first, or refuse
-//! start, restore, recover, ... ─────┘
+//! a command, or an event ───────────┘
 //! ```
 //!
 //! [`crate::files::layout`] names the files. An operation with several steps writes a marker file first, so that

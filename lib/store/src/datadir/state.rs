@@ -1,4 +1,4 @@
-//! The state of a data directory, and what each command may do in it. `testdata/datadir.txt` lists the whole table.
+//! The state of a data directory, and what each command and event does in it. `testdata/datadir.txt` lists the whole table.
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -42,10 +42,10 @@ pub enum DirState {
     Corrupt,
 }
 
-/// Something that uses a data directory.
+/// A command that uses a data directory, or an event that restarts a node within its process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Command {
-    /// The start of a node.
+    /// The start of a node's process.
     Start {
         /// `--require-data`.
         requires_data: bool,
@@ -60,6 +60,16 @@ pub enum Command {
     Rejoin,
     /// `muster cluster check --data-dir`.
     Check,
+    /// The running node has left its cluster, or was removed from it.
+    Removed,
+    /// The data has turned out to be too corrupt for the node to run.
+    CorruptionFound,
+    /// The leader has permitted the node to rebuild itself.
+    RebuildPermitted,
+    /// The node has restored its archive, or was chosen to bootstrap a cluster with its restored data.
+    Restored,
+    /// The disk was full, and has space again.
+    DiskRecovered,
 }
 
 /// What a command does with a data directory that it may use.
@@ -69,6 +79,8 @@ pub enum Action {
     Proceed,
     /// Leave the directory as it is, and say why.
     Report,
+    /// Leave the directory as it is until the leader permits a rebuild.
+    AskForRebuild,
     /// Quarantine the data, which its cluster no longer uses.
     Quarantine,
     /// Finish an interrupted quarantine first.
@@ -107,6 +119,9 @@ pub enum Refusal {
     /// Only a start finishes the operation that was interrupted.
     #[error("a quarantine, recovery or restore was interrupted there; start the node once to finish it")]
     Interrupted,
+    /// The event cannot occur in this state.
+    #[error("another program has changed its files while the node was running; check them, then start the node again")]
+    Changed,
 }
 
 /// Why a command cannot use a data directory. Nothing was changed.
@@ -124,8 +139,8 @@ pub enum DirError {
 }
 
 fn decide(state: DirState, command: Command) -> Result<Action, Refusal> {
-    use Action::{FinishQuarantine, FinishRecovery, Proceed, Quarantine, Report};
-    use Command::{Check, Recover, Rejoin, Restore, Start};
+    use Action::*;
+    use Command::*;
     use DirState::*;
     match (command, state) {
         (Start { requires_data: true, .. }, Empty | Foreign | Unjoined) => Err(Refusal::DataRequired),
@@ -153,6 +168,20 @@ fn decide(state: DirState, command: Command) -> Result<Action, Refusal> {
 
         (Check, Restoring | Staged) => Err(Refusal::UnusedRestore),
         (Check, Unjoined | Rejoining | Installing | Member | Isolated | Left | Recovering | Corrupt) => Ok(Proceed),
+
+        // Only a new process rejoins, even if the operator has already emptied the directory.
+        (Removed, _) | (CorruptionFound | RebuildPermitted | Restored | DiskRecovered, Left) => Ok(Report),
+        (CorruptionFound, Isolated | Restoring | Quarantining | Recovering) => Ok(Report),
+        // Files that were deleted under a member can make its directory look like any of these.
+        (CorruptionFound, Empty | Foreign | Unjoined | Rejoining | Staged | Installing | Member | Corrupt) => {
+            Ok(AskForRebuild)
+        }
+        (RebuildPermitted, Empty | Foreign | Unjoined | Rejoining | Staged | Installing | Member | Corrupt) => {
+            Ok(Quarantine)
+        }
+        (Restored | DiskRecovered, Staged | Installing | Corrupt) => Ok(Proceed),
+        (DiskRecovered, Unjoined | Rejoining | Member | Isolated) => Ok(Proceed),
+        (RebuildPermitted | Restored | DiskRecovered, _) => Err(Refusal::Changed),
     }
 }
 
@@ -260,6 +289,25 @@ mod tests {
     use crate::options::StorageOptions;
     use crate::storage::Storage;
 
+    fn format_table(columns: &[(&str, Command)]) -> String {
+        let line = |head: &str, cells: Vec<String>| {
+            cells.iter().fold(format!("{head:14}"), |line, cell| format!("{line}{cell:20}")).trim_end().to_owned()
+                + "\n"
+        };
+        let mut table = line("", columns.iter().map(|(name, _)| name.to_string()).collect());
+        let without_cluster = [Empty, Foreign, Unjoined, Rejoining, Restoring, Staged];
+        for state in
+            without_cluster.into_iter().chain([Installing, Member, Isolated, Left, Quarantining, Recovering, Corrupt])
+        {
+            let cells = columns.iter().map(|(_, command)| match decide(state, *command) {
+                Ok(action) => format!("{action:?}"),
+                Err(refusal) => format!("no: {refusal:?}"),
+            });
+            table += &line(&format!("{state:?}"), cells.collect());
+        }
+        table
+    }
+
     #[test]
     fn every_combination_has_the_reviewed_decision() {
         let start = |requires_data, leaves_on_stop| Command::Start { requires_data, leaves_on_stop };
@@ -272,20 +320,14 @@ mod tests {
             ("rejoin", Command::Rejoin),
             ("check", Command::Check),
         ];
-        let line = |head: &str, cells: [String; 7]| {
-            format!("{head:14}{}", cells.map(|cell| format!("{cell:20}")).concat()).trim_end().to_owned() + "\n"
-        };
-        let mut table = line("", commands.map(|(name, _)| name.to_owned()));
-        let without_cluster = [Empty, Foreign, Unjoined, Rejoining, Restoring, Staged];
-        for state in
-            without_cluster.into_iter().chain([Installing, Member, Isolated, Left, Quarantining, Recovering, Corrupt])
-        {
-            let cells = commands.map(|(_, command)| match decide(state, command) {
-                Ok(action) => format!("{action:?}"),
-                Err(refusal) => format!("no: {refusal:?}"),
-            });
-            table += &line(&format!("{state:?}"), cells);
-        }
+        let events = [
+            ("removed", Command::Removed),
+            ("corruption found", Command::CorruptionFound),
+            ("rebuild permitted", Command::RebuildPermitted),
+            ("restored", Command::Restored),
+            ("disk recovered", Command::DiskRecovered),
+        ];
+        let table = [format_table(&commands), format_table(&events)].join("\n");
         muster_test_support::transcript::assert_matches(
             concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/datadir.txt"),
             &table,
