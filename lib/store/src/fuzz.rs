@@ -74,7 +74,7 @@ fn identity_samples() -> Vec<Vec<u8>> {
     let mut identity = Identity::open(dir.path(), false).unwrap();
     let read = || fs::read(dir.path().join("identity.json")).unwrap();
     let first = read();
-    identity.set_ports(8050, 8051).unwrap();
+    identity.set_ports(8050, Some(8051)).unwrap();
     identity.set_bootstrap_claim(Some(Uuid::from_u128(7))).unwrap();
     identity.set_peer_addresses(vec!["10.0.0.1:8051".into(), "[::1]:8051".into()]).unwrap();
     identity.set_hosts([10, 0, 0, 1].into(), None).unwrap();

@@ -72,8 +72,8 @@ pub struct Restore {
     #[arg(long)]
     pub without_ring: bool,
 
-    /// Make a copy for inspection, which can run next to the real cluster. Its node ignores --registry-address,
-    /// --join and --archive
+    /// Make a copy for inspection, which can run next to the real cluster. Its node ignores --peer,
+    /// --registry-address, --join and --archive
     #[arg(long)]
     pub isolated: bool,
 }

@@ -10,6 +10,7 @@ use muster_cluster::world::net::{TcpListener, UdpSocket};
 use muster_common::data_dir::LockedDir;
 use muster_store::datadir::identity::Identity;
 use muster_store::datadir::restored::RestoredData;
+use muster_store::datadir::state::{DirError, DirState, Refusal};
 #[cfg(simulated)]
 pub use muster_store::model::BrokenRule;
 use muster_store::model::settings;
@@ -22,14 +23,14 @@ use uuid::Uuid;
 use crate::flags::Flags;
 use crate::lifecycle::StartError;
 use crate::lifecycle::joining::ClusterJoiner;
-use crate::members::context::NodeContext;
+use crate::members::context::{Mode, NodeContext};
 use crate::members::discovery::Discovery;
 use crate::members::gossip::Gossip;
 use crate::members::incarnation::read_last_incarnation;
 use crate::members::member_list::NodeMetadata;
 use crate::members::peer_keys::PeerKeys;
 use crate::peers::Peers;
-use crate::raft::{self, Compaction, Eligibility, Replication};
+use crate::raft::{self, Compaction, Eligibility, MemberHints, RegistryListing, Replication};
 use crate::service::admin::Admin;
 use crate::service::archiver::Archiver;
 use crate::service::events;
@@ -41,6 +42,7 @@ use crate::service::kv::Keyspace;
 #[cfg(simulated)]
 pub use crate::service::ring::SimulatedRing;
 use crate::service::ring::{Ring, RunningRing};
+use crate::tasks;
 
 /// What ends one run of the node, and begins the next. [`muster_store::datadir::state`] decides what follows.
 #[derive(Debug)]
@@ -64,8 +66,7 @@ pub struct DataDir {
     pub identity: Identity,
     /// The node's Raft log and state machine.
     pub storage: Arc<Storage>,
-    /// The data from `muster restore`, if no cluster has been bootstrapped from it yet.
-    restored: Option<RestoredData>,
+    pub(super) mode: Mode,
 }
 
 impl DataDir {
@@ -82,17 +83,7 @@ impl DataDir {
         if identity.has_ring_data() {
             storage.check_ring_files_exist().map_err(StartError::RingData)?;
         }
-        if storage.cluster_id().is_none()
-            && !identity.must_rejoin_cluster()
-            && let Some(expected) = flags.bootstrap_expect.filter(|expected| expected.get() > 1)
-            && flags.registry_address.is_empty()
-            && flags.join.is_empty()
-        {
-            return Err(StartError::NoDiscovery(expected));
-        }
-        if flags.replica {
-            check_may_be_read_replica(flags, &identity, &storage, restored.is_some())?;
-        }
+        let mode = derive_mode(DirState::inspect(dir.path())?, restored, flags, !identity.peer_addresses().is_empty())?;
         if let Some(name) = identity.cluster_name()
             && name != flags.cluster
             && storage.cluster_id().is_some()
@@ -104,7 +95,7 @@ impl DataDir {
             });
         }
         identity.set_cluster_name(&flags.cluster)?;
-        Ok(Self { identity, storage, restored })
+        Ok(Self { identity, storage, mode })
     }
 
     /// Builds the registration that this node sends to the registries.
@@ -118,30 +109,44 @@ impl DataDir {
             cluster_id: self.storage.cluster_id(),
             advertise: flags.advertise.clone(),
             bootstrap_expect: flags.expected_nodes(),
-            replaces: match &self.restored {
-                Some(restored) => restored.predecessors.clone(),
-                None => settings::replaced_clusters(&self.storage.state().subscribe_configuration().borrow()),
+            replaces: match &self.mode {
+                Mode::Restored(restored) => restored.predecessors.clone(),
+                _ => settings::replaced_clusters(&self.storage.state().subscribe_configuration().borrow()),
             },
-            restored: self.restored.is_some(),
+            restored: matches!(self.mode, Mode::Restored(_)),
             replica: flags.replica,
         }
     }
 }
 
-fn check_may_be_read_replica(
+/// Returns the mode for a directory that has just been opened. Fails if the flags can never lead to a cluster.
+fn derive_mode(
+    state: DirState,
+    restored: Option<RestoredData>,
     flags: &Flags,
-    identity: &Identity,
-    storage: &Storage,
-    is_restored: bool,
-) -> Result<(), StartError> {
-    let knows_peers =
-        !flags.registry_address.is_empty() || !flags.join.is_empty() || !identity.peer_addresses().is_empty();
-    let why = match storage.cluster_id() {
-        None if is_restored => "its restored data needs a node that can bootstrap a cluster",
-        None if !knows_peers => "it could never find a cluster; add --registry-address or --join",
-        None | Some(_) => return Ok(()),
+    remembers_peers: bool,
+) -> Result<Mode, StartError> {
+    let mode = match (state, restored) {
+        (DirState::Member, None) => return Ok(Mode::Member),
+        (DirState::Isolated, None) => return Ok(Mode::Isolated),
+        (DirState::Unjoined, None) => Mode::New,
+        (DirState::Rejoining, None) => Mode::Rejoining,
+        (DirState::Staged, Some(restored)) => Mode::Restored(restored),
+        _ => return Err(DirError::Refused(flags.data_dir.clone(), Refusal::Changed).into()),
     };
-    Err(StartError::ReadReplica(why))
+    let has_seeds = !flags.registry_address.is_empty() || !flags.join.is_empty();
+    match (&mode, flags.bootstrap_expect) {
+        (Mode::New | Mode::Restored(_), Some(nodes)) if nodes.get() > 1 && !has_seeds => {
+            Err(StartError::NoDiscovery(nodes))
+        }
+        (Mode::Restored(_), _) if flags.replica => {
+            Err(StartError::ReadReplica("its restored data needs a node that can bootstrap a cluster"))
+        }
+        _ if flags.replica && !has_seeds && !remembers_peers => {
+            Err(StartError::ReadReplica("it could never find a cluster; add --registry-address or --join"))
+        }
+        _ => Ok(mode),
+    }
 }
 
 /// The running components of a node.
@@ -161,23 +166,25 @@ pub struct NodeParts {
     pub(crate) admin: Arc<Admin>,
     /// The handle to the gossip protocol.
     pub gossip: Cluster,
-    joining: ClusterJoiner,
+    pub(super) context: NodeContext,
+    /// An isolated copy has none.
+    joining: Option<ClusterJoiner>,
 }
 
 impl NodeParts {
-    /// Starts gossip, then replication. The node bootstraps or joins a cluster later, in [`Self::run`].
+    /// Starts the parts of the node's mode. The node bootstraps or joins a cluster later, in [`Self::run`].
     ///
     /// # Errors
     /// Fails on a disk error or on invalid flags.
     pub async fn start(
         flags: &Flags,
         data: DataDir,
-        sockets: (UdpSocket, TcpListener),
+        sockets: Option<(UdpSocket, TcpListener)>,
         http_at: SocketAddr,
         discovery: Option<Discovery>,
         peer_keys: Option<PeerKeys>,
     ) -> Result<Self, StartError> {
-        let DataDir { identity, storage, restored } = data;
+        let DataDir { identity, storage, mode } = data;
         let options = raft::Options {
             id: identity.id(),
             name: flags.name.clone(),
@@ -191,7 +198,7 @@ impl NodeParts {
             incarnation: read_last_incarnation(&flags.data_dir)?,
         };
         let identity = Arc::new(Mutex::new(identity));
-        let context = NodeContext { flags: Arc::new(flags.clone()), identity, discovery, peer_keys, restored };
+        let context = NodeContext { flags: Arc::new(flags.clone()), identity, discovery, peer_keys, mode };
         let (gossip, incoming) = Gossip::start(&context, storage.cluster_id(), sockets, http_at).await?;
         let why_refused = |metadata: &[u8]| NodeMetadata::decode(metadata)?.unsupported_release_warning();
         let peers = Peers::new(gossip.cluster.clone(), storage.subscribe_cluster_id(), why_refused);
@@ -210,14 +217,19 @@ impl NodeParts {
         let healer =
             Healer::new(context.clone(), replication.clone(), keyspace.clone(), ring.ring.clone(), storage.clone());
         let healer = Arc::new(healer);
-        let archiver =
-            Archiver::new(context.clone(), replication.clone(), keyspace.clone(), ring.ring.clone(), storage.clone());
+        let has_peers = context.mode != Mode::Isolated;
+        let archiver = flags
+            .archive
+            .location
+            .clone()
+            .filter(|_| has_peers)
+            .map(|location| Archiver::new(location, &context, &replication, &keyspace, &ring.ring, &storage));
         let admin = Admin {
             healer: healer.clone(),
             archiver,
             inspector: inspector.clone(),
             flags: context.flags.clone(),
-            is_isolated: context.with_identity(|identity| identity.is_isolated()).await,
+            is_isolated: !has_peers,
             keyspace: keyspace.clone(),
             ring: ring.ring.clone(),
             handover: handover.clone(),
@@ -233,20 +245,28 @@ impl NodeParts {
             external_host: gossip.external_host.subscribe(),
             backup_permits: Arc::new(Semaphore::new(2)),
         };
-        let joining = ClusterJoiner {
-            context,
-            gossip,
-            storage,
-            replication: replication.clone(),
-            keyspace: keyspace.clone(),
-            ring: ring.ring.clone(),
-            waiting: waits_for,
-            connectivity,
+        let cluster = gossip.cluster.clone();
+        let joining = if has_peers {
+            let joining = ClusterJoiner {
+                context: context.clone(),
+                gossip,
+                storage,
+                replication: replication.clone(),
+                keyspace: keyspace.clone(),
+                ring: ring.ring.clone(),
+                waiting: waits_for,
+                connectivity,
+            };
+            joining.spawn_peer_acceptor(inspector, healer, incoming);
+            Some(joining)
+        } else {
+            let alone = MemberHints { known_addresses: Vec::new(), registries: RegistryListing::NotConfigured };
+            replication.guard.handle_member_hints(alone);
+            tasks::spawn(async move { gossip.publish_metadata_changes().await });
+            None
         };
-        joining.spawn_peer_acceptor(inspector, healer, incoming);
-        let id = joining.gossip.cluster.id();
-        let gossip = joining.gossip.cluster.clone();
-        Ok(Self { id, keyspace, ring, replication, handover, admin: Arc::new(admin), gossip, joining })
+        let admin = Arc::new(admin);
+        Ok(Self { id: cluster.id(), keyspace, ring, replication, handover, admin, gossip: cluster, context, joining })
     }
 
     /// Returns the ring keyspace, for simulations that bypass HTTP.
@@ -271,19 +291,19 @@ impl NodeParts {
     /// Returns the applied index, and the digest of the state at that index.
     #[cfg(simulated)]
     pub fn state_digest(&self) -> Option<(u64, String)> {
-        self.joining.storage.state().current_digest().ok()
+        self.admin.storage.state().current_digest().ok()
     }
 
     /// Returns the term and the index of the last log entry.
     #[cfg(simulated)]
     pub fn end_of_log(&self) -> (u64, u64) {
-        self.joining.storage.log().bounds().last.map_or((0, 0), |last| (last.term, last.index))
+        self.admin.storage.log().bounds().last.map_or((0, 0), |last| (last.term, last.index))
     }
 
     /// Sets whether this node treats its disk as full.
     #[cfg(simulated)]
     pub fn simulate_full_disk(&self, is_full: bool) {
-        self.joining.storage.simulate_full_disk(is_full);
+        self.admin.storage.simulate_full_disk(is_full);
     }
 
     /// Returns a backup of `/kv`, without HTTP.
@@ -299,7 +319,7 @@ impl NodeParts {
     /// Leaves this node's `/kv` state on disk as release 4.2 did to make room for a snapshot. Stop the node afterwards.
     #[cfg(simulated)]
     pub fn simulate_dropped_state(&self) -> Result<(), String> {
-        self.joining.storage.state().simulate_dropped_keys().map_err(|error| error.to_string())
+        self.admin.storage.state().simulate_dropped_keys().map_err(|error| error.to_string())
     }
 
     /// Leaves the cluster permanently, see [`Handover::leave_cluster`]. [`Self::run`] must keep being polled
@@ -318,27 +338,8 @@ impl NodeParts {
         self.record_cluster_departure().await
     }
 
-    /// Returns the agent that keeps this node registered, if it has a registry.
-    pub(super) fn discovery(&self) -> Option<&Discovery> {
-        self.joining.context.discovery.as_ref()
-    }
-
-    /// Lets a leader look for a copy of its cluster in the archive. [`Self::run`] must keep being polled meanwhile.
-    pub(super) async fn check_archive(&self) {
-        if let Some(archiver) = &self.admin.archiver {
-            archiver.check_before_stop().await;
-        }
-    }
-
-    /// Uploads the last writes to the archive, if there is one. Call this once the node accepts no more writes.
-    pub async fn flush_archive(&self) {
-        if let Some(archiver) = &self.admin.archiver {
-            archiver.flush().await;
-        }
-    }
-
     async fn record_cluster_departure(&self) -> Result<Event, StartError> {
-        self.joining.context.with_identity(|identity| identity.mark_as_left_cluster()).await?;
+        self.context.with_identity(|identity| identity.mark_as_left_cluster()).await?;
         Ok(Event::Removed)
     }
 
@@ -360,8 +361,9 @@ impl NodeParts {
         let healer = &self.admin.healer;
         let ring_failure = healer.withhold_while_files_deleted(self.ring.ring.wait_for_storage_failure());
         let raft_failure = healer.withhold_while_files_deleted(self.replication.wait_for_failure());
+        let joining = self.joining.as_ref().map(|joining| healer.withhold_while_files_deleted(joining.run()));
         tokio::select! {
-            joined = healer.withhold_while_files_deleted(self.joining.run()) => joined.map(|()| Event::Restored),
+            Some(joined) = OptionFuture::from(joining) => joined.map(|()| Event::Restored),
             never = background => never,
             error = healer.watch_for_deleted_files() => Err(error.into()),
             cause = healer.run() => Ok(Event::RebuildPermitted(cause)),
@@ -370,9 +372,9 @@ impl NodeParts {
                 true => Ok(Event::DiskRecovered),
                 false => Err(StartError::RingFailed(failure.error.clone())),
             },
-            error = raft_failure => match self.joining.storage.state().ran_out_of_space() {
+            error = raft_failure => match self.admin.storage.state().ran_out_of_space() {
                 true => Ok(Event::DiskRecovered),
-                false => Err(StartError::RaftFailed(error).with_known_corruption(&self.joining.storage)),
+                false => Err(StartError::RaftFailed(error).with_known_corruption(&self.admin.storage)),
             },
         }
     }
@@ -410,7 +412,7 @@ mod tests {
         let dir = LockedDir::lock_without_anchor(&flags.data_dir).unwrap();
         let data = DataDir::open(&flags, &dir, &options).unwrap();
         let sockets = port::bind(flags.peer).await.unwrap();
-        NodeParts::start(&flags, data, sockets, flags.http.address, None, None).await.unwrap()
+        NodeParts::start(&flags, data, Some(sockets), flags.http.address, None, None).await.unwrap()
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -421,7 +423,7 @@ mod tests {
         let has_caught_up = || parts.admin.run_readiness_checks()["replica"].ok;
         assert!(matches!(get().await, Err(ReadError::NotReady(_))));
         assert!(!has_caught_up());
-        parts.joining.storage.set_cluster_id(Uuid::from_u128(7)).unwrap();
+        parts.admin.storage.set_cluster_id(Uuid::from_u128(7)).unwrap();
         parts.replication.bootstrap_cluster().await.unwrap();
         let caught_up = async {
             while !has_caught_up() {

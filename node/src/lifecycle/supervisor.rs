@@ -16,6 +16,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::OptionFuture;
 use log::{error, info, warn};
 use muster_client::http::{Credentials, Source};
 use muster_common::data_dir::LockedDir;
@@ -31,10 +32,12 @@ use super::StartError;
 use super::parts::{DataDir, Event, NodeParts, RebuildCause};
 use super::rebuild::Applicant;
 use crate::flags::Flags;
+use crate::members::context::Mode;
 use crate::members::discovery::Discovery;
 use crate::members::peer_keys::PeerKeys;
 use crate::offline::recovery;
 use crate::peers::port;
+use crate::service::archiver::Archiver;
 use crate::service::events;
 use crate::service::readiness::{WaitKind, Waiting};
 
@@ -170,24 +173,26 @@ impl<P: ClientPort> Supervisor<P> {
         logging::set_node_id(data.identity.id());
         logging::set_cluster_id(data.storage.cluster_id());
         self.refuse_security_downgrade()?;
-        if data.identity.is_isolated() {
-            info!(
-                "this node serves an isolated copy of a backup, and ignores --registry-address, --join and --archive"
-            );
-            self.flags.registry_address.clear();
-            self.flags.join.clear();
-            self.flags.archive.location = None;
-        }
 
         let starting = WaitKind::Starting.because("finding this node's address, and replaying the log");
         let http_at = self.port.stand_by(starting).await?;
-        let peer_at = with_saved_port(self.flags.peer, || data.identity.ports().1);
-        let sockets = port::bind(peer_at).await.map_err(StartError::from_bind(peer_at, "--peer"))?;
-        let peer_at = sockets.1.local_addr()?;
-        data.identity.set_ports(http_at.port(), peer_at.port())?;
+        let (sockets, peer_at, discovery) = match data.mode {
+            Mode::Isolated => {
+                info!(
+                    "this node serves an isolated copy, and ignores --peer, --registry-address, --join and --archive"
+                );
+                (None, None, None)
+            }
+            Mode::New | Mode::Rejoining | Mode::Restored(_) | Mode::Member => {
+                let peer_at = with_saved_port(self.flags.peer, || data.identity.ports().1);
+                let sockets = port::bind(peer_at).await.map_err(StartError::from_bind(peer_at, "--peer"))?;
+                let peer_at = sockets.1.local_addr()?;
+                (Some(sockets), Some(peer_at), self.start_discovery(&data, http_at, peer_at)?)
+            }
+        };
+        data.identity.set_ports(http_at.port(), peer_at.map(|at| at.port()))?;
 
         let storage = data.storage.clone();
-        let discovery = self.start_discovery(&data, http_at, peer_at)?;
         let starting = NodeParts::start(&self.flags, data, sockets, http_at, discovery, self.peer_keys.clone());
         let parts = match self.stop_requests.unless_stopped(starting).await {
             None => return Ok(Event::Stopped),
@@ -219,7 +224,7 @@ impl<P: ClientPort> Supervisor<P> {
         }
         if !leaves_cluster {
             info!(event = "shutdown"; "received {signal}, shutting down (send it again to exit immediately)");
-            parts.check_archive().await;
+            OptionFuture::from(parts.admin.archiver.as_ref().map(Archiver::check_before_stop)).await;
             return Ok(Event::Stopped);
         }
         info!(
@@ -244,7 +249,7 @@ impl<P: ClientPort> Supervisor<P> {
                 let _: Result<_, _> = self.port.stand_by(WaitKind::Starting.because("the node is restarting")).await;
             }
             parts.keyspace.wait_for_lock_cleanups().await;
-            match (parts.discovery(), end) {
+            match (&parts.context.discovery, end) {
                 (Some(discovery), Ok(Event::Removed)) => discovery.stop_and_deregister().await,
                 (Some(discovery), _) => discovery.stop().await,
                 (None, _) => {}
@@ -262,7 +267,7 @@ impl<P: ClientPort> Supervisor<P> {
             }
             // After any other end, this node's data may be wrong or outdated.
             if matches!(end, Ok(Event::Stopped | Event::Removed)) {
-                parts.flush_archive().await;
+                OptionFuture::from(parts.admin.archiver.as_ref().map(Archiver::flush)).await;
                 events::flush().await;
             }
         };
@@ -368,7 +373,10 @@ impl<P: ClientPort> Supervisor<P> {
         credentials
     }
 
-    fn log_start(&self, parts: &NodeParts, http_at: SocketAddr, peer_at: SocketAddr) {
+    fn log_start(&self, parts: &NodeParts, http_at: SocketAddr, peer_at: Option<SocketAddr>) {
+        info!(event = "started"; "this node started, with release {}", env!("CARGO_PKG_VERSION"));
+        let ready = format!("ready: {} ({}) serves clients on {http_at}", self.flags.name, parts.id);
+        let Some(peer_at) = peer_at else { return info!(event = "ready", address:% = http_at; "{ready}") };
         let keys = self.peer_keys.as_ref().map(PeerKeys::current).unwrap_or_default();
         if keys.has_no_keys() && !peer_at.ip().is_loopback() {
             warn!(
@@ -382,15 +390,9 @@ impl<P: ClientPort> Supervisor<P> {
                 "peers without a key are accepted at {peer_at} until `plain` is removed from the keyring"
             );
         }
-        info!(event = "started"; "this node started, with release {}", env!("CARGO_PKG_VERSION"));
         let has_cluster = parts.replication.view.cluster_id().is_some();
         let state = if has_cluster { "" } else { " (but it has not joined a cluster yet)" };
-        info!(
-            event = "ready", address:% = http_at;
-            "ready: {} ({}) serves clients on {http_at} and peers on {peer_at}{state}",
-            self.flags.name,
-            parts.id
-        );
+        info!(event = "ready", address:% = http_at; "{ready} and peers on {peer_at}{state}");
     }
 }
 

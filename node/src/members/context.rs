@@ -21,11 +21,31 @@ pub struct NodeContext {
     pub(crate) discovery: Option<Discovery>,
     /// The source of the keys that encrypt peer traffic: the file given by `--secret` or `--keys-file`.
     pub(crate) peer_keys: Option<PeerKeys>,
-    /// The data from `muster restore`, if this node started with such data and without a cluster.
-    pub(crate) restored: Option<RestoredData>,
+    pub(crate) mode: Mode,
+}
+
+/// How a node runs, which decides its parts. The supervisor derives it at each start or restart.
+///
+/// The first three modes search for a cluster. They have all parts of a member, so an admission needs no restart.
+/// `--replica` applies in every mode.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Mode {
+    /// The node has never had a cluster.
+    New,
+    /// The node has quarantined the data of a cluster, which may be newer than any archive.
+    Rejoining,
+    /// The node has data from `muster restore`.
+    Restored(RestoredData),
+    Member,
+    /// The node serves a copy from `restore --isolated`, without a peer port, registries, seeds or an archive.
+    Isolated,
 }
 
 impl NodeContext {
+    pub(crate) fn restored(&self) -> Option<&RestoredData> {
+        if let Mode::Restored(restored) = &self.mode { Some(restored) } else { None }
+    }
+
     /// Returns the current keys from `--secret` or `--keys-file`.
     pub(crate) fn secrets(&self) -> Keyring {
         self.peer_keys.as_ref().map(PeerKeys::current).unwrap_or_default()
@@ -41,6 +61,9 @@ impl NodeContext {
 
     /// Returns the seed addresses: the members saved by the last run, `--join`, and the seeds from the registries.
     pub(crate) async fn seed_addresses(&self) -> Vec<String> {
+        if self.mode == Mode::Isolated {
+            return Vec::new();
+        }
         let mut seeds: BTreeSet<String> = self.saved_peer_addresses().await.into_iter().collect();
         seeds.extend(self.flags.join.iter().cloned());
         if let Some(discovery) = &self.discovery {

@@ -16,6 +16,7 @@ use uuid::Uuid;
 use super::address::{OwnAddress, ResolveError};
 use super::context::NodeContext;
 use super::member_list::{MemberList, NodeMetadata, Phase};
+use crate::peers::port;
 use crate::tasks;
 
 /// Why gossip cannot start.
@@ -59,10 +60,13 @@ impl Gossip {
     pub async fn start(
         context: &NodeContext,
         cluster_id: Option<Uuid>,
-        (udp, tcp): (UdpSocket, TcpListener),
+        sockets: Option<(UdpSocket, TcpListener)>,
         http_at: SocketAddr,
     ) -> Result<(Self, mpsc::Receiver<IncomingStream>), GossipError> {
-        let peer_at = tcp.local_addr()?;
+        let peer_at = match &sockets {
+            Some((_, tcp)) => tcp.local_addr()?,
+            None => SocketAddr::new(http_at.ip(), port::CLOSED.port()),
+        };
         let own_address = context.determine_own_address(peer_at.ip()).await?;
         let external = context.saved_external_host(own_address.host).await;
         context.publish_and_save_address(own_address, external).await;
@@ -78,7 +82,7 @@ impl Gossip {
             phase: if is_new { Phase::Joining } else { Phase::Serving },
             has_users: false,
             holds_version: flags.hold_version,
-            restore: match &context.restored {
+            restore: match context.restored() {
                 Some(restored) => Some(restored.id),
                 // If this node has bootstrapped its cluster from a backup, publish the restore id from the identity
                 // file. Other restored nodes need that id to join, even before the new cluster has applied its first
@@ -103,7 +107,10 @@ impl Gossip {
         if let Some(file) = &context.peer_keys {
             options.keys = file.current();
         }
-        let (cluster, incoming) = Cluster::start(options, udp, tcp).await?;
+        let (cluster, incoming) = match sockets {
+            Some((udp, tcp)) => Cluster::start(options, udp, tcp).await?,
+            None => Cluster::start_without_port(options).await?,
+        };
         if let Some(file) = context.peer_keys.clone() {
             tasks::spawn(file.apply_key_changes_to_gossip(cluster.clone()));
         }

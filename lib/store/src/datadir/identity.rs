@@ -239,10 +239,10 @@ impl Identity {
     }
 
     /// Saves the ports in use.
-    pub fn set_ports(&mut self, http: u16, peer: u16) -> Result<(), IdentityError> {
+    pub fn set_ports(&mut self, http: u16, peer: Option<u16>) -> Result<(), IdentityError> {
         self.update_and_save(|content| {
             content.http_port = Some(http);
-            content.peer_port = Some(peer);
+            content.peer_port = peer;
         })
     }
 
@@ -297,16 +297,16 @@ impl Identity {
 
     /// Whether this node must join a cluster instead of bootstrapping, because its quarantined data belonged to a
     /// cluster.
-    pub fn must_rejoin_cluster(&self) -> bool {
+    pub(super) fn must_rejoin_cluster(&self) -> bool {
         self.content.joins
     }
 
     /// Whether the data comes from `muster restore --isolated`.
-    pub fn is_isolated(&self) -> bool {
+    pub(super) fn is_isolated(&self) -> bool {
         self.content.is_isolated
     }
 
-    /// Records that this node must ignore its registries and seeds.
+    /// Records that this node must have no contact with other nodes.
     pub fn set_isolated(&mut self) -> Result<(), IdentityError> {
         self.update_and_save(|content| content.is_isolated = true)
     }
@@ -402,7 +402,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mut first = Identity::open(dir.path(), false).unwrap();
         let cluster = Uuid::new_v4();
-        first.set_ports(1, 2).unwrap();
+        first.set_ports(1, Some(2)).unwrap();
         first.set_hosts([10, 0, 0, 1].into(), None).unwrap();
         first.set_bootstrap_claim(Some(cluster)).unwrap();
         first.set_peer_addresses(vec!["10.0.0.2:8051".into()]).unwrap();
@@ -419,7 +419,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mut first = Identity::open(dir.path(), false).unwrap();
         first.set_cluster_name("muster").unwrap();
-        first.set_ports(1, 2).unwrap();
+        first.set_ports(1, Some(2)).unwrap();
         first.set_peer_addresses(vec!["10.0.0.2:8051".into()]).unwrap();
         first.mark_as_left_cluster().unwrap();
         let id = Uuid::new_v4();

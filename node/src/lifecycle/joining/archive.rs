@@ -23,6 +23,7 @@ use uuid::Uuid;
 use super::ClusterJoiner;
 use super::decision::{ArchiveState, AutoRestore};
 use crate::archive::{ArchiveError, Bucket, Catalog, HEARTBEAT_INTERVAL, REQUIRED_SILENCE, Target, UploadId};
+use crate::members::context::Mode;
 use crate::offline::restore::{self, ArchivePlan, RestoreError};
 use crate::service::readiness::WaitKind;
 
@@ -59,7 +60,7 @@ impl<'a> ArchiveWatcher<'a> {
     /// Returns `None` if the node has no archive, is not empty, or is a read replica.
     pub(super) fn new(joiner: &'a ClusterJoiner) -> Option<Self> {
         let location = joiner.context.flags.archive.location.clone()?;
-        if joiner.storage.cluster_id().is_some() || joiner.context.restored.is_some() || joiner.context.flags.replica {
+        if !matches!(joiner.context.mode, Mode::New | Mode::Rejoining) || joiner.context.flags.replica {
             return None;
         }
         let now = Instant::now();

@@ -53,7 +53,7 @@ impl ClusterJoiner {
         };
         let dir = &self.context.flags.data_dir;
         let failed = |cause| StartError::Restored { dir: dir.clone(), cause };
-        match (outcome, &self.context.restored) {
+        match (outcome, self.context.restored()) {
             (Outcome::RestoredArchive, _) => return Ok(()),
             (Outcome::Bootstraps(id), Some(restored)) => {
                 info!(

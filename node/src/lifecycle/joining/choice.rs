@@ -21,6 +21,7 @@ use uuid::Uuid;
 
 use super::ClusterJoiner;
 use super::obstacles::ProbedNode;
+use crate::members::context::Mode;
 use crate::members::discovery::{Advice, ClusterStatus, Discovery, DiscoveryState};
 
 /// How often the seeds are asked again if neither gossip nor a registry has news.
@@ -81,8 +82,8 @@ impl ClusterJoiner {
     }
 
     async fn choose_by_peers(&self) -> Choice {
-        let (was_member, former, candidate) =
-            self.context.with_identity(|it| (it.must_rejoin_cluster(), it.former_cluster(), it.bootstrap_vote())).await;
+        let was_member = self.context.mode == Mode::Rejoining;
+        let (former, candidate) = self.context.with_identity(|it| (it.former_cluster(), it.bootstrap_vote())).await;
         let mut remembered = if was_member { self.context.saved_peer_addresses().await } else { Vec::new() };
         remembered.extend(self.addresses_in_clusters(former.as_slice()));
         let (mut nodes, remembered) =

@@ -58,7 +58,7 @@ async fn serve_peer_connection(services: PeerServices, from: Uuid, kind: u8, mut
     if kind == ADDRESS_STREAM {
         return address_check::send_report(&gossip, &context, stream).await;
     }
-    let is_restored = context.restored.is_some();
+    let is_restored = context.restored().is_some();
     let why_refused = |member_list: &MemberList| {
         replication.view.outdated_release_message(from, &member_list.members.get(&from)?.metadata)
     };

@@ -15,6 +15,7 @@ use super::decision::{ArchiveState, Nomination, Observations, Origin, WaitReason
 use super::election::{BootstrapElection, ElectionStep};
 use super::obstacles::{Obstacle, RestoreConflict};
 use crate::lifecycle::StartError;
+use crate::members::context::Mode;
 use crate::members::discovery::{Advice, DiscoveryState};
 use crate::members::member_list::{BootstrapVote, MemberList};
 use crate::tasks::join_all;
@@ -61,10 +62,10 @@ impl<'a> Observer<'a> {
     /// Fails if `--join` leads only to this node.
     pub(super) async fn observe(&mut self) -> Result<(Origin, Observations), StartError> {
         let ClusterJoiner { context, gossip, .. } = self.joiner;
-        let (claim, supports, was_member) =
-            context.with_identity(|it| (it.bootstrap_claim(), it.bootstrap_vote(), it.must_rejoin_cluster())).await;
+        let (claim, supports) = context.with_identity(|it| (it.bootstrap_claim(), it.bootstrap_vote())).await;
+        let was_member = context.mode == Mode::Rejoining;
         let registries = context.discovery.as_ref().map(|discovery| discovery.subscribe_state().borrow().clone());
-        let origin = match (context.restored.is_some(), was_member) {
+        let origin = match (context.restored().is_some(), was_member) {
             (true, _) => Origin::Restored,
             (false, false) => Origin::New,
             (false, true) if registries.as_ref().is_some_and(|state| state.is_record_deleted) => Origin::Abandoned,

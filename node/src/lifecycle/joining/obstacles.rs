@@ -78,7 +78,7 @@ impl ClusterJoiner {
     /// Returns the most important obstacle that gossip or the nodes in `contacts` reveal.
     pub(super) fn find_obstacle(&self, contacts: &[ProbedNode]) -> Option<Obstacle> {
         let list = self.gossip.members.borrow().clone();
-        if let Some(own) = &self.context.restored
+        if let Some(own) = self.context.restored()
             && let Some(conflict) = detect_restore_conflict(self.gossip.cluster.id(), own, &list, contacts)
         {
             return Some(Obstacle::Conflict(conflict));
@@ -102,7 +102,7 @@ impl ClusterJoiner {
         }
         let mut live = list.members.values().filter(|member| member.state.is_live());
         let restored = live.find(|member| member.metadata.restore_id_if_not_joined().is_some())?;
-        self.context.restored.is_none().then(|| Obstacle::RestoredPeer(restored.metadata.name.clone()))
+        self.context.restored().is_none().then(|| Obstacle::RestoredPeer(restored.metadata.name.clone()))
     }
 
     /// Returns the responding nodes that concern this node: those in `--join` or in a registry, and the members of the
@@ -111,7 +111,7 @@ impl ClusterJoiner {
         let context = &self.context;
         let former = context.with_identity(|identity| identity.former_cluster()).await;
         let mut clusters = Vec::from_iter([self.awaited_cluster(), former, archived].into_iter().flatten());
-        clusters.extend(context.restored.iter().flat_map(|restored| &restored.predecessors));
+        clusters.extend(context.restored().into_iter().flat_map(|restored| &restored.predecessors));
         let registered =
             Vec::from_iter(context.discovery.iter().flat_map(|it| it.subscribe_state().borrow().seeds.clone()));
 

@@ -177,7 +177,9 @@ pub fn run_restore_command(how: &Restore, flags: &Flags) -> Result<String, Resto
         restore_into_data_dir(how, flags, file, |_| Ok(opened))?
     };
     let next = match how.isolated {
-        true => format!("Start a node with --data-dir {} and free ports. It contacts no other node.", dir.display()),
+        true => {
+            format!("Start a node with --data-dir {} and a free --http port. It opens no peer port.", dir.display())
+        }
         false => "Start all nodes with their usual flags, after the old cluster has stopped. On each node, either \
                   run the same restore first or use an empty data directory."
             .to_owned(),

@@ -37,6 +37,7 @@ use tokio::time::{Instant, sleep, timeout};
 pub(crate) use self::status::collect_metrics;
 use self::status::{Progress, Task};
 use crate::archive::{ArchiveError, Bucket, HEARTBEAT_INTERVAL, RestorePoint, Timeline, UploadId};
+use crate::flags::ArchiveLocation;
 use crate::members::context::NodeContext;
 use crate::raft::{ClusterView, Replication};
 use crate::service::kv::Keyspace;
@@ -77,28 +78,28 @@ pub(crate) struct Archiver {
 }
 
 impl Archiver {
-    /// Returns `None` if the node runs without `--archive`.
     pub(crate) fn new(
-        context: NodeContext,
-        replication: Arc<Replication>,
-        keyspace: Arc<Keyspace>,
-        ring: Arc<Ring>,
-        storage: Arc<Storage>,
-    ) -> Option<Self> {
-        Some(Self {
-            bucket: Bucket::new(context.flags.archive.location.clone()?),
+        location: ArchiveLocation,
+        context: &NodeContext,
+        replication: &Arc<Replication>,
+        keyspace: &Arc<Keyspace>,
+        ring: &Arc<Ring>,
+        storage: &Arc<Storage>,
+    ) -> Self {
+        Self {
+            bucket: Bucket::new(location),
             view: replication.view.clone(),
-            context,
-            replication,
-            keyspace,
-            ring,
-            storage,
+            context: context.clone(),
+            replication: replication.clone(),
+            keyspace: keyspace.clone(),
+            ring: ring.clone(),
+            storage: storage.clone(),
             progress: Mutex::default(),
             has_led: AtomicBool::new(false),
             last_manifest: Mutex::default(),
             heartbeat_requested: Notify::new(),
             heartbeat_finished: Notify::new(),
-        })
+        }
     }
 
     pub(crate) async fn run(&self) -> Infallible {

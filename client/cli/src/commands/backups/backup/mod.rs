@@ -105,7 +105,7 @@ pub(crate) struct Restore {
     without_ring: bool,
 
     /// Restore a copy for inspection, which can run next to the real cluster. A node that starts on this copy ignores
-    /// --registry-address, --join and --archive
+    /// --peer, --registry-address, --join and --archive
     #[arg(long)]
     isolated: bool,
 
