@@ -1,5 +1,6 @@
 //! The options with which a data directory is opened.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::disk::DISK_RESERVE_BYTES;
@@ -20,7 +21,13 @@ pub struct StorageOptions {
     pub reserve_bytes: u64,
     /// The sizes at which the store changes its behavior.
     pub thresholds: &'static Thresholds,
+    /// An open [`Storage`](crate::storage::Storage) sets this for its parts.
+    pub reservation: Reservation,
 }
+
+/// Keeps this process from reusing a data directory. Each log and engine holds it until its files are closed, which can
+/// be long after the storage was dropped if a read hangs.
+pub type Reservation = Option<Arc<tokio::sync::OwnedMutexGuard<()>>>;
 
 impl Default for StorageOptions {
     fn default() -> Self {
@@ -31,6 +38,7 @@ impl Default for StorageOptions {
             segment_bytes: 16 << 20,
             reserve_bytes: DISK_RESERVE_BYTES,
             thresholds: if cfg!(simulated) { &Thresholds::SIMULATED } else { &Thresholds::PRODUCTION },
+            reservation: None,
         }
     }
 }
@@ -202,6 +210,12 @@ impl StorageOptions {
 
     /// Returns the options of the unit tests.
     pub(crate) fn small() -> Self {
-        Self { cache_bytes: 1 << 20, segment_bytes: 64 << 10, reserve_bytes: 0, thresholds: &Thresholds::SMALL }
+        Self {
+            cache_bytes: 1 << 20,
+            segment_bytes: 64 << 10,
+            reserve_bytes: 0,
+            thresholds: &Thresholds::SMALL,
+            reservation: None,
+        }
     }
 }

@@ -72,6 +72,12 @@ pub enum StartError {
     /// The path of the data directory has come to lead elsewhere.
     #[error(transparent)]
     Displaced(#[from] DirDisplaced),
+    /// The storage of the previous run has not been closed.
+    #[error(
+        "stopped: this node must restart, but cannot close its files in {0}, probably because a read or write hangs; \
+         check this disk, then start the node again"
+    )]
+    StillOpen(PathBuf),
     /// Raft cannot be started.
     #[error(transparent)]
     Replication(#[from] raft::StartError),

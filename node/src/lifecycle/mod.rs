@@ -41,8 +41,7 @@ use crate::signals::{install_stop_signals, wait_for_stop_signal};
 const MAX_STOP_REQUESTS: usize = 4;
 /// How long shutdown waits for the runtime's threads. The timeout only expires if the disk hangs.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long an in-process restart waits for the old runtime's threads. This is longer than [`STOP_TIMEOUT`], because no
-/// old thread may still be using the data directory afterwards.
+/// How long an in-process restart waits for the old runtime's threads. The supervisor then waits for the storage.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long an idle blocking thread lives. tokio wakes these threads in turn, so with its default of 10 s, a few tasks
 /// per second would keep all threads of the largest burst alive, together with their heaps.

@@ -43,6 +43,8 @@ use crate::service::readiness::{WaitKind, Waiting};
 
 /// How long a stopping node waits for gossip to spread its leave message. Containers get one second to stop.
 const LEAVE_TIMEOUT: Duration = Duration::from_millis(400);
+/// How long a restart waits for the previous run to close its files. Linux gives up on a disk request after this time.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The port on which clients and probes reach the node.
 pub trait ClientPort {
@@ -144,6 +146,12 @@ impl<P: ClientPort> Supervisor<P> {
 
     async fn handle_event(&mut self, dir: &LockedDir, event: Event, command: Command) -> Result<Event, StartError> {
         let failed = |cause| StartError::Quarantine { dir: dir.path().to_owned(), cause };
+        // A node that was removed never opens its files again.
+        if command != Command::Removed {
+            let closed = tokio::time::timeout(CLOSE_TIMEOUT, dir.wait_until_unreserved());
+            let Some(closed) = self.stop_requests.unless_stopped(closed).await else { return Ok(Event::Stopped) };
+            closed.map_err(|_| StartError::StillOpen(dir.path().to_owned()))?;
+        }
         let (_, action) = command.admit(dir.path())?;
         match (action, event) {
             (Action::Proceed, _) => {}
@@ -422,4 +430,53 @@ pub(super) fn with_saved_port(mut address: SocketAddr, saved: impl FnOnce() -> O
         address.set_port(saved().unwrap_or(0));
     }
     address
+}
+
+#[cfg(test)]
+mod tests {
+    use muster_store::datadir::state::DirState;
+
+    use super::*;
+    use crate::flags;
+    use crate::service::healer::rebuild::DiskFault;
+
+    /// Ends the run once the data is open.
+    struct NoPort;
+
+    impl ClientPort for NoPort {
+        async fn stand_by(&mut self, _: Waiting) -> Result<SocketAddr, StartError> {
+            Err(std::io::Error::other("no port").into())
+        }
+
+        async fn serve(&mut self, _: &Arc<NodeParts>) -> Result<(), StartError> {
+            Ok(())
+        }
+
+        fn begin_draining(&mut self) {}
+
+        async fn close(&mut self) {}
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_rebuild_moves_no_file_while_a_read_of_the_old_storage_hangs() {
+        let root = tempfile::tempdir().unwrap();
+        let flags = flags::try_parse(["muster-node".into(), "--data-dir".into(), root.path().into()]).unwrap();
+        let options = StorageOptions { segment_bytes: 1 << 20, reserve_bytes: 0, ..StorageOptions::default() };
+        let mut supervisor = Supervisor::new(flags, options.clone(), None, NoPort, mpsc::channel(1).1);
+        let dir = supervisor.lock_data_dir(Command::Start { requires_data: false, leaves_on_stop: false }).unwrap();
+        let read = Storage::open_locked(&dir, &options).unwrap().state().reader().unwrap();
+        let cause = RebuildCause { fault: DiskFault::Corrupt, reason: String::new(), is_ring_lost: false };
+
+        let end = supervisor.run_once(Event::RebuildPermitted(cause.clone())).await;
+        assert!(matches!(end, Err(StartError::StillOpen(_))), "{end:?}");
+        assert_eq!(DirState::inspect(root.path()).unwrap(), DirState::Unjoined);
+
+        let finish_read = async {
+            tokio::time::sleep(CLOSE_TIMEOUT / 2).await;
+            drop(read);
+        };
+        let (end, ()) = tokio::join!(supervisor.run_once(Event::RebuildPermitted(cause)), finish_read);
+        assert!(matches!(end, Err(StartError::System(_))), "{end:?}");
+        assert_eq!(DirState::inspect(root.path()).unwrap(), DirState::Rejoining);
+    }
 }

@@ -107,6 +107,11 @@ impl LockedDir {
         self.0.in_use.clone().try_lock_owned().ok()
     }
 
+    /// Waits until no guard from [`Self::try_reserve`] exists.
+    pub async fn wait_until_unreserved(&self) {
+        drop(self.0.in_use.lock().await);
+    }
+
     /// Returns whether the directory itself was deleted. Blocks.
     pub fn is_deleted(&self) -> bool {
         let locks = self.0.locks.lock();

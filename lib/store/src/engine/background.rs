@@ -23,7 +23,7 @@ use crate::error::{ASK_DOCTOR, StateError};
 use crate::event_log::EventLog;
 use crate::files::media;
 use crate::model::Position;
-use crate::options::Thresholds;
+use crate::options::{Reservation, Thresholds};
 use crate::rows::{KEY, RING_RECORD};
 use crate::threads::{Condvar, Mutex};
 use crate::values::ValueLog;
@@ -92,6 +92,8 @@ pub(super) struct EngineShared {
     /// Set when a write fails because the disk is full.
     pub(super) ran_out_of_space: AtomicBool,
     pub(super) has_misordered_tables: AtomicBool,
+    /// Declared last, so that it is released after the files are closed.
+    pub(super) _reservation: Reservation,
 }
 
 /// A point in the sequence of committed batches: the number of batches so far, and the log position of the last one.

@@ -159,6 +159,7 @@ impl Engine {
             thresholds,
             ran_out_of_space: AtomicBool::new(false),
             has_misordered_tables: AtomicBool::new(false),
+            _reservation: options.reservation.clone(),
         });
         Ok(Self { shared, threads: Vec::new() })
     }

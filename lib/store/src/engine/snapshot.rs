@@ -18,10 +18,11 @@ use crate::values::ValueLogView;
 /// A point-in-time view of the engine. It returns rows as they are stored, so large rows are stubs.
 #[derive(Clone)]
 pub(crate) struct Snapshot {
-    pub(super) shared: Arc<EngineShared>,
     pub(super) view: View,
     /// The value log files that the stubs point into.
     pub(crate) values: ValueLogView,
+    /// Declared last, because it keeps the directory reserved while the other fields delete their obsolete files.
+    pub(super) shared: Arc<EngineShared>,
 }
 
 impl Snapshot {

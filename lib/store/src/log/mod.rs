@@ -37,6 +37,7 @@ use crate::corruption::CorruptionMarks;
 use crate::disk::{DiskMonitor, DiskSpace, DiskState, DiskUser};
 use crate::files::{Access, OpenError, create_dir_durably, path_exists};
 use crate::model::Position;
+use crate::options::Reservation;
 
 mod control;
 // The driver provides the log's threads and file hooks. The simulation substitutes its own driver.
@@ -131,6 +132,7 @@ pub struct Log {
     dir: PathBuf,
     corruption: Arc<CorruptionMarks>,
     threads: Vec<JoinHandle<()>>,
+    pub(crate) reservation: Reservation,
 }
 
 #[derive(Debug)]
@@ -232,7 +234,7 @@ impl Log {
         let writer = Writer::new(shared.clone(), corruption.clone(), control, watermarks, recovered.checksum);
         let threads =
             driver::start_writer(&shared, writer).map_err(|error| OpenError::io("start a thread for", dir, error))?;
-        Ok(Self { shared, dir: dir.to_owned(), corruption, threads })
+        Ok(Self { shared, dir: dir.to_owned(), corruption, threads, reservation: None })
     }
 
     /// Appends entries. They can be read when this returns, and are on disk when `done` is called.

@@ -23,7 +23,7 @@ use crate::engine::{Engine, foreign, precheck};
 use crate::error::StateError;
 use crate::files::{Access, OpenError, create_dir_durably, lock_dir, media, path_exists, replace_atomically, sync_dir};
 use crate::model::ReadError;
-use crate::options::StorageOptions;
+use crate::options::{Reservation, StorageOptions};
 use crate::rows::{APPLIED, AppliedState, DROPPED, parse_applied_state};
 use crate::threads::detach;
 
@@ -39,6 +39,7 @@ pub(crate) struct Generation {
     delete_on_drop: AtomicBool,
     /// Held until the engine is closed, because `lsm-tree` does not lock its directory itself.
     _lock: File,
+    reservation: Reservation,
 }
 
 impl Generation {
@@ -98,6 +99,7 @@ impl Generation {
             is_dropped,
             delete_on_drop: AtomicBool::new(false),
             _lock: lock,
+            reservation: options.reservation.clone(),
         })
     }
 
@@ -282,10 +284,11 @@ impl Drop for Generation {
     fn drop(&mut self) {
         let engine = self.engine.take();
         if self.delete_on_drop.load(Ordering::SeqCst) {
-            let dir = self.dir.clone();
+            let (dir, reservation) = (self.dir.clone(), self.reservation.clone());
             // Close and delete in the background, because both are slow, and the thread that drops the last reference
             // may be serving a read.
             detach(move || {
+                let _reservation = reservation;
                 drop(engine);
                 if let Err(error) = remove_generation_dir(&dir) {
                     log::warn!(

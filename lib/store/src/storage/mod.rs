@@ -11,14 +11,14 @@ use muster_common::data_dir::LockedDir;
 use muster_common::paths::shown;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
-use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard, SetOnce, mpsc, watch};
+use tokio::sync::{Mutex as AsyncMutex, SetOnce, mpsc, watch};
 use uuid::Uuid;
 
 use crate::disk::{DiskSpace, DiskState};
 use crate::files::{OpenError, create_dir_durably, path_exists, sync_dir};
 use crate::integrity::offline::check_state_covers_purged_entries;
 use crate::integrity::salvage;
-use crate::options::StorageOptions;
+use crate::options::{Reservation, StorageOptions};
 
 mod canary;
 mod deleted;
@@ -67,7 +67,7 @@ pub struct Storage {
     repair_sender: mpsc::Sender<RepairRequest>,
     repair_requests: AsyncMutex<mpsc::Receiver<RepairRequest>>,
     lock: LockedDir,
-    _reservation: OwnedMutexGuard<()>,
+    _reservation: Reservation,
 }
 
 /// Metrics of the data directory and its disk.
@@ -107,6 +107,7 @@ impl Storage {
     pub fn open_locked(lock: &LockedDir, options: &StorageOptions) -> Result<Self, OpenError> {
         let dir = lock.path();
         let reservation = lock.try_reserve().ok_or_else(|| OpenError::locked(dir))?;
+        let options = &StorageOptions { reservation: Some(Arc::new(reservation)), ..options.clone() };
         let file = read_or_create_format(dir)?;
         let cluster_id = file.cluster_id;
         // A killed process may have left directory entries that are not durable yet. Fsync the directories, because the
@@ -124,7 +125,8 @@ impl Storage {
 
         // Open the log and the state, and check that there is no gap between them.
         let log_options = LogOptions { segment_bytes: options.segment_bytes, reserve_bytes: options.reserve_bytes };
-        let log = salvage::open_log(dir, KeyspaceKind::Kv, |path| Log::open(path, &log_options))?;
+        let mut log = salvage::open_log(dir, KeyspaceKind::Kv, |path| Log::open(path, &log_options))?;
+        log.reservation.clone_from(&options.reservation);
         let format = Arc::new(Format { dir: dir.to_owned(), file: Mutex::new(file) });
         format.upgrade_to_version(ClusterVersion::OLDEST)?;
         let mut state = State::open(&dir.join(STATE), options)?;
@@ -154,7 +156,7 @@ impl Storage {
             cluster_id: watch::Sender::new(cluster_id),
             format,
             lock: lock.clone(),
-            _reservation: reservation,
+            _reservation: options.reservation.clone(),
         };
         this.connect_repair_queue(KeyspaceKind::Kv)?;
         Ok(this)
