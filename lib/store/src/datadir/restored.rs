@@ -22,7 +22,10 @@ use uuid::Uuid;
 
 use super::identity::Identity;
 use super::quarantine;
-use crate::files::layout::{FORMAT, LOADING, LOG, RESTORE_MARKER, RING, Role, STAGED, STATE, entry_names};
+use crate::files::layout::{
+    FORMAT, LOADING, LOG, QUARANTINE_PREFIX, REPLAY, RESTORE_MARKER, RING, Role, STAGED, STATE, WORK_MARKER,
+    entry_names,
+};
 use crate::files::{json_file, remove_path_if_exists, sync_dir};
 use crate::model::backup::RestoreId;
 use crate::options::StorageOptions;
@@ -47,7 +50,16 @@ impl RestoredData {
     /// Unless `dir` holds an earlier restore, keeps nodes from starting there until a restore has succeeded. They would
     /// otherwise bootstrap an empty cluster after a failure.
     pub fn begin_restore(dir: &Path) -> io::Result<()> {
+        check_work_dirs_are_ours(dir)?;
         File::options().append(true).create(true).open(dir.join(RESTORE_MARKER))?.sync_all()?;
+        sync_dir(dir)?;
+        Self::claim_work_dirs(dir)
+    }
+
+    /// Records that the work directories belong to a restore, and may be deleted. Fails if the operator uses their names.
+    pub fn claim_work_dirs(dir: &Path) -> io::Result<()> {
+        check_work_dirs_are_ours(dir)?;
+        File::create(dir.join(WORK_MARKER))?;
         sync_dir(dir)
     }
 
@@ -66,12 +78,21 @@ impl RestoredData {
         remove_path_if_exists(&dir.join(STAGED))?;
         fs::rename(dir.join(LOADING), dir.join(STAGED))?;
         sync_dir(dir)?;
-        self.write_marker_file(dir)
+        self.write_marker_file(dir)?;
+        Self::remove_work_files(dir)
     }
 
     /// Deletes the work files of a restore that has ended.
     pub fn remove_work_files(dir: &Path) -> io::Result<()> {
-        remove_entries(dir, Role::Scratch)
+        if !dir.join(WORK_MARKER).try_exists()? {
+            return Ok(());
+        }
+        remove_entries(dir, Role::Scratch)?;
+        if !dir.join(RESTORE_MARKER).try_exists()? {
+            remove_path_if_exists(&dir.join(STAGED))?;
+        }
+        sync_dir(dir)?;
+        fs::remove_file(dir.join(WORK_MARKER))
     }
 
     /// Writes `self` to the marker file in `dir`, and fsyncs it.
@@ -112,8 +133,10 @@ impl RestoredData {
     /// Deletes the restored data that has not been moved into place, and its description.
     pub fn discard(dir: &Path) -> io::Result<()> {
         Self::remove_work_files(dir)?;
-        remove_path_if_exists(&dir.join(STAGED))?;
-        remove_path_if_exists(&dir.join(RESTORE_MARKER))?;
+        if dir.join(RESTORE_MARKER).try_exists()? {
+            remove_path_if_exists(&dir.join(STAGED))?;
+            fs::remove_file(dir.join(RESTORE_MARKER))?;
+        }
         sync_dir(dir)
     }
 }
@@ -122,6 +145,10 @@ impl RestoredData {
 /// so far. This is safe to repeat after a crash.
 fn move_restored_files_into_place(dir: &Path) -> io::Result<()> {
     let staging = dir.join(STAGED);
+    // A former member that has restored its archive still has its ring files, which may be newer.
+    if staging.join(RING).try_exists()? && dir.join(RING).try_exists()? {
+        fs::rename(dir.join(RING), dir.join(format!("{QUARANTINE_PREFIX}{RING}-{}", Uuid::new_v4())))?;
+    }
     // The format file comes last, because its presence marks a complete data directory.
     for name in [LOG, STATE, RING, FORMAT] {
         if staging.join(name).try_exists()? {
@@ -131,6 +158,17 @@ fn move_restored_files_into_place(dir: &Path) -> io::Result<()> {
     }
     // Until its old name is durably gone, deleting the staging directory might delete a moved file.
     sync_dir(dir).and_then(|()| sync_dir(&staging))
+}
+
+fn check_work_dirs_are_ours(dir: &Path) -> io::Result<()> {
+    // `muster restore` of release 4.2 wrote only the second marker.
+    let is_claimed = dir.join(WORK_MARKER).try_exists()? || dir.join(RESTORE_MARKER).try_exists()?;
+    for name in [REPLAY, LOADING, STAGED] {
+        if !is_claimed && dir.join(name).try_exists()? {
+            return Err(io::Error::other(format!("a restore would delete `{name}` there, so move that away first")));
+        }
+    }
+    Ok(())
 }
 
 fn remove_entries(dir: &Path, role: Role) -> io::Result<()> {

@@ -33,6 +33,8 @@ pub const RECOVERY_MARKER: &str = "recovering";
 pub(crate) const QUARANTINE_MARKER: &str = "setting-aside";
 /// Describes the data in [`STAGED`], or is empty if there is no complete restore.
 pub(crate) const RESTORE_MARKER: &str = "restoring";
+/// Shows that a restore has created [`REPLAY`], [`LOADING`] and [`STAGED`], if they exist.
+pub(crate) const WORK_MARKER: &str = "restore-work";
 /// The directory in which a restore replays an archive.
 pub const REPLAY: &str = "replay";
 /// The directory into which a restore loads its data.
@@ -57,7 +59,7 @@ pub enum Role {
 }
 
 /// The entries of a data directory. `docs/internals/storage.md` describes their formats.
-const ENTRIES: [(&str, Role); 18] = [
+const ENTRIES: [(&str, Role); 19] = [
     (CANARY, Role::Replica),
     (FORMAT, Role::Replica),
     (IDENTITY, Role::Replica),
@@ -75,6 +77,7 @@ const ENTRIES: [(&str, Role); 18] = [
     (LOCK, Role::Control),
     (QUARANTINE_MARKER, Role::Control),
     (RESTORE_MARKER, Role::Control),
+    (WORK_MARKER, Role::Control),
     (STAGED, Role::Control),
 ];
 

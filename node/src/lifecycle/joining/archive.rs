@@ -141,6 +141,7 @@ impl<'a> ArchiveWatcher<'a> {
         let (location, context) = (self.bucket.location.clone(), self.joiner.context.clone());
         let dir = &self.joiner.context.flags.data_dir;
         let failed = |source| RestoreError::DataDir { dir: dir.clone(), source };
+        run_blocking_in_place(|| RestoredData::claim_work_dirs(dir)).map_err(failed)?;
         let node = self.joiner.gossip.cluster.id();
         let loading = world::spawn_blocking(move || {
             let plan = ArchivePlan::after_silence(&location, &context.secrets());
