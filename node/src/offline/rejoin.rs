@@ -7,8 +7,7 @@ use muster_common::data_dir::{IoCause, LockedDir};
 use muster_store::datadir::identity::Identity;
 use muster_store::datadir::quarantine;
 use muster_store::datadir::state::{Action, Command, DirError, DirState};
-use muster_store::options::StorageOptions;
-use muster_store::storage::Storage;
+use muster_store::storage::StoppedReplica;
 
 use crate::raft::offline;
 
@@ -54,7 +53,7 @@ pub fn run_rejoin_command(dir: &Path, even_if_only_copy: bool) -> Result<String,
 /// Whether the disk shows that another node has a copy of the data.
 fn has_other_voters(dir: &LockedDir) -> bool {
     let Ok((identity, _)) = Identity::read(dir.path()) else { return false };
-    let storage = Storage::open_locked(dir, &StorageOptions::default());
+    let storage = StoppedReplica::read(dir.path());
     match storage.ok().and_then(|storage| offline::read_disk_contents(&storage).ok()) {
         Some(contents) => !contents.voters.keys().eq([&identity.id()]),
         None => identity.knows_other_voters(),

@@ -15,8 +15,8 @@ use std::io;
 use muster_store::integrity::salvage::wait_until_durable;
 use muster_store::log::Record;
 use muster_store::model::{ClusterOperation, Command, Operation, Position, Write, settings};
-use muster_store::state::StateEntry;
-use muster_store::storage::Storage;
+use muster_store::state::{StateEntry, StateSummary};
+use muster_store::storage::{StoppedReplica, Storage};
 use uuid::Uuid;
 
 use super::store::state_machine::to_state_entry;
@@ -25,9 +25,6 @@ use super::types::{Batch, Entry, Membership, Node, NodeId, Payload, StoredMember
 /// How many revisions a recovery skips: as many as a cluster assigns in eight hours at full speed. Lost writes may have
 /// used some of these revisions, and a revision must never identify two different writes.
 pub const SKIPPED_REVISIONS: u64 = 1_000_000_000;
-
-/// How many bytes of the log are read at a time.
-const CHUNK_BYTES: u64 = 1 << 20;
 
 /// A summary of the Raft log and the state on a stopped node's disk.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -74,36 +71,30 @@ pub struct RecoveryEntries {
 ///
 /// # Errors
 /// Fails if the log or the state cannot be read or decoded.
-pub fn read_disk_contents(storage: &Storage) -> io::Result<DiskContents> {
-    let progress = *storage.state().subscribe_progress().borrow();
-    let membership = storage.state().read_membership().map_err(io::Error::other)?;
-    let membership = membership.map(|bytes| postcard::from_bytes::<StoredMembership>(&bytes).map_err(decode_error));
-    let mut membership = membership.transpose()?.map(|stored| stored.membership().clone()).unwrap_or_default();
-    let configuration = storage.state().subscribe_configuration().borrow().clone();
-    let mut replaced = BTreeSet::from_iter(settings::replaced_clusters(&configuration));
-    let bounds = storage.log().bounds();
+pub fn read_disk_contents(replica: &StoppedReplica) -> io::Result<DiskContents> {
+    let StateSummary { progress, ref membership, ref setting_names, mut last_write } = replica.state;
+    let membership = membership.as_deref().map(postcard::from_bytes::<StoredMembership>).transpose();
+    let mut membership = membership.map_err(decode_error)?.map(|it| it.membership().clone()).unwrap_or_default();
+    let mut replaced =
+        BTreeSet::from_iter(setting_names.iter().filter_map(|name| settings::parse_replaced_cluster(name)));
     let mut waiting = 0;
-    let mut last_write = storage.state().reader().ok().and_then(|reader| reader.time_of_revision(u64::MAX).ok()?);
-    let mut next = progress.applied.map_or(0, |applied| applied.index + 1);
-    loop {
-        let chunk = storage.log().read(next, u64::MAX, CHUNK_BYTES).map_err(io::Error::other)?;
-        let Some(last) = chunk.last() else { break };
-        next = last.position.index + 1;
-        for record in chunk {
-            match postcard::from_bytes::<Payload>(&record.payload).map_err(decode_error)? {
-                Payload::Blank => {}
-                Payload::Membership(later) => membership = later,
-                Payload::Normal(batch) => {
-                    for write in batch.writes.iter() {
-                        match &write.command {
-                            Command::Kv(Operation::Compact(_)) => {}
-                            Command::Kv(_) => waiting += 1,
-                            Command::Cluster(ClusterOperation::Configure { name, .. }) => {
-                                replaced.extend(settings::parse_replaced_cluster(name));
-                            }
-                            Command::Cluster(ClusterOperation::NoteTime(time)) => last_write = Some(*time),
-                            Command::Cluster(_) => {}
+    let mut last = progress.applied;
+    for record in replica.unapplied_entries() {
+        let record = record.map_err(io::Error::other)?;
+        last = last.max(Some(record.position));
+        match postcard::from_bytes::<Payload>(&record.payload).map_err(decode_error)? {
+            Payload::Blank => {}
+            Payload::Membership(later) => membership = later,
+            Payload::Normal(batch) => {
+                for write in batch.writes.iter() {
+                    match &write.command {
+                        Command::Kv(Operation::Compact(_)) => {}
+                        Command::Kv(_) => waiting += 1,
+                        Command::Cluster(ClusterOperation::Configure { name, .. }) => {
+                            replaced.extend(settings::parse_replaced_cluster(name));
                         }
+                        Command::Cluster(ClusterOperation::NoteTime(time)) => last_write = Some(*time),
+                        Command::Cluster(_) => {}
                     }
                 }
             }
@@ -111,14 +102,13 @@ pub fn read_disk_contents(storage: &Storage) -> io::Result<DiskContents> {
     }
     let name =
         |id: NodeId| (Uuid::from(id), membership.get_node(&id).map(|node| node.name.clone()).unwrap_or_default());
-    let vote =
-        storage.log().vote().map(|vote| postcard::from_bytes::<Vote>(&vote).map_err(decode_error)).transpose()?;
+    let vote = replica.vote.as_deref().map(postcard::from_bytes::<Vote>).transpose().map_err(decode_error)?;
     Ok(DiskContents {
         voters: membership.voter_ids().map(name).collect(),
         learners: membership.non_write_voter_ids().map(name).collect(),
         term: vote.map_or(0, |vote| vote.leader_id.term),
-        last: bounds.last.max(progress.applied),
-        committed: storage.log().committed().max(progress.applied),
+        last,
+        committed: replica.committed,
         applied: progress.applied,
         revision: progress.revision,
         unapplied_writes: waiting,

@@ -54,7 +54,9 @@ pub enum Command {
     },
     /// `muster restore`.
     Restore,
-    /// `muster recover`.
+    /// `muster-node recover`, without `--confirm`.
+    Preview,
+    /// `muster-node recover --confirm`.
     Recover,
     /// `muster-node rejoin`.
     Rejoin,
@@ -151,17 +153,19 @@ fn decide(state: DirState, command: Command) -> Result<Action, Refusal> {
         (Start { leaves_on_stop: true, .. } | Rejoin, Left) => Ok(Quarantine),
         (Start { .. } | Rejoin, Quarantining) => Ok(FinishQuarantine),
         (Start { .. } | Recover, Recovering) => Ok(FinishRecovery),
-        (Start { .. } | Recover | Rejoin, Restoring) => Err(Refusal::PartialRestore),
+        (Start { .. } | Preview | Recover | Rejoin, Restoring) => Err(Refusal::PartialRestore),
 
         (Restore, Empty | Unjoined | Rejoining | Restoring | Staged) => Ok(Proceed),
         (Restore, Foreign | Installing | Member | Isolated | Left | Quarantining | Recovering | Corrupt) => {
             Err(Refusal::NotEmpty)
         }
 
-        (Recover | Check, Empty | Foreign) => Err(Refusal::NoData),
-        (Recover, Unjoined | Rejoining | Staged) => Err(Refusal::NoCluster),
-        (Recover, Installing | Member | Isolated | Left | Corrupt) => Ok(Proceed),
-        (Recover | Check, Quarantining) | (Rejoin, Installing | Recovering) => Err(Refusal::Interrupted),
+        (Preview | Recover | Check, Empty | Foreign) => Err(Refusal::NoData),
+        (Preview | Recover, Unjoined | Rejoining | Staged) => Err(Refusal::NoCluster),
+        (Preview | Recover, Installing | Member | Isolated | Left | Corrupt) => Ok(Proceed),
+        (Preview | Recover | Check, Quarantining) | (Preview | Rejoin, Recovering) | (Rejoin, Installing) => {
+            Err(Refusal::Interrupted)
+        }
 
         (Rejoin, Empty | Foreign | Unjoined | Rejoining | Staged) => Ok(Report),
         (Rejoin, Member | Isolated | Corrupt) => Ok(Proceed),
@@ -316,7 +320,8 @@ mod tests {
             ("--require-data", start(true, false)),
             ("--leave-on-stop", start(false, true)),
             ("restore", Command::Restore),
-            ("recover", Command::Recover),
+            ("recover", Command::Preview),
+            ("--confirm", Command::Recover),
             ("rejoin", Command::Rejoin),
             ("check", Command::Check),
         ];

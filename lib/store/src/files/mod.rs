@@ -106,3 +106,10 @@ pub(crate) fn read_u64_le(bytes: &[u8], at: usize) -> u64 {
     number.copy_from_slice(&bytes[at..at + 8]);
     u64::from_le_bytes(number)
 }
+
+/// Creates a temporary directory for a command that must not write to the data directory.
+pub(crate) fn create_scratch_dir() -> Result<tempfile::TempDir, OpenError> {
+    // In Muster's image, the temporary directory is on the data volume, which may be mounted read-only.
+    let scratch = tempfile::tempdir().or_else(|_| tempfile::tempdir_in("/dev/shm"));
+    scratch.map_err(|error| OpenError::io("create a directory in", &std::env::temp_dir(), error))
+}

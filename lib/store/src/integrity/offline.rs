@@ -6,8 +6,8 @@ use muster_api::users::KeyspaceKind;
 
 use super::scrub::{Scrub, ScrubCursor};
 use crate::error::StateError;
-use crate::files::OpenError;
 use crate::files::layout::STATE;
+use crate::files::{OpenError, create_scratch_dir};
 use crate::model::Position;
 use crate::rows::DROPPED;
 use crate::state::open_engine_read_only;
@@ -24,9 +24,7 @@ pub(crate) struct VerifiedState {
 
 /// Verifies the state of the keyspace in `dir` without changing it. Blocks.
 pub(crate) fn verify_state_offline(dir: &Path, keyspace: KeyspaceKind) -> Result<VerifiedState, OpenError> {
-    // In Muster's image, the temporary directory is on the data volume, which may be mounted read-only.
-    let scratch = tempfile::tempdir().or_else(|_| tempfile::tempdir_in("/dev/shm"));
-    let scratch = scratch.map_err(|error| OpenError::io("create a directory in", &std::env::temp_dir(), error))?;
+    let scratch = create_scratch_dir()?;
     let (engine, applied) = open_engine_read_only(&dir.join(STATE), scratch.path())?;
     let is_dropped = engine.get(DROPPED)?.is_some();
 

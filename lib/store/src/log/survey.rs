@@ -122,6 +122,11 @@ impl Survey {
         saved.into_iter().chain(found).map(|position| position.index).chain(last).max()
     }
 
+    /// Returns the last entries that the control file records as committed and as purged.
+    pub(crate) fn committed_and_purged(&self) -> (Option<Position>, Option<Position>) {
+        self.control.as_ref().map_or((None, None), |it| (it.watermarks.committed, it.watermarks.purged))
+    }
+
     /// Returns the saved vote, unless it is lost.
     pub(crate) fn vote(&self) -> Option<Vec<u8>> {
         self.control.as_ref()?.vote.clone()

@@ -34,7 +34,7 @@ pub use deleted::DELETED_FILES_ADVICE;
 use self::canary::Canary;
 use self::deleted::DeletedFiles;
 use self::maintenance::Maintenance;
-pub use self::offline::verify_offline;
+pub use self::offline::{StoppedReplica, lock_for_reading, verify_offline};
 use crate::error::StateError;
 use crate::files::layout::{FORMAT, LOG, QUARANTINE_PREFIX, RING, STATE};
 use crate::format::{Format, FormatFile, OLDEST_FORMAT, read_format, write_format};

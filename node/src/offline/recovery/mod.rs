@@ -31,10 +31,10 @@ use muster_cluster::world;
 use muster_common::data_dir::{IoCause, LockedDir};
 use muster_store::datadir::identity::{Identity, IdentityError};
 use muster_store::datadir::state::{Action, Command, DirError, Refusal};
-use muster_store::files::layout::{LOG, RECOVERY_MARKER, WITNESS};
+use muster_store::files::layout::{FORMAT, LOG, RECOVERY_MARKER, WITNESS};
 use muster_store::files::{OpenError, remove_path_if_exists};
 use muster_store::options::StorageOptions;
-use muster_store::storage::Storage;
+use muster_store::storage::{self, StoppedReplica, Storage};
 use plan::Plan;
 use uuid::Uuid;
 
@@ -121,6 +121,7 @@ struct Survivor {
 /// # Errors
 /// Fails if a recovery is impossible or unsafe, see [`RecoveryError`].
 pub fn run_recover_command(dir: &Path, recover: &Recover) -> Result<String, RecoveryError> {
+    let Some(given) = recover.confirm else { return preview_recovery(dir, recover) };
     let (locked, _, action) = Command::Recover.lock(dir)?;
     let dir = locked.path();
     if action == Action::FinishRecovery {
@@ -130,19 +131,10 @@ pub fn run_recover_command(dir: &Path, recover: &Recover) -> Result<String, Reco
             report::describe_recovery_result(&plan)
         ));
     }
-    if let Some(text) = salvage::run_if_needed(&locked, recover)? {
+    if let Some(text) = salvage::run_if_needed(dir, Some(&locked), recover)? {
         return Ok(text);
     }
-    let written = time_since_last_write(&dir.join(LOG));
-    let storage = open_storage(&locked)?;
-    let survivor = inspect_survivor(dir, &storage, written)?;
-    let Some(given) = recover.confirm else {
-        return Ok(format!(
-            "{}\n{}",
-            report::describe_disk(dir, &survivor),
-            report::format_recovery_advice(dir, &survivor)
-        ));
-    };
+    let survivor = inspect_survivor(dir)?;
     if survivor.contents.replaced_clusters.contains(&given) {
         return Ok(format!(
             "This recovery was already done: the data in {} belongs to cluster {}, which replaces {given}. Nothing was \
@@ -151,10 +143,24 @@ pub fn run_recover_command(dir: &Path, recover: &Recover) -> Result<String, Reco
             survivor.cluster_id
         ));
     }
-    let plan = make_recovery_plan(dir, &survivor, given, recover.even_if_reached)?;
+    check_recovery_is_safe(dir, &survivor, given, recover.even_if_reached)?;
+    // Opening the storage may repair the log, so the plan is based on what the disk holds afterwards.
+    drop(open_storage(&locked)?);
+    let plan = plan_new_cluster(&read_disk_contents(dir)?, given, survivor.node);
     plan.write(dir).map_err(io_error(dir))?;
-    execute_recovery_plan(dir, &storage, &plan)?;
+    execute_recovery_plan(&locked, &plan)?;
     Ok(format!("{}\n{}", report::describe_disk(dir, &survivor), report::describe_recovery_result(&plan)))
+}
+
+/// Describes the disk, and what a recovery would lose. Writes nothing to `dir`.
+fn preview_recovery(dir: &Path, recover: &Recover) -> Result<String, RecoveryError> {
+    let _lock = storage::lock_for_reading(dir)?;
+    Command::Preview.admit(dir)?;
+    if let Some(text) = salvage::run_if_needed(dir, None, recover)? {
+        return Ok(text);
+    }
+    let survivor = inspect_survivor(dir)?;
+    Ok(format!("{}\n{}", report::describe_disk(dir, &survivor), report::format_recovery_advice(dir, &survivor)))
 }
 
 /// Completes an interrupted recovery.
@@ -165,14 +171,13 @@ fn resume_recovery(locked: &LockedDir) -> Result<Plan, RecoveryError> {
     if let Some(salvage) = &plan.salvage {
         salvage.execute(dir, plan.to)?;
     }
-    let storage = open_storage(locked)?;
     if plan.salvage.is_some() {
         // Only now is it known where the log ends.
-        let found = offline::read_disk_contents(&storage).map_err(failed)?;
+        let found = read_disk_contents(dir)?;
         plan = Plan { to: plan.to, ..plan_new_cluster(&found, plan.from, Identity::open(dir, true)?.id()) };
         plan.write(dir).map_err(failed)?;
     }
-    execute_recovery_plan(dir, &storage, &plan)?;
+    execute_recovery_plan(locked, &plan)?;
     Ok(plan)
 }
 
@@ -203,15 +208,21 @@ fn storage_options() -> StorageOptions {
     }
 }
 
-fn inspect_survivor(dir: &Path, storage: &Storage, written: Option<Duration>) -> Result<Survivor, RecoveryError> {
-    let identity = Identity::open(dir, true)?;
-    if storage.state().is_dropped() {
+fn read_disk_contents(dir: &Path) -> Result<DiskContents, RecoveryError> {
+    let replica = StoppedReplica::read(dir)?;
+    if replica.state.progress.is_dropped {
         return Err(RecoveryError::StateDropped(dir.to_owned()));
     }
-    let found = offline::read_disk_contents(storage).map_err(io_error(dir))?;
+    offline::read_disk_contents(&replica).map_err(io_error(dir))
+}
+
+fn inspect_survivor(dir: &Path) -> Result<Survivor, RecoveryError> {
+    let (identity, _) = Identity::read(dir)?;
+    let found = read_disk_contents(dir)?;
     let has_joined = found.last.is_some() && !found.voters.is_empty();
-    let cluster_id = match storage.cluster_id() {
+    let cluster_id = match storage::read_cluster_id(dir)? {
         Some(id) if has_joined => id,
+        None if has_joined => return Err(OpenError::corrupt(&dir.join(FORMAT), 0, "the file is missing").into()),
         _ => return Err(DirError::Refused(dir.to_owned(), Refusal::NoCluster).into()),
     };
     Ok(Survivor {
@@ -220,17 +231,17 @@ fn inspect_survivor(dir: &Path, storage: &Storage, written: Option<Duration>) ->
         name: identity.cluster_name().unwrap_or_default().to_owned(),
         contents: found,
         reachable_members: find_reachable_addresses(identity.peer_addresses()).map_err(io_error(dir))?,
-        time_since_last_write: written,
+        time_since_last_write: time_since_last_write(&dir.join(LOG)),
     })
 }
 
-fn make_recovery_plan(
+fn check_recovery_is_safe(
     dir: &Path,
     survivor: &Survivor,
     given: Uuid,
     even_if_reached: bool,
-) -> Result<Plan, RecoveryError> {
-    let Survivor { contents: found, cluster_id, node, reachable_members: reached, .. } = survivor;
+) -> Result<(), RecoveryError> {
+    let Survivor { cluster_id, reachable_members: reached, .. } = survivor;
     if given != *cluster_id {
         return Err(RecoveryError::OtherCluster { dir: dir.to_owned(), given, found: *cluster_id });
     }
@@ -240,7 +251,7 @@ fn make_recovery_plan(
     if !reached.is_empty() && !even_if_reached {
         return Err(RecoveryError::MembersReachable(reached.clone()));
     }
-    Ok(plan_new_cluster(found, *cluster_id, *node))
+    Ok(())
 }
 
 /// Plans the cluster that replaces the cluster `from`, with the data of `node`.
@@ -271,7 +282,8 @@ impl Survivor {
 }
 
 /// Executes the plan. Every step is idempotent, so this can be repeated after a crash. The cluster id is changed last.
-fn execute_recovery_plan(dir: &Path, storage: &Storage, plan: &Plan) -> Result<(), RecoveryError> {
+fn execute_recovery_plan(locked: &LockedDir, plan: &Plan) -> Result<(), RecoveryError> {
+    let (dir, storage) = (locked.path(), &open_storage(locked)?);
     if storage.cluster_id() != Some(plan.to) {
         offline::force_single_voter(storage, &plan.to_recovery_entries()).map_err(io_error(&dir.join(LOG)))?;
         Identity::open(dir, true)?.reset_for_recovery(plan.node)?;

@@ -50,8 +50,12 @@ impl SalvagePlan {
 }
 
 /// Runs `recover` if a log needs to be salvaged, and returns the text for the operator. Returns `None` otherwise.
-pub(super) fn run_if_needed(locked: &LockedDir, recover: &Recover) -> Result<Option<String>, RecoveryError> {
-    let dir = locked.path();
+/// A preview has not `locked` the directory.
+pub(super) fn run_if_needed(
+    dir: &Path,
+    locked: Option<&LockedDir>,
+    recover: &Recover,
+) -> Result<Option<String>, RecoveryError> {
     let Some(cluster_id) = storage::read_cluster_id(dir)? else { return Ok(None) };
     let corrupt = Salvage::inspect(dir)?;
     if corrupt.is_empty() {
@@ -64,12 +68,11 @@ pub(super) fn run_if_needed(locked: &LockedDir, recover: &Recover) -> Result<Opt
     let mut text =
         format!("The data in {}, of cluster {cluster_id}, is too corrupt for the node to start.\n", dir.display());
     text.extend(corrupt.iter().map(|salvage| describe_losses(salvage, recover.keep_later_entries)));
-    match recover.confirm {
-        None => return Ok(Some(text + &format_advice(dir, cluster_id, recover.keep_later_entries))),
-        Some(given) if given != cluster_id => {
-            return Err(RecoveryError::OtherCluster { dir: dir.to_owned(), given, found: cluster_id });
-        }
-        Some(_) => {}
+    let Some((given, locked)) = recover.confirm.zip(locked) else {
+        return Ok(Some(text + &format_advice(dir, cluster_id, recover.keep_later_entries)));
+    };
+    if given != cluster_id {
+        return Err(RecoveryError::OtherCluster { dir: dir.to_owned(), given, found: cluster_id });
     }
     for salvage in corrupt.iter().filter(|salvage| salvage.keyspace == KeyspaceKind::Kv && salvage.applied.is_none()) {
         if !salvage.intact_entries().any(|entry| entry.index == 0 || recover.keep_later_entries) {

@@ -93,9 +93,8 @@ fn check(dir: &Path, me: Uuid) {
     let identity = Identity::open(dir, true).unwrap();
     assert_ne!(identity.id(), me);
     {
-        let storage = open_storage(dir).unwrap();
-        assert!(storage.cluster_id().is_some_and(|id| id != OLD));
-        let found = offline::read_disk_contents(&storage).unwrap();
+        assert!(storage::read_cluster_id(dir).unwrap().is_some_and(|id| id != OLD));
+        let found = read_disk_contents(dir).unwrap();
         assert_eq!(found.voters.keys().copied().collect::<Vec<_>>(), [identity.id()]);
         assert_eq!((found.replaced_clusters, found.term, found.unapplied_writes), (BTreeSet::from([OLD]), 4, 4));
     }
@@ -153,9 +152,8 @@ fn wherever_a_crash_stops_it_the_next_start_does_the_rest() {
     for steps in 0..=5 {
         let (dir, me) = filled();
         let plan = {
+            let plan = plan_new_cluster(&read_disk_contents(dir.path()).unwrap(), OLD, me);
             let storage = open_storage(dir.path()).unwrap();
-            let survivor = inspect_survivor(dir.path(), &storage, None).unwrap();
-            let plan = make_recovery_plan(dir.path(), &survivor, OLD, false).unwrap();
             plan.write(dir.path()).unwrap();
             let how = plan.to_recovery_entries();
             match steps {
@@ -191,12 +189,10 @@ fn wherever_a_crash_stops_it_the_next_start_does_the_rest() {
 #[test]
 fn the_command_finishes_what_was_interrupted_as_well() {
     let (dir, me) = filled();
-    {
-        let storage = open_storage(dir.path()).unwrap();
-        let survivor = inspect_survivor(dir.path(), &storage, None).unwrap();
-        make_recovery_plan(dir.path(), &survivor, OLD, false).unwrap().write(dir.path()).unwrap();
-    }
-    let told = run_recover_command(dir.path(), &recover(None)).unwrap();
+    plan_new_cluster(&read_disk_contents(dir.path()).unwrap(), OLD, me).write(dir.path()).unwrap();
+    let preview = run_recover_command(dir.path(), &recover(None)).unwrap_err().to_string();
+    assert!(preview.contains("interrupted") && is_recovery_unfinished(dir.path()), "{preview}");
+    let told = run_recover_command(dir.path(), &recover(Some(OLD))).unwrap();
     assert!(told.contains("interrupted") && told.contains("Done."), "{told}");
     check(dir.path(), me);
 }
@@ -291,9 +287,9 @@ fn an_interrupted_salvage_ends_in_a_new_cluster() {
             1 => fs::rename(dir.join("log"), dir.join(format!("set-aside-{}-original/log", plan.to))).unwrap(),
             _ => plan.salvage.unwrap().execute(dir, plan.to).unwrap(),
         }
-        run_recover_command(dir, &recover(None)).unwrap();
+        run_recover_command(dir, &recover(Some(OLD))).unwrap();
+        let found = read_disk_contents(dir).unwrap();
         let storage = open_storage(dir).unwrap();
-        let found = offline::read_disk_contents(&storage).unwrap();
         assert_eq!((storage.cluster_id(), found.voters.len()), (Some(plan.to), 1));
         assert_eq!(found.unapplied_writes, if keep_later_entries { 3 } else { 1 });
     }
@@ -305,5 +301,5 @@ fn a_log_without_its_control_file_is_salvaged() {
     fs::remove_file(dir.path().join("log/control")).unwrap();
     let text = run_recover_command(dir.path(), &recover(Some(OLD))).unwrap();
     assert!(text.contains("kept  4 intact entries") && text.contains("cannot tell"), "{text}");
-    assert_eq!(offline::read_disk_contents(&open_storage(dir.path()).unwrap()).unwrap().unapplied_writes, 4);
+    assert_eq!(read_disk_contents(dir.path()).unwrap().unapplied_writes, 4);
 }
