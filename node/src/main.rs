@@ -53,9 +53,9 @@ fn main() -> ExitCode {
         Some(NodeCommand::Recover(how)) => {
             to_exit_code(muster_node::offline::recovery::run_recover_command(&flags.data_dir, how).map(print_to_stdout))
         }
-        Some(NodeCommand::Rejoin { even_if_only_copy }) => to_exit_code(
-            muster_node::offline::rejoin::run_rejoin_command(&flags.data_dir, *even_if_only_copy).map(print_to_stdout),
-        ),
+        Some(NodeCommand::Rejoin(how)) => {
+            to_exit_code(muster_node::offline::rejoin::run_rejoin_command(&flags.data_dir, *how).map(print_to_stdout))
+        }
         Some(NodeCommand::Restore(how)) => {
             to_exit_code(muster_node::offline::restore::run_restore_command(how, &flags).map(print_to_stdout))
         }

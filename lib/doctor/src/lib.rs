@@ -24,8 +24,9 @@ pub const RESTORED_DISKS_ADVICE: &str = "Bring back the current disks if you hav
     clients and all nodes. (2) Run `muster-node recover --data-dir DIR` on each node, and choose the node whose log \
     ends with the highest term, then the highest entry. The cluster will lack the /kv writes that only other disks \
     have. (3) Run it there again with `--confirm CLUSTER_ID`, and start that node. (4) Run `muster-node rejoin \
-    --data-dir DIR` on each other node, and start it. (5) Start the clients once `muster status ring` lists each node \
-    only once; until then, reads of the ring can miss keys. See docs/operations/machine-snapshots.md";
+    --data-dir DIR --even-if-no-quorum` on each other node, and start it. (5) Start the clients once `muster status \
+    ring` lists each node only once; until then, reads of the ring can miss keys. See \
+    docs/operations/machine-snapshots.md";
 
 /// The responses of all nodes and registries.
 #[derive(Debug, Default)]

@@ -21,11 +21,7 @@ pub enum NodeCommand {
     ///
     /// The node's copy of /kv moves into a subdirectory, and is no longer used. The node keeps its ring data, and hands
     /// it over once it has joined.
-    Rejoin {
-        /// Continue even if this node is the only voter of its cluster, so that no other node may have its data
-        #[arg(long)]
-        even_if_only_copy: bool,
-    },
+    Rejoin(Rejoin),
     /// Fills an empty data directory from a backup, an archive or an etcd snapshot
     ///
     /// Restore the same file on one node or on all of them, and start the nodes with their usual flags. They bootstrap
@@ -47,6 +43,18 @@ pub enum NodeCommand {
         #[command(subcommand)]
         command: ArchiveCommand,
     },
+}
+
+/// The arguments of `rejoin`.
+#[derive(Args, Debug, Clone, Copy, Default)]
+pub struct Rejoin {
+    /// Continue even if the other voters have no quorum without this node, because `recover` has replaced their cluster
+    #[arg(long)]
+    pub even_if_no_quorum: bool,
+
+    /// Continue even if this node is the only voter of its cluster, so that no other node may have its data
+    #[arg(long)]
+    pub even_if_only_copy: bool,
 }
 
 /// The arguments of `restore`.
@@ -76,6 +84,10 @@ pub struct Restore {
     /// --registry-address, --join and --archive
     #[arg(long)]
     pub isolated: bool,
+
+    /// Quarantine the ring data of a node that is waiting to rejoin its cluster, which may need that data
+    #[arg(long)]
+    pub abandon_data: bool,
 }
 
 /// The arguments of `verify`.

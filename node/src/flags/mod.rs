@@ -16,7 +16,7 @@ use std::time::Duration;
 pub use archive::{ArchiveFlags, ArchiveLocation};
 use clap::error::ErrorKind;
 use clap::{CommandFactory, Parser};
-pub use commands::{NodeCommand, Recover, Restore, StoreFlags, Verify};
+pub use commands::{NodeCommand, Recover, Rejoin, Restore, StoreFlags, Verify};
 use muster_api::quantity::{Size, Span};
 use muster_common::flags::parse_positive_count;
 use muster_common::logging::LogFormat;

@@ -1,14 +1,18 @@
 //! `muster-node rejoin`: quarantines all data except the ring's, so that the node joins a cluster as a new member.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use muster_common::data_dir::{IoCause, LockedDir};
+use muster_common::data_dir::IoCause;
 use muster_store::datadir::identity::Identity;
 use muster_store::datadir::quarantine;
 use muster_store::datadir::state::{Action, Command, DirError, DirState};
 use muster_store::storage::StoppedReplica;
+use uuid::Uuid;
 
+use super::recovery::find_reachable_addresses;
+use crate::flags::Rejoin;
 use crate::raft::offline;
 
 /// Why `muster-node rejoin` failed.
@@ -23,6 +27,13 @@ pub enum RejoinError {
          ran `recover` on this disk, just start the node. To quarantine the data anyway, add --even-if-only-copy"
     )]
     OnlyCopy(PathBuf),
+    /// The other voters could never admit the node again.
+    #[error(
+        "the other voters may have no quorum without the node in {0}, so all writes could stop for good; nothing was \
+         changed. Start the nodes that are down, or add a third node. If `recover` has replaced the cluster from \
+         another disk, add --even-if-no-quorum"
+    )]
+    NoQuorum(PathBuf),
     /// Some files cannot be moved.
     #[error("failed to quarantine the old data in {0}: {1}; {advice}, then try again", advice = IoCause::classify(.1))]
     Quarantine(PathBuf, io::Error),
@@ -31,15 +42,15 @@ pub enum RejoinError {
 /// Quarantines the data in `dir`, and returns the text for the operator.
 ///
 /// # Errors
-/// Fails if the node is running, if its files cannot be moved, or if they may be the only copy of the data and
-/// `even_if_only_copy` is false.
-pub fn run_rejoin_command(dir: &Path, even_if_only_copy: bool) -> Result<String, RejoinError> {
+/// Fails if the node is running, if its files cannot be moved, or if its cluster needs them and `how` does not
+/// confirm that.
+pub fn run_rejoin_command(dir: &Path, how: Rejoin) -> Result<String, RejoinError> {
     if let (_, Action::Report) = Command::Rejoin.admit(dir)? {
         return Ok(format!("{} belongs to no cluster; nothing was changed\n", dir.display()));
     }
     let (locked, state, action) = Command::Rejoin.lock(dir)?;
-    if action == Action::Proceed && !even_if_only_copy && !has_other_voters(&locked) {
-        return Err(RejoinError::OnlyCopy(dir.to_owned()));
+    if action == Action::Proceed && !how.even_if_only_copy {
+        check_cluster_survives(locked.path(), how)?;
     }
     let quarantined = match (action, state) {
         (Action::FinishQuarantine, _) => quarantine::finish_quarantine(locked.path()),
@@ -47,15 +58,29 @@ pub fn run_rejoin_command(dir: &Path, even_if_only_copy: bool) -> Result<String,
         _ => quarantine::quarantine_data_dir(locked.path()),
     };
     quarantined.map_err(|cause| RejoinError::Quarantine(dir.to_owned(), cause))?;
-    Ok("Start the node with --join or a registry. It joins as a new member.\n".to_owned())
+    Ok("Start the node with --join or a registry. It joins as a new member once the other nodes have a leader. \
+        Unless `recover` has replaced its cluster, wait for that before you run this command on another node.\n"
+        .to_owned())
 }
 
-/// Whether the disk shows that another node has a copy of the data.
-fn has_other_voters(dir: &LockedDir) -> bool {
-    let Ok((identity, _)) = Identity::read(dir.path()) else { return false };
-    let storage = StoppedReplica::read(dir.path());
-    match storage.ok().and_then(|storage| offline::read_disk_contents(&storage).ok()) {
-        Some(contents) => !contents.voters.keys().eq([&identity.id()]),
-        None => identity.knows_other_voters(),
+/// Fails unless the other voters have the data, and a quorum without this node.
+fn check_cluster_survives(dir: &Path, how: Rejoin) -> Result<(), RejoinError> {
+    let (identity, _) = Identity::read(dir).map_err(|_| RejoinError::OnlyCopy(dir.to_owned()))?;
+    let me = identity.id();
+    let contents = StoppedReplica::read(dir).ok().and_then(|replica| offline::read_disk_contents(&replica).ok());
+    let voter_sets = contents.filter(|contents| !contents.voters.is_empty()).map(|contents| contents.voter_sets);
+    if !voter_sets.as_ref().map_or(identity.knows_other_voters(), |sets| sets.iter().flatten().any(|id| *id != me)) {
+        return Err(RejoinError::OnlyCopy(dir.to_owned()));
+    }
+    if how.even_if_no_quorum {
+        return Ok(());
+    }
+    // The other voters may be down, or about to get this command too.
+    let running = find_reachable_addresses(identity.peer_addresses()).map_or(0, |addresses| addresses.len());
+    let keeps_quorum = |set: &BTreeSet<Uuid>| !set.contains(&me) || running.min(set.len() - 1) > set.len() / 2;
+    if voter_sets.is_some_and(|sets| sets.iter().all(keeps_quorum)) {
+        Ok(())
+    } else {
+        Err(RejoinError::NoQuorum(dir.to_owned()))
     }
 }

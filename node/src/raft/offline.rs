@@ -31,6 +31,8 @@ pub const SKIPPED_REVISIONS: u64 = 1_000_000_000;
 pub struct DiskContents {
     /// The voters, by id, with their names from when they joined.
     pub voters: BTreeMap<Uuid, String>,
+    /// The sets of voters that must each have a majority. There are two during a change of the voters.
+    pub voter_sets: Vec<BTreeSet<Uuid>>,
     /// The learners.
     pub learners: BTreeMap<Uuid, String>,
     /// The term of the last vote.
@@ -105,6 +107,7 @@ pub fn read_disk_contents(replica: &StoppedReplica) -> io::Result<DiskContents> 
     let vote = replica.vote.as_deref().map(postcard::from_bytes::<Vote>).transpose().map_err(decode_error)?;
     Ok(DiskContents {
         voters: membership.voter_ids().map(name).collect(),
+        voter_sets: membership.get_joint_config().iter().map(|set| set.iter().map(|id| id.0).collect()).collect(),
         learners: membership.non_write_voter_ids().map(name).collect(),
         term: vote.map_or(0, |vote| vote.leader_id.term),
         last,

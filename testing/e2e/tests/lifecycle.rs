@@ -91,7 +91,8 @@ async fn rejoin_gives_up_the_only_copy_only_after_a_confirmation() {
 
     // A restore is one way out, and keeps the ring's old files.
     cluster.nodes[0].stop().await;
-    run_in(dir, &["restore", &backup]).await.exits(0);
+    assert!(run_in(dir, &["restore", &backup]).await.exits(1).err.contains("--abandon-data"));
+    run_in(dir, &["restore", &backup, "--abandon-data"]).await.exits(0);
     let inside = dir.join("restored/backup").display().to_string();
     fs::copy(&backup, &inside).unwrap();
     assert!(run_in(dir, &["restore", &inside]).await.exits(1).err.contains("the restore would delete it"));

@@ -98,7 +98,13 @@ async fn recover_as_advised(cluster: &mut Cluster) {
     recover(cluster.nodes[newest].dir(), &["--confirm", &id]).await.exits(0);
     cluster.nodes[newest].start().await;
     for node in (0..ends.len()).filter(|node| *node != newest) {
-        run("muster-node", &["rejoin", "--data-dir", cluster.nodes[node].dir().to_str().unwrap()], b"").await.exits(0);
+        run(
+            "muster-node",
+            &["rejoin", "--even-if-no-quorum", "--data-dir", cluster.nodes[node].dir().to_str().unwrap()],
+            b"",
+        )
+        .await
+        .exits(0);
         cluster.nodes[node].start().await;
     }
 }

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
-use muster_node::flags::{self, Flags, Recover, Restore};
+use muster_node::flags::{self, Flags, Recover, Rejoin, Restore};
 use muster_node::lifecycle::StartError;
 use muster_node::lifecycle::parts::{Event, NodeParts};
 use muster_node::lifecycle::supervisor::{ClientPort, StopRequest, Supervisor};
@@ -345,7 +345,12 @@ impl Cluster {
     pub fn rejoin(&mut self, node: usize) -> Result<String, String> {
         let flags = self.flags(node);
         self.sim
-            .within(node, || muster_node::offline::rejoin::run_rejoin_command(&flags.data_dir, false))
+            .within(node, || {
+                muster_node::offline::rejoin::run_rejoin_command(
+                    &flags.data_dir,
+                    Rejoin { even_if_no_quorum: true, ..Rejoin::default() },
+                )
+            })
             .map_err(|error| error.to_string())
     }
 

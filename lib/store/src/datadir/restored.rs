@@ -145,7 +145,7 @@ impl RestoredData {
 /// so far. This is safe to repeat after a crash.
 fn move_restored_files_into_place(dir: &Path) -> io::Result<()> {
     let staging = dir.join(STAGED);
-    // A former member that has restored its archive still has its ring files, which may be newer.
+    // A node without a cluster creates no ring, so an existing directory is not its own.
     if staging.join(RING).try_exists()? && dir.join(RING).try_exists()? {
         fs::rename(dir.join(RING), dir.join(format!("{QUARANTINE_PREFIX}{RING}-{}", Uuid::new_v4())))?;
     }

@@ -207,7 +207,8 @@ impl WaitReason {
             Self::ManualRestore(cluster) => Archive.because(format!(
                 "this node is empty, but the archive has the data of cluster {cluster}. Start that cluster's nodes. If \
                  their disks are lost, stop this node, run `muster restore {archive} --data-dir {}{}`, and start \
-                 it again. For a new, empty cluster, use another --archive",
+                 it again. Add --abandon-data to give up any ring data on this disk. For a new, empty cluster, use \
+                 another --archive",
                 flags.data_dir.display(),
                 secret.map(|file| format!(" --secret {}", file.display())).unwrap_or_default()
             )),

@@ -32,7 +32,7 @@ use muster_store::datadir::identity::Identity;
 use muster_store::datadir::restored::RestoredData;
 use muster_store::datadir::state::{Command, DirError, DirState};
 use muster_store::error::StateError;
-use muster_store::files::layout::{LOADING, REPLAY};
+use muster_store::files::layout::{LOADING, LOG, REPLAY, RING};
 use muster_store::files::{layout, remove_path_if_exists};
 use muster_store::model::auth::users;
 use muster_store::model::backup::{Item, RestoreId};
@@ -89,6 +89,12 @@ pub enum RestoreError {
     /// The data directory is in use or already holds data, and is unchanged.
     #[error(transparent)]
     Refused(#[from] DirError),
+    /// The restore would take ring data away from the node's cluster.
+    #[error(
+        "{0} holds ring data that the node has not yet handed over, and that its cluster may need; nothing was \
+         changed. Start the node, so that it rejoins. If that cluster is gone for good, add --abandon-data"
+    )]
+    RingData(PathBuf),
     /// The data directory cannot be written.
     #[error("cannot use {dir}: {source}")]
     DataDir {
@@ -201,6 +207,9 @@ fn restore_into_data_dir(
     if layout::is_reserved_path(dir, &how.file) {
         let source = io::Error::other("the restore would delete it, so move it out of the data directory");
         return Err(RestoreError::File { file: file.into(), source });
+    }
+    if state == DirState::Rejoining && !how.abandon_data && dir.join(RING).join(LOG).try_exists().map_err(failed)? {
+        return Err(RestoreError::RingData(dir.to_owned()));
     }
     RestoredData::begin_restore(dir).map_err(failed)?;
 

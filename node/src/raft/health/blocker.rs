@@ -81,8 +81,8 @@ impl Blocker {
                 )
             }
             Self::LostSlots(ids, count) => format!(
-                "{count} slots of the ring have no quorum without the disks of {}; start these nodes again, or see \
-                 `muster cluster retire --help` if the disks are lost",
+                "{count} slots of the ring have no quorum without the disks of {}; start these nodes again. If the \
+                 disks are lost, `muster cluster retire NODE --abandon-data` gives up the writes that only they have",
                 names(ids)
             ),
             Self::Unhealthy(nodes) => {

@@ -109,6 +109,10 @@ pub(crate) struct Restore {
     #[arg(long)]
     isolated: bool,
 
+    /// Quarantine the ring data of a node that is waiting to rejoin its cluster, which may need that data
+    #[arg(long)]
+    abandon_data: bool,
+
     /// The data directory. It must be empty or missing
     #[arg(long, value_name = "DIR", env = "MUSTER_DATA_DIR")]
     data_dir: PathBuf,
@@ -255,6 +259,7 @@ impl Restore {
         let mut command = offline::node_command(connect)?;
         command.arg("--data-dir").arg(self.data_dir).arg("restore").args(self.point.to_args());
         command.args(self.without_ring.then_some("--without-ring")).args(self.isolated.then_some("--isolated"));
+        command.args(self.abandon_data.then_some("--abandon-data"));
         command.args(self.allow_unauthenticated.then_some("--allow-unauthenticated")).args(connect.timeout_arg());
         offline::exec(command.arg("--").arg(self.file))
     }
