@@ -482,9 +482,9 @@ impl<'a> Report<'a> {
             slots => self.add_finding(Level::Note, format!("{slots} still to move"), ""),
         }
         if let Some(kept) = ring.kept_deletes.as_ref().filter(|kept| kept.oldest_ms > OLD_TOMBSTONE_MS) {
-            let advice = "Each deleted key takes some space until all nodes have received the delete. If a node is \
-                permanently gone, run `muster cluster retire NODE --abandon-data`, which gives up any ring writes that \
-                only this node has.";
+            let advice = "Each deleted key takes some space until all nodes have received the delete. Start the nodes \
+                that are down. Only if a node's disk is lost, run `muster cluster retire NODE --abandon-data`, which \
+                gives up any ring writes that only this node has.";
             // After a long sleep or shutdown, all tombstones are old until the nodes have compared their data again.
             let is_blocked = ring.moving + ring.waiting > 0 || ring.nodes.iter().any(|node| !node.alive);
             let (level, advice) = if is_blocked { (Level::Warning, advice) } else { (Level::Note, "") };

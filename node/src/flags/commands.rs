@@ -14,7 +14,7 @@ pub enum NodeCommand {
     ///
     /// Stop the node first. Without --confirm, this command changes nothing: it shows what is on the disk and what
     /// would be lost, so that you can compare the surviving disks. With --confirm, the node becomes the only voter of a
-    /// new cluster that holds this disk's data. The other old disks cannot join that cluster. Read
+    /// new cluster that holds this disk's data. The other old disks join that cluster after `rejoin`. Read
     /// docs/operations/recovery.md.
     Recover(Recover),
     /// After `recover` on another disk, prepares this survivor to join the new cluster

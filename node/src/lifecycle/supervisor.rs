@@ -306,7 +306,7 @@ impl<P: ClientPort> Supervisor<P> {
         let dir = self.flags.data_dir.display();
         let why = format!(
             "this node has permanently left its cluster, and its data is no longer used; to reuse the machine, start \
-             the node with another --data-dir or remove {dir} (for a container, its volume)"
+             the node with another --data-dir or move {dir} away (for a container, use another volume)"
         );
         self.port.stand_by(WaitKind::Left.because(&why)).await?;
         warn!(event = "removed", path:% = dir; "{why}");

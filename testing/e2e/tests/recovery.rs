@@ -39,7 +39,8 @@ async fn wait_until_superseded(cluster: &Cluster, node: usize, to: Uuid) {
     eventually("a node of the old cluster yields to the new one", SOON, async || {
         let ready = cluster.http.get(cluster.nodes[node].url("/readyz")).send().await.ok()?;
         let text = ready.text();
-        let told = text.contains("has replaced") && text.contains(&to.to_string()) && text.contains("empty data dir");
+        let told =
+            text.contains("has replaced") && text.contains(&to.to_string()) && text.contains("muster-node rejoin");
         (ready.status == 503 && told).then_some(())
     })
     .await;

@@ -147,8 +147,9 @@ impl Report<'_> {
             if integrity.quarantined_bytes > 0 && integrity.diverged_quarantines.is_empty() {
                 let what =
                     format!("{node} keeps {} MiB of quarantined data", integrity.quarantined_bytes.div_ceil(1 << 20));
-                let advice = "Once `muster cluster check` passes and you miss no data, you can delete `set-aside-*` in \
-                    its data directory.";
+                let advice = "After a recovery, a restore or --abandon-data, it may have writes that the cluster lacks. \
+                    Once `muster cluster check` passes and you miss no data, you can delete `set-aside-*` in its \
+                    data directory.";
                 self.add_finding(Level::Note, what, advice);
             }
         }

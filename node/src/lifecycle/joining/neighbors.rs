@@ -31,8 +31,9 @@ const MAX_PAUSE: Duration = Duration::from_secs(15);
 /// The most nodes from gossip that are asked in one round. Any node can speak for its cluster.
 const MAX_FOREIGN_NODES: usize = 8;
 
-const CLAIM_ADVICE: &str = "If this cluster was meant to be replaced, stop its nodes, keep their data, and start them \
-    with an empty data directory. If the other cluster is only a copy, both can keep running.";
+const CLAIM_ADVICE: &str = "If this cluster was meant to be replaced, stop its nodes, run `muster-node rejoin \
+    --data-dir DIR --even-if-no-quorum` on each, and start them. If the other cluster is only a copy, \
+    both can keep running.";
 const SURVIVOR_ADVICE: &str = "If that cluster was meant to be replaced, see \"If a lost disk turns up again\" in \
     docs/operations/recovery.md. If this cluster is only a copy, both can keep running.";
 const JOIN_ADVICE: &str = "If the address has a new owner, remove it from --join. If both were meant to be one \

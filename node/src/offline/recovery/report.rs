@@ -70,7 +70,7 @@ pub(super) fn format_recovery_advice(dir: &Path, survivor: &Survivor) -> String 
     if !reached.is_empty() {
         point(&format!(
             "A PROCESS IS LISTENING at {}, where members of this cluster were last seen. If it is one of them, its \
-             disk is not lost.",
+             disk is not lost. If it is another program, add --even-if-reached.",
             reached.join(", ")
         ));
     }
@@ -89,8 +89,8 @@ pub(super) fn format_recovery_advice(dir: &Path, survivor: &Survivor) -> String 
          that is conditional on such a revision fails."
     ));
     point(
-        "The cluster gets a new id, and old disks cannot take part in it. Start the other machines with empty data \
-         dirs, and do not start an old disk while the new cluster is down.",
+        "The cluster gets a new id, and old disks can join it only after `muster-node rejoin`. Do not empty them, \
+         because they hold parts of the ring, and do not start one while the new cluster is down.",
     );
     point("Copy this data directory first: the copy is the only way back.");
     text
@@ -100,9 +100,9 @@ pub(super) fn format_recovery_advice(dir: &Path, survivor: &Survivor) -> String 
 pub(super) fn describe_recovery_result(plan: &Plan) -> String {
     format!(
         "Done. Node {} is the only voter of cluster {}, which replaces {}. New \
-         revisions are {SKIPPED_REVISIONS} higher.\nStart the node as before, and the other machines with empty data \
-         directories: they join by themselves. Old disks cannot take part any more. Keep them until you are sure that \
-         you need nothing from them.\n",
+         revisions are {SKIPPED_REVISIONS} higher.\nStart the node as before. Each other surviving disk may have the \
+         last copy of ring data, so run this there, and then start its node:\n\n  muster-node rejoin --data-dir DIR \
+         --even-if-no-quorum\n\nStart only the machines whose disks are lost with empty data directories.\n",
         plan.node, plan.to, plan.from
     )
 }

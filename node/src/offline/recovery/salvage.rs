@@ -171,7 +171,7 @@ fn format_advice(dir: &Path, cluster_id: Uuid, keep_later_entries: bool) -> Stri
          are applied without the lost ones: their revisions change, and their conditions may be decided differently.\n\
          - Changes of users, settings and the ring's members are entries of /kv too. If the entry that added this node to \
          the ring is lost, the node quarantines its ring data.\n\
-         - The cluster gets a new id, and old disks cannot take part in it.\n\
+         - The cluster gets a new id, and old disks can join it only after `muster-node rejoin`.\n\
          - The original files are kept in a subdirectory, so the disk needs room for a copy of the data.\n",
         dir.display(),
         if keep_later_entries { " --keep-later-entries" } else { "" }

@@ -170,8 +170,8 @@ pub(crate) async fn leave(client: &Client, member: &Member, format: Format) -> R
             sleep(POLL_INTERVAL).await;
         }
     }
-    let next = "has left the cluster. Now stop its process or container, and delete its data dir or volume. \
-                If it was your --endpoint, use another node from now on.";
+    let next = "has left the cluster. Now stop its process or container, and delete its data dir or volume, except for \
+                any `set-aside-*` that you still need. If it was your --endpoint, use another node from now on.";
     print_removal(&member.name, member.id, next, format)
 }
 
@@ -182,9 +182,10 @@ pub(crate) async fn report_removal(client: &Client, name: &str, id: Uuid, format
     let next = if ring.is_none_or(|ring| ring.nodes.iter().any(|node| node.id == id)) {
         "was removed from the cluster. Keep its disk until `muster status ring` shows that its slots have moved. If \
          you have used `muster-node recover`, that disk may have the last copy of ring data, so first run \
-         `muster-node rejoin` on it."
+         `muster-node rejoin --even-if-no-quorum` on it."
     } else {
-        "was removed from the cluster. Delete its data dir or volume before you start a node there again."
+        "was removed from the cluster. To start a node there again, move its data dir away or use another volume. \
+         Keep the old data if it was abandoned, or until you are sure that nothing is missing."
     };
     print_removal(name, id, next, format)
 }
