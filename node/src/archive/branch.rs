@@ -18,7 +18,7 @@ use muster_cluster::keyring::Keyring;
 use muster_store::model::archive::{TimelineId, TimelinePosition};
 
 use super::objects::{SegmentName, chain_segments};
-use super::replay::check_time_is_unique;
+use super::time_search::find_time;
 use super::{
     ArchiveError, Bucket, LogEnd, Manifest, RestorePoint, SnapshotInfo, Target, Timeline, UploadId, entry_checksum,
 };
@@ -252,16 +252,18 @@ impl Branch {
                 segments.extend(self.list_segments_until_gap(snapshot.index).await?);
             }
         }
-        check_time_is_unique(wanted, segments.iter().map(|it| it.point.time).chain([self.end().time]))?;
-        // A snapshot is compared only with the first late segment, because the two are not uploaded in a fixed order.
-        let first_late = segments.iter().find(|it| it.point.time >= wanted);
-        let mut snapshots = Vec::from_iter(self.manifest.snapshots.iter().map(|it| (it.index, it.point.time)));
-        if let Some(late) = first_late {
-            let position = snapshots.partition_point(|(index, _)| *index <= late.last);
-            snapshots.insert(position, (late.last, wanted));
+        let first_late =
+            segments.get(find_time(wanted, segments.iter().map(|it| it.point.time).chain([self.end().time]))?);
+
+        // Snapshots and segments are not uploaded in a fixed order, so each is a series of readings of its own. Only the
+        // snapshots up to the start of the replay matter, and that start must not lie in the late part of the log.
+        let snapshots = &self.manifest.snapshots;
+        if let Some(start) = snapshots.iter().rposition(|it| it.point.time < wanted) {
+            find_time(wanted, snapshots[..=start].iter().map(|it| it.point.time))?;
+            if first_late.is_some_and(|late| snapshots[start].index > late.last) {
+                return Err(ArchiveError::AmbiguousTime(Time::At(wanted)));
+            }
         }
-        // Cap the times at `wanted`. Otherwise the inserted time would look like a step back after a later snapshot.
-        check_time_is_unique(wanted, snapshots.into_iter().map(|(_, time)| time.min(wanted)))?;
         Ok(first_late.map_or(u64::MAX, |late| late.first.saturating_sub(1)))
     }
 

@@ -30,6 +30,7 @@ mod s3;
 pub mod simulated;
 #[cfg(test)]
 mod tests;
+mod time_search;
 mod timeline;
 
 pub(crate) use branch::Branch;

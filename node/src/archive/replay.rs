@@ -19,13 +19,13 @@ use muster_common::progress::Progress;
 use muster_store::disk::DiskState;
 use muster_store::log::free_bytes;
 use muster_store::memory;
-use muster_store::model::kv::times::{TimeSearch, UnknownTime};
 use muster_store::model::{ClusterOperation, Command, Position, Write};
 use muster_store::options::StorageOptions;
 use muster_store::state::{State, StateChange, StateEntry};
 use tempfile::TempDir;
 
 use super::objects::{Segment, SegmentName};
+use super::time_search::find_time;
 use super::{ArchiveError, Branch, Chunk, RestorePoint, SnapshotInfo, entry_checksum};
 use crate::raft::offline;
 
@@ -207,7 +207,7 @@ impl Replay {
     /// miss a jump that is corrected between two uploads, so this reads up to the first upload after `wanted`.
     async fn check_for_clock_jump(&self, branch: &Branch, wanted: u64) -> Result<(), ArchiveError> {
         // The clock may have been behind when the last applied entry was written.
-        check_time_is_unique(wanted, [self.highest_time, self.time].into_iter())?;
+        find_time(wanted, [self.highest_time, self.time])?;
 
         // The 0 stands for the entries before these segments, which are earlier than `wanted`.
         let mut times = vec![0];
@@ -224,7 +224,7 @@ impl Replay {
         // If the archive ends while the cluster's clock is ahead, only this machine's clock reveals the jump. This
         // clock may itself be a little behind, so it never counts as earlier than `wanted`.
         times.push(world::wall_clock().as_secs().max(wanted));
-        check_time_is_unique(wanted, times.into_iter())
+        find_time(wanted, times).map(drop)
     }
 
     /// Decodes the entries that are not applied yet. Returns `None` if the segment continues a different log.
@@ -304,19 +304,6 @@ impl Replay {
         if let Some(progress) = &mut self.progress {
             progress.advance(steps);
         }
-    }
-}
-
-/// Fails if a clock that has shown `times`, in this order, has jumped past `wanted`.
-pub(super) fn check_time_is_unique(
-    wanted: u64,
-    times: impl DoubleEndedIterator<Item = u64>,
-) -> Result<(), ArchiveError> {
-    let mut search = TimeSearch::new(wanted);
-    times.rev().for_each(|time| search.record_revision_time(time, 0));
-    match search.finish() {
-        Err(UnknownTime::Ambiguous) => Err(ArchiveError::AmbiguousTime(Time::At(wanted))),
-        Ok(_) | Err(_) => Ok(()),
     }
 }
 
