@@ -86,6 +86,12 @@ impl Timeline {
         Ok(self.wrapping_keys(secrets).iter().all(|(name, _)| stored.contains(name)))
     }
 
+    /// Whether any secret except `secrets` opens the timeline.
+    pub(crate) async fn has_other_secrets(&self, secrets: &Keyring) -> Result<bool, ArchiveError> {
+        let (stored, kept) = (list_wrapped_keys(&self.bucket, self.id).await?, secrets.entry_names());
+        Ok(stored.iter().any(|name| name != NO_SECRET && !kept.contains(name)))
+    }
+
     /// Stops all secrets except `secrets` from opening the timeline.
     pub(crate) async fn revoke_other_secrets(&self, secrets: &Keyring) -> Result<(), ArchiveError> {
         let kept = Vec::from_iter(named_secrets(secrets).into_iter().map(|(name, _)| name));

@@ -64,7 +64,7 @@ pub enum SuccessionState {
     Waiting,
     /// The old cluster has written to the archive since, so this cluster is probably a copy.
     Refused,
-    /// An operator has run `muster archive resume`.
+    /// The cluster may write. This is recorded only if an operator has run `muster archive resume`.
     Permitted,
 }
 

@@ -13,15 +13,14 @@
 //! An idle leader sends nine requests in two heartbeats, however large the archive is. It keeps the catalog, and
 //! reads a timeline again only if a listing shows a change.
 
-use std::convert::Infallible;
-
 use muster_common::archive::PointFlags;
 use tokio::sync::MutexGuard;
-use tokio::time::timeout;
+use tokio::time::Instant;
 
-use super::status::Task;
+use super::core::State;
+use super::status::Problem;
 use super::uploader::Uploader;
-use crate::archive::{ArchiveError, Branch, Catalog, HEARTBEAT_INTERVAL, LogEnd, Target, Timeline, Verdict};
+use crate::archive::{ArchiveError, Branch, Catalog, LogEnd, Target, Timeline, Verdict};
 
 /// For this many heartbeats after a takeover, an earlier writer may not have noticed it yet.
 const CONTESTED_BEATS: u64 = 3;
@@ -40,6 +39,10 @@ pub(super) struct Audit {
     beat: u64,
     /// The number of listed segments that the listing rate has not yet made up for.
     listing_debt: usize,
+    /// Whether a plain restore would not return this leader's timeline.
+    is_disputed: bool,
+    /// The store's time of its newest object, and when the leader first saw that object.
+    pub(super) store_time: Option<(u64, Instant)>,
 }
 
 /// Which timelines to read again.
@@ -50,18 +53,6 @@ pub(super) enum Scope {
 }
 
 impl Uploader<'_> {
-    pub(super) async fn write_heartbeats(&self) -> Infallible {
-        let mut is_requested = false;
-        loop {
-            self.archiver.retry(Task::Heartbeat, || self.write_heartbeat()).await;
-            self.audit.lock().await.beat += 1;
-            if is_requested {
-                self.archiver.heartbeat_finished.notify_waiters();
-            }
-            is_requested = timeout(HEARTBEAT_INTERVAL, self.archiver.heartbeat_requested.notified()).await.is_ok();
-        }
-    }
-
     /// Reads the archive, and deals with any damage to this leader's timeline. Never returns if the timeline has to end.
     pub(super) async fn inspect_archive(&self, scope: Scope) -> Result<MutexGuard<'_, Audit>, ArchiveError> {
         let mut audit = self.audit.lock().await;
@@ -89,12 +80,12 @@ impl Uploader<'_> {
                 // The retry reads the timeline again.
                 return Err(ArchiveError::local(format!("{error}; this node has replaced it, and checks again")));
             }
-            Verdict::Deleted => return self.end_timeline("the timeline has disappeared").await,
+            Verdict::Deleted => return self.abandon_timeline("the timeline has disappeared").await,
             Verdict::Contested => {
                 // Upload a fresh entry, so that readers see the fork even if this cluster has been idle.
                 self.archiver.confirm_cursor().await?;
                 let _: Result<_, _> = self.upload_applied_entries().await;
-                return self.end_timeline("another cluster has written to the timeline").await;
+                return self.abandon_timeline("another cluster has written to the timeline").await;
             }
         }
         audit.end = end;
@@ -105,13 +96,13 @@ impl Uploader<'_> {
     pub(super) async fn check_new_snapshot(&self) -> Result<(), ArchiveError> {
         let mut audit = self.inspect_archive(Scope::Own).await?;
         self.check_log(&mut audit).await?;
-        let snapshot = self.newest_usable_snapshot().await;
+        let snapshot = self.archiver.core.lock().usable_snapshot;
         let lost = || ArchiveError::Missing("an object that was just uploaded".to_owned());
-        self.archiver.progress.lock().checked_snapshot = Some(snapshot.ok_or_else(lost)?);
+        self.archiver.details.lock().snapshot_index = Some(snapshot.ok_or_else(lost)?.index);
         Ok(())
     }
 
-    async fn write_heartbeat(&self) -> Result<(), ArchiveError> {
+    pub(super) async fn write_heartbeat(&self) -> Result<(), ArchiveError> {
         let scope = self.find_changes().await?;
         let mut audit = match scope {
             Some(scope) => self.inspect_archive(scope).await?,
@@ -139,7 +130,8 @@ impl Uploader<'_> {
         for own in audit.catalog.branches.iter_mut().filter(|branch| branch.timeline.id == self.timeline.id) {
             own.manifest = manifest.clone();
         }
-        self.report_restore_outcome(&audit.catalog);
+        self.check_restore_outcome(&mut audit);
+        audit.beat += 1;
         Ok(())
     }
 
@@ -160,7 +152,7 @@ impl Uploader<'_> {
         if is_turn_of_log && audit.listing_debt == 0 {
             self.check_log(&mut audit).await?;
         }
-        if audit.beat < CONTESTED_BEATS || self.archiver.has_error(Task::Restore) {
+        if audit.beat < CONTESTED_BEATS || audit.is_disputed {
             return Ok(Some(Scope::All));
         }
         // A newer timeline that had only its key was probably just being created, so it cannot wait for its turn.
@@ -195,13 +187,18 @@ impl Uploader<'_> {
         Ok((!has_objects).then_some(Scope::Own))
     }
 
+    async fn abandon_timeline<T>(&self, reason: &str) -> T {
+        self.archiver.report_loss(reason);
+        self.archiver.end_timeline(State::Ended, reason).await
+    }
+
     async fn check_chunks(&self, own: &Branch) -> Result<(), ArchiveError> {
         if let Some(newest) = own.manifest.snapshots.last()
             && !self.timeline.has_all_chunks(newest).await?
         {
             // Until the next snapshot is complete, a restore can start from the previous one.
             self.manifest.lock().await.remove_snapshots(&[newest.id]);
-            self.request_snapshot_after(self.manifest.lock().await.snapshots.last());
+            self.archiver.core.lock().usable_snapshot = None;
             self.archiver.report_loss("a part of the newest snapshot is missing");
         }
         Ok(())
@@ -221,14 +218,14 @@ impl Uploader<'_> {
     fn replace_snapshot(&self, own: &Branch, reason: &str) {
         let newest = own.manifest.snapshots.last();
         // The catalog may be older than the snapshot that has already closed the gap.
-        if newest.map(|it| it.id) == self.archiver.progress.lock().snapshot.map(|it| it.id) {
+        if newest.map(|it| it.id) == self.archiver.core.lock().stored_snapshot.map(|it| it.id) {
             self.request_snapshot_after(newest);
             self.archiver.report_loss(reason);
         }
     }
 
     /// Asks the selection code of a restore which branch it would choose, and reports if that is not this leader's.
-    fn report_restore_outcome(&self, catalog: &Catalog) {
+    fn check_restore_outcome(&self, Audit { catalog, is_disputed, .. }: &mut Audit) {
         let Some(own) = catalog.branches_of(self.timeline.id).last() else { return };
         let location = &self.archiver.bucket.location;
         let rivals = Vec::from_iter(catalog.rivals_of(own).iter().map(|it| format!("--timeline {}", it.name)));
@@ -250,9 +247,10 @@ impl Uploader<'_> {
                 own.name
             )
         };
-        self.archiver.report_message(Task::Restore, problem.map(describe));
+        *is_disputed = problem.is_some();
+        self.archiver.report_message(Problem::Restore, problem.map(describe));
 
         let plain = catalog.branches.iter().filter(|it| self.timeline.is_encrypted && !it.timeline.is_encrypted);
-        self.archiver.progress.lock().plain_timelines = plain.map(|branch| branch.name.clone()).collect();
+        self.archiver.details.lock().plain_timelines = plain.map(|branch| branch.name.clone()).collect();
     }
 }

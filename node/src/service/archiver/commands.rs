@@ -7,7 +7,7 @@ use muster_store::model::archive::{ArchiveCursor, Succession, SuccessionState};
 use muster_store::model::{Author, WriteError, settings};
 use tokio::time::{Instant, sleep};
 
-use super::status::Task;
+use super::core::State;
 use crate::service::admin::{Admin, AdminError};
 
 /// How long `forget` gives the leader to show that it still archives.
@@ -32,7 +32,7 @@ impl Admin {
         let Some(archiver) = &self.archiver else {
             return Err(AdminError::Conflict("this node runs without --archive".to_owned()));
         };
-        if archiver.has_error(Task::Succession) {
+        if archiver.core.lock().state == State::Waiting {
             return Err(AdminError::Conflict(format!("this cluster {}", archiver.status().error.unwrap_or_default())));
         }
         let index = archiver.applied().0;

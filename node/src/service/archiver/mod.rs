@@ -2,10 +2,8 @@
 //! could take over.
 //!
 //! ```text
-//! elected ──> `succession`: wait if the archive may belong to another live cluster
-//!         ──> `takeover`: continue the timeline, or begin a new one
-//!         ──> `uploader`: a segment each second ─┬─ `audit`: each minute, check a restore, and write a manifest
-//!                                                └─ `snapshots`, and `retention`
+//! facts ──> `core` ──> jobs: `takeover` and `succession`, `uploader`, `snapshots`, `audit`, `retention`
+//!             ^─────────┘ results and findings
 //! ```
 //!
 //! - Nothing waits for the archiver, except a shutdown for a few seconds.
@@ -13,48 +11,52 @@
 
 mod audit;
 mod commands;
+mod core;
 mod retention;
 mod snapshots;
 mod status;
 mod succession;
 mod takeover;
+#[cfg(test)]
+mod tests;
 mod uploader;
 
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use muster_api::archive::ArchiveStatus;
 use muster_cluster::keyring::Keyring;
 use muster_cluster::world;
-use muster_store::model::ClusterOperation;
-use muster_store::model::archive::{ArchiveCursor, Succession};
+use muster_store::model::archive::ArchiveCursor;
+use muster_store::model::{ClusterOperation, settings};
 use muster_store::storage::Storage;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
+use self::core::{Core, Facts, Job, POLL_INTERVAL, State};
+use self::status::Problem;
 pub(crate) use self::status::collect_metrics;
-use self::status::{Progress, Task};
-use crate::archive::{ArchiveError, Bucket, HEARTBEAT_INTERVAL, RestorePoint, Timeline, UploadId};
-use crate::flags::ArchiveLocation;
+use self::uploader::{SEGMENT_BYTES, Uploader};
+use crate::archive::{ArchiveError, Bucket, RestorePoint, Timeline, UploadId};
+use crate::flags::{ArchiveFlags, ArchiveLocation};
 use crate::members::context::NodeContext;
 use crate::raft::{ClusterView, Replication};
 use crate::service::kv::Keyspace;
 use crate::service::ring::Ring;
 
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
-const MAX_RETRY_DELAY: Duration = Duration::from_secs(5);
+/// How often a follower looks for a new timeline.
+const FOLLOWER_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The timeout for a read or write through Raft.
 const RAFT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a stopping node tries to upload the last writes. Docker kills a container after ten seconds.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a stopping leader waits for its last heartbeat.
 const LAST_HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often some follower checks its access to the archive.
-const ACCESS_CHECK_INTERVAL: Duration = Duration::from_secs(1_200);
-/// How long the leader may take to create a timeline that it has announced.
-const CREATION_DELAY: Duration = Duration::from_secs(2);
 
 /// Uploads this cluster's data to its archive.
 #[derive(Debug)]
@@ -66,15 +68,15 @@ pub(crate) struct Archiver {
     keyspace: Arc<Keyspace>,
     ring: Arc<Ring>,
     storage: Arc<Storage>,
-    progress: Mutex<Progress>,
+    core: Mutex<Core>,
+    /// The messages and details for the operator. No decision depends on them.
+    problems: Mutex<BTreeMap<Problem, String>>,
+    details: Mutex<ArchiveStatus>,
     /// Whether this node has been the leader since it started.
     has_led: AtomicBool,
     /// The last manifest that this node has tried to write.
     last_manifest: Mutex<UploadId>,
-    /// Asks for a heartbeat now.
-    heartbeat_requested: Notify,
-    /// Signals that a requested heartbeat is written, or that the timeline has ended.
-    heartbeat_finished: Notify,
+    core_changed: Notify,
 }
 
 impl Archiver {
@@ -94,42 +96,56 @@ impl Archiver {
             keyspace: keyspace.clone(),
             ring: ring.clone(),
             storage: storage.clone(),
-            progress: Mutex::default(),
+            core: Mutex::default(),
+            problems: Mutex::default(),
+            details: Mutex::default(),
             has_led: AtomicBool::new(false),
             last_manifest: Mutex::default(),
-            heartbeat_requested: Notify::new(),
-            heartbeat_finished: Notify::new(),
+            core_changed: Notify::new(),
         }
     }
 
+    /// Passes facts and results to the core, and runs the jobs that it asks for.
     pub(crate) async fn run(&self) -> Infallible {
         let mut leadership = self.view.subscribe_leadership();
-        let me = Some(self.view.me());
+        let mut uploader = None;
+        let mut jobs = FuturesUnordered::new();
         loop {
-            tokio::select! {
-                Ok(_) = leadership.wait_for(|now| now.leader == me) => {}
-                never = self.check_access() => return never,
+            let facts = self.observe(uploader.as_deref());
+            let leads = facts.leading_term.is_some();
+            self.has_led.fetch_or(leads, Ordering::Relaxed);
+            if self.core.lock().handle_facts(Instant::now(), facts) {
+                jobs.clear();
+                uploader = None;
+                self.reset_status();
             }
-            self.has_led.store(true, Ordering::Relaxed);
-            *self.progress.lock() = Progress::of_new_leader(self.view.clock.now());
-            let term = self.view.term();
+            while let Some(job) = self.core.lock().poll_job(Instant::now(), self.flags()) {
+                let uploader = uploader.clone();
+                jobs.push(async move { (job, self.run_job(job, uploader.as_deref()).await) });
+            }
             tokio::select! {
                 biased;
-                Ok(_) = leadership.wait_for(|now| now.leader != me || now.term != term) => {}
-                never = self.upload() => return never,
-                never = self.record_outages() => return never,
+                Ok(()) = leadership.changed() => {}
+                () = self.core_changed.notified() => {}
+                Some((job, result)) = jobs.next() => {
+                    self.core.lock().handle_result(Instant::now(), job, result.as_ref().err());
+                    self.report(job, result.as_ref().err());
+                    uploader = result.ok().flatten().map(Arc::new).or(uploader);
+                }
+                () = sleep(if leads { POLL_INTERVAL } else { FOLLOWER_POLL_INTERVAL }) => {}
             }
-            *self.progress.lock() = Progress::default();
         }
     }
 
     /// Writes one more heartbeat while this node still leads. Otherwise a copy of the cluster that has written to the
     /// archive since the last heartbeat would pass for this cluster's successor.
     pub(crate) async fn check_before_stop(&self) {
-        if self.progress.lock().snapshot.is_some() && !self.has_error(Task::Log) && !self.has_error(Task::Heartbeat) {
-            let finished = self.heartbeat_finished.notified();
-            self.heartbeat_requested.notify_one();
-            let _: Result<_, _> = timeout(LAST_HEARTBEAT_TIMEOUT, finished).await;
+        let asked = Instant::now();
+        if self.core.lock().request_heartbeat(asked) {
+            self.core_changed.notify_one();
+            while asked.elapsed() < LAST_HEARTBEAT_TIMEOUT && self.core.lock().is_heartbeat_pending(asked) {
+                sleep(POLL_INTERVAL / 10).await;
+            }
         }
     }
 
@@ -147,45 +163,62 @@ impl Archiver {
         log::warn!(event = "archive_failed", error; "the archive may lack the last writes, so keep this disk: {error}");
     }
 
-    async fn upload(&self) -> Infallible {
-        loop {
-            let Some(uploader) = self.retry(Task::Log, || self.take_over()).await else {
-                self.wait_for_succession().await;
-                continue;
-            };
-            self.report(Task::Succession, None);
-            let reason = uploader.run().await;
-            log::warn!(event = "archive_timeline", reason; "cannot continue the archive's timeline: {reason}");
-            self.progress.lock().start_over(self.view.clock.now());
-            self.heartbeat_finished.notify_waiters();
-            sleep(POLL_INTERVAL).await;
+    fn observe(&self, uploader: Option<&Uploader<'_>>) -> Facts {
+        let leadership = *self.view.subscribe_leadership().borrow();
+        let end = uploader.map(|uploader| *uploader.end.borrow());
+        let lacks_ring = self.core.lock().usable_snapshot.is_some_and(|snapshot| snapshot.is_ring_stale);
+        let requested = settings::archive_snapshot_request(&self.view.subscribe_configuration().borrow());
+        Facts {
+            leading_term: (leadership.leader == Some(self.view.me())).then_some(leadership.term),
+            nodes: (self.view.voters().len() + self.view.learners().len()) as u32,
+            wall_clock: self.view.clock.now(),
+            version: self.view.cluster_version(),
+            timeline: self.cursor().map(|cursor| cursor.timeline),
+            succession: self.succession(),
+            secret_names: self.context.secrets().entry_names(),
+            end: end.unwrap_or_default(),
+            has_full_segment: end.is_some_and(|end| self.storage.log().bytes_after_index(end.index) >= SEGMENT_BYTES),
+            has_ring: !self.ring.layout().slots.is_empty(),
+            has_ring_recovered: lacks_ring && self.replication.health.cached_health().unavailable_slot_count() == 0,
+            snapshot_wanted_after: self.divergences().iter().map(|it| it.index).chain(requested).max(),
         }
     }
 
-    /// Waits until it is worth asking again whether this cluster may write to the archive.
-    async fn wait_for_succession(&self) {
-        // This cluster has written nothing that a rotation of the secret could lock away.
-        self.progress.lock().secrets = self.context.secrets().entry_names();
-        let before = self.succession();
-        let mut configuration = self.view.subscribe_configuration();
-        let changed = configuration.wait_for(|now| Succession::from_configuration(now) != before);
-        let _: Result<_, _> = timeout(HEARTBEAT_INTERVAL / 4, changed).await;
+    /// Makes one attempt at a job. A successful takeover returns the uploader for the later jobs.
+    async fn run_job(&self, job: Job, uploader: Option<&Uploader<'_>>) -> Result<Option<Uploader<'_>>, ArchiveError> {
+        let uploader = uploader.ok_or(ArchiveError::NotLeader);
+        match job {
+            Job::TakeOver => return self.take_over().await,
+            Job::Announce => {
+                uploader?.announce().await?;
+                self.finish_succession().await?;
+            }
+            Job::Log => uploader?.upload_log().await?,
+            Job::Snapshot => uploader?.upload_snapshot().await?,
+            Job::Heartbeat => uploader?.write_heartbeat().await?,
+            Job::Secrets => uploader?.update_secrets().await?,
+            Job::Retention => uploader?.apply_retention().await?,
+            Job::RecordOutage => self.record_outage().await,
+            Job::CheckAccess => self.open_leaders_timeline().await?,
+        }
+        Ok(None)
+    }
+
+    /// Gives up the timeline, and waits until the driver cancels the calling job.
+    async fn end_timeline<T>(&self, state: State, reason: &str) -> T {
+        log::warn!(event = "archive_timeline", reason; "cannot continue the archive's timeline: {reason}");
+        if self.core.lock().state != State::Ended {
+            self.core.lock().state = state;
+        }
+        self.core_changed.notify_one();
+        std::future::pending().await
+    }
+
+    fn flags(&self) -> &ArchiveFlags {
+        &self.context.flags.archive
     }
 
     /// Checks that this node can read the leader's timeline, which proves that both use the same archive.
-    async fn check_access(&self) -> Infallible {
-        let mut configuration = self.view.subscribe_configuration();
-        loop {
-            let checked = self.cursor().map(|cursor| cursor.timeline);
-            sleep(CREATION_DELAY).await;
-            self.retry(Task::Access, || self.open_leaders_timeline()).await;
-            let nodes = self.view.voters().len() + self.view.learners().len();
-            let changed =
-                configuration.wait_for(|now| ArchiveCursor::from_configuration(now).map(|it| it.timeline) != checked);
-            let _: Result<_, _> = timeout(ACCESS_CHECK_INTERVAL * nodes.max(1) as u32, changed).await;
-        }
-    }
-
     async fn open_leaders_timeline(&self) -> Result<(), ArchiveError> {
         let Some(cursor) = self.cursor() else { return Ok(()) };
         match Timeline::open(self.bucket.clone(), cursor.timeline, &self.context.secrets()).await {
@@ -193,20 +226,6 @@ impl Archiver {
                 Err(ArchiveError::local("the leader's uploads are not there; all nodes must share the same archive"))
             }
             result => result.map(drop),
-        }
-    }
-
-    /// Repeats `attempt` until it succeeds. Meanwhile, the node's status shows the last error.
-    async fn retry<T, F: Future<Output = Result<T, ArchiveError>>>(&self, task: Task, attempt: impl Fn() -> F) -> T {
-        let mut delay = POLL_INTERVAL;
-        loop {
-            let result = attempt().await;
-            self.report(task, result.as_ref().err());
-            if let Ok(value) = result {
-                return value;
-            }
-            sleep(delay).await;
-            delay = MAX_RETRY_DELAY.min(delay * 2);
         }
     }
 

@@ -1,37 +1,23 @@
-//! Deletes the objects that no restore within the retention needs. [`Catalog::plan_retention`] decides which.
+//! Deletes the objects that no restore within the retention needs. [`crate::archive::Catalog::plan_retention`] decides which.
 //!
 //! Deleting must work when the store is full, so it depends on no upload.
-
-use std::time::Duration;
 
 use muster_store::model::archive::TimelineId;
 use tokio::time::Instant;
 
-use super::audit::Scope;
+use super::audit::{Audit, Scope};
 use super::uploader::Uploader;
-use crate::archive::{ArchiveError, Branch, Catalog, Expiry, Manifest, RetentionWindow, Timeline, UploadId};
-
-/// The store's time, as shown by its newest object.
-#[derive(Debug, Default)]
-pub(super) struct StoreClock(Option<(u64, Instant)>);
-
-impl StoreClock {
-    /// Returns a lower bound of the store's time. It advances even while the store accepts no new objects.
-    fn now(&mut self, last_upload: u64) -> u64 {
-        self.0.take_if(|(known, _)| *known != last_upload);
-        last_upload + self.0.get_or_insert((last_upload, Instant::now())).1.elapsed().as_secs()
-    }
-}
+use crate::archive::{ArchiveError, Branch, Expiry, Manifest, RetentionWindow, Timeline, UploadId};
 
 impl Uploader<'_> {
-    pub(super) async fn apply_retention(&self, store_clock: &mut StoreClock) -> Result<(), ArchiveError> {
+    pub(super) async fn apply_retention(&self) -> Result<(), ArchiveError> {
         let mut audit = self.inspect_archive(Scope::Own).await?;
-        let mut plan = self.plan_retention(&audit.catalog, store_clock).await?;
+        let mut plan = self.plan_retention(&mut audit).await?;
         // What is known about the other timelines may be minutes old.
         if plan.iter().any(|(id, _)| *id != self.timeline.id) {
             drop(audit);
             audit = self.inspect_archive(Scope::All).await?;
-            plan = self.plan_retention(&audit.catalog, store_clock).await?;
+            plan = self.plan_retention(&mut audit).await?;
         }
 
         // Even if nothing has expired, this leader's timeline has old manifests, and may have unfinished snapshots.
@@ -48,16 +34,17 @@ impl Uploader<'_> {
         Ok(())
     }
 
-    async fn plan_retention(
-        &self,
-        catalog: &Catalog,
-        store_clock: &mut StoreClock,
-    ) -> Result<Vec<(TimelineId, Expiry)>, ArchiveError> {
+    async fn plan_retention(&self, audit: &mut Audit) -> Result<Vec<(TimelineId, Expiry)>, ArchiveError> {
+        let Audit { catalog, store_time, .. } = audit;
         let Some(newest) = catalog.branches.iter().rfind(|it| it.timeline.id <= self.timeline.id) else {
             return Ok(Vec::new());
         };
-        let clocks = [self.archiver.view.clock.now().as_secs(), store_clock.now(newest.last_upload_time().await?)];
-        let window = RetentionWindow { clocks, length: self.retention() };
+        // Compute a lower bound of the store's time, which advances even while the store accepts no new objects.
+        let last_upload = newest.last_upload_time().await?;
+        store_time.take_if(|(known, _)| *known != last_upload);
+        let (_, seen_at) = store_time.get_or_insert((last_upload, Instant::now()));
+        let clocks = [self.archiver.view.clock.now().as_secs(), last_upload + seen_at.elapsed().as_secs()];
+        let window = RetentionWindow { clocks, length: self.archiver.flags().retention.0 };
         Ok(catalog.plan_retention(self.timeline.id, &*self.manifest.lock().await, window))
     }
 
@@ -78,9 +65,5 @@ impl Uploader<'_> {
         // A successor may have copied an earlier manifest, which still lists the expired snapshots.
         self.archiver.confirm_leadership().await?;
         branch.timeline.delete_unused_objects(&kept).await
-    }
-
-    pub(super) fn retention(&self) -> Duration {
-        self.archiver.context.flags.archive.retention.0
     }
 }

@@ -1,111 +1,38 @@
-//! Decides when a snapshot is due, and uploads it.
+//! Uploads a snapshot.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use muster_api::backup::RingRecord;
 use muster_store::corruption::Remedy;
 use muster_store::memory;
-use muster_store::model::settings;
 use muster_store::state::snapshot::SnapshotReader;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::audit::Scope;
-use super::retention::StoreClock;
-use super::status::Task;
-use super::uploader::{MIN_SEGMENT_INTERVAL, Uploader};
-use super::{MAX_RETRY_DELAY, POLL_INTERVAL, run_blocking};
-use crate::archive::{ArchiveError, Chunk, HEARTBEAT_INTERVAL, REQUIRED_SILENCE, RestorePoint, SnapshotInfo};
+use super::core::{Job, MAX_RETRY_DELAY, MIN_SEGMENT_INTERVAL, POLL_INTERVAL};
+use super::run_blocking;
+use super::status::Problem;
+use super::uploader::Uploader;
+use crate::archive::{ArchiveError, Chunk, RestorePoint, SnapshotInfo};
 use crate::service::backup::{append_frame, to_backup_record};
 use crate::service::ring::{RingError, RingScan};
 
 /// A snapshot keeps old tables on the disk, so it is abandoned if the store is unavailable for this long.
 const OUTAGE_TIMEOUT: Duration = Duration::from_secs(120);
-/// A long log causes at most one snapshot in this time.
-const MIN_SNAPSHOT_INTERVAL: Duration = Duration::from_secs(3_600);
-/// The longest time between two runs of retention.
-const RETENTION_INTERVAL: Duration = Duration::from_secs(3_600);
-/// How long after a takeover the previous leader's uploads are expected to keep arriving.
-const MAX_UPLOAD_DELAY: Duration = Duration::from_secs(120);
 
 impl Uploader<'_> {
-    /// Takes snapshots and applies retention in turn, because retention deletes the chunks of unfinished snapshots.
-    pub(super) async fn maintain_snapshots(&self, may_have_rival: bool) -> Infallible {
-        let started = Instant::now();
-        let mut store_clock = StoreClock::default();
-        let mut last_retention: Option<Instant> = None;
-        let mut next_attempt = started;
-        loop {
-            let began = Instant::now();
-            let may_begin = self.last_stored_manifest().is_some() && began >= next_attempt;
-            let is_due = may_begin && self.is_snapshot_due().await;
-            // If none is due after a failure, the last snapshot has failed only in its last step.
-            if is_due || (may_begin && self.archiver.has_error(Task::Snapshot)) {
-                let result = if is_due { self.upload_snapshot().await } else { self.publish_snapshot().await };
-                self.archiver.report(Task::Snapshot, result.as_ref().err());
-                match result {
-                    Ok(()) => last_retention = None,
-                    // The attempt has mostly waited for the store.
-                    Err(ArchiveError::Unavailable(_)) => next_attempt = Instant::now() + MAX_RETRY_DELAY / 2,
-                    // A snapshot that keeps failing near its end must not keep the node busy.
-                    Err(_) => next_attempt = Instant::now() + MAX_RETRY_DELAY / 2 + began.elapsed() * 4,
-                }
-            }
-
-            // Uploads may be failing because the store is full.
-            let is_failing = self.archiver.has_error(Task::Log) || self.archiver.has_error(Task::Snapshot);
-            let interval = if is_failing { HEARTBEAT_INTERVAL } else { RETENTION_INTERVAL }.min(self.retention() / 2);
-            let must_wait = match self.last_stored_manifest() {
-                // A delayed manifest could still become the newest, and list a snapshot that now looks unfinished.
-                None => started.elapsed() < MAX_UPLOAD_DELAY,
-                Some(_) => may_have_rival && !is_failing && started.elapsed() < REQUIRED_SILENCE,
-            };
-            if !must_wait && last_retention.is_none_or(|last| last.elapsed() >= interval) {
-                // Don't retry, because a store that forbids deletions must still get its next snapshot.
-                self.archiver.report(Task::Retention, self.apply_retention(&mut store_clock).await.as_ref().err());
-                last_retention = Some(Instant::now());
-            }
-            sleep(POLL_INTERVAL).await;
-        }
-    }
-
     /// Makes a snapshot due, unless one has already followed `outdated`.
     pub(super) fn request_snapshot_after(&self, outdated: Option<&SnapshotInfo>) {
-        *self.outdated_snapshot.lock() = outdated.map(|snapshot| snapshot.id);
+        self.archiver.core.lock().usable_snapshot.take_if(|newest| outdated.is_some_and(|it| it.id == newest.id));
     }
 
-    /// Returns the newest snapshot, unless it is known to need a successor.
-    pub(super) async fn newest_usable_snapshot(&self) -> Option<SnapshotInfo> {
-        let newest = self.manifest.lock().await.snapshots.last().copied();
-        newest.filter(|newest| *self.outdated_snapshot.lock() != Some(newest.id))
-    }
-
-    async fn is_snapshot_due(&self) -> bool {
-        let Some(newest) = self.newest_usable_snapshot().await else { return true };
-        let archiver = self.archiver;
-        let flags = &archiver.context.flags.archive;
-        let end = *self.end.borrow();
-        let age = archiver.view.clock.now().abs_diff(Duration::from_secs(newest.point.time));
-        // The leader does not see the writes to the ring.
-        let may_have_changed = end.point.revision > newest.point.revision || !archiver.ring.layout().slots.is_empty();
-        // A snapshot then adds less to the archive than the log since the last one has.
-        let is_log_long = end.replay_cost.saturating_sub(newest.replay_cost) > newest.bytes;
-        let requested = settings::archive_snapshot_request(&archiver.view.subscribe_configuration().borrow());
-        let mut wanted_after = archiver.divergences().into_iter().map(|it| it.index).chain(requested);
-        wanted_after.any(|index| index >= newest.index)
-            || archiver.has_error(Task::Repair)
-            || newest.version != archiver.view.cluster_version()
-            || (age >= flags.snapshot_interval.0 && (may_have_changed || age >= flags.retention.0))
-            || (age >= MIN_SNAPSHOT_INTERVAL && is_log_long)
-            || (age >= HEARTBEAT_INTERVAL
-                && newest.is_ring_stale
-                && archiver.replication.health.cached_health().unavailable_slot_count() == 0)
-    }
-
-    async fn upload_snapshot(&self) -> Result<(), ArchiveError> {
+    pub(super) async fn upload_snapshot(&self) -> Result<(), ArchiveError> {
+        // If none is due, the last attempt has failed only in its last step.
+        if !self.archiver.core.lock().is_snapshot_due(self.archiver.flags()) {
+            return self.publish_snapshot().await;
+        }
         // A snapshot is wasted on a timeline that another cluster has taken over.
         drop(self.inspect_archive(Scope::Own).await?);
-        let snapshotting = self.snapshotting.lock().await;
         // A partial ring is better than nothing, but must not supersede a complete one.
         let allow_stale = self.manifest.lock().await.snapshots.iter().all(|snapshot| snapshot.is_ring_stale);
         let ring = self.archiver.ring.start_scan(allow_stale).await.map_err(ring_error)?;
@@ -126,10 +53,10 @@ impl Uploader<'_> {
         {
             let mut manifest = self.manifest.lock().await;
             manifest.snapshots.push(snapshot);
+            self.archiver.core.lock().usable_snapshot = Some(snapshot);
             manifest.details.snapshot_authors.insert(snapshot.id, self.archiver.view.me());
         }
         self.publish_snapshot().await?;
-        drop(snapshotting);
         log::info!(
             event = "archive_snapshot", bytes = snapshot.bytes;
             "archived a snapshot of {} MiB at revision {}", snapshot.bytes.div_ceil(1 << 20), snapshot.point.revision
@@ -140,7 +67,8 @@ impl Uploader<'_> {
     /// Lists the newest snapshot in a manifest, and checks that a restore finds all that it needs.
     async fn publish_snapshot(&self) -> Result<(), ArchiveError> {
         self.retry_through_outage(|| self.write_manifest(|_| {})).await?;
-        self.archiver.report(Task::Repair, None);
+        self.archiver.core.lock().has_lost_data = false;
+        self.archiver.report_message(Problem::LostData, None);
         self.retry_through_outage(|| self.check_new_snapshot()).await
     }
 
@@ -216,12 +144,12 @@ impl Uploader<'_> {
         F: Future<Output = Result<T, ArchiveError>>,
     {
         // Retention cannot run meanwhile, although it may be what ends the outage.
-        let limit = OUTAGE_TIMEOUT.min(self.retention() / 2);
+        let limit = OUTAGE_TIMEOUT.min(self.archiver.flags().retention.0 / 2);
         let mut failing_since = None;
         let mut delay = POLL_INTERVAL;
         loop {
             let result = attempt().await;
-            self.archiver.report(Task::Snapshot, result.as_ref().err());
+            self.archiver.report(Job::Snapshot, result.as_ref().err());
             if !matches!(result, Err(ArchiveError::Unavailable(_)))
                 || failing_since.get_or_insert_with(Instant::now).elapsed() >= limit
             {

@@ -11,20 +11,14 @@
 
 use std::time::Duration;
 
+use muster_store::model::archive::SuccessionState::{Permitted, Refused, Waiting};
 use muster_store::model::archive::{Succession, SuccessionState, TimelineId, TimelinePosition};
 use muster_store::model::settings;
 use tokio::time::Instant;
 
 use super::Archiver;
-use super::status::Task;
+use super::status::Problem;
 use crate::archive::{ArchiveError, Catalog, REQUIRED_SILENCE, Timeline};
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Decision {
-    Archive,
-    Wait,
-    Refuse,
-}
 
 impl Archiver {
     /// Returns whether this cluster may write to the archive now, and otherwise reports why not.
@@ -43,28 +37,27 @@ impl Archiver {
                 || record.seen.iter().any(|seen| ids.iter().any(|id| id.cluster == seen.timeline.cluster))
         };
         let decision = match (self.succession().filter(is_here), own) {
-            (Some(Succession { state: SuccessionState::Permitted, .. }), _) => Decision::Archive,
-            (Some(Succession { state: SuccessionState::Refused, .. }), _) => Decision::Refuse,
+            (Some(record), _) if record.state != Waiting => record.state,
             (_, Some(own)) if let Some(newer) = inherited.filter(|id| *id > own) => {
                 self.judge_return_of_predecessor(*own, *newer).await?
             }
-            (_, Some(_)) => Decision::Archive,
-            (None, None) if ids.is_empty() => Decision::Archive,
+            (_, Some(_)) => Permitted,
+            (None, None) if ids.is_empty() => Permitted,
             (waiting, None) => self.watch_predecessor(waiting).await?,
         };
         let why = match decision {
-            Decision::Archive => return Ok(true),
-            Decision::Wait => {
+            Permitted => return Ok(true),
+            Waiting => {
                 "it first waits until the cluster that has written there before has been silent for two \
                 minutes. If that cluster is gone for good, `muster archive resume` ends the wait"
             }
-            Decision::Refuse => {
+            Refused => {
                 "the cluster that it was copied from has written there since. If this cluster is a \
                 copy, give it another --archive, or none. If it has replaced that cluster for good, run `muster \
                 archive resume`"
             }
         };
-        self.report_message(Task::Succession, Some(format!("does not archive to {}: {why}", self.bucket.location)));
+        self.report_message(Problem::Succession, Some(format!("does not archive to {}: {why}", self.bucket.location)));
         Ok(false)
     }
 
@@ -72,7 +65,7 @@ impl Archiver {
     /// this one must decide anew.
     pub(super) async fn finish_succession(&self) -> Result<(), ArchiveError> {
         match self.succession() {
-            Some(record) if record.state != SuccessionState::Refused => {
+            Some(record) if record.state != Refused => {
                 self.configure(settings::ARCHIVE_SUCCESSION, String::new()).await
             }
             Some(_) | None => Ok(()),
@@ -84,26 +77,30 @@ impl Archiver {
     }
 
     /// Decides after the old cluster has begun the timeline `newer`, later than this cluster's timeline `own`.
-    async fn judge_return_of_predecessor(&self, own: TimelineId, newer: TimelineId) -> Result<Decision, ArchiveError> {
+    async fn judge_return_of_predecessor(
+        &self,
+        own: TimelineId,
+        newer: TimelineId,
+    ) -> Result<SuccessionState, ArchiveError> {
         let catalog = Catalog::read(&self.bucket, &self.context.secrets()).await?;
         // A fork that is on record already protects both histories.
         if catalog.branches_of(own).any(|branch| branch.manifest.details.outlived.contains(&newer)) {
-            return Ok(Decision::Archive);
+            return Ok(Permitted);
         }
         let (seen, location) = (catalog.positions(), Some(self.bucket.location.to_string()));
-        let record = Succession { state: SuccessionState::Refused, seen, was_silent: false, location, source: None };
+        let record = Succession { state: Refused, seen, was_silent: false, location, source: None };
         self.configure(settings::ARCHIVE_SUCCESSION, serde_json::json!(record).to_string()).await?;
-        Ok(Decision::Refuse)
+        Ok(Refused)
     }
 
     /// Compares the archive with `waiting`, which is the record from the restore or from an earlier call.
-    async fn watch_predecessor(&self, waiting: Option<Succession>) -> Result<Decision, ArchiveError> {
+    async fn watch_predecessor(&self, waiting: Option<Succession>) -> Result<SuccessionState, ArchiveError> {
         let before = self.succession();
         let began = Instant::now();
         let catalog = Catalog::read(&self.bucket, &self.context.secrets()).await?;
         let positions = catalog.positions();
         let mut record = waiting.unwrap_or_else(|| Succession {
-            state: SuccessionState::Waiting,
+            state: Waiting,
             seen: positions.clone(),
             was_silent: false,
             location: None,
@@ -111,11 +108,11 @@ impl Archiver {
         });
         record.location = Some(self.bucket.location.to_string());
         // Only the time between two successful reads counts. Neither an outage nor a jump of the clock is silence.
-        let first_read = *self.progress.lock().predecessor_read_at.get_or_insert_with(Instant::now);
+        let first_read = *self.core.lock().predecessor_read_at.get_or_insert_with(Instant::now);
         let silence = if record.was_silent { Duration::MAX } else { began.duration_since(first_read) };
         let decision = decide(&record.seen, &positions, catalog.has_ended(), silence);
-        if decision == Decision::Refuse {
-            (record.state, record.seen) = (SuccessionState::Refused, positions);
+        if decision == Refused {
+            (record.state, record.seen) = (Refused, positions);
         }
         // Don't overwrite what an operator has decided meanwhile.
         if before.as_ref() != Some(&record) && self.succession() == before {
@@ -126,24 +123,23 @@ impl Archiver {
 }
 
 /// Decides from the positions of the timelines at the restore and now, which are at least `silence` apart.
-fn decide(seen: &[TimelinePosition], now: &[TimelinePosition], has_ended: bool, silence: Duration) -> Decision {
+fn decide(seen: &[TimelinePosition], now: &[TimelinePosition], has_ended: bool, silence: Duration) -> SuccessionState {
     // The index is 0 for a reader that lacks the timeline's secret.
     let is_known = |now: &TimelinePosition| {
         let mut same_manifest = seen.iter().filter(|it| it.timeline == now.timeline && it.manifest == now.manifest);
         same_manifest.any(|it| it.index == 0 || it.index >= now.index)
     };
     if !now.iter().all(is_known) {
-        Decision::Refuse
+        Refused
     } else if has_ended || silence > REQUIRED_SILENCE {
-        Decision::Archive
+        Permitted
     } else {
-        Decision::Wait
+        Waiting
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::Decision::{Archive, Refuse, Wait};
     use super::*;
 
     #[test]
@@ -155,15 +151,15 @@ mod tests {
         };
         let seen = [(1, 5, 50), (2, 7, 70)].each_ref().map(at);
         for (case, now, has_ended, seconds, expected) in [
-            ("it has stopped cleanly", &[(1, 5, 50), (2, 7, 70)][..], true, 0, Archive),
-            ("it may be idle", &[(1, 5, 50), (2, 7, 70)], false, 120, Wait),
-            ("it has missed two heartbeats", &[(1, 5, 50), (2, 7, 70)], false, 121, Archive),
-            ("an operator has dropped a timeline", &[(2, 7, 70)], false, 121, Archive),
-            ("this cluster lacks its secret", &[(1, 5, 0), (2, 7, 0)], false, 121, Archive),
-            ("it has written a heartbeat", &[(1, 5, 50), (2, 8, 70)], false, 0, Refuse),
-            ("it has written a segment", &[(1, 5, 50), (2, 7, 71)], false, 9_999, Refuse),
-            ("it has stopped only after the restore", &[(1, 5, 50), (2, 8, 71)], true, 9_999, Refuse),
-            ("another restored cluster was faster", &[(1, 5, 50), (2, 7, 70), (3, 1, 9)], false, 121, Refuse),
+            ("it has stopped cleanly", &[(1, 5, 50), (2, 7, 70)][..], true, 0, Permitted),
+            ("it may be idle", &[(1, 5, 50), (2, 7, 70)], false, 120, Waiting),
+            ("it has missed two heartbeats", &[(1, 5, 50), (2, 7, 70)], false, 121, Permitted),
+            ("an operator has dropped a timeline", &[(2, 7, 70)], false, 121, Permitted),
+            ("this cluster lacks its secret", &[(1, 5, 0), (2, 7, 0)], false, 121, Permitted),
+            ("it has written a heartbeat", &[(1, 5, 50), (2, 8, 70)], false, 0, Refused),
+            ("it has written a segment", &[(1, 5, 50), (2, 7, 71)], false, 9_999, Refused),
+            ("it has stopped only after the restore", &[(1, 5, 50), (2, 8, 71)], true, 9_999, Refused),
+            ("another restored cluster was faster", &[(1, 5, 50), (2, 7, 70), (3, 1, 9)], false, 121, Refused),
         ] {
             let now = Vec::from_iter(now.iter().map(at));
             assert_eq!(decide(&seen, &now, has_ended, Duration::from_secs(seconds)), expected, "{case}");

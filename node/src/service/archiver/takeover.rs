@@ -9,7 +9,10 @@ use muster_cluster::world;
 use muster_store::log::Record;
 use muster_store::model::archive::{ArchiveCursor, SuccessionState, TimelineId};
 use muster_store::model::settings;
+use tokio::time::Instant;
 
+use super::core::State;
+use super::status::Problem;
 use super::uploader::Uploader;
 use super::{Archiver, has_matching_encryption, run_blocking};
 use crate::archive::{
@@ -34,6 +37,9 @@ impl Archiver {
         // Catch up first, so that this node has applied everything that earlier leaders can have uploaded.
         self.confirm_leadership().await?;
         if !self.may_write().await? {
+            self.core.lock().state = State::Waiting;
+            // This cluster has written nothing that a rotation of the secret could lock away.
+            self.details.lock().secrets = self.context.secrets().entry_names();
             return Ok(None);
         }
         let cursor = self.cursor();
@@ -43,14 +49,16 @@ impl Archiver {
             Some(cursor) => self.find_continuable(&catalog, cursor).await?,
             None => None,
         };
-        let (timeline, manifest) = match continued {
+        let (timeline, mut manifest) = match continued {
             Some((timeline, manifest)) => {
                 self.save_cursor(ArchiveCursor { timeline: timeline.id, epoch, index: manifest.end.index }).await?;
                 (timeline, manifest)
             }
             None => self.begin_timeline(&catalog, epoch).await?,
         };
-        self.progress.lock().snapshot = manifest.snapshots.last().copied();
+        self.core.lock().handle_takeover(Instant::now(), &manifest);
+        self.report_message(Problem::Succession, None);
+        manifest.details.has_ended = false;
         Ok(Some(Uploader::new(self, timeline, Manifest { id: UploadId { epoch, serial: 0 }, ..manifest })))
     }
 

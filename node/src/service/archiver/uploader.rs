@@ -3,26 +3,21 @@
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::time::Duration;
 
-use muster_cluster::keyring::Keyring;
 use muster_cluster::world;
 use muster_store::log::Record;
 use muster_store::model::archive::{ArchiveCursor, Divergence};
 use muster_store::model::{ClusterOperation, Command};
 use muster_store::state::StateChange;
-use tokio::sync::{Mutex, SetOnce, watch};
-use tokio::time::{Instant, sleep};
+use tokio::sync::{Mutex, watch};
+use tokio::time::Instant;
 
 use super::audit::Audit;
-use super::status::Task;
-use super::{Archiver, POLL_INTERVAL, has_matching_encryption};
+use super::core::State;
+use super::{Archiver, has_matching_encryption};
 use crate::archive::{ArchiveError, Catalog, LogEnd, Manifest, RestorePoint, Timeline, UploadId, last_index_in_shard};
 use crate::raft::offline;
 
-/// The time between two segments while a snapshot waits for the log, whatever `--archive-upload-interval` says.
-pub(super) const MIN_SEGMENT_INTERVAL: Duration = Duration::from_secs(1);
-const SEGMENT_BYTES: u64 = 4 << 20;
-/// A cluster counts as idle once no segment has been due for this long.
-const IDLE_AFTER: Duration = Duration::from_secs(5);
+pub(super) const SEGMENT_BYTES: u64 = 4 << 20;
 
 /// Uploads to one timeline under one epoch.
 pub(super) struct Uploader<'a> {
@@ -36,14 +31,8 @@ pub(super) struct Uploader<'a> {
     pub(super) end: watch::Sender<LogEnd>,
     /// Held while the log is uploaded.
     appending: Mutex<()>,
-    /// Held while a snapshot is uploaded.
-    pub(super) snapshotting: Mutex<()>,
-    /// A snapshot that must be followed by a new one.
-    pub(super) outdated_snapshot: parking_lot::Mutex<Option<UploadId>>,
     /// Lock this before `manifest`.
     pub(super) audit: Mutex<Audit>,
-    /// Why the timeline cannot be continued.
-    end_reason: SetOnce<&'static str>,
 }
 
 impl<'a> Uploader<'a> {
@@ -56,42 +45,8 @@ impl<'a> Uploader<'a> {
             manifest: Mutex::new(manifest),
             stored_manifest: parking_lot::Mutex::default(),
             appending: Mutex::default(),
-            snapshotting: Mutex::default(),
-            outdated_snapshot: parking_lot::Mutex::default(),
             audit: Mutex::default(),
-            end_reason: SetOnce::new(),
         }
-    }
-
-    /// Uploads until the timeline cannot be continued, and returns the reason.
-    pub(super) async fn run(&self) -> &'static str {
-        // If the previous writer is the original of this cluster, it needs a while to notice the takeover.
-        let may_have_rival = {
-            let manifest = self.manifest.lock().await;
-            !manifest.snapshots.is_empty() && !manifest.details.has_ended
-        };
-        self.manifest.lock().await.details.has_ended = false;
-        let uploading = async {
-            self.archiver.retry(Task::Log, || self.announce()).await;
-            self.archiver.retry(Task::Log, || self.archiver.finish_succession()).await;
-            tokio::select! {
-                () = self.upload_log() => "the log was compacted before it could be uploaded",
-                () = self.follow_secrets() => "encryption was turned on or off",
-                never = self.write_heartbeats() => match never {},
-            }
-        };
-        tokio::select! {
-            reason = uploading => reason,
-            reason = self.end_reason.wait() => reason,
-            never = self.maintain_snapshots(may_have_rival) => match never {},
-        }
-    }
-
-    /// Makes [`Self::run`] return, because the timeline no longer protects the data.
-    pub(super) async fn end_timeline<T>(&self, reason: &'static str) -> T {
-        self.archiver.report_loss(reason);
-        let _: Result<_, _> = self.end_reason.set(reason);
-        std::future::pending().await
     }
 
     /// Writes the data key and a manifest, which make the timeline readable.
@@ -115,7 +70,7 @@ impl<'a> Uploader<'a> {
         manifest.details.divergences = archiver.divergences();
         self.timeline.write_manifest(manifest.clone()).await?;
         *self.stored_manifest.lock() = Some(manifest.id);
-        archiver.progress.lock().snapshot = manifest.snapshots.last().copied();
+        archiver.core.lock().stored_snapshot = manifest.snapshots.last().copied();
         Ok(manifest.clone())
     }
 
@@ -147,11 +102,7 @@ impl<'a> Uploader<'a> {
     async fn defer_lease_timekeeping(&self) -> bool {
         let began = self.archiver.view.clock.now();
         let (applied, point) = self.archiver.applied();
-        let Some((archived, _)) = self.archiver.progress.lock().archived else { return false };
-        // A snapshot waits for the log to reach it.
-        if self.snapshotting.try_lock().is_err() {
-            return false;
-        }
+        let Some((archived, _)) = self.archiver.core.lock().archived else { return false };
         if archived < applied {
             let records = self.archiver.read_log(archived + 1, applied, SEGMENT_BYTES).await.unwrap_or_default();
             if records.len() as u64 != applied - archived || !records.iter().all(is_lease_timekeeping) {
@@ -166,91 +117,63 @@ impl<'a> Uploader<'a> {
     fn record_archived(&self, index: u64, point: RestorePoint, time: Duration) {
         self.end.send_modify(|end| end.point = point);
         // Without a snapshot, the log restores nothing.
-        let is_broken = self.archiver.has_error(Task::Repair);
-        let mut progress = self.archiver.progress.lock();
-        if progress.snapshot.is_some() && !is_broken {
-            progress.archived = Some((index, time));
+        let mut core = self.archiver.core.lock();
+        if core.stored_snapshot.is_some() && !core.has_lost_data {
+            core.archived = Some((index, time));
         }
     }
 
-    /// Uploads the log as it grows. Returns after a gap.
-    async fn upload_log(&self) {
-        let log = self.archiver.storage.log();
-        let (started, mut last_upload) = (Instant::now(), None);
-        loop {
-            let (began, before) = (Instant::now(), self.last_index());
-            // Undo `muster archive forget`, which was sent to a node without an archive.
-            if self.archiver.cursor().is_none() {
-                let cursor = ArchiveCursor { timeline: self.timeline.id, epoch: self.epoch, index: before };
-                self.archiver.retry(Task::Log, || self.archiver.save_cursor(cursor)).await;
-            }
-            let interval = match self.snapshotting.try_lock() {
-                Ok(_) => self.archiver.context.flags.archive.upload_interval.0,
-                Err(_) => MIN_SEGMENT_INTERVAL,
-            };
-            let due = last_upload.map_or(started, |last| last + interval);
-            let may_wait = began < due || (began > due + IDLE_AFTER && self.defer_lease_timekeeping().await);
-            if may_wait && log.bytes_after_index(before) < SEGMENT_BYTES {
-                sleep(POLL_INTERVAL).await;
-                continue;
-            }
-            if self.archiver.retry(Task::Log, || self.upload_applied_entries()).await.is_break() {
-                // Let a snapshot finish. Otherwise a bucket that is slower than the writes would never get one.
-                let _finished = self.snapshotting.lock().await;
-                return;
-            }
-            if self.last_index() == before {
-                sleep(POLL_INTERVAL).await;
-            } else {
-                last_upload = Some(began);
-                self.release_uploaded_log().await;
+    pub(super) async fn upload_log(&self) -> Result<(), ArchiveError> {
+        let archiver = self.archiver;
+        let (began, before) = (Instant::now(), self.last_index());
+        let own_cursor = |index| ArchiveCursor { timeline: self.timeline.id, epoch: self.epoch, index };
+        // Undo `muster archive forget`, which was sent to a node without an archive.
+        let Some(cursor) = archiver.cursor() else { return archiver.save_cursor(own_cursor(before)).await };
+        let is_idle = archiver.core.lock().is_idle(began, archiver.flags());
+        if is_idle && self.defer_lease_timekeeping().await {
+            return Ok(());
+        }
+        if self.upload_applied_entries().await?.is_break() {
+            return archiver.end_timeline(State::Draining, "the log was compacted before it could be uploaded").await;
+        }
+        if self.last_index() > before {
+            archiver.core.lock().handle_segment(began);
+            // Let all nodes compact the uploaded log, once that is worth a write. After a failure, they only keep more.
+            if archiver.storage.log().bytes_after_index(cursor.index) > archiver.context.flags.snapshot_every.0 / 8 {
+                let _: Result<_, _> = archiver.save_cursor(own_cursor(self.last_index())).await;
             }
         }
+        Ok(())
     }
 
-    /// Lets all nodes compact the uploaded part of the log, once that is large enough to be worth a write.
-    async fn release_uploaded_log(&self) {
-        let Some(cursor) = self.archiver.cursor() else { return };
-        let retained = self.archiver.storage.log().bytes_after_index(cursor.index);
-        if retained > self.archiver.context.flags.snapshot_every.0 / 8 {
-            // After a failure, the nodes only keep more log until the next segment.
-            let _: Result<_, _> = self.archiver.save_cursor(ArchiveCursor { index: self.last_index(), ..cursor }).await;
+    /// Lets the current secrets open the archive, and then revokes all others.
+    pub(super) async fn update_secrets(&self) -> Result<(), ArchiveError> {
+        let secrets = &self.archiver.context.secrets();
+        if !has_matching_encryption(&self.timeline, secrets) {
+            return self.archiver.end_timeline(State::Ended, "encryption was turned on or off").await;
         }
-    }
-
-    /// Keeps the archive readable through a rotation of the secret. Returns if encryption is turned on or off.
-    async fn follow_secrets(&self) {
-        loop {
-            let secrets = self.archiver.context.secrets();
-            if !has_matching_encryption(&self.timeline, &secrets) {
-                return;
-            }
-            let may_have_fork = self.archiver.has_error(Task::Restore);
-            if self.timeline.is_encrypted {
-                self.archiver.retry(Task::Secrets, || self.rewrap_data_keys(&secrets)).await;
-            }
-            self.archiver.progress.lock().secrets = secrets.entry_names();
-            while self.archiver.context.secrets() == secrets && self.archiver.has_error(Task::Restore) == may_have_fork
-            {
-                sleep(POLL_INTERVAL).await;
-            }
+        if !self.timeline.is_encrypted {
+            self.archiver.details.lock().secrets = secrets.entry_names();
+            return Ok(());
         }
-    }
-
-    async fn rewrap_data_keys(&self, secrets: &Keyring) -> Result<(), ArchiveError> {
         let catalog = Catalog::read(&self.archiver.bucket, secrets).await?;
-        let has_fork = catalog.check_has_no_fork().is_err();
         // The current data key is in memory, so it survives even if all secrets have changed during an outage.
-        let others = catalog.branches.iter().rev().map(|it| &it.timeline).filter(|it| it.id != self.timeline.id);
-        for timeline in [&self.timeline].into_iter().chain(others) {
+        let mut timelines = vec![&self.timeline];
+        timelines.extend(catalog.branches.iter().rev().map(|it| &it.timeline).filter(|it| it.id != self.timeline.id));
+        for timeline in &timelines {
             if !timeline.has_data_key(secrets).await? {
                 timeline.write_data_key(secrets).await?;
             }
+        }
+        self.archiver.details.lock().secrets = secrets.entry_names();
+
+        for timeline in timelines {
             // Another cluster, or the original of this one, may still be running with the old secret.
-            if timeline.id.cluster == self.timeline.id.cluster && !has_fork {
+            if timeline.id.cluster == self.timeline.id.cluster && timeline.has_other_secrets(secrets).await? {
+                catalog.check_has_no_fork()?;
                 // A deposed leader may have an outdated secret file.
                 self.archiver.confirm_leadership().await?;
-                self.archiver.report(Task::Retention, timeline.revoke_other_secrets(secrets).await.as_ref().err());
+                timeline.revoke_other_secrets(secrets).await?;
             }
         }
         Ok(())

@@ -1,0 +1,307 @@
+//! The state machine of the archiver, which decides when each job runs. It has no clock and does no I/O.
+//! `testdata/archiver.txt` shows its decisions.
+//!
+//! ```text
+//! Following ── elected ──> TakingOver ──> Announcing ──> Uploading ──> Draining
+//!                           ^   └─> Waiting ──┘              │             │
+//!                           └──────────── Ended <────────────┴─────────────┘
+//! ```
+//!
+//! - Each job runs at most once at a time. After a failure, it is repeated until it has succeeded.
+//! - A change of the leader and the end of a timeline cancel all jobs.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use muster_store::model::ClusterVersion;
+use muster_store::model::archive::{Succession, TimelineId};
+use tokio::time::Instant;
+
+use crate::archive::{ArchiveError, HEARTBEAT_INTERVAL, LogEnd, Manifest, REQUIRED_SILENCE, SnapshotInfo};
+use crate::flags::ArchiveFlags;
+
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
+pub(super) const MAX_RETRY_DELAY: Duration = Duration::from_secs(5);
+/// The time between two segments while a snapshot waits for the log, whatever `--archive-upload-interval` says.
+pub(super) const MIN_SEGMENT_INTERVAL: Duration = Duration::from_secs(1);
+/// A cluster counts as idle once no segment has been due for this long.
+const IDLE_AFTER: Duration = Duration::from_secs(5);
+/// A long log causes at most one snapshot in this time.
+const MIN_SNAPSHOT_INTERVAL: Duration = Duration::from_secs(3_600);
+/// The longest time between two runs of retention.
+const RETENTION_INTERVAL: Duration = Duration::from_secs(3_600);
+/// How long after a takeover the previous leader's uploads are expected to keep arriving.
+const MAX_UPLOAD_DELAY: Duration = Duration::from_secs(120);
+/// How often some follower checks its access to the archive.
+const ACCESS_CHECK_INTERVAL: Duration = Duration::from_secs(1_200);
+/// How long the leader may take to create a timeline that it has announced.
+const CREATION_DELAY: Duration = Duration::from_secs(2);
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum State {
+    #[default]
+    Following,
+    TakingOver,
+    /// The archive may belong to another live cluster.
+    Waiting,
+    /// This leader has an epoch, but no stored manifest yet.
+    Announcing,
+    Uploading,
+    /// The log has a gap. A running snapshot may finish, or a bucket that is slower than the writes would never get one.
+    Draining,
+    /// The timeline cannot be continued.
+    Ended,
+}
+
+/// The work that the driver does, the most important first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Job {
+    TakeOver,
+    Announce,
+    Log,
+    Snapshot,
+    Heartbeat,
+    Secrets,
+    Retention,
+    RecordOutage,
+    CheckAccess,
+}
+
+/// What the driver sees of the node and its cluster.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Facts {
+    /// The term, if this node is the leader.
+    pub(super) leading_term: Option<u64>,
+    pub(super) nodes: u32,
+    pub(super) wall_clock: Duration,
+    pub(super) version: ClusterVersion,
+    /// The timeline that the replicated cursor names.
+    pub(super) timeline: Option<TimelineId>,
+    pub(super) succession: Option<Succession>,
+    pub(super) secret_names: Vec<String>,
+    /// The end of the uploaded log.
+    pub(super) end: LogEnd,
+    pub(super) has_full_segment: bool,
+    pub(super) has_ring: bool,
+    /// Whether the newest snapshot lacks parts of the ring that are available now.
+    pub(super) has_ring_recovered: bool,
+    /// A snapshot must be newer than this log index, because of a request or a diverged replica.
+    pub(super) snapshot_wanted_after: Option<u64>,
+}
+
+/// Everything that decides what the archiver does next. The jobs record their findings in the public fields.
+#[derive(Debug, Default)]
+pub(super) struct Core {
+    pub(super) state: State,
+    /// The newest snapshot, unless it is known to need a successor.
+    pub(super) usable_snapshot: Option<SnapshotInfo>,
+    /// The newest snapshot that a stored manifest lists.
+    pub(super) stored_snapshot: Option<SnapshotInfo>,
+    /// Whether the archive has lost data, for which only a new snapshot makes up.
+    pub(super) has_lost_data: bool,
+    /// When this leader first read the timelines of the cluster that it has replaced.
+    pub(super) predecessor_read_at: Option<Instant>,
+    /// The last log index that is known to be restorable, and the last wall-clock time at which it was the newest.
+    pub(super) archived: Option<(u64, Duration)>,
+    /// The wall-clock time at which the takeover began.
+    leading_since: Duration,
+    taken_over_at: Option<Instant>,
+    /// Whether the previous writer may be the original of this cluster, which needs a while to notice the takeover.
+    may_have_rival: bool,
+    last_segment: Option<Instant>,
+    last_retention: Option<Instant>,
+    facts: Facts,
+    /// The earliest next start of each job.
+    scheduled: BTreeMap<Job, Instant>,
+    /// When each running job has started.
+    running: BTreeMap<Job, Instant>,
+    /// The last pause of each job whose last run has failed.
+    retry_delays: BTreeMap<Job, Duration>,
+}
+
+impl Core {
+    /// Returns whether the driver must cancel all running jobs.
+    pub(super) fn handle_facts(&mut self, now: Instant, facts: Facts) -> bool {
+        let is_same_term = facts.leading_term == self.facts.leading_term;
+        let is_drained = self.state == State::Draining && !self.running.contains_key(&Job::Snapshot);
+        let starts_over = !is_same_term || is_drained || self.state == State::Ended;
+        if starts_over {
+            let has_lost_data = self.has_lost_data && is_same_term;
+            *self = Self { has_lost_data, leading_since: facts.wall_clock, ..Self::default() };
+        }
+        match self.state {
+            State::Following if facts.leading_term.is_some() => {
+                self.state = State::TakingOver;
+                // The pause avoids a busy loop if timelines keep ending.
+                self.schedule(
+                    &[Job::TakeOver, Job::RecordOutage],
+                    if is_same_term { now + POLL_INTERVAL } else { now },
+                );
+            }
+            State::Following if facts.timeline != self.facts.timeline => {
+                self.schedule(&[Job::CheckAccess], now + CREATION_DELAY)
+            }
+            State::TakingOver | State::Waiting if facts.succession != self.facts.succession => {
+                self.schedule(&[Job::TakeOver], now)
+            }
+            State::Uploading | State::Draining if facts.secret_names != self.facts.secret_names => {
+                self.schedule(&[Job::Secrets], now)
+            }
+            _ => {}
+        }
+        self.facts = facts;
+        starts_over
+    }
+
+    /// Returns the next job to start. The driver passes its result to [`Self::handle_result`].
+    pub(super) fn poll_job(&mut self, now: Instant, flags: &ArchiveFlags) -> Option<Job> {
+        let mut due = self.scheduled.iter().filter(|(job, at)| **at <= now && !self.running.contains_key(job));
+        let (&job, _) = due.find(|(job, _)| self.should_start(**job, now, flags))?;
+        self.scheduled.remove(&job);
+        self.running.insert(job, now);
+        Some(job)
+    }
+
+    pub(super) fn handle_result(&mut self, now: Instant, job: Job, error: Option<&ArchiveError>) {
+        let began = self.running.remove(&job).unwrap_or(now);
+        let backoff = self.retry_delays.remove(&job).map_or(POLL_INTERVAL, |delay| delay * 2);
+        let pause = match (job, error) {
+            (Job::TakeOver, None) => HEARTBEAT_INTERVAL / 4,
+            (Job::Announce, None) if self.state == State::Announcing => {
+                self.state = State::Uploading;
+                return self.schedule(&[Job::Log, Job::Snapshot, Job::Heartbeat, Job::Secrets], now);
+            }
+            (Job::Announce | Job::Secrets, None) => return,
+            (Job::Log, None) => POLL_INTERVAL,
+            (Job::Heartbeat, None) => HEARTBEAT_INTERVAL,
+            (Job::CheckAccess, None) => ACCESS_CHECK_INTERVAL * self.facts.nodes.max(1),
+            (Job::RecordOutage, _) => Duration::from_secs(1),
+            (Job::Snapshot, None) => {
+                self.last_retention = None;
+                POLL_INTERVAL
+            }
+            // The attempt has mostly waited for the store.
+            (Job::Snapshot, Some(ArchiveError::Unavailable(_))) => MAX_RETRY_DELAY / 2,
+            // A snapshot that keeps failing near its end must not keep the node busy.
+            (Job::Snapshot, Some(_)) => MAX_RETRY_DELAY / 2 + (now - began) * 4,
+            // A store may forbid deletions for good, so these two jobs are in no hurry after a failure.
+            (Job::Retention, _) => {
+                self.last_retention = Some(now);
+                POLL_INTERVAL
+            }
+            (Job::Secrets, Some(_)) => backoff.min(HEARTBEAT_INTERVAL),
+            (_, Some(_)) => backoff.min(MAX_RETRY_DELAY),
+        };
+        if job == Job::Snapshot {
+            // A snapshot renews the data key, perhaps for a secret that was being revoked.
+            self.schedule(&[Job::Secrets], now);
+        }
+        self.retry_delays.extend(error.map(|_| (job, pause)));
+        self.schedule(&[job], now + pause);
+    }
+
+    /// Records that this leader has claimed an epoch, and continues from `manifest`.
+    pub(super) fn handle_takeover(&mut self, now: Instant, manifest: &Manifest) {
+        self.state = State::Announcing;
+        self.taken_over_at = Some(now);
+        self.stored_snapshot = manifest.snapshots.last().copied();
+        self.usable_snapshot = self.stored_snapshot;
+        self.may_have_rival = self.stored_snapshot.is_some() && !manifest.details.has_ended;
+        self.schedule(&[Job::Announce, Job::Retention], now);
+    }
+
+    /// Records that an upload which `began` then has stored a segment. The next one may already be full.
+    pub(super) fn handle_segment(&mut self, began: Instant) {
+        self.last_segment = Some(began);
+        self.schedule(&[Job::Log], began);
+    }
+
+    /// Asks for a heartbeat, and returns whether it is worth waiting for.
+    pub(super) fn request_heartbeat(&mut self, now: Instant) -> bool {
+        let is_working = self.stored_snapshot.is_some() && !self.is_failing(&[Job::Announce, Job::Log, Job::Heartbeat]);
+        self.schedule(&[Job::Heartbeat], now);
+        is_working
+    }
+
+    pub(super) fn is_heartbeat_pending(&self, now: Instant) -> bool {
+        self.running.contains_key(&Job::Heartbeat) || self.scheduled.get(&Job::Heartbeat).is_some_and(|at| *at <= now)
+    }
+
+    /// Returns the age of the oldest write that cannot be restored yet, or `None` on a follower. `outage` is the start
+    /// of the outage that a leader has recorded.
+    pub(super) fn lag(&self, wall_clock: Duration, applied: u64, outage: Option<Duration>) -> Option<Duration> {
+        let since = match self.archived {
+            _ if self.state == State::Following => return None,
+            Some((index, _)) if index >= applied && !self.has_lost_data => return Some(Duration::ZERO),
+            Some((_, time)) => time,
+            None => outage.unwrap_or(self.leading_since),
+        };
+        Some(wall_clock.saturating_sub(since).max(Duration::from_millis(1)))
+    }
+
+    /// Whether the cluster has been quiet, and nothing waits for its log.
+    pub(super) fn is_idle(&self, now: Instant, flags: &ArchiveFlags) -> bool {
+        let due = self.last_segment.map(|last| last + flags.upload_interval.0).or(self.taken_over_at);
+        let is_awaited = self.facts.has_full_segment || self.running.contains_key(&Job::Snapshot);
+        !is_awaited && !self.is_failing(&[Job::Log]) && due.is_some_and(|due| now > due + IDLE_AFTER)
+    }
+
+    pub(super) fn is_snapshot_due(&self, flags: &ArchiveFlags) -> bool {
+        let (Some(newest), facts) = (self.usable_snapshot, &self.facts) else { return true };
+        let age = facts.wall_clock.abs_diff(Duration::from_secs(newest.point.time));
+        // The leader does not see the writes to the ring.
+        let may_have_changed = facts.end.point.revision > newest.point.revision || facts.has_ring;
+        // A snapshot then adds less to the archive than the log since the last one has.
+        let is_log_long = facts.end.replay_cost.saturating_sub(newest.replay_cost) > newest.bytes;
+        facts.snapshot_wanted_after >= Some(newest.index)
+            || self.has_lost_data
+            || newest.version != facts.version
+            || (age >= flags.snapshot_interval.0 && (may_have_changed || age >= flags.retention.0))
+            || (age >= MIN_SNAPSHOT_INTERVAL && is_log_long)
+            || (age >= HEARTBEAT_INTERVAL && facts.has_ring_recovered)
+    }
+
+    fn should_start(&self, job: Job, now: Instant, flags: &ArchiveFlags) -> bool {
+        let is_running = |job| self.running.contains_key(&job);
+        let has_passed = |time, since: Option<Instant>| since.is_none_or(|since| now - since >= time);
+        match (job, self.state) {
+            (Job::Log, State::Uploading) => {
+                let interval = if is_running(Job::Snapshot) { MIN_SEGMENT_INTERVAL } else { flags.upload_interval.0 };
+                let is_urgent = self.facts.has_full_segment || self.facts.timeline.is_none() || self.is_failing(&[job]);
+                is_urgent || has_passed(interval, self.last_segment)
+            }
+            // Snapshots and retention take turns, because retention deletes the chunks of unfinished snapshots.
+            (Job::Snapshot, State::Uploading) => {
+                !is_running(Job::Retention) && (self.is_snapshot_due(flags) || self.is_failing(&[job]))
+            }
+            (Job::Retention, State::Announcing | State::Uploading) if !is_running(Job::Snapshot) => {
+                // Uploads may be failing because the store is full.
+                let is_failing = self.is_failing(&[Job::Announce, Job::Log, Job::Snapshot]);
+                let interval = if is_failing { HEARTBEAT_INTERVAL } else { RETENTION_INTERVAL };
+                let wait = match self.state {
+                    // A delayed manifest could still become the newest, and list a snapshot that now looks unfinished.
+                    State::Announcing => MAX_UPLOAD_DELAY,
+                    _ if self.may_have_rival && !is_failing => REQUIRED_SILENCE,
+                    _ => Duration::ZERO,
+                };
+                has_passed(wait, self.taken_over_at)
+                    && has_passed(interval.min(flags.retention.0 / 2), self.last_retention)
+            }
+            (Job::TakeOver, State::TakingOver | State::Waiting)
+            | (Job::Heartbeat | Job::Secrets, State::Uploading | State::Draining)
+            | (Job::Announce | Job::RecordOutage | Job::CheckAccess, _) => true,
+            (Job::TakeOver | Job::Log | Job::Snapshot | Job::Heartbeat | Job::Secrets | Job::Retention, _) => false,
+        }
+    }
+
+    fn is_failing(&self, jobs: &[Job]) -> bool {
+        jobs.iter().any(|job| self.retry_delays.contains_key(job))
+    }
+
+    /// Lets `jobs` start at `time`, unless they may already start earlier.
+    fn schedule(&mut self, jobs: &[Job], time: Instant) {
+        for job in jobs {
+            self.scheduled.entry(*job).and_modify(|at| *at = time.min(*at)).or_insert(time);
+        }
+    }
+}

@@ -1,0 +1,168 @@
+//! The transcript of the core. Each line is an input, followed by the state and the jobs that start.
+
+use std::fmt::Write as _;
+
+use muster_store::model::archive::{Succession, SuccessionState, TimelineId};
+
+use super::core::Job::*;
+use super::*;
+use crate::archive::{Manifest, SnapshotInfo};
+
+struct Script {
+    core: Core,
+    facts: Facts,
+    flags: ArchiveFlags,
+    now: Instant,
+    running: Vec<Job>,
+    text: String,
+}
+
+impl Script {
+    fn new(title: &str) -> Self {
+        let flags = crate::flags::try_parse(["muster-node".into()]).unwrap().archive;
+        let timeline = Some(TimelineId { number: 1, cluster: uuid::Uuid::nil(), nonce: 0 });
+        let facts = Facts { timeline, nodes: 3, ..Facts::default() };
+        Self {
+            core: Core::default(),
+            facts,
+            flags,
+            now: Instant::now(),
+            running: Vec::new(),
+            text: format!("# {title}\n"),
+        }
+    }
+
+    /// Begins with a leader that has just taken over a timeline with one snapshot.
+    fn announcing(title: &str) -> Self {
+        let manifest = Manifest { snapshots: vec![SnapshotInfo::default()], ..Manifest::default() };
+        let this = Self::new(title).step("elected", |it| it.facts.leading_term = Some(1));
+        this.step("an epoch is claimed", |it| it.core.handle_takeover(it.now, &manifest)).succeed(TakeOver)
+    }
+
+    fn uploading(title: &str) -> Self {
+        Self { text: format!("# {title}\n"), ..Self::announcing("").succeed(Announce).succeed(Secrets) }
+    }
+
+    fn step(mut self, what: &str, change: impl FnOnce(&mut Self)) -> Self {
+        change(&mut self);
+        let mut effects = String::new();
+        if self.core.handle_facts(self.now, self.facts.clone()) && !self.running.is_empty() {
+            write!(effects, " cancel {:?}", std::mem::take(&mut self.running)).unwrap();
+        }
+        while let Some(job) = self.core.poll_job(self.now, &self.flags) {
+            self.running.push(job);
+            write!(effects, " {job:?}").unwrap();
+        }
+        let line = format!("{what:32}{:11}{effects}", format!("{:?}", self.core.state));
+        writeln!(self.text, "{}", line.trim_end()).unwrap();
+        self
+    }
+
+    fn wait(mut self, ms: u64) -> Self {
+        let time = Duration::from_millis(ms);
+        self.facts.wall_clock += time;
+        self.step(&format!("{time:?} later"), |it| it.now += time)
+    }
+
+    fn finish(mut self, job: Job, verb: &str, error: Option<&ArchiveError>) -> Self {
+        assert!(self.running.contains(&job), "{job:?} is not running after\n{}", self.text);
+        self.running.retain(|other| *other != job);
+        self.step(&format!("{job:?} {verb}"), |it| it.core.handle_result(it.now, job, error))
+    }
+
+    fn succeed(self, job: Job) -> Self {
+        self.finish(job, "succeeds", None)
+    }
+
+    fn fail(self, job: Job) -> Self {
+        self.finish(job, "fails", Some(&ArchiveError::local("refused")))
+    }
+}
+
+#[test]
+fn the_core_makes_the_reviewed_decisions() {
+    let rotate = |it: &mut Script| it.facts.secret_names.push("new".to_owned());
+    let request = |it: &mut Script| it.facts.snapshot_wanted_after = Some(0);
+    let resumed = Succession {
+        state: SuccessionState::Permitted,
+        seen: Vec::new(),
+        was_silent: false,
+        location: None,
+        source: None,
+    };
+    let scripts = [
+        Script::new("a follower only checks its access")
+            .wait(0)
+            .wait(2_000)
+            .fail(CheckAccess)
+            .wait(100)
+            .succeed(CheckAccess)
+            .wait(3_599_000)
+            .wait(1_000),
+        Script::announcing("a new leader deletes nothing while a rival may be running")
+            .succeed(Announce)
+            .wait(119_000)
+            .wait(1_000)
+            .step("deposed", |it| it.facts.leading_term = None),
+        Script::announcing("a store that is too full for a manifest is still cleaned")
+            .fail(Announce)
+            .wait(119_000)
+            .wait(1_000),
+        Script::new("a restored cluster waits for its predecessor")
+            .step("elected", |it| it.facts.leading_term = Some(1))
+            .step("the predecessor may be alive", |it| it.core.state = State::Waiting)
+            .succeed(TakeOver)
+            .wait(15_000)
+            .succeed(TakeOver)
+            .step("muster archive resume", |it| it.facts.succession = Some(resumed)),
+        Script::uploading("a revocation is repeated until it succeeds, whatever retention does")
+            .wait(120_000)
+            .step("the secrets change", rotate)
+            .fail(Secrets)
+            .succeed(Retention)
+            .wait(100)
+            .fail(Secrets)
+            .wait(100)
+            .wait(100)
+            .step("the secrets change", rotate)
+            .succeed(Secrets)
+            .succeed(Secrets)
+            .wait(60_000),
+        Script::uploading("a segment waits for the interval, unless it is full")
+            .step("a segment is stored", |it| it.core.handle_segment(it.now))
+            .succeed(Log)
+            .wait(900)
+            .wait(100)
+            .step("a segment is stored", |it| it.core.handle_segment(it.now))
+            .succeed(Log)
+            .step("the next one is full", |it| it.facts.has_full_segment = true),
+        Script::uploading("snapshots and retention take turns")
+            .wait(120_000)
+            .step("muster archive snapshot", request)
+            .fail(Retention)
+            .wait(1_000)
+            .fail(Snapshot)
+            .wait(6_000)
+            .wait(500)
+            .succeed(Snapshot),
+        Script::uploading("only changed data gets a daily snapshot")
+            .wait(86_400_000)
+            .succeed(Retention)
+            .step("a write is uploaded", |it| it.facts.end.point.revision += 1),
+        Script::uploading("a snapshot outlasts a gap in the log")
+            .step("muster archive snapshot", request)
+            .step("the log was compacted", |it| it.core.state = State::Draining)
+            .succeed(Snapshot)
+            .wait(100),
+        Script::uploading("a rival ends the timeline at once")
+            .step("a segment is missing", |it| it.core.has_lost_data = true)
+            .step("another cluster has written", |it| it.core.state = State::Ended)
+            .wait(100),
+        Script::uploading("a stopping leader needs a heartbeat that begins after the signal")
+            .step("SIGTERM", |it| assert!(it.core.request_heartbeat(it.now)))
+            .succeed(Heartbeat)
+            .succeed(Heartbeat),
+    ];
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/archiver.txt");
+    muster_test_support::transcript::assert_matches(path, &scripts.map(|script| script.text).join("\n"));
+}
