@@ -6,9 +6,9 @@ use std::sync::Arc;
 use muster_api::time::Time;
 use muster_store::error::StateError;
 use muster_store::files::OpenError;
-use muster_store::model::ReadError;
 use muster_store::model::archive::TimelineId;
 use muster_store::model::kv::times::UnknownTime;
+use muster_store::model::{ReadError, records};
 use uuid::Uuid;
 
 use super::RestorePoint;
@@ -109,6 +109,12 @@ impl ArchiveError {
 impl From<io::Error> for ArchiveError {
     fn from(error: io::Error) -> Self {
         Self::Local(error.into())
+    }
+}
+
+impl From<records::MalformedRecord> for ArchiveError {
+    fn from(error: records::MalformedRecord) -> Self {
+        Self::local(error)
     }
 }
 

@@ -385,7 +385,7 @@ mod tests {
     use std::future::pending;
     use std::time::Duration;
 
-    use muster_store::model::{Freshness, ReadError};
+    use muster_store::model::{Author, Freshness, ReadError};
     use tempfile::TempDir;
     use tokio::time::{sleep, timeout};
 
@@ -400,9 +400,13 @@ mod tests {
     const RETRY: Duration = Duration::from_millis(5);
 
     async fn alone(dir: &TempDir) -> NodeParts {
+        alone_with(dir, &[]).await
+    }
+
+    async fn alone_with(dir: &TempDir, more_args: &[&str]) -> NodeParts {
         let dir = dir.path().to_str().unwrap();
         let args = ["muster-node", "--data-dir", dir, "--http", "127.0.0.1:0", "--peer", "127.0.0.1:0"];
-        let flags = flags::try_parse(args.map(Into::into)).unwrap();
+        let flags = flags::try_parse(args.iter().chain(more_args).map(Into::into)).unwrap();
         let options = StorageOptions {
             cache_bytes: 1 << 20,
             segment_bytes: 1 << 20,
@@ -432,6 +436,37 @@ mod tests {
         };
         timeout(DEADLINE, caught_up).await.expect("without being asked to");
         assert_eq!(get().await.unwrap().data, None);
+        parts.replication.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_malformed_record_is_reported_and_pauses_only_its_action() {
+        let [dir, archive] = [(); 2].map(|()| TempDir::new().unwrap());
+        let parts = alone_with(&dir, &["--archive", archive.path().to_str().unwrap()]).await;
+        let set = async |name, value| parts.admin.set_config(name, value, &Author::Node, DEADLINE).await;
+        let until = async |holds: fn(muster_api::archive::ArchiveStatus) -> bool| {
+            while !parts.admin.archive_status().is_some_and(holds) {
+                sleep(RETRY).await;
+            }
+        };
+        let test = async {
+            until(|it| it.lag_ms == Some(0)).await;
+            assert!(set("archive_cursor", "").await.is_err(), "an intact record was cleared");
+            let names = ["archive_succession", "assembling", "rebuild/n1", "retention_paused", "term_jumps"];
+            for name in names {
+                parts.keyspace.set_cluster_setting(name, "{", &Author::Node, DEADLINE).await.unwrap();
+                assert!(parts.admin.warnings().iter().any(|it| it.what.contains(name)));
+            }
+            until(|it| it.error.is_some_and(|error| error.contains("malformed"))).await;
+            set("history_keep", "2h").await.unwrap();
+            parts.keyspace.get(b"k", None, Freshness::default(), DEADLINE).await.unwrap();
+            set("archive_succession", "").await.unwrap();
+            until(|it| it.lag_ms == Some(0)).await;
+        };
+        tokio::select! {
+            ended = Box::pin(parts.run()) => panic!("{ended:?}"),
+            result = timeout(DEADLINE, test) => result.unwrap(),
+        }
         parts.replication.shutdown().await;
     }
 

@@ -66,7 +66,7 @@ pub struct RecoveryEntries {
     pub skipped: u64,
     /// The settings to add to the replicated configuration, such as the setting that records which cluster this
     /// recovery replaces.
-    pub settings: Vec<(String, String)>,
+    pub settings: Vec<ClusterOperation>,
 }
 
 /// Reads the disk of a stopped node.
@@ -156,7 +156,7 @@ pub fn force_single_voter(storage: &Storage, how: &RecoveryEntries) -> io::Resul
     let node = Node { name: how.name.clone() };
     let voters = vec![BTreeSet::from([NodeId(how.node)])];
     let membership = Membership::new(voters, BTreeMap::from([(NodeId(how.node), node)])).map_err(io::Error::other)?;
-    let configure = how.settings.iter().cloned().map(|(name, value)| ClusterOperation::Configure { name, value });
+    let configure = how.settings.iter().cloned();
     let writes = configure.chain([ClusterOperation::SkipRevisions { count: how.skipped }]).map(Write::from);
     // Pass 0 as the log time. Log time never decreases, so the entry inherits the previous entry's log time.
     let payloads = [Payload::Membership(membership), Payload::Normal(Batch::new(0, writes.collect()))];

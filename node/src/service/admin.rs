@@ -13,7 +13,7 @@ use muster_api::health::MemberHealth;
 use muster_cluster::runtime::Cluster;
 use muster_cluster::swim;
 use muster_ring_core::plan::{self, ForgetError};
-use muster_store::model::{Author, ClusterVersion, Rejection, WriteError, settings};
+use muster_store::model::{Author, ClusterVersion, Rejection, WriteError, records, settings};
 use muster_store::storage::{Storage, StorageStatus};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
@@ -193,8 +193,8 @@ impl Admin {
         let matched = self.view.match_indexes();
         let snapshots = self.replication.snapshot_progress();
         let forgotten = self.view.voters_unknown_to_gossip();
-        let created = settings::cluster_creation_time(&self.view.subscribe_configuration().borrow());
-        let restoration = settings::restoration(&self.view.subscribe_configuration().borrow());
+        let created = records::CREATED.get_valid(&self.view.configuration()).map(Duration::from_secs);
+        let restoration = records::RESTORATION.get_valid(&self.view.configuration());
         let now = self.view.clock.now();
         let replica = |id: Uuid| {
             let index = if id == self.view.me() {
@@ -342,6 +342,11 @@ impl Admin {
         author: &Author,
         timeout: Duration,
     ) -> Result<Config, AdminError> {
+        let malformed = records::find_malformed(&self.view.configuration());
+        if let Some(record) = malformed.iter().find(|record| record.kind() == name && value.is_empty()) {
+            self.keyspace.set_cluster_setting(&record.name, value, author, timeout).await?;
+            return Ok(self.config());
+        }
         let Some(setting) = settings::ALL.iter().find(|setting| setting.name == name) else {
             let names = Vec::from_iter(settings::ALL.iter().map(|setting| setting.name)).join(", ");
             return Err(AdminError::NotFound(format!("unknown setting `{name}`; valid settings are {names}")));

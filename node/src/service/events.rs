@@ -22,7 +22,7 @@ use muster_cluster::world;
 use muster_common::paths::with_given_paths;
 use muster_store::files::json_file;
 use muster_store::files::layout::EVENTS;
-use muster_store::model::{ClusterVersion, settings};
+use muster_store::model::{ClusterVersion, records, settings};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
@@ -222,7 +222,7 @@ impl Admin {
     /// Returns the restore that has created the cluster. It comes from the replicated state, because the nodes that saw
     /// it may be gone.
     pub(crate) fn restoration_event(&self) -> Option<ClusterEvent> {
-        let restoration = settings::restoration(&self.view.subscribe_configuration().borrow())?;
+        let restoration = records::RESTORATION.get_valid(&self.view.configuration())?;
         let (kind, message) = ("restore".to_owned(), restoration.to_string());
         Some(ClusterEvent { time_ms: restoration.time_ms, kind, message, seen_by: Vec::new() })
     }

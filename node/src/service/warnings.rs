@@ -6,6 +6,7 @@ use muster_api::health::{Level, Warning, WarningKind};
 use muster_common::metrics::MetricsPage;
 use muster_common::paths::with_given_paths;
 use muster_common::warnings::{self, Severity};
+use muster_store::model::records;
 use uuid::Uuid;
 
 use super::admin::Admin;
@@ -57,6 +58,10 @@ impl Admin {
             let what = "runs with --replica, but has not handed over its vote or its ring data yet";
             let advice = "The cluster depends on it until then. If this lasts, start another node to take its place.";
             all.push(Warning::new(WarningKind::Environment, what, advice));
+        }
+        for record in records::find_malformed(&self.view.configuration()) {
+            let advice = "See \"A replicated record is malformed\" in docs/operations/troubleshooting.md.";
+            all.push(Warning::new(WarningKind::Task, record.to_string(), advice));
         }
         for what in warnings::failing_tasks() {
             all.push(Warning::new(WarningKind::Task, with_given_paths(&what), "The node's log has the details."));

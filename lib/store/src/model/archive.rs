@@ -1,12 +1,9 @@
 //! What the replicated configuration records about the archive.
 
-use std::collections::BTreeMap;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
-
-use super::settings;
 
 /// The name of a timeline, which is one unbroken run of a cluster's log in an archive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -100,27 +97,5 @@ impl TimelineId {
 impl fmt::Display for TimelineId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:04}-{}-{:08x}", self.number, self.cluster, self.nonce)
-    }
-}
-
-impl ArchiveCursor {
-    /// Reads the cursor from the replicated configuration.
-    pub fn from_configuration(configuration: &BTreeMap<String, String>) -> Option<Self> {
-        serde_json::from_str(configuration.get(settings::ARCHIVE_CURSOR)?).ok()
-    }
-}
-
-impl Succession {
-    /// Reads the record from the replicated configuration.
-    pub fn from_configuration(configuration: &BTreeMap<String, String>) -> Option<Self> {
-        serde_json::from_str(configuration.get(settings::ARCHIVE_SUCCESSION)?).ok()
-    }
-}
-
-impl Divergence {
-    /// Reads all records from the replicated configuration.
-    pub fn all_from_configuration(configuration: &BTreeMap<String, String>) -> Vec<Self> {
-        let records = configuration.iter().filter(|(name, _)| name.starts_with(settings::DIVERGED));
-        records.filter_map(|(_, value)| serde_json::from_str(value).ok()).collect()
     }
 }

@@ -15,6 +15,7 @@ pub mod legacy;
 pub mod lessor;
 mod position;
 pub mod rebuild;
+pub mod records;
 pub mod retry;
 pub mod settings;
 pub mod tally;

@@ -11,7 +11,7 @@ use futures_util::future::OptionFuture;
 use log::{info, warn};
 use muster_cluster::world;
 use muster_store::datadir::restored::RestoredData;
-use muster_store::model::{Author, settings};
+use muster_store::model::{Author, records, settings};
 use muster_store::threads::run_blocking_in_place;
 use tokio::sync::watch;
 use uuid::Uuid;
@@ -202,14 +202,15 @@ impl ClusterJoiner {
         // These come first, because the other settings are what marks a cluster that has served before.
         let is_new = !self.replication.view.has_setting(settings::VOTERS.name);
         let must_wait = is_new && self.context.flags.expected_nodes() > 1;
+        let (assembling, created) = (records::ASSEMBLING.name, records::CREATED.name);
         let for_new_cluster = [
-            must_wait.then(|| (settings::ASSEMBLING, true.to_string())),
+            must_wait.then(|| (&*assembling, true.to_string())),
             is_new.then(|| (settings::HISTORY_KEEP.name, settings::Retention::Auto.to_string())),
         ];
         let values = [
             (settings::VOTERS.name, self.context.flags.voters.to_string()),
             (settings::REPLACE_AFTER.name, self.context.flags.replace_after.to_string()),
-            (settings::CREATED, self.replication.view.clock.now().as_secs().to_string()),
+            (&*created, self.replication.view.clock.now().as_secs().to_string()),
         ];
         for (name, value) in for_new_cluster.into_iter().flatten().chain(values) {
             // Don't overwrite an existing setting. A bootstrap that was interrupted by a crash wrote it, and an

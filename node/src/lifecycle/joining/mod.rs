@@ -27,7 +27,7 @@ mod obstacles;
 use std::sync::Arc;
 
 use muster_cluster::runtime::IncomingStream;
-use muster_store::model::settings;
+use muster_store::model::records;
 use muster_store::storage::Storage;
 use tokio::sync::{mpsc, watch};
 
@@ -116,8 +116,8 @@ impl ClusterJoiner {
     /// were restored from the same backup then know that they may join this cluster.
     async fn announce_restore_id(&self) {
         let mut configuration = self.replication.view.subscribe_configuration();
-        let restored = configuration.wait_for(|now| settings::restored_from(now).is_some());
-        let Ok(restore) = restored.await.map(|now| settings::restored_from(&now)) else { return };
+        let restored = configuration.wait_for(|now| records::RESTORED_FROM.get_valid(now).is_some());
+        let Ok(restore) = restored.await.map(|now| records::RESTORED_FROM.get_valid(&now)) else { return };
         self.gossip.own_metadata.send_modify(|own| own.restore = restore);
     }
 

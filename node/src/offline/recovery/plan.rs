@@ -8,7 +8,7 @@ use std::path::Path;
 use muster_api::events::Restoration;
 use muster_store::files::json_file;
 use muster_store::files::layout::RECOVERY_MARKER;
-use muster_store::model::{Position, settings};
+use muster_store::model::{Position, records};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -79,7 +79,7 @@ impl Plan {
 
     /// Describes the log entries that make this node the only voter of the new cluster.
     pub(super) fn to_recovery_entries(&self) -> RecoveryEntries {
-        let plan = format!("{} {} {}", self.began, self.revision, self.index);
+        let replacement = records::Replacement { time: self.began, revision: self.revision, index: self.index };
         let last_write_ms = self.last_write.map(|time| time.saturating_mul(1_000));
         let time_ms = self.began.saturating_mul(1_000);
         let restoration =
@@ -90,9 +90,9 @@ impl Plan {
             at: Position { term: self.term, index: self.index },
             skipped: SKIPPED_REVISIONS,
             settings: vec![
-                (settings::replaced_cluster_setting_name(self.from), plan),
-                (settings::ASSEMBLING.to_owned(), false.to_string()),
-                (settings::RESTORATION.to_owned(), serde_json::to_string(&restoration).unwrap_or_default()),
+                records::REPLACED.of(self.from).set(replacement),
+                records::ASSEMBLING.set(false),
+                records::RESTORATION.set(restoration),
             ],
         }
     }

@@ -36,7 +36,7 @@ use muster_store::files::layout::{LOADING, LOG, REPLAY, RING};
 use muster_store::files::{layout, remove_path_if_exists};
 use muster_store::model::auth::users;
 use muster_store::model::backup::{Item, RestoreId};
-use muster_store::model::{Position, settings};
+use muster_store::model::{Position, records, settings};
 use muster_store::options::StorageOptions;
 use muster_store::storage::Storage;
 use uuid::Uuid;
@@ -374,7 +374,7 @@ fn load_source(
     let mut succession = None;
     let mut is_unauthenticated = false;
     if let Source::Archive(archive) = &source {
-        succession = Some(serde_json::to_string(&archive.plan.succession)?);
+        succession = Some(records::ARCHIVE_SUCCESSION.set(archive.plan.succession.clone()));
         is_unauthenticated = !archive.plan.branch.timeline.is_encrypted && !how.allow_unauthenticated;
         revision = revision.max(first_revision_after_restore(&archive.plan.highest, now.as_secs()));
         predecessors.extend(archive.plan.clusters.iter().filter(|id| Some(**id) != head.cluster));
@@ -392,19 +392,19 @@ fn load_source(
     // Make this node the only voter of the new cluster, and record which cluster the new one replaces.
     let loaded = storage.state().applied().unwrap_or(LOADED_POSITION);
     let at = Position { term: loaded.term + 1, index: loaded.index + 1 };
-    let mut notes = vec![(settings::RESTORED_FROM.to_owned(), serde_json::to_string(&id)?)];
+    let mut notes = vec![records::RESTORED_FROM.set(id)];
     let restoration = Restoration {
         is_recovery: false,
         time_ms: now.as_millis() as u64,
         kv_time_ms: (head.made > 0).then(|| head.made.saturating_mul(1_000)),
         ring_time_ms: ring_time.filter(|_| !how.without_ring).map(|time| time.saturating_mul(1_000)),
     };
-    notes.push((settings::RESTORATION.to_owned(), serde_json::to_string(&restoration)?));
+    notes.push(records::RESTORATION.set(restoration));
     if !how.isolated {
-        notes.push((settings::ASSEMBLING.to_owned(), true.to_string()));
-        let note = format!("{} {} {}", now.as_secs(), head.revision, at.index);
-        notes.extend(predecessors.iter().map(|id| (settings::replaced_cluster_setting_name(*id), note.clone())));
-        notes.extend(succession.map(|record| (settings::ARCHIVE_SUCCESSION.to_owned(), record)));
+        notes.push(records::ASSEMBLING.set(true));
+        let note = records::Replacement { time: now.as_secs(), revision: head.revision, index: at.index };
+        notes.extend(predecessors.iter().map(|id| records::REPLACED.of(id).set(note)));
+        notes.extend(succession);
     }
     let skipped = revision - head.revision;
     offline::force_single_voter(

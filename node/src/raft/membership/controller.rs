@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use muster_cluster::swim::MemberState;
-use muster_store::model::{ClusterOperation, settings};
+use muster_store::model::{records, settings};
 use openraft::async_runtime::WatchReceiver;
 use openraft::{ChangeMembers, Instant as _};
 use tokio::time::{Instant, timeout};
@@ -277,7 +277,7 @@ impl MembershipController {
     }
 
     async fn finish_assembly(&self) -> Result<(), String> {
-        let finish = ClusterOperation::Configure { name: settings::ASSEMBLING.to_owned(), value: false.to_string() };
+        let finish = records::ASSEMBLING.set(false);
         let proposed = self.proposer.propose_as_leader(vec![finish.into()], Instant::now() + CHANGE_TIMEOUT).await;
         proposed.map(drop).map_err(|refusal| format!("{refusal:?}"))
     }

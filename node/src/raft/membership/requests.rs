@@ -8,9 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use muster_store::model::auth::users::Users;
-use muster_store::model::{
-    AccessError, Author, ClusterOperation, Command, Envelope, Outcome, Rejection, Rights, Write, settings,
-};
+use muster_store::model::{AccessError, Author, Command, Envelope, Outcome, Rejection, Rights, Write, records};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout_at};
 use uuid::Uuid;
@@ -158,8 +156,7 @@ impl MembershipRequests {
             self.transfer.transfer_leadership(None, deadline).await?;
             return Err(AdminRefusal::NotLeader(self.view.leader()));
         }
-        let operation =
-            ClusterOperation::Configure { name: settings::removed_node_setting_name(id), value: name.clone() };
+        let operation = records::REMOVED.of(id).set(name.clone());
         let envelope = Envelope::Authored(author.into());
         let write = Write { command: Command::Cluster(operation), envelope };
         match self.proposer.propose_as_leader(vec![write], deadline).await.as_deref() {

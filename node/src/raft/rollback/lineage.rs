@@ -24,9 +24,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use muster_store::model::{ClusterOperation, Landmarks, Position, settings};
+use muster_store::model::records::TermJumps;
+use muster_store::model::{Landmarks, Position, records};
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
@@ -56,15 +56,6 @@ pub(in crate::raft) enum LineageError {
     Contradicted(Position),
     #[error("the leader has not confirmed that it has this node's committed entries")]
     Unconfirmed,
-}
-
-/// The value of the setting [`settings::TERM_JUMPS`].
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct TermJumps {
-    /// A restored cluster may inherit the setting, but has a log of its own.
-    cluster_id: Option<Uuid>,
-    /// The last entry before each jump, and the first entry after it.
-    entries: BTreeSet<Position>,
 }
 
 /// Compares this node's log with the logs of leaders and candidates.
@@ -263,9 +254,12 @@ impl Lineage {
             while jumps.entries.len() > MAX_RECORDED_ENTRIES {
                 jumps.entries.pop_first();
             }
-            let value = serde_json::json!(jumps).to_string();
-            let writes = vec![ClusterOperation::Configure { name: settings::TERM_JUMPS.to_owned(), value }.into()];
-            if jumps == recorded || proposer.propose_as_leader(writes, Instant::now() + CALL_TIMEOUT).await.is_ok() {
+            let writes = vec![records::TERM_JUMPS.set(jumps.clone()).into()];
+            let is_malformed = records::TERM_JUMPS.check(&self.view.configuration()).is_err();
+            if is_malformed
+                || jumps == recorded
+                || proposer.propose_as_leader(writes, Instant::now() + CALL_TIMEOUT).await.is_ok()
+            {
                 recorded_term = term;
             } else {
                 sleep(RETRY_DELAY).await;
@@ -276,8 +270,8 @@ impl Lineage {
     fn recorded_jumps(&self) -> TermJumps {
         let cluster_id = self.view.cluster_id();
         let configuration = self.view.configuration.borrow();
-        match configuration.get(settings::TERM_JUMPS).map(|value| serde_json::from_str::<TermJumps>(value)) {
-            Some(Ok(jumps)) if jumps.cluster_id == cluster_id => jumps,
+        match records::TERM_JUMPS.get_valid(&configuration) {
+            Some(jumps) if jumps.cluster_id == cluster_id => jumps,
             Some(_) | None => TermJumps { cluster_id, entries: BTreeSet::new() },
         }
     }

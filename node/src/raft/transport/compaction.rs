@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use muster_cluster::swim::MemberState;
 use muster_store::disk::{DiskSpace, DiskState};
-use muster_store::model::archive::ArchiveCursor;
+use muster_store::model::records;
 use muster_store::storage::Storage;
 use openraft::async_runtime::WatchReceiver;
 use tokio::time::Instant;
@@ -125,7 +125,7 @@ pub(crate) async fn run_log_compaction(
         // the followers that have caught up from `snapshots`.
         let mut claims = vec![purge_limit_for_snapshots(raft, &snapshots, purged..upto)];
         // Keep the last archived entry too, because a new leader compares it with the archive.
-        let archived = ArchiveCursor::from_configuration(&view.configuration.borrow()).map_or(0, |cursor| cursor.index);
+        let archived = records::ARCHIVE_CURSOR.get_valid(&view.configuration.borrow()).map_or(0, |cursor| cursor.index);
         if archived > purged {
             claims.push(archived - 1);
         }

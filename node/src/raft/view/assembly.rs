@@ -6,7 +6,7 @@
 //!
 //! The leader's `--bootstrap-expect` is the number of nodes, so restarting with a lower number ends the wait.
 
-use muster_store::model::settings;
+use muster_store::model::{records, settings};
 use tokio::time::{Instant, timeout_at};
 
 use super::ClusterView;
@@ -15,15 +15,14 @@ impl ClusterView {
     /// Whether the cluster is still waiting for its first nodes.
     pub(crate) fn is_assembling(&self) -> bool {
         // Check this first, because it stops being true at the moment when the setting appears.
-        self.is_about_to_assemble()
-            || self.configuration.borrow().get(settings::ASSEMBLING).is_some_and(|it| it == "true")
+        self.is_about_to_assemble() || records::ASSEMBLING.get_valid(&self.configuration.borrow()) == Some(true)
     }
 
     /// Whether this node has just bootstrapped a cluster that will wait for other nodes, and has not yet written that
     /// to the log.
     pub(in crate::raft) fn is_about_to_assemble(&self) -> bool {
         let is_configured = || {
-            [settings::ASSEMBLING, settings::VOTERS.name, settings::RESTORED_FROM]
+            [&*records::ASSEMBLING.name, settings::VOTERS.name, &records::RESTORED_FROM.name]
                 .iter()
                 .any(|name| self.has_setting(name))
         };

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use muster_store::model::settings;
+use muster_store::model::records;
 use openraft::async_runtime::WatchReceiver;
 use uuid::Uuid;
 
@@ -101,7 +101,7 @@ impl ClusterView {
 
     /// Whether a node was told to leave, or was removed.
     pub fn is_removed(&self, id: Uuid) -> bool {
-        self.has_setting(&settings::removed_node_setting_name(id))
+        self.has_setting(&records::REMOVED.of(id).name)
     }
 
     /// Whether a node was removed, or has announced that it is leaving.

@@ -24,7 +24,7 @@ use std::time::Duration;
 use muster_cluster::election::Activity;
 use muster_ring_core::Layout;
 use muster_store::disk::DiskState;
-use muster_store::model::{Position, ReadError, settings};
+use muster_store::model::{Position, ReadError, records, settings};
 use muster_store::state::ApplyProgress;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -106,6 +106,11 @@ impl ClusterView {
         self.configuration.borrow().contains_key(name)
     }
 
+    /// Returns the replicated configuration, according to the applied state.
+    pub(crate) fn configuration(&self) -> Arc<BTreeMap<String, String>> {
+        self.configuration.borrow().clone()
+    }
+
     /// Returns the clusters that this cluster has replaced in a recovery or a restore, according to the applied state.
     pub fn replaced_clusters(&self) -> Vec<Uuid> {
         settings::replaced_clusters(&self.configuration.borrow())
@@ -114,8 +119,8 @@ impl ClusterView {
     /// Returns when this cluster was bootstrapped or restored, in seconds since the Unix epoch.
     pub(crate) fn unix_time_of_creation(&self) -> Option<u64> {
         let configuration = self.configuration.borrow();
-        let restored = settings::restored_from(&configuration).map(|restore| restore.time);
-        restored.max(settings::cluster_creation_time(&configuration).map(|time| time.as_secs()))
+        let restored = records::RESTORED_FROM.get_valid(&configuration).map(|restore| restore.time);
+        restored.max(records::CREATED.get_valid(&configuration))
     }
 
     /// Returns when this cluster replaced `other`, in seconds since the Unix epoch, or `None` if it did not.
@@ -126,7 +131,7 @@ impl ClusterView {
         }
         // If the same backup is restored twice, neither cluster has a record of the other. So of two restored clusters,
         // the one that was restored later counts as having replaced the other.
-        let own = settings::restored_from(&configuration)?;
+        let own = records::RESTORED_FROM.get_valid(&configuration)?;
         let theirs = self.member_list().restore_id_of_cluster(other)?;
         ((theirs.time, other) < (own.time, self.cluster_id()?)).then_some(own.time)
     }

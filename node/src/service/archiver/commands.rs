@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use muster_api::archive::ArchiveStatus;
-use muster_store::model::archive::{ArchiveCursor, Succession, SuccessionState};
-use muster_store::model::{Author, WriteError, settings};
+use muster_store::model::archive::{Succession, SuccessionState};
+use muster_store::model::{Author, WriteError, records};
 use tokio::time::{Instant, sleep};
 
 use super::core::State;
@@ -19,7 +19,7 @@ impl Admin {
         if let Some(archiver) = &self.archiver {
             return Some(archiver.status());
         }
-        let cursor = ArchiveCursor::from_configuration(&self.view.subscribe_configuration().borrow())?;
+        let cursor = records::ARCHIVE_CURSOR.get_valid(&self.view.configuration())?;
         let error = "runs without --archive, so nothing is archived while it is the leader. Add the flag, or run \
             `muster archive forget` if the cluster no longer needs its archive";
         let status = ArchiveStatus { error: Some(error.to_owned()), ..ArchiveStatus::default() };
@@ -36,20 +36,19 @@ impl Admin {
             return Err(AdminError::Conflict(format!("this cluster {}", archiver.status().error.unwrap_or_default())));
         }
         let index = archiver.applied().0;
-        self.keyspace
-            .set_cluster_setting(settings::ARCHIVE_SNAPSHOT_AFTER, &index.to_string(), author, timeout)
-            .await?;
+        let request = records::ARCHIVE_SNAPSHOT_AFTER.set(index);
+        self.keyspace.submit_cluster_operation(request, author, Instant::now() + timeout).await?;
         Ok(index)
     }
 
     /// Lets a restored or recovered cluster write to the archive of the cluster before it.
     pub(crate) async fn resume_archiving(&self, author: &Author, timeout: Duration) -> Result<(), AdminError> {
         self.catch_up(timeout).await?;
-        let Some(record) = Succession::from_configuration(&self.view.subscribe_configuration().borrow()) else {
+        let Some(record) = records::ARCHIVE_SUCCESSION.get_valid(&self.view.configuration()) else {
             return Err(AdminError::Conflict("this cluster is not waiting for another cluster's archive".to_owned()));
         };
-        let permitted = serde_json::json!(Succession { state: SuccessionState::Permitted, ..record }).to_string();
-        Ok(self.keyspace.set_cluster_setting(settings::ARCHIVE_SUCCESSION, &permitted, author, timeout).await?)
+        let permitted = records::ARCHIVE_SUCCESSION.set(Succession { state: SuccessionState::Permitted, ..record });
+        Ok(self.keyspace.submit_cluster_operation(permitted, author, Instant::now() + timeout).await?)
     }
 
     /// Records that the cluster has no archive any more. The archive itself is not changed.
@@ -58,7 +57,7 @@ impl Admin {
         if self.archiver.is_some() {
             return Err(still_archiving());
         }
-        self.keyspace.set_cluster_setting(settings::ARCHIVE_CURSOR, "", author, timeout).await?;
+        self.keyspace.set_cluster_setting(&records::ARCHIVE_CURSOR.name, "", author, timeout).await?;
         // A leader that still archives writes its cursor again at once.
         sleep(OBJECTION_TIME).await;
         self.catch_up(timeout).await?;

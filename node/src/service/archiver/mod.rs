@@ -32,7 +32,7 @@ use muster_api::archive::ArchiveStatus;
 use muster_cluster::keyring::Keyring;
 use muster_cluster::world;
 use muster_store::model::archive::ArchiveCursor;
-use muster_store::model::{ClusterOperation, settings};
+use muster_store::model::{ClusterOperation, records};
 use muster_store::storage::Storage;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -167,7 +167,7 @@ impl Archiver {
         let leadership = *self.view.subscribe_leadership().borrow();
         let end = uploader.map(|uploader| *uploader.end.borrow());
         let lacks_ring = self.core.lock().usable_snapshot.is_some_and(|snapshot| snapshot.is_ring_stale);
-        let requested = settings::archive_snapshot_request(&self.view.subscribe_configuration().borrow());
+        let requested = records::ARCHIVE_SNAPSHOT_AFTER.get_valid(&self.view.configuration());
         Facts {
             leading_term: (leadership.leader == Some(self.view.me())).then_some(leadership.term),
             nodes: (self.view.voters().len() + self.view.learners().len()) as u32,
@@ -186,6 +186,9 @@ impl Archiver {
 
     /// Makes one attempt at a job. A successful takeover returns the uploader for the later jobs.
     async fn run_job(&self, job: Job, uploader: Option<&Uploader<'_>>) -> Result<Option<Uploader<'_>>, ArchiveError> {
+        if job != Job::RecordOutage {
+            self.check_records()?;
+        }
         let uploader = uploader.ok_or(ArchiveError::NotLeader);
         match job {
             Job::TakeOver => return self.take_over().await,
@@ -235,17 +238,22 @@ impl Archiver {
         if self.view.is_active_leader() { Ok(()) } else { Err(ArchiveError::NotLeader) }
     }
 
-    /// Writes a replicated setting. Fails unless this node is still the leader.
-    async fn configure(&self, name: &str, value: String) -> Result<(), ArchiveError> {
-        let write = ClusterOperation::Configure { name: name.to_owned(), value };
+    /// Writes a replicated record. Fails unless this node is still the leader.
+    async fn configure(&self, write: ClusterOperation) -> Result<(), ArchiveError> {
         match self.replication.proposer.propose_as_leader(vec![write.into()], Instant::now() + RAFT_TIMEOUT).await {
             Ok(_) => Ok(()),
             Err(_) => Err(ArchiveError::NotLeader),
         }
     }
 
+    /// Fails if this cluster cannot tell where, or whether, it may write.
+    fn check_records(&self) -> Result<(), records::MalformedRecord> {
+        records::ARCHIVE_CURSOR.check(&self.view.configuration())?;
+        records::ARCHIVE_SUCCESSION.check(&self.view.configuration())
+    }
+
     fn cursor(&self) -> Option<ArchiveCursor> {
-        ArchiveCursor::from_configuration(&self.view.subscribe_configuration().borrow())
+        records::ARCHIVE_CURSOR.get_valid(&self.view.configuration())
     }
 
     /// Returns the index of the last applied entry, and the store's current revision and time.

@@ -3,6 +3,7 @@
 //! Deleting must work when the store is full, so it depends on no upload.
 
 use muster_store::model::archive::TimelineId;
+use muster_store::model::records;
 use tokio::time::Instant;
 
 use super::audit::{Audit, Scope};
@@ -11,6 +12,8 @@ use crate::archive::{ArchiveError, Branch, Expiry, Manifest, RetentionWindow, Ti
 
 impl Uploader<'_> {
     pub(super) async fn apply_retention(&self) -> Result<(), ArchiveError> {
+        // Retention must know which snapshots are suspect, in order to keep a trusted one.
+        records::DIVERGED.check(&self.archiver.view.configuration())?;
         let mut audit = self.inspect_archive(Scope::Own).await?;
         let mut plan = self.plan_retention(&mut audit).await?;
         // What is known about the other timelines may be minutes old.

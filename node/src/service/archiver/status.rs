@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use muster_api::archive::ArchiveStatus;
 use muster_common::metrics::MetricsPage;
-use muster_store::model::settings;
+use muster_store::model::records;
 
 use super::Archiver;
 use super::core::Job;
@@ -87,24 +87,21 @@ impl Archiver {
 
     /// Records the start or the end of an outage in the replicated configuration.
     pub(super) async fn record_outage(&self) {
+        let Ok(recorded) = records::ARCHIVE_BEHIND_SINCE.get(&self.view.configuration()) else { return };
         let lag = self.lag().unwrap_or_default();
-        let value = match (lag > self.flags().upload_interval.0 + OUTAGE_THRESHOLD, self.recorded_outage()) {
-            (true, None) => self.view.clock.now().saturating_sub(lag).as_secs().to_string(),
-            (false, Some(_)) => String::new(),
+        let value = match (lag > self.flags().upload_interval.0 + OUTAGE_THRESHOLD, recorded) {
+            (true, None) => Some(self.view.clock.now().saturating_sub(lag).as_secs()),
+            (false, Some(_)) => None,
             (true, Some(_)) | (false, None) => return,
         };
         // After a failure, the next round tries again.
-        let _: Result<_, _> = self.configure(settings::ARCHIVE_BEHIND_SINCE, value).await;
+        let _: Result<_, _> = self.configure(records::ARCHIVE_BEHIND_SINCE.set(value)).await;
     }
 
     fn lag(&self) -> Option<Duration> {
-        let (now, applied, outage) = (self.view.clock.now(), self.applied().0, self.recorded_outage());
+        let outage = records::ARCHIVE_BEHIND_SINCE.get_valid(&self.view.configuration()).map(Duration::from_secs);
+        let (now, applied) = (self.view.clock.now(), self.applied().0);
         self.core.lock().lag(now, applied, outage)
-    }
-
-    fn recorded_outage(&self) -> Option<Duration> {
-        let configuration = self.view.subscribe_configuration().borrow().clone();
-        configuration.get(settings::ARCHIVE_BEHIND_SINCE)?.parse().ok().map(Duration::from_secs)
     }
 }
 

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use muster_store::model::archive::SuccessionState::{Permitted, Refused, Waiting};
 use muster_store::model::archive::{Succession, SuccessionState, TimelineId, TimelinePosition};
-use muster_store::model::settings;
+use muster_store::model::records;
 use tokio::time::Instant;
 
 use super::Archiver;
@@ -65,15 +65,13 @@ impl Archiver {
     /// this one must decide anew.
     pub(super) async fn finish_succession(&self) -> Result<(), ArchiveError> {
         match self.succession() {
-            Some(record) if record.state != Refused => {
-                self.configure(settings::ARCHIVE_SUCCESSION, String::new()).await
-            }
+            Some(record) if record.state != Refused => self.configure(records::ARCHIVE_SUCCESSION.set(None)).await,
             Some(_) | None => Ok(()),
         }
     }
 
     pub(super) fn succession(&self) -> Option<Succession> {
-        Succession::from_configuration(&self.view.subscribe_configuration().borrow())
+        records::ARCHIVE_SUCCESSION.get_valid(&self.view.configuration())
     }
 
     /// Decides after the old cluster has begun the timeline `newer`, later than this cluster's timeline `own`.
@@ -89,7 +87,7 @@ impl Archiver {
         }
         let (seen, location) = (catalog.positions(), Some(self.bucket.location.to_string()));
         let record = Succession { state: Refused, seen, was_silent: false, location, source: None };
-        self.configure(settings::ARCHIVE_SUCCESSION, serde_json::json!(record).to_string()).await?;
+        self.configure(records::ARCHIVE_SUCCESSION.set(record)).await?;
         Ok(Refused)
     }
 
@@ -116,7 +114,7 @@ impl Archiver {
         }
         // Don't overwrite what an operator has decided meanwhile.
         if before.as_ref() != Some(&record) && self.succession() == before {
-            self.configure(settings::ARCHIVE_SUCCESSION, serde_json::json!(record).to_string()).await?;
+            self.configure(records::ARCHIVE_SUCCESSION.set(record)).await?;
         }
         Ok(decision)
     }

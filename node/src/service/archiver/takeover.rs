@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use muster_cluster::world;
 use muster_store::log::Record;
 use muster_store::model::archive::{ArchiveCursor, SuccessionState, TimelineId};
-use muster_store::model::settings;
+use muster_store::model::records;
 use tokio::time::Instant;
 
 use super::core::State;
@@ -36,6 +36,7 @@ impl Archiver {
     pub(super) async fn take_over(&self) -> Result<Option<Uploader<'_>>, ArchiveError> {
         // Catch up first, so that this node has applied everything that earlier leaders can have uploaded.
         self.confirm_leadership().await?;
+        self.check_records()?;
         if !self.may_write().await? {
             self.core.lock().state = State::Waiting;
             // This cluster has written nothing that a rotation of the secret could lock away.
@@ -64,6 +65,7 @@ impl Archiver {
 
     /// Uploads the entries that this node has applied and the archive lacks, under the epoch of the last leader.
     pub(super) async fn upload_remaining_log(&self) -> Result<(), ArchiveError> {
+        self.check_records()?;
         let location = Some(self.bucket.location.to_string());
         if self.succession().is_some_and(|it| it.state == SuccessionState::Refused && it.location == location) {
             return Err(ArchiveError::local("it belongs to the cluster that this one was copied from"));
@@ -103,7 +105,7 @@ impl Archiver {
     }
 
     pub(super) async fn save_cursor(&self, cursor: ArchiveCursor) -> Result<(), ArchiveError> {
-        self.configure(settings::ARCHIVE_CURSOR, serde_json::json!(cursor).to_string()).await
+        self.configure(records::ARCHIVE_CURSOR.set(cursor)).await
     }
 
     /// Reads about `max_bytes` of the entries `first..=last`. Returns none if the log no longer has the first entry.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use muster_cluster::world;
 use muster_store::log::Record;
 use muster_store::model::archive::{ArchiveCursor, Divergence};
-use muster_store::model::{ClusterOperation, Command};
+use muster_store::model::{ClusterOperation, Command, records};
 use muster_store::state::StateChange;
 use tokio::sync::{Mutex, watch};
 use tokio::time::Instant;
@@ -67,7 +67,10 @@ impl<'a> Uploader<'a> {
         manifest.written = archiver.view.clock.now().as_secs();
         manifest.end = *self.end.borrow();
         manifest.details.writer = archiver.describe_self();
-        manifest.details.divergences = archiver.divergences();
+        // Keep what the manifest knows about a replica whose record has become unreadable.
+        let divergences = archiver.divergences();
+        manifest.details.divergences.retain(|old| divergences.iter().all(|new| new.node != old.node));
+        manifest.details.divergences.extend(divergences);
         self.timeline.write_manifest(manifest.clone()).await?;
         *self.stored_manifest.lock() = Some(manifest.id);
         archiver.core.lock().stored_snapshot = manifest.snapshots.last().copied();
@@ -186,7 +189,7 @@ impl<'a> Uploader<'a> {
 
 impl Archiver {
     pub(super) fn divergences(&self) -> Vec<Divergence> {
-        Divergence::all_from_configuration(&self.view.subscribe_configuration().borrow())
+        records::DIVERGED.all_valid(&self.view.configuration()).into_values().collect()
     }
 
     /// Returns this node's name and address, by which a person can tell a copy of a cluster from its original.

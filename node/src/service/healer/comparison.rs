@@ -18,7 +18,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use muster_store::corruption::Remedy;
 use muster_store::error::StateError;
 use muster_store::model::archive::Divergence;
-use muster_store::model::{Author, WriteError, settings};
+use muster_store::model::{Author, WriteError, records};
 use muster_store::state::{Agreement, Checkpoint, StateDigest};
 use tokio::time::{Instant, sleep, timeout};
 use uuid::Uuid;
@@ -69,8 +69,8 @@ impl Healer {
 
     /// Writes a request for a comparison to the log, and waits until this node has applied it.
     pub(super) async fn request_comparison(&self, author: &Author, timeout: Duration) -> Result<(), WriteError> {
-        let now = self.view.clock.now().as_secs().to_string();
-        self.keyspace.set_cluster_setting(settings::COMPARISON_REQUESTED, &now, author, timeout).await
+        let request = records::COMPARISON_REQUESTED.set(self.view.clock.now().as_secs());
+        self.keyspace.submit_cluster_operation(request, author, Instant::now() + timeout).await
     }
 
     /// Handles a peer's request for this node's digest as of the log entry at `index`.
@@ -103,12 +103,12 @@ impl Healer {
     }
 
     fn is_comparison_due(&self) -> bool {
-        let requested = settings::comparison_request_time(&self.view.subscribe_configuration().borrow());
+        let Ok(requested) = records::COMPARISON_REQUESTED.get(&self.view.configuration()) else { return false };
         // After a comparison with a problem, try again soon, even if an earlier one succeeded recently.
         let is_in_doubt = self.storage.corrupt_files().iter().any(|file| file.remedy == Remedy::None);
         let has_problem = is_in_doubt || self.progress.lock().comparison.problem.is_some();
         let confirmed = if has_problem { None } else { self.journal.content.lock().compared };
-        self.is_due(confirmed, requested)
+        self.is_due(confirmed, requested.map(Duration::from_secs))
     }
 
     async fn request_comparison_if_due(&self) {
@@ -145,7 +145,7 @@ impl Healer {
         self.with_storage(move |storage| storage.state().record_agreement(generation, agreement)).await?;
         if agreement == Agreement::Confirmed {
             self.journal.content.lock().compared =
-                settings::comparison_request_time(&self.view.subscribe_configuration().borrow());
+                records::COMPARISON_REQUESTED.get_valid(&self.view.configuration()).map(Duration::from_secs);
             self.journal.save().await;
             return Ok(None);
         }
@@ -161,14 +161,15 @@ impl Healer {
     /// Tells the cluster that this replica was wrong, so that restores avoid the snapshots that it has archived.
     async fn record_divergence(&self) {
         let node = self.view.me();
-        let known = Divergence::all_from_configuration(&self.view.subscribe_configuration().borrow());
-        let earlier = known.iter().find(|it| it.node == node).map(|it| it.last_confirmed);
+        // If an earlier record is malformed, no snapshot of this node can be trusted.
+        let earlier = records::DIVERGED.of(node).get(&self.view.configuration());
+        let earlier = earlier.map_or(Some(0), |record| record.map(|it| it.last_confirmed));
         let last_confirmed = earlier.unwrap_or(self.journal.content.lock().compared.unwrap_or_default().as_secs());
         let index = self.storage.state().applied().unwrap_or_default().index;
-        let value = serde_json::json!(Divergence { node, last_confirmed, index }).to_string();
-        let name = format!("{}{node}", settings::DIVERGED);
+        let record = records::DIVERGED.of(node).set(Divergence { node, last_confirmed, index });
+        let deadline = Instant::now() + CALL_TIMEOUT;
         // A rebuild needs another comparison, which tries this again.
-        if let Err(error) = self.keyspace.set_cluster_setting(&name, &value, &Author::Node, CALL_TIMEOUT).await {
+        if let Err(error) = self.keyspace.submit_cluster_operation(record, &Author::Node, deadline).await {
             log::warn!(error:%; "failed to record that this replica differs from the others: {error}");
         }
     }

@@ -15,7 +15,7 @@ use muster_store::corruption::CorruptFile;
 use muster_store::datadir::quarantine;
 use muster_store::files::layout::INCARNATION;
 use muster_store::model::rebuild::RebuildPermit;
-use muster_store::model::{Author, ClusterOperation, rebuild, settings};
+use muster_store::model::{Author, records, settings};
 use parking_lot::MutexGuard;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
@@ -341,9 +341,12 @@ impl Healer {
         compared_for: &mut BTreeSet<Uuid>,
     ) -> Result<(), RebuildRefusal> {
         let id = permit.id;
+        // A malformed permit may belong to a rebuild that is still running.
+        records::REBUILD
+            .check(&self.view.configuration())
+            .map_err(|error| RebuildRefusal::Needed(error.to_string()))?;
         self.confirm_voters_agree(id, compared_for).await?;
-        let value = serde_json::json!(permit).to_string();
-        let record = ClusterOperation::Configure { name: format!("{}{name}", settings::REBUILD), value };
+        let record = records::REBUILD.of(name).set(permit);
         let written =
             self.replication.proposer.propose_as_leader(vec![record.into()], Instant::now() + CALL_TIMEOUT).await;
         // The permit is valid only if no other leader can have issued one in the meantime.
@@ -370,7 +373,7 @@ impl Healer {
 
     /// Returns the last permit for each node name.
     pub(super) fn rebuild_permits(&self) -> BTreeMap<String, RebuildPermit> {
-        rebuild::permits(&self.view.subscribe_configuration().borrow())
+        records::REBUILD.all_valid(&self.view.configuration())
     }
 
     /// Returns the id of the node that wants to rebuild itself, if its data provably belongs to this cluster.

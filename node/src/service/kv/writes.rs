@@ -162,7 +162,7 @@ impl Keyspace {
     }
 
     /// Submits a cluster operation and waits until it is applied.
-    async fn submit_cluster_operation(
+    pub(crate) async fn submit_cluster_operation(
         &self,
         operation: ClusterOperation,
         author: &Author,

@@ -38,8 +38,7 @@ use crate::model::auth::users::Users;
 use crate::model::backup::Item;
 use crate::model::lessor::Timer;
 use crate::model::{
-    ClusterOperation, ClusterVersion, Command, Cursor, Landmarks, LeaseId, Outcome, Position, Rejection, Write,
-    settings,
+    ClusterOperation, ClusterVersion, Command, Cursor, Landmarks, LeaseId, Outcome, Position, Rejection, Write, records,
 };
 use crate::options::Thresholds;
 use crate::rows;
@@ -388,7 +387,7 @@ impl<'a> Applier<'a> {
             ClusterOperation::Configure { name, value } => self.set_configuration_value(name, value.clone()),
             ClusterOperation::PauseRetention(ms) => {
                 let until = applied.log_time_ms.saturating_add(*ms);
-                self.set_configuration_value(settings::RETENTION_PAUSED, until.to_string());
+                self.set_configuration_value(&records::RETENTION_PAUSED.name, until.to_string());
             }
             ClusterOperation::NoteTime(second) => self.record_wall_clock_time(*second)?,
             ClusterOperation::RaiseVersion(version) => self.raise_cluster_version(*version)?,
@@ -424,7 +423,7 @@ impl<'a> Applier<'a> {
     }
 
     fn set_configuration_value(&mut self, name: &str, value: String) {
-        self.is_comparison_requested |= name == settings::COMPARISON_REQUESTED;
+        self.is_comparison_requested |= name == records::COMPARISON_REQUESTED.name;
         self.set_row(rows::row_name(CONFIGURATION, name), Some(value.into()));
         self.cluster_rows_changed = true;
     }

@@ -6,7 +6,7 @@ use super::corruption::{first_file, flip, marked, marked_after_recheck, send_sna
 use super::values::{fill, filled, write};
 use super::*;
 use crate::integrity::scrub::{Scrub, ScrubCursor};
-use crate::model::{ClusterVersion, Cursor, settings};
+use crate::model::{ClusterVersion, Cursor, records};
 use crate::values::CorruptValue;
 
 /// Scrubs from `cursor` on, and returns the cursor and the bytes read of each step.
@@ -36,7 +36,7 @@ pub(super) fn repair_from(state: &State, peer: &State, value: &CorruptValue) {
 }
 
 fn comparison_request() -> Write {
-    ClusterOperation::Configure { name: settings::COMPARISON_REQUESTED.to_owned(), value: "1".to_owned() }.into()
+    records::COMPARISON_REQUESTED.set(1).into()
 }
 
 fn digest(state: &State) -> StateDigest {

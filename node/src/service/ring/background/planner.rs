@@ -12,7 +12,7 @@ use muster_ring_core::layout::{LayoutChange, NO_DATA};
 use muster_ring_core::plan::{self, PlannerInput, Report, WantedMembers};
 use muster_ring_core::{Layout, Member, NodeNumber};
 use muster_store::error::StateError;
-use muster_store::model::{Author, rebuild, settings};
+use muster_store::model::{Author, records, settings};
 use muster_store::storage::Storage;
 use muster_store::threads::run_blocking_in_place;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -221,7 +221,12 @@ impl Planner {
     /// Removes the ids that must not join as new members from `wanted`.
     async fn plan_return_from_rebuild(&self, layout: &Layout, wanted: &mut WantedMembers) -> Option<LayoutChange> {
         let view = &self.shared.view;
-        let permits = rebuild::permits(&view.subscribe_configuration().borrow());
+        let configuration = view.configuration();
+        // A malformed permit may say that the node keeps its slots.
+        wanted.retain(|id, _| {
+            layout.member(*id).is_some() || records::REBUILD.of(view.name(*id)).get(&configuration).is_ok()
+        });
+        let permits = records::REBUILD.all_valid(&configuration);
         for (name, permit) in permits.into_iter().filter(|(_, permit)| permit.keeps_slots) {
             let Some(number) = layout.node_number(permit.id) else {
                 // The node has returned, but its old id remains a replica for a while.
