@@ -249,8 +249,6 @@ impl Healer {
         // The guard has already checked the incarnation, whose file may have been deleted since.
         request.incarnation = None;
         match self.call(leader, HealerCall::Rebuild(request), DECISION_TIMEOUT).await {
-            // The node was removed after the copy of its disk was made, so it needs no permission.
-            HealerResponse::Rebuild(Err(RebuildRefusal::NotAMember)) if cause.is_rollback() => Ok(()),
             HealerResponse::Rebuild(decision) => decision,
             _ => Err(RebuildRefusal::NoLeader),
         }

@@ -64,6 +64,7 @@ impl Healer {
     /// Repairs marked data as it appears. Returns once that is not enough, and the leader has permitted a rebuild.
     pub(super) async fn repair_until_rebuild(&self) -> RebuildCause {
         let mut next_attempt = Instant::now();
+        let mut was_member = false;
         loop {
             if self.progress.lock().repair.is_wanted || Instant::now() >= next_attempt {
                 next_attempt = self.attempt_repairs().await;
@@ -80,7 +81,13 @@ impl Healer {
                 (None, Some(_)) if !self.has_sound_leader() => rebuild_blocker = Some(RebuildRefusal::NoSoundLeader),
                 (Some(cause), _) | (None, Some(cause)) => match self.ask_for_rebuild(&cause).await {
                     Ok(()) => return cause,
-                    Err(refusal) => rebuild_blocker = Some(refusal),
+                    // A node that was removed after the copy of its disk was made needs no permission. But a node that is
+                    // retired while it waits must not come back.
+                    Err(RebuildRefusal::NotAMember) if cause.is_rollback() && !was_member => return cause,
+                    Err(refusal) => {
+                        was_member |= !matches!(refusal, RebuildRefusal::NoLeader | RebuildRefusal::NotAMember);
+                        rebuild_blocker = Some(refusal);
+                    }
                 },
             }
             {
