@@ -1,16 +1,17 @@
 //! A node explains itself in every phase, and no command gives up the only copy of its data.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a panic is the verdict of a test")]
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
 use muster_e2e::cli::{CommandOutput, muster, run, system};
 use muster_e2e::cluster::SOON;
-use muster_e2e::{Cluster, Plan, eventually};
+use muster_e2e::{Cluster, Plan, directory, eventually};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-async fn run_in(dir: &Path, args: &[&str]) -> CommandOutput {
+pub(crate) async fn run_in(dir: &Path, args: &[&str]) -> CommandOutput {
     run("muster-node", &[args, &["--data-dir", dir.to_str().unwrap()]].concat(), b"").await
 }
 
@@ -145,4 +146,92 @@ async fn a_node_that_has_lost_both_logs_needs_only_one_rebuild() {
     cluster.nodes[0].start().await;
     assert!(cluster.nodes[0].process.has_logged("-corrupt-with-ring"));
     muster(&wait).await.exits(0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow in a debug build"]
+async fn a_retired_node_rejoins_only_in_a_new_process() {
+    let mut cluster = Plan::new(2).args(&["--leave-on-stop"]).start().await;
+    muster(&["-e", &cluster.endpoint(1), "cluster", "retire", "n1"]).await.exits(0);
+    waits_for(&cluster, "left").await;
+    cluster.nodes[0].kill();
+    cluster.http.put(cluster.nodes[1].url("/kv/k"), "").ok().await;
+    cluster.start_all().await;
+    assert!(cluster.nodes[0].process.has_logged("rejoining as a new node"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow in a debug build"]
+async fn a_rolled_back_node_that_is_retired_while_it_waits_stays_out() {
+    let mut cluster = Cluster::start(3).await;
+    let (endpoint, old) = (cluster.endpoint(1), cluster.directory("old"));
+    muster(&["-e", &endpoint, "cluster", "config", "auto-rebuild", "off"]).await.exits(0);
+    cluster.nodes[0].stop().await;
+    directory::copy(cluster.nodes[0].dir(), &old).unwrap();
+    cluster.start_all().await;
+    cluster.http.put(cluster.nodes[0].url("/kv/k"), "").ok().await;
+    let node = &mut cluster.nodes[0];
+    node.stop().await;
+    directory::replace(&old, node.dir()).unwrap();
+    node.start().await;
+    let has_logged = |text| node.process.has_logged(text).then_some(());
+    eventually("the node waits", SOON, async || has_logged("automatic rebuilds are off")).await;
+    muster(&["-e", &endpoint, "cluster", "retire", "n1"]).await.exits(0);
+    eventually("it notices", SOON, async || has_logged("cannot identify the node").or(has_logged("permanently left")))
+        .await;
+    assert_eq!(has_logged("quarantined the old data"), None);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow in a debug build"]
+async fn previews_and_refused_commands_change_no_file() {
+    let mut cluster = Cluster::start(2).await;
+    cluster.client().ring().put("k", "").await.unwrap();
+    let id = cluster.status(0).await.cluster_id.unwrap().to_string();
+    cluster.nodes[0].kill();
+    let dir = cluster.nodes[0].dir();
+    let list_files = || {
+        let files = crate::healing::files(dir).into_iter();
+        BTreeSet::from_iter(files.map(|file| (file.metadata().unwrap().modified().unwrap(), file)))
+    };
+    let before = list_files();
+    for (args, status, text) in [
+        (&["check"][..], 0, "intact"),
+        (&["recover"], 0, "--confirm"),
+        (&["recover", "--confirm", &id], 1, "--even-if-reached"),
+        (&["rejoin"], 1, "--even-if-no-quorum"),
+    ] {
+        let output = run_in(dir, args).await.exits(status);
+        assert!((output.out + &output.err).contains(text), "{args:?}");
+        assert_eq!(list_files(), before, "{args:?}");
+    }
+    run_in(dir, &["rejoin", "--even-if-no-quorum"]).await.exits(0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_start_deletes_only_the_directories_that_a_restore_has_created() {
+    for is_own in [false, true] {
+        let mut cluster = Plan::new(1).without_registry().lay();
+        let (archive, node) = (cluster.directory("archive"), &mut cluster.nodes[0]);
+        let dirs = ["restored/a", "restored.new/a", "replay/a"].map(|name| node.dir().join(name));
+        dirs.iter().chain([&archive]).for_each(|dir| fs::create_dir_all(dir).unwrap());
+        if is_own {
+            fs::write(node.dir().join("restore-work"), "").unwrap();
+        }
+        node.process.set_env("MUSTER_ARCHIVE", archive.display().to_string());
+        cluster.start_all().await;
+        assert_eq!(dirs.map(|dir| dir.exists()), [!is_own; 3]);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow in a debug build"]
+async fn rejoin_needs_no_flag_only_while_a_quorum_is_running() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.nodes[..2].iter_mut().for_each(|node| node.kill());
+    assert!(run_in(cluster.nodes[0].dir(), &["rejoin"]).await.exits(1).err.contains("--even-if-no-quorum"));
+    cluster.nodes[1].start().await;
+    run_in(cluster.nodes[0].dir(), &["rejoin"]).await.exits(0);
+    cluster.nodes[0].start().await;
+    eventually("it rejoins", SOON, async || cluster.status(0).await.leader).await;
 }

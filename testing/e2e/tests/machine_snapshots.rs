@@ -19,7 +19,7 @@ fn paths(prefix: &str) -> Vec<String> {
     (0..KEYS).flat_map(|n| [format!("/kv/{prefix}/{n}"), format!("/d/{prefix}/{n}")]).collect()
 }
 
-async fn write(cluster: &Cluster, node: usize, prefix: &str) {
+pub(crate) async fn write(cluster: &Cluster, node: usize, prefix: &str) {
     for path in paths(prefix) {
         let put = async || cluster.http.put(cluster.nodes[node].url(&path), "x").send().await.ok();
         eventually("a write succeeds", SOON, async || put().await.filter(|response| response.is_ok())).await;
@@ -27,7 +27,7 @@ async fn write(cluster: &Cluster, node: usize, prefix: &str) {
 }
 
 /// Returns whether a node serves all keys. It may refuse them, but must not deny that they exist.
-async fn serves(cluster: &Cluster, node: usize, prefix: &str) -> bool {
+pub(crate) async fn serves(cluster: &Cluster, node: usize, prefix: &str) -> bool {
     for path in paths(prefix) {
         let consistency = if path.starts_with("/kv") { "linearizable" } else { "quorum" };
         let get = cluster.http.get(cluster.nodes[node].url(&path)).query("consistency", consistency);

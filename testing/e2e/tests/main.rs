@@ -4,6 +4,7 @@
 //! on Linux and macOS. All other tests say why they are ignored, and `.ci/release` runs them. A test that lacks
 //! something fails: it never returns early.
 
+mod advice;
 mod archive;
 mod assembly;
 mod backup;
@@ -43,6 +44,7 @@ mod manual;
 mod membership;
 mod memory;
 mod misordered;
+mod modes;
 mod monitoring;
 mod old_disks;
 mod outage;

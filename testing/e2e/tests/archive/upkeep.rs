@@ -263,3 +263,31 @@ async fn the_previous_release_restores_and_continues_a_held_cluster() {
         assert!(verified.contains(&format!("revision {last};")) && verified.contains("timeline 1"), "{verified}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
+async fn a_failed_revocation_is_reported_until_a_retry_succeeds() {
+    let it = Archived::secured().await;
+    let [secret, old] = ["secret", "old"].map(|name| it.cluster.directory(name).display().to_string());
+    fs::copy(&secret, &old).unwrap();
+    let rotate = async || it.run(&format!("secret rotate {secret}")).await.exits(0);
+    let old_key = it.objects("/keys/").remove(0);
+    rotate().await;
+    rotate().await;
+    // A mount point cannot be deleted.
+    let outage = Mount::read_only(old_key.to_str().unwrap()).await;
+    rotate().await;
+    it.wait_for_log("this node failed to").await;
+    it.offline(&format!("--secret {old} verify URL")).await.exits(0);
+
+    // A run of retention follows each snapshot.
+    for _ in 0..2 {
+        it.run("archive snapshot").await.exits(0);
+    }
+    let report = it.run("doctor").await.exits(1).out;
+    assert!(Vec::from_iter(report.split_whitespace()).join(" ").contains("an old secret may still open"), "{report}");
+    drop(outage);
+    it.wait_for_log("works again").await;
+    it.offline(&format!("--secret {old} verify URL")).await.exits(1);
+    it.offline("verify URL").await.exits(0);
+}
