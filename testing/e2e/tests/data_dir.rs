@@ -239,8 +239,12 @@ async fn a_single_node_with_deleted_files_refuses_writes_and_can_be_backed_up() 
         let history = load.stop().await;
         let is_ring = part.starts_with("ring");
         for (key, is_refused) in [("/kv/refused", !is_ring), ("/d/refused", is_ring || part.is_empty())] {
-            let put = cluster.http.put(cluster.nodes[0].url(key), "").send().await.unwrap();
-            assert!(if is_refused { put.status == 503 } else { put.is_ok() }, "{key}: {}", put.text());
+            // A check in the middle of the deletion may have found only the files of one keyspace.
+            eventually(key, SOON, async || {
+                let put = cluster.http.put(cluster.nodes[0].url(key), "").send().await.unwrap();
+                (if is_refused { put.status == 503 } else { put.is_ok() }).then_some(())
+            })
+            .await;
         }
         assert_has_all_keys(&cluster).await;
         let doctor = run(&cluster, 0, "doctor").await.out;
