@@ -23,6 +23,14 @@ muster put app/a 3
 exits 1 $!
 has victim/a safe; test "$(ls -A victim)" = a
 
+# Another user's directory in a version blocks no update if it is empty, and never keeps an old file.
+give='cd $MUSTER_RENDER_DIR; install -d -o 4711 temp'
+fails 1 --validate muster render app/ given --validate "$give; false"
+muster render app/ given --validate "$give; touch temp/theirs"
+old=$(realpath given/..data)
+muster put app/a 4; muster render app/ given
+test "$(ls "$old")" = temp; test -e "$old/temp/theirs"
+
 # Each of these lets one user read the files, and no other.
 umask 077
 muster put app/sub/a 1

@@ -116,8 +116,17 @@ impl Handle {
         if self.file_type(name) != Some(FileType::Directory) {
             return self.unlink(name);
         }
+        // An empty directory may have any owner. `nginx -t` creates such directories for its workers.
+        if fs::unlinkat(&self.0, name, AtFlags::REMOVEDIR).is_ok() {
+            return Ok(());
+        }
         let directory = self.open_own(name)?;
-        directory.list()?.iter().try_for_each(|child| directory.remove_tree(child))?;
+        // One failure must not keep the other files, which may be secrets, from being deleted.
+        let mut result = Ok(());
+        for child in directory.list()? {
+            result = result.and(directory.remove_tree(&child));
+        }
+        result?;
         Ok(fs::unlinkat(&self.0, name, AtFlags::REMOVEDIR)?)
     }
 
