@@ -30,3 +30,11 @@ fails 1 --include-ignored muster apply repo/web app/
 fails 1 'failed to start git' env PATH= "$(command -v muster)" apply repo app/
 muster apply repo/web app/ --prune --include-ignored
 keys .env
+
+# An ignored directory is not entered, unless it has a tracked file.
+mkfifo repo/build/pipe
+muster apply repo "${flags[@]}" 2>log
+grep 'left out "build",' log
+rm repo/build/pipe; git -C repo add -f build/out
+muster apply repo "${flags[@]}"
+keys a build/out library/shared tracked.env

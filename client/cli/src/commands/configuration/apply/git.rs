@@ -20,7 +20,7 @@ impl IgnoredFiles {
     pub(super) fn under(root: &Path) -> io::Result<Option<Self>> {
         let mut ignored = Self { root: root.to_owned(), files: BTreeSet::new(), visited: BTreeSet::new() };
         if let Some(checkout) = root.ancestors().find(|above| is_checkout(above)).filter(|checkout| *checkout != root) {
-            if run_git(checkout, &["check-ignore".as_ref(), root.as_os_str()])?.status.success() {
+            if is_ignored(checkout, root)? {
                 return Ok(None);
             }
             ignored.load(root)?;
@@ -38,11 +38,27 @@ impl IgnoredFiles {
     }
 
     fn load(&mut self, directory: &Path) -> io::Result<()> {
-        let listed = run_git(directory, &["ls-files", "-z", "--others", "--ignored", "--exclude-standard"])?.stdout;
-        let names = listed.split(|byte| *byte == 0).filter(|name| !name.is_empty());
-        self.files.extend(names.map(|name| directory.join(OsStr::from_bytes(name))));
+        self.files.extend(list_ignored(directory, "--no-directory")?);
+        // A directory such as `node_modules` is left out as a whole. Git also lists directories that merely have nothing
+        // but ignored files left, and the keys of their deleted files must still be pruned.
+        for path in list_ignored(directory, "--directory")? {
+            if !self.files.contains(&path) && is_ignored(directory, &path)? {
+                self.files.insert(path);
+            }
+        }
         Ok(())
     }
+}
+
+fn list_ignored(directory: &Path, flag: &str) -> io::Result<Vec<PathBuf>> {
+    let listed = run_git(directory, &["ls-files", "-z", "--others", "--ignored", "--exclude-standard", flag])?.stdout;
+    let names = listed.split(|byte| *byte == 0).filter(|name| !name.is_empty());
+    // Drop the final slash, with which a directory would match the pattern `directory/*`.
+    Ok(names.map(|name| directory.join(OsStr::from_bytes(name)).components().collect()).collect())
+}
+
+fn is_ignored(checkout: &Path, path: &Path) -> io::Result<bool> {
+    Ok(run_git(checkout, &["check-ignore".as_ref(), path.as_os_str()])?.status.success())
 }
 
 /// In a submodule or a linked work tree, `.git` is a file.
