@@ -143,7 +143,11 @@ impl Apply {
         changes: &[Change],
     ) -> Result<u64, Failure> {
         let writes: Vec<KeyWrite> = changes.iter().map(Change::to_write).collect();
+        let mut refused = None;
         for guard in GUARDS {
+            if refused == Some(guard) {
+                continue;
+            }
             let conditions = self.extra_conditions(guard, source, &stored, writes.len());
             match batch::send_as_transaction(client, &writes, conditions).await {
                 Ok(response) if response.succeeded => return Ok(response.revision),
@@ -155,7 +159,7 @@ impl Apply {
                         break;
                     }
                 }
-                Err(error) if guard > Guard::Changes && batch::exceeds_limit(&error) => {}
+                Err(error) if guard > Guard::Changes && batch::exceeds_limit(&error) => refused = Some(guard),
                 Err(error) => return Err(batch::transaction_failure(error)),
             }
         }
