@@ -22,8 +22,12 @@ struct PrefixContents {
 
 impl PrefixContents {
     fn new(prefix: &Key, revision: u64, entries: impl IntoIterator<Item = Entry>) -> Self {
-        let name = |entry: &Entry| entry.key.as_bytes()[prefix.as_bytes().len()..].to_vec();
-        Self { revision, entries: entries.into_iter().map(|entry| (name(&entry), entry)).collect() }
+        // Behind a proxy that drops the query, a listing has other keys too, which must never be pruned or published.
+        let with_name = |entry: Entry| {
+            let name = entry.key.as_bytes().strip_prefix(prefix.as_bytes())?.to_vec();
+            Some((name, entry))
+        };
+        Self { revision, entries: entries.into_iter().filter_map(with_name).collect() }
     }
 
     /// Reads the latest revision.
