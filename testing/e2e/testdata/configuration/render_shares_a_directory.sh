@@ -8,6 +8,12 @@ test "$(ls etc)" = other
 muster render app/ etc --only a
 has etc/a 1; has etc/other theirs
 
+# A second command does not delete the file of the first.
+echo text >b.j2
+fails 1 'would delete' muster render app/ etc --template b.j2
+has etc/a 1; rm etc/a
+for _ in 1 2; do muster render app/ etc --template b.j2; done
+
 # A file that appears later stops new names, but not updates.
 muster render app/ conf; : >conf/pid
 muster put app/a 2; muster render app/ conf

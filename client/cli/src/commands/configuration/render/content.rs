@@ -84,6 +84,10 @@ impl Templates {
         Ok(Self(environment))
     }
 
+    pub(super) fn names(&self) -> Vec<&str> {
+        self.0.templates().map(|(name, _)| name).collect()
+    }
+
     pub(super) fn render(&self, contents: &PrefixContents) -> Result<Files, Failure> {
         let to_value = |bytes: &[u8]| str::from_utf8(bytes).map_or_else(|_| Value::from(bytes), Value::from);
         let keys =

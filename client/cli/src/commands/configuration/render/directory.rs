@@ -80,6 +80,20 @@ impl Directory {
         Ok(Self { path, root, state, lock, access, has_fixed_names, conversion })
     }
 
+    /// Fails if a command with these names would delete another command's file from a shared directory.
+    pub(super) fn check_takeover(&self, names: &[&str]) -> io::Result<()> {
+        let published = self.published_names().unwrap_or_default();
+        let is_shared = check_no_foreign_files(&self.root, &published).is_err();
+        let mut unnamed = published.iter().filter(|name| !names.iter().any(|given| name.as_os_str() == *given));
+        match unnamed.find(|name| is_own_link(&self.root, name)) {
+            Some(name) if is_shared && self.has_fixed_names => Err(io::Error::other(format!(
+                "an earlier `muster render` published {name:?}, which this command would delete; name all files in \
+                 one command, or delete that link first"
+            ))),
+            _ => Ok(()),
+        }
+    }
+
     /// Returns the path for the user's commands. Nothing is written through it.
     pub(super) fn path(&self) -> PathBuf {
         self.conversion.as_ref().map_or(self.path.clone(), |it| self.path.with_file_name(&it.temporary_name))

@@ -124,6 +124,8 @@ impl Render {
         let client = connect.build_client()?;
         let templates = if self.template.is_empty() { None } else { Some(Templates::load(&self.template)?) };
         let directory = self.open_directory()?;
+        let names = self.only.iter().map(String::as_str).chain(templates.iter().flat_map(Templates::names));
+        directory.check_takeover(&Vec::from_iter(names))?;
         let mut contents = None;
         if !self.watch {
             sleep(self.random_delay(&directory)).await;
