@@ -24,6 +24,10 @@ keys a docs/gone.md library/shared tracked.env web/a
 muster apply clone "${flags[@]}" --prune-empty
 keys a docs/gone.md tracked.env web/a
 
+git -C clone sparse-checkout set docs; test ! -e clone/web
+muster apply clone "${flags[@]}"
+keys a docs/gone.md tracked.env web/a
+
 muster apply repo/build app/ --prune
 keys out out.env
 fails 1 --include-ignored muster apply repo/web app/

@@ -11,6 +11,8 @@ use std::process::{Command, Output};
 pub(super) struct IgnoredFiles {
     root: PathBuf,
     files: BTreeSet<PathBuf>,
+    /// The tracked files that a sparse checkout omits.
+    sparse: Vec<PathBuf>,
     /// The directories that need no further check for a checkout of their own, such as a submodule.
     visited: BTreeSet<PathBuf>,
 }
@@ -18,7 +20,8 @@ pub(super) struct IgnoredFiles {
 impl IgnoredFiles {
     /// Returns `None` if Git ignores `root` itself, as it does with the output of a build.
     pub(super) fn under(root: &Path) -> io::Result<Option<Self>> {
-        let mut ignored = Self { root: root.to_owned(), files: BTreeSet::new(), visited: BTreeSet::new() };
+        let mut ignored =
+            Self { root: root.to_owned(), files: BTreeSet::new(), sparse: Vec::new(), visited: BTreeSet::new() };
         if let Some(checkout) = root.ancestors().find(|above| is_checkout(above)).filter(|checkout| *checkout != root) {
             if is_ignored(checkout, root)? {
                 return Ok(None);
@@ -37,7 +40,16 @@ impl IgnoredFiles {
         Ok(path.ancestors().any(|above| self.files.contains(above)))
     }
 
+    /// Returns the files that the checkouts seen so far omit, relative to the root.
+    pub(super) fn sparse_files(&self) -> BTreeSet<PathBuf> {
+        self.sparse.iter().filter_map(|path| path.strip_prefix(&self.root).ok()).map(Path::to_path_buf).collect()
+    }
+
     fn load(&mut self, directory: &Path) -> io::Result<()> {
+        let tracked = run_git(directory, &["ls-files", "-z", "-t"])?.stdout;
+        let skipped = tracked.split(|byte| *byte == 0).filter_map(|line| line.strip_prefix(b"S "));
+        self.sparse.extend(skipped.map(|name| directory.join(OsStr::from_bytes(name))).filter(|path| !path.exists()));
+
         self.files.extend(list_ignored(directory, "--no-directory")?);
         // A directory such as `node_modules` is left out as a whole. Git also lists directories that merely have nothing
         // but ignored files left, and the keys of their deleted files must still be pruned.

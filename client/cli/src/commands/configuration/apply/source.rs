@@ -40,6 +40,8 @@ pub(super) struct Source {
     pub(super) files: BTreeMap<Vec<u8>, Bytes>,
     excluded: Vec<Pattern>,
     ignored: BTreeSet<PathBuf>,
+    /// The tracked files that a sparse checkout omits.
+    sparse: BTreeSet<PathBuf>,
     /// The empty directories under which nothing is pruned.
     empty: BTreeSet<PathBuf>,
 }
@@ -81,6 +83,7 @@ impl Source {
             };
             return Err(Failure::new(Status::Failed, format!("{directory:?} has no files to apply; {advice}")));
         }
+        source.sparse = ignored.as_ref().map(IgnoredFiles::sparse_files).unwrap_or_default();
         Ok(source)
     }
 
@@ -92,8 +95,9 @@ impl Source {
     /// Returns whether the file of a key was deleted, and not merely left out.
     pub(super) fn may_prune(&self, name: &[u8]) -> bool {
         let path = Path::new(OsStr::from_bytes(name));
+        let is_left_out = |it: &Path| self.ignored.contains(it) || self.sparse.contains(it) || self.excludes(it);
         !self.files.contains_key(name)
-            && !path.ancestors().any(|above| self.ignored.contains(above) || self.excludes(above))
+            && !path.ancestors().any(is_left_out)
             && self.empty_directory_above(name).is_none()
     }
 
@@ -101,6 +105,10 @@ impl Source {
     pub(super) fn print_omissions(&self, stored: &PrefixContents) {
         for path in &self.ignored {
             output::print_to_stderr(&format!("left out {path:?}, which Git ignores; --include-ignored applies it"));
+        }
+        if !self.sparse.is_empty() {
+            let files = output::format_count(self.sparse.len(), "file", "files");
+            output::print_to_stderr(&format!("left out {files} that this sparse checkout omits"));
         }
         for path in BTreeSet::from_iter(stored.entries.keys().filter_map(|name| self.empty_directory_above(name))) {
             output::print_to_stderr(&format!(
