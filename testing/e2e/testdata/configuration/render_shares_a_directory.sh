@@ -31,3 +31,6 @@ fails 1 --validate muster render app/ conf --validate 'mkdir "$MUSTER_RENDER_DIR
 test -z "$(find conf -name cache)"
 muster render app/ conf
 test -z "$(find conf -name other)"
+
+# The hidden directories of a volume do not become keys.
+rm conf/pid; muster apply conf app/ --prune --check

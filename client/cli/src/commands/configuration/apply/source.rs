@@ -156,9 +156,12 @@ fn read_path(root: &Path, name: &Path, ignored: &mut Option<IgnoredFiles>) -> io
         if name.ancestors().skip(1).any(|above| root.join(above).canonicalize().is_ok_and(|above| above == path)) {
             return Err(io::Error::other("this symbolic link forms a loop"));
         }
+        // The hidden directories of a Kubernetes volume repeat its files, under names that `render` refuses.
+        let is_volume = path.join("..data").is_symlink();
+        let is_internal = |last: &OsStr| last == ".git" || is_volume && last.as_bytes().starts_with(b"..");
         let children = fs::read_dir(path)?.map(|child| Ok(name.join(child?.file_name())));
         let children: Vec<_> = children.collect::<io::Result<_>>()?;
-        Ok(Found::Directory(children.into_iter().filter(|child| !child.ends_with(".git")).collect()))
+        Ok(Found::Directory(children.into_iter().filter(|child| !child.file_name().is_some_and(is_internal)).collect()))
     } else if !metadata.is_file() {
         Err(io::Error::other("this is not a regular file"))
     } else if metadata.len() > MAX_FILE_BYTES {
