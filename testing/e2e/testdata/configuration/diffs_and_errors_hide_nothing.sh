@@ -7,3 +7,4 @@ printf '\344%070000d' 0 >repo/a
 fails 4 'this diff is incomplete' muster apply repo app/ --check
 ln -s missing repo/$'\e[2J\nforged'
 fails 1 '\u{1b}[2J\nforged' muster apply repo app/
+fails 2 negated muster apply repo app/ --exclude '!a'

@@ -173,6 +173,9 @@ fn read_path(root: &Path, name: &Path, ignored: &mut Option<IgnoredFiles>) -> io
 
 /// As in `.gitignore`, a slash at the start or in the middle anchors the pattern.
 fn parse_pattern(text: &str) -> Result<Pattern, PatternError> {
+    if text.starts_with('!') {
+        return Err(PatternError { pos: 0, msg: "a pattern cannot be negated" });
+    }
     let text = text.trim_end_matches('/');
     if text.contains('/') {
         Pattern::new(text.trim_start_matches("./").trim_start_matches('/'))
