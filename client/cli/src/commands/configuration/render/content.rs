@@ -106,13 +106,17 @@ fn add_checked_filters(environment: &mut Environment<'static>) {
     for name in CHECKED_FILTERS.split(' ') {
         let unchecked = unchecked.clone();
         environment.add_filter(name, move |state: &mut State<'_, '_>, arguments: Rest<ValueOrKwargs>| {
-            let arguments = arguments.into_values();
+            let mut arguments = arguments.into_values();
             arguments.iter().try_for_each(|argument| check_defined(state, argument))?;
             if let ("tojson", Some(option)) = (name, arguments.get(1))
                 && option.as_usize().or(option.get_attr("indent")?.as_usize()) > Some(MAX_JSON_INDENT)
             {
                 let problem = format!("the indentation exceeds {MAX_JSON_INDENT}");
                 return Err(minijinja::Error::new(ErrorKind::InvalidOperation, problem));
+            }
+            // A number from a file ends with a newline, which Jinja accepts and minijinja does not.
+            if let ("int" | "float", Some(text)) = (name, arguments.first().and_then(Value::as_str)) {
+                arguments[0] = Value::from(text.trim());
             }
             unchecked.empty_state().apply_filter(name, &arguments)
         });
@@ -174,6 +178,7 @@ mod tests {
         for (source, expected) in [
             ("{% for it in keys.json | fromjson %}{{ it }} {% endfor %}\n", "true null "),
             ("{{ keys.json | fromjson }}", "[true, null]"),
+            ("{{ '80\n' | int + 1 }} {{ '0.5\r\n' | float }}", "81 0.5"),
             ("{{ [1] | tojson(indent=1) }}", "[\n 1\n]"),
             ("{% if keys.missing %}a{% elif keys.flag %}b{% endif %}", "b"),
             ("{{ keys.missing is defined }} {{ keys.missing | default('a') | tojson }}", "false \"a\""),
