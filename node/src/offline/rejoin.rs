@@ -23,7 +23,8 @@ pub enum RejoinError {
     Refused(#[from] DirError),
     /// `rejoin` would give up data that no other node is known to have.
     #[error(
-        "{0} may hold the only copy of its cluster's data, because it knows no other voter; nothing was changed. If you \
+        "{0} may hold the only copy of its cluster's data, or a vote that the quorum needs, because it shows no \
+         other voter; nothing was changed. If you \
          ran `recover` on this disk, just start the node. To quarantine the data anyway, add --even-if-only-copy"
     )]
     OnlyCopy(PathBuf),
@@ -31,7 +32,7 @@ pub enum RejoinError {
     #[error(
         "the other voters may have no quorum without the node in {0}, so all writes could stop for good; nothing was \
          changed. Start the nodes that are down, or add a third node. If `recover` has replaced the cluster from \
-         another disk, add --even-if-no-quorum"
+         another disk, or if the others accept writes now, add --even-if-no-quorum"
     )]
     NoQuorum(PathBuf),
     /// Some files cannot be moved.
@@ -49,7 +50,7 @@ pub fn run_rejoin_command(dir: &Path, how: Rejoin) -> Result<String, RejoinError
         return Ok(format!("{} belongs to no cluster; nothing was changed\n", dir.display()));
     }
     let (locked, state, action) = Command::Rejoin.lock(dir)?;
-    if action == Action::Proceed && !how.even_if_only_copy {
+    if action == Action::Proceed {
         check_cluster_survives(locked.path(), how)?;
     }
     let quarantined = match (action, state) {
@@ -65,19 +66,23 @@ pub fn run_rejoin_command(dir: &Path, how: Rejoin) -> Result<String, RejoinError
 
 /// Fails unless the other voters have the data, and a quorum without this node.
 fn check_cluster_survives(dir: &Path, how: Rejoin) -> Result<(), RejoinError> {
-    let (identity, _) = Identity::read(dir).map_err(|_| RejoinError::OnlyCopy(dir.to_owned()))?;
+    let as_only_copy = if how.even_if_only_copy { Ok(()) } else { Err(RejoinError::OnlyCopy(dir.to_owned())) };
+    let Ok((identity, _)) = Identity::read(dir) else { return as_only_copy };
     let me = identity.id();
     let contents = StoppedReplica::read(dir).ok().and_then(|replica| offline::read_disk_contents(&replica).ok());
     let voter_sets = contents.filter(|contents| !contents.voters.is_empty()).map(|contents| contents.voter_sets);
     if !voter_sets.as_ref().map_or(identity.knows_other_voters(), |sets| sets.iter().flatten().any(|id| *id != me)) {
-        return Err(RejoinError::OnlyCopy(dir.to_owned()));
+        return as_only_copy;
     }
     if how.even_if_no_quorum {
         return Ok(());
     }
     // The other voters may be down, or about to get this command too.
-    let running = find_reachable_addresses(identity.peer_addresses()).map_or(0, |addresses| addresses.len());
-    let keeps_quorum = |set: &BTreeSet<Uuid>| !set.contains(&me) || running.min(set.len() - 1) > set.len() / 2;
+    let keeps_quorum = |set: &BTreeSet<Uuid>| {
+        let others = BTreeSet::from_iter(set.iter().filter_map(|id| identity.voter_address(*id)));
+        let others = Vec::from_iter(others.iter().map(ToString::to_string));
+        !set.contains(&me) || find_reachable_addresses(&others).is_ok_and(|running| running.len() > set.len() / 2)
+    };
     if voter_sets.is_some_and(|sets| sets.iter().all(keeps_quorum)) {
         Ok(())
     } else {

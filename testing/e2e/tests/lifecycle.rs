@@ -228,6 +228,10 @@ async fn a_start_deletes_only_the_directories_that_a_restore_has_created() {
 #[ignore = "slow in a debug build"]
 async fn rejoin_needs_no_flag_only_while_a_quorum_is_running() {
     let mut cluster = Cluster::start(3).await;
+    // A read replica is no substitute for a voter.
+    let replica = cluster.add(&["--replica"]);
+    cluster.nodes[replica].start().await;
+    eventually("the replica joins", SOON, async || cluster.status(replica).await.leader).await;
     cluster.nodes[..2].iter_mut().for_each(|node| node.kill());
     assert!(run_in(cluster.nodes[0].dir(), &["rejoin"]).await.exits(1).err.contains("--even-if-no-quorum"));
     cluster.nodes[1].start().await;

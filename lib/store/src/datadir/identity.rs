@@ -1,5 +1,6 @@
 //! This node's identity, stored as a small JSON file in the data directory.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -67,6 +68,9 @@ struct IdentityFile {
     /// Whether this node was the only voter when it last ran. This copy survives the corruption of the log.
     #[serde(default)]
     is_only_voter: bool,
+    /// The last known peer addresses of the other voters.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    voters: BTreeMap<Uuid, SocketAddr>,
     /// The addresses of members that were recently alive.
     #[serde(default)]
     peers: Vec<String>,
@@ -372,9 +376,17 @@ impl Identity {
         !self.content.is_only_voter && !self.content.peers.is_empty()
     }
 
-    /// Records whether this node is the only voter of its cluster.
-    pub fn set_only_voter(&mut self, is_only_voter: bool) -> Result<(), IdentityError> {
-        self.update_and_save(|content| content.is_only_voter = is_only_voter)
+    /// Returns the last known peer address of another voter.
+    pub fn voter_address(&self, id: Uuid) -> Option<SocketAddr> {
+        self.content.voters.get(&id).copied()
+    }
+
+    /// Records the voters of the cluster. A voter whose address is unknown keeps its saved address.
+    pub fn set_voters(&mut self, voters: &BTreeMap<Uuid, Option<SocketAddr>>) -> Result<(), IdentityError> {
+        let is_only_voter = voters.keys().eq([&self.id()]);
+        let others = voters.iter().filter(|(id, _)| **id != self.id());
+        let addresses = others.filter_map(|(id, at)| Some((*id, at.or(self.voter_address(*id))?))).collect();
+        self.update_and_save(|content| (content.is_only_voter, content.voters) = (is_only_voter, addresses))
     }
 
     /// Applies a change and makes it durable. If the write fails, the change is undone in memory.

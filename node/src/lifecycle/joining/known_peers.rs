@@ -1,6 +1,7 @@
 //! Tracks the addresses of other nodes. Also passes them to the rollback guard, which asks those nodes whether this
 //! node's disk is an old copy.
 
+use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -53,21 +54,31 @@ impl ClusterJoiner {
         save_peers_on_change(self.gossip.cluster.watch_members(), live_peer_addresses, remembered, keep).await;
     }
 
-    /// Saves whether this node is the only voter. The saved addresses cannot tell, because they outlast their nodes.
-    pub(super) async fn persist_only_voter_flag(&self) {
+    /// Saves the voters and their addresses. The saved peers cannot tell who votes, because they outlast their nodes.
+    pub(super) async fn persist_voters(&self) {
         let view = &self.replication.view;
         let save = async || {
             loop {
-                let is_only_voter = view.voters().into_iter().eq([view.me()]);
-                match self.context.with_identity(move |identity| identity.set_only_voter(is_only_voter)).await {
+                let list = view.member_list();
+                let voters = BTreeMap::from_iter(
+                    view.voters().into_iter().map(|id| (id, list.members.get(&id).map(|it| it.peer))),
+                );
+                match self.context.with_identity(move |identity| identity.set_voters(&voters)).await {
                     Ok(()) => return,
                     Err(_) => sleep(RETRY_DELAY).await,
                 }
             }
         };
+        let mut members = self.gossip.members.clone();
         loop {
+            let changed = async {
+                tokio::select! {
+                    () = view.wait_for_membership_change() => {}
+                    Ok(()) = members.changed() => {}
+                }
+            };
             // Start to wait first, so that a change during the write is not missed.
-            tokio::join!(biased; view.wait_for_membership_change(), save());
+            tokio::join!(biased; changed, save());
         }
     }
 

@@ -91,7 +91,7 @@ impl ClusterJoiner {
                 self.handle_gossip_events(cluster.subscribe_events()),
                 self.forward_seeds_to_gossip(),
                 self.persist_peer_addresses(),
-                self.persist_only_voter_flag(),
+                self.persist_voters(),
                 self.report_peers_to_rollback_guard(),
                 self.announce_cluster_origin(),
                 self.announce_cluster_id(),
