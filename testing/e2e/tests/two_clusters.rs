@@ -205,3 +205,16 @@ async fn clusters_that_the_previous_release_has_mixed_come_apart() {
     staging.nodes.push(node);
     staging.start_all().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow in a debug build"]
+async fn a_rebuild_does_not_move_a_node_to_the_cluster_of_its_registry() {
+    let (mut production, staging) = tokio::join!(three_nodes().start(), Cluster::start(1));
+    let old_id = production.nodes[2].id(&production.http).await;
+    production.nodes[2].kill();
+    let args = production.nodes[2].process.args_mut();
+    *args.iter_mut().find(|arg| **arg == production.registry.url()).unwrap() = staging.registry.url();
+    std::fs::write(production.nodes[2].dir().join("log/control"), "").unwrap();
+    production.start_all().await;
+    assert_ne!(production.nodes[2].id(&production.http).await, old_id);
+}

@@ -160,8 +160,11 @@ fn a_node_waits_while_its_seeds_lead_to_two_clusters() {
     run_for(&mut machines, 3_000);
     assert_eq!(cluster_of(&machines, 6), None);
     assert!(ids.iter().all(|id| says(&machines, 6, &id.to_string()).is_some()));
+    machines.stop(1, false);
+    run_for(&mut machines, 2_000);
+    assert_eq!(cluster_of(&machines, 6), None, "silence decides nothing");
     machines.stop(6, false);
-    machines.start_with_join(6, &[1]);
+    machines.start_with_join(6, &[0]);
     assert_eq!(until(&mut machines, "the admission", |machines| cluster_of(machines, 6)), ids[0]);
 }
 

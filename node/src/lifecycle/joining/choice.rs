@@ -3,11 +3,11 @@
 //!
 //! The first of these that names a cluster decides:
 //!
-//! 1. The registries.
-//! 2. For a rebuilt node, any member of its former cluster that responds.
+//! 1. For a rebuilt node, a responding member of its former cluster, unless the registries or `--join` lead to a cluster
+//!    that has replaced it.
+//! 2. The registries.
 //! 3. The nodes at the addresses in `--join`. If they belong to several clusters, this node waits.
-//! 4. For a rebuilt node, the remembered peers whose cluster has replaced its former cluster. If the id of the former
-//!    cluster was lost, all remembered peers count.
+//! 4. For a rebuilt node, its other remembered peers.
 //! 5. The previous choice or the elected bootstrap node, while gossip knows a live member of that cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,6 +23,7 @@ use super::ClusterJoiner;
 use super::obstacles::ProbedNode;
 use crate::members::context::Mode;
 use crate::members::discovery::{Advice, ClusterStatus, Discovery, DiscoveryState};
+use crate::peers::ReportedCluster;
 
 /// How often the seeds are asked again if neither gossip nor a registry has news.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -37,8 +38,14 @@ pub(super) enum Choice {
 }
 
 impl Choice {
-    fn among(nodes: &[ProbedNode]) -> Self {
-        let clusters = BTreeMap::from_iter(nodes.iter().filter_map(|node| Some((node.cluster_id()?, node.address))));
+    /// Returns the choice after `nodes` have responded. Silence resolves no ambiguity, because the silent node may be the
+    /// right one.
+    fn updated_with(&self, nodes: &[ProbedNode]) -> Self {
+        let mut clusters = if let Self::Ambiguous(before) = self { before.clone() } else { BTreeMap::new() };
+        clusters.retain(|_, address| {
+            nodes.iter().all(|node| node.address != *address || node.cluster == ReportedCluster::TimedOut)
+        });
+        clusters.extend(nodes.iter().filter_map(|node| Some((node.cluster_id()?, node.address))));
         match clusters.keys().next() {
             None => Self::None,
             Some(only) if clusters.len() == 1 => Self::Cluster(*only),
@@ -55,9 +62,11 @@ impl ClusterJoiner {
         let mut recorded = None;
         loop {
             let by_registries = registries.as_ref().and_then(|it| choose_by_registries(&it.borrow(), &mut recorded));
+            let previous = choice.borrow().clone();
             let next = match by_registries {
+                Some(Choice::Cluster(id)) => Choice::Cluster(self.former_cluster_next_to(id).await.unwrap_or(id)),
                 Some(next) => next,
-                None => self.choose_by_peers().await,
+                None => self.choose_by_peers(&previous).await,
             };
             let awaited = if let Choice::Cluster(id) = next { Some(id) } else { None };
             self.gossip.own_metadata.send_if_modified(|own| {
@@ -81,39 +90,66 @@ impl ClusterJoiner {
         self.gossip.own_metadata.borrow().awaited_cluster
     }
 
-    async fn choose_by_peers(&self) -> Choice {
-        let was_member = self.context.mode == Mode::Rejoining;
-        let (former, candidate) = self.context.with_identity(|it| (it.former_cluster(), it.bootstrap_vote())).await;
-        let mut remembered = if was_member { self.context.saved_peer_addresses().await } else { Vec::new() };
-        remembered.extend(self.addresses_in_clusters(former.as_slice()));
-        let (mut nodes, remembered) =
-            tokio::join!(self.probe_all(&self.context.flags.join), self.probe_all(&remembered));
-        if let Some(former) = former
-            && nodes.iter().chain(&remembered).any(|node| node.cluster_id() == Some(former))
-        {
-            return Choice::Cluster(former);
-        }
+    /// Returns the former cluster if it runs independently of the `recorded` cluster. This node had then joined the wrong
+    /// cluster, and only an operator may move it.
+    async fn former_cluster_next_to(&self, recorded: Uuid) -> Option<Uuid> {
+        let former = self.context.with_identity(|it| it.former_cluster()).await.filter(|id| *id != recorded)?;
+        let nodes = self.probe_seeds(Some(recorded)).await;
+        let both_run = count_members(&nodes, former) > 0 && count_members(&nodes, recorded) > 0;
+        (both_run && self.find_successors(former, &nodes).await.is_empty()).then_some(former)
+    }
 
-        nodes.retain(|node| node.cluster_id().is_some());
-        if nodes.is_empty() {
-            for node in remembered.into_iter().filter(|node| node.cluster_id().is_some()) {
-                match former {
-                    Some(former)
-                        if self.replication.peers.query_replacement(node.id, node.address, former).await.is_none() => {}
-                    Some(_) | None => nodes.push(node),
-                }
+    /// Returns those of `nodes` whose cluster claims to have replaced the cluster `former`.
+    async fn find_successors(&self, former: Uuid, nodes: &[ProbedNode]) -> Vec<ProbedNode> {
+        let mut successors = Vec::new();
+        for node in nodes {
+            if node.cluster_id().is_some_and(|id| id != former)
+                && self.replication.peers.query_replacement(node.id, node.address, former).await.is_some()
+            {
+                successors.push(*node);
             }
         }
-        if !nodes.is_empty() {
-            return Choice::among(&nodes);
+        successors
+    }
+
+    async fn choose_by_peers(&self, previous: &Choice) -> Choice {
+        let context = &self.context;
+        let (former, candidate) = context.with_identity(|it| (it.former_cluster(), it.bootstrap_vote())).await;
+        let mut addresses =
+            if context.mode == Mode::Rejoining { context.saved_peer_addresses().await } else { Vec::new() };
+        addresses.extend(self.addresses_in_clusters(former.as_slice()));
+        let (mut nodes, remembered) = tokio::join!(self.probe_all(&context.flags.join), self.probe_all(&addresses));
+        match former {
+            Some(former) => {
+                let is_running = count_members(&nodes, former) + count_members(&remembered, former) > 0;
+                if is_running && self.find_successors(former, &nodes).await.is_empty() {
+                    return Choice::Cluster(former);
+                }
+                // A test cluster that was made from a backup claims to be a successor too, so this is the last resort.
+                if context.flags.join.is_empty() && context.discovery.is_none() {
+                    nodes = self.find_successors(former, &remembered).await;
+                }
+            }
+            // If the id of the former cluster was lost, most of the remembered addresses must agree.
+            None => nodes.extend(remembered.iter().filter(|node| {
+                node.cluster_id().is_some_and(|id| count_members(&remembered, id) * 2 > addresses.len())
+            })),
+        }
+        let choice = previous.updated_with(&nodes);
+        if choice != Choice::None {
+            return choice;
         }
 
         let list = self.gossip.members.borrow().clone();
         let elected = candidate.and_then(|id| list.members.get(&id).or(list.outsiders.get(&id)));
         let elected = elected.filter(|node| node.state.is_live()).and_then(|node| node.metadata.cluster_id);
-        let previous = self.awaited_cluster().filter(|id| list.live_member_of(*id).is_some());
-        previous.or(elected).map_or(Choice::None, Choice::Cluster)
+        let awaited = self.awaited_cluster().filter(|id| list.live_member_of(*id).is_some());
+        awaited.or(elected).map_or(Choice::None, Choice::Cluster)
     }
+}
+
+fn count_members(nodes: &[ProbedNode], cluster: Uuid) -> usize {
+    nodes.iter().filter(|node| node.cluster_id() == Some(cluster)).count()
 }
 
 /// Returns `None` if the registries leave the choice to the peers. `recorded` remembers their last cluster, which still

@@ -58,15 +58,10 @@ impl ClusterJoiner {
         let mut pause = MIN_PAUSE;
         loop {
             let sightings = self.sightings(own);
-            let (join, sighted) =
-                tokio::join!(resolve_all(self.context.flags.join.clone()), resolve_all(sightings.addresses.clone()));
-            let list = self.replication.view.member_list();
-            let has_member =
-                |address: &SocketAddr| list.members.values().any(|it| it.peer == *address && it.state.is_live());
-            let addresses = BTreeSet::from_iter(join.iter().copied().filter(|at| !has_member(at)).chain(sighted));
-            let checks =
-                addresses.iter().map(|at| self.check_neighbor(own, *at, join.contains(at), &sightings.registered));
-            self.publish_neighbors(join_all(checks).await.into_iter().flatten().collect());
+            // Check each name by itself, so that a slow lookup does not give the survivors time to elect a leader.
+            let names = BTreeSet::from_iter(self.context.flags.join.iter().chain(&sightings.addresses));
+            let checks = names.into_iter().map(|name| self.check_neighbors_at(own, name, &sightings));
+            self.publish_neighbors(join_all(checks).await.concat());
             pause = match timeout(pause, self.wait_for_other_sightings(own, &sightings)).await {
                 Ok(()) => MIN_PAUSE,
                 Err(_) => MAX_PAUSE.min(pause * 2),
@@ -97,6 +92,18 @@ impl ClusterJoiner {
                 else => std::future::pending().await,
             }
         }
+    }
+
+    async fn check_neighbors_at(&self, own: Uuid, name: &str, sightings: &Sightings) -> Vec<(Uuid, Warning)> {
+        let is_in_join = self.context.flags.join.iter().any(|it| it == name);
+        let mut addresses = resolve_all([name.to_owned()]).await;
+        let list = self.replication.view.member_list();
+        addresses.retain(|address| {
+            let has_member = list.members.values().any(|it| it.peer == *address && it.state.is_live());
+            !has_member || sightings.addresses.contains(&address.to_string())
+        });
+        let checks = addresses.into_iter().map(|at| self.check_neighbor(own, at, is_in_join, &sightings.registered));
+        join_all(checks).await.into_iter().flatten().collect()
     }
 
     /// Returns the cluster of the node at `address` and a warning about it, unless that cluster is `own`.

@@ -33,7 +33,7 @@ pub(super) struct Observer<'a> {
     /// The node at each address in `--join`.
     join_node_ids: Vec<Option<Uuid>>,
     /// The cluster that the registries named last.
-    awaited_cluster: Option<Uuid>,
+    recorded_cluster: Option<Uuid>,
     /// The running predecessor of this node's restored data, once it has been seen.
     predecessor: Option<Obstacle>,
 }
@@ -51,7 +51,7 @@ impl<'a> Observer<'a> {
             choice,
             started: Instant::now(),
             join_node_ids,
-            awaited_cluster: None,
+            recorded_cluster: None,
             predecessor: None,
         }
     }
@@ -126,7 +126,7 @@ impl<'a> Observer<'a> {
     }
 
     fn ask_registries(&mut self, state: &DiscoveryState, claim: Option<Uuid>) -> Nomination {
-        let reason = match state.advise(claim, &mut self.awaited_cluster) {
+        let reason = match state.advise(claim, &mut self.recorded_cluster) {
             Advice::Bootstrap if claim.is_some() => return Nomination::Claimed,
             Advice::Bootstrap => return Nomination::ThisNode,
             // A node with a claim must hear about the other cluster in any case, so that it gives the claim up.

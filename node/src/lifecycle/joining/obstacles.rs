@@ -24,7 +24,7 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) struct ProbedNode {
     pub(super) address: SocketAddr,
     pub(super) id: Uuid,
-    cluster: ReportedCluster,
+    pub(super) cluster: ReportedCluster,
 }
 
 impl ProbedNode {
@@ -106,11 +106,11 @@ impl ClusterJoiner {
     }
 
     /// Returns the responding nodes that concern this node: those in `--join` or in a registry, and the members of the
-    /// clusters that it knows by id. `archived` is the cluster in its archive.
-    pub(super) async fn probe_seeds(&self, archived: Option<Uuid>) -> Vec<ProbedNode> {
+    /// clusters that it knows by id. `also` is one more such cluster, for example the cluster in its archive.
+    pub(super) async fn probe_seeds(&self, also: Option<Uuid>) -> Vec<ProbedNode> {
         let context = &self.context;
         let former = context.with_identity(|identity| identity.former_cluster()).await;
-        let mut clusters = Vec::from_iter([self.awaited_cluster(), former, archived].into_iter().flatten());
+        let mut clusters = Vec::from_iter([self.awaited_cluster(), former, also].into_iter().flatten());
         clusters.extend(context.restored().into_iter().flat_map(|restored| &restored.predecessors));
         let registered =
             Vec::from_iter(context.discovery.iter().flat_map(|it| it.subscribe_state().borrow().seeds.clone()));
