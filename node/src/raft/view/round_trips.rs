@@ -37,7 +37,8 @@ impl RoundTrips {
 
     /// Returns the timeout for a call that doesn't touch the disk: `usual`, or longer if the voters are far apart.
     pub(in crate::raft) fn extend_timeout_to_cover_round_trips(&self, usual: Duration) -> Duration {
-        usual.max(self.longest() * 2)
+        // A pre-vote takes two round trips if the voter first compares its log with the candidate's.
+        usual.max(self.longest() * 3)
     }
 }
 
