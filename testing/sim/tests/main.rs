@@ -13,6 +13,7 @@ mod layouts;
 mod lost_majority;
 mod operator;
 mod paused_nodes;
+mod rare_rules;
 mod read_index;
 mod rebuilds;
 mod ring;
