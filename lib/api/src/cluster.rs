@@ -355,9 +355,9 @@ pub struct Conditions {
     pub outdated_disk: bool,
     /// The node sees too few voters for a quorum.
     pub too_few_voters: bool,
-    /// A rollback has left the voters with logs that contradict each other, so that they cannot elect a leader.
+    /// A rollback has left no quorum of eligible voters that share one history.
     #[serde(default)]
-    pub conflicting_logs: bool,
+    pub needs_recovery: bool,
     /// Another cluster has the same name.
     pub name_conflict: bool,
 }

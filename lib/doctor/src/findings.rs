@@ -15,7 +15,7 @@ use muster_api::ring::{Ring, RingNode};
 use uuid::Uuid;
 
 use self::integrity::waiting_rebuilds;
-use super::{CONFLICTING_LOGS, Evidence, RESTORED_DISKS_ADVICE};
+use super::{Evidence, RESTORED_DISKS_ADVICE};
 use crate::views::{self, nodes_reachable_only_via_peers};
 use crate::words::{describe_tombstones, format_age, format_count, format_short_id, name_or_short_id};
 
@@ -230,11 +230,17 @@ impl<'a> Report<'a> {
             Some(leader) => leader == status.id || self.up_elsewhere.contains(&leader),
             None => false,
         };
+        let needs_recovery = |status: &&Status| conditions(status).needs_recovery;
+        if all.iter().any(|status| status.leader == Some(status.id) && needs_recovery(status)) {
+            let what = "the leader's disk is an old copy, and too few voters are left to elect another leader";
+            return self.add_finding(Level::Critical, what, format!("{RESTORED_DISKS_ADVICE}."));
+        }
         if !all.iter().any(leads) {
-            let (what, advice) = if all.iter().any(|status| conditions(status).conflicting_logs) {
-                (format!("there is no leader, so writes fail: {CONFLICTING_LOGS}"), format!("{RESTORED_DISKS_ADVICE}."))
+            let what = self.describe_missing_leader(&all);
+            let advice = if all.iter().any(needs_recovery) {
+                format!("{RESTORED_DISKS_ADVICE}.")
             } else {
-                (self.describe_missing_leader(&all), self.advice_for_no_leader())
+                self.advice_for_no_leader()
             };
             self.no_leader = Some(self.findings.len());
             return self.add_finding(Level::Critical, what, advice);

@@ -15,10 +15,6 @@ pub use findings::diagnose;
 use uuid::Uuid;
 use views::{NodeView, RegistryView};
 
-/// Why a cluster whose voters are up needs [`RESTORED_DISKS_ADVICE`].
-pub const CONFLICTING_LOGS: &str =
-    "the logs of the voters contradict each other because a disk was rolled back, and no quorum shares one history";
-
 /// The procedure for a cluster in which too many nodes have rolled-back or diverged disks. The nodes print it too.
 pub const RESTORED_DISKS_ADVICE: &str = "Bring back the current disks if you have them. Otherwise: (1) Stop the \
     clients and all nodes. (2) Run `muster-node recover --data-dir DIR` on each node, and choose the node whose log \

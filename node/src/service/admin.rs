@@ -240,7 +240,7 @@ impl Admin {
             conditions: Some(Conditions {
                 outdated_disk: self.wait_kind() == Some(WaitKind::Rebuild),
                 too_few_voters: self.view.sees_too_few_voters(),
-                conflicting_logs: self.view.has_conflicting_logs(),
+                needs_recovery: self.view.needs_recovery(),
                 name_conflict: self.registry_conflict().is_some(),
             }),
             last_log_index: raft.last_log_index,

@@ -171,13 +171,28 @@ fn voters_with_conflicting_logs_advise_a_recovery() {
     it.cluster.stop(b, false);
     it.partition(&[]);
     run_for(&mut it.cluster, 5_000);
-    let advises = |cluster: &Cluster| cluster.inspect(a, |it| it.view.has_conflicting_logs()) == Some(true);
+    let advises = |cluster: &Cluster| cluster.inspect(a, |it| it.view.needs_recovery()) == Some(true);
     assert!(!advises(&it.cluster), "b may still return and side with c");
     it.partition(&[c]);
     it.restart(b, true);
     run_for(&mut it.cluster, 3_000);
     it.partition(&[]);
     until(&mut it.cluster, "the advice", |cluster| advises(cluster).then_some(()));
+    let story = it.finish_after_lost_writes().unwrap_or_else(|story| panic!("{story}"));
+    assert!(story.contains("recovered as advised"), "{story}");
+}
+
+/// The leader learns that its disk is old just after it has permitted another voter's rebuild.
+#[test]
+fn an_old_leader_that_nobody_can_replace_advises_a_recovery() {
+    let (mut it, [a, b, c]) = use_a_term_twice();
+    let leader = if it.cluster.leader() == Some(b) { c } else { b };
+    it.transfer_to(leader);
+    run_for(&mut it.cluster, 500);
+    let id = it.cluster.identity(a);
+    it.partition(&[]);
+    until(&mut it.cluster, "the rebuild", |cluster| (cluster.identity(a) != id).then_some(()));
+    it.cluster.inspect(leader, |it| it.guard.handle_newer_incarnation(1, 0));
     let story = it.finish_after_lost_writes().unwrap_or_else(|story| panic!("{story}"));
     assert!(story.contains("recovered as advised"), "{story}");
 }

@@ -571,7 +571,7 @@ fn conditions_decide_and_not_the_wording() {
     };
     let none = Conditions::default();
     assert!(advice(Conditions { outdated_disk: true, ..none }, "reworded").contains("muster-node recover"));
-    assert!(advice(Conditions { conflicting_logs: true, ..none }, "reworded").contains("muster-node recover"));
+    assert!(advice(Conditions { needs_recovery: true, ..none }, "reworded").contains("muster-node recover"));
     assert!(advice(Conditions { too_few_voters: true, ..none }, "reworded").starts_with("Start the voters"));
     assert!(advice(none, "n2 is an old copy; not seen: n3").starts_with("Enough voters are up"));
 }

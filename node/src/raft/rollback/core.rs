@@ -15,7 +15,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use muster_doctor::{CONFLICTING_LOGS, RESTORED_DISKS_ADVICE};
+use muster_doctor::RESTORED_DISKS_ADVICE;
 use muster_store::ring::RingProgress;
 use tokio::time::Instant;
 use uuid::Uuid;
@@ -24,6 +24,7 @@ use super::verdict::{
     MemberHints, RecallRound, Verdict, decide_if_node_may_vote, find_disqualified_voters, find_leader,
     find_rollback_evidence, has_too_few_eligible_voters, peer_knows_newer_voters,
 };
+use crate::raft::view::eligibility::CONFLICTING_LOGS;
 use crate::raft::view::{Disqualification, Eligibility};
 use crate::raft::wire::DurableState;
 use crate::raft::wire::PeerRecord;
@@ -346,6 +347,7 @@ mod tests {
             membership_index: Some(1),
             responses: BTreeMap::from([(OTHER, record)]),
             foreign_nodes: BTreeSet::new(),
+            rebuilt: BTreeSet::new(),
         }
     }
 

@@ -7,6 +7,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use muster_cluster::swim::MemberState;
+use muster_store::model::records;
 use muster_store::ring::RingStore;
 use muster_store::storage::Storage;
 use openraft::async_runtime::WatchReceiver;
@@ -384,6 +385,7 @@ impl RollbackGuard {
             membership_index: view.membership_index(),
             responses,
             foreign_nodes: foreign_nodes.collect(),
+            rebuilt: records::REBUILD.all_valid(&view.configuration()).values().map(|permit| permit.id).collect(),
         }
     }
 

@@ -61,6 +61,8 @@ pub(super) struct RecallRound {
     pub(super) responses: BTreeMap<Uuid, PeerRecord>,
     /// The peer addresses of live nodes that belong to other clusters.
     pub(super) foreign_nodes: BTreeSet<String>,
+    /// The nodes that were permitted to rebuild themselves, which gives them a new id.
+    pub(super) rebuilt: BTreeSet<Uuid>,
 }
 
 impl RecallRound {
@@ -197,11 +199,12 @@ pub(super) fn find_disqualified_voters(round: &RecallRound) -> BTreeSet<Uuid> {
     barred.map(|(id, _)| *id).collect()
 }
 
-/// Whether too few voters are left to elect a leader without this node and the disqualified voters.
+/// Whether too few voters are left to elect a leader without this node, the disqualified voters and the rebuilt voters.
 pub(super) fn has_too_few_eligible_voters(round: &RecallRound) -> bool {
     let voters = round.latest_voters();
     let barred = find_disqualified_voters(round);
-    let able = voters.iter().filter(|id| **id != round.me && !barred.contains(id)).count();
+    let is_gone = |id: &Uuid| round.rebuilt.contains(id) && !round.responses.contains_key(id);
+    let able = voters.iter().filter(|id| **id != round.me && !barred.contains(id) && !is_gone(id)).count();
     !round.responses.is_empty() && able * 2 <= voters.len()
 }
 
@@ -250,6 +253,7 @@ mod tests {
             membership_index: Some(1),
             responses: responses.iter().cloned().collect(),
             foreign_nodes: BTreeSet::new(),
+            rebuilt: BTreeSet::new(),
         }
     }
 
@@ -419,6 +423,7 @@ mod tests {
                 membership_index: None,
                 responses: [(OTHER, voter(9, &[]))].into_iter().chain(third_voter.map(|it| (third, it))).collect(),
                 foreign_nodes: BTreeSet::new(),
+                rebuilt: BTreeSet::new(),
             };
             assert_eq!(is_deadlocked(&round, &own), expected, "{case}");
         }

@@ -8,6 +8,10 @@ use uuid::Uuid;
 
 use super::disqualification::Disqualification;
 
+/// Explains [`Eligibility::is_deadlocked`].
+pub(in crate::raft) const CONFLICTING_LOGS: &str =
+    "the logs of the voters contradict each other because a disk was rolled back, and no quorum shares one history";
+
 /// Whether this node may vote and campaign, and if not, why.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Eligibility {

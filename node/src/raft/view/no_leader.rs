@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 
 use muster_cluster::election::Activity;
-use muster_doctor::{CONFLICTING_LOGS, RESTORED_DISKS_ADVICE};
 use muster_store::storage::DELETED_FILES_ADVICE;
 use uuid::Uuid;
 
 use super::ClusterView;
+use super::eligibility::CONFLICTING_LOGS;
 use super::members::voter_sets;
 
 impl ClusterView {
@@ -43,7 +43,7 @@ impl ClusterView {
             return why;
         }
         if eligibility.is_deadlocked {
-            return format!("{CONFLICTING_LOGS}. {RESTORED_DISKS_ADVICE}");
+            return CONFLICTING_LOGS.to_owned();
         }
 
         let barred = self.disqualified_voters();
@@ -90,9 +90,11 @@ impl ClusterView {
         if count.is_empty() { doing.to_owned() } else { format!("{doing} (according to gossip, {count})") }
     }
 
-    /// Returns whether a rollback has left the voters with logs that keep them from electing a leader.
-    pub fn has_conflicting_logs(&self) -> bool {
-        self.leader().is_none() && self.eligibility.borrow().is_deadlocked
+    /// Returns whether a rollback has left no quorum of eligible voters that share one history.
+    pub fn needs_recovery(&self) -> bool {
+        let has_leader = self.leader().is_some();
+        let eligibility = self.eligibility.borrow();
+        eligibility.needs_recovery() || (eligibility.is_deadlocked && !has_leader)
     }
 
     /// Returns whether too few voters appear to be up for a quorum.

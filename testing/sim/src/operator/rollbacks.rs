@@ -218,12 +218,18 @@ impl Rollback {
         let count = self.cluster.count();
         let newest = (0..count).max_by_key(|node| self.end_of_log(*node)).expect("there are nodes");
         let id = self.cluster.inspect(newest, |it| it.view.cluster_id()).flatten().ok_or("no cluster id")?;
+        // A node that has already rebuilt itself has nothing to quarantine.
+        let members = Vec::from_iter(
+            (0..count).filter(|node| self.cluster.inspect(*node, |it| it.view.cluster_id()) != Some(None)),
+        );
         self.note(&format!("the operator recovers from n{newest}"));
         self.stop_all();
         self.cluster.recover(newest, id)?;
         self.cluster.start(newest);
         for node in (0..count).filter(|node| *node != newest) {
-            self.cluster.rejoin(node)?;
+            if members.contains(&node) {
+                self.cluster.rejoin(node)?;
+            }
             self.cluster.start(node);
         }
         self.wait_until(|cluster| {
@@ -353,5 +359,6 @@ fn reported_problems(cluster: &Cluster) -> Vec<String> {
 }
 
 fn advises_recovery(cluster: &Cluster) -> bool {
-    reported_problems(cluster).iter().any(|text| text.contains("muster-node recover"))
+    (0..cluster.count()).any(|node| cluster.inspect(node, |it| it.view.needs_recovery()) == Some(true))
+        || reported_problems(cluster).iter().any(|text| text.contains("muster-node recover"))
 }
