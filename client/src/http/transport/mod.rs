@@ -389,12 +389,12 @@ impl Transport {
             let wait = (time - time_reserved_for_response(time)).min(MAX_WAIT);
             append_query_param(&mut target, "timeout", format_args!("{}ms", wait.as_millis().max(1)));
         }
-        let mut outgoing = http::Request::builder().method(&request.method).uri(target).body(request.body.clone())?;
+        let mut outgoing = http::Request::builder().method(&request.method).uri(&target).body(request.body.clone())?;
         let headers = outgoing.headers_mut();
         headers.clone_from(&request.headers);
         let default_port = if pool.endpoint.starts_with("https:") { ":443" } else { ":80" };
         headers.entry(HOST).or_insert(pool.authority.trim_end_matches(default_port).try_into()?);
-        headers.entry(header::PATH).or_insert(request.target.split('?').next().unwrap_or_default().try_into()?);
+        headers.entry(header::PATH).or_insert(target.try_into()?);
         if let Some(authorization) = &self.authorization {
             headers.append(AUTHORIZATION, authorization.clone());
         }

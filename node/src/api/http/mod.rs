@@ -105,18 +105,26 @@ fn cluster_age_header(app: &AppState) -> HeaderValue {
 }
 
 /// Refuses a request whose path differs from `Muster-Path` in more than its escaping. The path would name another key,
-/// another lock, or even another call.
+/// another lock, or even another call. Likewise for the query: without its `prefix`, a request would cover every key.
 fn check_path_header(request: &HttpRequest) -> Result<(), ApiError> {
     let Some(sent) = request.headers().get(muster_api::header::PATH) else { return Ok(()) };
+    let sent = String::from_utf8_lossy(sent.as_bytes());
+    let (path, query) = sent.split_once('?').unwrap_or((&*sent, ""));
     let received = request.uri().path();
-    if sent == received || percent_decode(sent.as_bytes()).eq(percent_decode(received.as_bytes())) {
-        return Ok(());
+    if path != received && percent_decode(path.as_bytes()).ne(percent_decode(received.as_bytes())) {
+        return Err(ApiError::bad_request(format!(
+            "a proxy has changed the path `{path:.200}` to `{received:.200}`, so nothing was read or written. The proxy \
+             must pass paths on unchanged; in nginx, remove everything after the address in `proxy_pass`, even a slash"
+        )));
     }
-    Err(ApiError::bad_request(format!(
-        "a proxy has changed the path `{:.200}` to `{received:.200}`, so nothing was read or written. The proxy must \
-         pass paths on unchanged; in nginx, remove the slash after the address in `proxy_pass`",
-        String::from_utf8_lossy(sent.as_bytes())
-    )))
+    let received = request.query_string();
+    if !query.is_empty() && query != received && !Query::parse(received)?.includes(&Query::parse(query)?) {
+        return Err(ApiError::bad_request(format!(
+            "a proxy has changed the query `?{query:.200}` to `?{received:.200}`, so nothing was read or written. The \
+             proxy must pass queries on unchanged; in nginx, remove everything after the address in `proxy_pass`"
+        )));
+    }
+    Ok(())
 }
 
 /// Checks the client's privilege level again. Call this after a wait, during which the privileges may have been

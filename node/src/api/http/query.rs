@@ -54,6 +54,11 @@ impl<'a> Query<'a> {
         Ok(Self { remaining: left, known: Vec::new() })
     }
 
+    /// Returns whether this query has every parameter of `other`, with the same value.
+    pub(super) fn includes(&self, other: &Self) -> bool {
+        other.remaining.iter().all(|parameter| self.remaining.contains(parameter))
+    }
+
     fn take_bytes(&mut self, name: &'static str) -> Option<Cow<'a, [u8]>> {
         if !self.remaining.is_empty() {
             self.known.push(name);

@@ -18,8 +18,8 @@ export class ApiError extends Error {
 
 /** Sends a request with the options of `fetch`. A `signal` replaces the default timeout. Throws unless it succeeds. */
 export async function request(path, options) {
-  // With this header, the node notices if a proxy has turned the path into that of another key.
-  const headers = { ...options?.headers, "Muster-Path": path.split("?")[0] };
+  // With this header, the node notices if a proxy has turned the path into that of another key, or dropped the query.
+  const headers = { ...options?.headers, "Muster-Path": path };
   if (clusterId) {
     headers["Muster-Cluster"] = clusterId;
   }
