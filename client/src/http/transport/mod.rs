@@ -451,7 +451,9 @@ impl Response {
         let Some(error) = body else {
             // With these statuses, a proxy rejects the request itself. With others, it may reject a node's response.
             let may_be_forwarded = !matches!(self.status.as_u16(), 400 | 401 | 405 | 407 | 411 | 413 | 414 | 431);
-            let reason = format!("HTTP status {} without a Muster error body", self.status);
+            let advice =
+                if self.status == StatusCode::PAYLOAD_TOO_LARGE { "; raise the proxy's size limit" } else { "" };
+            let reason = format!("HTTP status {} without a Muster error body{advice}", self.status);
             return self.invalid_response_error(writes && may_be_forwarded, reason);
         };
         let other = match (wanted, self.is_from_node()) {
