@@ -24,3 +24,8 @@ muster put app/c <repo/a; muster put app/d <repo/a
 change 4
 fails 1 'one transaction' $undo --yes
 keys a b new
+
+# A prefix that looks like a flag.
+undo=$(muster apply -o plain -- repo -app/ | sed -n 's/.*to undo it: //p')
+eval "${undo/revert/revert --yes}"
+test -z "$(muster list -o plain -- -app/)"

@@ -202,10 +202,16 @@ impl Apply {
 
     fn print_undo(&self, connect: &ConnectOptions, client: &Client, revision: u64, format: Format) -> io::Result<()> {
         let prefix = output::shell_quote(&String::from_utf8_lossy(self.prefix.as_bytes()));
-        let mut undo = format!("muster revert {prefix} --change {revision} {}", connect.to_shell_flags());
+        let mut flags = format!("--change {revision} {}", connect.to_shell_flags());
         if let Some(id) = client.cluster_id() {
-            undo += &format!(" --cluster-id {id}");
+            flags += &format!(" --cluster-id {id}");
         }
+        // Where possible, the flags come last, so that the user can append `--yes`.
+        let undo = if self.prefix.as_bytes().starts_with(b"-") {
+            format!("muster revert {flags} -- {prefix}")
+        } else {
+            format!("muster revert {prefix} {flags}")
+        };
         match format {
             Format::Json => output::print_json(&json!({ "revision": revision, "undo": undo })),
             Format::Table | Format::Plain => {
