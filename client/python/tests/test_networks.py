@@ -249,8 +249,14 @@ def test_a_lock_that_does_not_wait_ends_within_one_attempt(servers: Servers) -> 
         assert time.monotonic() - started < 4 * 3
 
 
+def is_ready(address: str) -> bool:
+    with contextlib.suppress(OSError):
+        return http_get(address, "/readyz")[0] == 200
+    return False
+
+
 @contextlib.contextmanager
-def manuals_proxy(program: str, nodes: list[Server], directory: Path, *, slash: str = "") -> Iterator[str]:
+def manuals_proxy(program: str, nodes: list[Server], directory: Path, *, suffix: str = "") -> Iterator[str]:
     """Runs nginx or HAProxy with the configuration in the manual, and returns its address."""
     if not shutil.which(program):
         pytest.skip(f"{program} is not installed")
@@ -260,14 +266,14 @@ def manuals_proxy(program: str, nodes: list[Server], directory: Path, *, slash: 
     config = re.sub(r"10\.0\.0\.(\d):8050", lambda it: nodes[int(it[1]) % len(nodes)].address, config)
     command = ["haproxy", "-f", "proxy.conf"]
     if program == "nginx":
-        config = config.replace("http://muster", f"http://muster{slash}")
+        config = config.replace("http://muster", f"http://muster{suffix}")
         paths = "".join(f"{kind}_temp_path .;" for kind in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))
         config = f"daemon off; master_process off; pid pid; events {{}} http {{ access_log off; {paths} {config} }}"
         command = ["nginx", "-p", ".", "-e", "stderr", "-c", "proxy.conf"]
     (directory / "proxy.conf").write_text(config)
     with subprocess.Popen(command, cwd=directory) as process:
         try:
-            run_muster("-e", address, "--no-discovery", "wait", "leader")
+            wait_until(lambda: is_ready(address))
             yield address
         finally:
             process.kill()
@@ -293,7 +299,7 @@ def test_the_proxies_of_the_manual(program: str, servers: Servers, tmp_path: Pat
 
 
 def test_a_proxy_cannot_turn_a_key_into_another(writer: Writer, node: Server, key: str, tmp_path: Path) -> None:
-    with manuals_proxy("nginx", [node], tmp_path, slash="/") as address, Client(address, discovery=False) as client:
+    with manuals_proxy("nginx", [node], tmp_path, suffix="/") as address, Client(address, discovery=False) as client:
         assert writer.put(f"{key}ä %41?", endpoint=address) == ""
         for changed in (f"{key}/a", f"sessions/../{key}", "../unknown", f"../d/{key}"):
             assert "a proxy has changed the path" in writer.put(changed, endpoint=address)
@@ -301,3 +307,11 @@ def test_a_proxy_cannot_turn_a_key_into_another(writer: Writer, node: Server, ke
                 with pytest.raises(RefusedError, match="a proxy has changed the path"):
                     call(changed)
         assert [entry.key for entry in client.list(key)] == [f"{key}ä %41?"]
+
+
+def test_a_proxy_cannot_drop_the_query(writer: Writer, node: Server, client: Client, key: str, tmp_path: Path) -> None:
+    with manuals_proxy("nginx", [node], tmp_path, suffix="$uri") as address, Client(address, discovery=False) as behind:
+        assert "a proxy has changed the query" in writer.put(key, endpoint=address)
+        with pytest.raises(RefusedError, match="a proxy has changed the query"):
+            list(behind.list(key))
+    assert client.get(key) is None

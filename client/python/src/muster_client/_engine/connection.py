@@ -115,6 +115,7 @@ class Connection(asyncio.Protocol):
         self.step = Step.SEND
         self._activity = attempt.activity
         lines = [f"{method} {target} HTTP/1.1", f"host: {self._url.netloc}", *map(": ".join, headers.items())]
+        lines.append(f"muster-path: {target}")
         if method != "GET":
             lines.append(f"content-length: {len(body)}")
         # Ids of clusters and leases come from the network, and a line break in them could forge a request.

@@ -116,7 +116,7 @@ class Transport:
     ) -> tuple[Response, Connection]:
         """Sends the request to the first address that accepts a connection."""
         endpoint, request = attempt.endpoint, attempt.request
-        headers = {**_HEADERS, **request.headers, "muster-path": request.path}
+        headers = {**_HEADERS, **request.headers}
         if authorization:
             headers["authorization"] = authorization
         if request.cluster_id:
