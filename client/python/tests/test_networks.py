@@ -215,7 +215,7 @@ def test_a_frozen_registry_does_not_hide_one_that_recovers(writer: Writer, serve
 
 def test_a_final_refusal_is_not_retried(writer: Writer) -> None:
     with closing(FakeServer(http_response(413, "<html>"))) as proxy:
-        assert "413" in writer.put("k", endpoint=proxy.address, timeout="1h")
+        assert re.search(r"413.*size limit", writer.put("k", endpoint=proxy.address, timeout="1h"))
 
 
 def test_a_rejected_certificate_is_not_retried(

@@ -167,6 +167,10 @@ class Response:
         # With these statuses, a proxy rejects the request itself. With others, it may reject a node's response.
         may_be_forwarded = self.status not in (400, 401, 405, 407, 411, 413, 414, 431)
         reason = f"status {self.status} ({responses.get(self.status, 'unknown')}) without a Muster error"
+        if self.status == 413:
+            reason += "; raise the proxy's size limit"
+        if writes:
+            reason += "; the write may have been applied" if may_be_forwarded else "; this attempt wrote nothing"
         return self.to_protocol_error(reason, writes=writes and may_be_forwarded)
 
     def to_protocol_error(self, reason: str, *, writes: bool) -> errors.ProtocolError:
