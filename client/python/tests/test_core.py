@@ -72,7 +72,7 @@ def test_hedging_is_limited_for_each_call_and_for_the_client() -> None:
     attempts = []
     for _ in range(7):
         call = Call(kv.get("k"), cluster, 0)
-        attempts.append(sum(call.poll_attempt(second) is not None for second in range(5)))
+        attempts.append(sum(call.poll_attempt(0.4 * step) is not None for step in range(5)))
     assert attempts == [3, 3, 3, 3, 3, 1, 1]
 
 
@@ -117,3 +117,17 @@ def test_a_cluster_that_ran_next_to_the_clients_is_no_successor(age: str | None,
     cluster.record_response(Response("a", 200, {"muster-cluster": "ours"}, b""), 100, to_leader=False)
     headers = {"muster-cluster": "theirs"} | ({"muster-cluster-age": age} if age else {})
     assert cluster.may_be_successor(Response("a", 421, headers, b""), 110) == expected
+
+
+def test_a_slow_read_is_retried_but_not_abandoned() -> None:
+    cluster = new_cluster()
+    while cluster.try_spend_on_hedge():
+        pass
+    call = Call(kv.get("k", timeout=60), cluster, 0)
+    first = start_attempt(call, 0)
+    assert call.poll_attempt(1) is None
+    assert call.next_attempt_at == 2
+    retry = start_attempt(call, 2)
+    assert retry.endpoint != first.endpoint
+    assert (first.head_timeout, retry.head_timeout) == (60, 2)
+    assert call.handle_response(first, Response(first.endpoint, 200, {"muster-node": "id"}, b""), 3)

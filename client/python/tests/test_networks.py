@@ -193,6 +193,13 @@ def test_attempts_grow_while_no_node_responds(writer: Writer, proxy: Proxy, key:
     assert writer.put(key, endpoint=proxy.address) == ""
 
 
+def test_a_read_may_take_the_whole_timeout(proxy: Proxy, key: str) -> None:
+    with Client(proxy.address, discovery=False, attempt_timeout=0.5, timeout=TIMEOUT) as client:
+        client.put(key, "a")
+        proxy.delay = 3
+        assert client.get(key)
+
+
 def test_a_registry_may_take_the_whole_timeout(writer: Writer, servers: Servers) -> None:
     registry = servers.start_registry()
     servers.start_node("-r", f"http://{registry.address}")

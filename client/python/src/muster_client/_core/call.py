@@ -101,6 +101,10 @@ class Call:
         self.next_attempt_at = now
         self._cluster_id = request.cluster_id
         self._in_flight: list[Attempt] = []
+        # One attempt of a read may wait until the deadline, because a slow listing would be as slow again. Once it is
+        # overdue, the call retries next to it.
+        self._open_ended: Attempt | None = None
+        self._overdue_at = math.inf
         self._activity = Activity()
         self._timeouts: Counter[str] = Counter()
         self._rejections: Counter[str] = Counter()
@@ -130,6 +134,10 @@ class Call:
         """Whether the write may be applied if the call ends now."""
         return self._maybe_applied or (self._request.writes and bool(self._in_flight))
 
+    def is_overdue(self, now: float) -> bool:
+        """Returns whether a read is still waiting for an attempt that has exceeded the usual limit."""
+        return self._open_ended in self._in_flight and self._overdue_at <= now < self.deadline
+
     def poll_attempt(self, now: float) -> Attempt | None:
         """Returns the attempt to start now, if there is one."""
         if now < self.next_attempt_at:
@@ -138,8 +146,14 @@ class Call:
             self.next_attempt_at = self._activity.busy_until
             return None
         self.next_attempt_at = math.inf
-        endpoint = self._pick_hedge_endpoint(now) if self._in_flight else self._pick_endpoint(now)
+        is_hedge = bool(self._in_flight)
+        if len(self._in_flight) == 1 and self.is_overdue(now):
+            self._cluster.routes.deprioritize(self._in_flight[0].endpoint, forget_leader=self._request.to_leader)
+            is_hedge = False
+        endpoint = self._pick_hedge_endpoint(now) if is_hedge else self._pick_endpoint(now)
         if endpoint is None:
+            if now < self._overdue_at:
+                self.next_attempt_at = min(self.next_attempt_at, self._overdue_at)
             return None
 
         settings = self._cluster.settings
@@ -157,9 +171,14 @@ class Call:
         attempt = Attempt(
             endpoint, request, step_timeout / 2, step_timeout, step_timeout + extra_time, time_left, self._activity
         )
+        if self._request.kind is Kind.READ and self._open_ended not in self._in_flight:
+            self._overdue_at = now + attempt.head_timeout
+            attempt = self._open_ended = replace(attempt, head_timeout=time_left)
         self._in_flight.append(attempt)
         if self._request.kind in (Kind.READ, Kind.WRITE) and len(self._in_flight) < MAX_IN_FLIGHT:
             self.next_attempt_at = now + self._activity.hedge_delay
+            if attempt is self._open_ended:
+                self.next_attempt_at = min(self.next_attempt_at, self._overdue_at)
         return attempt
 
     def handle_response(self, attempt: Attempt, response: Response, now: float) -> bool:

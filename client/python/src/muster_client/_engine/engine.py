@@ -150,7 +150,7 @@ class Engine:
                     raise UnavailableError(message, maybe_applied=call.maybe_applied)
                 if attempt := call.poll_attempt(now()):
                     running[spawn(send(attempt))] = attempt
-                if not running:
+                if not running or call.is_overdue(now()):
                     self.discovery.search_registries_when_due()
 
                 await attempt_ended.wait_until(find_ended, call.next_attempt_at - now())
