@@ -10,7 +10,7 @@ from muster_client._core import kv
 from muster_client._core.cache import CacheState
 from muster_client._core.call import Attempt, Call
 from muster_client._core.cluster import Cluster
-from muster_client._core.messages import NoResponseError, Response
+from muster_client._core.messages import Cause, NoResponseError, Response
 from muster_client._core.routes import MAX_PAUSE, Routes
 from muster_client._core.session import DEDUP_WINDOW, Session
 from muster_client._core.settings import Settings
@@ -131,3 +131,13 @@ def test_a_slow_read_is_retried_but_not_abandoned() -> None:
     assert retry.endpoint != first.endpoint
     assert (first.head_timeout, retry.head_timeout) == (60, 2)
     assert call.handle_response(first, Response(first.endpoint, 200, {"muster-node": "id"}, b""), 3)
+
+
+@pytest.mark.parametrize("cause", [Cause.SLOW, Cause.CONNECT_TIMEOUT])
+def test_the_limits_grow_after_a_refusal_too(cause: Cause) -> None:
+    call = Call(kv.put("k", "v"), Cluster(Settings(endpoints=("a",)), Random(0)), 0)
+    first = start_attempt(call, 0)
+    call.handle_response(first, refusal(first, 503, "no_leader"), 0)
+    call.handle_failure(start_attempt(call, 1), NoResponseError("a", "timed out", was_sent=False, cause=cause), 3)
+    third = start_attempt(call, 4)
+    assert (third.connect_timeout, third.head_timeout) == pytest.approx((2, 4), abs=0.01)

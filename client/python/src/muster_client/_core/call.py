@@ -109,6 +109,7 @@ class Call:
         self._timeouts: Counter[str] = Counter()
         self._rejections: Counter[str] = Counter()
         self._was_hedged = False
+        self._was_slow = False
         self._failures = 0
         self._maybe_applied = False
         # When the first attempt started that may have been applied or is still in flight.
@@ -162,7 +163,7 @@ class Call:
         if not self._in_flight:
             self._activity = Activity(settings.hedge_after + extra_time)
         # While no node responds, the network may just be slow, and the same limits would fail again.
-        factor = 1 if self._last_refusal else min(1 + self._timeouts[endpoint], MAX_TIMEOUT_FACTOR)
+        factor = min(1 + self._timeouts[endpoint], MAX_TIMEOUT_FACTOR)
         step_timeout = settings.attempt_timeout * factor
         time_left = self.deadline - now
         if self._request.kind is Kind.LONG_POLL:
@@ -223,7 +224,8 @@ class Call:
             self._maybe_applied |= self._request.writes and error.was_sent
             self._silent_nodes[attempt.endpoint] = str(error)
             is_unreachable = not error.was_sent and error.cause is not Cause.SLOW
-            if error.cause is Cause.SLOW:
+            self._was_slow |= error.cause is Cause.SLOW
+            if error.cause in (Cause.SLOW, Cause.CONNECT_TIMEOUT):
                 self._timeouts[attempt.endpoint] += 1
             # Certificates that have worked before may be in the middle of a rotation.
             elif error.cause is Cause.CERTIFICATE and not self._cluster.has_responded:
@@ -231,6 +233,7 @@ class Call:
         else:
             self._maybe_applied |= error.maybe_applied
             self._last_refusal = error
+            self._timeouts.clear()
         if step is Next.GIVE_UP:
             raise self._final_error(error)
 
@@ -241,7 +244,7 @@ class Call:
             return
         # With less time than this, the next attempt would time out, and the timeout would hide the real error.
         least_time = min(self._timeout / 10, 0.5)
-        is_wrong_address = is_unreachable and pause > 0 and not (self._expects_nodes() or self._timeouts)
+        is_wrong_address = is_unreachable and pause > 0 and not (self._expects_nodes() or self._was_slow)
         if (
             is_wrong_address
             or self._is_rejected_everywhere()

@@ -39,6 +39,8 @@ class Cause(Enum):
 
     SLOW = auto()
     """A step timed out that may succeed with more time."""
+    CONNECT_TIMEOUT = auto()
+    """The TCP handshake timed out, so the network is slow or the address is wrong."""
     CERTIFICATE = auto()
     """One side has rejected the other side's certificate."""
     OTHER = auto()

@@ -166,7 +166,7 @@ class Transport:
                     return await connect(address)
                 failures.append(self._handle_failure(connection, error))
                 # An address that refuses connections must not hide what is wrong with another address.
-                raise min(failures, key=lambda failure: failure.cause is Cause.OTHER) from error
+                raise min(failures, key=lambda it: it.cause in (Cause.OTHER, Cause.CONNECT_TIMEOUT)) from error
             return connection
 
         try:
@@ -225,7 +225,7 @@ def _describe_failure(endpoint: str, step: Step, error: Exception, *, was_sent: 
     cause = Cause.OTHER
     if isinstance(error, TimeLimitError | TimeoutError):
         reason = f"timed out {step.value}"
-        cause = Cause.OTHER if step is Step.CONNECT else Cause.SLOW
+        cause = Cause.CONNECT_TIMEOUT if step is Step.CONNECT else Cause.SLOW
     elif isinstance(error, ssl.SSLCertVerificationError):
         reason = f"the server's certificate is not trusted ({error.verify_message}); check the profile or the CA"
         cause = Cause.CERTIFICATE
