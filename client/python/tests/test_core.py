@@ -141,3 +141,12 @@ def test_the_limits_grow_after_a_refusal_too(cause: Cause) -> None:
     call.handle_failure(start_attempt(call, 1), NoResponseError("a", "timed out", was_sent=False, cause=cause), 3)
     third = start_attempt(call, 4)
     assert (third.connect_timeout, third.head_timeout) == pytest.approx((2, 4), abs=0.01)
+
+
+@pytest.mark.parametrize("is_listed", [False, True])
+def test_only_a_possible_load_balancer_gets_a_second_copy(is_listed: bool) -> None:
+    cluster = Cluster(Settings(endpoints=("a",)), Random(0))
+    cluster.routes.merge({"a": "id"} if is_listed else {}, is_complete=True)
+    call = Call(kv.put("k", "v"), cluster, 0)
+    start_attempt(call, 0)
+    assert (call.poll_attempt(1) is None) == is_listed

@@ -287,7 +287,7 @@ class Call:
             self.next_attempt_at = now + self._activity.hedge_delay
             return None
         # Each address of a name is a node. The only address may be a load balancer's, with several nodes behind it.
-        least_nodes = 2 if len(routes.endpoints) == 1 else 1
+        least_nodes = 2 if routes.may_be_balancer else 1
         untried = (name for name in asked if asked[name] < max(self._count_addresses(name), least_nodes))
         endpoint = endpoint or next(untried, None)
         is_in_time = now < self._latest_start() and self._is_deduplicated(now)

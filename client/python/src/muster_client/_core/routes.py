@@ -20,6 +20,8 @@ class _Node:
     endpoint: str
     is_configured: bool
     id: str | None = None
+    is_listed: bool = False
+    """Whether discovery has shown that the address is a node's own."""
     failures: int = 0
     avoid_until: float = -math.inf
     foreign_cluster: str | None = None
@@ -45,6 +47,11 @@ class Routes:
     def needs_leader_address(self) -> bool:
         """Whether the leader's id is known, but its address has not been searched for yet."""
         return self._leader_id not in (None, self._unreachable_leader_id) and self._find_leader() is None
+
+    @property
+    def may_be_balancer(self) -> bool:
+        """Whether there is only one address, and it is not known to be a node's own."""
+        return len(self._nodes) == 1 and not self._nodes[0].is_listed
 
     def pick_usable(self, now: float, *, to_leader: bool = False, excluded: Collection[str] = ()) -> str | None:
         """Returns the best address that is neither in backoff nor excluded."""
@@ -109,8 +116,9 @@ class Routes:
         for endpoint, node_id in listed.items():
             if node := self._find(endpoint):
                 node.id = node_id
+                node.is_listed = True
             elif len(self._nodes) < MAX_ENDPOINTS:
-                self._nodes.append(_Node(endpoint, is_configured=False, id=node_id))
+                self._nodes.append(_Node(endpoint, is_configured=False, id=node_id, is_listed=True))
         self._leader_id = leader_id or self._leader_id
         self._unreachable_leader_id = None if self._find_leader() else self._leader_id
 
