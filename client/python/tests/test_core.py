@@ -5,12 +5,12 @@ from random import Random
 
 import pytest
 
-from muster_client import DataLossError, Snapshot, UnavailableError
+from muster_client import DataLossError, ProtocolError, Snapshot, UnavailableError
 from muster_client._core import kv
 from muster_client._core.cache import CacheState
 from muster_client._core.call import Attempt, Call
 from muster_client._core.cluster import Cluster
-from muster_client._core.messages import Cause, NoResponseError, Response
+from muster_client._core.messages import Cause, NoResponseError, Response, TemporaryProxyError
 from muster_client._core.routes import MAX_PAUSE, Routes
 from muster_client._core.session import DEDUP_WINDOW, Session
 from muster_client._core.settings import Settings
@@ -150,3 +150,12 @@ def test_only_a_possible_load_balancer_gets_a_second_copy(is_listed: bool) -> No
     call = Call(kv.put("k", "v"), cluster, 0)
     start_attempt(call, 0)
     assert (call.poll_attempt(1) is None) == is_listed
+
+
+@pytest.mark.parametrize(("status", "may_pass"), [(429, True), (500, True), (413, False), (200, False)])
+def test_a_temporary_error_of_a_proxy_is_told_from_a_final_one(status: int, may_pass: bool) -> None:
+    call = Call(kv.put("k", "v"), new_cluster(), 0)
+    attempt = start_attempt(call, 0)
+    with pytest.raises(ProtocolError) as failure:
+        call.handle_response(attempt, Response(attempt.endpoint, status, {}, b"<html>"), 9.9)
+    assert isinstance(failure.value, TemporaryProxyError) == may_pass

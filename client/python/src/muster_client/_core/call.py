@@ -30,7 +30,7 @@ from ..errors import (
 )
 from .arguments import format_duration
 from .cluster import Cluster
-from .messages import Cause, Kind, NoResponseError, Request, Response
+from .messages import Cause, Kind, NoResponseError, Request, Response, TemporaryProxyError
 from .retry import Next, max_backoff, next_step
 from .session import DEDUP_WINDOW, WriteId
 
@@ -202,6 +202,8 @@ class Call:
         error = response.to_error(writes=writes)
         if isinstance(error, ProtocolError) and self._is_final_status(response.status):
             self._rejections[attempt.endpoint] += 1
+        elif isinstance(error, ProtocolError) and not response.is_success:
+            error = TemporaryProxyError(str(error), maybe_applied=error.maybe_applied)
         # `Retry-After` counts whole seconds, which is too long to wait for an election.
         retry_after = response.header_number("retry-after") if error.code == "overloaded" else None
         self.handle_failure(attempt, error, now, retry_after or 0)

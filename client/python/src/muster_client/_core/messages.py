@@ -181,6 +181,10 @@ class Response:
         return errors.ProtocolError(message, maybe_applied=writes)
 
 
+class TemporaryProxyError(errors.ProtocolError):
+    """A proxy has responded with a status that may pass, such as 429."""
+
+
 class NoResponseError(MusterError):
     """One attempt got no response. The application never sees this error, only the summary of all attempts."""
 

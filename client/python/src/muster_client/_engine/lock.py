@@ -9,7 +9,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from .._core import arguments, leases
-from .._core.messages import Request
+from .._core.messages import Request, TemporaryProxyError
 from .._core.retry import is_temporary
 from .._core.txn import Condition, txn
 from .._core.watch import watch_key
@@ -89,7 +89,8 @@ class LockKeeper(LeaseKeeper):
                 if now() >= deadline:
                     raise self._timeout_error() from None
             except MusterError as error:
-                if not is_temporary(error) or isinstance(error, ProtocolError) or now() >= deadline:
+                is_rejected = isinstance(error, ProtocolError) and not isinstance(error, TemporaryProxyError)
+                if not is_temporary(error) or is_rejected or now() >= deadline:
                     raise
                 await asyncio.sleep(RETRY_PAUSE)
 
