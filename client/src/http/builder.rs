@@ -119,7 +119,7 @@ impl Builder {
         self
     }
 
-    /// Sets how long connecting and the TLS handshake may each take. Default: 1 s. After this time, the client also
+    /// Sets how long connecting and the TLS handshake may take. Default: 1 s. After this time, the client also
     /// tries other nodes while a name lookup continues.
     pub fn connect_timeout(mut self, timeout: Duration) -> Self {
         self.settings.connect_timeout = timeout.min(FOREVER);

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use http::StatusCode;
+use reqwest::StatusCode;
 use tokio::time::{Instant, sleep, timeout_at};
 use uuid::Uuid;
 

@@ -72,7 +72,7 @@
 //! keyspace, `/d`, which is meant for large numbers of independent keys.
 //!
 //! To read the code, start with the retry loop in `client.rs`. `operations/` builds the requests, `routing/` chooses
-//! the node and decides on retries, and `transport/` sends a single request. No `hyper` type is in a public
+//! the node and decides on retries, and `transport/` sends a single request. No `reqwest` type is in a public
 //! signature.
 
 mod builder;

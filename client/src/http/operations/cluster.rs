@@ -1,6 +1,6 @@
 //! Administration of the cluster: members, leader, configuration.
 
-use http::Method;
+use reqwest::Method;
 use serde::de::DeserializeOwned;
 use uuid::Uuid;
 

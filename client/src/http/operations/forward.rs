@@ -4,8 +4,8 @@ use std::io;
 
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream, StreamExt};
-use http::Method;
-use http::header::{HeaderName, HeaderValue};
+use reqwest::Method;
+use reqwest::header::{HeaderName, HeaderValue};
 
 use crate::http::client::Client;
 use crate::http::error::Error;

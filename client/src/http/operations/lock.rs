@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::stream::try_unfold;
 use futures_util::{Stream, TryStreamExt};
-use http::Method;
+use reqwest::Method;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::lease::Lease;

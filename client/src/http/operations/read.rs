@@ -4,8 +4,8 @@ use std::future::IntoFuture;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::StatusCode;
-use http::header::CONTENT_TYPE;
+use reqwest::StatusCode;
+use reqwest::header::CONTENT_TYPE;
 use uuid::Uuid;
 
 use super::write::CallFuture;

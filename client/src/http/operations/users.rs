@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use http::Method;
+use reqwest::Method;
 
 #[cfg(doc)]
 use crate::api::ErrorCode;

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep_until};
+use tokio::time::Instant;
 
 /// Keeps a hedged request away from the addresses that are silent, and from a link that is busy with a large body.
 #[derive(Debug, Default)]
@@ -34,14 +34,6 @@ impl Activity {
     pub(super) fn record_progress(&self, at: Instant) {
         let mut state = self.lock();
         state.busy_until = state.busy_until.max(at.checked_add(self.hedge_delay));
-    }
-
-    /// Waits while another attempt uploads. It may have begun while this attempt was connecting.
-    pub(super) async fn begin_upload(&self) {
-        while let Some(until) = self.busy_until() {
-            sleep_until(until).await;
-        }
-        self.record_progress(Instant::now());
     }
 
     pub(super) fn is_awaiting(&self, address: SocketAddr) -> bool {

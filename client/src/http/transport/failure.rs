@@ -25,6 +25,7 @@ pub(crate) struct SendError {
 pub(super) enum Step {
     Lookup,
     Connect,
+    /// Replaces `Connect` with TLS, because reqwest has one time limit for both handshakes.
     Handshake,
     Send,
     Wait,
@@ -71,7 +72,7 @@ impl Step {
         }
         let kind = match cause.downcast_ref().map(io::Error::kind) {
             Some(io::ErrorKind::TimedOut) => return self.timed_out(),
-            Some(io::ErrorKind::ConnectionRefused) if self == Self::Connect => {
+            Some(io::ErrorKind::ConnectionRefused) if self < Self::Send => {
                 return SendError::new(FailureKind::ConnectionRefused, true, message);
             }
             _ if cause.is::<rustls::Error>() => FailureKind::Credentials,
@@ -85,7 +86,7 @@ impl Step {
         match self {
             Self::Lookup => "looking up the name",
             Self::Connect => "connecting",
-            Self::Handshake => "in the TLS handshake",
+            Self::Handshake => "connecting with TLS",
             Self::Send => "sending the request",
             Self::Wait => "waiting for a response",
             Self::Read => "reading the response",

@@ -1,16 +1,12 @@
 //! The body of a response.
 
-use std::future::poll_fn;
 use std::net::SocketAddr;
-use std::pin::Pin;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
-use hyper::body::{Body, Incoming};
 use tokio::time::Instant;
 
 use super::activity::Activity;
-use super::connection::Connection;
 use super::failure::{SendError, Step};
 use super::outgoing::PIECE;
 use super::pool::Pool;
@@ -22,28 +18,19 @@ const MAX_RESPONSE: usize = 64 << 20;
 /// An unread body. Its connection returns to the pool at the end of the body, and closes if it is dropped earlier.
 #[derive(Debug)]
 pub(crate) struct ResponseBody {
-    body: Incoming,
+    body: reqwest::Response,
     address: SocketAddr,
-    connection: Option<Connection>,
     pool: Arc<Pool>,
 }
 
 impl ResponseBody {
-    pub(super) fn new(body: Incoming, connection: Connection, pool: Arc<Pool>) -> Self {
-        Self { body, address: connection.address, connection: Some(connection), pool }
+    pub(super) fn new(body: reqwest::Response, address: SocketAddr, pool: Arc<Pool>) -> Self {
+        Self { body, address, pool }
     }
 
     /// Returns the next part of the body, or `None` at its end. Cancel-safe.
     pub(crate) async fn chunk(&mut self) -> Result<Option<Bytes>, SendError> {
-        while let Some(frame) = poll_fn(|cx| Pin::new(&mut self.body).poll_frame(cx)).await {
-            if let Ok(data) = frame.map_err(|error| Step::Read.failed(&error))?.into_data() {
-                return Ok(Some(data));
-            }
-        }
-        if let Some(connection) = self.connection.take() {
-            self.pool.put_back(connection);
-        }
-        Ok(None)
+        self.body.chunk().await.map_err(|error| Step::Read.failed(&error))
     }
 
     /// Makes later requests prefer the other addresses of this endpoint.

@@ -1,7 +1,6 @@
 //! Sends one request to one endpoint, without retries.
 
 mod activity;
-mod connection;
 mod failure;
 mod incoming;
 mod outgoing;
@@ -17,16 +16,15 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::header::{AUTHORIZATION, CONTENT_TYPE, HOST, HeaderMap, HeaderValue};
-use http::{Method, StatusCode};
 use muster_common::tls::{self, Reloading};
+use reqwest::header::{AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderValue};
+use reqwest::{Method, StatusCode};
 use rustls::ClientConfig;
 use serde::Serialize;
 use tokio::time::{Instant, timeout_at};
 use uuid::Uuid;
 
 pub(crate) use self::activity::Activity;
-use self::connection::{Connection, StepLimits};
 use self::failure::{SendError, Step};
 pub(crate) use self::incoming::ResponseBody;
 use self::pool::{NEXT_ADDRESS_DELAY, Pool};
@@ -144,6 +142,31 @@ pub(crate) struct AttemptTimeouts {
     pub(crate) last_byte: Duration,
 }
 
+/// The time limits for the steps of one attempt.
+#[derive(Debug, Clone, Copy)]
+struct StepLimits {
+    lookup: Duration,
+    /// For connecting without TLS.
+    connect: Duration,
+    /// For connecting with TLS.
+    handshake: Duration,
+    /// How long sent data may stay unacknowledged.
+    delivery: Duration,
+    /// How soon after the last progress of the upload the response must begin.
+    response: Duration,
+    /// How long the node may wait for a leader or a revision.
+    node_wait: Duration,
+    /// When all steps end.
+    deadline: Instant,
+}
+
+impl StepLimits {
+    /// Returns the deadline of a step that begins now.
+    fn after(&self, limit: Duration) -> Instant {
+        self.deadline.min(Instant::now() + limit)
+    }
+}
+
 /// A complete response.
 #[derive(Debug)]
 pub(crate) struct Response {
@@ -211,7 +234,7 @@ impl Transport {
     fn parse_address(&self, url: &str, needs_tls: bool) -> Result<Endpoint, Error> {
         let whole = if url.contains("://") { url.to_owned() } else { format!("{}://{url}", self.scheme) };
         let refuse = |why: &str| Error::Invalid(format!("invalid address `{url}`: {why}; expected http://HOST:PORT"));
-        let parsed = url::Url::parse(&whole).map_err(|error| refuse(&error.to_string()))?;
+        let parsed = reqwest::Url::parse(&whole).map_err(|error| refuse(&error.to_string()))?;
         let scheme @ ("http" | "https") = parsed.scheme() else {
             return Err(refuse("only http and https are supported"));
         };
@@ -248,9 +271,7 @@ impl Transport {
     ) -> Result<Response, SendError> {
         let limits = self.step_limits(timeouts, request.timeout_factor);
         let pool = self.pool(endpoint);
-        let connection = pool.take(&request.activity, limits).await?;
-        let address = connection.address;
-        let response = self.exchange(&pool, connection, request, limits).await?;
+        let (address, response) = self.send_to_best(&pool, request, limits).await?;
         if response.status != StatusCode::MISDIRECTED_REQUEST {
             return Ok(response);
         }
@@ -266,10 +287,10 @@ impl Transport {
         timeout: Duration,
     ) -> Result<Response, SendError> {
         let timeouts = AttemptTimeouts { first_byte: timeout, last_byte: timeout };
-        let limits = StepLimits { handshake: timeout, ..self.step_limits(timeouts, 1) };
+        let limits = StepLimits { lookup: timeout, handshake: timeout, ..self.step_limits(timeouts, 1) };
         let pool = &self.pool(endpoint);
         if request.is_write {
-            return self.exchange(pool, pool.take(&request.activity, limits).await?, request, limits).await;
+            return self.send_to_best(pool, request, limits).await.map(|(_, response)| response);
         }
         let addresses = pool.resolver.resolve(limits.deadline).await?;
         let candidates = addresses.into_iter().map(|address| self.send_at(pool, address, request, limits)).collect();
@@ -278,10 +299,12 @@ impl Transport {
 
     fn step_limits(&self, timeouts: AttemptTimeouts, factor: u32) -> StepLimits {
         StepLimits {
+            lookup: self.connect_timeout * factor,
             connect: self.connect_timeout * factor,
             handshake: self.connect_timeout * factor,
             delivery: (self.attempt_timeout * factor).min(MAX_WAIT),
             response: timeouts.first_byte * factor,
+            node_wait: timeouts.first_byte,
             deadline: Instant::now() + timeouts.last_byte,
         }
     }
@@ -324,6 +347,32 @@ impl Transport {
         Ok(refusal)
     }
 
+    /// Sends `request` to the best address that accepts a connection, preferably one that the call is not waiting for.
+    async fn send_to_best(
+        &self,
+        pool: &Arc<Pool>,
+        request: &Request,
+        limits: StepLimits,
+    ) -> Result<(SocketAddr, Response), SendError> {
+        let (mut tried, mut errors) = (Vec::new(), Vec::new());
+        loop {
+            let best = || {
+                let untried = pool.resolver.addresses().into_iter().filter(|address| !tried.contains(address));
+                untried.min_by_key(|address| request.activity.is_awaiting(*address))
+            };
+            if !best().is_some_and(|address| pool.is_in_use(address)) {
+                pool.resolver.resolve(limits.after(limits.lookup)).await?;
+            }
+            let Some(address) = best() else { return Err(SendError::most_telling(errors)) };
+            match self.send_at(pool, address, request, limits).await {
+                Err(error) if error.unsent && Instant::now() < limits.deadline => errors.push(error),
+                result => return result.map(|response| (address, response)),
+            }
+            tried.push(address);
+        }
+    }
+
+    /// Sends `request` to `address`, and ranks that by the result.
     async fn send_at(
         &self,
         pool: &Arc<Pool>,
@@ -331,26 +380,17 @@ impl Transport {
         request: &Request,
         limits: StepLimits,
     ) -> Result<Response, SendError> {
-        self.exchange(pool, pool.take_at(address, limits).await?, request, limits).await
-    }
-
-    /// Sends `request` on `connection`, and ranks its address by the result.
-    async fn exchange(
-        &self,
-        pool: &Arc<Pool>,
-        connection: Connection,
-        request: &Request,
-        limits: StepLimits,
-    ) -> Result<Response, SendError> {
-        let address = connection.address;
+        if request.activity.is_awaiting(address) {
+            pool.close_idle(address);
+        }
         request.activity.set_awaiting(address, true);
-        let result = self.send_and_receive(pool, connection, request, limits).await;
+        let result = Box::pin(self.send_and_receive(pool, address, request, limits)).await;
         request.activity.set_awaiting(address, false);
         match &result {
             Ok(response) if response.shows_working_server() => pool.resolver.prefer(address),
             Ok(_) | Err(_) => pool.resolver.avoid(address),
         }
-        if result.as_ref().is_err_and(|error| error.is_slow) {
+        if result.is_err() {
             pool.close_idle(address);
         }
         result
@@ -359,49 +399,53 @@ impl Transport {
     async fn send_and_receive(
         &self,
         pool: &Arc<Pool>,
-        mut connection: Connection,
+        address: SocketAddr,
         request: &Request,
         limits: StepLimits,
     ) -> Result<Response, SendError> {
-        let outgoing =
-            self.encode(pool, request, limits).map_err(|error| Step::Send.failed(&error).before_sending())?;
-        let (head, body) = connection.send(outgoing, &request.activity, limits).await?.into_parts();
-        let body = ResponseBody::new(body, connection, pool.clone());
-        let (body, body_stream) = if request.streams_response && head.status.is_success() {
+        let http = pool.client(address, limits).map_err(|error| Step::Connect.failed(&error))?;
+        let call = self.encode(&http, &pool.endpoint, request, limits);
+        let mut raw = outgoing::send(call, request, pool.connect_step, limits).await?;
+        let (status, headers) = (raw.status(), std::mem::take(raw.headers_mut()));
+        let body = ResponseBody::new(raw, address, pool.clone());
+        let (body, body_stream) = if request.streams_response && status.is_success() {
             (Bytes::new(), Some(Box::new(body)))
         } else {
             let read = timeout_at(limits.deadline, body.read_to_end(&request.activity)).await;
             (read.map_err(|_| Step::Read.timed_out())??, None)
         };
-        Ok(Response { endpoint: pool.endpoint.clone(), status: head.status, headers: head.headers, body, body_stream })
+        Ok(Response { endpoint: pool.endpoint.clone(), status, headers, body, body_stream })
     }
 
     /// Completes a request that is about to be sent.
-    fn encode(&self, pool: &Pool, request: &Request, limits: StepLimits) -> http::Result<http::Request<Bytes>> {
+    fn encode(
+        &self,
+        http: &reqwest::Client,
+        endpoint: &str,
+        request: &Request,
+        limits: StepLimits,
+    ) -> reqwest::RequestBuilder {
         let mut target = request.target.clone();
         if let Some(first_sent) = request.first_sent {
             append_query_param(&mut target, "sent_before", format_args!("{}ms", first_sent.elapsed().as_millis() + 1));
         }
         if request.may_wait_on_node {
             // Tell the node to time out slightly before the client does. The client then gets an error response that
-            // says whether the write was applied, instead of no response at all. The factor is for the network alone.
-            let time = (limits.response / request.timeout_factor).min(limits.deadline - Instant::now());
+            // says whether the write was applied, instead of no response at all.
+            let time = limits.node_wait.min(limits.deadline - Instant::now());
             let wait = (time - time_reserved_for_response(time)).min(MAX_WAIT);
             append_query_param(&mut target, "timeout", format_args!("{}ms", wait.as_millis().max(1)));
         }
-        let mut outgoing = http::Request::builder().method(&request.method).uri(&target).body(request.body.clone())?;
-        let headers = outgoing.headers_mut();
-        headers.clone_from(&request.headers);
-        let default_port = if pool.endpoint.starts_with("https:") { ":443" } else { ":80" };
-        headers.entry(HOST).or_insert(pool.authority.trim_end_matches(default_port).try_into()?);
-        headers.entry(header::PATH).or_insert(target.try_into()?);
+        let url = format!("{endpoint}{target}");
+        let mut call =
+            http.request(request.method.clone(), url).header(header::PATH, target).headers(request.headers.clone());
         if let Some(authorization) = &self.authorization {
-            headers.append(AUTHORIZATION, authorization.clone());
+            call = call.header(AUTHORIZATION, authorization);
         }
         if let Some(cluster) = request.cluster {
-            headers.append(header::CLUSTER, cluster.to_string().try_into()?);
+            call = call.header(header::CLUSTER, cluster.to_string());
         }
-        Ok(outgoing)
+        call
     }
 }
 

@@ -1,101 +1,92 @@
-//! The connections to one endpoint. Each address of its name may be another node.
+//! The connections to one endpoint. Each address of its name may be another node, so each has its own
+//! reqwest client.
 
-use std::collections::VecDeque;
+use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use futures_util::TryFutureExt;
+use reqwest::redirect::Policy;
 use rustls::ClientConfig;
 use tokio::time::Instant;
 
-use super::activity::Activity;
-use super::connection::{Connection, StepLimits};
-use super::failure::SendError;
+use super::StepLimits;
+use super::failure::Step;
 use super::resolver::{Lookup, Resolver};
-use crate::http::race::first_success;
 
 /// How long an address may take before the next address of its name is tried too, as in RFC 8305.
 pub(super) const NEXT_ADDRESS_DELAY: Duration = Duration::from_millis(250);
-/// How long an idle connection is reused. Nodes keep it open for longer.
+/// How long an unused client is kept. reqwest keeps an idle connection for as long.
 const MAX_IDLE_TIME: Duration = Duration::from_secs(90);
 
 #[derive(Debug)]
 pub(super) struct Pool {
     pub(super) endpoint: String,
-    /// `host:port`
-    pub(super) authority: String,
     pub(super) resolver: Resolver,
-    tls: Option<Arc<ClientConfig>>,
-    /// The idle connections with the ends of their last responses, the oldest first.
-    idle: Mutex<VecDeque<(Connection, Instant)>>,
+    pub(super) connect_step: Step,
+    host: String,
+    tls: Arc<ClientConfig>,
+    clients: Mutex<HashMap<SocketAddr, AddressClient>>,
+}
+
+#[derive(Debug)]
+struct AddressClient {
+    http: reqwest::Client,
+    connect_timeout: Duration,
+    last_used: Instant,
 }
 
 impl Pool {
     pub(super) fn new(endpoint: &str, tls: Arc<ClientConfig>, lookup: Lookup) -> Self {
         let (scheme, authority) = endpoint.split_once("://").unwrap_or_default();
+        let (host, _) = authority.rsplit_once(':').unwrap_or_default();
         Self {
             endpoint: endpoint.to_owned(),
-            authority: authority.to_owned(),
             resolver: Resolver::new(authority, lookup),
-            tls: (scheme != "http").then_some(tls),
-            idle: Mutex::default(),
+            connect_step: if scheme == "http" { Step::Connect } else { Step::Handshake },
+            host: host.to_owned(),
+            tls,
+            clients: Mutex::default(),
         }
     }
 
-    /// Returns a connection to the best address, preferably one that the call is not already waiting for.
-    pub(super) async fn take(&self, activity: &Activity, limits: StepLimits) -> Result<Connection, SendError> {
-        if let Some(best) = self.resolver.addresses().into_iter().min_by_key(|it| activity.is_awaiting(*it)) {
-            if activity.is_awaiting(best) {
-                self.close_idle(best);
-            }
-            if let Some(idle) = self.take_idle(best, limits).await {
-                return Ok(idle);
-            }
-        }
-        let mut addresses = self.resolver.resolve(limits.after(limits.handshake)).await?;
-        addresses.sort_by_key(|address| activity.is_awaiting(*address));
-        let candidates = addresses.into_iter().map(|address| self.take_at(address, limits)).collect();
-        first_success(candidates, NEXT_ADDRESS_DELAY).await.map_err(SendError::most_telling)
+    /// Returns whether this address has been used recently, and has not failed since.
+    pub(super) fn is_in_use(&self, address: SocketAddr) -> bool {
+        self.lock_clients().contains_key(&address)
     }
 
-    /// Returns an idle or a new connection to this address.
-    pub(super) async fn take_at(&self, address: SocketAddr, limits: StepLimits) -> Result<Connection, SendError> {
-        if let Some(idle) = self.take_idle(address, limits).await {
-            return Ok(idle);
+    /// Returns a client that connects only to this address.
+    pub(super) fn client(&self, address: SocketAddr, limits: StepLimits) -> reqwest::Result<reqwest::Client> {
+        let connect_timeout = if self.connect_step == Step::Connect { limits.connect } else { limits.handshake };
+        let mut clients = self.lock_clients();
+        if let Some(client) = clients.get_mut(&address).filter(|client| client.connect_timeout >= connect_timeout) {
+            client.last_used = Instant::now();
+            return Ok(client.http.clone());
         }
-        let (host, _) = self.authority.rsplit_once(':').unwrap_or_default();
-        let opening = Box::pin(Connection::open(address, host.trim_matches(['[', ']']), self.tls.clone(), limits));
-        opening.inspect_err(|_| self.resolver.avoid(address)).await
+        // Ignore web proxies: they cannot reach the nodes, and would respond on behalf of a dead node.
+        let builder = reqwest::Client::builder()
+            .no_proxy()
+            .redirect(Policy::none())
+            .resolve(&self.host, address)
+            .connect_timeout(connect_timeout)
+            .tls_backend_preconfigured(ClientConfig::clone(&self.tls));
+        // Without this limit, the kernel keeps retransmitting an abandoned request. It could arrive long after its
+        // retry, when the ring no longer deduplicates the write.
+        #[cfg(target_os = "linux")]
+        let builder = builder.tcp_user_timeout(limits.delivery);
+        let http = builder.build()?;
+        clients.insert(address, AddressClient { http: http.clone(), connect_timeout, last_used: Instant::now() });
+        Ok(http)
     }
 
-    pub(super) fn put_back(&self, connection: Connection) {
-        if connection.is_reusable() {
-            self.lock_idle().push_back((connection, Instant::now()));
-        }
-    }
-
-    /// Closes the idle connections to a silent address. Behind a load balancer, they may all lead to the same node.
+    /// Gives up the idle connections to a silent address. Behind a load balancer, they may all lead to the same node.
     pub(super) fn close_idle(&self, address: SocketAddr) {
-        self.lock_idle().retain(|(connection, _)| connection.address != address);
+        self.lock_clients().remove(&address);
     }
 
-    async fn take_idle(&self, address: SocketAddr, limits: StepLimits) -> Option<Connection> {
-        loop {
-            let (mut connection, _) = {
-                let mut idle = self.lock_idle();
-                let expired = idle.iter().take_while(|(_, since)| since.elapsed() > MAX_IDLE_TIME).count();
-                idle.drain(..expired);
-                let newest = idle.iter().rposition(|(connection, _)| connection.address == address)?;
-                idle.remove(newest)?
-            };
-            if connection.becomes_ready(limits.after(limits.connect)).await {
-                return Some(connection);
-            }
-        }
-    }
-
-    fn lock_idle(&self) -> MutexGuard<'_, VecDeque<(Connection, Instant)>> {
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_clients(&self) -> MutexGuard<'_, HashMap<SocketAddr, AddressClient>> {
+        let mut clients = self.clients.lock().unwrap_or_else(PoisonError::into_inner);
+        clients.retain(|_, client| client.last_used.elapsed() < MAX_IDLE_TIME);
+        clients
     }
 }
