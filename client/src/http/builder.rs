@@ -113,7 +113,8 @@ impl Builder {
 
     /// Sets how long the client waits for a node to start responding before it tries another node. The default is 2 s,
     /// six times the default election timeout. The time counts from the last progress of the upload, and each MiB of
-    /// the request body adds a second. While no node responds, later attempts get up to five times as long.
+    /// the request body adds a second. While no node responds, later attempts get up to five times as long. The
+    /// first attempt of a hedged read stays open until the timeout of the call.
     pub fn attempt_timeout(mut self, timeout: Duration) -> Self {
         self.settings.attempt_timeout = timeout.min(FOREVER);
         self

@@ -226,6 +226,9 @@ impl Client {
                 cluster,
                 first_sent: (request.sends_age_on_retry && attempts.is_outcome_unknown).then_some(since),
                 timeout_factor: attempts.timeout_factor(&node),
+                outlasts_hedges: !request.is_write
+                    && request.may_be_hedged()
+                    && hedge_delay < self.shared.settings.attempt_timeout,
                 activity: Arc::new(Activity::new(hedge_delay)),
                 ..request.clone()
             };
@@ -365,6 +368,8 @@ impl Client {
                 let cause = match lost.kind {
                     FailureKind::Credentials if lost.unsent && !has_worked => Cause::Rejected,
                     _ if lost.is_slow => Cause::Slow,
+                    // Connecting has timed out. Unless nodes are expected, that suggests a wrong address.
+                    FailureKind::Timeout if self.expects_nodes() => Cause::Slow,
                     _ => Cause::Other,
                 };
                 Err(AttemptError { unsent: lost.unsent, cause, error: lost.into_error(node, request.is_write) })
@@ -495,9 +500,8 @@ pub(crate) struct RetryState {
 
 impl RetryState {
     /// While no node responds, the network may just be slow, and the same limits would fail again.
-    fn timeout_factor(&self, node: &Endpoint) -> u32 {
-        let timeouts = self.timed_out.get(node).filter(|_| self.last_error_response.is_none());
-        timeouts.map_or(1, |timeouts| (timeouts + 1).min(MAX_TIMEOUT_FACTOR))
+    pub(crate) fn timeout_factor(&self, node: &Endpoint) -> u32 {
+        self.timed_out.get(node).map_or(1, |timeouts| (timeouts + 1).min(MAX_TIMEOUT_FACTOR))
     }
 
     /// Returns whether the request may be sent or resent. A write may be resent only while the cluster would
@@ -534,6 +538,7 @@ impl RetryState {
                 None
             }
             error => {
+                self.timed_out.clear();
                 self.last_error_response = Some(error.clone());
                 Some(error)
             }

@@ -183,6 +183,7 @@ impl LockBuilder {
                 may_wait_on_node: true,
                 ..Request::new_json_write(Method::POST, path.to_owned(), &body)?
             };
+            let started = Instant::now();
             let error = match self
                 .client
                 .send_with_retries(&request, Destination::Leader, Some(self.limit(wait + LONG_POLL_DURATION, until)))
@@ -196,7 +197,9 @@ impl LockBuilder {
             let code = error.as_ref().and_then(Error::code);
             if let Some(error) = error {
                 let may_help = error.is_temporary() || matches!(code, Some(ErrorCode::Conflict | ErrorCode::NotFound));
-                if !may_help || matches!(error, Error::InvalidResponse { .. }) || Instant::now() >= until {
+                // A proxy's temporary error is retried for the whole poll, so an early one is final.
+                let is_rejected = matches!(error, Error::InvalidResponse { .. }) && started.elapsed() < wait;
+                if !may_help || is_rejected || Instant::now() >= until {
                     return Err(error);
                 }
             }

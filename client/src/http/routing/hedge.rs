@@ -7,8 +7,12 @@
 //! Two limits bound the extra load. A request is in flight at no more than [`MAX_IN_FLIGHT`] nodes, and a token bucket
 //! ([`HedgeBudget`]) allows one hedge for every ten unhedged responses. A busy cluster thus gets at most 10 % more
 //! requests.
+//!
+//! The first attempt of a read stays open until the deadline, so that a slow response is not lost. After the attempt
+//! timeout, its hedges take the place of retries, and need no tokens.
 
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
@@ -22,6 +26,8 @@ use crate::http::transport::{Request, Response};
 /// The maximum number of concurrent attempts of one request. Three attempts are enough to reach a live node when two of
 /// five nodes are down.
 const MAX_IN_FLIGHT: usize = 3;
+/// Prevents a busy loop if the hedge delay is zero.
+const MIN_RECHECK_DELAY: Duration = Duration::from_millis(10);
 /// How many tokens one hedged request takes from the budget. Each response that needed no hedging adds one token.
 const HEDGE_COST: u32 = 10;
 /// The initial and maximum number of tokens. It allows a burst of ten hedged requests, because losing the leader can
@@ -65,15 +71,15 @@ impl Client {
         deadline: Instant,
         attempts: &mut RetryState,
     ) -> Result<Response, (Endpoint, AttemptError)> {
-        let ask = |node: Endpoint| async move {
-            let response = self.send_attempt(&node, request, destination, deadline).await;
+        let ask = |node: Endpoint, hedge: Option<Request>| async move {
+            let response = self.send_attempt(&node, hedge.as_ref().unwrap_or(request), destination, deadline).await;
             (node, response)
         };
+        let started = Instant::now();
         let hedge_delay = request.activity.hedge_delay;
         let mut asked = vec![node.clone()];
-        let mut running = FuturesUnordered::from_iter([ask(node)]);
-        let may_hedge = request.is_idempotent && !request.ignores_attempt_timeout && !request.sends_age_on_retry;
-        let mut hedge_at = if may_hedge { Instant::now().checked_add(hedge_delay) } else { None };
+        let mut running = FuturesUnordered::from_iter([ask(node, None)]);
+        let mut hedge_at = if request.may_be_hedged() { started.checked_add(hedge_delay) } else { None };
         loop {
             tokio::select! {
                 biased;
@@ -115,19 +121,28 @@ impl Client {
                         continue;
                     }
                     let another = self.pick_hedge_endpoint(destination, &asked);
-                    if another.is_none() && asked.iter().any(|it| self.shared.transport.count_addresses(it) == 0) {
-                        // The name lookup may yet find more nodes.
-                        hedge_at = Some(Instant::now() + hedge_delay);
+                    let is_overdue =
+                        request.outlasts_hedges && started.elapsed() >= self.shared.settings.attempt_timeout;
+                    if is_overdue {
+                        self.rediscover_in_background();
+                    }
+                    let is_resolving = asked.iter().any(|it| self.shared.transport.count_addresses(it) == 0);
+                    if request.outlasts_hedges || (another.is_none() && is_resolving) {
+                        // Another node may yet become available.
+                        hedge_at = Some(Instant::now() + hedge_delay.max(MIN_RECHECK_DELAY));
                     }
                     let is_in_time = attempts.may_send(request, self.shared.settings.dedup_window)
-                        && attempts.latest_attempt_start.is_none_or(|latest| Instant::now() < latest);
-                    if let Some(another) = another && is_in_time && self.shared.hedge_budget.try_spend_on_hedge() {
+                        && Instant::now() < attempts.latest_attempt_start.unwrap_or(deadline);
+                    if let Some(another) = another
+                        && is_in_time
+                        && (is_overdue || self.shared.hedge_budget.try_spend_on_hedge())
+                    {
                         log::debug!("no response from {} in {hedge_delay:?}, also trying {another}", asked.join(", "));
                         asked.push(another.clone());
-                        running.push(ask(another));
-                        if running.len() < MAX_IN_FLIGHT {
-                            hedge_at = Some(Instant::now() + hedge_delay);
-                        }
+                        let timeout_factor = attempts.timeout_factor(&another);
+                        let hedge = Request { timeout_factor, outlasts_hedges: false, ..request.clone() };
+                        running.push(ask(another, Some(hedge)));
+                        hedge_at = (running.len() < MAX_IN_FLIGHT).then(|| Instant::now() + hedge_delay);
                     }
                 }
             }
@@ -137,7 +152,7 @@ impl Client {
     fn pick_hedge_endpoint(&self, destination: Destination, asked: &[Endpoint]) -> Option<Endpoint> {
         let routes = self.lock_routes();
         // Each address of a name is a node. The only address may be a load balancer's, with several nodes behind it.
-        let may_be_balancer = routes.endpoints().len() == 1 && !self.shared.settings.inspects_one_node;
+        let may_be_balancer = routes.may_be_balancer() && !self.shared.settings.inspects_one_node;
         let has_another_node = |endpoint: &&Endpoint| {
             let attempts = asked.iter().filter(|other| other == endpoint).count();
             match self.shared.transport.count_addresses(endpoint) {

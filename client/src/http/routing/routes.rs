@@ -51,6 +51,8 @@ struct KnownEndpoint {
     id: Option<Uuid>,
     /// Whether the user configured this address. Such an address is kept even if the cluster does not list it.
     is_configured: bool,
+    /// Whether a node or a registry has listed this address, which is therefore not a load balancer's.
+    is_listed: bool,
     failures: u32,
     /// The end of the backoff after a failure. The address is avoided until then.
     backoff_until: Option<Instant>,
@@ -71,6 +73,11 @@ impl Routes {
     /// Whether no address is known.
     pub(crate) fn has_no_endpoints(&self) -> bool {
         self.known.is_empty()
+    }
+
+    /// Whether there is only one address, and several nodes may be behind it.
+    pub(crate) fn may_be_balancer(&self) -> bool {
+        matches!(&self.known[..], [only] if !only.is_listed)
     }
 
     /// All addresses, beginning with the one that is asked first.
@@ -252,11 +259,13 @@ impl Routes {
                 Some(index) => {
                     self.known[index].id = Some(*id);
                     self.known[index].is_suspect = false;
+                    self.known[index].is_listed = true;
                 }
                 None if self.known.len() < MAX_ENDPOINTS => {
                     self.known.push(KnownEndpoint {
                         id: Some(*id),
                         is_configured: false,
+                        is_listed: true,
                         ..KnownEndpoint::new_configured(endpoint.clone())
                     });
                 }
@@ -279,6 +288,7 @@ impl KnownEndpoint {
             endpoint,
             id: None,
             is_configured: true,
+            is_listed: false,
             failures: 0,
             backoff_until: None,
             is_suspect: false,

@@ -88,6 +88,8 @@ pub(crate) struct Request {
     pub(crate) first_sent: Option<ClockReading>,
     /// Multiplies the limit of each step, because earlier attempts have timed out.
     pub(crate) timeout_factor: u32,
+    /// Whether the response may begin as late as the deadline, because hedges take care of failover.
+    pub(crate) outlasts_hedges: bool,
     pub(crate) activity: Arc<Activity>,
 }
 
@@ -109,8 +111,13 @@ impl Request {
             cluster: None,
             first_sent: None,
             timeout_factor: 1,
+            outlasts_hedges: false,
             activity: Arc::default(),
         }
+    }
+
+    pub(crate) fn may_be_hedged(&self) -> bool {
+        self.is_idempotent && !self.ignores_attempt_timeout && !self.sends_age_on_retry
     }
 
     /// Returns the extra time for the body to leave the buffers on its way and to be replicated: one second per MiB.
@@ -269,7 +276,10 @@ impl Transport {
         request: &Request,
         timeouts: AttemptTimeouts,
     ) -> Result<Response, SendError> {
-        let limits = self.step_limits(timeouts, request.timeout_factor);
+        let mut limits = self.step_limits(timeouts, request.timeout_factor);
+        if request.outlasts_hedges {
+            limits.response = timeouts.last_byte;
+        }
         let pool = self.pool(endpoint);
         let (address, response) = self.send_to_best(&pool, request, limits).await?;
         if response.status != StatusCode::MISDIRECTED_REQUEST {

@@ -60,3 +60,11 @@ async fn a_foreign_node_at_an_outdated_address_does_not_speak_for_the_name() {
     let failed = client_of_name(&[&foreign], lookup).get("k").await.unwrap_err();
     assert!(failed.to_string().ends_with("failed looking up the name: no such name"), "{failed}");
 }
+
+#[tokio::test]
+async fn a_read_may_take_many_attempt_timeouts_to_begin() {
+    let node = StandIn::start(|_| Action::Late(Duration::from_millis(400), Box::new(value("v", 1)))).await;
+    let builder = Client::builder().endpoint(node.address.as_str()).discovery(false);
+    let builder = builder.attempt_timeout(Duration::from_millis(50)).hedge_after(Duration::from_millis(20));
+    builder.build().unwrap().get("k").await.unwrap();
+}
