@@ -51,6 +51,8 @@ pub(super) enum Input<'a> {
     RingOpened(RingProgress),
     /// The peer `by` has this report from an earlier run of this node.
     RingWitnessed { by: Uuid, progress: RingProgress },
+    /// An earlier run of this node has found that the ring files are an old copy.
+    RingKnownOutdated,
     /// All peers that could be reached have said what they know about this node's ring files.
     RingPeersAsked,
     /// The leader's log contradicts this node's committed entries.
@@ -157,6 +159,9 @@ impl GuardState {
                 self.ring_witnessed = self.ring_witnessed.max(Some((progress, by)));
                 self.check_ring_for_rollback();
             }
+            Input::RingKnownOutdated => self.disqualify(Disqualification::RolledBack(
+                "an earlier run has found that its ring log is too short".to_owned(),
+            )),
             Input::RingPeersAsked => self.eligibility.has_asked_about_ring = true,
             Input::Diverged(why) => self.disqualify(Disqualification::Diverged(why)),
             Input::Deadlocked(is_deadlocked) => {
@@ -230,6 +235,7 @@ impl GuardState {
         if let (Some(on_disk), Some((witnessed, id))) = (self.ring_on_disk, self.ring_witnessed)
             && witnessed > on_disk
         {
+            self.eligibility.lost_ring_progress = Some(witnessed);
             self.disqualify(Disqualification::RolledBack(format!(
                 "peer {id} has seen {} entries in this node's ring log, but the disk has {}",
                 witnessed.entries, on_disk.entries

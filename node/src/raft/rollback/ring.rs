@@ -9,6 +9,7 @@
 //! - A node reports to a peer only once it has checked that peer's record, so each checked record is of an earlier run.
 //! - The ring files count toward no quorum until all replicas have responded, or have had their time to do so.
 //!   A replica that was unreachable is asked when it returns.
+//! - A node keeps the proof of its rollback in its own `witness`, because the peer may be down at its next start.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -56,7 +57,7 @@ impl RollbackGuard {
 
     /// Handles the report of another replica.
     pub(in crate::raft) fn handle_ring_progress(&self, from: Uuid, progress: RingProgress) {
-        if self.context.view.is_raft_member(from) {
+        if from != self.context.view.me() && self.context.view.is_raft_member(from) {
             self.witness.record_ring_progress(from, progress);
         }
     }
@@ -64,6 +65,9 @@ impl RollbackGuard {
     /// Checks the peers' records of this node's ring files, and then keeps them up to date. Runs until the task is aborted.
     pub(in crate::raft) async fn guard_ring(self: Arc<Self>) {
         let view = &self.context.view;
+        if self.witness.ring_progress(view.me()).is_some() {
+            self.apply_input(Input::RingKnownOutdated);
+        }
         let began = Instant::now();
         let mut checked = CheckedPeers::new();
         let mut timeout = MAX_REACH_TIMEOUT;
@@ -109,6 +113,11 @@ impl RollbackGuard {
                 self.apply_input(Input::RingWitnessed { by: id, progress });
             }
             checked.insert(id, None);
+        }
+        let lost = self.context.view.eligibility.borrow().lost_ring_progress;
+        if let Some(progress) = lost {
+            self.witness.record_ring_progress(self.context.view.me(), progress);
+            self.witness.flush_to_disk().await;
         }
     }
 

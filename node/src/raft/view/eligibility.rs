@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 
 use muster_doctor::RESTORED_DISKS_ADVICE;
+use muster_store::ring::RingProgress;
 use uuid::Uuid;
 
 use super::disqualification::Disqualification;
@@ -40,6 +41,8 @@ pub struct Eligibility {
     pub(in crate::raft) current_peer_term: Option<u64>,
     /// Whether the reachable peers have had their chance to prove that this node's ring files are an old copy.
     pub(crate) has_asked_about_ring: bool,
+    /// A peer's report that proves this node's ring files to be an old copy.
+    pub(in crate::raft) lost_ring_progress: Option<RingProgress>,
     /// Whether the node was removed from the cluster.
     pub removed: bool,
 }
@@ -59,6 +62,7 @@ impl Default for Eligibility {
             reported_leader: None,
             current_peer_term: None,
             has_asked_about_ring: false,
+            lost_ring_progress: None,
             removed: false,
         }
     }

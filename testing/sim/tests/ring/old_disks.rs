@@ -20,6 +20,11 @@ fn read_after_restart(voters: usize, from_copy: bool) -> Option<Vec<String>> {
     cluster.start(1);
     run_for(cluster, 1_500);
     cluster.stop(0, true);
+    // n1 must remember what n0 has told it. A learner would not serve at all after a start without any voter.
+    if voters > 1 {
+        cluster.stop(1, true);
+        cluster.start(1);
+    }
     cluster.start(2);
     run_for(cluster, 1_500);
     match begin(cluster, 2, "key", None).wait(cluster) {
