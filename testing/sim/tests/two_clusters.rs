@@ -193,3 +193,18 @@ fn a_claim_from_a_remembered_address_stops_no_quorum_but_informs_a_survivor() {
     machines.start_with_join(1, &[0, 2]);
     until(&mut machines, "a stopped voter", |machines| says(machines, 1, "this node does not vote"));
 }
+
+#[test]
+fn empty_seeds_do_not_bootstrap_while_a_survivor_calls_them() {
+    let machines = &mut muster_sim::scene::start_cluster(1, 3);
+    machines.set_bootstrapped();
+    machines.seeds = 2;
+    for machine in 0..2 {
+        machines.stop(machine, false);
+        machines.wipe(machine);
+        machines.start(machine);
+    }
+    run_for(machines, 15_000);
+    assert_eq!([0, 1].map(|machine| cluster_of(machines, machine)), [None; 2]);
+    assert!((0..2).any(|machine| says(machines, machine, "looks for its members here").is_some()));
+}

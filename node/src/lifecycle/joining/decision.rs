@@ -117,7 +117,7 @@ pub(super) enum WaitReason {
 pub(super) fn decide(origin: Origin, seen: &Observations) -> Decision {
     use Decision::{Bootstrap, Vote, Wait};
     use Nomination::{Candidate, Claimed, Pending, ThisNode};
-    use Obstacle::{Conflict, LiveCluster, NoGossip, NoResponse, RestoredPeer, Searching};
+    use Obstacle::{Conflict, LiveCluster, NoGossip, NoResponse, RestoredPeer, Searching, Survivor};
 
     // The archive is the last resort, so it counts only if no other node may have the data.
     if seen.obstacle.is_none()
@@ -129,11 +129,11 @@ pub(super) fn decide(origin: Origin, seen: &Observations) -> Decision {
     match (&seen.nomination, &seen.obstacle) {
         (_, Some(conflict @ Conflict(_))) => Wait(WaitReason::Peer(conflict.clone())),
         // An election that waits is of no interest if another node has data.
-        (Pending(WaitReason::Election(_)), Some(peer @ (LiveCluster { .. } | RestoredPeer(_)))) => {
+        (Pending(WaitReason::Election(_)), Some(peer @ (LiveCluster { .. } | Survivor { .. } | RestoredPeer(_)))) => {
             Wait(WaitReason::Peer(peer.clone()))
         }
         (Pending(reason), _) => Wait(reason.clone()),
-        (_, Some(peer @ (LiveCluster { .. } | NoResponse(_) | NoGossip(_) | Searching))) => {
+        (_, Some(peer @ (LiveCluster { .. } | Survivor { .. } | NoResponse(_) | NoGossip(_) | Searching))) => {
             Wait(WaitReason::Peer(peer.clone()))
         }
         // The other nodes, including a restored one, may already be waiting for the claimed cluster.

@@ -40,6 +40,11 @@ pub(super) enum Obstacle {
     Conflict(RestoreConflict),
     #[error("waiting for cluster {cluster}, which has a node at {address}, to admit this node")]
     LiveCluster { cluster: Uuid, address: SocketAddr },
+    #[error(
+        "not bootstrapping, because a node of cluster {cluster} at {address} looks for its members here. To join that \
+         cluster, add its address to --join. For a new cluster, use another --cluster name"
+    )]
+    Survivor { cluster: Uuid, address: SocketAddr },
     #[error("waiting for a response from the node at {0}")]
     NoResponse(SocketAddr),
     #[error("waiting for gossip from the node at {0}")]
@@ -99,6 +104,15 @@ impl ClusterJoiner {
             && let Some(member) = list.live_member_of(cluster)
         {
             return Some(Obstacle::LiveCluster { cluster, address: member.peer });
+        }
+        // Without a registry, a caller may be all that is left of the cluster that `--join` was meant to find.
+        let relies_on_join = self.context.discovery.is_none() && !self.context.flags.join.is_empty();
+        let mut callers = list.outsiders.values().filter(|node| node.state.is_live());
+        if relies_on_join
+            && self.context.restored().is_none()
+            && let Some((cluster, address)) = callers.find_map(|node| Some((node.metadata.cluster_id?, node.peer)))
+        {
+            return Some(Obstacle::Survivor { cluster, address });
         }
         let mut live = list.members.values().filter(|member| member.state.is_live());
         let restored = live.find(|member| member.metadata.restore_id_if_not_joined().is_some())?;
