@@ -308,11 +308,11 @@ async fn rollback_data_of_a_newer_format() {
     let mut cluster = single_node().await;
     assert!(cluster.nodes[0].stop().await.success());
     let path = cluster.nodes[0].dir().join("witness");
-    // The magic number, format 2 and unknown data.
-    let newer = b"MUSTRWIT\x02\x00 and something else".to_vec();
+    // The magic number, format 3 and unknown data.
+    let newer = b"MUSTRWIT\x03\x00 and something else".to_vec();
     fs::write(&path, &newer).unwrap();
     let said = start(cluster.nodes[0].dir(), &[]).await.exits(1);
-    names(&error_message(&said), &["witness", "format 2", "newer release"]);
+    names(&error_message(&said), &["witness", "format 3", "newer release"]);
     assert_eq!(fs::read(&path).unwrap(), newer);
 }
 
