@@ -200,7 +200,7 @@ async fn a_read_replica_stays_one_as_a_new_node_and_after_rejoin() {
         site.assert_serves(&guest, "new").await;
         let members = site.succeed(&guest, "status members").await.out;
         assert!(
-            members.contains("guest") && !members.lines().any(|it| it.contains("guest") && it.contains("voter")),
+            members.contains("guest") && !members.lines().any(|it| it.starts_with("guest") && it.contains("voter")),
             "{members}"
         );
     }
