@@ -34,7 +34,7 @@ use crate::tasks::join_all;
 /// How often a node queries its peers until it may vote.
 const QUERY_INTERVAL: Duration = Duration::from_millis(100);
 /// The timeout for a peer's response. A live peer takes one round trip.
-pub(super) const CALL_TIMEOUT: Duration = Duration::from_millis(500);
+const CALL_TIMEOUT: Duration = Duration::from_millis(500);
 /// How often a voter reports its durable state to the other replicas. If all nodes restart at once, a disk that was
 /// rolled back by less than this interval may go unnoticed.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
@@ -296,7 +296,7 @@ impl RollbackGuard {
         let report = &DiskReport { mark, full: storage.subscribe_disk_state().borrow().is_full() };
         join_all(self.report_targets().into_iter().filter(|id| asked.contains(id)).map(|id| async move {
             if let Ok(Response::Report { full }) =
-                calls.call(id, Call::Report(report.clone()), CALL_TIMEOUT.max(view.expected_response_delay())).await
+                calls.call(id, Call::Report(report.clone()), self.call_timeout()).await
             {
                 view.full_disks.record_report(id, full);
             }
@@ -389,9 +389,14 @@ impl RollbackGuard {
         }
     }
 
+    /// Returns [`CALL_TIMEOUT`], or more if the voters are slow or far apart.
+    pub(super) fn call_timeout(&self) -> Duration {
+        CALL_TIMEOUT.max(self.context.view.expected_response_delay())
+    }
+
     pub(super) async fn fetch_peer_records(&self, ids: Vec<Uuid>) -> BTreeMap<Uuid, PeerRecord> {
         let ask = |id: Uuid| async move {
-            match self.context.calls.call(id, Call::Recall, CALL_TIMEOUT).await {
+            match self.context.calls.call(id, Call::Recall, self.call_timeout()).await {
                 Ok(Response::Recall(record)) => Some((id, record)),
                 Ok(_) | Err(_) => None,
             }
@@ -453,7 +458,7 @@ impl RollbackGuard {
         log.notify_when_durable(Box::new(move |result| {
             let _: Result<_, _> = done.send(result.is_ok());
         }));
-        matches!(timeout(CALL_TIMEOUT.max(view.expected_response_delay()), synced).await, Ok(Ok(true))).then_some(mark)
+        matches!(timeout(self.call_timeout(), synced).await, Ok(Ok(true))).then_some(mark)
     }
 }
 

@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
 use super::core::Input;
-use super::guard::{CALL_TIMEOUT, MAX_REPORT_TARGETS, RollbackGuard};
+use super::guard::{MAX_REPORT_TARGETS, RollbackGuard};
 use crate::raft::wire::{Call, PeerRecord, Response};
 use crate::tasks::join_all;
 
@@ -138,7 +138,7 @@ impl RollbackGuard {
         }
         peers.truncate(MAX_REPORT_TARGETS);
         peers.retain(|id| checked.get(id).is_some_and(|received| *received != Some(progress)));
-        let timeout = CALL_TIMEOUT.max(view.expected_response_delay());
+        let timeout = self.call_timeout();
         let reports = peers.iter().map(|id| self.context.calls.call(*id, Call::RingProgress(progress), timeout));
         let responses = join_all(reports).await;
         for (id, response) in peers.into_iter().zip(responses) {
