@@ -45,3 +45,17 @@ fn a_write_without_a_majority_gets_one_attempt() {
     });
     assert_eq!(succeeded, [true, false, true]);
 }
+
+#[test]
+fn the_only_attempt_of_a_write_may_take_half_of_its_timeout() {
+    let cluster = &mut start_with(4, 4, "10m");
+    let owners @ [first, ..] = owners(cluster);
+    let entry = (0..4).find(|node| !owners.contains(node)).unwrap();
+    perform(cluster, entry, "key", put("old"));
+    run_for(cluster, 1_000);
+    cluster.sim.pause(first);
+    let response = client(cluster, Consistency::Count(1)).begin(cluster, entry, "key", put("new"));
+    run_for(cluster, 1_000);
+    cluster.sim.wake(first);
+    assert!(matches!(response.wait(cluster), RingResponse::Found(_)));
+}

@@ -187,8 +187,10 @@ impl Coordinator {
                 if now >= last_try {
                     break;
                 }
-                // Give this owner only part of the time, so that the next owner can take over if it hangs.
-                request.timeout = (deadline - now).min(self.min_attempt_timeout.max(timeout / 4));
+                // Give this owner only part of the time, so that the next owner can take over if it hangs. A write
+                // with one attempt needs the rest only if this owner has certainly not applied it.
+                let share = if has_one_attempt { timeout * 3 / 4 } else { timeout / 4 };
+                request.timeout = (deadline - now).min(self.min_attempt_timeout.max(share));
                 // Tell the owners how long ago a retried write was first sent. They remember writes only for a limited
                 // time, so they need the age to know whether they can still detect a duplicate.
                 if let Some(change) = &mut request.change {
