@@ -45,7 +45,7 @@ archive:
   # Instead of a bucket: a PersistentVolumeClaim that all pods can mount (ReadWriteMany).
   existingClaim: ""
   # Restores the archive if all volumes are empty. The ring returns to the last snapshot, and
-  # docs/operations/backup.md explains the other risk.
+  # docs/reference/backups.md explains the other risk.
   restoreIfEmpty: false
 
 # There is no CPU limit, because a throttled leader misses heartbeats.
