@@ -1,4 +1,4 @@
-//! The timeline of `muster status events`. Each node keeps some of its own log lines, and merges all nodes' lines when
+//! The list of `muster status events`. Each node keeps some of its own log lines, and merges all nodes' lines when
 //! asked.
 //!
 //! ```text
@@ -30,7 +30,7 @@ use tokio::time::{sleep, timeout};
 
 use super::admin::Admin;
 
-/// The kind of each logged event that belongs in the timeline. Every user may read these lines, so none may name a key.
+/// The kind of each logged event that belongs in the list. Every user may read these lines, so none may name a key.
 const KINDS: [(&str, &[&str]); 9] = [
     ("election", &["leader_elected", "stepping_down", "stepped_down"]),
     ("node", &["started", "member_failed", "member_stopped", "member_returned", "address_changed", "removed"]),
@@ -88,7 +88,7 @@ struct Memory {
     is_unsaved: bool,
 }
 
-/// Records a log line if it belongs in the timeline.
+/// Records a log line if it belongs in the list.
 pub fn record_log_line(line: &Record<'_>) {
     let field = |name| line.key_values().get(Key::from_str(name));
     let Some(event) = field("event").map(|event| event.to_string()) else { return };
@@ -178,7 +178,7 @@ fn save() {
     }
 }
 
-/// Merges the events of the named nodes into one timeline, oldest first.
+/// Merges the events of the named nodes into one list, oldest first.
 pub(crate) fn merge(nodes: Vec<(String, Vec<Event>)>) -> Vec<ClusterEvent> {
     let mut all = Vec::new();
     for (name, events) in &nodes {
@@ -276,11 +276,11 @@ mod tests {
         let election = |seconds, message| Event { term: Some(7), ..event(seconds, "election", message) };
         let failure = |seconds| event(seconds, "node", "n3 failed");
         let start = event(1, "node", "this node started");
-        let timeline = merge(vec![
+        let merged = merge(vec![
             ("n1".to_owned(), vec![start.clone(), election(2, "n1 leads"), failure(10), failure(20)]),
             ("n2".to_owned(), vec![start, failure(11), failure(21), election(900, "n1 leads, it seems")]),
         ]);
-        let lines = Vec::from_iter(timeline.iter().map(|it| format!("{}: {}", it.seen_by.join(" "), it.message)));
+        let lines = Vec::from_iter(merged.iter().map(|it| format!("{}: {}", it.seen_by.join(" "), it.message)));
         assert_eq!(
             lines,
             ["n1: n1 started", "n2: n2 started", "n1 n2: n1 leads", "n1 n2: n3 failed", "n1 n2: n3 failed"]

@@ -208,7 +208,7 @@ async fn a_user_sees_only_the_permitted_keys_in_each_view() {
     cluster.http.post(node.url("/locks/a"), &json!({"ttl": "1h"})).ok().await;
     add_reader(&cluster).await;
     let mut browser = Browser::start();
-    browser.open(&node.url("/#/events?prefix=a/").replace("://", "://ann:secret@"));
+    browser.open(&node.url("/#/watch?prefix=a/").replace("://", "://ann:secret@"));
     browser.shows("p", "Watching");
     muster(&["-e", &node.url(""), "-u", "root:secret", "put", "a/k", "fresh"]).await.exits(0);
     browser.shows("td", "fresh");
@@ -257,7 +257,7 @@ async fn only_pages_of_allowed_origins_use_the_api() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Chromium"]
-async fn the_timeline_shows_a_restore_a_repair_and_a_failover() {
+async fn the_events_show_a_restore_a_repair_and_a_failover() {
     let original = Cluster::start(1).await;
     crate::healing::fill(&original).await;
     let backup = original.directory("backup").display().to_string();
@@ -278,11 +278,11 @@ async fn the_timeline_shows_a_restore_a_repair_and_a_failover() {
     cluster.nodes[leader].kill();
     browser.shows("#verdict", "1 node down");
     browser.fits("marks", ".finding");
-    browser.click("Timeline");
+    browser.click("Events");
     for text in ["the cluster was restored", "repaired identity.json", "is the leader in term", "failed"] {
         browser.shows("td", text);
     }
-    browser.fits("timeline", "td");
+    browser.fits("events", "td");
 }
 
 fn type_into(browser: &mut Browser, selector: &str, text: &str) {

@@ -1,4 +1,4 @@
-//! What a cluster says about itself: the warnings of `doctor`, and the timeline of `muster events`.
+//! What a cluster says about itself: the warnings of `doctor`, and the list of `muster status events`.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a panic is the verdict of a test")]
 
 use std::time::Duration;
@@ -123,7 +123,7 @@ async fn only_new_clients_refuse_a_registry_that_has_given_the_name_to_an_empty_
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes about twenty seconds"]
-async fn the_timeline_survives_restarts_and_needs_no_quorum() {
+async fn the_events_survive_restarts_and_need_no_quorum() {
     let mut cluster = Cluster::start(3).await;
     run(&cluster, "config replace-after 7m").await.exits(0);
     let old = cluster.leader().await;

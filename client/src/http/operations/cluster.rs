@@ -98,7 +98,7 @@ impl Client {
         self.send_with_retries(&request, Destination::Any, None).await?.into_json()
     }
 
-    /// Returns the timeline of the cluster. The responding node queries all others, which takes two seconds if any of
+    /// Returns the events of the cluster. The responding node queries all others, which takes two seconds if any of
     /// them is unresponsive.
     ///
     /// # Errors

@@ -25,7 +25,7 @@ pub const INCARNATION: &str = "stamp";
 pub const WITNESS: &str = "witness";
 /// The record of scrubs and repairs.
 pub const JOURNAL: &str = "integrity.json";
-/// This node's part of the timeline of `muster status events`.
+/// This node's part of the events that `muster status events` lists.
 pub const EVENTS: &str = "events.json";
 /// The plan of an unfinished recovery.
 pub const RECOVERY_MARKER: &str = "recovering";

@@ -12,7 +12,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use uuid::Uuid;
 
-use super::commit_timeline::CommitTimeline;
+use super::commit_times::CommitTimes;
 use crate::members::member_list::MemberList;
 use crate::raft::store::Raft;
 use crate::raft::types::{NodeId, StoredMembership, TypeConfig, Vote};
@@ -130,7 +130,7 @@ pub(crate) struct LeaderContact {
     /// Peers whose connections broke, until [`LeaderContact::wait_for_broken_stream`] returns them.
     broken_peers: Mutex<BTreeSet<Uuid>>,
     stream_broke: Notify,
-    commits: Mutex<CommitTimeline>,
+    commits: Mutex<CommitTimes>,
     is_term_current: AtomicBool,
     checked_leader: Mutex<Option<CheckedLeader>>,
 }

@@ -4,7 +4,7 @@
 //! by subject in `members`, `assembly`, `liveness`, `metrics`, `versions`, `disk_space` and `no_leader`.
 
 mod assembly;
-mod commit_timeline;
+mod commit_times;
 mod disk_space;
 mod disqualification;
 pub(super) mod eligibility;

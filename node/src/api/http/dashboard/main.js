@@ -6,6 +6,7 @@
 import { setChildren } from "./lib/dom.js";
 import { pollHealth } from "./lib/health.js";
 import { parseQuery } from "./lib/navigation.js";
+import { eventsView } from "./views/events.js";
 import { showHealthInHeader } from "./views/header.js";
 import { keyView } from "./views/key.js";
 import { keysView } from "./views/keys.js";
@@ -15,7 +16,6 @@ import { nodeView } from "./views/node.js";
 import { overviewView } from "./views/overview.js";
 import { ringView } from "./views/ring.js";
 import { deletedView, searchView } from "./views/search.js";
-import { timelineView } from "./views/timeline.js";
 import { usageView } from "./views/usage.js";
 import { watchView } from "./views/watch.js";
 
@@ -28,9 +28,9 @@ const ROUTES = {
   "#/search": { view: searchView, tab: "#/keys" },
   "#/deleted": { view: deletedView, tab: "#/keys" },
   "#/watch": { view: watchView, tab: "#/watch" },
-  // Bookmarks from before release 4.2.
-  "#/events": { view: watchView, tab: "#/watch" },
-  "#/timeline": { view: timelineView, tab: "#/timeline" },
+  "#/events": { view: eventsView, tab: "#/events" },
+  // Bookmarks from release 4.2.
+  "#/timeline": { view: eventsView, tab: "#/events" },
   "#/usage": { view: usageView, tab: "#/usage" },
   "#/leases": { view: leasesView, tab: "#/leases" },
   "#/ring": { view: ringView, tab: "#/ring" },

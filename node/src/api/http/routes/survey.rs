@@ -73,7 +73,7 @@ pub(super) async fn get_cluster_health(app: &AppState, request: &HttpRequest) ->
 /// This node merges the records of all members that respond, so it needs no quorum.
 #[cfg_attr(test, utoipa::path(
     method(get, head), path = "/cluster/events", tag = "cluster", operation_id = "clusterEvents",
-    responses((status = 200, body = ClusterEvents, description = "The timeline."), BadRequest, Overloaded, Unavailable),
+    responses((status = 200, body = ClusterEvents, description = "The events."), BadRequest, Overloaded, Unavailable),
 ))]
 pub(super) async fn get_cluster_events(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     Query::require_empty(request)?;

@@ -50,7 +50,7 @@ async function refreshEvents(charts) {
   for (const chart of charts) {
     chart.events = events;
   }
-  return small(span("warning", "┆"), " marks an event of the ", link("timeline", "timeline"), ". Point at it to read it.");
+  return small(span("warning", "┆"), " marks an ", link("event", "events"), ". Point at it to read it.");
 }
 
 async function refreshCharts(charts, signal) {

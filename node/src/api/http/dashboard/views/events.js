@@ -7,15 +7,15 @@ import { link } from "../lib/navigation.js";
 
 const REFRESH_MS = 3000;
 
-export function timelineView({ kind = "" }, signal) {
-  const timeline = loadEvery(REFRESH_MS, signal, async () => renderTimeline(await requestJson("/cluster/events"), kind));
-  return section("", timeline);
+export function eventsView({ kind = "" }, signal) {
+  const list = loadEvery(REFRESH_MS, signal, async () => renderEvents(await requestJson("/cluster/events"), kind));
+  return section("", list);
 }
 
-function renderTimeline({ events, silent }, kind) {
+function renderEvents({ events, silent }, kind) {
   const kinds = ["", ...new Set(events.map((event) => event.kind).sort())];
   const filters = kinds.map((name) =>
-    name === kind ? element("b", {}, name || "all") : link(name || "all", "timeline", { kind: name }),
+    name === kind ? element("b", {}, name || "all") : link(name || "all", "events", { kind: name }),
   );
   const shown = events.filter((event) => !kind || event.kind === kind).reverse();
   const rows = shown.map((event) => [
@@ -27,6 +27,6 @@ function renderTimeline({ events, silent }, kind) {
   return [
     div("tools filters", filters),
     silent.length > 0 && paragraph(span("warning", `Events that only ${silent.join(", ")} saw are missing.`)),
-    div("timeline", table(["Time", "Kind", "Event", "Seen by"], rows, "Nothing has happened yet.")),
+    div("events", table(["Time", "Kind", "Event", "Seen by"], rows, "Nothing has happened yet.")),
   ];
 }
