@@ -81,6 +81,95 @@ pub struct MemberHealth {
     /// Whether both keyspaces have a healthy quorum without the member. Confirm with `/cluster/safe-to-stop` before you
     /// stop the member.
     pub may_stop: bool,
+    /// The broken links from this member to others. Links from and to nodes before release 4.3 are not checked.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub broken_links: Vec<BrokenLink>,
+    /// What keeps this member from doing its work as the leader; absent on all other members.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(nullable = false))]
+    pub leader_fault: Option<LeaderFault>,
+}
+
+/// One direction between two members that has failed its check.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub struct BrokenLink {
+    /// The member at the other end. If that member has just gone down, the link itself may be intact.
+    pub to: uuid::Uuid,
+    /// How the link fails.
+    pub fault: LinkFault,
+    /// Whether calls to that member have failed too, and not only the check.
+    pub fails_calls: bool,
+}
+
+/// How a [`BrokenLink`] fails.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+#[serde(rename_all = "snake_case")]
+pub enum LinkFault {
+    /// Neither new nor open connections work.
+    Unreachable,
+    /// New connections fail, but an open one still works. The usual cause is a firewall rule.
+    NewConnections,
+    /// Only large packets are lost. The usual cause is a wrong MTU.
+    LargePackets,
+    /// The check had no clear result, or a later release has added the fault.
+    #[serde(other)]
+    Other,
+}
+
+impl LinkFault {
+    /// Describes the fault of a link to the node `to`, worded to follow the name of the node at which it begins.
+    pub fn describe(self, to: &str) -> String {
+        match self {
+            Self::Unreachable => format!("cannot reach {to} on the peer port"),
+            Self::NewConnections => format!("cannot open new connections to {to}"),
+            Self::LargePackets => format!("loses large packets to {to}, while small ones arrive"),
+            Self::Other => format!("could not confirm that its link to {to} works"),
+        }
+    }
+
+    /// Returns what the operator should do.
+    pub fn advice(self) -> &'static str {
+        match self {
+            Self::LargePackets => "Check the MTU of both machines, and of any tunnel or overlay network between them.",
+            Self::Unreachable | Self::NewConnections | Self::Other => {
+                "Check the firewalls and the routes between them. Each node must reach the peer port of every other."
+            }
+        }
+    }
+}
+
+/// Something that keeps a leader from doing its work.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub struct LeaderFault {
+    /// The kind of the fault.
+    pub kind: LeaderFaultKind,
+    /// A description, worded to follow the leader's name, such as "cannot be called by a quorum of the voters".
+    pub message: String,
+    /// Why the leader does not hand over, worded to follow "because"; `null` if it is about to, or is only slow.
+    pub stays_because: Option<String>,
+}
+
+/// The kind of a [`LeaderFault`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+#[serde(rename_all = "snake_case")]
+pub enum LeaderFaultKind {
+    /// The leader's entries do not reach a quorum, so all writes to `/kv` fail.
+    CannotReplicate,
+    /// No quorum can call the leader, so writes and linearizable reads fail on the nodes that cannot.
+    CannotBeCalled,
+    /// The leader's links work, but its commits are slow.
+    Slow,
+    /// A kind that a later release has added.
+    #[serde(other)]
+    Other,
 }
 
 /// Something that is wrong with a running node.
@@ -153,6 +242,8 @@ pub enum WarningKind {
     Address,
     /// The node cannot connect to a peer that runs, for example because that peer has another secret or cluster name.
     Peer,
+    /// The node's link to a live member is broken. [`MemberHealth::broken_links`] has the details.
+    Link,
     /// The node reaches a peer only over TCP.
     Udp,
     /// A background task keeps failing.
@@ -171,6 +262,7 @@ impl WarningKind {
             Self::Registry => "registry",
             Self::Address => "address",
             Self::Peer => "peer",
+            Self::Link => "link",
             Self::Udp => "udp",
             Self::Task => "task",
             Self::Environment => "environment",

@@ -276,6 +276,7 @@ impl Admin {
             clock_offset_ms: report.and_then(|report| report.clock_offset_ms),
             faults: report.map(NodeReport::faults).unwrap_or_default(),
             may_stop: health.find_stop_blocker(id).is_none(),
+            ..MemberHealth::default()
         }
     }
 
