@@ -28,6 +28,30 @@ pub use value::{ListenAddress, MAX_NAME, MAX_VALUE};
 /// The largest value that Muster's API accepts unless `--max-value-size` is set.
 pub const DEFAULT_MAX_VALUE_SIZE: Size = Size(1 << 20);
 
+/// The output of `-h`, which fits a terminal of 80 by 24. clap's own layout needs several lines for each flag.
+const SHORT_HELP: &str = "\
+The Muster server: stores and replicates the data, and serves it over HTTP
+
+Usage: muster-node [OPTIONS] [COMMAND]
+
+Common options:
+      --data-dir <DIR>          Where to store the data [default: ./muster-data]
+      --http <ADDR>             Address for clients [default: 0.0.0.0:8050]
+      --peer <ADDR>             Address for other nodes [default: 0.0.0.0:8051]
+  -r, --registry-address <URL>  Find the other nodes through this registry
+      --join <HOST:PORT,...>    Or find them at these addresses
+      --bootstrap-expect <N>    Wait for N nodes before creating the cluster
+      --name <NAME>             Name of this node [default: the host name]
+      --secret <FILE>           Secure the cluster; see `muster secret new`
+      --archive <URL>           Back up continuously to s3://BUCKET/PATH
+      --config <FILE>           Read options from a TOML file
+
+Offline commands: recover, rejoin, restore, check, verify, archive
+
+Without options, the node runs as a cluster of one.
+Run `muster-node --help` for all options and their environment variables.
+";
+
 /// The Muster server: keeps a copy of the data, replicates it with other nodes, and serves it over HTTP.
 ///
 /// Every flag can also be set in the environment (MUSTER_ and the flag in capitals) or in a TOML file (--config). A
@@ -41,13 +65,6 @@ pub struct Flags {
     /// current directory, which needs no special privileges.
     #[arg(long, env = "MUSTER_DATA_DIR", value_name = "DIR", default_value = "./muster-data", global = true)]
     pub data_dir: PathBuf,
-
-    /// Exit if the data directory is empty.
-    ///
-    /// A node whose volume is not mounted yet would otherwise start as a new node, and might create an empty cluster.
-    /// Off by default, because every node starts empty once. Add it after the node has joined its cluster.
-    #[arg(long, env = "MUSTER_REQUIRE_DATA")]
-    pub require_data: bool,
 
     /// Address to listen on for clients.
     ///
@@ -230,6 +247,14 @@ pub struct Flags {
     #[arg(help_heading = "Cluster")]
     pub leave_on_stop: bool,
 
+    /// Exit if the data directory is empty.
+    ///
+    /// A node whose volume is not mounted yet would otherwise start as a new node, and might create an empty cluster.
+    /// Off by default, because every node starts empty once. Add it after the node has joined its cluster.
+    #[arg(long, env = "MUSTER_REQUIRE_DATA")]
+    #[arg(help_heading = "Cluster")]
+    pub require_data: bool,
+
     /// Stay compatible with the previous release, so that an upgrade can be rolled back.
     ///
     /// A rollback then keeps all writes. `muster cluster finalize-upgrade` ends the hold and enables the new features.
@@ -337,6 +362,15 @@ pub struct Flags {
 
 /// Parses the flags of this process. Exits with status 2 if they are invalid.
 pub fn parse() -> Flags {
+    // clap decides whether `-h` belongs to a subcommand, which keeps its own help.
+    if std::env::args_os().any(|arg| arg == "-h")
+        && let Err(help) = Flags::command()
+            .override_help(SHORT_HELP)
+            .try_get_matches_from(std::env::args_os().map(expand_registry_alias))
+        && help.kind() == ErrorKind::DisplayHelp
+    {
+        help.exit();
+    }
     try_parse(std::env::args_os()).unwrap_or_else(|error| error.exit())
 }
 
@@ -547,6 +581,20 @@ mod tests {
             &["--replace-after", "1s"],
         ] {
             run(args).unwrap_or_else(|error| panic!("{args:?}: {error}"));
+        }
+    }
+
+    #[test]
+    fn the_short_help_fits_one_screen_and_agrees_with_the_flags() {
+        assert!(SHORT_HELP.lines().count() < 24 && SHORT_HELP.lines().all(|line| line.len() <= 80));
+        let command = Flags::command();
+        assert!(SHORT_HELP.contains(&Vec::from_iter(command.get_subcommands().map(|it| it.get_name())).join(", ")));
+        for line in SHORT_HELP.lines().filter(|line| line.starts_with(' ')) {
+            let name = line.split(' ').find_map(|word| word.strip_prefix("--"));
+            let flag = command.get_arguments().find(|flag| flag.get_long() == name).expect(line);
+            for default in flag.get_default_values() {
+                assert!(name == Some("name") || line.contains(default.to_str().unwrap()), "{line}");
+            }
         }
     }
 
