@@ -94,8 +94,7 @@ impl From<Error> for Failure {
         let status = exit_status_for(&error);
         let hint = match status {
             Status::OutcomeUnknown => {
-                "\nThe change may have taken effect. Check with `muster get`, `muster ring get` or `muster status` \
-                 before you repeat it."
+                "\nThe change may have taken effect. Read the key, or check `muster status`, before you repeat it."
             }
             Status::Unavailable if matches!(error, Error::NoResponse { .. }) => {
                 "\nNothing was changed. Specify a running node with --endpoint, or a registry with --registry-address."

@@ -81,8 +81,12 @@ pub struct RingSibling {
 impl std::fmt::Display for Summary {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let Self { revision, keys, leases, users, .. } = self;
-        let ring = self.ring_keys.map_or("LEFT OUT".to_owned(), |keys| keys.to_string());
-        write!(f, "revision {revision}; keys of /kv: {keys}, of the ring: {ring}; leases: {leases}; users: {users}")?;
+        let ring = match self.ring_keys {
+            Some(0) => String::new(),
+            Some(keys) => format!(", of the ring: {keys}"),
+            None => ", of the ring: LEFT OUT".to_owned(),
+        };
+        write!(f, "revision {revision}; keys of /kv: {keys}{ring}; leases: {leases}; users: {users}")?;
         if self.stale {
             f.write_str("; POSSIBLY STALE: it was made without a quorum")?;
         }

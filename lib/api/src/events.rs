@@ -54,17 +54,25 @@ pub struct Restoration {
     pub ring_time_ms: Option<u64>,
 }
 
-/// Says when the cluster was restored, and up to which moment each keyspace was.
-impl fmt::Display for Restoration {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+impl Restoration {
+    /// Says when the cluster was restored, and up to which moment each keyspace was. Unless the cluster `has_ring` now,
+    /// the text mentions the ring only if the old cluster may have had ring data that the restore lacks.
+    pub fn describe(&self, has_ring: bool) -> String {
         let time = |ms: u64| Time::At(ms / 1_000);
         let how = if self.is_recovery { "recovered from one disk" } else { "restored" };
         let kv = self.kv_time_ms.map_or("an unknown time".to_owned(), |ms| time(ms).to_string());
-        write!(f, "the cluster was {how} at {}, with /kv as of {kv}, and ", time(self.time_ms))?;
-        match (self.ring_time_ms, self.is_recovery) {
-            (Some(ms), false) => write!(f, "the ring as of {}", time(ms)),
-            (None, false) => f.write_str("without the ring"),
-            (_, true) => f.write_str("the ring keys that the surviving disks had then"),
-        }
+        let ring = match (self.ring_time_ms, self.is_recovery) {
+            _ if !has_ring && self.ring_time_ms == self.kv_time_ms => String::new(),
+            (Some(ms), false) => format!(", and the ring as of {}", time(ms)),
+            (None, false) => ", and without the ring".to_owned(),
+            (_, true) => ", and the ring keys that the surviving disks had then".to_owned(),
+        };
+        format!("the cluster was {how} at {}, with /kv as of {kv}{ring}", time(self.time_ms))
+    }
+}
+
+impl fmt::Display for Restoration {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.describe(true))
     }
 }

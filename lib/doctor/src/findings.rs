@@ -403,7 +403,7 @@ impl<'a> Report<'a> {
             2 => (Level::Warning, "Surviving a zone failure requires three zones. Start nodes in another zone."),
             _ => (
                 Level::Warning,
-                "Voters and slots are spread across zones automatically. Restart or replace the nodes that are down.",
+                "The cluster spreads across zones automatically. Restart or replace the nodes that are down.",
             ),
         };
         if !needed.is_empty() {

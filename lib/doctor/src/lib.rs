@@ -38,3 +38,11 @@ pub struct Evidence {
     /// them as alive for a few more seconds.
     pub unresponsive_peers: BTreeSet<Uuid>,
 }
+
+impl Evidence {
+    /// Returns whether the cluster has used the ring. Otherwise, findings do not mention it.
+    fn has_ring(&self) -> bool {
+        let has_files = |node: &NodeView| node.status.as_ref().is_ok_and(|status| status.disk.ring_bytes > 0);
+        self.nodes.iter().any(|node| node.ring.is_some() || has_files(node))
+    }
+}

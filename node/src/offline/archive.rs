@@ -158,7 +158,8 @@ fn describe_branch(catalog: &Catalog, branch: &Branch, ranges: &[[RestorePoint; 
     lines.push(match manifest.snapshots.last() {
         Some(newest) => {
             let count = manifest.snapshots.len();
-            format!("snapshots   {count}; the newest has the ring as of {}", Time::At(newest.point.time))
+            let what = if newest.ring_keys > 0 { "has the ring as of" } else { "was taken at" };
+            format!("snapshots   {count}; the newest {what} {}", Time::At(newest.point.time))
         }
         None => "snapshots   none is complete".to_owned(),
     });

@@ -223,7 +223,7 @@ impl Admin {
     /// it may be gone.
     pub(crate) fn restoration_event(&self) -> Option<ClusterEvent> {
         let restoration = records::RESTORATION.get_valid(&self.view.configuration())?;
-        let (kind, message) = ("restore".to_owned(), restoration.to_string());
+        let (kind, message) = ("restore".to_owned(), restoration.describe(!self.ring.layout().slots.is_empty()));
         Some(ClusterEvent { time_ms: restoration.time_ms, kind, message, seen_by: Vec::new() })
     }
 

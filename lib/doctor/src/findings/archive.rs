@@ -15,7 +15,8 @@ const ADVICE: &str = "Writes continue, but may be only on the nodes' disks. If u
 impl Report<'_> {
     pub(super) fn check_restoration(&mut self, evidence: &Evidence) {
         if let Some(restoration) = node_statuses(evidence).find_map(|status| status.restoration) {
-            self.add_finding(Level::Note, restoration.to_string(), "Any later writes to the old cluster are missing.");
+            let what = restoration.describe(evidence.has_ring());
+            self.add_finding(Level::Note, what, "Any later writes to the old cluster are missing.");
         }
     }
 
@@ -38,7 +39,7 @@ impl Report<'_> {
                 self.add_finding(Level::Warning, format!("{node} {error}"), ADVICE);
             }
             self.check_plain_timelines(archive);
-            self.check_archive_lag(archive);
+            self.check_archive_lag(archive, evidence);
         }
     }
 
@@ -58,7 +59,7 @@ impl Report<'_> {
         self.add_finding(Level::Warning, what, advice);
     }
 
-    fn check_archive_lag(&mut self, archive: &ArchiveStatus) {
+    fn check_archive_lag(&mut self, archive: &ArchiveStatus, evidence: &Evidence) {
         // An archive with an error must not be described as complete.
         let Some(lag_ms) = archive.lag_ms.filter(|lag_ms| *lag_ms > 0 || archive.error.is_none()) else { return };
         let location = &archive.location;
@@ -67,8 +68,9 @@ impl Report<'_> {
             0 => format!("the archive {location} has all writes to /kv"),
             _ => format!("the oldest write that is not yet in the archive {location} is {lag} old"),
         };
+        let ring = if evidence.has_ring() { ", with the ring," } else { "" };
         match archive.snapshot_age_ms.map(Duration::from_millis) {
-            Some(age) => what += &format!("; its last snapshot, with the ring, is {} old", format_age(age)),
+            Some(age) => what += &format!("; its last snapshot{ring} is {} old", format_age(age)),
             None => what += "; the leader knows of no complete snapshot",
         }
         if lag_ms > archive.upload_interval_ms.unwrap_or(1_000) + MAX_EXTRA_LAG_MS {

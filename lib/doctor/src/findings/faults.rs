@@ -14,8 +14,10 @@ const SLOW_SYNC_MS: f64 = 100.0;
 /// and leaves the operator a few minutes to act.
 const LOW_SPACE_BYTES: u64 = 256 << 20;
 
-const DISK_FULL_ADVICE: &str =
-    "Delete keys or free some space. For the ring, more nodes also help. Writes then resume by themselves.";
+fn advice_for_full_disk(evidence: &Evidence) -> String {
+    let ring = if evidence.has_ring() { " For the ring, more nodes also help." } else { "" };
+    format!("Delete keys or free some space.{ring} Writes then resume by themselves.")
+}
 
 impl Report<'_> {
     pub(super) fn check_full_or_stalled_disks(&mut self, evidence: &Evidence) {
@@ -36,7 +38,7 @@ impl Report<'_> {
                 self.add_member_finding(status.id, Level::Critical, what, self.advice_for_snapshot_space(status.id));
             } else if status.disk.full {
                 let what = format!("the disk of {node} is full: it refuses writes");
-                self.add_member_finding(status.id, Level::Critical, what, DISK_FULL_ADVICE);
+                self.add_member_finding(status.id, Level::Critical, what, advice_for_full_disk(evidence));
             }
         }
     }
@@ -50,16 +52,18 @@ impl Report<'_> {
                     // Skip a member that already has a finding, such as a full or stalled disk, which also explains its
                     // lag.
                     FaultKind::DiskFull | FaultKind::Lag if self.explained.contains(&id) => continue,
-                    FaultKind::DiskFull => (Level::Critical, DISK_FULL_ADVICE.to_owned()),
+                    FaultKind::DiskFull => (Level::Critical, advice_for_full_disk(evidence)),
                     FaultKind::Corruption => self.assess_corruption(evidence, id),
                     FaultKind::Lag => {
                         let advice = "The node catches up once the cause is fixed. Don't stop other nodes until then.";
                         (Level::Warning, advice.to_owned())
                     }
                     FaultKind::Clock => {
-                        let advice = "Fix the time synchronization on that machine. Until then, the node refuses ring \
-                            writes with a TTL.";
-                        (Level::Warning, advice.to_owned())
+                        let mut advice = "Fix the time synchronization on that machine.".to_owned();
+                        if evidence.has_ring() {
+                            advice += " Until then, the node refuses ring writes with a TTL.";
+                        }
+                        (Level::Warning, advice)
                     }
                     FaultKind::Other => (Level::Warning, String::new()),
                 };

@@ -162,9 +162,11 @@ impl ArchiveSource {
         if self.plan.branch.manifest.is_suspect(&snapshot) {
             ages += ".\nThe snapshot comes from a node whose data was later proven wrong, so some values MAY BE WRONG";
         }
+        // The first use of the ring logs a layout, so the replayed state knows of it even if the snapshot does not.
+        let has_ring = snapshot.ring_keys > 0 || !self.replay.state.subscribe_layout().borrow().slots.is_empty();
         if without_ring {
             self.summary.ring_keys = None;
-        } else {
+        } else if has_ring {
             ages += &format!(
                 ".\nThe ring is only in snapshots, so it LACKS any writes after {}",
                 Time::At(snapshot.point.time)
@@ -173,7 +175,7 @@ impl ArchiveSource {
         BackupSummary {
             description: format!("{}.\n{ages}", self.summary),
             checksum: xxh3_64(format!("{timeline} {} {index} {}", snapshot.id, self.summary.revision).as_bytes()),
-            ring_time: Some(snapshot.point.time),
+            ring_time: Some(if has_ring { snapshot.point.time } else { self.summary.made }),
             is_secured: self.summary.secured,
         }
     }

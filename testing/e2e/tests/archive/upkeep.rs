@@ -37,7 +37,14 @@ impl Drop for Mount {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_snapshot_on_request_saves_the_ring() {
     let mut it = Archived::start(Plan::new(1).without_registry(), None).await;
+    for command in ["verify URL", "archive status", "doctor", "status", "status n1"] {
+        let text = it.run(command).await.out;
+        assert!(!text.is_empty() && !text.contains(" ring"), "{command}: {text}");
+    }
     it.run("ring put cart apples").await.exits(0);
+    it.put("later", "write").await;
+    it.wait_until_archived().await;
+    assert!(it.offline("verify URL").await.exits(0).out.contains("so it LACKS any writes"));
     it.run("archive snapshot").await.exits(0);
     let time = next_second().await;
     it.cluster.nodes[0].kill();

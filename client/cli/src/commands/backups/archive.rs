@@ -100,7 +100,7 @@ async fn take_snapshot(connect: &ConnectOptions, format: Format) -> Result<(), F
     Ok(match format {
         Format::Json => output::print_json(&status),
         Format::Plain | Format::Table => {
-            output::print_line(&format!("the archive {} has a new snapshot of /kv and the ring", status.location))
+            output::print_line(&format!("the archive {} has a new snapshot of all data", status.location))
         }
     }?)
 }

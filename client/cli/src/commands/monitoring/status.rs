@@ -290,6 +290,10 @@ fn print_node_details(status: &NodeStatus, members: &[Member], format: Format) -
         (None, reason) => format!("none: {}", reason.as_deref().unwrap_or("reason unknown")),
     };
     let disk = &status.disk;
+    let ring = match disk.ring_bytes {
+        0 => String::new(),
+        bytes => format!(", ring {}", output::format_size(bytes)),
+    };
     let facts = [
         ("name", status.name.clone()),
         ("id", status.id.to_string()),
@@ -313,11 +317,10 @@ fn print_node_details(status: &NodeStatus, members: &[Member], format: Format) -
         (
             "disk",
             format!(
-                "log {}, state {}, history {}, ring {}, free {}",
+                "log {}, state {}, history {}{ring}, free {}",
                 output::format_size(disk.log_bytes),
                 output::format_size(disk.state_bytes),
                 output::format_size(disk.history_bytes),
-                output::format_size(disk.ring_bytes),
                 output::format_size(disk.free_bytes)
             ),
         ),

@@ -117,7 +117,7 @@ impl User {
                 let permissions = [(Access::Read, read), (Access::ReadWrite, write)];
                 let permissions = permissions.iter().flat_map(|(access, prefixes)| allow_prefixes(*access, prefixes));
                 let user = NewUser { name, no_password, permissions: permissions.collect(), profile: save_profile };
-                return print_confirmation(&user.add(connect, client).await?, format);
+                return print_confirmation(&user.add(connect, client, format).await?, format);
             }
             UserCommand::Del { name } => (format!("deleted {name}"), Change::DeleteUser { user: name }),
             UserCommand::Passwd { name } => (
@@ -147,7 +147,7 @@ struct NewUser {
 
 impl NewUser {
     /// Adds the user with its role and profile, and returns a description of what was done.
-    async fn add(self, connect: &ConnectOptions, client: &Client) -> Result<String, Failure> {
+    async fn add(self, connect: &ConnectOptions, client: &Client, format: Format) -> Result<String, Failure> {
         let Self { name, no_password, permissions, profile } = self;
         let existing = client.users().await?;
         let has_secret = connect.open_secret_file()?.is_some();
@@ -170,8 +170,11 @@ impl NewUser {
         }
         if !permissions.is_empty() {
             client.change_users(&Change::AddRole { role: name.clone() }).await?;
+            let hides_ring = format != Format::Json && client.ring().layout().await.is_ok_and(|ring| ring.version == 0);
             for permission in permissions {
-                done += &format!("\n  may {permission}");
+                if permission.keyspace == KeyspaceKind::Kv || !hides_ring {
+                    done += &format!("\n  may {permission}");
+                }
                 client.change_users(&Change::Allow { role: name.clone(), permission }).await?;
             }
             client.change_users(&Change::GrantRole { user: name.clone(), role: name.clone() }).await?;
