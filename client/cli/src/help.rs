@@ -42,6 +42,7 @@ pub(crate) fn print_and_exit_if_requested(program: fn() -> Command) {
 /// Replaces clap's guess for an unknown command, if people know its name from earlier releases or from other stores.
 pub(crate) fn add_tips_for_unknown_command(mut error: clap::Error) -> clap::Error {
     let Some(ContextValue::String(name)) = error.get(ContextKind::InvalidSubcommand) else { return error };
+    let is_top_level = error.get(ContextKind::Usage).is_some_and(|usage| usage.to_string().contains("muster ["));
     let tips: &[&str] = match name.as_str() {
         "keys" => &[
             "to list the keys in the store, run `muster list`",
@@ -51,6 +52,18 @@ pub(crate) fn add_tips_for_unknown_command(mut error: clap::Error) -> clap::Erro
         "member" | "members" | "retire" | "leave" => {
             &["to list the nodes, run `muster status members`", "to remove a node, run `muster cluster retire NODE`"]
         }
+        "set" | "write" if is_top_level => &["to write a key, run `muster put KEY VALUE`"],
+        "version" => {
+            &["for this program's version, run `muster --version`", "for the nodes' versions, run `muster status`"]
+        }
+        "health" | "endpoint" => {
+            &["to check the cluster, run `muster doctor`", "to check one node, run `muster status ready`"]
+        }
+        "snapshot" => &[
+            "to save a backup, run `muster backup FILE`",
+            "to check it, run `muster verify FILE`",
+            "to restore it, run `muster restore FILE --data-dir DIR`",
+        ],
         _ => return error,
     };
     error.remove(ContextKind::SuggestedSubcommand);

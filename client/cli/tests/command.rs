@@ -140,6 +140,10 @@ async fn commands_of_other_stores_get_a_tip() {
         let error = String::from_utf8(run(&args).await.stderr).unwrap();
         assert!(error.contains("muster cluster retire"), "{error}");
     }
+    for (name, tip) in [("set", "put"), ("version", "--version"), ("health", "doctor"), ("snapshot", "backup")] {
+        let error = String::from_utf8(run(&[name]).await.stderr).unwrap();
+        assert!(error.contains(&format!("`muster {tip}")), "{error}");
+    }
 }
 
 #[tokio::test]

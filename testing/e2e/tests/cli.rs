@@ -47,6 +47,10 @@ async fn data() {
     let table = at(&cluster, 1, &["list", "dir/", "--linearizable"]).await.exits(0);
     assert!(table.out.starts_with("KEY"), "{}", table.out);
     assert_eq!(table.out.lines().count(), 6);
+    assert!(at(&cluster, 1, &["get", "dir/"]).await.exits(3).err.contains("muster list"));
+    assert!(at(&cluster, 1, &["list", "dir/*"]).await.exits(0).err.contains("not a wildcard"));
+    let txn = muster_reading(&["--endpoint", &endpoint, "txn"], br#"{"if":[{"key":"k","value":"true"}]}"#).await;
+    assert!(txn.exits(4).err.contains(r#"write "text":"true""#));
     at(&cluster, 2, &["del", "dir/0"]).await.exits(0);
     at(&cluster, 2, &["del", "dir/0"]).await.exits(3);
     let absent = at(&cluster, 2, &["get", "dir/0", "--linearizable"]).await.exits(3);

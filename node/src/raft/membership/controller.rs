@@ -321,10 +321,17 @@ impl MembershipController {
 fn describe_change(change: &MembershipChange, member_list: &MemberList) -> String {
     let names =
         |ids: &BTreeSet<Uuid>| ids.iter().map(|id| member_list.display_name(*id)).collect::<Vec<_>>().join(", ");
+    let names_by_role = |ids: &BTreeSet<Uuid>| {
+        let (replicas, learners): (BTreeSet<Uuid>, _) =
+            ids.iter().copied().partition(|id| member_list.is_read_replica(*id));
+        let groups = [("learners", learners), ("read replicas", replicas)];
+        let groups = groups.iter().filter(|(_, ids)| !ids.is_empty());
+        Vec::from_iter(groups.map(|(role, ids)| format!("{role}: {}", names(ids)))).join("; ")
+    };
     match change {
         MembershipChange::FinishJointConfig => "finished an interrupted change of the voters".to_owned(),
-        MembershipChange::AddLearners(new) => format!("added as learners: {}", names(new)),
-        MembershipChange::RemoveLearners(lost) => format!("removed learners: {}", names(lost)),
+        MembershipChange::AddLearners(new) => format!("added as {}", names_by_role(new)),
+        MembershipChange::RemoveLearners(lost) => format!("removed {}", names_by_role(lost)),
         MembershipChange::SetVoters(voters) => format!("the voters are now {}", names(voters)),
         MembershipChange::FinishAssembly => "the expected nodes have joined, so the cluster accepts writes".to_owned(),
         MembershipChange::TransferLeadership(to) => {

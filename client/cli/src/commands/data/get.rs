@@ -1,5 +1,7 @@
 //! `muster get`
 
+use std::time::Duration;
+
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use clap::Args;
@@ -8,11 +10,15 @@ use muster_client::api::Key;
 use muster_client::api::lease::LeaseId;
 use muster_client::api::quantity::Span;
 use serde::Serialize;
+use tokio::time::timeout;
 use uuid::Uuid;
 
 use crate::commands::data::history::ReadRevisionArgs;
 use crate::failure::{Failure, Status};
 use crate::output::{self, Format};
+
+/// How long to look for a missing key elsewhere. It is short, because a local read must not wait for a lost quorum.
+const HINT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Read a key
 ///
@@ -87,10 +93,9 @@ impl Get {
         }
         let Some(entry) = get.await? else {
             let key = output::escape_bytes(self.key.as_bytes());
-            let hint = match (revision, self.linearizable) {
-                (Some(revision), _) => format!(" at revision {revision}"),
-                (None, true) => String::new(),
-                (None, false) => " in this node's copy; use --linearizable to check with a quorum".to_owned(),
+            let hint = match revision {
+                Some(revision) => format!(" at revision {revision}"),
+                None => self.hint_for_missing_key(client).await,
             };
             return Err(Failure::new(Status::NotFound, format!("key {key} not found{hint}")));
         };
@@ -111,5 +116,29 @@ impl Get {
             Format::Table | Format::Plain => output::print_bytes(&entry.value)?,
         }
         Ok(())
+    }
+
+    /// Returns the rest of the message "key KEY not found". It is empty if the key simply does not exist.
+    async fn hint_for_missing_key(&self, client: &Client) -> String {
+        let name = output::escape_bytes(self.key.as_bytes());
+        if name.ends_with(['/', '*']) {
+            let prefix = output::shell_quote(name.trim_end_matches('*'));
+            return format!("; to read all keys with a prefix, run `muster list {prefix}`");
+        }
+        let is_absent =
+            async { self.linearizable || matches!(client.get(self.key.clone()).linearizable().await, Ok(None)) };
+        let is_in_ring = async {
+            // A read would create the ring, so check first that it exists.
+            let ring = client.ring();
+            ring.layout().await.is_ok_and(|layout| layout.version > 0)
+                && ring.get(&name).await.is_ok_and(|entry| entry.value.is_some())
+        };
+        match tokio::join!(timeout(HINT_TIMEOUT, is_absent), timeout(HINT_TIMEOUT, is_in_ring)) {
+            (_, Ok(true)) => {
+                format!(" in /kv, but the ring has it; run `muster ring get {}`", output::shell_quote(&name))
+            }
+            (Ok(true), _) => String::new(),
+            _ => " in this node's copy; use --linearizable to check with a quorum".to_owned(),
+        }
     }
 }

@@ -51,6 +51,7 @@ pub(crate) struct List {
 
 impl List {
     pub(crate) async fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
+        let mut is_unmatched_pattern = self.prefix_flag.as_ref().unwrap_or(&self.prefix).as_bytes().contains(&b'*');
         let mut left = self.limit.map_or(usize::MAX, NonZeroUsize::get);
         let mut list = client.list(self.prefix_flag.unwrap_or(self.prefix)).page_size(left.clamp(1, MAX_PAGE));
         let revision = self.as_of.resolve_revision(client).await?;
@@ -75,6 +76,10 @@ impl List {
             left -= page.len();
             print_page(&page, self.keys, format, first)?;
             first = false;
+            is_unmatched_pattern &= page.is_empty();
+        }
+        if is_unmatched_pattern {
+            output::print_to_stderr("No keys found. `*` is not a wildcard: pass only the prefix before it.");
         }
         Ok(())
     }

@@ -357,10 +357,13 @@ fn print_node_details(status: &NodeStatus, members: &[Member], format: Format) -
         [output::escape_bytes(replica.name.as_bytes()).into(), kind.into(), state, matched.into(), lag.into()]
     };
     let voters = status.voters.iter().map(|one| replica("voter", one));
-    let rows: Vec<_> = voters.chain(status.learners.iter().map(|one| replica("learner", one))).collect();
+    let is_read_replica = |one: &Replica| members.iter().any(|member| member.id == one.id && member.replica);
+    let learners =
+        status.learners.iter().map(|one| replica(if is_read_replica(one) { "replica" } else { "learner" }, one));
+    let rows: Vec<_> = voters.chain(learners).collect();
     if !rows.is_empty() {
         output::print_line("")?;
-        output::print_table(["REPLICA", "KIND", "STATE", "HOLDS", "BEHIND"], &rows, true)?;
+        output::print_table(["NODE", "KIND", "STATE", "HOLDS", "BEHIND"], &rows, true)?;
     }
     let link = |link: &Link| -> [Cell; 4] {
         let state =
