@@ -14,9 +14,9 @@ pub enum ArchiveCommand {
     /// This finds missing objects, and exits with 1 if the newest writes cannot be restored. `muster verify` also finds
     /// corrupt objects.
     Status {
-        /// The archive: s3://BUCKET/PATH or a directory
+        /// The archive: s3://BUCKET/PATH or a directory. Without it, `muster` asks the running cluster for a summary
         #[arg(env = "MUSTER_ARCHIVE")]
-        url: String,
+        url: Option<String>,
         /// When the archive counts as dead.
         #[command(flatten)]
         age: AgeFlags,
@@ -100,10 +100,12 @@ pub enum RevisionOrTime {
 }
 
 impl ArchiveCommand {
-    /// Returns the archive that the command reads.
+    /// Returns the archive that the command reads, or an empty string if none was given.
     pub fn url(&self) -> &str {
-        let (Self::Status { url, .. } | Self::Log(LogFlags { url, .. }) | Self::Drop { url, .. }) = self;
-        url
+        match self {
+            Self::Status { url, .. } => url.as_deref().unwrap_or_default(),
+            Self::Log(LogFlags { url, .. }) | Self::Drop { url, .. } => url,
+        }
     }
 
     /// Returns the arguments that parse to this command.

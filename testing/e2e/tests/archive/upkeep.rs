@@ -46,6 +46,8 @@ async fn a_snapshot_on_request_saves_the_ring() {
     it.wait_until_archived().await;
     assert!(it.offline("verify URL").await.exits(0).out.contains("so it LACKS any writes"));
     it.run("archive snapshot").await.exits(0);
+    let summary = muster_e2e::cli::muster(&["-e", &it.cluster.endpoint(0), "archive", "status"]).await;
+    assert!(summary.exits(0).out.contains(&it.url));
     let time = next_second().await;
     it.cluster.nodes[0].kill();
     assert!(it.offline("verify URL").await.exits(0).out.contains("of the ring: 1"));

@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use muster_client::Client;
 use muster_client::api::archive::ArchiveStatus;
-use muster_common::archive::ArchiveCommand;
+use muster_common::archive::{AgeFlags, ArchiveCommand};
 use tokio::time::{sleep, timeout};
 
 use crate::connect::ConnectOptions;
@@ -24,6 +24,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// docs/operations/backup.md.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
+  muster archive status
   muster archive status s3://backups/muster --max-age 5m
   muster archive log s3://backups/muster --prefix config/ --since 2h
   muster archive snapshot")]
@@ -52,6 +53,9 @@ enum Command {
 impl Archive {
     pub(crate) async fn run(self, connect: &ConnectOptions, format: Format) -> Result<(), Failure> {
         match self.command {
+            Command::Offline(ArchiveCommand::Status { url: None, age }) => {
+                print_leaders_summary(connect, age, format).await
+            }
             Command::Offline(command) => {
                 let json = (format == Format::Json).then_some("--json");
                 let mut node = offline::node_command(connect)?;
@@ -69,6 +73,41 @@ impl Archive {
                 Ok(())
             }
         }
+    }
+}
+
+/// Prints what the leader knows about its archive, which needs no access to the store.
+async fn print_leaders_summary(connect: &ConnectOptions, age: AgeFlags, format: Format) -> Result<(), Failure> {
+    let failed = |why: &str| Failure::new(Status::Failed, output::escape_control_chars(&format!("the leader {why}")));
+    let client = connect.build_client()?;
+    // Without a node or a leader, exit with the same status as other commands.
+    client
+        .leader()
+        .await
+        .map_err(|error| Failure::from(error).with_context("without a URL, this needs a running cluster"))?;
+    let status = leaders_archive_status(&client).await;
+    let status = status.map_err(|why| failed(&format!("{why}; to read an archive directly, pass its URL")))?;
+    let lag = status.lag_ms.map(Duration::from_millis);
+    if format == Format::Json {
+        output::print_json(&status)?;
+    } else if !status.location.is_empty() {
+        let location = output::escape_control_chars(&status.location);
+        let format_age = |age: Option<Duration>| age.map_or("-".to_owned(), output::format_age);
+        output::print_line(&format!("archive       {location}"))?;
+        output::print_line(&format!("behind by     {}", format_age(lag)))?;
+        output::print_line(&format!(
+            "snapshot age  {}",
+            format_age(status.snapshot_age_ms.map(Duration::from_millis))
+        ))?;
+        let url = output::shell_quote(&location);
+        output::print_to_stderr(&format!("To list what can be restored, run `muster archive status {url}`."));
+    }
+    let is_too_old = age.max_age.is_some_and(|limit| lag.is_none_or(|lag| lag > limit.0));
+    match &status.error {
+        Some(error) => Err(failed(error)),
+        None if status.snapshot_age_ms.is_none() => Err(failed("knows of no complete snapshot")),
+        None if is_too_old => Err(failed("has not archived all writes that are older than --max-age")),
+        None => Ok(()),
     }
 }
 
