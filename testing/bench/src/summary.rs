@@ -37,7 +37,7 @@ pub(crate) fn draw(page: &str) -> String {
     let x = |ratio: f64| LEFT + (ratio.log2() - least) / (most - least) * WIDTH;
     let (parity, bottom) = (x(1.0), TOP + ROW_HEIGHT * bars.len());
     let mut svg = format!(
-        r##"<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 720 {0}" width="720" height="{0}" font-family="sans-serif" font-size="12">
+        r##"<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 830 {0}" width="830" height="{0}" font-family="sans-serif" font-size="12">
 <rect width="100%" height="100%" fill="white"/>
 <text x="8" y="20" font-size="15">Muster relative to etcd</text>
 <text x="8" y="38" fill="#555">Above 1, Muster is better. The scale is logarithmic.</text>
@@ -45,12 +45,12 @@ pub(crate) fn draw(page: &str) -> String {
 "##,
         bottom + 8
     );
-    for (index, (label, (ratio, baseline))) in bars.iter().enumerate() {
+    for (index, (label, (ratio, builds))) in bars.iter().enumerate() {
         let color = if *ratio < 1.0 { "#d55e00" } else { "#0072b2" };
         let _ = writeln!(
             svg,
             r##"<g transform="translate(0 {})"><text x="8" y="16">{label}</text><text x="280" y="16" text-anchor="end">{ratio:.2}</text>
-<path d="M{parity:.1} 12H{:.1}" stroke="{color}" stroke-width="16"/><text x="640" y="16" fill="#555">{baseline}</text></g>"##,
+<path d="M{parity:.1} 12H{:.1}" stroke="{color}" stroke-width="16"/><text x="640" y="16" fill="#555">{builds}</text></g>"##,
             TOP + ROW_HEIGHT * index,
             x(*ratio)
         );
@@ -58,15 +58,17 @@ pub(crate) fn draw(page: &str) -> String {
     svg + "</svg>\n"
 }
 
-/// Returns the first ratio in a row of a benchmark's table, and the version of etcd that it refers to.
-fn find_ratio<'a>(page: &'a str, benchmark: &str, title: &str) -> Option<(f64, &'a str)> {
+/// Returns the first ratio in a row of a benchmark's table, and the two builds that it compares.
+fn find_ratio(page: &str, benchmark: &str, title: &str) -> Option<(f64, String)> {
     let (section, _) = page.split_once(&format!("<!-- {benchmark} -->"))?.1.split_once("<!-- end of")?;
     let mut rows = section.lines().filter_map(|line| line.strip_prefix("| ")?.strip_suffix(" |"));
-    let baseline = rows.next()?.rsplit(" | ").next().filter(|name| name.starts_with("etcd"))?;
+    let heading = rows.next()?;
+    let build = heading.split(" | ").nth(1)?.split(',').next()?.trim_start_matches("Muster ");
+    let baseline = heading.rsplit(" | ").next().filter(|name| name.starts_with("etcd"))?;
     let cell = rows.find_map(|row| row.strip_prefix(title)?.strip_prefix(" | "))?.split(" | ").nth(1)?;
     let ratio: f64 = cell.trim_matches('*').split(' ').next()?.parse().ok()?;
     // A tiny ratio is printed as 0.00, which has no logarithm.
-    Some((ratio.max(0.004), baseline))
+    Some((ratio.max(0.004), format!("{build} against {baseline}")))
 }
 
 #[cfg(test)]
