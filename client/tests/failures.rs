@@ -65,6 +65,10 @@ async fn without_a_connection_a_write_is_not_applied() {
     let client = builder().timeout(Duration::from_millis(300)).endpoint(address.to_string()).build().unwrap();
     let failed = client.put("k", "v").await.unwrap_err();
     assert_eq!(failed.outcome(), Outcome::NotApplied, "{failed}");
+    // With TLS too, a new client takes this for a wrong address, and not for a slow handshake.
+    let secure = builder().connect_timeout(Duration::from_millis(200)).endpoint(format!("https://{address}"));
+    let failed = secure.build().unwrap().put("k", "v").await.unwrap_err().to_string();
+    assert!(failed.contains("timed out connecting") && !failed.contains("TLS"), "{failed}");
     // After the connection, the node may have received the write.
     let hung = StandIn::start(|_| Action::Hang).await;
     let client = builder().timeout(Duration::from_millis(300)).endpoint(hung.address.as_str()).build().unwrap();

@@ -114,7 +114,7 @@ impl Builder {
     /// Sets how long the client waits for a node to start responding before it tries another node. The default is 2 s,
     /// six times the default election timeout. The time counts from the last progress of the upload, and each MiB of
     /// the request body adds a second. While no node responds, later attempts get up to five times as long. The
-    /// first attempt of a hedged read stays open until the timeout of the call.
+    /// first attempt of a hedged request stays open until the timeout of the call.
     pub fn attempt_timeout(mut self, timeout: Duration) -> Self {
         self.settings.attempt_timeout = timeout.min(FOREVER);
         self
@@ -128,8 +128,8 @@ impl Builder {
     }
 
     /// Sets how long the client waits for a node before it sends the same request to a second node and takes the first
-    /// response (a *hedged request*). The default is 300 ms, the default election timeout. Each MiB of the request body
-    /// adds a second, and a request is not hedged while its upload or download makes progress.
+    /// response (a *hedged request*). The default is 300 ms, the default election timeout. A request is not hedged while
+    /// its upload or download makes progress. If the node responds to a probe, each MiB of the request adds a second.
     ///
     /// Both reads and writes are hedged, since the cluster deduplicates writes. A request is in flight at no more than
     /// three nodes, and on average at most one request in ten is hedged. A client with only one address, which may be a

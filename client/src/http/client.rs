@@ -21,9 +21,7 @@ use super::routing::retry::{self, RetryDecision};
 use super::routing::routes::{Destination, Endpoint, Routes};
 use super::routing::seen::SeenRevision;
 use super::routing::session::WriteSession;
-use super::transport::{
-    Activity, AttemptTimeouts, Request, Response, ServerKind, Transport, time_reserved_for_response,
-};
+use super::transport::{AttemptTimeouts, Request, Response, ServerKind, Transport, time_reserved_for_response};
 use crate::api::{ErrorCode, FailureKind, Outcome, header};
 
 /// Stands in for "no timeout". A year is longer than any caller waits, and cannot overflow an `Instant`.
@@ -221,15 +219,13 @@ impl Client {
             // Send the request. A retried ring write must say how long ago it was first sent, so that the key's owners
             // can deduplicate it.
             let since = *attempts.dedup_window_start.get_or_insert_with(ClockReading::now);
-            let hedge_delay = self.shared.settings.hedge_after.saturating_add(request.extra_time_for_upload());
+            let Settings { hedge_after, attempt_timeout, .. } = self.shared.settings;
             let outgoing = Request {
                 cluster,
                 first_sent: (request.sends_age_on_retry && attempts.is_outcome_unknown).then_some(since),
                 timeout_factor: attempts.timeout_factor(&node),
-                outlasts_hedges: !request.is_write
-                    && request.may_be_hedged()
-                    && hedge_delay < self.shared.settings.attempt_timeout,
-                activity: Arc::new(Activity::new(hedge_delay)),
+                is_open_ended: request.may_be_hedged() && hedge_after < attempt_timeout,
+                activity: Arc::default(),
                 ..request.clone()
             };
             let (node, failed) = match self.send_hedged(node, &outgoing, destination, deadline, &mut attempts).await {
@@ -324,7 +320,8 @@ impl Client {
         let head_timeout = if request.ignores_attempt_timeout {
             left
         } else {
-            self.shared.settings.attempt_timeout + request.extra_time_for_upload()
+            // Each whole MiB gets a second to be replicated.
+            self.shared.settings.attempt_timeout + Duration::from_secs(request.body.len() as u64 >> 20)
         };
         let limits = AttemptTimeouts { first_byte: left.min(head_timeout), last_byte: left };
         match self.shared.transport.send(node, request, limits).await {

@@ -8,26 +8,27 @@
 //! ([`HedgeBudget`]) allows one hedge for every ten unhedged responses. A busy cluster thus gets at most 10 % more
 //! requests.
 //!
-//! The first attempt of a read stays open until the deadline, so that a slow response is not lost. After the attempt
-//! timeout, its hedges take the place of retries, and need no tokens.
+//! The first attempt stays open until the deadline, so that a slow response is not lost. After the attempt timeout, the
+//! call retries next to it, which needs no tokens.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use futures_util::StreamExt;
+use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep_until};
 
 use super::retry::RetryDecision;
 use super::routes::{Destination, Endpoint};
-use crate::http::client::{AttemptError, Client, RetryState};
+use crate::http::client::{AttemptError, Client, RetryState, Settings};
 use crate::http::transport::{Request, Response};
 
 /// The maximum number of concurrent attempts of one request. Three attempts are enough to reach a live node when two of
 /// five nodes are down.
 const MAX_IN_FLIGHT: usize = 3;
-/// Prevents a busy loop if the hedge delay is zero.
-const MIN_RECHECK_DELAY: Duration = Duration::from_millis(10);
+/// How often a call that could not hedge checks again.
+const RECHECK_DELAY: Duration = Duration::from_millis(100);
 /// How many tokens one hedged request takes from the budget. Each response that needed no hedging adds one token.
 const HEDGE_COST: u32 = 10;
 /// The initial and maximum number of tokens. It allows a burst of ten hedged requests, because losing the leader can
@@ -73,18 +74,23 @@ impl Client {
     ) -> Result<Response, (Endpoint, AttemptError)> {
         let ask = |node: Endpoint, hedge: Option<Request>| async move {
             let response = self.send_attempt(&node, hedge.as_ref().unwrap_or(request), destination, deadline).await;
-            (node, response)
+            (node, hedge.is_none(), response)
         };
+        let Settings { hedge_after, attempt_timeout, dedup_window, .. } = self.shared.settings;
+        // A node that responds to probes gets another second for each MiB.
+        let hedge_delay = hedge_after.saturating_add(Duration::from_secs(request.body.len() as u64) / (1 << 20));
         let started = Instant::now();
-        let hedge_delay = request.activity.hedge_delay;
         let mut asked = vec![node.clone()];
         let mut running = FuturesUnordered::from_iter([ask(node, None)]);
+        let mut has_open_ended = request.is_open_ended;
         let mut hedge_at = if request.may_be_hedged() { started.checked_add(hedge_delay) } else { None };
+        let mut stall = self.watch_upload(request);
         loop {
             tokio::select! {
                 biased;
                 // An attempt has finished. The first success wins, and returning drops the other attempts.
-                Some((node, response)) = running.next() => {
+                Some((node, is_first, response)) = running.next() => {
+                    has_open_ended &= !is_first;
                     let failed = match response {
                         Ok(response) => {
                             match &asked[..] {
@@ -99,7 +105,9 @@ impl Client {
                     if running.is_empty() {
                         return Err((node, failed));
                     }
-                    if attempts.decide_retry(request, &failed.error, request.is_write) == RetryDecision::GiveUp {
+                    let decision = attempts.decide_retry(request, &failed.error, request.is_write);
+                    let is_replaced = request.cluster.is_some() && request.cluster != self.cluster_id();
+                    if decision == RetryDecision::GiveUp || is_replaced {
                         // The outcome of a write is unknown, because it is still in flight at another node, which may
                         // apply it.
                         attempts.is_outcome_unknown |= request.is_write;
@@ -108,30 +116,37 @@ impl Client {
                     // Keep waiting for the other attempts, and schedule a replacement for the failed attempt.
                     let pause = self.handle_failed_attempt(&node, request, destination, &failed, attempts);
                     attempts.record_failure(&node, request, failed);
-                    if let Some(at) = asked.iter().position(|asked| *asked == node) {
+                    if let Some(at) = asked.iter().rposition(|asked| *asked == node) {
                         asked.remove(at);
                     }
                     hedge_at = pause.map(|pause| Instant::now() + pause);
                 }
+                // A large request has gone to a silent node, so the hedge need not wait for the upload.
+                () = &mut stall => {
+                    hedge_at = hedge_at.and(started.checked_add(hedge_after));
+                    stall = self.watch_upload(request);
+                }
                 // The hedge delay has passed, so ask another node if the budget allows.
                 () = sleep_until(hedge_at.unwrap_or(deadline)), if hedge_at.is_some() => {
                     // Another copy of a body that is moving would only take its bandwidth.
-                    hedge_at = request.activity.busy_until();
+                    let moves_until = request.activity.moves_until();
+                    hedge_at = moves_until.map(|until| until + hedge_delay).filter(|at| *at > Instant::now());
                     if hedge_at.is_some() {
                         continue;
                     }
-                    let another = self.pick_hedge_endpoint(destination, &asked);
-                    let is_overdue =
-                        request.outlasts_hedges && started.elapsed() >= self.shared.settings.attempt_timeout;
-                    if is_overdue {
-                        self.rediscover_in_background();
-                    }
+                    let overdue_at = moves_until.unwrap_or(started) + attempt_timeout;
+                    let is_overdue = has_open_ended && running.len() == 1 && Instant::now() >= overdue_at;
+                    let another = if is_overdue {
+                        self.pick_retry_endpoint(destination, &asked)
+                    } else {
+                        self.pick_hedge_endpoint(destination, &asked)
+                    };
                     let is_resolving = asked.iter().any(|it| self.shared.transport.count_addresses(it) == 0);
-                    if request.outlasts_hedges || (another.is_none() && is_resolving) {
+                    if has_open_ended || (another.is_none() && is_resolving) {
                         // Another node may yet become available.
-                        hedge_at = Some(Instant::now() + hedge_delay.max(MIN_RECHECK_DELAY));
+                        hedge_at = Some(Instant::now() + RECHECK_DELAY);
                     }
-                    let is_in_time = attempts.may_send(request, self.shared.settings.dedup_window)
+                    let is_in_time = attempts.may_send(request, dedup_window)
                         && Instant::now() < attempts.latest_attempt_start.unwrap_or(deadline);
                     if let Some(another) = another
                         && is_in_time
@@ -140,13 +155,34 @@ impl Client {
                         log::debug!("no response from {} in {hedge_delay:?}, also trying {another}", asked.join(", "));
                         asked.push(another.clone());
                         let timeout_factor = attempts.timeout_factor(&another);
-                        let hedge = Request { timeout_factor, outlasts_hedges: false, ..request.clone() };
+                        let hedge = Request { timeout_factor, is_open_ended: false, ..request.clone() };
                         running.push(ask(another, Some(hedge)));
                         hedge_at = (running.len() < MAX_IN_FLIGHT).then(|| Instant::now() + hedge_delay);
                     }
                 }
             }
         }
+    }
+
+    /// Returns a future that completes when a large upload has stalled.
+    fn watch_upload<'a>(&'a self, request: &'a Request) -> BoxFuture<'a, ()> {
+        if !request.is_large() {
+            return Box::pin(std::future::pending());
+        }
+        let delay = self.shared.settings.hedge_after.min(self.shared.settings.attempt_timeout).max(RECHECK_DELAY);
+        let endpoints = self.lock_routes().endpoints();
+        Box::pin(async move { self.shared.transport.detect_stall(&request.activity, &endpoints, delay).await })
+    }
+
+    /// Treats the only attempt as if it had timed out. As a last resort, its node is asked again on a new connection.
+    fn pick_retry_endpoint(&self, destination: Destination, asked: &[Endpoint]) -> Option<Endpoint> {
+        self.rediscover_in_background();
+        let mut routes = self.lock_routes();
+        let now = Instant::now();
+        if routes.is_usable(&asked[0], now) {
+            routes.record_failure(&asked[0], now, rand::random());
+        }
+        routes.pick_hedge_endpoint(destination, now, asked).or_else(|| routes.pick_endpoint(destination, now))
     }
 
     fn pick_hedge_endpoint(&self, destination: Destination, asked: &[Endpoint]) -> Option<Endpoint> {

@@ -25,7 +25,6 @@ pub(crate) struct SendError {
 pub(super) enum Step {
     Lookup,
     Connect,
-    /// Replaces `Connect` with TLS, because reqwest has one time limit for both handshakes.
     Handshake,
     Send,
     Wait,

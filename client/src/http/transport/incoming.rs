@@ -1,15 +1,12 @@
 //! The body of a response.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use tokio::time::Instant;
 
-use super::activity::Activity;
+use super::activity::Exchange;
 use super::failure::{SendError, Step};
-use super::outgoing::PIECE;
-use super::pool::Pool;
 use crate::api::FailureKind;
 
 /// The maximum size of a response body: four times the largest value that a node can be configured to accept.
@@ -19,26 +16,26 @@ const MAX_RESPONSE: usize = 64 << 20;
 #[derive(Debug)]
 pub(crate) struct ResponseBody {
     body: reqwest::Response,
-    address: SocketAddr,
-    pool: Arc<Pool>,
+    exchange: Arc<Exchange>,
 }
 
 impl ResponseBody {
-    pub(super) fn new(body: reqwest::Response, address: SocketAddr, pool: Arc<Pool>) -> Self {
-        Self { body, address, pool }
+    pub(super) fn new(body: reqwest::Response, exchange: Arc<Exchange>) -> Self {
+        Self { body, exchange }
     }
 
     /// Returns the next part of the body, or `None` at its end. Cancel-safe.
     pub(crate) async fn chunk(&mut self) -> Result<Option<Bytes>, SendError> {
+        self.exchange.progress().moves_until = Some(Instant::now());
         self.body.chunk().await.map_err(|error| Step::Read.failed(&error))
     }
 
     /// Makes later requests prefer the other addresses of this endpoint.
     pub(crate) fn avoid_address(&self) {
-        self.pool.resolver.avoid(self.address);
+        self.exchange.pool.resolver.avoid(self.exchange.address);
     }
 
-    pub(super) async fn read_to_end(mut self, activity: &Activity) -> Result<Bytes, SendError> {
+    pub(super) async fn read_to_end(mut self) -> Result<Bytes, SendError> {
         let Some(mut whole) = self.chunk().await? else { return Ok(Bytes::new()) };
         while let Some(chunk) = self.chunk().await? {
             if whole.len() + chunk.len() > MAX_RESPONSE {
@@ -49,9 +46,6 @@ impl ResponseBody {
             let mut joined = BytesMut::from(whole);
             joined.extend_from_slice(&chunk);
             whole = joined.freeze();
-            if whole.len() > PIECE {
-                activity.record_progress(Instant::now());
-            }
         }
         Ok(whole)
     }

@@ -5,6 +5,7 @@ mod failure;
 mod incoming;
 mod outgoing;
 mod pool;
+mod probe;
 mod resolver;
 pub(crate) mod target;
 #[cfg(test)]
@@ -25,12 +26,14 @@ use tokio::time::{Instant, timeout_at};
 use uuid::Uuid;
 
 pub(crate) use self::activity::Activity;
+use self::activity::Exchange;
 use self::failure::{SendError, Step};
 pub(crate) use self::incoming::ResponseBody;
 use self::pool::{NEXT_ADDRESS_DELAY, Pool};
 use self::resolver::{Lookup, system_lookup};
 use self::target::append_query_param;
 use crate::api::{ErrorBody, ErrorCode, FailureKind, Outcome, header};
+use crate::http::builder::DEDUP_WINDOW;
 use crate::http::clock::ClockReading;
 use crate::http::credentials::{Credentials, Login};
 use crate::http::error::Error;
@@ -88,8 +91,8 @@ pub(crate) struct Request {
     pub(crate) first_sent: Option<ClockReading>,
     /// Multiplies the limit of each step, because earlier attempts have timed out.
     pub(crate) timeout_factor: u32,
-    /// Whether the response may begin as late as the deadline, because hedges take care of failover.
-    pub(crate) outlasts_hedges: bool,
+    /// Whether the response may begin as late as the deadline, because retries run next to this attempt.
+    pub(crate) is_open_ended: bool,
     pub(crate) activity: Arc<Activity>,
 }
 
@@ -111,7 +114,7 @@ impl Request {
             cluster: None,
             first_sent: None,
             timeout_factor: 1,
-            outlasts_hedges: false,
+            is_open_ended: false,
             activity: Arc::default(),
         }
     }
@@ -120,9 +123,9 @@ impl Request {
         self.is_idempotent && !self.ignores_attempt_timeout && !self.sends_age_on_retry
     }
 
-    /// Returns the extra time for the body to leave the buffers on its way and to be replicated: one second per MiB.
-    pub(crate) fn extra_time_for_upload(&self) -> Duration {
-        Duration::from_secs(self.body.len() as u64) / (1 << 20)
+    /// Returns whether the upload may take so long that its progress matters.
+    pub(crate) fn is_large(&self) -> bool {
+        self.body.len() > outgoing::PIECE
     }
 
     /// Creates a non-idempotent write request with a JSON body.
@@ -153,9 +156,9 @@ pub(crate) struct AttemptTimeouts {
 #[derive(Debug, Clone, Copy)]
 struct StepLimits {
     lookup: Duration,
-    /// For connecting without TLS.
+    /// For the TCP handshake.
     connect: Duration,
-    /// For connecting with TLS.
+    /// For the TCP and TLS handshakes together.
     handshake: Duration,
     /// How long sent data may stay unacknowledged.
     delivery: Duration,
@@ -277,8 +280,9 @@ impl Transport {
         timeouts: AttemptTimeouts,
     ) -> Result<Response, SendError> {
         let mut limits = self.step_limits(timeouts, request.timeout_factor);
-        if request.outlasts_hedges {
-            limits.response = timeouts.last_byte;
+        if request.is_open_ended {
+            // A write ends when it can no longer be retried.
+            limits.response = if request.is_write { DEDUP_WINDOW } else { timeouts.last_byte };
         }
         let pool = self.pool(endpoint);
         let (address, response) = self.send_to_best(&pool, request, limits).await?;
@@ -393,9 +397,9 @@ impl Transport {
         if request.activity.is_awaiting(address) {
             pool.close_idle(address);
         }
-        request.activity.set_awaiting(address, true);
-        let result = Box::pin(self.send_and_receive(pool, address, request, limits)).await;
-        request.activity.set_awaiting(address, false);
+        let exchange = request.activity.begin(pool.clone(), address);
+        let result = Box::pin(self.send_and_receive(&exchange, request, limits)).await;
+        request.activity.end(&exchange);
         match &result {
             Ok(response) if response.shows_working_server() => pool.resolver.prefer(address),
             Ok(_) | Err(_) => pool.resolver.avoid(address),
@@ -408,20 +412,20 @@ impl Transport {
 
     async fn send_and_receive(
         &self,
-        pool: &Arc<Pool>,
-        address: SocketAddr,
+        exchange: &Arc<Exchange>,
         request: &Request,
         limits: StepLimits,
     ) -> Result<Response, SendError> {
-        let http = pool.client(address, limits).map_err(|error| Step::Connect.failed(&error))?;
+        let pool = &exchange.pool;
+        let http = pool.client(exchange.address, limits).map_err(|error| Step::Connect.failed(&error))?;
         let call = self.encode(&http, &pool.endpoint, request, limits);
-        let mut raw = outgoing::send(call, request, pool.connect_step, limits).await?;
+        let mut raw = outgoing::send(call, request, exchange, limits).await?;
         let (status, headers) = (raw.status(), std::mem::take(raw.headers_mut()));
-        let body = ResponseBody::new(raw, address, pool.clone());
+        let body = ResponseBody::new(raw, exchange.clone());
         let (body, body_stream) = if request.streams_response && status.is_success() {
             (Bytes::new(), Some(Box::new(body)))
         } else {
-            let read = timeout_at(limits.deadline, body.read_to_end(&request.activity)).await;
+            let read = timeout_at(limits.deadline, body.read_to_end()).await;
             (read.map_err(|_| Step::Read.timed_out())??, None)
         };
         Ok(Response { endpoint: pool.endpoint.clone(), status, headers, body, body_stream })

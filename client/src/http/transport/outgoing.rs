@@ -2,14 +2,16 @@
 
 use std::io;
 use std::pin::{Pin, pin};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
 use http_body::{Body, Frame, SizeHint};
-use tokio::sync::watch;
+use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep_until};
 
+use super::activity::{Exchange, Progress};
 use super::failure::{SendError, Step};
 use super::{Request, StepLimits};
 
@@ -19,49 +21,70 @@ pub(super) const PIECE: usize = 16 << 10;
 const MAX_UPLOAD_TIME: Duration = Duration::from_secs(60);
 /// How many bytes per second are assumed to leave the send buffers.
 const SLOW_LINK_RATE: u32 = 128 << 10;
+/// How often a request that is still on its way looks at its progress. Being woken instead would slow every request.
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Sends `call` with the body of `request`, and returns once the head of the response has arrived.
 pub(super) async fn send(
     call: reqwest::RequestBuilder,
     request: &Request,
-    connect_step: Step,
+    exchange: &Arc<Exchange>,
     limits: StepLimits,
 ) -> Result<reqwest::Response, SendError> {
-    let (progress, mut changes) = watch::channel(Some(connect_step));
-    let body = OutgoingBody { rest: request.body.clone(), progress: progress.clone() };
-    let mut response = pin!(call.body(reqwest::Body::wrap(body)).send());
-    // The send buffers hide the end of an upload, so assume that it moves. The kernel ends one that has stalled.
+    // The send buffers hide the end of an upload, so assume that it moves, until the kernel or a probe knows better.
     let drain_time = (Duration::from_secs(request.body.len() as u64) / SLOW_LINK_RATE).min(3 * limits.delivery);
-    let upload_deadline = limits.after(MAX_UPLOAD_TIME);
-    let mut deadline = upload_deadline;
+    let drain_time = request.is_large().then_some(drain_time);
+    let body = OutgoingBody { rest: request.body.clone(), drain_time, exchange: exchange.clone() };
+    body.advance_to(Step::Connect);
+    let mut response = pin!(call.body(reqwest::Body::wrap(body)).send());
+
+    // reqwest has one limit and one error for the TCP and TLS handshakes. If they are slow, a plain connection tells a
+    // slow server from an unreachable address.
+    let mut plain_connection = pin!(async { TcpStream::connect(exchange.address).await.is_ok() });
+    let mut may_try_plain = exchange.pool.has_tls;
+    let (mut connect_step, mut connect_limit) = (Step::Connect, limits.connect);
+
+    let started = Instant::now();
     let error = loop {
+        let Progress { step, at, moves_until } = *exchange.progress();
+        let response_deadline = moves_until.unwrap_or(at) + limits.response;
+        let deadline = limits.deadline.min(match step {
+            // If reqwest has the same limit, let it go first. Its error proves that nothing was sent.
+            Some(Step::Connect) => started + connect_limit + CHECK_INTERVAL,
+            Some(Step::Send) => response_deadline.min(started + MAX_UPLOAD_TIME),
+            _ => response_deadline,
+        });
+        let now = Instant::now();
+        if now >= deadline {
+            break None;
+        }
+        let is_on_its_way = step != Some(Step::Wait) || moves_until > Some(now);
+        let is_slow_to_connect = step == Some(Step::Connect) && now >= started + CHECK_INTERVAL;
         tokio::select! {
             biased;
             result = &mut response => match result {
                 Ok(response) => return Ok(response),
                 Err(error) => break Some(error),
             },
-            Ok(()) = changes.changed() => {
-                deadline = limits.after(drain_time + limits.response);
-                if *changes.borrow() == Some(Step::Send) {
-                    deadline = deadline.min(upload_deadline);
-                }
-                if request.body.len() > PIECE {
-                    request.activity.record_progress(Instant::now() + drain_time);
+            is_reachable = &mut plain_connection, if may_try_plain && is_slow_to_connect => {
+                may_try_plain = false;
+                if is_reachable {
+                    (connect_step, connect_limit) = (Step::Handshake, limits.handshake);
                 }
             }
-            () = sleep_until(deadline) => break None,
+            () = sleep_until(if is_on_its_way { deadline.min(now + CHECK_INTERVAL) } else { deadline }) => {}
         }
     };
-    let step = progress.send_replace(None).unwrap_or(Step::Wait);
+    let step = exchange.progress().step.take().unwrap_or(Step::Wait);
     Err(match error {
         Some(error) if error.is_builder() => Step::Send.failed(&error).before_sending(),
         Some(error) if error.is_connect() && error.is_timeout() => connect_step.timed_out(),
-        Some(error) if error.is_connect() => connect_step.failed(&error),
+        Some(error) if error.is_connect() && exchange.pool.has_tls => Step::Handshake.failed(&error),
+        Some(error) if error.is_connect() => Step::Connect.failed(&error),
         Some(error) => step.max(Step::Send).failed(&error),
         None => {
             // Without a body to withhold, a connection may be sending the whole request at this moment.
-            let mut error = step.timed_out();
+            let mut error = step.max(connect_step).timed_out();
             error.unsent &= !request.body.is_empty();
             error
         }
@@ -71,17 +94,19 @@ pub(super) async fn send(
 #[derive(Debug)]
 struct OutgoingBody {
     rest: Bytes,
-    /// `None` once the request is cancelled. No server receives the rest of the body then.
-    progress: watch::Sender<Option<Step>>,
+    /// How long a large body may take to leave the send buffers.
+    drain_time: Option<Duration>,
+    exchange: Arc<Exchange>,
 }
 
 impl OutgoingBody {
     /// Returns false if the request is cancelled.
     fn advance_to(&self, next: Step) -> bool {
-        self.progress.send_if_modified(|step| {
-            *step = step.and(Some(next));
-            step.is_some()
-        })
+        let at = Instant::now();
+        let mut progress = self.exchange.progress();
+        let step = progress.step.and(Some(next));
+        *progress = Progress { step, at, moves_until: self.drain_time.map(|time| at + time) };
+        step.is_some()
     }
 }
 

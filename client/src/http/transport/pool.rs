@@ -11,7 +11,6 @@ use rustls::ClientConfig;
 use tokio::time::Instant;
 
 use super::StepLimits;
-use super::failure::Step;
 use super::resolver::{Lookup, Resolver};
 
 /// How long an address may take before the next address of its name is tried too, as in RFC 8305.
@@ -23,7 +22,7 @@ const MAX_IDLE_TIME: Duration = Duration::from_secs(90);
 pub(super) struct Pool {
     pub(super) endpoint: String,
     pub(super) resolver: Resolver,
-    pub(super) connect_step: Step,
+    pub(super) has_tls: bool,
     host: String,
     tls: Arc<ClientConfig>,
     clients: Mutex<HashMap<SocketAddr, AddressClient>>,
@@ -43,7 +42,7 @@ impl Pool {
         Self {
             endpoint: endpoint.to_owned(),
             resolver: Resolver::new(authority, lookup),
-            connect_step: if scheme == "http" { Step::Connect } else { Step::Handshake },
+            has_tls: scheme == "https",
             host: host.to_owned(),
             tls,
             clients: Mutex::default(),
@@ -57,7 +56,7 @@ impl Pool {
 
     /// Returns a client that connects only to this address.
     pub(super) fn client(&self, address: SocketAddr, limits: StepLimits) -> reqwest::Result<reqwest::Client> {
-        let connect_timeout = if self.connect_step == Step::Connect { limits.connect } else { limits.handshake };
+        let connect_timeout = if self.has_tls { limits.handshake } else { limits.connect };
         let mut clients = self.lock_clients();
         if let Some(client) = clients.get_mut(&address).filter(|client| client.connect_timeout >= connect_timeout) {
             client.last_used = Instant::now();

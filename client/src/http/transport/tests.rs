@@ -4,7 +4,7 @@
 use std::io;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use muster_test_support::stand_in::{Action, StandIn, error, value};
+use muster_test_support::stand_in::{Action, StandIn, error, put, value};
 
 use super::*;
 use crate::Client;
@@ -62,9 +62,28 @@ async fn a_foreign_node_at_an_outdated_address_does_not_speak_for_the_name() {
 }
 
 #[tokio::test]
-async fn a_read_may_take_many_attempt_timeouts_to_begin() {
-    let node = StandIn::start(|_| Action::Late(Duration::from_millis(400), Box::new(value("v", 1)))).await;
+async fn a_response_may_take_many_attempt_timeouts_to_begin() {
+    let late = |action| Action::Late(Duration::from_millis(400), Box::new(action));
+    let node = StandIn::start(move |request| late(if request.method == "PUT" { put(1) } else { value("v", 1) })).await;
+    let client = impatient_client(&node);
+    tokio::try_join!(client.get("k").into_future(), client.put("k", "v").into_future()).unwrap();
+}
+
+#[tokio::test]
+async fn the_only_node_is_asked_again_if_a_connection_is_silent() {
+    let node = StandIn::start(|request| if request.connection == 0 { Action::Hang } else { value("v", 1) }).await;
+    impatient_client(&node).at(&node.address).unwrap().get("k").await.unwrap();
+}
+
+fn impatient_client(node: &StandIn) -> Client {
     let builder = Client::builder().endpoint(node.address.as_str()).discovery(false);
-    let builder = builder.attempt_timeout(Duration::from_millis(50)).hedge_after(Duration::from_millis(20));
-    builder.build().unwrap().get("k").await.unwrap();
+    builder.attempt_timeout(Duration::from_millis(50)).hedge_after(Duration::from_millis(20)).build().unwrap()
+}
+
+#[tokio::test]
+async fn a_large_write_does_not_wait_for_its_upload_to_a_frozen_node() {
+    let (frozen, healthy) = (StandIn::start(|_| Action::Hang).await, StandIn::start(|_| put(1)).await);
+    // A slow link would need longer than the timeout for this value.
+    client_of_name(&[&frozen, &healthy], ports_in_name).put("k", "v".repeat(2 << 20)).await.unwrap();
+    assert!(!frozen.all().is_empty());
 }
