@@ -32,10 +32,12 @@ def refusal(attempt: Attempt, status: int, code: str, outcome: str = "not_applie
     return Response(attempt.endpoint, status, {"muster-node": "id"}, body)
 
 
-def test_a_write_is_not_resent_once_the_cluster_may_have_forgotten_it() -> None:
+@pytest.mark.parametrize("has_failed", [False, True])
+def test_a_write_is_not_resent_once_the_cluster_may_have_forgotten_it(has_failed: bool) -> None:
     call = Call(kv.put("k", "v", timeout=3600), new_cluster(), 0)
     attempt = start_attempt(call, 0)
-    call.handle_failure(attempt, NoResponseError(attempt.endpoint, "silent", was_sent=True), 2)
+    if has_failed:
+        call.handle_failure(attempt, NoResponseError(attempt.endpoint, "silent", was_sent=True), 2)
     with pytest.raises(UnavailableError) as failure:
         call.poll_attempt(DEDUP_WINDOW)
     assert failure.value.maybe_applied
@@ -119,11 +121,12 @@ def test_a_cluster_that_ran_next_to_the_clients_is_no_successor(age: str | None,
     assert cluster.may_be_successor(Response("a", 421, headers, b""), 110) == expected
 
 
-def test_a_slow_read_is_retried_but_not_abandoned() -> None:
+@pytest.mark.parametrize("writes", [False, True])
+def test_a_slow_request_is_retried_but_not_abandoned(writes: bool) -> None:
     cluster = new_cluster()
     while cluster.try_spend_on_hedge():
         pass
-    call = Call(kv.get("k", timeout=60), cluster, 0)
+    call = Call(kv.put("k", "v", timeout=60) if writes else kv.get("k", timeout=60), cluster, 0)
     first = start_attempt(call, 0)
     assert call.poll_attempt(1) is None
     assert call.next_attempt_at == 2
@@ -140,7 +143,7 @@ def test_the_limits_grow_after_a_refusal_too(cause: Cause) -> None:
     call.handle_response(first, refusal(first, 503, "no_leader"), 0)
     call.handle_failure(start_attempt(call, 1), NoResponseError("a", "timed out", was_sent=False, cause=cause), 3)
     third = start_attempt(call, 4)
-    assert (third.connect_timeout, third.head_timeout) == pytest.approx((2, 4), abs=0.01)
+    assert (third.connect_timeout, third.step_timeout) == pytest.approx((2, 4), abs=0.01)
 
 
 @pytest.mark.parametrize("is_listed", [False, True])

@@ -171,10 +171,11 @@ def test_a_slow_upload_is_sent_once(
     writer: Writer, node: Server, secured: tuple[Server, Path], key: str, has_tls: bool
 ) -> None:
     settings = {"profile_dir": str(secured[1])} if has_tls else {}
-    with closing(Proxy((secured[0] if has_tls else node).address)) as proxy:
-        proxy.upload_rate = 250_000
-        assert writer.put(key, "x" * 900_000, endpoint=proxy.address, **settings) == ""
-        assert 900_000 < len(proxy.requests) < 920_000
+    address = (secured[0] if has_tls else node).address
+    with closing(Proxy(address)) as one, closing(Proxy(address)) as other:
+        one.upload_rate = other.upload_rate = 250_000
+        assert writer.put(key, "x" * 900_000, endpoint=f"{one.address},{other.address}", **settings) == ""
+        assert 900_000 < len(one.requests + other.requests) < 940_000
 
 
 def test_a_stalled_upload_moves_to_another_node(writer: Writer, name_server: NameServer, servers: Servers) -> None:
@@ -184,13 +185,14 @@ def test_a_stalled_upload_moves_to_another_node(writer: Writer, name_server: Nam
         socket.create_server(("127.0.0.4", port_of(node))) as frozen,
         closing(Proxy(node.address, "127.0.0.5", port_of(node))),
     ):
-        assert writer.put("k", "x" * 900_000, endpoint=f"db.test:{port_of(node)}", timeout="5s") == ""
+        # The timeout is shorter than the time that a live node gets for this upload.
+        assert writer.put("k", "x" * 900_000, endpoint=f"db.test:{port_of(node)}", timeout="1150ms") == ""
         frozen.accept()[0].close()
 
 
-def test_attempts_grow_while_no_node_responds(writer: Writer, proxy: Proxy, key: str) -> None:
+def test_a_late_response_to_a_write_counts(writer: Writer, proxy: Proxy, key: str) -> None:
     proxy.delay = 2.5
-    assert writer.put(key, endpoint=proxy.address) == ""
+    assert writer.put(key, endpoint=proxy.address, timeout="4s") == ""
 
 
 def test_a_read_may_take_the_whole_timeout(proxy: Proxy, key: str) -> None:

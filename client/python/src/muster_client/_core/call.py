@@ -44,23 +44,43 @@ MAX_TIMEOUT_FACTOR = 5
 """How far the limits of an attempt grow while no node responds."""
 
 
+@dataclass(slots=True, eq=False)
+class Exchange:
+    """A request to one IP address, and its response.
+
+    Attributes:
+        moves_until: Until when a large request or a response is known or assumed to move.
+    """
+
+    endpoint: str
+    address: str
+    moves_until: float = -math.inf
+
+
 @dataclass(slots=True)
 class Activity:
-    """What the concurrent attempts of a call are doing. The transport keeps it current.
+    """The unfinished exchanges of a call. The transport keeps them current.
 
     Attributes:
         hedge_delay: How long a transfer may pause before it counts as stalled.
-        busy_until: Until when a large body counts as moving. Another copy would only take its bandwidth.
-        awaited: The endpoints and IP addresses that have not yet responded.
     """
 
     hedge_delay: float = 0
-    busy_until: float = -math.inf
-    awaited: list[tuple[str, str]] = field(default_factory=list)
+    exchanges: list[Exchange] = field(default_factory=list)
 
-    def record_progress(self, at: float) -> None:
-        """Postpones the next hedged request."""
-        self.busy_until = max(self.busy_until, at + self.hedge_delay)
+    @property
+    def moves_until(self) -> float:
+        """Until when some exchange counts as moving."""
+        return max((exchange.moves_until for exchange in self.exchanges), default=-math.inf)
+
+    @property
+    def busy_until(self) -> float:
+        """Until when another copy of the request would only take the bandwidth of a transfer."""
+        return self.moves_until + self.hedge_delay
+
+    def is_awaiting(self, endpoint: str, address: str) -> bool:
+        """Returns whether this address has not yet responded."""
+        return any((it.endpoint, it.address) == (endpoint, address) for it in self.exchanges)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -101,13 +121,14 @@ class Call:
         self.next_attempt_at = now
         self._cluster_id = request.cluster_id
         self._in_flight: list[Attempt] = []
-        # One attempt of a read may wait until the deadline, because a slow listing would be as slow again. Once it is
-        # overdue, the call retries next to it.
+        # One attempt may wait until the deadline, because a slow response would be as slow again. Once it is overdue,
+        # the call retries next to it.
         self._open_ended: Attempt | None = None
-        self._overdue_at = math.inf
-        self._activity = Activity()
+        self._open_ended_since = now
+        self.activity = Activity(min(cluster.settings.hedge_after, cluster.settings.attempt_timeout))
         self._timeouts: Counter[str] = Counter()
         self._rejections: Counter[str] = Counter()
+        self._may_be_hedged = request.kind in (Kind.READ, Kind.WRITE)
         self._was_hedged = False
         self._was_slow = False
         self._failures = 0
@@ -136,32 +157,28 @@ class Call:
         return self._maybe_applied or (self._request.writes and bool(self._in_flight))
 
     def is_overdue(self, now: float) -> bool:
-        """Returns whether a read is still waiting for an attempt that has exceeded the usual limit."""
-        return self._open_ended in self._in_flight and self._overdue_at <= now < self.deadline
+        """Returns whether the call is still waiting for an attempt that has exceeded the usual limit."""
+        return self._overdue_at() <= now < self.deadline
 
     def poll_attempt(self, now: float) -> Attempt | None:
         """Returns the attempt to start now, if there is one."""
         if now < self.next_attempt_at:
             return None
-        if self._in_flight and now < self._activity.busy_until:
-            self.next_attempt_at = self._activity.busy_until
+        if self._in_flight and now < self.activity.busy_until:
+            self.next_attempt_at = self.activity.busy_until
             return None
         self.next_attempt_at = math.inf
-        is_hedge = bool(self._in_flight)
-        if len(self._in_flight) == 1 and self.is_overdue(now):
-            self._cluster.routes.deprioritize(self._in_flight[0].endpoint, forget_leader=self._request.to_leader)
-            is_hedge = False
+        is_retry = len(self._in_flight) == 1 and self.is_overdue(now) and now < self._latest_start()
+        is_hedge = bool(self._in_flight) and not is_retry
         endpoint = self._pick_hedge_endpoint(now) if is_hedge else self._pick_endpoint(now)
         if endpoint is None:
-            if now < self._overdue_at:
-                self.next_attempt_at = min(self.next_attempt_at, self._overdue_at)
+            if now < self._overdue_at():
+                self.next_attempt_at = min(self.next_attempt_at, self._overdue_at())
             return None
 
         settings = self._cluster.settings
-        # Each MiB of the body gets an extra second, to leave the buffers on its way and to be replicated.
-        extra_time = len(self._request.body) / (1 << 20)
-        if not self._in_flight:
-            self._activity = Activity(settings.hedge_after + extra_time)
+        # Each whole MiB of the body gets a second to be replicated.
+        extra_time: float = len(self._request.body) >> 20
         # While no node responds, the network may just be slow, and the same limits would fail again.
         factor = min(1 + self._timeouts[endpoint], MAX_TIMEOUT_FACTOR)
         step_timeout = settings.attempt_timeout * factor
@@ -170,17 +187,22 @@ class Call:
             extra_time = math.inf
         request = self._prepare_request(min(time_left, settings.attempt_timeout + extra_time))
         attempt = Attempt(
-            endpoint, request, step_timeout / 2, step_timeout, step_timeout + extra_time, time_left, self._activity
+            endpoint, request, step_timeout / 2, step_timeout, step_timeout + extra_time, time_left, self.activity
         )
-        if self._request.kind is Kind.READ and self._open_ended not in self._in_flight:
-            self._overdue_at = now + attempt.head_timeout
+        if self._may_be_hedged and self._open_ended not in self._in_flight:
+            self._open_ended_since = now
             attempt = self._open_ended = replace(attempt, head_timeout=time_left)
         self._in_flight.append(attempt)
-        if self._request.kind in (Kind.READ, Kind.WRITE) and len(self._in_flight) < MAX_IN_FLIGHT:
-            self.next_attempt_at = now + self._activity.hedge_delay
+        if self._may_be_hedged and len(self._in_flight) < MAX_IN_FLIGHT:
+            self.next_attempt_at = now + settings.hedge_after
             if attempt is self._open_ended:
-                self.next_attempt_at = min(self.next_attempt_at, self._overdue_at)
+                self.next_attempt_at = min(self.next_attempt_at, self._overdue_at())
         return attempt
+
+    def handle_stall(self, now: float) -> None:
+        """Brings the next hedge forward, because a large request has gone to a silent node."""
+        if self._may_be_hedged and 0 < len(self._in_flight) < MAX_IN_FLIGHT:
+            self.next_attempt_at = now
 
     def handle_response(self, attempt: Attempt, response: Response, now: float) -> bool:
         """Returns whether the response is the result of the call. For a read, that includes a node's 404."""
@@ -254,6 +276,11 @@ class Call:
         ):
             raise self._final_error(self._last_refusal)
 
+    def _overdue_at(self) -> float:
+        if self._open_ended not in self._in_flight:
+            return math.inf
+        return max(self._open_ended_since, self.activity.moves_until) + self._cluster.settings.attempt_timeout
+
     def _expects_nodes(self) -> bool:
         return self._cluster.has_responded or self._cluster.settings.wait_for_ready
 
@@ -269,7 +296,7 @@ class Call:
         return all(self._rejections[endpoint] >= max(self._count_addresses(endpoint), 1) for endpoint in endpoints)
 
     def _pick_endpoint(self, now: float) -> str:
-        if not self._maybe_applied:
+        if not self.maybe_applied:
             self._first_sent_at = now
         try:
             self._cluster.check_not_replaced(self._cluster_id, in_background=self._request.in_background)
@@ -278,7 +305,12 @@ class Call:
         if now >= self.deadline or not self._is_deduplicated(now) or not self._cluster.routes.endpoints:
             raise self._final_error(self._last_refusal)
         self._cluster_id = self._cluster.id or self._cluster_id
-        return self._cluster.routes.pick(now, to_leader=self._request.to_leader)
+        routes, to_leader = self._cluster.routes, self._request.to_leader
+        # An overdue attempt counts as timed out. As a last resort, its node is asked again on a new connection.
+        overdue = [attempt.endpoint for attempt in self._in_flight]
+        for endpoint in filter(routes.is_healthy, overdue):
+            routes.record_failure(endpoint, now)
+        return routes.pick_usable(now, to_leader=to_leader, excluded=overdue) or routes.pick(now, to_leader=to_leader)
 
     def _pick_hedge_endpoint(self, now: float) -> str | None:
         routes = self._cluster.routes
@@ -286,7 +318,7 @@ class Call:
         endpoint = routes.pick_usable(now, to_leader=self._request.to_leader, excluded=asked)
         if endpoint is None and not any(map(self._count_addresses, asked)):
             # Another attempt would wait for the same name lookup.
-            self.next_attempt_at = now + self._activity.hedge_delay
+            self.next_attempt_at = now + self.activity.hedge_delay
             return None
         # Each address of a name is a node. The only address may be a load balancer's, with several nodes behind it.
         least_nodes = 2 if routes.may_be_balancer else 1

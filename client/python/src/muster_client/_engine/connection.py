@@ -17,7 +17,7 @@ from urllib.parse import urlsplit
 
 import httptools
 
-from .._core.call import Activity, Attempt
+from .._core.call import Attempt, Exchange
 from .tasks import Signal, TimeLimitError, now, race
 
 MAX_RESPONSE = 64 << 20
@@ -28,6 +28,8 @@ PIECE = 16 << 10
 """A body is sent in pieces of this size. The buffers are as small, so that a piece leaves only when the link moves."""
 MAX_UPLOAD_TIME = 60.0
 """More than a node allows for a body. It keeps a retry from arriving after the cluster has forgotten the write."""
+CHECK_INTERVAL = 0.1
+"""How often a wait that depends on a moving upload checks whether that upload has stalled."""
 
 # Builds of Python for an old C library, such as those of conda-forge, lack these constants of Linux.
 _TCP_USER_TIMEOUT = 18
@@ -75,7 +77,7 @@ class Connection(asyncio.Protocol):
         self._is_complete = True
         self._can_write = True
         self._is_reusable = False
-        self._activity = Activity()
+        self._exchange = Exchange(endpoint, address)
         self._failure: Exception | None = None
 
     @property
@@ -109,11 +111,11 @@ class Connection(asyncio.Protocol):
             self._transport = secured
             secured.set_write_buffer_limits(PIECE)
 
-    async def send(self, attempt: Attempt, headers: dict[str, str], deadline: float) -> None:
+    async def send(self, attempt: Attempt, exchange: Exchange, headers: dict[str, str], deadline: float) -> None:
         """Sends a request, and returns once the head of the response has arrived."""
         method, target, body = attempt.request.method, attempt.request.target(now()), attempt.request.body
         self.step = Step.SEND
-        self._activity = attempt.activity
+        self._exchange = exchange
         lines = [f"{method} {target} HTTP/1.1", f"host: {self._url.netloc}", *map(": ".join, headers.items())]
         lines.append(f"muster-path: {target}")
         if method != "GET":
@@ -121,8 +123,8 @@ class Connection(asyncio.Protocol):
         # Ids of clusters and leases come from the network, and a line break in them could forge a request.
         if not "".join(lines).isprintable():
             raise OSError("the head of the request contains a control character")
-        sent_at = await self._upload("\r\n".join([*lines, "", ""]).encode(), attempt, deadline)
-        await self._wait_until(lambda: self.status, min(sent_at + attempt.head_timeout, deadline))
+        await self._upload("\r\n".join([*lines, "", ""]).encode(), attempt, deadline)
+        await self._wait_for_progress(lambda: self.status, attempt.head_timeout, deadline)
         if self.headers.get("content-encoding", "identity") != "identity":
             raise OSError("the response is compressed, although the request did not allow that")
 
@@ -155,13 +157,13 @@ class Connection(asyncio.Protocol):
                     tcp_socket.shutdown(socket.SHUT_RDWR)
             self._transport.abort()
 
-    async def _upload(self, head: bytes, attempt: Attempt, deadline: float) -> float:
-        """Sends a request for as long as it makes progress, and returns when its end should reach the server."""
+    async def _upload(self, head: bytes, attempt: Attempt, deadline: float) -> None:
+        """Sends a request for as long as it makes progress."""
         body = attempt.request.body
         deadline = min(deadline, now() + MAX_UPLOAD_TIME)
         # Another attempt of the call may have begun its upload while this attempt was connecting.
-        while len(body) > PIECE and now() < self._activity.busy_until:
-            await race(asyncio.sleep(self._activity.busy_until - now()), timeout=deadline - now())
+        while len(body) > PIECE and now() < attempt.activity.busy_until:
+            await race(asyncio.sleep(CHECK_INTERVAL), timeout=deadline - now())
         if self._failure:
             raise self._failure
         assert self._transport
@@ -169,19 +171,25 @@ class Connection(asyncio.Protocol):
         self.has_sent = True
         self._is_complete = False
         self._transport.write(head + body[:PIECE])
-        started = arrives_at = now()
+        started = now()
+        # The buffers on the way get a second per MiB to drain, and more if the link turns out to be slow.
+        drain_time = len(body) / (1 << 20)
         if len(body) > PIECE:
-            self._activity.record_progress(started)
+            self._exchange.moves_until = started + drain_time
         for offset in range(PIECE, len(body), PIECE):
-            await self._wait_until(self._may_continue_upload, min(arrives_at + attempt.head_timeout, deadline))
+            await self._wait_for_progress(self._may_continue_upload, attempt.head_timeout, deadline)
             if self.status:
-                return arrives_at
+                return
             self._transport.write(body[offset : offset + PIECE])
-            # The slower the link has been, the longer its buffers take to drain.
-            arrives_at = now() + min(now() - started, attempt.step_timeout)
-            self._activity.record_progress(arrives_at)
+            self._exchange.moves_until = now() + drain_time + min(now() - started, attempt.step_timeout)
         self.step = Step.WAIT
-        return arrives_at
+
+    async def _wait_for_progress(self, condition: Callable[[], object], timeout: float, deadline: float) -> None:
+        """Waits for `timeout` seconds, which begin when the exchange stops moving."""
+        started = now()
+        while not (condition() or self._failure) and now() < min(self._exchange.moves_until, deadline):
+            await self._changed.wait_until(lambda: condition() or self._failure, min(CHECK_INTERVAL, deadline - now()))
+        await self._wait_until(condition, min(max(started, self._exchange.moves_until) + timeout, deadline))
 
     def _may_continue_upload(self) -> bool:
         assert self._transport
@@ -224,6 +232,7 @@ class Connection(asyncio.Protocol):
             self._parser.feed_data(data)
         except (httptools.HttpParserError, httptools.HttpParserUpgrade) as error:
             self.close(OSError(f"the response is not valid HTTP: {error}"))
+        self._exchange.moves_until = now()
         self._unread += len(data)
         if self._unread > MAX_RESPONSE:
             self.close(OSError(f"the response is longer than {MAX_RESPONSE >> 20} MiB"))
@@ -249,8 +258,6 @@ class Connection(asyncio.Protocol):
 
     def on_body(self, data: bytes) -> None:
         self._body += data
-        if len(self._body) > PIECE:
-            self._activity.record_progress(now())
 
     def on_message_complete(self) -> None:
         assert self._transport

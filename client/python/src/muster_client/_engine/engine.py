@@ -15,10 +15,11 @@ from .._core.cluster import Cluster
 from .._core.messages import Kind, NoResponseError, Request, Response
 from .._core.settings import Settings
 from ..errors import ClosedError, MusterError, UnavailableError
-from .connection import Connection
+from .connection import PIECE, Connection
 from .credentials import Credentials
 from .discovery import Discovery
 from .host import check_threads_can_run
+from .probe import detect_stall
 from .tasks import Signal, TimeLimitError, abandon, acquire_permit, now, race, spawn
 from .thread import current_thread
 from .transport import Transport
@@ -129,13 +130,23 @@ class Engine:
 
     async def _run_attempts(self, call: Call) -> tuple[Response, Connection | None]:
         running: dict[asyncio.Task[tuple[Response, Connection | None]], Attempt] = {}
-        attempt_ended = Signal()
+        changed = Signal()
+        watcher: asyncio.Task[None] | None = None
 
         async def send(attempt: Attempt) -> tuple[Response, Connection | None]:
             try:
                 return await self._send_attempt(attempt)
             finally:
-                attempt_ended.notify()
+                changed.notify()
+
+        async def watch_uploads() -> None:
+            while True:
+                await detect_stall(self.transport, call.activity, self.cluster.routes.endpoints)
+                call.handle_stall(now())
+                changed.notify()
+
+        def has_work() -> bool:
+            return bool(find_ended()) or now() >= call.next_attempt_at
 
         def find_ended() -> asyncio.Task[tuple[Response, Connection | None]] | None:
             return next(filter(asyncio.Task.done, running), None)
@@ -150,10 +161,12 @@ class Engine:
                     raise UnavailableError(message, maybe_applied=call.maybe_applied)
                 if attempt := call.poll_attempt(now()):
                     running[spawn(send(attempt))] = attempt
+                    if len(attempt.request.body) > PIECE and not watcher:
+                        watcher = spawn(watch_uploads())
                 if not running or call.is_overdue(now()):
                     self.discovery.search_registries_when_due()
 
-                await attempt_ended.wait_until(find_ended, call.next_attempt_at - now())
+                await changed.wait_until(has_work, call.next_attempt_at - now())
                 task = find_ended()
                 # Closing the client breaks the attempts in arbitrary ways, which say nothing about the nodes.
                 if task is None or self._is_disconnected:
@@ -165,6 +178,8 @@ class Engine:
                 elif self._handle_response(call, attempt, *task.result()):
                     return task.result()
         finally:
+            if watcher:
+                abandon(watcher)
             for task in running:
                 abandon(task)
                 task.add_done_callback(_close_unused_stream)

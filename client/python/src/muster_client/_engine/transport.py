@@ -5,8 +5,8 @@ import re
 import ssl
 import weakref
 
-from .._core.call import Attempt
-from .._core.messages import Cause, NoResponseError, Response
+from .._core.call import Attempt, Exchange
+from .._core.messages import Cause, NoResponseError, Request, Response
 from .._core.routes import MAX_ENDPOINTS
 from .._core.settings import Settings
 from .._version import __version__
@@ -38,9 +38,13 @@ class Transport:
         # The endpoints whose certificates lack the name or the address that this client uses.
         self._unnamed_endpoints: set[str] = set()
 
+    def addresses(self, endpoint: str) -> list[str]:
+        """Returns the last good IP addresses of the endpoint, beginning with the best."""
+        return self._resolver(endpoint).addresses
+
     def count_addresses(self, endpoint: str) -> int:
         """Returns how many IP addresses the endpoint has, which is 0 until its first lookup has succeeded."""
-        return len(self._resolver(endpoint).addresses)
+        return len(self.addresses(endpoint))
 
     async def look_up(self, endpoint: str, timeout: float, *, allow_stale: bool = True) -> list[str]:
         """Returns the IP addresses of an endpoint, or raises `NoResponseError`."""
@@ -86,6 +90,13 @@ class Transport:
         response, _ = await first_success(lambda it: self._exchange(attempt, [it], token, deadline), addresses, delay)
         return response
 
+    async def probe(self, endpoint: str, address: str) -> float:
+        """Returns how many seconds the server took to respond, with any status, or raises `NoResponseError`."""
+        started, limit = now(), self._settings.attempt_timeout
+        attempt = Attempt(endpoint, Request(path="/livez", decode=lambda _: None), limit, limit, limit, limit)
+        await self._exchange(attempt, [address], None, started + limit)
+        return now() - started
+
     def avoid(self, connection: Connection) -> None:
         """Makes later requests prefer the other addresses of the connection's endpoint."""
         self._resolver(connection.endpoint).avoid(connection.address)
@@ -108,8 +119,8 @@ class Transport:
         self._idle.clear()
 
     def _rank_addresses(self, attempt: Attempt) -> list[str]:
-        addresses = self._resolver(attempt.endpoint).addresses
-        return sorted(addresses, key=lambda address: (attempt.endpoint, address) in attempt.activity.awaited)
+        addresses = self.addresses(attempt.endpoint)
+        return sorted(addresses, key=lambda address: attempt.activity.is_awaiting(attempt.endpoint, address))
 
     async def _exchange(
         self, attempt: Attempt, addresses: list[str], authorization: str | None, deadline: float
@@ -123,9 +134,10 @@ class Transport:
             headers["muster-cluster"] = request.cluster_id
 
         connection = await self._take_connection(attempt, addresses, deadline)
-        attempt.activity.awaited.append((endpoint, connection.address))
+        exchange = Exchange(endpoint, connection.address)
+        attempt.activity.exchanges.append(exchange)
         try:
-            await connection.send(attempt, headers, deadline)
+            await connection.send(attempt, exchange, headers, deadline)
             body = b""
             if not (request.streams and connection.status < 300):
                 body = await connection.read_body(deadline)
@@ -136,7 +148,7 @@ class Transport:
             connection.close()
             raise
         finally:
-            attempt.activity.awaited.remove((endpoint, connection.address))
+            attempt.activity.exchanges.remove(exchange)
         response = Response(endpoint, connection.status, connection.headers, body)
         if response.is_success or (response.is_from_node and response.status < 421):
             self._resolver(endpoint).prefer(connection.address)
@@ -145,7 +157,7 @@ class Transport:
         return response, connection
 
     async def _take_connection(self, attempt: Attempt, addresses: list[str], deadline: float) -> Connection:
-        if (attempt.endpoint, addresses[0]) in attempt.activity.awaited:
+        if attempt.activity.is_awaiting(attempt.endpoint, addresses[0]):
             # If this is a load balancer's address, only a new connection reaches another node.
             self._close_idle_connections(attempt.endpoint, addresses[0])
         if idle := self._find_idle_connection(attempt.endpoint, addresses[0]):
