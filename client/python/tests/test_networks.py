@@ -291,7 +291,7 @@ def manuals_proxy(program: str, nodes: list[Server], directory: Path, *, suffix:
 @pytest.mark.parametrize("program", ["nginx", "haproxy"])
 def test_the_proxies_of_the_manual(program: str, servers: Servers, tmp_path: Path) -> None:
     nodes = servers.start_nodes(3)
-    keys = ["a//b", "/a", "x/../b", "https://example.org/x?y#z", "ä %2F+", "ü" * 512]
+    keys = ["a//b", "/a", "x/../b", "https://example.org/x?y#z", "ä %2F+", "a\r\nb", "ü" * 512]
     with (
         manuals_proxy(program, nodes, tmp_path) as address,
         Client(address, discovery=False, timeout=TIMEOUT) as client,
@@ -318,9 +318,11 @@ def test_a_proxy_cannot_turn_a_key_into_another(writer: Writer, node: Server, ke
         assert [entry.key for entry in client.list(key)] == [f"{key}ä %41?"]
 
 
-def test_a_proxy_cannot_drop_the_query(writer: Writer, node: Server, client: Client, key: str, tmp_path: Path) -> None:
+def test_a_proxy_cannot_cut_a_request(writer: Writer, node: Server, client: Client, key: str, tmp_path: Path) -> None:
     with manuals_proxy("nginx", [node], tmp_path, suffix="$uri") as address, Client(address, discovery=False) as behind:
         assert "a proxy has changed the query" in writer.put(key, endpoint=address)
+        forged = f"{key} HTTP/1.1\r\nHost: localhost\r\nContent-Length: 0\r\n\r\n"
+        assert "a proxy has changed the path" in writer.put(forged, endpoint=address)
         with pytest.raises(RefusedError, match="a proxy has changed the query"):
             list(behind.list(key))
     assert client.get(key) is None

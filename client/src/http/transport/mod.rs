@@ -31,7 +31,7 @@ use self::failure::{SendError, Step};
 pub(crate) use self::incoming::ResponseBody;
 use self::pool::{NEXT_ADDRESS_DELAY, Pool};
 use self::resolver::{Lookup, system_lookup};
-use self::target::append_query_param;
+use self::target::{append_query_param, trial_path};
 use crate::api::{ErrorBody, ErrorCode, FailureKind, Outcome, header};
 use crate::http::builder::DEDUP_WINDOW;
 use crate::http::clock::ClockReading;
@@ -398,7 +398,11 @@ impl Transport {
             pool.close_idle(address);
         }
         let exchange = request.activity.begin(pool.clone(), address);
-        let result = Box::pin(self.send_and_receive(&exchange, request, limits)).await;
+        let result = match self.check_proxy(&exchange, &request.target, limits).await {
+            Ok(None) => Box::pin(self.send_and_receive(&exchange, request, limits)).await,
+            Ok(Some(refusal)) => Ok(refusal),
+            Err(error) => Err(error.before_sending()),
+        };
         request.activity.end(&exchange);
         match &result {
             Ok(response) if response.shows_working_server() => pool.resolver.prefer(address),
@@ -408,6 +412,24 @@ impl Transport {
             pool.close_idle(address);
         }
         result
+    }
+
+    /// Behind a proxy that decodes paths, a key with line breaks could end the request before `Muster-Path`. So such a
+    /// key follows a trial request for no cluster, which a node refuses with 421, or with 400 if its path was decoded.
+    /// Returns the response to a trial that has failed.
+    async fn check_proxy(
+        &self,
+        exchange: &Arc<Exchange>,
+        target: &str,
+        limits: StepLimits,
+    ) -> Result<Option<Response>, SendError> {
+        let Some(path) = trial_path(target) else { return Ok(None) };
+        let trial = Request { cluster: Some(Uuid::nil()), ..Request::get(path) };
+        let response = Box::pin(self.send_and_receive(exchange, &trial, limits)).await?;
+        if response.status.is_success() {
+            return Err(SendError::new(FailureKind::Other, true, "this is not a node"));
+        }
+        Ok((response.status != StatusCode::MISDIRECTED_REQUEST).then_some(response))
     }
 
     async fn send_and_receive(

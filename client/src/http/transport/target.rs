@@ -55,6 +55,12 @@ pub(crate) fn append_query_param(target: &mut String, name: &str, value: impl Di
     let _ = write!(target, "{separator}{name}={value}");
 }
 
+/// If the path of `target` has a line break, returns a harmless path of the same call that decoding would change.
+pub(super) fn trial_path(target: &str) -> Option<String> {
+    let path = target.split('?').next().filter(|path| path.contains("%0A") || path.contains("%0D"))?;
+    Some(format!("/{}/%250A", path.split('/').nth(1)?))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -4,6 +4,7 @@ import functools
 import re
 import ssl
 import weakref
+from dataclasses import replace
 
 from .._core.call import Attempt, Exchange
 from .._core.messages import Cause, NoResponseError, Request, Response
@@ -22,6 +23,7 @@ NEXT_ADDRESS_DELAY = 0.25
 """How long connecting may take before the next address of a name is tried too, as in RFC 8305."""
 
 _HEADERS = {"user-agent": f"muster-client-python/{__version__}", "accept-encoding": "identity"}
+_NO_CLUSTER = "00000000-0000-0000-0000-000000000000"
 _X509_NAME_MISMATCHES = (62, 64)
 _CERTIFICATE_ALERT = re.compile(r"ALERT_\w*(CERTIFICATE|UNKNOWN_CA|DECRYPT_ERROR)\w*")
 
@@ -127,6 +129,11 @@ class Transport:
     ) -> tuple[Response, Connection]:
         """Sends the request to the first address that accepts a connection."""
         endpoint, request = attempt.endpoint, attempt.request
+        if "%0A" in request.path or "%0D" in request.path:
+            response, connection = await self._check_proxy(attempt, addresses, authorization, deadline)
+            if response.status != 421:
+                return response, connection
+            addresses = [connection.address]
         headers = {**_HEADERS, **request.headers}
         if authorization:
             headers["authorization"] = authorization
@@ -155,6 +162,21 @@ class Transport:
         else:
             self.avoid(connection)
         return response, connection
+
+    async def _check_proxy(
+        self, attempt: Attempt, addresses: list[str], authorization: str | None, deadline: float
+    ) -> tuple[Response, Connection]:
+        """Sends a trial request, which a node refuses with 421, or with 400 if a proxy has decoded its path.
+
+        Behind such a proxy, a key with line breaks could end the real request before `Muster-Path`.
+        """
+        path = f"/{attempt.request.path.split('/')[1]}/%250A"
+        trial = replace(attempt, request=Request(path=path, decode=lambda _: None, cluster_id=_NO_CLUSTER))
+        try:
+            return await self._exchange(trial, addresses, authorization, deadline)
+        except NoResponseError as error:
+            error.was_sent = False
+            raise
 
     async def _take_connection(self, attempt: Attempt, addresses: list[str], deadline: float) -> Connection:
         if attempt.activity.is_awaiting(attempt.endpoint, addresses[0]):

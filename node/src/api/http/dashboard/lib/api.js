@@ -18,6 +18,14 @@ export class ApiError extends Error {
 
 /** Sends a request with the options of `fetch`. A `signal` replaces the default timeout. Throws unless it succeeds. */
 export async function request(path, options) {
+  if (/^[^?]*%0[AD]/i.test(path)) {
+    // If a proxy decodes paths, a line break could end the request before its headers. The node then refuses this trial.
+    await request(`/${path.split("/")[1]}/%250A`).catch((error) => {
+      if (error.status !== 403 && error.status !== 404) {
+        throw error;
+      }
+    });
+  }
   // With this header, the node notices if a proxy has turned the path into that of another key, or dropped the query.
   const headers = { ...options?.headers, "Muster-Path": path };
   if (clusterId) {
