@@ -39,6 +39,7 @@ def test_a_missing_program_is_explained(pytester: pytest.Pytester, monkeypatch: 
 
 APPLICATION_TESTS = """
 import os
+from concurrent.futures import ThreadPoolExecutor
 import pytest
 from muster_client import Client, UnavailableError
 
@@ -47,6 +48,7 @@ clients = [Client(), Client(os.environ["MUSTER_ENDPOINT"]), Client(trust_env=Fal
 mutex = clients[0].mutex(KEY)
 cache = clients[0].cache(KEY)
 cache.ready(60)
+worker = ThreadPoolExecutor(1)
 
 @pytest.fixture(scope="module")
 def wider():
@@ -64,10 +66,17 @@ def test_with_the_fixture(wider, reset, muster_client, run):
     assert not cache.ready(60)
     assert [client.increment(KEY) for client in clients] == [1, 2, 3, 4]
     assert cache.wait_for(clients[-1].revision, 60)[KEY].text == "4"
+    assert worker.submit(clients[0].get, KEY).result().text == "4"
     with mutex:
         assert muster_client.holder(KEY)
 
+def in_new_thread(call):
+    return ThreadPoolExecutor().submit(call, KEY).result()
+
 def test_without_the_fixture():
+    assert isinstance(worker.submit(clients[0].delete, KEY).exception(), UnavailableError)
+    assert isinstance(worker.submit(in_new_thread, Client().delete).exception(), UnavailableError)
+    assert in_new_thread(clients[0].get)
     assert clients[0].get(KEY).text == Client().get(KEY).text == cache.snapshot()[KEY].text == "real"
 """
 

@@ -5,16 +5,19 @@
 They need the program `muster-node`, in the directory that `MUSTER_BIN_DIR` names, or else on the `PATH`.
 
 During such a test, a client whose address is the default or comes from the environment uses the test's node instead,
-whenever it was created. Other tests are not affected.
+whenever it was created. A thread that the test starts never reaches a real cluster. Other tests are not affected.
 """
 
 import contextlib
+import functools
 import os
 import shutil
 import socket
 import subprocess
 import tempfile
-from collections.abc import Generator, Iterator
+import threading
+import weakref
+from collections.abc import Callable, Generator, Iterator
 from pathlib import Path
 
 import pytest
@@ -25,7 +28,7 @@ from ._engine.tasks import now
 
 START_TIMEOUT = 60.0
 NOWHERE = "127.0.0.1:1"
-"""The address for the parts of a test that run without its node: the fixtures of a wider scope."""
+"""The address for the parts of a test that run without its node: fixtures of a wider scope, and leftover threads."""
 
 
 @pytest.hookimpl(hookwrapper=True)
@@ -79,9 +82,46 @@ def muster_client(muster_endpoint: str) -> Iterator[Client]:
 @contextlib.contextmanager
 def _divert_clients(endpoint: str) -> Iterator[None]:
     """Sends the calls of every client that may belong to a real cluster to `endpoint`."""
+    _confine_test_threads()
+    stand_ins: dict[Engine, Client] = {}
+    find_stand_in = _new_stand_in_finder(endpoint, stand_ins)
+    with pytest.MonkeyPatch.context() as patch:
+        for name in [name for name in os.environ if name.startswith("MUSTER_") and name != "MUSTER_BIN_DIR"]:
+            patch.delenv(name)
+        patch.setenv("MUSTER_ENDPOINT", endpoint)
+        patch.setattr(Engine, "find_stand_in", find_stand_in)
+        try:
+            yield
+        finally:
+            for client in list(stand_ins.values()):
+                client.close()
+
+
+@functools.cache
+def _confine_test_threads() -> None:
+    """Keeps the threads that tests with a node start, and their descendants, away from real clusters for good."""
+    confined: weakref.WeakSet[threading.Thread] = weakref.WeakSet()
+    find_stand_in = _new_stand_in_finder(NOWHERE, {})
+    start_thread = threading.Thread.start
+
+    def find_between_tests(engine: Engine) -> Engine | None:
+        return find_stand_in(engine) if threading.current_thread() in confined else None
+
+    def mark_and_start(thread: threading.Thread) -> None:
+        if Engine.find_stand_in is not find_between_tests or threading.current_thread() in confined:
+            confined.add(thread)
+        start_thread(thread)
+
+    # This is never undone, because a thread may also outlive the whole session.
+    patch = pytest.MonkeyPatch()
+    patch.setattr(Engine, "find_stand_in", find_between_tests)
+    patch.setattr(threading.Thread, "start", mark_and_start)
+
+
+def _new_stand_in_finder(endpoint: str, stand_ins: dict[Engine, Client]) -> Callable[[Engine], Engine | None]:
+    """Returns a function for `Engine.find_stand_in`, which adds its clients of `endpoint` to `stand_ins`."""
     real_addresses = _find_real_addresses()
     outer = Engine.find_stand_in
-    stand_ins: dict[Engine, Client] = {}
 
     def find_stand_in(engine: Engine) -> Engine | None:
         settings = engine.cluster.settings
@@ -97,16 +137,7 @@ def _divert_clients(endpoint: str) -> Iterator[None]:
             stand_ins.setdefault(engine, client)
         return stand_ins[engine]._first_engine
 
-    with pytest.MonkeyPatch.context() as patch:
-        for name in [name for name in os.environ if name.startswith("MUSTER_") and name != "MUSTER_BIN_DIR"]:
-            patch.delenv(name)
-        patch.setenv("MUSTER_ENDPOINT", endpoint)
-        patch.setattr(Engine, "find_stand_in", find_stand_in)
-        try:
-            yield
-        finally:
-            for client in list(stand_ins.values()):
-                client.close()
+    return find_stand_in
 
 
 def _find_real_addresses() -> set[str]:
