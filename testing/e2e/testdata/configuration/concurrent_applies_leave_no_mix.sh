@@ -16,6 +16,12 @@ fails 4 'nothing was changed' race muster put app/new 1
 race muster put app/instance 1 --ttl 1h
 keys a b instance long
 
+# The file of a key with a lease is left out, also if the lease comes or goes meanwhile.
+echo 2 >one/instance
+fails 0 'left out the file of "app/instance"' race muster del app/instance
+fails 0 'left out the file of "app/instance"' race muster put app/instance 1 --ttl 1h
+test "$(muster get app/instance)" = 1
+
 # A full transaction has no room for more conditions, so only the check after it finds the conflict.
 for name in {1..127}; do : >one/$name; done
 fails 1 'does not match the directory' race muster del app/b

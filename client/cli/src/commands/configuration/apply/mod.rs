@@ -36,7 +36,7 @@ const GUARDS: [Guard; 5] = [Guard::Prefix, Guard::Prefix, Guard::Prefix, Guard::
 /// Each file becomes one key, byte for byte; .git and untracked files that Git ignores are left out. The command shows a
 /// diff, and writes the changed keys in one transaction, so readers see all of the change or none. It fails if another
 /// client makes a conflicting change meanwhile; status 4 means that nothing was written. It never touches keys with a
-/// lease or a TTL.
+/// lease or a TTL, and leaves out their files.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   muster apply config/ shop/
@@ -88,11 +88,12 @@ enum Guard {
 impl Apply {
     pub(crate) async fn run(self, connect: &ConnectOptions, format: Format) -> Result<(), Failure> {
         let client = &connect.build_client()?;
-        let source = Source::read(&self.directory, &self.filter, self.prune_empty)?;
+        let mut source = Source::read(&self.directory, &self.filter, self.prune_empty)?;
         let stored = PrefixContents::fetch(client, &self.prefix).await?;
+        source.leave_out_leased(&stored);
         source.print_omissions(&stored);
         self.check_kept_keys_fit(&source, &stored)?;
-        let changes = self.plan(&source, &stored)?;
+        let changes = self.plan(&source, &stored);
         let kept = if self.prune { 0 } else { source.prunable_keys(&stored).count() };
         print_changes(&changes, kept, format)
             // Don't take a closed pipe for success, because nothing has been written yet.
@@ -103,26 +104,21 @@ impl Apply {
                 Err(Failure::new(Status::ConditionNotMet, output::format_count(count, "key differs", "keys differ")))
             }
             (_, false) => {
-                let revision = self.commit(client, &source, stored, &changes).await?;
+                let Some(revision) = self.commit(client, &mut source, stored, changes).await? else { return Ok(()) };
                 let printed = self.print_undo(connect, client, revision, format);
-                self.verify(client, &source, revision).await?;
+                self.verify(client, &mut source, revision).await?;
                 Ok(printed?)
             }
         }
     }
 
     /// Returns the changes to make, in the order of the keys.
-    fn plan(&self, source: &Source, stored: &PrefixContents) -> Result<Vec<Change>, Failure> {
+    fn plan(&self, source: &Source, stored: &PrefixContents) -> Vec<Change> {
         let mut changes = Vec::new();
         for (name, content) in &source.files {
             let key = Key::from([self.prefix.as_bytes(), name].concat());
             match stored.entries.get(name) {
                 Some(current) if current.value == content => {}
-                Some(Entry { lease: Some(_), .. }) => {
-                    let problem = format!("the key {key:?} has a lease or a TTL, so it belongs to a running program");
-                    let message = format!("{problem}; nothing was changed; leave its file out with --exclude");
-                    return Err(Failure::new(Status::Failed, message));
-                }
                 current => changes.push(Change { key, current: current.cloned(), wanted: Some(content.clone()) }),
             }
         }
@@ -131,32 +127,41 @@ impl Apply {
             changes.extend(source.prunable_keys(stored).map(delete));
         }
         changes.sort_by(|one, other| one.key.cmp(&other.key));
-        Ok(changes)
+        changes
     }
 
-    /// Writes the changes in one transaction, and returns its revision.
+    /// Writes the changes in one transaction, and returns its revision. Returns `None` if all their keys have got
+    /// a lease meanwhile.
     async fn commit(
         &self,
         client: &Client,
-        source: &Source,
+        source: &mut Source,
         mut stored: PrefixContents,
-        changes: &[Change],
-    ) -> Result<u64, Failure> {
-        let writes: Vec<KeyWrite> = changes.iter().map(Change::to_write).collect();
+        mut changes: Vec<Change>,
+    ) -> Result<Option<u64>, Failure> {
         let mut refused = None;
         for guard in GUARDS {
             if refused == Some(guard) {
                 continue;
             }
+            let writes: Vec<KeyWrite> = changes.iter().map(Change::to_write).collect();
             let conditions = self.extra_conditions(guard, source, &stored, writes.len());
             match batch::send_as_transaction(client, &writes, conditions).await {
-                Ok(response) if response.succeeded => return Ok(response.revision),
+                Ok(response) if response.succeeded => return Ok(Some(response.revision)),
                 Ok(_) => {
                     // Try again only if the diff that the user has seen is still right.
                     stored = PrefixContents::fetch(client, &self.prefix).await?;
-                    let planned = self.plan(source, &stored)?;
+                    source.leave_out_leased(&stored);
+                    changes.retain(|change| {
+                        let name = &change.key.as_bytes()[self.prefix.as_bytes().len()..];
+                        stored.entries.get(name).is_none_or(|entry| entry.lease.is_none())
+                    });
+                    let planned = self.plan(source, &stored);
                     if !planned.iter().map(Change::condition).eq(changes.iter().map(Change::condition)) {
                         break;
+                    }
+                    if changes.is_empty() {
+                        return Ok(None);
                     }
                 }
                 Err(error) if guard > Guard::Changes && batch::exceeds_limit(&error) => refused = Some(guard),
@@ -191,10 +196,15 @@ impl Apply {
     }
 
     /// Fails unless the prefix matched the directory at `revision`.
-    async fn verify(&self, client: &Client, source: &Source, revision: u64) -> Result<(), Failure> {
+    async fn verify(&self, client: &Client, source: &mut Source, revision: u64) -> Result<(), Failure> {
         let problem = match PrefixContents::collect(&self.prefix, client.list(&self.prefix).revision(revision)).await {
-            Ok(stored) if self.plan(source, &stored).is_ok_and(|changes| changes.is_empty()) => return Ok(()),
-            Ok(_) => "another client has changed the prefix meanwhile, so it does not match the directory".to_owned(),
+            Ok(stored) => {
+                source.leave_out_leased(&stored);
+                if self.plan(source, &stored).is_empty() {
+                    return Ok(());
+                }
+                "another client has changed the prefix meanwhile, so it does not match the directory".to_owned()
+            }
             Err(error) => format!("the result could not be checked: {error}"),
         };
         Err(Failure::new(Status::Failed, format!("the change was written, but {problem}; run the command again")))

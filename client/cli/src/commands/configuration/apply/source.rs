@@ -44,6 +44,8 @@ pub(super) struct Source {
     sparse: BTreeSet<PathBuf>,
     /// The empty directories under which nothing is pruned.
     empty: BTreeSet<PathBuf>,
+    /// The files whose keys belong to running programs.
+    leased: BTreeSet<Vec<u8>>,
 }
 
 impl Source {
@@ -87,6 +89,20 @@ impl Source {
         Ok(source)
     }
 
+    /// Leaves out the files whose keys have a lease, even if it ends later. Names the files that differ from their keys.
+    pub(super) fn leave_out_leased(&mut self, stored: &PrefixContents) {
+        for (name, entry) in stored.entries.iter().filter(|(_, entry)| entry.lease.is_some()) {
+            let Some(content) = self.files.remove(name) else { continue };
+            self.leased.insert(name.clone());
+            if content != entry.value {
+                output::print_to_stderr(&format!(
+                    "left out the file of {:?}, because that key has a lease or a TTL; delete the key to apply the file",
+                    entry.key
+                ));
+            }
+        }
+    }
+
     /// Returns the keys that `--prune` deletes.
     pub(super) fn prunable_keys<'a>(&self, stored: &'a PrefixContents) -> impl Iterator<Item = &'a Entry> {
         stored.entries.iter().filter(|(name, it)| it.lease.is_none() && self.may_prune(name)).map(|(_, entry)| entry)
@@ -97,6 +113,7 @@ impl Source {
         let path = Path::new(OsStr::from_bytes(name));
         let is_left_out = |it: &Path| self.ignored.contains(it) || self.sparse.contains(it) || self.excludes(it);
         !self.files.contains_key(name)
+            && !self.leased.contains(name)
             && !path.ancestors().any(is_left_out)
             && self.empty_directory_above(name).is_none()
     }
