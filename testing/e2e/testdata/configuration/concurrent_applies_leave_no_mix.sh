@@ -22,6 +22,11 @@ fails 0 'left out the file of "app/instance"' race muster del app/instance
 fails 0 'left out the file of "app/instance"' race muster put app/instance 1 --ttl 1h
 test "$(muster get app/instance)" = 1
 
-# A full transaction has no room for more conditions, so only the check after it finds the conflict.
+# A full transaction still guards the prefix.
 for name in {1..127}; do : >one/$name; done
+fails 4 'nothing was changed' race muster put app/b 2
+muster put app/b <one/b
+race true
+
+# With more files than conditions, only the check after the transaction finds a delete.
 fails 1 'does not match the directory' race muster del app/b

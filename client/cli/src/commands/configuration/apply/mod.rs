@@ -145,7 +145,7 @@ impl Apply {
                 continue;
             }
             let writes: Vec<KeyWrite> = changes.iter().map(Change::to_write).collect();
-            let conditions = self.extra_conditions(guard, source, &stored, writes.len());
+            let conditions = self.conditions(guard, source, &stored, &changes);
             match batch::send_as_transaction(client, &writes, conditions).await {
                 Ok(response) if response.succeeded => return Ok(Some(response.revision)),
                 Ok(_) => {
@@ -174,24 +174,21 @@ impl Apply {
         ))
     }
 
-    /// Returns the conditions of `guard`, without the one that each write has.
-    fn extra_conditions(
-        &self,
-        guard: Guard,
-        source: &Source,
-        stored: &PrefixContents,
-        writes: usize,
-    ) -> Vec<Condition> {
+    /// Returns as many conditions of `guard` as fit into the transaction, beginning with the most important.
+    fn conditions(&self, guard: Guard, source: &Source, stored: &PrefixContents, changes: &[Change]) -> Vec<Condition> {
         let mut conditions = Vec::new();
         if guard >= Guard::Prefix {
             let (prefix, revision) = (Some(self.prefix.clone()), Some(stored.revision + 1));
             conditions.push(Condition { prefix, revision, is: Relation::Less, ..Condition::default() });
         }
+        // The condition on the prefix already keeps absent keys absent.
+        let guarded = changes.iter().filter(|change| guard < Guard::Prefix || change.current.is_some());
+        conditions.extend(guarded.map(Change::condition));
         if guard >= Guard::Files {
-            let room = batch::MAX_WRITES.saturating_sub(writes + conditions.len());
             let unchanged = stored.entries.iter().filter(|(name, entry)| source.files.get(*name) == Some(&entry.value));
-            conditions.extend(unchanged.take(room).map(|(_, it)| Condition::revision(&it.key, it.modify_revision)));
+            conditions.extend(unchanged.map(|(_, it)| Condition::revision(&it.key, it.modify_revision)));
         }
+        conditions.truncate(changes.len().max(batch::MAX_WRITES));
         conditions
     }
 
@@ -271,7 +268,7 @@ impl Change {
             content_type: self.current.as_ref().and_then(|current| current.content_type.clone()),
             ..Put::default()
         });
-        KeyWrite { key: self.key.clone(), condition: Some(self.condition()), put }
+        KeyWrite { key: self.key.clone(), condition: None, put }
     }
 }
 
