@@ -17,6 +17,10 @@ pub struct Event {
     /// `create_revision` and `version` are 0.
     #[serde(flatten)]
     pub item: Item,
+    /// `true` if the key was deleted because its lease or TTL expired. It is absent from all other events, including
+    /// those of a revoked lease.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub expired: bool,
     /// The key as it was before the change. It is included only if the request has `previous=true` and the key existed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(nullable = false))]

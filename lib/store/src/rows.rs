@@ -231,8 +231,10 @@ pub(crate) struct Deletion {
 }
 
 impl Deletion {
-    pub(crate) fn encode(self) -> [u8; 16] {
-        let mut bytes = [0; 16];
+    pub(crate) const ENCODED_LEN: usize = 16;
+
+    pub(crate) fn encode(self) -> [u8; Self::ENCODED_LEN] {
+        let mut bytes = [0; Self::ENCODED_LEN];
         bytes[..8].copy_from_slice(&self.revision.to_le_bytes());
         bytes[8..].copy_from_slice(&self.address.to_le_bytes());
         bytes

@@ -62,6 +62,7 @@ class Event:
         previous: The key before the change, if it existed and the watch has `previous=True`.
         time: When the leader accepted the write. Only `history` fills it in, and only if it is known.
         author: Who made the change: a user's name, `(anonymous)` or `(lease expired)`. It is filled in like `time`.
+        expired: Whether the key was deleted because its lease or TTL expired. A revoked lease does not count.
     """
 
     type: Literal["put", "delete"]
@@ -71,6 +72,7 @@ class Event:
     previous: Entry | None
     time: datetime | None
     author: str | None = None
+    expired: bool = False
 
     @property
     def value(self) -> bytes | None:

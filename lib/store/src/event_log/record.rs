@@ -12,8 +12,8 @@
 //! ```
 //!
 //! For a put, the row is the key's new row. For a delete, it is the key's previous
-//! [`Deletion`](crate::rows::Deletion), or zeros. The previous row is empty if the put created the key.
-//! Large rows are stored as [stubs](crate::values::Stub).
+//! [`Deletion`](crate::rows::Deletion), or zeros, followed by [`EXPIRED`] if the key's lease expired. The previous row
+//! is empty if the put created the key. Large rows are stored as [stubs](crate::values::Stub).
 
 use bytes::Bytes;
 
@@ -24,6 +24,8 @@ use crate::rows;
 use crate::values::{ValueLogView, len_in_value_log};
 
 const HEAD: usize = 33;
+/// Marks a delete as an expiry. Release 4.2 ignores this extra byte, whereas it would reject a third kind of record.
+pub(crate) const EXPIRED: u8 = 1;
 
 /// An event whose rows are not parsed yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -97,6 +99,7 @@ impl<'a> Record<'a> {
             key: bytes.slice_ref(self.key),
             current: if self.is_delete { None } else { Some(parse(self.row)?) },
             previous: if self.previous.is_empty() { None } else { Some(parse(self.previous)?) },
+            expired: self.is_delete && self.row.get(rows::Deletion::ENCODED_LEN) == Some(&EXPIRED),
             as_text: Default::default(),
             as_protobuf: Default::default(),
             as_json: Default::default(),

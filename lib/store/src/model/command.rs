@@ -149,11 +149,14 @@ impl From<&Author> for Origin {
 }
 
 impl Write {
+    /// How the history names the author of an expiry.
+    pub const EXPIRY_LABEL: &str = "(lease expired)";
+
     /// Returns how the history names the author of this write: a user's name, or a label in parentheses. Returns `None`
     /// if the write changes no keys.
     pub fn author_label(&self) -> Option<Cow<'_, str>> {
         Some(match (&self.command, &self.envelope) {
-            (Command::Cluster(ClusterOperation::Expire { .. }), _) => "(lease expired)".into(),
+            (Command::Cluster(ClusterOperation::Expire { .. }), _) => Self::EXPIRY_LABEL.into(),
             (Command::Cluster(_), _) | (Command::Kv(Operation::Grant { .. } | Operation::Compact(_)), _) => {
                 return None;
             }

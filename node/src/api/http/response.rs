@@ -139,6 +139,7 @@ pub(super) fn to_api_event(
     Event {
         kind,
         item: now,
+        expired: false,
         previous: previous.map(|found| to_api_item(key, found, encoding)),
         time: None,
         author: None,

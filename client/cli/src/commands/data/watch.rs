@@ -27,8 +27,9 @@ use crate::output::{self, Format};
   muster watch --prefix config/ -- systemctl reload app
 
 The command runs for one change at a time. It gets the new value on standard input, and the variables
-MUSTER_WATCH_TYPE (put or delete), MUSTER_WATCH_KEY and MUSTER_WATCH_REVISION. If it fails, the watch
-ends with its exit status. A zero byte in a key is written as \\0.")]
+MUSTER_WATCH_TYPE (put or delete), MUSTER_WATCH_KEY, MUSTER_WATCH_REVISION and MUSTER_WATCH_EXPIRED
+(true if the key's lease or TTL expired, or false). If it fails, the watch ends with its exit status.
+A zero byte in a key is written as \\0.")]
 pub(crate) struct Watch {
     #[arg(value_parser = crate::key_parser(), conflicts_with_all = ["prefix", "start", "end"])]
     key: Option<Key>,
@@ -120,6 +121,7 @@ async fn run_command_for_event(
     let started = SupervisedCommand::start(words, |command| {
         command.stdin(Stdio::piped()).env("MUSTER_WATCH_TYPE", event_kind_name(event));
         command.env("MUSTER_WATCH_KEY", OsStr::from_bytes(&key)).env("MUSTER_WATCH_REVISION", revision.to_string());
+        command.env("MUSTER_WATCH_EXPIRED", event.expired.to_string());
     });
     let mut running = started.map_err(|error| Failure::new(Status::SpawnFailed, format!("{error}\n{resume}")))?;
     let input = running.child.stdin.take().map(tokio::process::ChildStdin::from_std).transpose()?;
@@ -168,7 +170,8 @@ pub(crate) fn print_event(event: &Event, format: Format) -> io::Result<()> {
                 event.value().map(|value| format!(" = {}", output::format_value_preview(value))).unwrap_or_default();
             let previous =
                 previous.map(|value| format!(" (was {})", output::format_value_preview(value))).unwrap_or_default();
-            output::print_line(&format!("{revision}  {kind:<6}  {key}{value}{previous}"))
+            let expired = if event.expired { " (expired)" } else { "" };
+            output::print_line(&format!("{revision}  {kind:<6}  {key}{value}{expired}{previous}"))
         }
     }
 }

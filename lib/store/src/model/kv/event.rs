@@ -38,6 +38,8 @@ pub struct Event {
     pub current: Option<Versioned>,
     /// The key before the change, or `None` if it was created.
     pub previous: Option<Versioned>,
+    /// Whether the key was deleted because its lease or TTL expired.
+    pub expired: bool,
     /// The cached encodings of the event for `/watch`: with values in base64 and as text, each without and with
     /// `previous`. The first watch encodes the event, and the other watches reuse the result.
     pub as_text: [[OnceLock<Bytes>; 2]; 2],

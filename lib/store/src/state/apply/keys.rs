@@ -6,7 +6,7 @@ use super::Applier;
 use crate::engine::Garbage;
 use crate::error::StateError;
 use crate::event_log::EventLogPosition;
-use crate::event_log::record::Record;
+use crate::event_log::record::{EXPIRED, Record};
 use crate::model::{
     ClusterVersion, Compare, Cursor, Keys, Lifetime, MAX_STORED_BYTES, Operation, Outcome, Put, Rejection, Step, Txn,
     Versioned,
@@ -278,7 +278,13 @@ impl Applier<'_> {
         if let Some(history) = &mut self.applier_state.applied.history {
             history.last_delete = revision;
         }
-        self.record_event(true, key, earlier.unwrap_or(&Deletion::default().encode()), previous);
+        let never = Deletion::default().encode();
+        let earlier = earlier.unwrap_or(&never);
+        if self.is_expiring {
+            self.record_event(true, key, &[earlier, &[EXPIRED]].concat(), previous);
+        } else {
+            self.record_event(true, key, earlier, previous);
+        }
         deletion
     }
 

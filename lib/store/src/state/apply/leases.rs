@@ -74,12 +74,14 @@ impl Applier<'_> {
         if term != self.position.term {
             return Ok(());
         }
+        self.is_expiring = true;
         for id in leases {
             if let Some(lease) = self.read_lease(*id)?.filter(|lease| lease.index <= seen) {
                 self.revoke_lease(*id, lease)?;
                 self.finish_revision();
             }
         }
+        self.is_expiring = false;
         Ok(())
     }
 

@@ -91,6 +91,8 @@ pub(super) struct Applier<'a> {
     cluster_rows_changed: bool,
     /// Whether the replicas are to compare their state as of the end of the current entry.
     is_comparison_requested: bool,
+    /// Whether the current write expires leases.
+    is_expiring: bool,
 }
 
 /// Changes that have not been committed yet.
@@ -186,6 +188,7 @@ impl<'a> Applier<'a> {
             part: PartialEntry::default(),
             cluster_rows_changed: false,
             is_comparison_requested: false,
+            is_expiring: false,
         }
     }
 

@@ -156,7 +156,9 @@ impl Model {
             ClusterOperation::Expire { term, seen, leases } if *term == position.term => {
                 for id in leases {
                     if self.leases.get(id).is_some_and(|index| index <= seen) {
+                        let first = self.events.len();
                         self.revoke(*id)?;
+                        self.events[first..].iter_mut().for_each(|event| event.expired = true);
                     }
                 }
             }
@@ -299,6 +301,7 @@ impl Model {
             key: key.clone(),
             current,
             previous,
+            expired: false,
             as_text: Default::default(),
             as_protobuf: Default::default(),
             as_json: Default::default(),

@@ -7,7 +7,7 @@ use muster_api::cluster::Revision;
 use muster_api::kv::{CompactRequest, CompactResponse, PauseRetentionRequest, RETENTION_PAUSE};
 use muster_api::users::{Access, KeyspaceKind};
 use muster_api::watch::{Event, History};
-use muster_store::model::{Keys, Rejection, WriteError};
+use muster_store::model::{Keys, Rejection, Write, WriteError};
 use tokio::time::Instant;
 
 use super::kv::acquire_revision_wait_permit;
@@ -52,6 +52,7 @@ pub(super) async fn get_key_history(
     allow()?;
     let (versions, more) = &reading.data;
     let events = versions.iter().map(|((revision, found), time, author)| Event {
+        expired: author.as_deref() == Some(Write::EXPIRY_LABEL),
         author: author.clone(),
         time: time.map(|time| time.to_string()),
         ..response::to_api_event(&key, *revision, found.as_ref(), None, encoding)

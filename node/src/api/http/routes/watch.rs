@@ -449,7 +449,10 @@ struct EventFormat {
 
 fn to_api_watch_event(event: &Event, format: EventFormat) -> json::Event {
     let previous = if format.previous { event.previous.as_ref() } else { None };
-    response::to_api_event(&event.key, event.at.revision, event.current.as_ref(), previous, format.encoding)
+    json::Event {
+        expired: event.expired,
+        ..response::to_api_event(&event.key, event.at.revision, event.current.as_ref(), previous, format.encoding)
+    }
 }
 
 /// Encodes the `event` and `data` lines of an event. The result is cached and shared by all watches.

@@ -63,7 +63,7 @@ class Watch {
 function renderEvents(events) {
   const rows = events.map((event) => [
     String(event.modify_revision),
-    event.type,
+    event.expired ? "delete (expired)" : event.type,
     keyLink(parseKey(event.key)),
     event.value,
   ]);
