@@ -96,6 +96,10 @@ pub struct Page {
     /// The keys and their values.
     #[cfg_attr(feature = "openapi", schema(max_items = 1000))]
     pub items: Vec<Item>,
+    /// With `delimiter`, the common prefixes in byte order. Each one ends with the delimiter.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(nullable = false))]
+    pub prefixes: Option<Vec<Key>>,
     /// The `start_after` of the next page; `null` on the last page.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub next: Option<Key>,

@@ -143,7 +143,7 @@ pub struct Put {
     pub lease: Option<LeaseId>,
 }
 
-/// The arguments of a list operation, which are the same as for `GET /kv`.
+/// The arguments of a list operation, which mean the same as for `GET /kv`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]

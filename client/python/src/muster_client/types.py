@@ -30,6 +30,7 @@ class Entry:
         modify_revision: The revision that last wrote the key. Pass it as `if_revision` for a compare-and-swap.
         version: The number of writes since the key was created, starting at 1.
         lease: The id of the lease that the key is attached to.
+        is_prefix: Whether this is a common prefix in a listing with `delimiter`. It has no value, and 0 as revisions.
     """
 
     key: str
@@ -39,6 +40,7 @@ class Entry:
     modify_revision: int
     version: int
     lease: str | None
+    is_prefix: bool = False
 
     @property
     def text(self) -> str:

@@ -24,6 +24,7 @@ use crate::http::transport::target::RequestTarget;
 pub struct ListBuilder {
     client: Client,
     prefix: Key,
+    delimiter: Option<Key>,
     start_after: Option<Key>,
     revision: Option<u64>,
     keys_only: bool,
@@ -63,6 +64,7 @@ impl Client {
         ListBuilder {
             client: self.clone(),
             prefix: prefix.into(),
+            delimiter: None,
             start_after: None,
             revision: None,
             keys_only: false,
@@ -77,6 +79,14 @@ impl ListBuilder {
     /// Omits the values.
     pub fn keys_only(mut self) -> Self {
         self.keys_only = true;
+        self
+    }
+
+    /// Lists one level, like a directory. Keys that contain `delimiter` after the prefix are replaced by one entry for
+    /// their common prefix, which ends with the delimiter and has [`Entry::is_prefix`] set. Nodes before release 4.3
+    /// refuse this with [`ErrorCode::BadRequest`].
+    pub fn delimiter(mut self, delimiter: impl Into<Key>) -> Self {
+        self.delimiter = Some(delimiter.into());
         self
     }
 
@@ -96,6 +106,7 @@ impl ListBuilder {
     async fn fetch_page(mut self) -> Result<List, Error> {
         let target = RequestTarget::new("/kv")
             .with_query_bytes("prefix", Some(self.prefix.as_bytes()).filter(|prefix| !prefix.is_empty()))
+            .with_query_bytes("delimiter", self.delimiter.as_ref())
             .with_query_bytes("start_after", self.start_after.as_ref())
             .with_optional_query("revision", self.revision)
             .with_optional_query("keys_only", self.keys_only.then_some(true))
@@ -105,7 +116,7 @@ impl ListBuilder {
         let response = self.client.send_with_retries(&request, self.freshness.destination(), self.timeout).await?;
         let read = ReadInfo::from_response(&response);
         let has_history = response.header_text(header::OLDEST_REVISION).is_some();
-        let Page { revision, items, next, .. } = response.into_json()?;
+        let Page { revision, items, prefixes, next, .. } = response.into_json()?;
         self.client.observe_revision(Some(revision));
         if has_history {
             // Read the remaining pages at this page's revision. Every node has the same keys at that revision, so those
@@ -113,7 +124,12 @@ impl ListBuilder {
             self.revision = Some(revision);
             self.freshness = Freshness::default();
         }
-        let rest = items.into_iter().map(|item| entry_from_item(item, ReadInfo { revision, ..read })).collect();
+        let to_entry = |item| entry_from_item(item, ReadInfo { revision, ..read });
+        let mut rest: VecDeque<Entry> = items.into_iter().map(to_entry).collect();
+        if let Some(prefixes) = prefixes {
+            rest.extend(prefixes.into_iter().map(|key| Entry { key, is_prefix: true, ..to_entry(Item::default()) }));
+            rest.make_contiguous().sort_by(|left, right| left.key.as_bytes().cmp(right.key.as_bytes()));
+        }
         Ok(List { revision, rest, is_at_start: true, next_request: next.map(|key| self.start_after(key)) })
     }
 }
@@ -179,6 +195,7 @@ pub(super) fn entry_from_item(item: Item, read: ReadInfo) -> Entry {
         modify_revision,
         version,
         lease,
+        is_prefix: false,
         read,
     }
 }

@@ -43,6 +43,9 @@ pub struct Entry {
     pub version: u64,
     /// The lease that the key is attached to.
     pub lease: Option<LeaseId>,
+    /// Whether this is a common prefix in a listing with a [delimiter](crate::http::ListBuilder::delimiter). Its value
+    /// is then empty, and its revisions are 0.
+    pub is_prefix: bool,
     /// Which node served the entry, and how fresh the entry is.
     pub read: ReadInfo,
 }
@@ -228,6 +231,7 @@ impl Get {
             return Err(response.invalid_response_error(false, "missing revision headers".to_owned()));
         };
         Ok(Some(Entry {
+            is_prefix: false,
             key,
             content_type: response.header_text(CONTENT_TYPE.as_str()).map(str::to_owned),
             create_revision: created,

@@ -121,7 +121,12 @@ pub(super) fn to_api_item(key: &Bytes, found: &Versioned, encoding: Encoding) ->
 pub(super) fn to_api_page(page: &Page, keys_only: bool, encoding: Encoding) -> kv::Page {
     let items = page.items.iter().map(|(key, found)| to_api_item(key, found, encoding));
     let items = items.map(|item| if keys_only { Item { value: None, text: None, ..item } } else { item });
-    kv::Page { revision: page.revision, items: items.collect(), next: page.next_start_after().map(Into::into) }
+    kv::Page {
+        revision: page.revision,
+        items: items.collect(),
+        prefixes: None,
+        next: page.next_start_after().map(Into::into),
+    }
 }
 
 /// Builds the JSON event for a change to a key. `current` is `None` for a delete.

@@ -58,6 +58,20 @@ impl Keyspace {
         self.read_with_freshness(query.revision, freshness, timeout, move |reader| reader.read_page(&query)).await
     }
 
+    /// Like [`Self::list`], for [one level](Reader::read_level).
+    pub async fn list_level(
+        &self,
+        query: PageQuery,
+        delimiter: Bytes,
+        freshness: Freshness,
+        timeout: Duration,
+    ) -> Result<ReadResult<Page>, ReadError> {
+        self.read_with_freshness(query.revision, freshness, timeout, move |reader| {
+            reader.read_level(&query, &delimiter)
+        })
+        .await
+    }
+
     /// Lists the changes of a key as [`Reader::read_key_versions`] does, each with its time and author. Waits up to `timeout` for
     /// the requested freshness.
     pub async fn list_key_versions(

@@ -20,10 +20,12 @@ use crate::output::{self, Format};
 #[command(after_help = "Examples:
   muster list
   muster list config/ --keys
+  muster list config/ --delimiter /       one level, like a directory
   muster list -o json | jq -r .key
 
 Tables shorten long values. Tables and plain text escape control characters. JSON has one line for each
-key, with the exact value in base64, and with `text` if it is UTF-8.")]
+key, with the exact value in base64, and with `text` if it is UTF-8. The line of a common prefix has only
+the field `prefix`.")]
 pub(crate) struct List {
     /// List only keys that start with this prefix
     #[arg(default_value = "", hide_default_value = true, value_parser = crate::key_parser())]
@@ -35,6 +37,10 @@ pub(crate) struct List {
 
     #[command(flatten)]
     as_of: ReadRevisionArgs,
+
+    /// List one level: replace the keys that contain TEXT after the prefix with their common prefix
+    #[arg(long, value_name = "TEXT", value_parser = crate::key_parser())]
+    delimiter: Option<Key>,
 
     /// Omit the values
     #[arg(long)]
@@ -57,6 +63,9 @@ impl List {
         let revision = self.as_of.resolve_revision(client).await?;
         if let Some(revision) = revision {
             list = list.revision(revision);
+        }
+        if let Some(delimiter) = self.delimiter {
+            list = list.delimiter(delimiter);
         }
         if self.keys {
             list = list.keys_only();
@@ -87,8 +96,15 @@ impl List {
 
 fn print_page(page: &[Entry], keys: bool, format: Format, first: bool) -> std::io::Result<()> {
     let key = |entry: &Entry| output::escape_bytes(entry.key.as_bytes());
+    let revision = |entry: &Entry| if entry.is_prefix { "-".to_owned() } else { entry.modify_revision.to_string() };
+    let preview = |entry: &Entry| {
+        if entry.is_prefix { "(prefix)".to_owned() } else { output::format_value_preview(&entry.value) }
+    };
     match format {
         Format::Json => page.iter().try_for_each(|entry| {
+            if entry.is_prefix {
+                return output::print_json(&serde_json::json!({ "prefix": entry.key }));
+            }
             let item = Item {
                 key: entry.key.clone(),
                 value: (!keys).then(|| Value(entry.value.clone())),
@@ -107,17 +123,11 @@ fn print_page(page: &[Entry], keys: bool, format: Format, first: bool) -> std::i
         }),
         Format::Table if page.is_empty() => Ok(()),
         Format::Table if keys => {
-            let row = |entry: &Entry| [key(entry).into(), entry.modify_revision.to_string().into()];
+            let row = |entry: &Entry| [key(entry).into(), revision(entry).into()];
             output::print_table(["KEY", "REVISION"], &page.iter().map(row).collect::<Vec<_>>(), first)
         }
         Format::Table => {
-            let row = |entry: &Entry| {
-                [
-                    key(entry).into(),
-                    entry.modify_revision.to_string().into(),
-                    output::format_value_preview(&entry.value).into(),
-                ]
-            };
+            let row = |entry: &Entry| [key(entry).into(), revision(entry).into(), preview(entry).into()];
             output::print_table(["KEY", "REVISION", "VALUE"], &page.iter().map(row).collect::<Vec<_>>(), first)
         }
     }

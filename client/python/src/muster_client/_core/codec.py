@@ -1,6 +1,7 @@
 """The JSON forms of keys, values, entries and events. Malformed input raises one of `MALFORMED`."""
 
 import base64
+from dataclasses import replace
 from datetime import datetime
 from typing import Any, TypeAlias
 
@@ -63,11 +64,20 @@ def entry_from_json(item: Json) -> Entry:
 
 def page_from_json(page: Json) -> Page:
     """Parses a page of a listing."""
+    entries = [entry_from_json(item) for item in page["items"]]
+    if "prefixes" in page:
+        entries += map(_prefix_from_json, page["prefixes"])
+        entries.sort(key=lambda entry: entry.key.encode(errors="surrogateescape"))
     return Page(
         revision=int(page["revision"]),
-        entries=tuple(entry_from_json(item) for item in page["items"]),
+        entries=tuple(entries),
         next=key_from_json(page["next"]) if page["next"] else None,
     )
+
+
+def _prefix_from_json(prefix: str | Json) -> Entry:
+    item = {"key": prefix, "create_revision": 0, "modify_revision": 0, "version": 0}
+    return replace(entry_from_json(item), is_prefix=True)
 
 
 def event_from_json(event: Json) -> Event:

@@ -30,6 +30,7 @@ class Chunk(Generic[T]):
 def list_prefix(
     prefix: Key = "",
     *,
+    delimiter: Key | None = None,
     start_after: Key | None = None,
     keys_only: bool = False,
     revision: int | None = None,
@@ -45,6 +46,8 @@ def list_prefix(
 
     Args:
         prefix: The prefix. By default, all keys are listed.
+        delimiter: Lists one level, like a directory. Keys that contain it after `prefix` are replaced by one entry for
+            their common prefix, which has `is_prefix` set.
         start_after: Starts after this key.
         keys_only: Leaves the values empty.
         revision: Lists the keys as they were at this revision.
@@ -56,6 +59,7 @@ def list_prefix(
     """
     selection = {
         "prefix": arguments.encode_prefix(prefix) or None,
+        "delimiter": None if delimiter is None else arguments.encode_prefix(delimiter),
         "keys_only": keys_only,
         "limit": arguments.check_integer("page_size", page_size, 1, MAX_PAGE_SIZE),
     }

@@ -85,6 +85,8 @@ pub struct Page {
     pub revision: u64,
     /// Keys and values (empty bytes with `keys_only`).
     pub items: Vec<(Bytes, Versioned)>,
+    /// The common prefixes, if the page lists [one level](crate::state::Reader::read_level).
+    pub prefixes: Vec<Bytes>,
     /// Whether more keys follow.
     pub more: bool,
 }
@@ -95,11 +97,12 @@ impl Page {
         if !self.more {
             return None;
         }
-        self.items.last().map(|(key, _)| key.clone())
+        self.items.last().map(|(key, _)| key).max(self.prefixes.last()).cloned()
     }
 
-    /// Returns the size of the keys and values in bytes.
+    /// Returns the size of the keys, values and prefixes in bytes.
     pub fn size(&self) -> usize {
-        self.items.iter().map(|(key, found)| key.len() + found.value.len()).sum()
+        let items = self.items.iter().map(|(key, found)| key.len() + found.value.len());
+        items.chain(self.prefixes.iter().map(Bytes::len)).sum()
     }
 }

@@ -5,10 +5,12 @@
 
 mod count;
 mod deleted;
+mod pages;
 mod versions;
 
 use std::collections::VecDeque;
 use std::ops::ControlFlow::{self, Break, Continue};
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::AtomicI64;
 use std::sync::atomic::Ordering::Relaxed;
@@ -26,8 +28,7 @@ use crate::engine::Snapshot;
 use crate::error::StateError;
 use crate::model::backup::Item;
 use crate::model::{
-    Compare, Keys, LeaseId, Page, PageQuery, ReadError, Rejection, Step, StepResult, Txn, TxnOutcome, TxnResult,
-    Versioned,
+    Compare, Keys, LeaseId, PageQuery, ReadError, Rejection, Step, StepResult, Txn, TxnOutcome, TxnResult, Versioned,
 };
 use crate::rows;
 use crate::rows::{APPLIED, AppliedState, History, KEY, Lease, LeaseKeys, RowHeader};
@@ -247,11 +248,6 @@ impl Reader {
         times::revision_at_time(&self.snapshot, second, self.history().oldest_readable_revision(), self.revision())
     }
 
-    /// Reads a page of keys.
-    pub fn read_page(&self, query: &PageQuery) -> Result<Page, ReadError> {
-        self.view_at_revision(query.revision)?.read_page(query)
-    }
-
     /// Returns a view of the keys at `revision`, or at the latest revision if that is `None`.
     pub fn view_at_revision(&self, revision: Option<u64>) -> Result<RevisionView<'_>, ReadError> {
         let revision = self.resolve_revision(revision)?;
@@ -454,22 +450,6 @@ impl RevisionView<'_> {
         (self.oldest == self.newest).then_some(self.oldest)
     }
 
-    fn read_page(&self, query: &PageQuery) -> Result<Page, ReadError> {
-        let mut page = Page { revision: self.newest, ..Page::default() };
-        let mut bytes = 0;
-        self.scan(&query.keys, query.start_after.as_deref(), |row| {
-            bytes += row.key.len() + if query.keys_only { 0 } else { row.value_len() };
-            page.more = page.items.len() == query.limit || (bytes > MAX_PAGE_BYTES && !page.items.is_empty());
-            if page.more {
-                return Ok(Break(()));
-            }
-            let found = if query.keys_only { row.without_value() } else { row.read()? };
-            page.items.push((Bytes::copy_from_slice(row.key), found));
-            Ok(Continue(()))
-        })?;
-        Ok(page)
-    }
-
     /// Calls `visit` in order for each key in `keys` that sorts after `after`.
     pub fn scan(
         &self,
@@ -501,7 +481,18 @@ impl RevisionView<'_> {
         {
             return visit(key, reader.snapshot.get(&rows::row_name(KEY, key))?.as_deref().into()).map(drop);
         }
-        let ranges = reader.find_row_ranges_to_scan(keys, after)?;
+        self.scan_candidates_in(&reader.find_row_ranges_to_scan(keys, after)?, keys, after, visit)
+    }
+
+    /// Like [`Self::scan_candidates`], given the `ranges` of rows that hold the existing keys.
+    fn scan_candidates_in(
+        &self,
+        ranges: &[Range<Vec<u8>>],
+        keys: &Keys,
+        after: Option<&[u8]>,
+        mut visit: impl FnMut(&[u8], Latest<'_>) -> Result<ControlFlow<()>, ReadError>,
+    ) -> Result<(), ReadError> {
+        let reader = self.reader;
         let mut deleted = DeletedKeys::new(reader, keys, after, self.oldest)?;
         // Before each existing key, and after the last one, visit the deleted keys that sort before it.
         let existing = ranges.iter().flat_map(|range| reader.snapshot.scan_range(range));

@@ -87,7 +87,7 @@ fn page_of(store: &Store, query: &PageQuery, revision: u64) -> Page {
         false => found.clone(),
     };
     let items = all.clone().take(query.limit).map(|(key, found)| (key.clone(), shown(found))).collect();
-    Page { revision, items, more: all.count() > query.limit }
+    Page { revision, items, prefixes: Vec::new(), more: all.count() > query.limit }
 }
 
 impl Model {
@@ -102,6 +102,27 @@ impl Model {
             oldest if revision < oldest => Err(Rejection::Compacted { oldest }),
             _ => self.check(revision).map(|()| page_of(&self.at(revision), query, revision)),
         }
+    }
+
+    pub(super) fn level(&self, query: &PageQuery, delimiter: &[u8]) -> Result<Page, Rejection> {
+        let all = self.page(&PageQuery { start_after: None, limit: usize::MAX, ..query.clone() })?;
+        let start = query.keys.start().len();
+        let mut level = BTreeMap::new();
+        for (key, found) in all.items {
+            match (start..=key.len()).find(|end| key[start..*end].ends_with(delimiter)) {
+                Some(end) => level.insert(key.slice(..end), None),
+                None => level.insert(key, Some(found)),
+            };
+        }
+        level.retain(|name, _| Some(name) > query.start_after.as_ref());
+        let mut page = Page { revision: all.revision, more: level.len() > query.limit, ..Page::default() };
+        for (name, found) in level.into_iter().take(query.limit) {
+            match found {
+                Some(found) => page.items.push((name, found)),
+                None => page.prefixes.push(name),
+            }
+        }
+        Ok(page)
     }
 
     /// The oldest revision that the node can read.

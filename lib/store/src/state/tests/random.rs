@@ -523,6 +523,7 @@ impl<'a> Run<'a> {
                 }
             }
         }
+        self.check_level(&reader);
         self.check_counts(&reader);
         self.check_versions(&reader);
         let id = self.lease();
@@ -532,6 +533,19 @@ impl<'a> Run<'a> {
             self.model.leases.contains_key(&id).then(|| with(id).collect())
         );
         assert_eq!(self.state.lock_lessor().count(), self.model.leases.len() + with(OF_A_KEY).count());
+    }
+
+    fn check_level(&mut self, reader: &Reader) {
+        const DELIMITERS: [&[u8]; 6] = [b"/", b"/", b"1", b"/1", b"\0", b"\xff"];
+        let delimiter = DELIMITERS[self.dice.random_range(0..DELIMITERS.len())];
+        let prefix = ["", "", "a", "a/", "0/01"][self.dice.random_range(0..5)];
+        let is_old = self.one_in(2);
+        let query = PageQuery { keys: Keys::Prefix(prefix.into()), ..self.query(is_old) };
+        let page = reader.read_level(&query, delimiter).map(normal_page);
+        let expected = self.model.level(&query, delimiter).map_err(ReadError::from);
+        if !self.was_cut(&page, query.revision) && !self.was_cut(&expected, query.revision) {
+            assert_eq!(page, expected, "{query:?} with the delimiter {delimiter:?}");
+        }
     }
 
     /// Checks the state that a crash would leave now. Other reads prefer the cache and the memtable to the tables.

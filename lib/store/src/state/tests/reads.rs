@@ -32,6 +32,17 @@ fn pages_are_bounded_in_keys_and_bytes() {
 }
 
 #[test]
+fn a_level_is_listed_without_reading_the_keys_below_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let state = with_history(&dir);
+    let writes = (0..1_000).map(|number| plain(put(&format!("{}/{number}", number % 2), "value")));
+    state.apply(&[entry(1, 0, writes.collect())]).unwrap();
+    let reader = || state.reader().unwrap().with_budget(ScanBudget::new(10_000));
+    assert_eq!(reader().read_level(&everything(), b"/").unwrap().prefixes, ["0/", "1/"]);
+    assert_eq!(reader().read_page(&everything()), Err(ReadError::Interrupted));
+}
+
+#[test]
 fn a_deleted_key_is_absent_at_the_revision_of_the_delete() {
     const TIMES: u64 = 4_000;
     let dir = tempfile::tempdir().unwrap();

@@ -251,7 +251,12 @@ pub(super) async fn delete_key(app: &AppState, request: &HttpRequest, raw_key: &
 /// List keys.
 #[cfg_attr(test, utoipa::path(
     method(get, head), path = "/kv", tag = "kv", operation_id = "listKeys",
-    params(params::Freshness, params::Timeout, params::Revision, params::Time, params::Listing, params::Text),
+    params(
+        ("delimiter" = Option<String>, Query,
+            description = "List one level: keys that contain this text after `prefix` are replaced by their common \
+                prefix in `prefixes`. For `limit` and `start_after`, a common prefix counts as a key."),
+        params::Freshness, params::Timeout, params::Revision, params::Time, params::Listing, params::Text,
+    ),
     responses(
         (status = 200, body = muster_api::kv::Page,
             description = "One page of keys in byte order, all read at one revision.",
@@ -262,6 +267,7 @@ pub(super) async fn delete_key(app: &AppState, request: &HttpRequest, raw_key: &
 pub(super) async fn list_keys(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     let mut query = Query::parse(request.query_string())?;
     let keys_only = query.take_bool("keys_only")?;
+    let delimiter = query.take_key("delimiter")?;
     let encoding = query.take_encoding()?;
     let (revision, time) = query.take_revision_or_time()?;
     let mut wanted = PageQuery {
@@ -285,12 +291,17 @@ pub(super) async fn list_keys(app: &AppState, request: &HttpRequest) -> Result<H
     // would wrongly suggest that it can.
     let history = app.keyspace.history_range();
     let permit = acquire_revision_wait_permit(app, request, freshness)?;
-    let reading = app.keyspace.list(wanted, freshness, timeout).await?;
+    let reading = match delimiter.clone() {
+        Some(delimiter) => app.keyspace.list_level(wanted, delimiter.into(), freshness, timeout).await?,
+        None => app.keyspace.list(wanted, freshness, timeout).await?,
+    };
     drop(permit);
     allow()?;
     // Check the memory budget before encoding the page as JSON, because encoding is much more expensive than reading.
     app.response_budget.check_capacity(request.peer_addr(), reading.data.size() / 3 * 4)?;
-    let mut response = response::ok_json(&response::to_api_page(&reading.data, keys_only, encoding));
+    let mut page = response::to_api_page(&reading.data, keys_only, encoding);
+    page.prefixes = delimiter.map(|_| reading.data.prefixes.iter().cloned().map(Key::from).collect());
+    let mut response = response::ok_json(&page);
     response::set_freshness_headers(response.headers_mut(), &reading);
     if let Some(history) = history {
         response.headers_mut().insert(response::OLDEST_REVISION, history.oldest_readable_revision().into());

@@ -58,7 +58,7 @@ function promptForNewKey(keyspace, prefix) {
 async function loadListing(keyspace, prefix, after, signal) {
   let page;
   try {
-    page = await listEntries(keyspace, prefix, after);
+    page = await (keyspace === "ring" ? listRingEntries(prefix, after) : listEntries(prefix, after));
   } catch (error) {
     if (error.status === 403) {
       return loadReadPermissions(keyspace);
@@ -72,17 +72,25 @@ async function loadListing(keyspace, prefix, after, signal) {
   ];
 }
 
-/**
- * Lists about PAGE_SIZE keys and directories directly under a prefix. `next` is null on the last page.
- *
- * The API only lists keys, so this derives the directories from the keys and then skips their contents.
- */
-async function listEntries(keyspace, prefix, after) {
+/** Lists up to PAGE_SIZE keys and directories directly under a prefix of /kv. `next` is null on the last page. */
+async function listEntries(prefix, after) {
+  const query = { prefix, delimiter: "/", start_after: after, limit: PAGE_SIZE, keys_only: true };
+  const { items, prefixes, next } = await requestJson(withQuery("/kv", query));
+  const entries = [
+    ...items.map((item) => ({ path: parseKey(item.key), isDirectory: false })),
+    ...prefixes.map((directory) => ({ path: parseKey(directory), isDirectory: true })),
+  ];
+  entries.sort((left, right) => (left.path < right.path ? -1 : 1));
+  return { entries, isComplete: true, next: next && parseKey(next) };
+}
+
+/** The ring only lists keys, so this derives the directories from the keys and then skips their contents. */
+async function listRingEntries(prefix, after) {
   const entries = [];
   let isComplete = true;
   let cursor = after;
   for (let requests = 0; requests < MAX_REQUESTS_PER_PAGE && entries.length < PAGE_SIZE; requests++) {
-    const page = await listKeys(keyspace, { prefix, start_after: cursor, limit: PAGE_SIZE });
+    const page = await listKeys("ring", { prefix, start_after: cursor, limit: PAGE_SIZE });
     isComplete &&= page.complete;
 
     for (const key of page.keys.map(parseKey)) {
@@ -97,7 +105,8 @@ async function listEntries(keyspace, prefix, after) {
       } else {
         const directory = key.slice(0, slash + 1);
         entries.push({ path: directory, isDirectory: true });
-        cursor = endOfDirectory(keyspace, directory);
+        // The highest character sorts after the contents of the directory.
+        cursor = directory + encodeUtf8("\u{10ffff}");
       }
     }
 
@@ -118,11 +127,6 @@ export async function listKeys(keyspace, query) {
   }
   const { items, next } = await requestJson(withQuery("/kv", { ...query, keys_only: true }));
   return { keys: items.map((item) => item.key), next, complete: true };
-}
-
-/** Returns a key that sorts after the contents of a directory. Ring keys must be valid UTF-8. */
-function endOfDirectory(keyspace, directory) {
-  return directory + (keyspace === "ring" ? encodeUtf8("\u{10ffff}") : "\xff".repeat(8));
 }
 
 /** Shows the names immediately and adds the sizes later, because the node has to scan the whole prefix for them. */
