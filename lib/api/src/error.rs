@@ -72,6 +72,10 @@ pub enum ErrorCode {
     Conflict,
     /// 409: the idempotency key, or the session's sequence number, was used for another request.
     IdempotencyMismatch,
+    /// 409: the value to increment, or the sum, is not a signed 64-bit integer.
+    InvalidValue,
+    /// 409: the call needs a cluster version that is not finalized yet.
+    UpgradePending,
     /// 410: the history no longer has the revision.
     Compacted,
     /// 412: `If-Match` or `If-None-Match` does not hold.
@@ -115,7 +119,7 @@ impl ErrorCode {
             Self::NotFound => 404,
             Self::MethodNotAllowed => 405,
             Self::RequestTimeout => 408,
-            Self::Conflict | Self::IdempotencyMismatch => 409,
+            Self::Conflict | Self::IdempotencyMismatch | Self::InvalidValue | Self::UpgradePending => 409,
             Self::Compacted => 410,
             Self::ConditionFailed => 412,
             Self::TooLarge => 413,

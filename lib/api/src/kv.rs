@@ -61,6 +61,19 @@ pub struct PutResponse {
     pub created: bool,
 }
 
+/// Response to `POST /increment/{key}`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub struct IncrementResponse {
+    /// The decoded key.
+    pub key: Key,
+    /// The revision of this write.
+    pub revision: u64,
+    /// The key's new value.
+    pub sum: i64,
+}
+
 /// Response to `DELETE /kv/{key}`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]

@@ -6,6 +6,8 @@
 //!  "else": [{"get": {"key": "stock"}}]}
 //! ```
 
+use std::time::Duration;
+
 use serde::{Deserialize, Serialize};
 
 use crate::Key;
@@ -115,6 +117,9 @@ pub enum Operation {
     },
     /// Reads a page of keys.
     List(List),
+    /// Adds to the number in a key. No other operation of the branch may write or delete that key. If the value or the
+    /// sum is not a signed 64-bit integer, the whole transaction fails.
+    Increment(Increment),
 }
 
 /// The arguments of a put. It has `value` or `text`, and at most one of `ttl` and `lease`.
@@ -141,6 +146,22 @@ pub struct Put {
     /// The key is deleted when this lease ends.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lease: Option<LeaseId>,
+}
+
+/// The arguments of an increment.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+#[serde(deny_unknown_fields)]
+pub struct Increment {
+    /// The key. If it is absent, it counts as 0.
+    pub key: Key,
+    /// The number to add, which may be negative. Default: 1.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub by: Option<i64>,
+    /// The key's TTL if the increment creates it: one second or more.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ttl: Option<Span>,
 }
 
 /// The arguments of a list operation, which mean the same as for `GET /kv`.
@@ -203,6 +224,11 @@ pub enum OperationResult {
     Get(Option<Item>),
     /// The result of a list.
     List(Page),
+    /// The result of an increment.
+    Increment {
+        /// The key's new value.
+        sum: i64,
+    },
 }
 
 impl Condition {
@@ -257,6 +283,16 @@ impl Operation {
     /// Writes a key. For a lease or a content type, fill in a [`Put`].
     pub fn put(key: impl Into<Key>, value: impl Into<Vec<u8>>) -> Self {
         Self::Put(Put::new(key, value))
+    }
+
+    /// Adds `by` to the number in a key. An absent key counts as 0.
+    pub fn increment(key: impl Into<Key>, by: i64) -> Self {
+        Self::Increment(Increment { key: key.into(), by: Some(by), ttl: None })
+    }
+
+    /// Like [`Self::increment`], but creates an absent key with `ttl`, which must be one second or more.
+    pub fn increment_with_ttl(key: impl Into<Key>, by: i64, ttl: Duration) -> Self {
+        Self::Increment(Increment { key: key.into(), by: Some(by), ttl: Some(Span(ttl)) })
     }
 
     /// Deletes a key.

@@ -167,8 +167,8 @@ pub(crate) struct PartialEntry {
     pub(crate) deleted: u64,
     /// The branches that a transaction's conditions have selected. Empty until the conditions are evaluated.
     pub(crate) path: Vec<bool>,
-    /// For each completed step of the transaction, the number of existing keys that it replaced or deleted.
-    pub(crate) existed: Vec<u64>,
+    /// The [numbers](crate::model::TxnOutcome::numbers) of the transaction's completed steps.
+    pub(crate) numbers: Vec<u64>,
     /// The number of keys that the current revision has changed so far.
     pub(crate) events: u64,
 }

@@ -125,6 +125,16 @@ fn transactions() {
 }
 
 #[test]
+fn increments() {
+    play("increments");
+}
+
+#[test]
+fn levels() {
+    play("levels");
+}
+
+#[test]
 fn watches() {
     play("watches");
 }

@@ -27,6 +27,7 @@ pub use broken_rule::BrokenRule;
 pub use command::{ClusterOperation, Command, Envelope, Origin, RetryId, Write};
 pub use error::{ReadError, WriteError};
 pub use kv::event::{Cursor, Event};
+pub use kv::increment::{Increment, IncrementError};
 pub use kv::keys::Keys;
 pub use kv::operation::{
     Condition, Idempotency, Lifetime, MAX_STORED_BYTES, Operation, Outcome, Put, Rejection, StoredReads, Written,

@@ -7,7 +7,7 @@
 //! version 5   releases 4.0 and 4.1: the setting `min_voters`, and peers that report their health
 //! version 6   release 4.2: read replicas, authors, rebuilds that keep their ring slots, peers that compare logs, and
 //!             rows of less than 2 KiB in the value log
-//! version 7   release 4.3: run ids in the log, reports of the ring's progress, and tokens for the ring's writes
+//! version 7   release 4.3: run ids in the log, increments, reports of the ring's progress, and tokens for its writes
 //! ```
 //!
 //! - The version is replicated, and never decreases.
@@ -38,7 +38,7 @@ impl ClusterVersion {
     /// Release 4.2: read replicas, authors, rebuilds that keep their ring slots, peers that compare logs, and rows of
     /// less than 2 KiB in the value log.
     pub const V4_2: Self = Self(6);
-    /// Release 4.3: run ids in the log, reports of the ring's progress, and tokens for the ring's writes.
+    /// Release 4.3: run ids in the log, increments, reports of the ring's progress, and tokens for its writes.
     pub const V4_3: Self = Self(7);
     /// The version that every peer must support, and that every member's data directory must have reached.
     pub const OLDEST: Self = Self::V4_2;

@@ -404,7 +404,7 @@ mod tests {
         let steps = [Step::Put(Put::new("lock", "")), count(), Step::Put(Put::new("5", "")), count()];
         let txn = Txn { compares: Vec::new(), then: steps.to_vec(), otherwise: Vec::new() };
         write(&state, [Operation::Txn(txn.into())]);
-        let outcome = TxnOutcome { revision: 2_002, path: vec![true], existed: vec![0; 4] };
+        let outcome = TxnOutcome { revision: 2_002, path: vec![true], numbers: vec![0; 4] };
         let count_at = |step, budget| {
             let reader = state.reader().unwrap().with_budget(ScanBudget::new(budget));
             reader.view_before_txn_step(&outcome, &steps.each_ref(), step).unwrap().count_keys(&digits, None)

@@ -304,7 +304,7 @@ impl TxnReads {
         let before = outcome.revision - u64::from(outcome.changed_any_key(&steps));
         self.build_branch_responses(&mut outcome.path.iter(), &mut |query| {
             let step = steps[at];
-            let existed = outcome.existed[at];
+            let existed = outcome.numbers[at];
             let mut range = match query {
                 Some(query) if existed > 0 || matches!(step, Step::Read(_)) => read(query, &steps, at)?,
                 _ => pb::RangeResponse::default(),
@@ -317,7 +317,9 @@ impl TxnReads {
             });
             let mut result = ResponseOp::default();
             match step {
-                Step::Put(_) => result.response_put = Some(PutResponse { header, prev_kv: range.kvs.pop() }),
+                Step::Put(_) | Step::Increment(_) => {
+                    result.response_put = Some(PutResponse { header, prev_kv: range.kvs.pop() })
+                }
                 Step::Delete(_) => {
                     result.response_delete_range =
                         Some(DeleteRangeResponse { header, deleted: existed as i64, prev_kvs: range.kvs });

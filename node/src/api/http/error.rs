@@ -213,6 +213,8 @@ impl From<Rejection> for ApiError {
                 UserError::NoUser | UserError::NoRole | UserError::RoleNotGranted | UserError::PermissionNotGranted,
             ) => (ErrorCode::NotFound, None),
             Rejection::Users(UserError::InvalidName | UserError::NoKeys) => (ErrorCode::BadRequest, None),
+            Rejection::Increment { .. } => (ErrorCode::InvalidValue, None),
+            Rejection::UpgradePending => (ErrorCode::UpgradePending, None),
             Rejection::Users(_) => (ErrorCode::Conflict, None),
             Rejection::Denied(AccessError::Anonymous | AccessError::Unproven) => (ErrorCode::Unauthenticated, None),
             Rejection::Denied(_) => (ErrorCode::Forbidden, None),

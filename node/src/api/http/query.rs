@@ -114,6 +114,14 @@ impl<'a> Query<'a> {
         }
     }
 
+    /// Removes the parameter `name` and parses it as a signed 64-bit integer.
+    pub(super) fn take_signed_number(&mut self, name: &'static str) -> Result<Option<i64>, ApiError> {
+        let Some(text) = self.take_text(name) else { return Ok(None) };
+        // An unescaped plus sign arrives as a space.
+        let number = text.trim_start().parse::<i64>();
+        number.map(Some).map_err(|_| invalid_parameter(name, &text, "expected a signed 64-bit integer"))
+    }
+
     /// Removes the `limit` parameter and returns it as a validated page size, or the default page size.
     pub(super) fn take_page_limit(&mut self) -> Result<usize, ApiError> {
         validate_page_limit(self.take_number("limit")?)

@@ -9,15 +9,15 @@ use muster_store::disk::reads::read_with_deadline;
 use muster_store::model::auth::users::UserChange;
 use muster_store::model::{
     Author, ClusterOperation, ClusterVersion, Command, Envelope, Operation, Origin, Outcome, ReadError, Rejection,
-    RetryId, Step, StepResult, Txn, TxnOutcome, TxnResult, Write, WriteError, Written,
+    RetryId, Step, Txn, TxnOutcome, TxnResult, Write, WriteError, Written,
 };
 use muster_store::state::Reader;
 use muster_store::storage::DELETED_FILES_ADVICE;
 use muster_store::trace;
 use muster_store::trace::Phase;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
-use super::Keyspace;
+use super::{Keyspace, VERSION_POLL_INTERVAL};
 use crate::raft::Refusal;
 
 /// How long a large delete may make no progress before its outcome is reported as unknown. It may have to wait for a
@@ -48,8 +48,9 @@ impl Keyspace {
         }
         let _hold = self.pin_history(txn.oldest_read_revision());
         let outcome = self.propose_txn(txn.clone(), origin, deadline).await?;
-        if !txn.executed_steps(&outcome.path).iter().any(|step| matches!(step, Step::Read(_))) {
-            let results = outcome.existed.into_iter().map(StepResult::Existed).collect();
+        let steps = txn.executed_steps(&outcome.path);
+        if !steps.iter().any(|step| matches!(step, Step::Read(_))) {
+            let results = steps.iter().zip(outcome.numbers).map(|(step, number)| step.write_result(number)).collect();
             return Ok(TxnResult { revision: outcome.revision, path: outcome.path, results });
         }
         let revision = outcome.revision;
@@ -64,6 +65,11 @@ impl Keyspace {
         origin: Origin,
         deadline: Instant,
     ) -> Result<TxnOutcome, WriteError> {
+        if txn.any_step(&|step| matches!(step, Step::Increment(_)))
+            && self.view.cluster_version() < ClusterVersion::V4_3
+        {
+            Box::pin(self.wait_for_cluster_version(ClusterVersion::V4_3, deadline)).await?;
+        }
         // A replica that cannot evaluate a condition has to stop, so find a corrupt value before the write is logged.
         // Half of the threshold is left for the header and the content type of the row.
         if txn.may_compare_large_values(self.state.value_log_threshold() / 2) {
@@ -74,9 +80,24 @@ impl Keyspace {
             }
         }
         match self.submit_write(Operation::Txn(txn), origin, deadline).await? {
-            Outcome::Txn { revision, path, existed } => Ok(TxnOutcome { revision, path, existed }),
+            Outcome::Txn { revision, path, numbers } => Ok(TxnOutcome { revision, path, numbers }),
             _ => Err(WriteError::IdempotencyMismatch),
         }
+    }
+
+    /// Waits for a cluster version that this node has not applied yet, or that the leader is about to set, as in a new
+    /// cluster. Fails without waiting if an old node or `--hold-version` prevents that version.
+    async fn wait_for_cluster_version(&self, version: ClusterVersion, deadline: Instant) -> Result<(), WriteError> {
+        self.view.wait_until_assembled(deadline).await.map_err(WriteError::NotReady)?;
+        self.ensure_linearizable(deadline).await?;
+        while self.view.cluster_version() < version {
+            let is_due = self.view.all_nodes_support_version(version) && self.view.target_cluster_version() >= version;
+            if !is_due || Instant::now() + VERSION_POLL_INTERVAL >= deadline {
+                return Err(WriteError::Rejected(Rejection::UpgradePending));
+            }
+            sleep(VERSION_POLL_INTERVAL).await;
+        }
+        Ok(())
     }
 
     /// Reads the results of the transaction that was applied at `revision`. This is the second half of

@@ -27,7 +27,7 @@ use crate::output::{self, Format};
 
 A condition has "key" or "prefix", and one of "exists", "revision", "create_revision", "version",
 "lease", "text" and "value" (base64). "is" may be equal, not_equal, less or greater.
-The operations are "put", "delete", "delete_prefix", "get" and "list"."#)]
+The operations are "put", "increment", "delete", "delete_prefix", "get" and "list"."#)]
 pub(crate) struct Txn {}
 
 impl Txn {
@@ -76,7 +76,7 @@ fn warn_about_text_in_value(txn: &txn::Txn) {
     }
 }
 
-/// Formats the result of one operation. The plain format includes only keys that were read.
+/// Formats the result of one operation. The plain format includes only sums and the keys that were read.
 fn format_operation_result(result: &OperationResult, format: Format) -> Vec<String> {
     let found = |item: &Item| {
         let key = output::escape_bytes(item.key.as_bytes());
@@ -91,6 +91,8 @@ fn format_operation_result(result: &OperationResult, format: Format) -> Vec<Stri
         OperationResult::List(page) if !page.items.is_empty() => return page.items.iter().map(found).collect(),
         OperationResult::Get(None) | OperationResult::List(_) => "found no key".to_owned(),
         OperationResult::Put { created } => if *created { "created 1 key" } else { "updated 1 key" }.to_owned(),
+        OperationResult::Increment { sum } if format == Format::Plain => return vec![sum.to_string()],
+        OperationResult::Increment { sum } => format!("incremented 1 key to {sum}"),
         OperationResult::Delete { existed } => {
             format!("deleted {}", output::format_count((*existed).into(), "key", "keys"))
         }

@@ -139,6 +139,7 @@ impl RequiredPermissions {
         for step in txn.then.iter().chain(&txn.otherwise) {
             match step {
                 Step::Put(put) => self.add_put(put, Access::Write),
+                Step::Increment(increment) => self.keys.push((Access::ReadWrite, Keys::One(increment.key.clone()))),
                 Step::Delete(keys) => self.keys.push((Access::Write, keys.clone())),
                 Step::Read(query) => self.keys.push((Access::Read, query.keys.clone())),
                 Step::Txn(nested) => self.add_txn(nested),

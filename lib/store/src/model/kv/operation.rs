@@ -7,7 +7,7 @@ use muster_api::users::Access;
 use serde::{Deserialize, Serialize};
 
 use crate::model::auth::users::UserError;
-use crate::model::{AccessError, Keys, LeaseId, Step, Txn};
+use crate::model::{AccessError, IncrementError, Keys, LeaseId, Step, Txn};
 
 /// The maximum number of bytes of existing values that applying one write may read. The limit exists because applying a
 /// write blocks all other writes. A separate limit of the same size covers the key ranges that a transaction's
@@ -56,7 +56,8 @@ impl<'a> StoredReads<'a> {
             match step {
                 Step::Put(put) => self.add_put(put),
                 Step::Txn(nested) => self.add_txn(nested),
-                Step::Delete(_) | Step::Read(_) => {}
+                // An increment reads only a few bytes.
+                Step::Delete(_) | Step::Read(_) | Step::Increment(_) => {}
             }
         }
     }
@@ -148,7 +149,7 @@ impl Operation {
     pub fn needs_disk_space(&self) -> bool {
         match self {
             Self::Put(..) | Self::Grant { .. } => true,
-            Self::Txn(txn) => txn.any_step(&|step| matches!(step, Step::Put(_))),
+            Self::Txn(txn) => txn.any_step(&|step| step.stored_key().is_some()),
             Self::Delete(..) | Self::DeletePrefix(_) | Self::Revoke(_) | Self::Compact(_) => false,
         }
     }
@@ -268,8 +269,8 @@ pub enum Outcome {
         revision: u64,
         /// The branches that the transaction took; see [`Txn::choose_branches`].
         path: Vec<bool>,
-        /// For each step that ran, the number of keys that it replaced or deleted.
-        existed: Vec<u64>,
+        /// One number for each step that ran; see [`TxnOutcome::numbers`](crate::model::TxnOutcome::numbers).
+        numbers: Vec<u64>,
     },
     /// A lease was created.
     Granted(LeaseId),
@@ -318,6 +319,22 @@ pub enum Rejection {
     /// The author may not make the request.
     #[error(transparent)]
     Denied(AccessError),
+    /// An increment of a transaction is not possible.
+    #[error("cannot increment a key: {error}")]
+    Increment {
+        /// Whether the transaction's conditions held.
+        succeeded: bool,
+        /// The index of the increment in [`Txn::executed_steps`].
+        step: usize,
+        /// The reason.
+        error: IncrementError,
+    },
+    /// The cluster version is too low for the write, so it was not logged.
+    #[error(
+        "this write needs a newer cluster version: upgrade all nodes, and run `muster cluster finalize-upgrade` if \
+         the upgrade is held"
+    )]
+    UpgradePending,
 }
 
 /// The result of a successful write to the keyspace.

@@ -8,8 +8,8 @@ use crate::error::StateError;
 use crate::event_log::EventLogPosition;
 use crate::event_log::record::{EXPIRED, Record};
 use crate::model::{
-    ClusterVersion, Compare, Cursor, Keys, Lifetime, MAX_STORED_BYTES, Operation, Outcome, Put, Rejection, Step, Txn,
-    Versioned,
+    ClusterVersion, Compare, Cursor, Increment, IncrementError, Keys, Lifetime, MAX_STORED_BYTES, Operation, Outcome,
+    Put, Rejection, Step, Txn, Versioned,
 };
 use crate::rows;
 use crate::rows::{DELETED, Deletion, KEY, RowHeader};
@@ -103,9 +103,13 @@ impl Applier<'_> {
             if compared > MAX_STORED_BYTES {
                 return Ok(Outcome::Rejected(Rejection::TooManyKeys));
             }
-            for step in txn.executed_steps(&path) {
+            for (at, step) in txn.executed_steps(&path).into_iter().enumerate() {
                 let rejection = match step {
                     Step::Put(put) => self.validate_put(put)?,
+                    Step::Increment(increment) => {
+                        let planned = self.plan_increment(increment, self.read_key_row(&increment.key)?.as_ref())?;
+                        planned.err().map(|error| Rejection::Increment { succeeded: path[0], step: at, error })
+                    }
                     Step::Read(query) => query.revision.and_then(|revision| self.check_revision_readable(revision)),
                     Step::Delete(_) | Step::Txn(_) => None,
                 };
@@ -117,23 +121,24 @@ impl Applier<'_> {
         }
         // Run the steps, skipping any that completed before a crash. Read steps do nothing here: their results are read
         // from the history afterwards.
-        for step in txn.executed_steps(&self.part.path).into_iter().skip(self.part.existed.len()) {
+        for step in txn.executed_steps(&self.part.path).into_iter().skip(self.part.numbers.len()) {
             self.commit_partial_entry_if_batch_is_large()?;
-            let existed = match step {
+            let number = match step {
                 Step::Put(put) => {
                     let previous = self.read_key_row(&put.key)?;
                     let existed = previous.is_some();
                     self.put_key(put, previous)?;
                     existed.into()
                 }
+                Step::Increment(increment) => self.increment_key(increment)?.cast_unsigned(),
                 Step::Delete(keys) => self.delete_keys(keys)?,
                 Step::Read(_) | Step::Txn(_) => 0,
             };
-            self.part.existed.push(existed);
+            self.part.numbers.push(number);
         }
         let path = std::mem::take(&mut self.part.path);
-        let existed = std::mem::take(&mut self.part.existed);
-        Ok(Outcome::Txn { revision: self.finish_revision(), path, existed })
+        let numbers = std::mem::take(&mut self.part.numbers);
+        Ok(Outcome::Txn { revision: self.finish_revision(), path, numbers })
     }
 
     /// Evaluates a condition, and adds the bytes that it reads from a range to `compared`. The result is meaningless
@@ -181,6 +186,31 @@ impl Applier<'_> {
             Some(lease) => lease.is_key_ttl.then_some(Rejection::LeaseOfAKey(id)),
             None => Some(Rejection::NoLease(id)),
         })
+    }
+
+    /// Returns the sum of an increment and the put that stores it, given the key's current row.
+    fn plan_increment(
+        &self,
+        increment: &Increment,
+        row: Option<&Row>,
+    ) -> Result<Result<(i64, Put), IncrementError>, StateError> {
+        Ok(match row {
+            None => increment.to_put(None),
+            Some((stored, _)) if rows::value_len(stored) > Some(Increment::MAX_VALUE_BYTES) => {
+                Err(IncrementError::TooLong)
+            }
+            Some((stored, _)) => increment.to_put(Some(self.read_value(&increment.key, stored.clone())?)),
+        })
+    }
+
+    /// Applies an increment that has been validated, and returns the sum.
+    fn increment_key(&mut self, increment: &Increment) -> Result<i64, StateError> {
+        let previous = self.read_key_row(&increment.key)?;
+        // No other step may write this key, so only corruption can have changed it since the validation.
+        let planned = self.plan_increment(increment, previous.as_ref())?;
+        let (sum, put) = planned.map_err(|_| self.generation.corrupt_row_error(&increment.key))?;
+        self.put_key(&put, previous)?;
+        Ok(sum)
     }
 
     /// Returns a rejection if `revision` is in the future or has been compacted. Only the replicated compaction

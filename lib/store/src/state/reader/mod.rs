@@ -373,8 +373,8 @@ impl Reader {
                 self.resolve_revision(query.revision)?;
             }
         }
-        let existed = vec![0; steps.len()];
-        Ok(TxnOutcome { revision: self.revision(), path, existed })
+        let numbers = vec![0; steps.len()];
+        Ok(TxnOutcome { revision: self.revision(), path, numbers })
     }
 
     /// Returns the results of a transaction's steps.
@@ -382,9 +382,9 @@ impl Reader {
         let steps = txn.executed_steps(&outcome.path);
         let mut bytes = 0;
         let mut results = Vec::with_capacity(steps.len());
-        for (at, (step, existed)) in steps.iter().zip(&outcome.existed).enumerate() {
+        for (at, (step, number)) in steps.iter().zip(&outcome.numbers).enumerate() {
             let Step::Read(query) = step else {
-                results.push(StepResult::Existed(*existed));
+                results.push(step.write_result(*number));
                 continue;
             };
             let page = self.view_before_txn_step(&outcome, &steps, at)?.read_page(query)?;

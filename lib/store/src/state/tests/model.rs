@@ -8,7 +8,8 @@ use muster_api::txn::Relation;
 use super::*;
 use crate::model::retry::idempotency::RETRY_WINDOW_MS;
 use crate::model::{
-    Compare, Cursor, Event, Field, LeaseId, Lifetime, Origin, Rejection, RetryId, Step, StepResult, Txn,
+    Compare, Cursor, Event, Field, Increment, IncrementError, LeaseId, Lifetime, Origin, Rejection, RetryId, Step,
+    StepResult, Txn,
 };
 
 /// The keys at one revision. Its copies share their memory.
@@ -232,10 +233,17 @@ impl Model {
     fn run(&mut self, txn: &Txn) -> Result<Outcome, Rejection> {
         let mut path = Vec::new();
         let mut steps = Vec::new();
-        let mut existed = Vec::new();
+        let mut numbers = Vec::new();
         flatten(&self.next.0, txn, &mut path, &mut steps);
-        for step in &steps {
+        for (at, step) in steps.iter().enumerate() {
             match step {
+                Step::Increment(increment) => {
+                    self.sum(increment).map_err(|error| Rejection::Increment {
+                        succeeded: path[0],
+                        step: at,
+                        error,
+                    })?;
+                }
                 Step::Put(put) => self.check_put(put)?,
                 Step::Read(query) => query.revision.map_or(Ok(()), |revision| self.check(revision))?,
                 Step::Delete(_) | Step::Txn(_) => {}
@@ -244,6 +252,7 @@ impl Model {
         for step in &steps {
             let result = match step {
                 Step::Put(put) => StepResult::Existed(self.put(put)),
+                Step::Increment(increment) => StepResult::Sum(self.increment(increment)),
                 Step::Delete(keys) => StepResult::Existed(self.delete(|key, _| is_in(keys, key))),
                 Step::Read(query @ PageQuery { revision: Some(old), .. }) => {
                     StepResult::Read(page_of(&self.at(*old), query, *old))
@@ -251,7 +260,11 @@ impl Model {
                 Step::Read(query) => StepResult::Read(page_of(&self.next.0, query, 0)),
                 Step::Txn(_) => unreachable!("they are flattened"),
             };
-            existed.push(if let StepResult::Existed(count) = result { count } else { 0 });
+            numbers.push(match result {
+                StepResult::Existed(count) => count,
+                StepResult::Sum(sum) => sum as u64,
+                StepResult::Read(_) => 0,
+            });
             self.results.push(result);
         }
         let revision = self.finish();
@@ -260,7 +273,29 @@ impl Model {
                 page.revision = revision;
             }
         }
-        Ok(Outcome::Txn { revision, path, existed })
+        Ok(Outcome::Txn { revision, path, numbers })
+    }
+
+    fn sum(&self, increment: &Increment) -> Result<i64, IncrementError> {
+        let number: i64 = match self.next.0.get(&increment.key) {
+            None => 0,
+            Some(old) if old.value.len() > 128 => return Err(IncrementError::TooLong),
+            Some(old) => String::from_utf8_lossy(&old.value).parse().map_err(|_| IncrementError::NotANumber)?,
+        };
+        i64::try_from(i128::from(number) + i128::from(increment.by)).map_err(|_| IncrementError::Overflow(number))
+    }
+
+    fn increment(&mut self, increment: &Increment) -> i64 {
+        let sum = self.sum(increment).expect("that was checked");
+        let mut put = Put::new(increment.key.clone(), sum.to_string());
+        if let Some(old) = self.next.0.get(&increment.key) {
+            put.content_type = old.content_type.clone();
+            put.lifetime = Lifetime::Unchanged;
+        } else if let Some(ttl_ms) = increment.ttl_ms {
+            put.lifetime = Lifetime::Ttl(ttl_ms);
+        }
+        self.put(&put);
+        sum
     }
 
     fn check_put(&self, put: &Put) -> Result<(), Rejection> {

@@ -20,7 +20,7 @@ use super::model::{Model, OF_A_KEY};
 use super::*;
 use crate::integrity::scrub::{Scrub, ScrubCursor};
 use crate::model::retry::idempotency::RETRY_WINDOW_MS;
-use crate::model::{Compare, Event, Field, LeaseId, Lifetime, Rejection, Step, StepResult, Txn, TxnOutcome};
+use crate::model::{Compare, Event, Field, Increment, LeaseId, Lifetime, Rejection, Step, StepResult, Txn, TxnOutcome};
 use crate::rows::{APPLIED, parse_applied_state};
 use crate::threads::sleep;
 use crate::threads::tests::crash::{Crash, fast_temp_dir};
@@ -281,10 +281,14 @@ impl<'a> Run<'a> {
             let relations = [Relation::Equal, Relation::NotEqual, Relation::Less, Relation::Greater];
             Compare { keys: run.keys(), relation: relations[run.dice.random_range(0..4)], field }
         };
-        let step = |run: &mut Self| match run.dice.random_range(0..10) {
+        let step = |run: &mut Self| match run.dice.random_range(0..12) {
             0..4 => Step::Put(run.put()),
             4 | 5 => Step::Delete(run.keys()),
             6 if depth < 2 => Step::Txn(run.txn(depth + 1)),
+            10 | 11 => {
+                let by = [1, 0, -7, i64::MAX, i64::MIN][run.dice.random_range(0..5)];
+                Step::Increment(Increment { key: run.key(), by, ttl_ms: run.one_in(3).then_some(1_000) })
+            }
             kind => Step::Read(run.query(kind == 7)),
         };
         let compares = (0..self.dice.random_range(0..3)).map(|_| compare(self)).collect();
@@ -394,7 +398,7 @@ impl<'a> Run<'a> {
         self.adopt_history_start();
         assert_eq!(outcomes[0], expected, "{writes:#?}");
         for ((write, outcome), expected) in writes.iter().zip(&expected).zip(results) {
-            let (Command::Kv(Operation::Txn(txn)), Outcome::Txn { revision, path, existed }) =
+            let (Command::Kv(Operation::Txn(txn)), Outcome::Txn { revision, path, numbers }) =
                 (&write.command, outcome)
             else {
                 continue;
@@ -405,7 +409,7 @@ impl<'a> Run<'a> {
                 _ => false,
             };
             if !expected.is_empty() && self.model.complete_from <= *revision && !txn.any_step(&is_lost) {
-                let outcome = TxnOutcome { revision: *revision, path: path.clone(), existed: existed.clone() };
+                let outcome = TxnOutcome { revision: *revision, path: path.clone(), numbers: numbers.clone() };
                 self.check_counts_in_txn(txn, &outcome);
                 let results = self.state.reader().unwrap().read_txn_results(txn, outcome);
                 if self.was_cut(&results, Some(0)) && self.features.limits_history {

@@ -141,6 +141,9 @@ routes! {
     }
     Watch "/watch" { GET by User as Local => watch::handle_watch(app, request), }
     Txn "/txn" { POST by User as Write => txn::handle_txn(app, request, payload), }
+    Increment "/increment/{key}" with slashes {
+        POST by User as Write => txn::increment_key(app, request, payload, part),
+    }
     Compact "/compact" { POST by Root as Write => history::compact_history(app, request, payload), }
     RevisionAt "/revision" { GET | HEAD by User as Local => history::get_revision(app, request), }
     PauseRetention "/retention/pause" { POST by User as Write => history::pause_retention(app, request, payload), }
@@ -264,7 +267,7 @@ impl Route {
     /// their latency itself.
     pub(super) fn expects_prompt_response(self) -> bool {
         use Route::*;
-        matches!(self, Key | Keys | RingKey | RingKeys | Txn | History | Compact | Leases | Lease | Renew)
+        matches!(self, Key | Keys | RingKey | RingKeys | Txn | Increment | History | Compact | Leases | Lease | Renew)
     }
 
     /// The value of the `Allow` header.

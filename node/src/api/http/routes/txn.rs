@@ -1,18 +1,21 @@
-//! `/txn`: validates a JSON transaction and translates it for the keyspace.
+//! `/txn`: validates a JSON transaction and translates it for the keyspace. `/increment/{key}` is a transaction with
+//! one step.
 
 use std::sync::Arc;
 
+use actix_web::http::header;
 use actix_web::web::Payload;
 use actix_web::{HttpRequest, HttpResponse};
 use bytes::Bytes;
-use muster_api::Key;
-use muster_api::kv::Value;
+use muster_api::kv::{IncrementResponse, Value};
 use muster_api::txn::{
     OperationResult, Relation, TxnResponse, {self as json},
 };
+use muster_api::{ErrorCode, Key};
 use muster_store::model::kv::transaction::TxnError;
 use muster_store::model::{
-    Compare, Field, Keys, Operation, PageQuery, Put, ReadError, Step, StepResult, Txn, WriteError,
+    Compare, Field, Increment, Keys, Operation, PageQuery, Put, ReadError, Rejection, Step, StepResult, Txn, TxnResult,
+    WriteError,
 };
 
 use super::kv::{self, WriteOptions};
@@ -55,17 +58,12 @@ pub(super) async fn handle_txn(
     // Use the etcd API's size limits, because `muster revert` uses this route and must be able to restore anything that
     // was written through etcd's API.
     let txn = Arc::new(validate_txn(given, app.etcd_limits)?);
-    let operation = Operation::Txn(txn.clone());
-    app.gate.check_operation_access(&caller(request), &operation)?;
-    let origin = options.build_origin(request, &operation)?;
-    let done = app.keyspace.run_txn(txn.clone(), origin, options.timeout).await?;
-    if txn.is_read_only() {
-        app.gate.check_operation_access(&caller(request), &operation)?;
-    }
+    let done = authorize_and_run(app, request, &txn, options).await?;
     let results =
         txn.executed_steps(&done.path).into_iter().zip(&done.results).map(|(step, result)| match (step, result) {
             (Step::Put(_), StepResult::Existed(count)) => OperationResult::Put { created: *count == 0 },
             (Step::Delete(Keys::One(_)), StepResult::Existed(count)) => OperationResult::Delete { existed: *count > 0 },
+            (_, StepResult::Sum(sum)) => OperationResult::Increment { sum: *sum },
             (_, StepResult::Existed(count)) => OperationResult::DeletePrefix { deleted: *count },
             (Step::Read(PageQuery { keys: Keys::One(_), .. }), StepResult::Read(page)) => {
                 OperationResult::Get(page.items.first().map(|(key, found)| response::to_api_item(key, found, encoding)))
@@ -86,6 +84,79 @@ pub(super) async fn handle_txn(
             WriteError::NoResults(done.revision, ReadError::Overloaded).into()
         }
     })
+}
+
+/// Add to the number in a key.
+///
+/// An absent key counts as 0. An existing key keeps its lease, TTL and content type. The call needs read and write
+/// permission. It fails with 409 `invalid_value` unless both the value and the sum are signed 64-bit integers.
+#[cfg_attr(test, utoipa::path(
+    post, path = "/increment/{key}", tag = "kv", operation_id = "incrementKey",
+    params(
+        ("by" = Option<i64>, Query, description = "The number to add, which may be negative. Default: 1."),
+        ("ttl" = Option<String>, Query, description = "The key's TTL if this call creates it, such as 30s."),
+        params::KeyPath, params::IdempotencyKey, params::Session, params::Timeout,
+    ),
+    responses(
+        (status = 200, body = IncrementResponse, description = "Written.", headers(("ETag"), ("Muster-Revision"))),
+        BadRequest, Conflict, TooLarge, Overloaded, Internal, Unavailable, Timeout, DiskFull,
+    ),
+))]
+pub(super) async fn increment_key(
+    app: &AppState,
+    request: &HttpRequest,
+    payload: Payload,
+    raw_key: &str,
+) -> Result<HttpResponse, ApiError> {
+    let key = Key::from_path(raw_key)?;
+    let mut query = Query::parse(request.query_string())?;
+    let by = query.take_signed_number("by")?.unwrap_or(1);
+    let ttl_ms = query.take_duration("ttl")?.map(lease::validate_ttl_ms).transpose()?;
+    let options = WriteOptions::take_from_query(&mut query)?;
+    query.reject_unknown_parameters()?;
+    if request.headers().contains_key(header::IF_MATCH) || request.headers().contains_key(header::IF_NONE_MATCH) {
+        return Err(ApiError::bad_request("an increment takes no If-Match or If-None-Match; use /txn for conditions"));
+    }
+    let (body, _share) = body::read_request_body(app, request, payload, body::MAX_SMALL_JSON_BYTES).await?;
+    if !body.is_empty() {
+        return Err(ApiError::bad_request("an increment takes no body; put the number in the query, as in ?by=5"));
+    }
+    let then = vec![Step::Increment(Increment { key: key.clone().into(), by, ttl_ms })];
+    let txn = Arc::new(Txn { then, ..Txn::default() });
+    let TxnResult { revision, results, .. } = authorize_and_run(app, request, &txn, options).await?;
+    let [StepResult::Sum(sum)] = results[..] else { return Err(WriteError::IdempotencyMismatch.into()) };
+    let mut response = response::ok_json(&IncrementResponse { key, revision, sum });
+    response.headers_mut().insert(header::ETAG, response::etag(revision));
+    response::set_revision_header(response.headers_mut(), revision);
+    Ok(response)
+}
+
+async fn authorize_and_run(
+    app: &AppState,
+    request: &HttpRequest,
+    txn: &Arc<Txn>,
+    options: WriteOptions,
+) -> Result<TxnResult, ApiError> {
+    let operation = Operation::Txn(txn.clone());
+    app.gate.check_operation_access(&caller(request), &operation)?;
+    let origin = options.build_origin(request, &operation)?;
+    let done = app.keyspace.run_txn(txn.clone(), origin, options.timeout).await;
+    let done = done.map_err(|error| to_api_error(txn, error))?;
+    if txn.is_read_only() {
+        app.gate.check_operation_access(&caller(request), &operation)?;
+    }
+    Ok(done)
+}
+
+/// Converts the error of a transaction without nesting, and names the key if an increment has failed.
+fn to_api_error(txn: &Txn, error: WriteError) -> ApiError {
+    if let WriteError::Rejected(Rejection::Increment { succeeded, step, error }) = &error
+        && let Some(Step::Increment(Increment { key, by, .. })) = txn.executed_steps(&[*succeeded]).get(*step)
+    {
+        let message = format!("cannot add {by} to `{}`: {error}; nothing was written", Key::from(key.clone()));
+        return ApiError::new(ErrorCode::InvalidValue, message);
+    }
+    error.into()
 }
 
 /// Validates a transaction and translates it for the keyspace.
@@ -146,6 +217,11 @@ fn translate_operation(operation: json::Operation, max_value: usize) -> Result<S
                 ..Put::new(Key::stored(key)?, value)
             })
         }
+        json::Operation::Increment(json::Increment { key, by, ttl }) => Step::Increment(Increment {
+            key: Key::stored(key)?.into(),
+            by: by.unwrap_or(1),
+            ttl_ms: ttl.map(|ttl| lease::validate_ttl_ms(ttl.0)).transpose()?,
+        }),
         json::Operation::Delete { key } => Step::Delete(validate_single_key(key)?),
         json::Operation::DeletePrefix { prefix, all } => {
             Step::Delete(Keys::Prefix(kv::validate_delete_prefix(query::validate_key_bound("prefix", prefix)?, all)?))

@@ -19,7 +19,7 @@ use muster_api::txn::Relation;
 use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::model::kv::keys::Span;
-use crate::model::{Keys, Page, PageQuery, Put, Versioned};
+use crate::model::{Increment, Keys, Page, PageQuery, Put, Versioned};
 
 /// The maximum nesting depth of a transaction. Replicas refuse to decode more, to avoid a stack overflow.
 const MAX_DEPTH: usize = 128;
@@ -62,7 +62,7 @@ pub enum Field {
     Value(Bytes),
 }
 
-/// A step of a transaction.
+/// A step of a transaction. New variants go at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Step {
     /// Sets a key.
@@ -73,6 +73,8 @@ pub enum Step {
     Read(PageQuery),
     /// Runs a nested transaction.
     Txn(#[serde(deserialize_with = "deserialize_nested_txn")] Txn),
+    /// Adds to the number in a key.
+    Increment(Increment),
 }
 
 /// The outcome of applying a transaction. It does not include the results of the transaction's reads, which are fetched
@@ -83,14 +85,15 @@ pub struct TxnOutcome {
     pub revision: u64,
     /// The branches that were taken; see [`Txn::choose_branches`].
     pub path: Vec<bool>,
-    /// The number of keys that each executed step replaced or deleted, in the order of [`Txn::executed_steps`].
-    pub existed: Vec<u64>,
+    /// One number for each of [`Txn::executed_steps`]: how many keys it replaced or deleted or, for an increment, the
+    /// sum in two's complement. [`Step::write_result`] decodes it.
+    pub numbers: Vec<u64>,
 }
 
 impl TxnOutcome {
     /// Returns whether any step in `steps` changed a key. `steps` must be a prefix of [`Txn::executed_steps`].
     pub fn changed_any_key(&self, steps: &[&Step]) -> bool {
-        steps.iter().zip(&self.existed).any(|(step, existed)| matches!(step, Step::Put(_)) || *existed > 0)
+        steps.iter().zip(&self.numbers).any(|(step, deleted)| step.stored_key().is_some() || *deleted > 0)
     }
 }
 
@@ -110,6 +113,8 @@ pub struct TxnResult {
 pub enum StepResult {
     /// A put or a delete replaced or deleted this many keys.
     Existed(u64),
+    /// An increment stored this sum.
+    Sum(i64),
     /// The keys and values that a read returned.
     Read(Page),
 }
@@ -123,7 +128,7 @@ pub enum TxnError {
     )]
     TooMany(usize),
     /// A branch puts this key, and also puts or deletes it in another step.
-    #[error("a branch changes the key `{}` twice; remove the other put or delete that covers it", .0.escape_ascii())]
+    #[error("a branch changes the key `{}` twice; remove the other put, increment or delete that covers it", .0.escape_ascii())]
     Duplicate(Bytes),
 }
 
@@ -170,10 +175,27 @@ impl Compare {
 }
 
 impl Step {
+    /// Returns the key of a put or an increment.
+    pub fn stored_key(&self) -> Option<&Bytes> {
+        match self {
+            Self::Put(Put { key, .. }) | Self::Increment(Increment { key, .. }) => Some(key),
+            Self::Delete(_) | Self::Read(_) | Self::Txn(_) => None,
+        }
+    }
+
+    /// Returns the result of a step that writes, given its entry in [`TxnOutcome::numbers`].
+    pub fn write_result(&self, number: u64) -> StepResult {
+        match self {
+            Self::Increment(_) => StepResult::Sum(number.cast_signed()),
+            _ => StepResult::Existed(number),
+        }
+    }
+
     /// Returns whether this step puts or deletes `key`. Nested transactions are not searched.
     pub fn writes_key(&self, key: &[u8]) -> bool {
         match self {
             Self::Put(put) => put.key == key,
+            Self::Increment(increment) => increment.key == key,
             Self::Delete(keys) => keys.contains(key),
             Self::Read(_) | Self::Txn(_) => false,
         }
@@ -182,7 +204,9 @@ impl Step {
     /// Like [`Self::writes_key`], for any key of `span`.
     pub(crate) fn writes_within(&self, span: &Span) -> bool {
         match self {
-            Self::Put(put) => span.overlaps(&Span::from_keys(&Keys::One(put.key.clone()))),
+            Self::Put(Put { key, .. }) | Self::Increment(Increment { key, .. }) => {
+                span.overlaps(&Span::from_keys(&Keys::One(key.clone())))
+            }
             Self::Delete(keys) => span.overlaps(&Span::from_keys(keys)),
             Self::Read(_) | Self::Txn(_) => false,
         }
@@ -203,7 +227,7 @@ impl Txn {
         let oldest = |step: &Step| match step {
             Step::Read(query) => query.revision,
             Step::Txn(nested) => nested.oldest_read_revision(),
-            Step::Put(_) | Step::Delete(_) => None,
+            Step::Put(_) | Step::Increment(_) | Step::Delete(_) => None,
         };
         self.then.iter().chain(&self.otherwise).filter_map(oldest).min()
     }
@@ -211,7 +235,7 @@ impl Txn {
     /// Returns the keys of the first step or, if there are no steps, of the first condition.
     pub fn first_key_range(&self) -> Option<Keys> {
         match self.then.first().or(self.otherwise.first()) {
-            Some(Step::Put(put)) => Some(Keys::One(put.key.clone())),
+            Some(Step::Put(Put { key, .. }) | Step::Increment(Increment { key, .. })) => Some(Keys::One(key.clone())),
             Some(Step::Delete(keys) | Step::Read(PageQuery { keys, .. })) => Some(keys.clone()),
             Some(Step::Txn(nested)) => nested.first_key_range(),
             None => self.compares.first().map(|compare| compare.keys.clone()),
@@ -233,7 +257,7 @@ impl Txn {
         let Some(max_operations) = max_operations.checked_sub(largest) else { return false };
         self.then.iter().chain(&self.otherwise).all(|step| match step {
             Step::Txn(nested) => levels > 0 && nested.is_within_limits(max_operations, levels - 1),
-            Step::Put(_) | Step::Delete(_) | Step::Read(_) => true,
+            Step::Put(_) | Step::Increment(_) | Step::Delete(_) | Step::Read(_) => true,
         })
     }
 
@@ -274,7 +298,7 @@ impl Txn {
         Ok(path)
     }
 
-    /// Returns the puts, deletes and reads that run, in order, given the `path` from [`Self::choose_branches`].
+    /// Returns the writes and reads that run, in order, given the `path` from [`Self::choose_branches`].
     pub fn executed_steps(&self, path: &[bool]) -> Vec<&Step> {
         let mut steps = Vec::new();
         self.collect_steps(&mut path.iter(), &mut steps);
@@ -298,7 +322,7 @@ impl Txn {
 
     /// Returns whether no branch writes.
     pub fn is_read_only(&self) -> bool {
-        !self.any_step(&|step| matches!(step, Step::Put(_) | Step::Delete(_)))
+        !self.any_step(&|step| matches!(step, Step::Put(_) | Step::Increment(_) | Step::Delete(_)))
     }
 
     /// Returns the approximate size of the transaction in the log.
@@ -311,6 +335,7 @@ impl Txn {
         });
         let steps = self.then.iter().chain(&self.otherwise).map(|step| match step {
             Step::Put(put) => put.size() + put.content_type.as_ref().map_or(0, Bytes::len),
+            Step::Increment(increment) => increment.key.len(),
             Step::Delete(keys) => keys.size(),
             Step::Read(query) => query.keys.size() + query.start_after.as_ref().map_or(0, Bytes::len),
             Step::Txn(nested) => nested.size(),
@@ -324,10 +349,10 @@ impl Txn {
 fn find_key_changed_twice<'a>(steps: &[(usize, &'a Step)]) -> Option<&'a Bytes> {
     let mut puts = BTreeMap::new();
     for (position, step) in steps {
-        if let Step::Put(put) = step
-            && puts.insert(&put.key, position).is_some_and(|other| other != position)
+        if let Some(key) = step.stored_key()
+            && puts.insert(key, position).is_some_and(|other| other != position)
         {
-            return Some(&put.key);
+            return Some(key);
         }
     }
     steps.iter().find_map(|(position, step)| {
