@@ -597,6 +597,7 @@ async fn an_update_with_an_unknown_outcome_is_not_started_over() {
     });
     let node = node.await;
     let client = builder().endpoint(&node.address).timeout(Duration::from_secs(1)).build().unwrap();
-    assert_eq!(client.increment("k", 1).await.unwrap_err().outcome(), Outcome::Unknown);
-    assert_eq!(node.all().iter().filter(|request| request.path() == "/txn").count(), 1);
+    let (updated, incremented) = tokio::join!(client.update("k", |_| Ok("v")), client.increment("n", 1));
+    assert_eq!([updated.unwrap_err().outcome(), incremented.unwrap_err().outcome()], [Outcome::Unknown; 2]);
+    assert_eq!(node.all().iter().filter(|request| request.path() == "/txn").count(), 2, "one read and one probe");
 }

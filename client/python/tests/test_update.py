@@ -35,6 +35,25 @@ def test_increment_leaves_other_values_alone(client: Client, key: str, value: st
         client.increment(key)
 
 
+def test_increment_accepts_any_padding(client: Client, key: str) -> None:
+    client.put(key, "+07" + " " * 1000)
+    assert client.increment(key) == 8
+
+
+def test_an_increment_is_a_step_of_a_transaction(client: Client, key: str) -> None:
+    for _ in range(2):
+        assert client.txn(then=[Operation.increment(key, -2, ttl=600)], idempotency_key=key[-100:]).results == (-2,)
+    with pytest.raises(ConflictError, match="overflow"):
+        client.txn(then=[Operation.increment(key, -(2**63))])
+
+
+def test_a_retried_increment_counts_once(proxied: Client, proxy: Proxy, key: str) -> None:
+    assert proxied.increment(key, 0) == 0
+    proxy.lose_responses = 2
+    assert [proxied.increment(key), proxied.increment(key)] == [1, 2]
+    assert proxy.faults >= 2
+
+
 def test_the_lease_and_the_content_type_are_kept(client: Client, key: str) -> None:
     with client.lease(60) as lease:
         client.put(key, "a", lease=lease, content_type="text/plain")
@@ -82,8 +101,8 @@ def test_the_updates_of_one_client_never_start_over(client: Client, key: str) ->
 
 def test_a_failed_update_lets_the_next_one_run(client: Client, key: str) -> None:
     with pytest.raises(UnavailableError, match="other updates"):
-        client.update(key, lambda _: str(client.increment(key, timeout=0.05)), timeout=3600)
-    assert client.increment(key) == 1
+        client.update(key, lambda _: str(client.update(key, str, timeout=0.05)), timeout=3600)
+    assert client.update(key, str).created
 
 
 def test_a_lost_response_is_not_counted_twice(proxied: Client, proxy: Proxy, key: str) -> None:

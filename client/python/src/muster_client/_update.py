@@ -1,4 +1,4 @@
-"""The compare-and-swap loop. It runs in the caller's thread, and so does the application's function."""
+"""Increments and the compare-and-swap loop. They run in the caller's thread, and so does the application's function."""
 
 import asyncio
 import re
@@ -8,14 +8,14 @@ from typing import TypeVar, cast
 
 from ._base import EngineUser
 from ._core import arguments, kv
-from ._core.messages import Request
+from ._core.messages import Kind, Request
 from ._core.retry import max_backoff
 from ._core.txn import Operation, txn
 from ._engine.engine import Engine
 from ._engine.resource import Resource
 from ._engine.tasks import acquire_permit, now
 from ._steps import Job, Steps, call, start
-from .errors import ConditionFailedError, ConflictError, UnavailableError
+from .errors import ConditionFailedError, ConflictError, RefusedError, UnavailableError
 from .types import Duration, Entry, Key, PutResult, Value
 
 T = TypeVar("T")
@@ -52,9 +52,7 @@ def update(
     last_start = deadline - min(seconds / 4, 1)
 
     def send(request: Request[T], cluster_id: str | None = None) -> Steps[T]:
-        if (time_left := deadline - now()) <= 0:
-            raise UnavailableError(f"the update of {key!r} timed out after {seconds:g} s; nothing was written")
-        return call(engine, replace(request, timeout=time_left, cluster_id=cluster_id))
+        return call(engine, replace(request, timeout=_time_until(deadline, key), cluster_id=cluster_id))
 
     def compare_and_swap() -> Steps[PutResult]:
         failures = 0
@@ -100,14 +98,21 @@ def update(
 def increment(
     client: EngineUser, key: Key, by: int = 1, *, ttl: Duration | None = None, timeout: Duration | None = None
 ) -> Steps[int]:
-    """Adds `by` to the decimal integer in a key, like `update`, and returns the sum.
+    """Adds `by` to the decimal integer in a key, and returns the sum.
 
-    An absent key counts as 0, and is created with `ttl`.
+    An absent key counts as 0, and is created with `ttl`. An existing key keeps its expiry and its content type.
+
+    The cluster does the addition, so concurrent increments do not conflict. Until its upgrade to release 4.3 is
+    finalized, this uses `update` instead. For an idempotency key of your own, use `Operation.increment`.
 
     Raises:
         ConflictError: The value or the sum is not a signed 64-bit integer.
     """
     arguments.check_integer("by", by, minimum=-(2**63))
+    engine = client._engine
+    deadline = now() + (kv.optional_timeout(timeout) or engine.cluster.settings.timeout)
+    if (result := (yield from _add_on_server(engine, key, by, ttl, deadline))) is not None:
+        return result
     total = 0
 
     def add(entry: Entry | None) -> str:
@@ -118,8 +123,41 @@ def increment(
         total = int(value) + by
         return str(total)
 
-    yield from update(client, key, add, ttl=ttl, timeout=timeout)
+    yield from update(client, key, add, ttl=ttl, timeout=_time_until(deadline, key))
     return total
+
+
+def _add_on_server(engine: Engine, key: Key, by: int, ttl: Duration | None, deadline: float) -> Steps[int | None]:
+    """Returns the sum, or `None` if nothing was written and the caller should use a compare-and-swap."""
+    request = Request(
+        method="POST",
+        path=f"/increment/{arguments.quote_key(key)}",
+        query={"by": by, **arguments.format_expiry(ttl, None)},
+        kind=Kind.WRITE,
+        to_leader=True,
+        decode=lambda response: int(response.json()["sum"]),
+    )
+    try:
+        if not engine.has_server_increments:
+            # Probe with a branch that never runs. If a real increment were refused after an attempt with an unknown
+            # outcome, as happens in a rolling upgrade, falling back could count twice.
+            probe = txn(otherwise=[Operation.increment(key)])
+            yield from call(engine, replace(probe, kind=Kind.READ, timeout=_time_until(deadline, key)))
+            engine.has_server_increments = True
+        return (yield from call(engine, replace(request, timeout=_time_until(deadline, key))))
+    except RefusedError as error:
+        if error.code in ("bad_request", "not_found", "upgrade_pending") and not error.maybe_applied:
+            engine.has_server_increments = False
+        # Unlike a node, the loop accepts a number with any amount of white space.
+        elif error.code != "invalid_value":
+            raise
+        return None
+
+
+def _time_until(deadline: float, key: Key) -> float:
+    if (time_left := deadline - now()) < 0.001:
+        raise UnavailableError(f"the update of {key!r} timed out; nothing was written")
+    return time_left
 
 
 class _UpdatePermit(Resource):

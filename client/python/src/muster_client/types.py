@@ -138,7 +138,7 @@ class TxnResult:
 
     succeeded: bool
     revision: int
-    results: tuple[PutResult | DeleteResult | Entry | Page | None, ...]
+    results: tuple[PutResult | DeleteResult | Entry | Page | int | None, ...]
 
     def __bool__(self) -> bool:
         return self.succeeded

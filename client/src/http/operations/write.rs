@@ -28,7 +28,7 @@ use crate::http::routing::routes::Destination;
 use crate::http::transport::target::{RequestTarget, append_query_param};
 use crate::http::transport::{Request, Response};
 
-const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static(header::IDEMPOTENCY_KEY);
+pub(super) const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static(header::IDEMPOTENCY_KEY);
 
 /// The boxed future that awaiting a request builder runs.
 pub(crate) type CallFuture<T> = Pin<Box<dyn Future<Output = Result<T, Error>> + Send>>;
@@ -283,6 +283,8 @@ impl Client {
     ///   a key twice.
     /// - [`ErrorCode::TooLarge`] if a key, a value, the request or the response exceeds its limit.
     /// - [`ErrorCode::NotFound`] if the lease of a put has ended.
+    /// - [`Error::InvalidValue`] if the value or the sum of an increment is not a signed 64-bit integer.
+    /// - [`ErrorCode::UpgradePending`] for an increment before the upgrade to release 4.3 is finalized.
     /// - [`Error::Invalid`] or [`ErrorCode::IdempotencyMismatch`] for a malformed or reused idempotency key.
     /// - The [common errors](Error#common-errors).
     pub fn txn(&self) -> Txn {
@@ -336,6 +338,15 @@ impl Txn {
         self.txn.otherwise.extend(txn.otherwise);
         self
     }
+
+    /// Sends a transaction that changes nothing, and so needs no deduplication.
+    pub(super) async fn send_as_read(self) -> Result<TxnResponse, Error> {
+        let write = WriteBuilder { body: encode_json_body(&self.txn)?, ..self.write };
+        let client = write.client.clone();
+        let timeout = write.timeout;
+        let request = Request { is_write: false, ..write.into_request()? };
+        client.send_with_retries(&request, Destination::Leader, timeout).await?.into_json()
+    }
 }
 
 impl IntoFuture for Txn {
@@ -345,16 +356,11 @@ impl IntoFuture for Txn {
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async move {
             let reads = |operation| matches!(operation, &txn::Operation::Get { .. } | &txn::Operation::List(_));
-            let write = WriteBuilder { body: encode_json_body(&self.txn)?, ..self.write };
-            if !self.txn.then.iter().chain(&self.txn.otherwise).all(reads) {
-                return write.send().await?.parse_json(true);
+            if self.txn.then.iter().chain(&self.txn.otherwise).all(reads) {
+                return self.send_as_read().await;
             }
-            let client = write.client.clone();
-            let timeout = write.timeout;
-            client
-                .send_with_retries(&Request { is_write: false, ..write.into_request()? }, Destination::Leader, timeout)
-                .await?
-                .into_json()
+            let write = WriteBuilder { body: encode_json_body(&self.txn)?, ..self.write };
+            write.send().await?.parse_json(true)
         })
     }
 }

@@ -548,6 +548,9 @@ impl Response {
         {
             return SendError::new(FailureKind::Other, true, reason).into_error(&self.endpoint, writes);
         }
+        if error.code == ErrorCode::InvalidValue && self.is_from_node() {
+            return Error::InvalidValue(error.message);
+        }
         if let Some(oldest) = error.oldest_revision
             && error.outcome != Some(Outcome::Unknown)
         {

@@ -24,6 +24,7 @@ use crate::output::{self, Format};
   muster put config/mode green --if-revision 41
   muster put owner me --if-absent
   muster put sessions/41 alice --ttl 30m
+  muster put visits --increment 1         prints the sum
   muster put options -- --verbose         a value that begins with a hyphen")]
 pub(crate) struct Put {
     /// 1 to 1,024 bytes. Slashes have no special meaning
@@ -34,6 +35,11 @@ pub(crate) struct Put {
     // Hyphens are not accepted in general: a misspelt condition would become the value of an unconditional write.
     #[arg(allow_negative_numbers = true)]
     value: Option<String>,
+
+    /// Add N to the number in the key, and print the sum. An absent key counts as 0, and only then does --ttl apply
+    #[arg(long, value_name = "N", allow_negative_numbers = true)]
+    #[arg(conflicts_with_all = ["value", "if_revision", "if_absent", "lease", "content_type"])]
+    increment: Option<i64>,
 
     /// Write only if the key was last modified at this revision; otherwise exit with 4
     #[arg(long, value_name = "REVISION", conflicts_with = "if_absent")]
@@ -58,6 +64,9 @@ pub(crate) struct Put {
 
 impl Put {
     pub(crate) async fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
+        if let Some(by) = self.increment {
+            return self.increment_key(by, client, format).await;
+        }
         let value = read_value_from_arg_or_stdin(self.value, "muster put")?;
         // An idempotency key is cheaper than opening a session for a single write.
         let mut put = client.put(self.key, value).idempotency_key(Uuid::new_v4());
@@ -85,6 +94,18 @@ impl Put {
                 let key = output::escape_bytes(done.key.as_bytes());
                 output::print_line(&format!("{verb} {key} at revision {}", done.revision))?;
             }
+        }
+        Ok(())
+    }
+
+    async fn increment_key(self, by: i64, client: &Client, format: Format) -> Result<(), Failure> {
+        let sum = match self.ttl {
+            Some(Span(ttl)) => client.increment_with_ttl(&self.key, by, ttl).await?,
+            None => client.increment(&self.key, by).await?,
+        };
+        match format {
+            Format::Json => output::print_json(&serde_json::json!({ "key": self.key, "sum": sum }))?,
+            Format::Plain | Format::Table => output::print_line(&sum.to_string())?,
         }
         Ok(())
     }

@@ -389,8 +389,8 @@ class Call:
         if error is None:
             reasons = "; ".join(self._silent_nodes.values()) or "the timeout left no time for an attempt"
             error = UnavailableError(f"no node responded: {reasons}")
-        # These two are definite, because the cluster responds to a retry with the outcome of the first attempt.
-        if isinstance(error, ConditionFailedError | CompactedError):
+        # These are definite, because the cluster responds to a retry with the outcome of the first attempt.
+        if isinstance(error, ConditionFailedError | CompactedError) or error.code == "invalid_value":
             return error
         if self.maybe_applied and not error.maybe_applied:
             error.args = (f"the write may have been applied, because an attempt has an unknown outcome: {error}",)

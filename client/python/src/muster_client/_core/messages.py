@@ -24,6 +24,7 @@ _ERROR_CLASSES: dict[str, type[MusterError]] = {
     "not_found": errors.NotFoundError,
     "conflict": errors.ConflictError,
     "idempotency_mismatch": errors.ConflictError,
+    "invalid_value": errors.ConflictError,
     "no_leader": errors.UnavailableError,
     "not_ready": errors.UnavailableError,
     "overloaded": errors.UnavailableError,

@@ -89,6 +89,12 @@ class Operation:
         return Operation({"put": {**fields, **arguments.format_expiry(ttl, lease)}})
 
     @staticmethod
+    def increment(key: Key, by: int = 1, *, ttl: Duration | None = None) -> "Operation":
+        """Adds to the number in a key, and gives the sum. No other operation of the branch may change that key."""
+        fields = {"key": _key_to_json(key), "by": arguments.check_integer("by", by, -(2**63), 2**63 - 1)}
+        return Operation({"increment": {**fields, **arguments.format_expiry(ttl, None)}})
+
+    @staticmethod
     def delete(key: Key) -> "Operation":
         """Deletes a key, and gives a `DeleteResult`."""
         return Operation({"delete": {"key": _key_to_json(key)}})
@@ -135,6 +141,7 @@ def txn(
 
     Raises:
         NotFoundError: The lease of a put has ended.
+        ConflictError: The value or the sum of an increment is not a signed 64-bit integer.
     """
     body = {
         "if": _collect_json("when", when, Condition),
@@ -183,12 +190,14 @@ def _decode_txn(response: Response) -> TxnResult:
     return TxnResult(succeeded=body["succeeded"], revision=body["revision"], results=results)
 
 
-def _decode_result(result: Json, revision: int) -> PutResult | DeleteResult | Entry | Page | None:
+def _decode_result(result: Json, revision: int) -> PutResult | DeleteResult | Entry | Page | int | None:
     match result:
         case {"put": {"created": created}}:
             return PutResult(revision=revision, created=created)
         case {"delete": {"existed": deleted}} | {"delete_prefix": {"deleted": deleted}}:
             return DeleteResult(revision=revision, deleted=int(deleted))
+        case {"increment": {"sum": total}}:
+            return int(total)
         case {"get": item}:
             return None if item is None else codec.entry_from_json(item)
         case {"list": page}:
