@@ -103,6 +103,12 @@ async fn serves(cluster: &Cluster, step: &str) {
         let retry = cluster.http.put(next("/kv/retried"), "").query("session", &write).ok().await;
         assert_eq!(retry.revision(), first.revision());
 
+        let credentials = Credentials::default().with_login(login("root"));
+        let client = Client::builder().endpoint(cluster.endpoint(node)).discovery(false).credentials(credentials);
+        let client = client.build().unwrap();
+        let sum = client.increment("counter", 1).await.unwrap();
+        assert_eq!(client.increment("counter", 1).await, Ok(sum + 1));
+
         let acquire = json!({"ttl": "1h"});
         let holder: Holder = cluster.http.post(here("/locks/turn"), &acquire).ok().await.json();
         cluster.http.post(next("/locks/turn"), &acquire).expect(409).await;
@@ -380,6 +386,12 @@ async fn a_held_upgrade_is_rolled_back_with_all_writes_or_finalized() {
     has_version(&cluster, PREVIOUS_VERSION).await;
     let mut histories = roll(&mut cluster, true, "up").await;
     serves(&cluster, "held").await;
+    let increment = json!({"then": [{"increment": {"key": "counter"}}]});
+    let refusal = cluster.http.post(cluster.nodes[0].url("/txn"), &increment).expect(409).await;
+    assert!(refusal.text().contains("upgrade_pending"));
+    let written = cluster.http.put(cluster.nodes[0].url("/kv/brief?ttl=1s"), "").ok().await.revision();
+    let expiry = format!("/watch?key=brief&wait=20s&from={}", written + 1);
+    assert!(cluster.http.get(cluster.nodes[0].url(&expiry)).ok().await.text().contains(r#""expired":true"#));
     serves_grpc_and_backups(&cluster, 0, 1).await;
     for path in ["/kv/large", "/d/large"] {
         cluster.http.put(cluster.nodes[0].url(path), vec![7; 500_000]).ok().await;
@@ -397,6 +409,8 @@ async fn a_held_upgrade_is_rolled_back_with_all_writes_or_finalized() {
 
     histories.extend(roll(&mut cluster, false, "down").await);
     serves(&cluster, "back").await;
+    assert!(cluster.http.get(cluster.nodes[0].url(&expiry)).ok().await.text().contains(r#""type":"delete""#));
+    cluster.http.get(cluster.nodes[0].url("/kv/brief")).query("revision", written).ok().await;
     for node in &cluster.nodes {
         for path in ["/kv/large", "/d/large?r=all"] {
             assert_eq!(cluster.http.get(node.url(path)).ok().await.body.len(), 500_000);
@@ -407,6 +421,7 @@ async fn a_held_upgrade_is_rolled_back_with_all_writes_or_finalized() {
     histories.extend(roll(&mut cluster, true, "again").await);
     run(&cluster, &["finalize-upgrade"]).await.exits(0);
     has_version(&cluster, NEW_VERSION).await;
+    cluster.http.post(cluster.nodes[0].url("/txn"), &increment).ok().await;
     run(&cluster, &["config", "check-interval", "24h"]).await.exits(0);
     run(&cluster, &["check"]).await.exits(0);
     assert!(!cluster.nodes.iter().any(|node| node.process.whole_log().contains("is corrupt")));

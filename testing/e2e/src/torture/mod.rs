@@ -8,6 +8,7 @@
 
 mod caches;
 pub mod client;
+mod counter;
 pub(crate) mod filler;
 mod final_status;
 mod grpc_transport;

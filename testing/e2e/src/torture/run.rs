@@ -27,6 +27,7 @@ use tokio::task::{JoinError, JoinHandle};
 
 use super::caches::{record_python_cache, record_rust_cache};
 use super::client::{Way, Worker};
+use super::counter;
 use super::final_status::final_statuses;
 use super::grpc_transport::GrpcTransport;
 use super::python::{CLASSES, Python, PythonTransport};
@@ -189,7 +190,7 @@ pub async fn run(plan: &Plan, emit: &(dyn Fn(&str) + Send + Sync)) -> Result<Rep
         }
         tokio::time::sleep(Duration::from_millis(order.random_range(200..1_500))).await;
     }
-    let recorder = clients.stop(&mut violations).await;
+    let recorder = clients.stop(&mut violations, emit).await;
     if violations.is_empty()
         && let Err(what) = world.all_run()
     {
@@ -357,6 +358,7 @@ struct Clients {
     tasks: Vec<JoinHandle<()>>,
     /// The tasks that record the caches. They run until they are aborted.
     caches: Vec<JoinHandle<()>>,
+    increments: Option<JoinHandle<counter::Sums>>,
     recorder: Recorder,
 }
 
@@ -408,8 +410,10 @@ impl Clients {
             }));
         }
         let mut caches = Vec::new();
+        let mut increments = None;
         if coordinates(plan) {
             let library = Client::builder().endpoints(world.addresses.all()).build().expect("a client");
+            increments = Some(tokio::spawn(counter::count(library.clone(), transport(world, None), Arc::clone(&stop))));
             caches.push(tokio::spawn(record_rust_cache(library, recorder.clone())));
             let grpc = GrpcTransport(transport(world, None));
             let seed = plan.seed;
@@ -425,13 +429,20 @@ impl Clients {
                 coordination::work_through_library(&transport, seed, client, &stop).await
             }));
         }
-        Self { stop, tasks, caches, recorder }
+        Self { stop, tasks, caches, increments, recorder }
     }
 
     /// Stops the clients. A client that received an invalid response has panicked before, which is a violation.
-    async fn stop(self, violations: &mut Vec<Violation>) -> Recorder {
+    async fn stop(self, violations: &mut Vec<Violation>, emit: &(dyn Fn(&str) + Send + Sync)) -> Recorder {
         self.stop.store(true, Ordering::Relaxed);
         let mut results = join_all(self.tasks).await;
+        if let Some(increments) = self.increments {
+            match increments.await.map(|sums| counter::check(&sums)) {
+                Ok(Ok(summary)) => emit(&summary),
+                Ok(Err(what)) => violations.push(Violation { checker: "counter", what }),
+                Err(panic) => results.push(Err(panic)),
+            }
+        }
         // If a cache does not catch up, its checker says so.
         until(CATCHES_UP_WITHIN, async || have_caught_up(&self.recorder.so_far()).then_some(())).await;
         self.caches.iter().for_each(JoinHandle::abort);
