@@ -13,6 +13,8 @@ mod error;
 pub(crate) mod frame;
 pub(crate) mod greeting;
 pub(crate) mod limits;
+pub(crate) mod link_check;
+mod links;
 pub mod port;
 pub(crate) mod rpc;
 mod status;
@@ -27,6 +29,7 @@ use bytes::BytesMut;
 pub(crate) use error::ConnectError;
 use error::{DeclineReason, TransportError};
 use greeting::{Hello, Welcome};
+use links::Links;
 use muster_cluster::keyring::Keyring;
 /// The read half of a connection.
 pub(crate) use muster_cluster::runtime::PeerReader;
@@ -70,13 +73,14 @@ pub struct Peers {
     cluster_id: watch::Receiver<Option<Uuid>>,
     peer_filter: PeerFilter,
     statuses: Arc<Mutex<BTreeMap<Uuid, StatusTracker>>>,
+    pub(crate) links: Arc<Links>,
 }
 
 impl Peers {
     /// Creates a handle that resolves peers through `gossip`, and introduces this node with the current value of
     /// `cluster_id`.
     pub fn new(gossip: Cluster, cluster_id: watch::Receiver<Option<Uuid>>, why_refused: PeerFilter) -> Self {
-        Self { gossip, cluster_id, peer_filter: why_refused, statuses: Arc::default() }
+        Self { gossip, cluster_id, peer_filter: why_refused, statuses: Arc::default(), links: Arc::default() }
     }
 
     /// Creates a handle for a node that stays out of gossip, and so can dial other nodes only by their addresses.
@@ -142,7 +146,10 @@ impl Peers {
         let mut statuses = self.statuses.lock();
         let tracker = statuses.entry(peer).or_default();
         match &connected {
-            Ok(stream) => tracker.record_success(u16::from(stream.version())),
+            Ok(stream) => {
+                tracker.record_success(u16::from(stream.version()));
+                self.links.record_connection(peer);
+            }
             Err(error) => {
                 let why = error.to_string();
                 let is_new_error = tracker.record_failed_attempt(&why, matches!(error, ConnectError::Declined(_)));

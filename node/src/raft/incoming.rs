@@ -114,7 +114,7 @@ async fn handle_call(this: &Replication, from: Uuid, call: Call) -> Response {
         }
         Call::Ping => Response::Pong,
         Call::Retired => Response::Retired,
-        Call::Probe(wanted) => Response::Probe(Box::new(this.health.handle_probe(wanted).await)),
+        Call::Probe(wanted, scope) => Response::Probe(Box::new(this.health.handle_probe(wanted, scope).await)),
         Call::CompareLog(sample) => Response::CompareLog(this.lineage.handle_sample(&sample).await),
         Call::Recall => Response::Recall(this.guard.build_peer_record(from)),
         Call::Report(report) => Response::Report { full: this.guard.handle_disk_report(from, report).await },

@@ -124,7 +124,7 @@ pub struct Replication {
     stopping: Arc<AtomicBool>,
     /// Whether the state machine waits for disk space before it applies entries.
     waits_for_space: Arc<AtomicBool>,
-    tasks: [AbortOnDropHandle<()>; 12],
+    tasks: [AbortOnDropHandle<()>; 13],
 }
 
 impl std::fmt::Debug for Replication {
@@ -205,6 +205,7 @@ impl Replication {
             snapshot_shortage: Default::default(),
             full_disks: FullDisks::default(),
             round_trips,
+            slow_commits: Default::default(),
             expected_nodes: options.expected_nodes,
             election_timeout: options.election_timeout,
             quorum_timeout: options.quorum_timeout(),
@@ -212,7 +213,14 @@ impl Replication {
         });
         let stopping = Arc::new(AtomicBool::new(false));
         let reads = ReadIndex::start(view.clone(), calls.clone(), log_store.clone());
-        let health = HealthMonitor::new(view.clone(), calls.clone(), storage.clone(), reads.clone(), stopping.clone());
+        let health = HealthMonitor::new(
+            view.clone(),
+            peers.clone(),
+            calls.clone(),
+            storage.clone(),
+            reads.clone(),
+            stopping.clone(),
+        );
         let health = Arc::new(health);
         let transfer = LeadershipTransfer { view: view.clone(), health: health.clone() };
         let lineage = Arc::new(rollback::Lineage::new(view.clone(), log_store.clone(), calls.clone(), reads.clone()));
@@ -251,6 +259,7 @@ impl Replication {
             view: view.clone(),
             peers: peers.clone(),
             calls: calls.clone(),
+            fitness: health.subscribe_fitness(),
             priority: options.priority,
             config: timing,
             stopping: stopping.clone(),
@@ -273,6 +282,7 @@ impl Replication {
             tasks::spawn(health.clone().run()),
             tasks::spawn(controller.run()),
             tasks::spawn(step_down::transfer_leadership_when_unfit(transfer.clone())),
+            tasks::spawn(step_down::hand_over_when_links_fail(transfer.clone())),
             tasks::spawn(check_quorum::run_quorum_check(transfer.clone(), calls.clone())),
             tasks::spawn(guard.clone().run()),
             tasks::spawn(guard.clone().guard_ring()),

@@ -267,6 +267,8 @@ impl Admin {
     fn member_health(&self, health: &ClusterHealth, id: Uuid) -> MemberHealth {
         let report = health.node_report(id);
         let lag = report.map(|report| report.lag).unwrap_or_default();
+        let mut broken_links = report.map(|report| report.broken_links.clone()).unwrap_or_default();
+        broken_links.retain(|link| self.view.is_alive_in_gossip(link.to));
         MemberHealth {
             id,
             up: report.is_some(),
@@ -276,7 +278,8 @@ impl Admin {
             clock_offset_ms: report.and_then(|report| report.clock_offset_ms),
             faults: report.map(NodeReport::faults).unwrap_or_default(),
             may_stop: health.find_stop_blocker(id).is_none(),
-            ..MemberHealth::default()
+            broken_links,
+            leader_fault: report.and_then(|report| report.leader_fault.clone()),
         }
     }
 

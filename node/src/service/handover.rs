@@ -23,7 +23,7 @@ use uuid::Uuid;
 
 use crate::members::context::NodeContext;
 use crate::members::member_list::{NodeMetadata, Phase};
-use crate::raft::health::Blocker;
+use crate::raft::health::{Blocker, ClusterHealth};
 use crate::raft::{AdminRefusal, Replication};
 use crate::service::kv::Keyspace;
 
@@ -92,16 +92,21 @@ impl Handover {
         if let Err(why) = self.catch_up_with_leader().await {
             return Check::failed(why.to_string());
         }
-        let health = self.replication.health.probe_all_members().await;
-        let (blockers, who) = match node {
-            Some(id) => (Vec::from_iter(health.find_stop_blocker(id)), self.replication.view.name(id)),
-            None => (health.fault_tolerance_blockers(), "any one node".to_owned()),
+        let find_blockers = |health: &ClusterHealth| match node {
+            Some(id) => Vec::from_iter(health.find_stop_blocker(id)),
+            None => health.fault_tolerance_blockers(),
         };
-        if blockers.is_empty() {
-            Check::passed(format!("{who} may stop{}", self.describe_lost_registries()))
-        } else {
-            Check::failed(self.describe_blockers(&blockers))
+        let health = self.replication.health.probe_members_and_links(|health| find_blockers(health).is_empty()).await;
+        let blockers = find_blockers(&health);
+        if !blockers.is_empty() {
+            return Check::failed(self.describe_blockers(&blockers));
         }
+        let who = node.map_or("any one node".to_owned(), |id| self.replication.view.name(id));
+        let mut message = format!("{who} may stop{}", self.describe_lost_registries());
+        if let Some(links) = health.broken_links_blocker(&[health.members()]) {
+            message += &format!("; warning: {}", self.describe_blockers(&[links]));
+        }
+        Check::passed(message)
     }
 
     /// Marks a new node as ready, after waiting until the votes and ring slots of all dead nodes have moved to live
@@ -118,8 +123,9 @@ impl Handover {
             if self.catch_up_with_leader().await.is_ok() {
                 let monitor = &self.replication.health;
                 monitor.record_joining();
-                let blockers =
-                    monitor.probe_all_members().await.new_node_readiness_blockers(self.replication.view.me());
+                let me = self.replication.view.me();
+                let health = monitor.probe_members_and_links(|it| it.new_node_readiness_blockers(me).is_empty()).await;
+                let blockers = health.new_node_readiness_blockers(me);
                 if blockers.is_empty() {
                     break;
                 }

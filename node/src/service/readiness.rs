@@ -91,8 +91,18 @@ impl Admin {
             Check::failed("this node has not yet caught up with the others")
         };
         let takeover = self.handover.join_readiness_check();
-        let checks =
-            [("leader", leader), ("disk", disk), ("cluster", cluster), ("replica", replica), ("takeover", takeover)];
+        let links = match self.replication.health.describe_link_outage() {
+            Some(why) => Check::failed(format!("{why}; see `muster doctor`")),
+            None => Check::passed("no broken link keeps this node's writes from a quorum"),
+        };
+        let checks = [
+            ("leader", leader),
+            ("disk", disk),
+            ("cluster", cluster),
+            ("replica", replica),
+            ("takeover", takeover),
+            ("links", links),
+        ];
         checks.into_iter().chain(self.run_fault_checks()).map(|(name, check)| (name.to_owned(), check)).collect()
     }
 

@@ -39,6 +39,12 @@ impl Admin {
         let Connectivity { warnings: mut all, gossip_warnings, neighbors, .. } = self.connectivity.borrow().clone();
         all.extend(gossip_warnings);
         all.extend(neighbors.into_values());
+        for link in self.replication.health.broken_links() {
+            if self.view.is_alive_in_gossip(link.to) {
+                let what = link.fault.describe(&self.view.name(link.to));
+                all.push(Warning::new(WarningKind::Link, what, link.fault.advice()));
+            }
+        }
         let lost_registries = self.registries.iter().flat_map(|state| state.borrow().lost_registries.clone());
         for (url, error) in lost_registries {
             let advice = "The cluster keeps running, but new nodes and new clients cannot find it through this registry. \
@@ -74,10 +80,10 @@ impl Admin {
     }
 
     pub(super) fn collect_warning_metrics(&self, into: &mut MetricsPage) {
-        use WarningKind::{Address, Environment, Peer, Registry, Task, Udp};
+        use WarningKind::{Address, Environment, Link, Peer, Registry, Task, Udp};
         let warnings = self.warnings();
         let count = |kind| warnings.iter().filter(|it| it.kind == kind && it.level != Level::Note).count();
-        let counts = [Registry, Address, Peer, Udp, Task, Environment].map(|kind| (kind.name(), count(kind)));
+        let counts = [Registry, Address, Peer, Link, Udp, Task, Environment].map(|kind| (kind.name(), count(kind)));
         into.add_labeled_gauges(
             "muster_warnings",
             "Lasting conditions that `muster doctor` warns about.",

@@ -3,6 +3,7 @@
 //! ```text
 //! members, --join, registry seeds ── connect ──> a failure that is not just a dead node ──> warning
 //!                                       └── ask for an address check ──> move to a better address, or warning
+//! live members ── link check (`raft/health/link_monitor.rs`) ──> the health model
 //! ```
 //!
 //! - Only this node's own connections cause warnings, so a stranger's packets cannot.
@@ -34,6 +35,8 @@ const MIN_PAUSE: Duration = Duration::from_millis(250);
 /// The longest pause while a peer is missing or something is wrong.
 const MAX_TROUBLED_PAUSE: Duration = Duration::from_secs(4);
 const MAX_PAUSE: Duration = Duration::from_secs(30);
+/// The shortest time between two rounds that check the links to all live members.
+const MIN_LINK_CHECK_INTERVAL: Duration = Duration::from_secs(15);
 /// The number of live members that check this node's address in a round.
 const WITNESSES: usize = 3;
 /// The most addresses that are tried for a peer with a host name.
@@ -93,8 +96,15 @@ impl ClusterJoiner {
         let mut abandoned = BTreeSet::new();
         let mut previous = Round::default();
         let mut pause = MIN_PAUSE;
+        let mut links_checked = Instant::now();
         loop {
             let (missing, live) = self.list_contacts().await;
+            if links_checked.elapsed() >= MIN_LINK_CHECK_INTERVAL {
+                links_checked = Instant::now();
+                for id in live.iter().filter_map(|member| member.id) {
+                    self.replication.peers.links.request_check(id);
+                }
+            }
             let round = self.run_round(&missing, &live, &abandoned).await;
             if let Some(host) = round.better_host.filter(|_| round.better_host == previous.better_host) {
                 abandoned.extend(self.advertised_address().map(|address| address.ip()));

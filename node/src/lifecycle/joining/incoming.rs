@@ -15,6 +15,7 @@ use crate::members::member_list::{MemberList, NodeMetadata};
 use crate::peers::PeerStream;
 use crate::peers::greeting::{self, Welcome};
 use crate::peers::limits::ConnectionLimits;
+use crate::peers::link_check::{LINK_STREAM, serve_link_check};
 use crate::raft::{CALL_STREAM, Replication};
 use crate::service::healer::Healer;
 use crate::service::healer::wire::HEALER_STREAM;
@@ -54,6 +55,9 @@ pub(super) async fn accept_peer_connections(services: PeerServices, mut incoming
 async fn serve_peer_connection(services: PeerServices, from: Uuid, kind: u8, mut stream: PeerStream) -> io::Result<()> {
     let PeerServices { storage, replication, ring, inspector, healer, mut members, own_metadata, gossip, context } =
         services;
+    if kind == LINK_STREAM {
+        return serve_link_check(stream).await;
+    }
     let Some(hello) = greeting::read_hello(&mut stream).await? else { return Ok(()) };
     if kind == ADDRESS_STREAM {
         return address_check::send_report(&gossip, &context, stream).await;

@@ -216,6 +216,7 @@ async fn maintain_connection<Q: Request>(
         let mut next = match dial().await {
             Ok(stream) => Some((stream, vec![first])),
             Err(error) => {
+                peers.links.record_failed_call(peer, kind);
                 // Fail all requests that were queued while the dial was in progress. The next request dials again.
                 let mut unsent = Some(first);
                 while let Some(job) = unsent {
@@ -232,7 +233,10 @@ async fn maintain_connection<Q: Request>(
             let (reader, writer) = stream.into_split();
             let mut halves = SplitStream { reader: FrameReader::new(reader), writer };
             let mut in_flight = InFlight::new();
-            let redial = || -> BoxFuture<'_, _> { Box::pin(dial()) };
+            let redial = || -> BoxFuture<'_, _> {
+                peers.links.request_check(peer);
+                Box::pin(dial())
+            };
             match drive_connection(&mut halves, requests, &mut queue, &mut in_flight, heartbeat, redial).await {
                 Ok(None) => return,
                 Ok(Some(fresh)) => {
@@ -246,6 +250,7 @@ async fn maintain_connection<Q: Request>(
                     fail_in_flight_requests(in_flight, error);
                 }
             }
+            peers.links.record_failed_call(peer, kind);
         }
     }
 }

@@ -24,6 +24,7 @@ use super::tally::{RefusalTally, VoteRefusal};
 use super::{dead_leader, leader_lease};
 use crate::peers::Peers;
 use crate::peers::rpc::RpcError;
+use crate::raft::health::Fitness;
 use crate::raft::view::ClusterView;
 use crate::raft::view::leadership::Leadership;
 use crate::raft::wire::{Call, RaftRpcClient};
@@ -41,6 +42,7 @@ pub(in crate::raft) struct Context {
     pub(in crate::raft) view: Arc<ClusterView>,
     pub(in crate::raft) peers: Peers,
     pub(in crate::raft) calls: RaftRpcClient,
+    pub(in crate::raft) fitness: watch::Receiver<Fitness>,
     pub(in crate::raft) priority: i32,
     pub(in crate::raft) config: Config,
     /// Set during shutdown, when the node no longer campaigns.
@@ -180,7 +182,7 @@ impl ElectionInputs {
     /// Passes the current voters, log position, timings and leader to the election state machine.
     fn send_observations_to_election(&mut self, context: &Context, election: &mut Election, now: Mono) {
         let view = &context.view;
-        self.send_voter_changes_to_election(view, election, now);
+        self.send_voter_changes_to_election(context, election, now);
         let last = view.raft.data_metrics().borrow_watched().last_log;
         let freshness = last.map(|last| LastLogPosition { term: last.committed_leader_id().term, index: last.index });
         election.handle(now, Input::Rank { last_log: freshness.unwrap_or_default(), priority: context.priority });
@@ -198,7 +200,9 @@ impl ElectionInputs {
         }
     }
 
-    fn send_voter_changes_to_election(&mut self, view: &ClusterView, election: &mut Election, now: Mono) {
+    fn send_voter_changes_to_election(&mut self, context: &Context, election: &mut Election, now: Mono) {
+        let view = &context.view;
+        let abstains = context.fitness.borrow().abstains;
         let metrics = view.raft.server_metrics();
         let metrics = metrics.borrow_watched();
         let membership = metrics.membership_config.membership();
@@ -206,6 +210,9 @@ impl ElectionInputs {
         // During a joint configuration, an election needs a majority of both the old and the new voters. The larger of
         // the two majorities is a lower bound for the number of votes needed.
         let majority = membership.get_joint_config().iter().map(|voters| voters.len() / 2 + 1).max().unwrap_or(1);
+        // A node that is cut off acts as if no quorum were in reach. It then neither campaigns, nor makes the others wait
+        // for it because of its longer log.
+        let majority = if abstains { voters.len() + 1 } else { majority };
         if (&voters, majority) != (&self.electorate, self.majority) {
             self.electorate.clone_from(&voters);
             self.majority = majority;

@@ -1,5 +1,6 @@
 //! Transfers the leadership away from a leader that is unfit for it: its disk is full or stalled, it was removed from
 //! the cluster, or its data is corrupt or misordered, so that it could not send a sound snapshot to a new node.
+//! A leader also hands over if broken links keep it from its work (`health/fitness.rs`).
 
 use std::time::Duration;
 
@@ -15,6 +16,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The minimum time between two transfer attempts. Without it, the leadership would move constantly when every disk is
 /// bad, and each transfer pauses writes for a few milliseconds.
 const MIN_TRANSFER_INTERVAL: Duration = Duration::from_secs(15);
+/// How long a fault of the links must last. After a partition has healed, the links take this long to pass a check.
+const LINK_RECOVERY_TIME: Duration = Duration::from_millis(600);
 
 /// Transfers the leadership away whenever this node is the leader and is unfit for it. Runs until the task is aborted.
 pub(in crate::raft) async fn transfer_leadership_when_unfit(transfer: LeadershipTransfer) {
@@ -80,6 +83,29 @@ pub(in crate::raft) async fn transfer_leadership_when_unfit(transfer: Leadership
                 term = view.term(), error:% = refusal;
                 "failed to transfer the leadership: {refusal}; retrying in {MIN_TRANSFER_INTERVAL:?}"
             );
+        }
+    }
+}
+
+/// Hands over whenever broken links keep this leader from its work, and the other voters form a working quorum. Runs
+/// until the task is aborted.
+pub(in crate::raft) async fn hand_over_when_links_fail(transfer: LeadershipTransfer) {
+    let mut fitness = transfer.health.subscribe_fitness();
+    while fitness.wait_for(|now| now.should_hand_over).await.is_ok() {
+        let Some(fault) = fitness.borrow().leader_fault.clone() else { continue };
+        tokio::time::sleep(LINK_RECOVERY_TIME).await;
+        if !transfer.view.is_active_leader() || !transfer.health.confirm_handover().await {
+            continue;
+        }
+        let term = transfer.view.term();
+        let why = format!("it {}", fault.message);
+        log::warn!(
+            event = "stepping_down", term, reason = why;
+            "this node is transferring the leadership to another voter because {why}"
+        );
+        // A node that nobody can call never hears from its successor, so an error does not mean that there is none.
+        if let Err(refusal) = transfer.transfer_to(None).await {
+            log::info!(term, error:% = refusal; "this node has not heard from a new leader: {refusal}");
         }
     }
 }

@@ -212,7 +212,7 @@ impl LeadershipTransfer {
         }
     }
 
-    /// Picks the best live voter, by health, then log length, then priority. Voters with a full disk are skipped,
+    /// Picks the best live voter, by its links, health, log length and priority. Voters with a full disk are skipped,
     /// because they could not append writes.
     fn choose_best_successor(&self, voters: &BTreeSet<Uuid>) -> Option<Uuid> {
         let member_list = self.view.member_list();
@@ -225,7 +225,8 @@ impl LeadershipTransfer {
         let rank = |id: &Uuid| {
             let index = matched.get(id).copied().flatten();
             let is_healthy = health.node_report(*id).is_some_and(NodeReport::counts_toward_kv_quorum);
-            (is_healthy, index, member_list.members.get(id).map(|entry| entry.metadata.priority), *id)
+            let is_linked = health.can_succeed(*id, self.view.me());
+            (is_linked, is_healthy, index, member_list.members.get(id).map(|entry| entry.metadata.priority), *id)
         };
         let others = voters.iter().filter(|id| **id != self.view.me() && !self.view.full_disks.is_full(**id));
         others.filter(live).copied().max_by_key(rank)

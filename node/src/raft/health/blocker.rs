@@ -2,9 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use muster_api::health::BrokenLink;
 use uuid::Uuid;
 
 use super::MIN_VOTERS;
+
+/// The most broken links that a description names.
+const MAX_NAMED_LINKS: usize = 6;
 
 /// A reason why the cluster cannot afford to lose a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -30,6 +34,8 @@ pub(crate) enum Blocker {
     /// A quorum would depend on these unhealthy nodes. Each string describes the fault, and completes a sentence that
     /// begins with the node's name.
     Unhealthy(BTreeMap<Uuid, String>),
+    /// A quorum would depend on these broken links. Each comes with the node at which it begins.
+    BrokenLinks(Vec<(Uuid, BrokenLink)>),
     /// These nodes would receive the ring data of the leaving node, but are down.
     DownReceivers(BTreeSet<Uuid>),
     /// The live voters would not form a quorum, either before or after the requested removal. Contains the voters that
@@ -88,6 +94,16 @@ impl Blocker {
             Self::Unhealthy(nodes) => {
                 let faults: Vec<String> = nodes.iter().map(|(id, fault)| format!("{} {fault}", name(*id))).collect();
                 faults.join("; ")
+            }
+            Self::BrokenLinks(links) => {
+                let mut texts = Vec::new();
+                for (from, link) in links.iter().take(MAX_NAMED_LINKS) {
+                    texts.push(format!("{} {}", name(*from), link.fault.describe(&name(link.to))));
+                }
+                if links.len() > MAX_NAMED_LINKS {
+                    texts.push(format!("{} links are broken in total", links.len()));
+                }
+                texts.join("; ")
             }
             Self::DownReceivers(ids) => format!(
                 "some of its ring data would go to nodes that are down: {}; start them, or use `muster cluster retire`",

@@ -10,16 +10,20 @@
 //! - Signals that clients poll, such as `/readyz`, use the results of the latest periodic probes, which are about a
 //!   second old.
 //! - A decision that could break a quorum sends new probes first, because gossip and heartbeats take a while to notice
-//!   a failure.
+//!   a failure. Before a node may stop, the nodes also check their links to each other.
 
 mod blocker;
 mod clocks;
+mod fitness;
+mod link_monitor;
 mod model;
 mod monitor;
+mod reachability;
 #[cfg(test)]
 pub(crate) mod tests;
 
 pub(crate) use blocker::{Blocker, RingDependence};
+pub(in crate::raft) use fitness::Fitness;
 pub(crate) use model::ClusterHealth;
 pub(crate) use monitor::HealthMonitor;
 

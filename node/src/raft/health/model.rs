@@ -8,7 +8,8 @@
 //! d has the vote and the slots  any node may stop                      d is ready
 //! ```
 //!
-//! - "May stop" means that both keyspaces keep a healthy quorum even if the node never returns.
+//! - "May stop" means that both keyspaces keep a healthy quorum even if the node never returns. The nodes of that
+//!   quorum must [reach each other](super::reachability).
 //! - A node without a report is down.
 //! - Among the nodes that can serve clients, the nodes with the least severe faults are always ready, so faults alone
 //!   never make all nodes unready.
@@ -144,11 +145,14 @@ impl ClusterHealth {
         // So far, `blockers` only covers nodes that are down. Now add each node that is up but has a fault, if `/kv` or
         // a ring slot cannot tolerate another failure because of that fault.
         let mut unhealthy = BTreeSet::new();
+        let mut exposed = Vec::new();
         if self.kv_failures_tolerated() == 0 {
+            exposed.push(self.voters());
             unhealthy.extend(self.voters().into_iter().filter(|id| !self.counts_toward_kv_quorum(*id)));
         }
         for slot in &self.layout.slots {
             if self.spare_owner_count(slot, None).unwrap_or(0) == 0 {
+                exposed.push(self.resolve_node_ids(slot.data_holders().into_iter()));
                 unhealthy.extend(self.unhealthy_slot_holders(slot));
             }
         }
@@ -159,6 +163,7 @@ impl ClusterHealth {
                     .filter(|id| self.cannot_receive_slots(*id) && !self.read_replicas.contains(id)),
             );
         }
+        blockers.extend(self.broken_links_blocker(&exposed));
         unhealthy.retain(|id| self.is_up(*id));
         blockers.extend(self.unhealthy_nodes_blocker(unhealthy));
         blockers
@@ -174,6 +179,16 @@ impl ClusterHealth {
         let broken_slots = self.slots_depending_on(id);
         if !breaks_kv && broken_slots.is_empty() {
             return None;
+        }
+
+        // A broken link comes first, because it can make a node look unhealthy.
+        if self.has_broken_links() {
+            let holders = broken_slots.iter().map(|slot| self.resolve_node_ids(slot.data_holders().into_iter()));
+            let groups = holders.chain(breaks_kv.then(|| self.voters()));
+            let remaining = Vec::from_iter(groups.map(|group| &group - &BTreeSet::from([id])));
+            if let Some(blocker) = self.broken_links_blocker(&remaining) {
+                return Some(blocker);
+            }
         }
 
         // Usually the node is needed because another node is down or has a fault.
@@ -249,8 +264,9 @@ impl ClusterHealth {
                 }
             }
             if self.counts_toward_kv_quorum(id) && self.spare_voter_count(&remaining, None).is_none() {
-                remaining.retain(|voter| !self.counts_toward_kv_quorum(*voter));
-                return self.unhealthy_nodes_blocker(remaining);
+                let unhealthy =
+                    remaining.iter().copied().filter(|voter| !self.counts_toward_kv_quorum(*voter)).collect();
+                return self.broken_links_blocker(&[remaining]).or_else(|| self.unhealthy_nodes_blocker(unhealthy));
             }
         }
 
@@ -309,6 +325,7 @@ impl ClusterHealth {
                 | Blocker::VotersLeaving(_)
                 | Blocker::TooFewVoters(_)
                 | Blocker::Unhealthy(_)
+                | Blocker::BrokenLinks(_)
                 | Blocker::DownReceivers(_)
                 | Blocker::NoMajority(_) => {}
             }
@@ -319,6 +336,10 @@ impl ClusterHealth {
             if !self.has_too_few_live_owners(slot) && self.spare_owner_count(slot, None).is_none() {
                 unhealthy.extend(self.unhealthy_slot_holders(slot).filter(|holder| self.is_up(*holder)));
             }
+        }
+        if self.is_cut_off(id) {
+            let pairs = Vec::from_iter(self.voters().into_iter().map(|voter| BTreeSet::from([id, voter])));
+            blockers.extend(self.broken_links_blocker(&pairs));
         }
         if !self.node_report(id).is_some_and(NodeReport::is_healthy) {
             unhealthy.insert(id);
@@ -431,19 +452,24 @@ impl ClusterHealth {
         if nodes.is_empty() { None } else { Some(Blocker::Unhealthy(nodes)) }
     }
 
-    /// Returns the number of healthy voters beyond a quorum, not counting `lost`. Returns `None` if they don't form a
-    /// quorum.
+    /// Returns the number of healthy, linked voters beyond a quorum, not counting `lost`. Returns `None` if they don't
+    /// form a quorum.
     fn spare_voter_count(&self, voters: &BTreeSet<Uuid>, lost: Option<Uuid>) -> Option<usize> {
-        let healthy = voters.iter().filter(|id| Some(**id) != lost && self.counts_toward_kv_quorum(**id)).count();
-        healthy.checked_sub(voters.len() / 2 + 1)
+        let healthy = voters.iter().filter(|id| Some(**id) != lost && self.counts_toward_kv_quorum(**id));
+        self.count_linked(&Vec::from_iter(healthy.copied())).checked_sub(voters.len() / 2 + 1)
     }
 
     /// Like [`Self::spare_voter_count`], for the owners of a slot.
     fn spare_owner_count(&self, slot: &Slot, lost: Option<Uuid>) -> Option<usize> {
-        slot.tolerated_failures(|node| {
-            self.layout.node_id(node).is_some_and(|id| Some(id) != lost && self.counts_toward_ring_quorum(id))
-                && self.serves_slot(node, slot)
-        })
+        let id_if_healthy = |node: &NodeNumber| {
+            let id = self.layout.node_id(*node)?;
+            (Some(id) != lost && self.counts_toward_ring_quorum(id) && self.serves_slot(*node, slot)).then_some(id)
+        };
+        let count_spare = |owners: &[NodeNumber]| {
+            let healthy = Vec::from_iter(owners.iter().filter_map(id_if_healthy));
+            self.count_linked(&healthy).checked_sub(owners.len() / 2 + 1)
+        };
+        slot.write_groups().map(count_spare).min().flatten()
     }
 
     fn unhealthy_slot_holders(&self, slot: &Slot) -> impl Iterator<Item = Uuid> {

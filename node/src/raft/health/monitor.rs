@@ -10,22 +10,26 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use muster_cluster::swim::MemberState;
+use muster_api::health::{BrokenLink, LeaderFaultKind, LinkFault};
 use muster_cluster::world;
 use muster_store::model::settings;
 use muster_store::storage::Storage;
 use parking_lot::Mutex;
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout};
 use uuid::Uuid;
 
 use super::MIN_VOTERS;
 use super::clocks::VoterClocks;
+use super::fitness::{Fitness, FitnessTracker};
+use super::link_monitor::{LinkMonitor, VERIFY_TIMEOUT};
 use super::model::ClusterHealth;
 use crate::members::member_list::Phase;
+use crate::peers::Peers;
 use crate::raft::keyspace::read_index::ReadIndex;
 use crate::raft::view::ClusterView;
 use crate::raft::wire::lag::Lag;
-use crate::raft::wire::node_report::{NodeReport, ProbeResponse, TableOrder};
+use crate::raft::wire::node_report::{NodeReport, ProbeResponse, ProbeScope, TableOrder};
 use crate::raft::wire::{Call, RaftRpcClient, Response};
 use crate::tasks::join_all;
 use crate::uptime::Uptime;
@@ -55,6 +59,9 @@ pub(crate) struct HealthMonitor {
     /// without a report.
     responses: Mutex<Responses>,
     clocks: Mutex<VoterClocks>,
+    links: LinkMonitor,
+    fitness_tracker: Mutex<FitnessTracker>,
+    fitness: watch::Sender<Fitness>,
     /// The number of replicas that the cluster had before this node joined ([`NodeReport::joined_cluster_of`]), and the
     /// last time at which this node was still joining.
     joined: Mutex<Option<(usize, Instant)>>,
@@ -63,13 +70,15 @@ pub(crate) struct HealthMonitor {
 impl HealthMonitor {
     pub(in crate::raft) fn new(
         view: Arc<ClusterView>,
+        peers: Peers,
         calls: RaftRpcClient,
         storage: Arc<Storage>,
         reads: ReadIndex,
         stopping: Arc<AtomicBool>,
     ) -> Self {
-        let (responses, clocks, joined) = Default::default();
-        Self { view, calls, storage, reads, stopping, responses, clocks, joined }
+        let (responses, clocks, fitness_tracker, fitness, joined) = Default::default();
+        let links = LinkMonitor { view: view.clone(), peers, calls: calls.clone() };
+        Self { view, calls, storage, reads, stopping, responses, clocks, links, fitness_tracker, fitness, joined }
     }
 
     /// Returns the health according to the latest probes. Does not wait for any other node.
@@ -85,9 +94,9 @@ impl HealthMonitor {
         }
         // Ignore the responses of nodes that heartbeats or gossip show to be down, because heartbeats and gossip may
         // notice a failure before the next probe does.
-        responses.retain(
-            |id, _| if voters.contains(id) { self.view.appears_alive(*id) } else { self.is_alive_in_gossip(*id) },
-        );
+        responses.retain(|id, _| {
+            if voters.contains(id) { self.view.appears_alive(*id) } else { self.view.is_alive_in_gossip(*id) }
+        });
         self.build_cluster_health(responses)
     }
 
@@ -95,17 +104,69 @@ impl HealthMonitor {
     /// `/kv` only if it has every write that this node has applied. An unresponsive node delays the result by about two
     /// seconds.
     pub(crate) async fn probe_all_members(&self) -> ClusterHealth {
-        let applied = self.applied_index();
-        let responses = self
-            .probe_nodes(&self.replicas_and_live_members(), applied, self.view.liveness_window + APPLY_TIMEOUT)
-            .await;
-        self.build_cluster_health(responses)
+        self.probe_members(&self.replicas_and_live_members(), &BTreeSet::new()).await
+    }
+
+    /// Like [`Self::probe_all_members`]. If the result `is_acceptable`, the nodes also check their links to each other,
+    /// and the health after that check is returned. A link that has just broken delays it by about three seconds.
+    pub(crate) async fn probe_members_and_links(
+        &self,
+        is_acceptable: impl Fn(&ClusterHealth) -> bool,
+    ) -> ClusterHealth {
+        let health = self.probe_all_members().await;
+        if !is_acceptable(&health) {
+            return health;
+        }
+        let up = BTreeSet::from_iter(health.reports.keys().copied());
+        self.probe_members(&up, &(&up - &(&health.read_replicas & &health.learners))).await
+    }
+
+    /// Checks now whether the other voters form a working quorum. If so, counts a handover.
+    pub(in crate::raft) async fn confirm_handover(&self) -> bool {
+        let me = self.view.me();
+        let cached = self.cached_health();
+        let mut others = self.view.voters();
+        others.retain(|id| *id != me && cached.is_up(*id));
+        let scope = ProbeScope { links_to: others.clone(), relay_to: None };
+        let responses = self.probe_nodes(&others, None, &scope, self.probe_timeout(&scope)).await;
+        self.responses.lock().extend(responses);
+        self.assess_fitness();
+        let is_confirmed = self.fitness.borrow().should_hand_over;
+        if is_confirmed {
+            self.fitness_tracker.lock().record_handover(Instant::now());
+        }
+        is_confirmed
+    }
+
+    /// Subscribes to this node's conclusions about its fitness to lead.
+    pub(in crate::raft) fn subscribe_fitness(&self) -> watch::Receiver<Fitness> {
+        self.fitness.subscribe()
+    }
+
+    /// Lists the broken links from this node, including those to voters that are down.
+    pub(crate) fn broken_links(&self) -> Vec<BrokenLink> {
+        self.links.broken()
+    }
+
+    /// Explains why broken links fail this node's writes although it has a leader, if they do.
+    pub(crate) fn describe_link_outage(&self) -> Option<String> {
+        let leader = self.view.leader()?;
+        if let Some(link) = self.links.broken().into_iter().find(|link| link.to == leader && link.fails_calls) {
+            return Some(format!("this node hears the leader, but {}", link.fault.describe(&self.view.name(leader))));
+        }
+        let fault = if leader == self.view.me() {
+            self.fitness.borrow().leader_fault.clone()?
+        } else {
+            self.responses.lock().get(&leader)?.leader_fault.clone()?
+        };
+        let fails_all_writes = fault.kind == LeaderFaultKind::CannotReplicate;
+        fails_all_writes.then(|| format!("the leader {} {}", self.view.name(leader), fault.message))
     }
 
     /// Probes these nodes now, and returns those that are up. The probes time out after the liveness window (about a
     /// second), or after `limit` if that is shorter.
     pub(crate) async fn find_responsive_nodes(&self, ids: &BTreeSet<Uuid>, limit: Duration) -> BTreeSet<Uuid> {
-        let responses = self.probe_nodes(ids, None, limit.min(self.view.liveness_window)).await;
+        let responses = self.probe_nodes(ids, None, &ProbeScope::default(), limit.min(self.view.liveness_window)).await;
         responses.into_iter().filter(|(_, response)| response.report.is_some()).map(|(id, _)| id).collect()
     }
 
@@ -115,23 +176,35 @@ impl HealthMonitor {
     }
 
     /// Handles a probe, after waiting briefly for the entry at index `wanted` to be applied.
-    pub(in crate::raft) async fn handle_probe(&self, wanted: Option<u64>) -> ProbeResponse {
+    pub(in crate::raft) async fn handle_probe(&self, wanted: Option<u64>, mut scope: ProbeScope) -> ProbeResponse {
+        if let Some(id) = scope.relay_to.take() {
+            // Box this rare path, so that it doesn't enlarge the future of every call.
+            return Box::pin(self.probe_node(id, wanted, &scope, self.probe_timeout(&scope))).await;
+        }
         let mut progress = self.storage.state().subscribe_progress();
         let reached = progress.wait_for(|now| now.applied.map(|applied| applied.index) >= wanted);
         let _: Result<_, _> = timeout(APPLY_TIMEOUT, reached).await.map(drop);
-        let mut response = self.build_probe_response(wanted);
+        let mut response = self.check_links_and_respond(wanted, &scope).await;
         if self.view.is_active_leader() {
             let is_fine =
                 |report: &NodeReport| report.can_serve && report.is_healthy() && report.joined_cluster_of.is_none();
             let responses = self.responses.lock();
-            let suspects = responses.iter().filter(|(_, response)| !response.report.as_ref().is_some_and(is_fine));
+            let is_up = |id| responses.get(&id).is_none_or(|response| response.report.is_some());
+            let suspects = responses.iter().filter(|(_, response)| {
+                !response.report.as_ref().is_some_and(is_fine)
+                    || response.broken_links.iter().any(|link| is_up(link.to))
+            });
             response.suspects = suspects.map(|(id, _)| *id).collect();
         }
         response
     }
 
-    /// Probes the other nodes regularly. Runs until it is dropped.
+    /// Probes the other nodes regularly, and checks the links to them. Runs until it is dropped.
     pub(in crate::raft) async fn run(self: Arc<Self>) {
+        tokio::join!(self.run_probes(), self.links.run(|| self.assess_fitness()));
+    }
+
+    async fn run_probes(&self) {
         let mut leadership = self.view.subscribe_leadership();
         let mut member_list = self.view.member_list.clone();
         // Each node has at most one probe in flight, so an unresponsive node doesn't delay the probes of other nodes.
@@ -150,6 +223,7 @@ impl HealthMonitor {
                 () = sleep_until(last_round + interval) => {
                     last_round = Instant::now();
                     interval = MAX_INTERVAL.min(interval * 2);
+                    self.assess_fitness();
                     for id in self.select_probe_targets() {
                         if in_flight.insert(id) {
                             probes.push(self.probe_and_record(id));
@@ -169,13 +243,39 @@ impl HealthMonitor {
         }
         let mut others = &self.view.voters() | &(&self.view.learners() - &self.view.read_replicas());
         others.retain(|id| {
-            *id != self.view.me() && (self.lifecycle_phase(*id) != Phase::Joining || !self.is_alive_in_gossip(*id))
+            *id != self.view.me() && (self.lifecycle_phase(*id) != Phase::Joining || !self.view.is_alive_in_gossip(*id))
         });
         let mut joined = self.joined.lock();
         let size = joined.map_or(others.len(), |(size, _)| size);
         if size >= MIN_VOTERS {
             *joined = Some((size, Instant::now()));
         }
+    }
+
+    /// Updates this node's [`Fitness`]. If its commits are stalled, also requests checks of the links to the voters.
+    fn assess_fitness(&self) {
+        let view = &self.view;
+        let now = Instant::now();
+        let is_leader = view.is_active_leader();
+        let raft = view.raft_metrics();
+        let waiting_at = (is_leader && raft.last_log_index > raft.committed_index).then_some(raft.committed_index);
+        let mut tracker = self.fitness_tracker.lock();
+        if tracker.record_commits(waiting_at, now) {
+            for voter in view.voters() {
+                self.links.peers.links.request_check(voter);
+            }
+        }
+        let peers_have_intact_links = self.responses.lock().values().all(|it| it.broken_links.is_empty());
+        let mut fitness = if peers_have_intact_links && self.links.broken().is_empty() {
+            tracker.record_intact_links(view.leader_since().map_or(Duration::ZERO, |since| now - since));
+            Fitness::default()
+        } else {
+            tracker.assess(&self.cached_health(), view.me(), now)
+        };
+        if is_leader && fitness.leader_fault.is_none() {
+            fitness.leader_fault = tracker.find_slowness(view.slow_commits.latest(), now);
+        }
+        self.fitness.send_if_modified(|published| std::mem::replace(published, fitness) != *published);
     }
 
     /// Returns the nodes to probe in this round, and forgets the responses of all others.
@@ -202,34 +302,81 @@ impl HealthMonitor {
     /// Probes a node, stores the result, and returns the node's id.
     async fn probe_and_record(&self, id: Uuid) -> Uuid {
         let sent = Uptime::now();
-        let response = self.probe_node(id, None, PROBE_TIMEOUT.max(self.view.liveness_window)).await;
+        let response =
+            self.probe_node(id, None, &ProbeScope::default(), PROBE_TIMEOUT.max(self.view.liveness_window)).await;
         if let Some(wall_clock) = response.wall_clock {
             let halfway = Uptime::new(sent.since_boot() + sent.elapsed() / 2);
             self.clocks.lock().record_reading(id, wall_clock, halfway);
         }
-        self.responses.lock().insert(id, response);
+        let broken_links = response.broken_links.clone();
+        let previous = self.responses.lock().insert(id, response);
+        if previous.unwrap_or_default().broken_links != broken_links {
+            self.assess_fitness();
+        }
         id
     }
 
-    async fn probe_nodes(&self, ids: &BTreeSet<Uuid>, wanted: Option<u64>, limit: Duration) -> Responses {
-        join_all(ids.iter().map(async |id| (*id, self.probe_node(*id, wanted, limit).await)))
+    /// Probes the nodes `ids`, which first check their links to the nodes `links_to`.
+    async fn probe_members(&self, ids: &BTreeSet<Uuid>, links_to: &BTreeSet<Uuid>) -> ClusterHealth {
+        let applied = self.applied_index();
+        let probes = ids.iter().map(async |id| {
+            let relay = self.choose_relay(*id);
+            let scope = ProbeScope { links_to: links_to.clone(), relay_to: relay.map(|_| *id) };
+            (*id, self.probe_node(relay.unwrap_or(*id), applied, &scope, self.probe_timeout(&scope)).await)
+        });
+        self.build_cluster_health(join_all(probes).await.into_iter().collect())
+    }
+
+    /// Returns a node that can pass a probe on to node `id`, if this node cannot reach `id` itself.
+    fn choose_relay(&self, id: Uuid) -> Option<Uuid> {
+        let reaches =
+            |links: &[BrokenLink]| !links.iter().any(|link| link.to == id && link.fault == LinkFault::Unreachable);
+        if reaches(&self.links.broken()) {
+            return None;
+        }
+        let mut relays = self.responses.lock().clone();
+        relays.retain(|_, response| response.report.is_some() && reaches(&response.broken_links));
+        relays.into_keys().find(|relay| self.links.can_check(*relay))
+    }
+
+    fn probe_timeout(&self, scope: &ProbeScope) -> Duration {
+        let for_links = if scope.links_to.is_empty() { Duration::ZERO } else { VERIFY_TIMEOUT };
+        self.view.liveness_window + APPLY_TIMEOUT + for_links
+    }
+
+    async fn probe_nodes(
+        &self,
+        ids: &BTreeSet<Uuid>,
+        wanted: Option<u64>,
+        scope: &ProbeScope,
+        limit: Duration,
+    ) -> Responses {
+        join_all(ids.iter().map(async |id| (*id, self.probe_node(*id, wanted, scope, limit).await)))
             .await
             .into_iter()
             .collect()
     }
 
     /// Probes any node, including this one. Returns an empty response if the node does not respond in time.
-    async fn probe_node(&self, id: Uuid, wanted: Option<u64>, limit: Duration) -> ProbeResponse {
+    async fn probe_node(&self, id: Uuid, wanted: Option<u64>, scope: &ProbeScope, limit: Duration) -> ProbeResponse {
         if id == self.view.me() {
-            return self.build_probe_response(wanted);
+            return self.check_links_and_respond(wanted, scope).await;
         }
         if !self.view.member_list().members.contains_key(&id) {
             return ProbeResponse::default();
         }
-        match self.calls.call(id, Call::Probe(wanted), limit).await {
+        match self.calls.call(id, Call::Probe(wanted, scope.clone()), limit).await {
             Ok(Response::Probe(response)) => *response,
             Ok(_) | Err(_) => ProbeResponse::default(),
         }
+    }
+
+    async fn check_links_and_respond(&self, wanted: Option<u64>, scope: &ProbeScope) -> ProbeResponse {
+        if scope.links_to.is_empty() {
+            return self.build_probe_response(wanted);
+        }
+        let broken_links = self.links.verify(&scope.links_to).await;
+        ProbeResponse { broken_links, ..self.build_probe_response(wanted) }
     }
 
     /// Combines the responses with the roles of the nodes.
@@ -250,6 +397,8 @@ impl HealthMonitor {
             }
             report.ring_version = response.ring_version.unwrap_or(0);
             report.table_order = response.table_order;
+            report.broken_links = response.broken_links;
+            report.leader_fault = response.leader_fault;
             if report.is_departing {
                 departing.insert(id);
             }
@@ -280,6 +429,9 @@ impl HealthMonitor {
         }
         let layout = self.view.ring.borrow().clone();
         response.table_order = self.table_order();
+        response.broken_links = self.links.broken();
+        let leader_fault = self.fitness.borrow().leader_fault.clone();
+        response.leader_fault = leader_fault.filter(|_| self.view.is_active_leader());
         response.ring_version = Some(if layout.member(self.view.me()).is_some() { layout.version } else { 0 });
         for (id, matched) in self.view.match_indexes() {
             // A replica that needs a snapshot has no matching entry to measure from, so use the time since this leader
@@ -312,6 +464,7 @@ impl HealthMonitor {
         NodeReport {
             can_serve: is_in_sync
                 && !view.is_assembling()
+                && self.describe_link_outage().is_none()
                 && !view.is_disk_too_full_to_apply()
                 && self.lifecycle_phase(view.me()) != Phase::Joining,
             is_departing: view.is_departing(view.me()),
@@ -324,8 +477,8 @@ impl HealthMonitor {
             ring_corruption: corruption(true),
             clock_offset_ms: self.clock_offset_ms(),
             joined_cluster_of: joined.map(|(size, _)| size),
-            ring_version: 0,
             table_order: self.table_order(),
+            ..NodeReport::default()
         }
     }
 
@@ -380,11 +533,6 @@ impl HealthMonitor {
             .iter()
             .filter(|(_, entry)| entry.state.is_live() && entry.metadata.cluster_id == cluster_id);
         live.map(|(id, _)| *id).collect()
-    }
-
-    fn is_alive_in_gossip(&self, id: Uuid) -> bool {
-        let state = self.view.member_list.borrow().members.get(&id).map(|entry| entry.state);
-        id == self.view.me() || state == Some(MemberState::Alive)
     }
 
     fn lifecycle_phase(&self, id: Uuid) -> Phase {

@@ -438,6 +438,7 @@ async fn append_as_leader(context: &Context, mut writes: Vec<Write>) -> Result<V
     // Propose the entry, and return only the outcomes of the caller's writes.
     match view.raft.client_write(Batch::new(log_time_ms, writes)).await {
         Ok(response) => {
+            view.slow_commits.record_commit(now);
             if notes_time {
                 *context.noted_time.lock() = (term, time.as_secs());
             }

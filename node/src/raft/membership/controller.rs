@@ -215,15 +215,14 @@ impl MembershipController {
                 && (metadata.restore_id_if_not_joined().is_none()
                     || cluster.cluster_id().is_some_and(|own| cluster.member_list().may_join_cluster(id, own)));
             let may_learn = !metadata.is_in_other_cluster(cluster.cluster_id()) && (learners.contains(&id) || may_join);
+            let is_faulty = !health.node_report(id).is_some_and(NodeReport::is_healthy) || health.is_cut_off(id);
             let node = rules::Node {
                 liveness,
                 eligible: !removed && (voters.contains(&id) || may_learn),
                 is_read_replica: metadata.is_read_replica,
                 caught_up_for: self.caught_up.update_and_get_time_true(id, keeps_up),
                 probation: self.probations.probation_period(id, now),
-                faulty_for: self
-                    .faulty
-                    .update_and_get_time_true(id, !health.node_report(id).is_some_and(NodeReport::is_healthy)),
+                faulty_for: self.faulty.update_and_get_time_true(id, is_faulty),
                 zone: metadata.zone,
                 priority: metadata.priority,
             };

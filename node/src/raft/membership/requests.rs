@@ -178,7 +178,7 @@ impl MembershipRequests {
             return Err(AdminRefusal::NotFound(format!("member {id} not found")));
         }
         let name = self.view.name(id);
-        let health = self.health.probe_all_members().await;
+        let health = self.health.probe_members_and_links(|health| health.find_removal_blocker(id).is_none()).await;
         let why = match (health.is_up(id), wants_live, health.find_removal_blocker(id)) {
             (true, false, _) => format!("{name} is up; `muster cluster retire` lets it hand over its data"),
             (false, true, _) => format!("{name} is down; `muster cluster retire` removes it without a handover"),

@@ -49,10 +49,15 @@ impl ClusterView {
     /// Whether a node appears to be alive. The leader relies on heartbeats, because gossip does not notice a stalled
     /// disk.
     pub(in crate::raft) fn appears_alive(&self, id: Uuid) -> bool {
-        let alive = |entry: &MemberEntry| entry.state == MemberState::Alive;
         if id != self.me && self.is_active_leader() {
             return self.has_acked_recently(id);
         }
+        self.is_alive_in_gossip(id)
+    }
+
+    /// Whether gossip neither suspects a node nor considers it gone.
+    pub(crate) fn is_alive_in_gossip(&self, id: Uuid) -> bool {
+        let alive = |entry: &MemberEntry| entry.state == MemberState::Alive;
         id == self.me || self.member_list.borrow().members.get(&id).is_some_and(alive)
     }
 

@@ -15,6 +15,7 @@ mod members;
 mod metrics;
 mod no_leader;
 pub(super) mod round_trips;
+mod slow_commits;
 mod versions;
 
 use std::collections::BTreeMap;
@@ -38,6 +39,7 @@ use self::full_disks::FullDisks;
 use self::leadership::{LeaderContact, Leadership};
 pub use self::metrics::{RaftMetrics, RaftRole};
 use self::round_trips::RoundTrips;
+use self::slow_commits::SlowCommits;
 use crate::clock::ClusterClock;
 use crate::members::member_list::MemberList;
 use crate::raft::store::Raft;
@@ -68,6 +70,7 @@ pub struct ClusterView {
     pub(in crate::raft) snapshot_shortage: Mutex<Option<(Option<Position>, SnapshotShortage)>>,
     pub(in crate::raft) full_disks: FullDisks,
     pub(in crate::raft) round_trips: RoundTrips,
+    pub(in crate::raft) slow_commits: SlowCommits,
     /// The number of nodes that a new cluster waits for.
     pub(in crate::raft) expected_nodes: usize,
     /// How long a voter waits for a silent leader.

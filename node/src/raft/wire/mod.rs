@@ -17,7 +17,7 @@ use openraft::raft::{
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use self::node_report::ProbeResponse;
+use self::node_report::{ProbeResponse, ProbeScope};
 use crate::peers::frame::trailing;
 use crate::peers::rpc::{Request, RpcClient};
 use crate::raft::types::{LogId, TypeConfig, Vote};
@@ -61,7 +61,7 @@ pub(crate) enum Call {
     /// No longer used. It keeps the numbers of the later variants.
     Retired,
     /// A health probe. If a log index is given, the peer also reports whether it has applied that index.
-    Probe(Option<u64>),
+    Probe(Option<u64>, #[serde(deserialize_with = "trailing")] ProbeScope),
     /// Asks whether the peer's log continues the caller's committed entries.
     CompareLog(LogSample),
     /// Reports how much of the ring's log the caller has fsynced. Needs cluster version 7.
@@ -87,7 +87,7 @@ impl Request for Call {
             | Self::Ping
             | Self::Recall
             | Self::Retired
-            | Self::Probe(_)
+            | Self::Probe(..)
             | Self::CompareLog(_)
             | Self::RingProgress(_)
             | Self::Lease(_) => true,

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use muster_api::health::{Fault, FaultKind};
+use muster_api::health::{BrokenLink, Fault, FaultKind, LeaderFault};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -42,6 +42,12 @@ pub(crate) struct NodeReport {
     /// A copy of [`ProbeResponse::table_order`].
     #[serde(skip)]
     pub(crate) table_order: TableOrder,
+    /// A copy of [`ProbeResponse::broken_links`].
+    #[serde(skip)]
+    pub(crate) broken_links: Vec<BrokenLink>,
+    /// A copy of [`ProbeResponse::leader_fault`].
+    #[serde(skip)]
+    pub(crate) leader_fault: Option<LeaderFault>,
 }
 
 /// Whether release 4.2 or earlier has misordered a node's tables, so that deleted keys may have returned.
@@ -53,6 +59,15 @@ pub(crate) enum TableOrder {
     /// The node has found no sign of that in either keyspace.
     Sound,
     Misordered,
+}
+
+/// What a probe asks for besides a report. Release 4.2 ignores it.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) struct ProbeScope {
+    /// The nodes to which the probed node checks its links before it responds.
+    pub(in crate::raft) links_to: BTreeSet<Uuid>,
+    /// The node to which the receiver passes the probe on, because the caller cannot reach that node.
+    pub(in crate::raft) relay_to: Option<Uuid>,
 }
 
 /// The response to a probe.
@@ -72,6 +87,12 @@ pub(crate) struct ProbeResponse {
     pub(in crate::raft) ring_version: Option<u64>,
     #[serde(deserialize_with = "crate::peers::frame::trailing")]
     pub(in crate::raft) table_order: TableOrder,
+    /// The broken links from the node.
+    #[serde(deserialize_with = "crate::peers::frame::trailing")]
+    pub(in crate::raft) broken_links: Vec<BrokenLink>,
+    /// What keeps the node from its work, if it is the leader.
+    #[serde(deserialize_with = "crate::peers::frame::trailing")]
+    pub(in crate::raft) leader_fault: Option<LeaderFault>,
 }
 
 impl NodeReport {
