@@ -12,8 +12,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Debug;
 use std::io;
 use std::pin::Pin;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -98,14 +97,30 @@ type Queues<Q> = BTreeMap<(Uuid, bool), mpsc::Sender<Job<Q>>>;
 struct Job<Q: Request> {
     request: Q,
     responder: Responder<Q>,
-    /// Resolves the race between sending and cancelling the request. The connection's task sets the flag before it
-    /// sends, and a caller sets it to cancel. The first task to set the flag wins.
-    claimed: Arc<AtomicBool>,
+    gate: SendGate,
 }
 
 impl<Q: Request> Job<Q> {
     fn new(request: Q, responder: Responder<Q>) -> Self {
-        Self { request, responder, claimed: Arc::default() }
+        Self { request, responder, gate: SendGate::default() }
+    }
+}
+
+/// Resolves the race between sending and cancelling a request: whichever is tried first wins. Clones share the result.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct SendGate {
+    is_sent: Arc<OnceLock<bool>>,
+}
+
+impl SendGate {
+    /// Marks the request as sent. Returns false if it has been cancelled.
+    pub(crate) fn try_send(&self) -> bool {
+        *self.is_sent.get_or_init(|| true)
+    }
+
+    /// Prevents the request from being sent. Returns false if sending has already started.
+    pub(crate) fn try_cancel(&self) -> bool {
+        !*self.is_sent.get_or_init(|| false)
     }
 }
 
@@ -138,6 +153,11 @@ impl<Q: Request> RpcClient<Q> {
 
     /// Sends a request without a timeout. The response may take any time, as long as the peer responds to pings.
     pub(crate) fn start_call(&self, peer: Uuid, request: Q) -> PendingResponse<Q> {
+        self.start_gated_call(peer, request, SendGate::default())
+    }
+
+    /// Like [`Self::start_call`], for a request that other tasks may cancel through `gate`.
+    pub(crate) fn start_gated_call(&self, peer: Uuid, request: Q, gate: SendGate) -> PendingResponse<Q> {
         let start = || {
             let (jobs, queue) = mpsc::channel(QUEUE);
             self.runtime.spawn(maintain_connection(self.peers.clone(), peer, self.kind, self.heartbeat, queue));
@@ -149,14 +169,14 @@ impl<Q: Request> RpcClient<Q> {
             .entry((peer, request.size_hint() > MAX_SMALL_REQUEST_BYTES))
             .or_insert_with(start)
             .clone();
-        PendingResponse::new(&queue, request)
+        PendingResponse::new(&queue, request, gate)
     }
 
     /// Pings `peer` on each open connection, to detect dead connections. Call this when `peer` opens a connection to
     /// this node. The peer may have restarted, and a connection to its former process looks open until a request fails.
     pub(crate) fn ping_open_connections(&self, peer: Uuid) {
         for (_, queue) in self.queues.lock().range((peer, false)..=(peer, true)) {
-            tasks::spawn(PendingResponse::new(queue, Q::ping()).wait_with_timeout(PING_TIMEOUT));
+            tasks::spawn(PendingResponse::new(queue, Q::ping(), SendGate::default()).wait_with_timeout(PING_TIMEOUT));
         }
     }
 }
@@ -165,28 +185,28 @@ impl<Q: Request> RpcClient<Q> {
 /// never sent.
 pub(crate) struct PendingResponse<Q: Request> {
     receiver: oneshot::Receiver<Result<Q::Response, RpcError>>,
-    claimed: Arc<AtomicBool>,
+    gate: SendGate,
 }
 
 impl<Q: Request> PendingResponse<Q> {
-    fn new(queue: &mpsc::Sender<Job<Q>>, request: Q) -> Self {
+    fn new(queue: &mpsc::Sender<Job<Q>>, request: Q, gate: SendGate) -> Self {
         let (responder, receiver) = oneshot::channel();
-        let job = Job::new(request, responder);
-        let claimed = job.claimed.clone();
+        let job = Job { request, responder, gate: gate.clone() };
         if let Err(refused) = queue.try_send(job) {
             let _: Result<_, _> = refused.into_inner().responder.send(Err(RpcError::Overloaded));
         }
-        Self { receiver, claimed }
+        Self { receiver, gate }
     }
 
-    async fn wait_with_timeout(mut self, timeout: Duration) -> Result<Q::Response, RpcError> {
+    /// Waits up to `timeout` for the response.
+    pub(crate) async fn wait_with_timeout(mut self, timeout: Duration) -> Result<Q::Response, RpcError> {
         let result = tokio::time::timeout(timeout, &mut self).await;
         result.unwrap_or_else(|_| Err(self.cancel_with_error(TransportError::ResponseTimeout(timeout))))
     }
 
     /// Prevents the request from being sent. Returns false if sending has already started.
     pub(crate) fn try_cancel(&self) -> bool {
-        !self.claimed.swap(true, Ordering::AcqRel)
+        self.gate.try_cancel()
     }
 
     fn cancel_with_error(&self, cause: TransportError) -> RpcError {
@@ -365,9 +385,9 @@ where
         // Encode the queued requests into the output buffer, skipping those whose callers have given up.
         next.retain(|job| !job.responder.is_closed());
         while out.len() < COALESCE_BYTES
-            && let Some(Job { request, responder, claimed }) = next.pop_front()
+            && let Some(Job { request, responder, gate }) = next.pop_front()
         {
-            if claimed.swap(true, Ordering::AcqRel) {
+            if !gate.try_send() {
                 continue;
             }
             if out.is_empty() {

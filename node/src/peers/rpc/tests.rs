@@ -220,7 +220,7 @@ async fn what_a_replaced_connection_never_answers_is_lost() {
 #[tokio::test(start_paused = true)]
 async fn a_request_that_times_out_before_it_is_sent_is_never_sent() {
     let (jobs, mut queue) = mpsc::channel(1);
-    let answer = PendingResponse::new(&jobs, Ask::Write).wait_with_timeout(SILENCE_TIMEOUT).await;
+    let answer = PendingResponse::new(&jobs, Ask::Write, SendGate::default()).wait_with_timeout(SILENCE_TIMEOUT).await;
     drop(jobs);
     assert!(matches!(answer, Err(RpcError::Unsent(_))), "{answer:?}");
     let (mut near, mut far) = connection();

@@ -14,8 +14,8 @@
 //! A write only returns its outcome after this node has applied it. Local reads therefore see every write that this
 //! node has acknowledged, without having to wait.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -33,7 +33,7 @@ use uuid::Uuid;
 
 use super::costly_writes::{Admission, CostlyWrites, is_costly_write};
 use super::log_clock::LogClock;
-use crate::peers::rpc::RpcError;
+use crate::peers::rpc::{RpcError, SendGate};
 use crate::raft::types::Batch;
 use crate::raft::view::ClusterView;
 use crate::raft::wire::{Call, Commit, RaftRpcClient, Refusal, Response};
@@ -70,9 +70,9 @@ struct Job {
     writes: Vec<Write>,
     /// Whether the writes must be proposed on this node, usually because another node has already forwarded them.
     forwarded: bool,
-    /// Resolves the race between proposing and cancelling the job. The batcher sets the flag before it proposes, and a
-    /// caller sets it when it times out. The first task to set the flag wins.
-    claimed: Arc<AtomicBool>,
+    /// Resolves the race between proposing and cancelling the job. The batcher sets the gate of the job's batch before
+    /// it proposes, and a caller sets `None` when it times out. The first task to set a value wins.
+    claimed: Arc<OnceLock<Option<SendGate>>>,
     response: oneshot::Sender<Result<Vec<Outcome>, Refusal>>,
 }
 
@@ -184,11 +184,15 @@ impl Proposer {
         };
         // The task keeps the permit until the write is applied, even if the client disconnects.
         let context = self.context.clone();
+        let gate = SendGate::default();
+        let task_gate = gate.clone();
         let submitted =
-            tasks::spawn(async move { append_or_forward(&context, leader, vec![write], permit, None).await });
+            tasks::spawn(
+                async move { append_or_forward(&context, leader, vec![write], permit, &task_gate, None).await },
+            );
         match timeout_at(deadline, submitted).await {
             Ok(Ok(outcomes)) => outcomes?.pop().ok_or(Refusal::Unknown),
-            Ok(Err(_)) | Err(_) => Err(Refusal::Unknown),
+            Ok(Err(_)) | Err(_) => Err(withdraw(&gate)),
         }
     }
 
@@ -207,18 +211,18 @@ impl Proposer {
             if forwarded && leader != Some(self.context.view.me()) {
                 return Err(Refusal::NotLeader(leader));
             }
-            return append_or_forward(&self.context, leader, writes, permit, Some(deadline)).await;
+            return append_or_forward(&self.context, leader, writes, permit, &SendGate::default(), Some(deadline))
+                .await;
         }
 
         // Queue the job. On a timeout, `claimed` tells whether a batch has already taken it.
         let (response, receiver) = oneshot::channel();
-        let claimed = Arc::new(AtomicBool::new(false));
+        let claimed = Arc::new(OnceLock::new());
         let job = Job { writes, forwarded, claimed: claimed.clone(), response };
         self.queue.try_send(job).map_err(|_| Refusal::Overloaded)?;
         match timeout_at(deadline, receiver).await {
             Ok(response) => response.unwrap_or(Err(Refusal::Unknown)),
-            Err(_) if claimed.swap(true, Ordering::AcqRel) => Err(Refusal::Unknown),
-            Err(_) => Err(Refusal::Overloaded),
+            Err(_) => Err(claimed.get_or_init(|| None).as_ref().map_or(Refusal::Overloaded, withdraw)),
         }
     }
 
@@ -318,14 +322,15 @@ fn needs_disk_space(write: &Write) -> bool {
 
 /// Proposes the writes of several jobs as one entry, and distributes the outcomes.
 async fn propose_jobs_as_one_entry<P>(context: &Context, leader: Option<Uuid>, mut batch: Vec<Job>, permit: P) {
+    let gate = SendGate::default();
     // Skip the jobs whose callers have given up. They were told that nothing was written.
-    batch.retain(|job| !job.response.is_closed() && !job.claimed.swap(true, Ordering::AcqRel));
+    batch.retain(|job| !job.response.is_closed() && job.claimed.set(Some(gate.clone())).is_ok());
     if batch.is_empty() {
         return;
     }
     let counts: Vec<usize> = batch.iter().map(|job| job.writes.len()).collect();
     let writes: Vec<Write> = batch.iter_mut().flat_map(|job| std::mem::take(&mut job.writes)).collect();
-    match append_or_forward(context, leader, writes, permit, None).await {
+    match append_or_forward(context, leader, writes, permit, &gate, None).await {
         Ok(outcomes) => {
             let mut outcomes = outcomes.into_iter();
             for (job, count) in batch.into_iter().zip(counts) {
@@ -342,6 +347,12 @@ async fn propose_jobs_as_one_entry<P>(context: &Context, leader: Option<Uuid>, m
     }
 }
 
+/// Gives up on a batch, and returns the refusal for its writes. A batch that has not left this node yet is cancelled, so
+/// its writes are known not to be applied.
+fn withdraw(gate: &SendGate) -> Refusal {
+    if gate.try_cancel() { Refusal::NotLeader(None) } else { Refusal::Unknown }
+}
+
 /// Appends the writes if this node is the leader, and otherwise forwards them. Does not retry. Releases `permit` early
 /// if the leader loses its quorum, because openraft may then never respond.
 async fn append_or_forward<P>(
@@ -349,10 +360,14 @@ async fn append_or_forward<P>(
     leader: Option<Uuid>,
     writes: Vec<Write>,
     permit: P,
+    gate: &SendGate,
     deadline: Option<Instant>,
 ) -> Result<Vec<Outcome>, Refusal> {
     match leader {
         Some(leader) if leader == context.view.me() => {
+            if !gate.try_send() {
+                return Err(Refusal::NotLeader(Some(leader)));
+            }
             let proposed = append_as_leader(context, writes);
             tokio::pin!(proposed);
             let mut permit = Some(permit);
@@ -376,7 +391,7 @@ async fn append_or_forward<P>(
         Some(leader) => {
             let latest = Instant::now() + FORWARD_TIMEOUT;
             let deadline = deadline.map_or(latest, |deadline| deadline.min(latest));
-            let (outcomes, commit) = forward_to_leader(context, leader, writes, deadline).await?;
+            let (outcomes, commit) = forward_to_leader(context, leader, writes, gate, deadline).await?;
             drop(permit);
             timeout_at(deadline, wait_until_applied(context, commit)).await.map_err(|_| Refusal::Unknown)??;
             Ok(outcomes)
@@ -464,14 +479,16 @@ async fn forward_to_leader(
     context: &Context,
     leader: Uuid,
     writes: Vec<Write>,
+    gate: &SendGate,
     deadline: Instant,
 ) -> Result<(Vec<Outcome>, Commit), Refusal> {
     let left = deadline.saturating_duration_since(Instant::now());
+    let pending = context.calls.start_gated_call(leader, Call::Write(writes), gate.clone());
     let response = tokio::select! {
-        response = context.calls.call(leader, Call::Write(writes), left) => response,
+        response = pending.wait_with_timeout(left) => response,
         // A leader that was deposed while it was paused or partitioned may never respond. Don't let its batches delay
         // the batches for the new leader.
-        _ = context.view.wait_for_other_leader(leader) => return Err(Refusal::Unknown),
+        _ = context.view.wait_for_other_leader(leader) => return Err(withdraw(gate)),
     };
     match response {
         Ok(Response::Write(outcomes, commit)) => Ok((outcomes?, commit.ok_or(Refusal::Unknown)?)),
