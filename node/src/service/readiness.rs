@@ -11,6 +11,8 @@ use muster_store::storage::StorageStatus;
 use super::admin::Admin;
 use crate::raft::Disqualification;
 
+const CHECKING_RING: &str = "this node has not yet confirmed that its ring files are current";
+
 /// What a node waits for before it can serve. Anyone may read this in `/readyz`, so it says nothing about stored data.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Waiting {
@@ -85,7 +87,9 @@ impl Admin {
                 None => Check { ok: false, message: "not part of a cluster yet".to_owned() },
             },
         };
-        let replica = if self.replication.reads.has_caught_up() {
+        let replica = if self.replication.health.is_checking_ring() {
+            Check::failed(CHECKING_RING)
+        } else if self.replication.reads.has_caught_up() {
             Check::passed("this node has caught up with the others since its start")
         } else {
             Check::failed("this node has not yet caught up with the others")
@@ -140,6 +144,9 @@ impl Admin {
         }
         if let Some((_, failed)) = self.run_fault_checks().into_iter().find(|(_, check)| !check.ok) {
             return failed;
+        }
+        if self.replication.health.is_checking_ring() {
+            return Check::failed(CHECKING_RING);
         }
         let slots = self.ring.layout().slots.len();
         if slots == 0 && self.leader().is_none() {

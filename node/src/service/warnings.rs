@@ -56,11 +56,7 @@ impl Admin {
             all.extend(outdated.map(|what| Warning::new(WarningKind::Peer, what, "")));
         }
         let me = self.view.me();
-        let owns_slots = || {
-            let layout = self.ring.layout();
-            layout.node_number(me).is_some_and(|number| layout.slots.iter().any(|slot| slot.is_held_by(number)))
-        };
-        if self.flags.replica && (self.view.voters().contains(&me) || owns_slots()) {
+        if self.flags.replica && (self.view.voters().contains(&me) || self.view.holds_slots()) {
             let what = "runs with --replica, but has not handed over its vote or its ring data yet";
             let advice = "The cluster depends on it until then. If this lasts, start another node to take its place.";
             all.push(Warning::new(WarningKind::Environment, what, advice));

@@ -444,6 +444,7 @@ impl ClusterHealth {
         for id in ids {
             let fault = match self.node_report(id).map(|report| report.faults().into_iter().next()) {
                 Some(Some(fault)) => fault.message,
+                Some(None) if self.reports[&id].is_checking_ring => "is still checking its ring files".to_owned(),
                 Some(None) => "has not caught up with the leader".to_owned(),
                 None => "is not responding".to_owned(),
             };

@@ -59,6 +59,7 @@ pub(crate) struct HealthMonitor {
     /// without a report.
     responses: Mutex<Responses>,
     clocks: Mutex<VoterClocks>,
+    held_slots_at_start: bool,
     links: LinkMonitor,
     fitness_tracker: Mutex<FitnessTracker>,
     fitness: watch::Sender<Fitness>,
@@ -78,7 +79,21 @@ impl HealthMonitor {
     ) -> Self {
         let (responses, clocks, fitness_tracker, fitness, joined) = Default::default();
         let links = LinkMonitor { view: view.clone(), peers, calls: calls.clone() };
-        Self { view, calls, storage, reads, stopping, responses, clocks, links, fitness_tracker, fitness, joined }
+        let held_slots_at_start = view.holds_slots();
+        Self {
+            view,
+            calls,
+            storage,
+            reads,
+            stopping,
+            responses,
+            clocks,
+            held_slots_at_start,
+            links,
+            fitness_tracker,
+            fitness,
+            joined,
+        }
     }
 
     /// Returns the health according to the latest probes. Does not wait for any other node.
@@ -399,6 +414,7 @@ impl HealthMonitor {
             report.table_order = response.table_order;
             report.broken_links = response.broken_links;
             report.leader_fault = response.leader_fault;
+            report.is_checking_ring = response.is_checking_ring;
             if report.is_departing {
                 departing.insert(id);
             }
@@ -429,6 +445,7 @@ impl HealthMonitor {
         }
         let layout = self.view.ring.borrow().clone();
         response.table_order = self.table_order();
+        response.is_checking_ring = self.is_checking_ring();
         response.broken_links = self.links.broken();
         let leader_fault = self.fitness.borrow().leader_fault.clone();
         response.leader_fault = leader_fault.filter(|_| self.view.is_active_leader());
@@ -464,6 +481,7 @@ impl HealthMonitor {
         NodeReport {
             can_serve: is_in_sync
                 && !view.is_assembling()
+                && !self.is_checking_ring()
                 && self.describe_link_outage().is_none()
                 && !view.is_disk_too_full_to_apply()
                 && self.lifecycle_phase(view.me()) != Phase::Joining,
@@ -480,6 +498,15 @@ impl HealthMonitor {
             table_order: self.table_order(),
             ..NodeReport::default()
         }
+    }
+
+    /// Whether this node's slots still wait for the rollback check that follows a start.
+    pub(crate) fn is_checking_ring(&self) -> bool {
+        let has_asked = self.view.eligibility.borrow().has_asked_about_ring;
+        let has_opened = self.view.eligibility.borrow().has_opened_ring;
+        // A full disk may keep the files closed, and clients must still reach this node to delete keys.
+        let is_opening = self.held_slots_at_start && !has_opened && !self.view.disk.borrow().is_full();
+        (!has_asked || is_opening) && self.view.holds_slots()
     }
 
     /// Returns whether this node's tables are misordered.

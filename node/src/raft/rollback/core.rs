@@ -153,6 +153,7 @@ impl GuardState {
             }
             Input::RingOpened(progress) => {
                 self.ring_on_disk.get_or_insert(progress);
+                self.eligibility.has_opened_ring = true;
                 self.check_ring_for_rollback();
             }
             Input::RingWitnessed { by, progress } => {

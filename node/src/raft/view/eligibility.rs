@@ -41,6 +41,8 @@ pub struct Eligibility {
     pub(in crate::raft) current_peer_term: Option<u64>,
     /// Whether the reachable peers have had their chance to prove that this node's ring files are an old copy.
     pub(crate) has_asked_about_ring: bool,
+    /// Whether this node has opened its ring files, without which the peers' reports prove nothing.
+    pub(in crate::raft) has_opened_ring: bool,
     /// A peer's report that proves this node's ring files to be an old copy.
     pub(in crate::raft) lost_ring_progress: Option<RingProgress>,
     /// Whether the node was removed from the cluster.
@@ -62,6 +64,7 @@ impl Default for Eligibility {
             reported_leader: None,
             current_peer_term: None,
             has_asked_about_ring: false,
+            has_opened_ring: false,
             lost_ring_progress: None,
             removed: false,
         }

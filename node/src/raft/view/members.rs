@@ -17,6 +17,12 @@ use crate::raft::types::{Membership, Node, NodeId, StoredMembership};
 const GOSSIP_WARM_UP: Duration = Duration::from_secs(5);
 
 impl ClusterView {
+    /// Whether this node stores slots of the ring.
+    pub(crate) fn holds_slots(&self) -> bool {
+        let layout = self.ring.borrow();
+        layout.node_number(self.me).is_some_and(|number| layout.slots.iter().any(|slot| slot.is_held_by(number)))
+    }
+
     /// Returns the members that gossip knows.
     pub(crate) fn member_list(&self) -> Arc<MemberList> {
         self.member_list.borrow().clone()

@@ -48,6 +48,9 @@ pub(crate) struct NodeReport {
     /// A copy of [`ProbeResponse::leader_fault`].
     #[serde(skip)]
     pub(crate) leader_fault: Option<LeaderFault>,
+    /// A copy of [`ProbeResponse::is_checking_ring`].
+    #[serde(skip)]
+    pub(crate) is_checking_ring: bool,
 }
 
 /// Whether release 4.2 or earlier has misordered a node's tables, so that deleted keys may have returned.
@@ -93,6 +96,9 @@ pub(crate) struct ProbeResponse {
     /// What keeps the node from its work, if it is the leader.
     #[serde(deserialize_with = "crate::peers::frame::trailing")]
     pub(in crate::raft) leader_fault: Option<LeaderFault>,
+    /// Whether the node has just started, and does not know yet whether its ring files are an old copy.
+    #[serde(deserialize_with = "crate::peers::frame::trailing")]
+    pub(in crate::raft) is_checking_ring: bool,
 }
 
 impl NodeReport {
@@ -132,7 +138,7 @@ impl NodeReport {
 
     /// Whether a quorum of the ring may rely on the node.
     pub(in crate::raft) fn counts_toward_ring_quorum(&self) -> bool {
-        self.can_count_toward_quorum() && self.ring_corruption.is_none()
+        self.can_count_toward_quorum() && self.ring_corruption.is_none() && !self.is_checking_ring
     }
 
     /// Returns the severity of the faults that can make a node unready, and so take it out of the load balancer. A full
