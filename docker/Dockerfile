@@ -33,9 +33,10 @@ USER 65532:65532
 VOLUME /data
 EXPOSE 8080
 STOPSIGNAL SIGTERM
+# The checks test liveness, because Swarm stops an unhealthy container, and keeps it out of DNS until it is healthy.
 # MUSTER_CONFIG may name the server's file, which has flags that `muster` does not know.
 HEALTHCHECK --interval=5s --timeout=3s --start-period=10s --retries=3 \
-    CMD ["/muster", "status", "ready", "--config", "/dev/null", "--timeout", "2s", "http://127.0.0.1:8080"]
+    CMD ["/muster", "status", "live", "--config", "/dev/null", "--timeout", "2s", "http://127.0.0.1:8080"]
 ENTRYPOINT ["/muster-registry"]
 
 FROM scratch AS node
@@ -50,5 +51,5 @@ VOLUME /data
 EXPOSE 8050 8051 8051/udp
 STOPSIGNAL SIGTERM
 HEALTHCHECK --interval=5s --timeout=3s --start-period=10s --retries=3 \
-    CMD ["/muster", "status", "ready", "--config", "/dev/null", "--timeout", "2s", "http://127.0.0.1:8050"]
+    CMD ["/muster", "status", "live", "--config", "/dev/null", "--timeout", "2s", "http://127.0.0.1:8050"]
 ENTRYPOINT ["/muster-node"]

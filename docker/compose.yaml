@@ -21,6 +21,9 @@ x-node: &node
     MUSTER_ALLOWED_HOSTS: registry,n1,n2,n3,extra,host.docker.internal
   restart: unless-stopped
   stop_grace_period: 10s
+  # The image only checks that the process responds. With this check, `up --wait` and `service_healthy` wait until it serves.
+  healthcheck:
+    test: ["CMD", "/muster", "status", "ready", "--config", "/dev/null", "--timeout", "2s", "http://127.0.0.1:8050"]
 
 services:
   registry:
@@ -30,6 +33,8 @@ services:
       dockerfile: docker/Dockerfile
       target: registry
     environment: *environment
+    healthcheck:
+      test: ["CMD", "/muster", "status", "ready", "--config", "/dev/null", "--timeout", "2s", "http://127.0.0.1:8080"]
     restart: unless-stopped
     ports: ["127.0.0.1:${MUSTER_REGISTRY_PORT:-8080}:8080"]
     volumes: ["registry:/data"]

@@ -59,15 +59,18 @@ impl Site {
         site
     }
 
-    /// Starts a container with these options of Docker, and waits until it is healthy.
+    /// Starts a container with these options of Docker, and waits until it is ready.
     async fn run(&self, image: &str, options: &[&str]) -> String {
+        let url = if image == "registry" { "http://127.0.0.1:8080" } else { "http://127.0.0.1:8050" };
         let image = format!("{}/{image}", self.name);
         let container =
             docker(&[&["run", "-d", "--label", &self.name, "--network", &self.name], options, &[&image]].concat())
                 .await;
-        eventually("a healthy container", LATER, async || {
+        eventually("a ready container", LATER, async || {
             tokio::time::sleep(Duration::from_millis(300)).await;
-            (inspect(&container, "{{.State.Health.Status}}").await == "healthy").then_some(())
+            let mut check = Command::new("docker");
+            check.args(["exec", &container, "/muster", "status", "ready", url]);
+            check.output().unwrap().status.success().then_some(())
         })
         .await;
         container

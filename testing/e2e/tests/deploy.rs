@@ -40,8 +40,10 @@ async fn a_draining_node_serves_requests_and_closes_their_connections() {
         cluster.http.get(node.url("/readyz")).send().await.ok().filter(|response| response.status == 503)
     })
     .await;
+    muster(&["status", "live", &node.endpoint()]).await.exits(0);
     assert_eq!(cluster.http.put(node.url("/kv/key"), "value").ok().await.header("connection"), Some("close"));
     assert!(node.stop().await.success());
+    muster(&["status", "live", &node.endpoint()]).await.exits(5);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -67,6 +67,14 @@ impl Client {
         self.send_once(&Request::get("/readyz".to_owned())).await?.parse_json(false)
     }
 
+    /// Returns the liveness checks of the responding node. They pass while its process responds, even without a quorum.
+    ///
+    /// # Errors
+    /// [`Error::NoResponse`] or [`Error::InvalidResponse`]. The call is not retried.
+    pub async fn liveness(&self) -> Result<Health, Error> {
+        self.send_once(&Request::get("/livez".to_owned())).await?.parse_json(false)
+    }
+
     /// Checks whether both keyspaces would keep a healthy quorum after losing any one node and its disk. The responding
     /// node probes all others, which takes two seconds if any of them is unresponsive.
     ///

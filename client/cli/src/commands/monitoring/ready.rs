@@ -1,7 +1,8 @@
-//! `muster status ready`
+//! `muster status ready` and `muster status live`
 
 use clap::Args;
 use muster_client::Client;
+use muster_client::api::health::Health;
 
 use crate::connect::ConnectOptions;
 use crate::failure::{Failure, Status};
@@ -21,26 +22,52 @@ pub(crate) struct Ready {
     at: Option<String>,
 }
 
+/// Check whether the process of one node or one registry responds
+///
+/// Meant for health checks that restart a container. Exits with 0 if the server responds, even while it is starting or
+/// has no quorum, and otherwise with 5.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  muster status live
+  muster status live http://127.0.0.1:8080        a registry")]
+pub(crate) struct Live {
+    /// The address of the node or registry [default: the value of --endpoint]
+    #[arg(value_name = "URL")]
+    at: Option<String>,
+}
+
 impl Ready {
     pub(crate) async fn run(self, connect: &ConnectOptions, format: Format) -> Result<(), Failure> {
         let at = self.at.as_deref().unwrap_or(connect.endpoint());
-        let mut credentials = connect.credentials_without_login()?;
-        // Ignore the cluster secret for an `http://` address, since it would force TLS. A health check needs no TLS,
-        // and the server's certificate may come from another CA.
-        if at.starts_with("http://") {
-            credentials.issuer = None;
-        }
-        let client =
-            Client::builder().endpoint(at).credentials(credentials).attempt_timeout(connect.timeout()).build()?;
-        let health = client.readiness().await?;
-        if format == Format::Json {
-            output::print_json(&health)?;
-        }
-        if health.ok {
-            return if format == Format::Json { Ok(()) } else { Ok(output::print_line("ready")?) };
-        }
-        let failed = health.checks.iter().filter(|(_, check)| !check.ok);
-        let failed: Vec<String> = failed.map(|(name, check)| format!("{name}: {}", check.message)).collect();
-        Err(Failure::new(Status::Unavailable, format!("{at} is not ready: {}", failed.join("; "))))
+        print_verdict(at, "ready", &build_client(connect, at)?.readiness().await?, format)
     }
+}
+
+impl Live {
+    pub(crate) async fn run(self, connect: &ConnectOptions, format: Format) -> Result<(), Failure> {
+        let at = self.at.as_deref().unwrap_or(connect.endpoint());
+        print_verdict(at, "live", &build_client(connect, at)?.liveness().await?, format)
+    }
+}
+
+fn build_client(connect: &ConnectOptions, at: &str) -> Result<Client, Failure> {
+    let mut credentials = connect.credentials_without_login()?;
+    // Ignore the cluster secret for an `http://` address, since it would force TLS. A health check needs no TLS, and
+    // the server's certificate may come from another CA.
+    if at.starts_with("http://") {
+        credentials.issuer = None;
+    }
+    Ok(Client::builder().endpoint(at).credentials(credentials).attempt_timeout(connect.timeout()).build()?)
+}
+
+fn print_verdict(at: &str, state: &str, health: &Health, format: Format) -> Result<(), Failure> {
+    if format == Format::Json {
+        output::print_json(health)?;
+    }
+    if health.ok {
+        return if format == Format::Json { Ok(()) } else { Ok(output::print_line(state)?) };
+    }
+    let failed = health.checks.iter().filter(|(_, check)| !check.ok);
+    let failed: Vec<String> = failed.map(|(name, check)| format!("{name}: {}", check.message)).collect();
+    Err(Failure::new(Status::Unavailable, format!("{at} is not {state}: {}", failed.join("; "))))
 }

@@ -54,6 +54,7 @@ enum View {
     Locks(locks::Locks),
     Registry(registry::Registry),
     Ready(ready::Ready),
+    Live(ready::Live),
 }
 
 impl View {
@@ -69,6 +70,7 @@ impl View {
             Self::Locks(locks) => locks.run(&client()?, format).await,
             Self::Registry(registry) => registry.run(connect, format).await,
             Self::Ready(ready) => ready.run(connect, format).await,
+            Self::Live(live) => live.run(connect, format).await,
         }
     }
 }
