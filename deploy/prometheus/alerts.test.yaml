@@ -103,11 +103,11 @@ tests:
     input_series:
       - {series: 'muster_http_requests_total{job="muster", instance="ok", route="/readyz", status="5xx"}', values: 0+30x20}
       - {series: 'muster_http_requests_total{job="muster", instance="ok", route="/txn", status="4xx"}', values: 0+30x20}
-      - {series: 'muster_http_requests_total{job="muster", instance="bad", route="/txn", status="2xx"}', values: 0+90x20}
-      - {series: 'muster_http_requests_total{job="muster", instance="bad", route="/txn", status="5xx"}', values: 0+10x20}
+      - {series: 'muster_http_requests_total{job="muster", instance="bad", route="/txn", status="2xx"}', values: 0+90x15 1350x5}
+      - {series: 'muster_http_requests_total{job="muster", instance="bad", route="/txn", status="5xx"}', values: 0+10x15 150x5}
       - {series: 'muster_etcd_requests_total{job="muster", instance="ok", method="Range", code="OutOfRange"}', values: 0+30x20}
-      - {series: 'muster_etcd_requests_total{job="muster", instance="bad", method="Txn", code="OK"}', values: 0+90x20}
-      - {series: 'muster_etcd_requests_total{job="muster", instance="bad", method="Txn", code="Unavailable"}', values: 0+10x20}
+      - {series: 'muster_etcd_requests_total{job="muster", instance="bad", method="Txn", code="OK"}', values: 0+90x15 1350x5}
+      - {series: 'muster_etcd_requests_total{job="muster", instance="bad", method="Txn", code="Unavailable"}', values: 0+10x15 150x5}
     promql_expr_test:
       - expr: *firing
         eval_time: 15m
@@ -115,6 +115,7 @@ tests:
           - *no-leader
           - {labels: '{alertname="MusterHttpErrors", instance="bad"}', value: 1}
           - {labels: '{alertname="MusterEtcdErrors", instance="bad"}', value: 1}
+      - {expr: *firing, eval_time: 17m, exp_samples: [*no-leader]}
 
   - name: one isolated node does not make the ring unavailable
     interval: 1m

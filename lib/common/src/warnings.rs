@@ -13,6 +13,8 @@ use std::time::{Duration, Instant};
 
 /// A task is reported once it has been failing for this long. Most errors pass sooner.
 const GRACE_PERIOD: Duration = Duration::from_secs(5);
+/// A failure is no longer reported after this long. On a quiet node, some tasks have no reason to run again.
+const MAX_FAILURE_AGE: Duration = Duration::from_secs(60);
 
 static WARNINGS: Mutex<Warnings> = Mutex::new(Warnings { permanent: BTreeMap::new(), failing_tasks: BTreeMap::new() });
 
@@ -27,8 +29,14 @@ pub enum Severity {
 
 struct Warnings {
     permanent: BTreeMap<String, (Severity, String)>,
-    /// When each task began to fail, and its last error.
-    failing_tasks: BTreeMap<&'static str, (Instant, String)>,
+    failing_tasks: BTreeMap<&'static str, Failures>,
+}
+
+/// The failures of a task since its last success.
+struct Failures {
+    first: Instant,
+    last: Instant,
+    last_error: String,
 }
 
 fn lock() -> MutexGuard<'static, Warnings> {
@@ -52,10 +60,11 @@ pub fn track_task<T>(task: &'static str, result: &Result<T, impl Display>) {
     let error = error.to_string();
     let previous = {
         let mut warnings = lock();
-        let (_, last_error) = warnings.failing_tasks.entry(task).or_insert_with(|| (Instant::now(), String::new()));
-        std::mem::replace(last_error, error.clone())
+        let last = Instant::now();
+        let first = warnings.failing_tasks.get(task).map_or(last, |failures| failures.first);
+        warnings.failing_tasks.insert(task, Failures { first, last, last_error: error.clone() })
     };
-    if previous != error {
+    if previous.is_none_or(|previous| previous.last_error != error) {
         log::warn!(error:%; "failed to {task}, will retry: {error}");
     }
 }
@@ -65,11 +74,14 @@ pub fn permanent() -> Vec<(Severity, String)> {
     lock().permanent.values().cloned().collect()
 }
 
-/// Describes each task that has been failing for at least five seconds.
+/// Describes each task that has been failing for at least five seconds, and has failed in the last minute.
 pub fn failing_tasks() -> Vec<String> {
     let warnings = lock();
-    let lasting = warnings.failing_tasks.iter().filter(|(_, (since, _))| since.elapsed() >= GRACE_PERIOD);
-    lasting.map(|(task, (_, error))| format!("keeps failing to {task}: {error}")).collect()
+    let lasting = warnings
+        .failing_tasks
+        .iter()
+        .filter(|(_, it)| it.first.elapsed() >= GRACE_PERIOD && it.last.elapsed() < MAX_FAILURE_AGE);
+    lasting.map(|(task, failures)| format!("keeps failing to {task}: {}", failures.last_error)).collect()
 }
 
 #[cfg(test)]
@@ -80,9 +92,12 @@ mod tests {
     fn a_task_is_reported_after_its_grace_period_and_until_it_succeeds() {
         track_task("test", &Err::<(), _>("first"));
         assert!(failing_tasks().is_empty());
-        lock().failing_tasks.get_mut("test").unwrap().0 -= GRACE_PERIOD;
+        lock().failing_tasks.get_mut("test").unwrap().first -= GRACE_PERIOD;
         track_task("test", &Err::<(), _>("second"));
         assert_eq!(failing_tasks(), ["keeps failing to test: second"]);
+        lock().failing_tasks.get_mut("test").unwrap().last -= MAX_FAILURE_AGE;
+        assert!(failing_tasks().is_empty());
+        track_task("test", &Err::<(), _>("third"));
         track_task("test", &Ok::<_, &str>(()));
         assert!(failing_tasks().is_empty());
     }

@@ -1,4 +1,5 @@
 # These rules expect one scrape job for each cluster, named `muster`. For other names, change each job="muster".
+# Scrape at least once a minute: rates cover two minutes, so that an alert ends soon after its cause.
 groups:
   - name: muster
     rules:
@@ -134,8 +135,8 @@ groups:
 
       - alert: MusterHttpErrors
         expr: |
-          sum by (job, instance) (rate(muster_http_requests_total{job="muster", route!~"/livez|/readyz|/metrics", status="5xx"}[5m]))
-            / sum by (job, instance) (rate(muster_http_requests_total{job="muster", route!~"/livez|/readyz|/metrics"}[5m])) > 0.05
+          sum by (job, instance) (rate(muster_http_requests_total{job="muster", route!~"/livez|/readyz|/metrics", status="5xx"}[2m]))
+            / sum by (job, instance) (rate(muster_http_requests_total{job="muster", route!~"/livez|/readyz|/metrics"}[2m])) > 0.05
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -144,8 +145,8 @@ groups:
 
       - alert: MusterEtcdErrors
         expr: |
-          sum by (job, instance) (rate(muster_etcd_requests_total{job="muster", code=~"Unavailable|ResourceExhausted|DeadlineExceeded|Internal|Unknown|DataLoss"}[5m]))
-            / sum by (job, instance) (rate(muster_etcd_requests_total{job="muster"}[5m])) > 0.05
+          sum by (job, instance) (rate(muster_etcd_requests_total{job="muster", code=~"Unavailable|ResourceExhausted|DeadlineExceeded|Internal|Unknown|DataLoss"}[2m]))
+            / sum by (job, instance) (rate(muster_etcd_requests_total{job="muster"}[2m])) > 0.05
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -169,7 +170,7 @@ groups:
           description: The cluster keeps running, but a replacement could not join. Start the registry.
 
       - alert: MusterAuthFailures
-        expr: sum by (job) (rate(muster_auth_failures_total{job="muster"}[5m])) > 0.1
+        expr: sum by (job) (rate(muster_auth_failures_total{job="muster"}[2m])) > 0.1
         for: 15m
         labels: {severity: warning}
         annotations:

@@ -1,37 +1,34 @@
 //! Tracks the latency of recent fsyncs.
 
-use std::time::Duration;
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
 
 /// The number of latency samples to keep. With 1,024 samples, ten lie above the 99th percentile.
 const MAX_SAMPLES: usize = 1024;
+/// Older samples are ignored, so that one slow fsync does not describe a quiet node for days.
+const MAX_AGE: Duration = Duration::from_secs(30);
 
-/// The most recent fsync durations, in microseconds.
+/// When each of the most recent fsyncs ended, and how long it took.
 #[derive(Debug, Default)]
 pub(super) struct FsyncLatency {
-    last: Vec<u32>,
-    next: usize,
+    samples: VecDeque<(Instant, Duration)>,
 }
 
 impl FsyncLatency {
-    pub(super) fn record(&mut self, took: Duration) {
-        let micros = u32::try_from(took.as_micros()).unwrap_or(u32::MAX);
-        if self.last.len() < MAX_SAMPLES {
-            self.last.push(micros);
-        } else {
-            self.last[self.next] = micros;
+    pub(super) fn record(&mut self, now: Instant, took: Duration) {
+        if self.samples.len() == MAX_SAMPLES {
+            self.samples.pop_front();
         }
-        self.next = (self.next + 1) % MAX_SAMPLES;
+        self.samples.push_back((now, took));
     }
 
-    /// Returns the median and the 99th percentile of the fsync latency. Both are zero before the first fsync.
-    pub(super) fn p50_and_p99(&self) -> (Duration, Duration) {
-        let mut sorted = self.last.clone();
+    /// Returns the median and the 99th percentile of the fsync latency, or `None` if there was no recent fsync.
+    pub(super) fn p50_and_p99(&self, now: Instant) -> Option<(Duration, Duration)> {
+        let recent = self.samples.iter().filter(|(ended, _)| now.duration_since(*ended) < MAX_AGE);
+        let mut sorted = Vec::from_iter(recent.map(|(_, took)| *took));
         sorted.sort_unstable();
-        let at = |percent: usize| {
-            let micros = sorted.get(sorted.len() * percent / 100).or(sorted.last()).copied().unwrap_or(0);
-            Duration::from_micros(u64::from(micros))
-        };
-        (at(50), at(99))
+        let at = |percent: usize| sorted.get(sorted.len() * percent / 100).copied();
+        at(50).zip(at(99))
     }
 }
 
@@ -42,13 +39,14 @@ mod tests {
     #[test]
     fn percentiles_are_of_the_last_syncs_only() {
         let mut latency = FsyncLatency::default();
-        assert_eq!(latency.p50_and_p99(), (Duration::ZERO, Duration::ZERO));
+        let now = Instant::now();
         for _ in 0..MAX_SAMPLES {
-            latency.record(Duration::from_secs(9));
+            latency.record(now, Duration::from_secs(9));
         }
         for micros in 1..=MAX_SAMPLES as u64 {
-            latency.record(Duration::from_micros(micros));
+            latency.record(now, Duration::from_micros(micros));
         }
-        assert_eq!(latency.p50_and_p99(), (Duration::from_micros(513), Duration::from_micros(1014)));
+        assert_eq!(latency.p50_and_p99(now), Some((Duration::from_micros(513), Duration::from_micros(1014))));
+        assert_eq!(latency.p50_and_p99(now + MAX_AGE), None);
     }
 }

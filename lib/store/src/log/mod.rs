@@ -434,9 +434,11 @@ impl Log {
         self.shared.spares.written.load(Ordering::Relaxed)
     }
 
-    /// Returns the median and the 99th percentile of the recent fsync latency.
+    /// Returns the median and the 99th percentile of the recent fsync latency. While the log is idle, both are the
+    /// latency of the periodic disk check.
     pub fn fsync_percentiles(&self) -> (Duration, Duration) {
-        self.shared.state.lock().latency.p50_and_p99()
+        let idle = self.disk_monitor().state().sync_time;
+        self.shared.state.lock().latency.p50_and_p99(std::time::Instant::now()).unwrap_or((idle, idle))
     }
 
     fn enqueue_job(&self, job: Job) {

@@ -315,7 +315,7 @@ impl Writer {
         current.synced = current.end;
         self.watermarks.flushed = (current.tag.reuse_count, current.end);
         let mut state = self.shared.state.lock();
-        state.latency.record(took);
+        state.latency.record(started + took, took);
         for (position, offset) in self.group_entries.drain(..) {
             state.index.push(position, offset);
             if let Some(written) = state.unwritten.pop_front() {
