@@ -1,7 +1,7 @@
 //! Handles gossip events. Most are only logged. This node stops voting if an event shows that its disk is an old copy,
 //! or that another node has the same id.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
 use log::{Level, log, warn};
 use muster_cluster::swim::{self, Event};
@@ -12,13 +12,21 @@ use uuid::Uuid;
 use super::ClusterJoiner;
 use crate::members::member_list::NodeMetadata;
 
+/// Why this node does not count on a member.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Absence {
+    Suspect,
+    Down,
+    /// The member failed while this node had no leader, so this node may be the one that is cut off.
+    Unreachable,
+}
+
 impl ClusterJoiner {
     pub(super) async fn handle_gossip_events(&self, mut events: broadcast::Receiver<Event>) {
-        // The members that this node has seen fail or stop, until they return or gossip forgets them.
-        let mut down = BTreeSet::new();
+        let mut absent = BTreeMap::new();
         loop {
             match events.recv().await {
-                Ok(event) => self.handle_gossip_event(event, &mut down),
+                Ok(event) => self.handle_gossip_event(event, &mut absent),
                 Err(broadcast::error::RecvError::Lagged(missed)) => warn!(
                     count = missed;
                     "missed {missed} gossip events"
@@ -28,7 +36,7 @@ impl ClusterJoiner {
         }
     }
 
-    fn handle_gossip_event(&self, event: Event, down: &mut BTreeSet<Uuid>) {
+    fn handle_gossip_event(&self, event: Event, absent: &mut BTreeMap<Uuid, Absence>) {
         let me = self.replication.view.me();
         if let Event::Joined(member) | Event::Updated(member) = &event
             && let Some(metadata) = NodeMetadata::decode(&member.metadata)
@@ -47,32 +55,45 @@ impl ClusterJoiner {
                 event = "duplicate_id", peer_id:% = id;
                 "two nodes are running with the same id {id}; neither is trusted"
             ),
-            Event::Joined(member) if down.remove(&member.id) => {
-                log_member_event(
-                    Level::Info,
-                    "member_returned",
-                    &member,
-                    &format!("is up again, at {}", member.address),
-                );
-            }
             Event::Joined(member) => {
-                log_member_event(Level::Info, "member_joined", &member, &format!("joined at {}", member.address));
+                let (event, what) = match absent.remove(&member.id) {
+                    Some(Absence::Down) => ("member_returned", "is up again,"),
+                    Some(Absence::Unreachable) => ("member_returned", "is reachable again,"),
+                    Some(Absence::Suspect) | None => ("member_joined", "joined"),
+                };
+                log_member_event(Level::Info, event, &member, &format!("{what} at {}", member.address));
             }
             Event::Suspected(member) => {
+                absent.insert(member.id, Absence::Suspect);
                 log_member_event(Level::Info, "member_suspected", &member, "is suspect: it missed a probe");
             }
             Event::Refuted(member) => {
+                absent.remove(&member.id);
                 log_member_event(Level::Info, "member_recovered", &member, "is up: it is responding to gossip again");
             }
+            // A suspicion spreads long before it ends in a failure. A failure without one is the opinion of a node that
+            // was cut off, which the member is about to refute.
+            Event::Failed(member) if !absent.contains_key(&member.id) => {
+                log_member_event(Level::Info, "member_suspected", &member, "has failed according to another node");
+            }
+            Event::Failed(member) if self.replication.view.leader().is_none() => {
+                absent.insert(member.id, Absence::Unreachable);
+                log_member_event(
+                    Level::Warn,
+                    "member_failed",
+                    &member,
+                    "is unreachable from this node, which has no leader",
+                );
+            }
             Event::Failed(member) => {
-                down.insert(member.id);
+                absent.insert(member.id, Absence::Down);
                 log_member_event(Level::Warn, "member_failed", &member, "is down: marked as failed");
             }
             Event::Left(member) => {
-                down.insert(member.id);
+                absent.insert(member.id, Absence::Down);
                 log_member_event(Level::Info, "member_stopped", &member, "is down: shut down gracefully");
             }
-            Event::Forgotten { id } => drop(down.remove(&id)),
+            Event::Forgotten { id } => drop(absent.remove(&id)),
             Event::Updated(_)
             | Event::Synced { .. }
             | Event::Broadcast { .. }
