@@ -355,7 +355,13 @@ impl NodeParts {
         let background = async {
             let archiving = OptionFuture::from(self.admin.archiver.as_ref().map(Archiver::run));
             let saving_events = events::keep_saved(&self.admin.flags.data_dir);
-            tokio::join!(self.handover.finish_joining(), archiving, saving_events, self.admin.log_setting_changes());
+            tokio::join!(
+                self.handover.finish_joining(),
+                archiving,
+                saving_events,
+                self.admin.log_setting_changes(),
+                self.admin.log_membership_changes()
+            );
             std::future::pending().await
         };
         let healer = &self.admin.healer;

@@ -27,6 +27,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
+use uuid::Uuid;
 
 use super::admin::Admin;
 
@@ -50,6 +51,8 @@ const SAME_EVENT_MS: u64 = 30_000;
 const SAVE_PAUSE: Duration = Duration::from_secs(1);
 /// How long a stopping node waits for its last write.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(200);
+/// How often a follower checks whether a change of the members is committed.
+const COMMIT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The events of this process. They are global like the logger, so that they outlast the restarts of the node.
 static RECORDER: LazyLock<Recorder> = LazyLock::new(Recorder::default);
@@ -225,6 +228,33 @@ impl Admin {
         let restoration = records::RESTORATION.get_valid(&self.view.configuration())?;
         let (kind, message) = ("restore".to_owned(), restoration.describe(!self.ring.layout().slots.is_empty()));
         Some(ClusterEvent { time_ms: restoration.time_ms, kind, message, seen_by: Vec::new() })
+    }
+
+    /// Logs the changes of voters and the removals that another node makes, so that their record outlives that leader.
+    /// The messages match the leader's own, with which they are merged.
+    pub(crate) async fn log_membership_changes(&self) {
+        let view = &self.view;
+        loop {
+            let (old_voters, old_learners) = (view.voters(), view.learners());
+            view.wait_for_membership_change().await;
+            let is_own_change = view.subscribe_leadership().borrow().leader == Some(view.me());
+            while view.is_membership_changing() {
+                sleep(COMMIT_POLL_INTERVAL).await;
+            }
+            if is_own_change || old_voters.is_empty() || !self.replication.reads.is_in_sync_with_leader(view) {
+                continue;
+            }
+            let names = |ids: &BTreeSet<Uuid>| Vec::from_iter(ids.iter().map(|id| view.name(*id))).join(", ");
+            let voters = view.voters();
+            if voters != old_voters {
+                log::info!(event = "voters_changed"; "the voters are now {}", names(&voters));
+            }
+            let mut removed = &(&old_voters | &old_learners) - &(&voters | &view.learners());
+            removed.retain(|id| !view.member_list().is_read_replica(*id));
+            if !removed.is_empty() {
+                log::info!(event = "learners_changed"; "removed learners: {}", names(&removed));
+            }
+        }
     }
 
     /// Logs each change of the cluster's settings and version, until the node stops.
