@@ -339,6 +339,8 @@ pub struct Disk {
     pub sync_ms_p99: f64,
     /// Whether the node refuses writes because the disk is full.
     pub full: bool,
+    /// Whether the disk is so full that the node refuses deletes too; absent before release 4.3.
+    pub refuses_deletes: Option<bool>,
     /// How long the disk has been stalled, in milliseconds; `null` if it responds. During a stall, the other disk
     /// metrics date from before the stall.
     pub stalled_ms: Option<u64>,

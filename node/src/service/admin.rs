@@ -298,6 +298,7 @@ impl Admin {
             sync_ms_p50: ms(sync_p50),
             sync_ms_p99: ms(sync_p99),
             full: disk.is_full(),
+            refuses_deletes: Some(self.view.is_disk_too_full_to_apply()),
             stalled_ms: disk.stall_duration().map(to_whole_millis),
             snapshot_needs_bytes: self.view.snapshot_shortage().map(|shortage| shortage.needed_bytes),
         }

@@ -114,7 +114,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} refuses new values, because its disk is full."
-          description: Enlarge the disk or delete keys. The node takes values again once there is space.
+          description: Enlarge the disk or remove other programs' files. Deleting keys works only while 32 MiB are free. Writes resume by themselves.
 
       # A node needs up to 768 MiB of free space. Lower the threshold for disks below 4 GiB.
       - alert: MusterDiskLow

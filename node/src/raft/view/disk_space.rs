@@ -31,7 +31,12 @@ impl ClusterView {
                     size (see `muster status`)"
                 .to_owned();
         }
-        format!("the disk is full: {} MiB are free, {} MiB are needed", disk.free_bytes >> 20, disk.needed_bytes >> 20)
+        let deletes = if disk.space == DiskSpace::Critical { ", and even deletes need more space" } else { "" };
+        format!(
+            "the disk is full: {} MiB are free, {} MiB are needed{deletes}",
+            disk.free_bytes >> 20,
+            disk.needed_bytes >> 20
+        )
     }
 
     /// Whether this node has not joined a cluster yet, and its disk is too full to do so.

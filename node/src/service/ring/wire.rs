@@ -229,8 +229,8 @@ pub(crate) enum RingError {
     /// The disk failed.
     #[error("{0}")]
     Storage(String),
-    /// An owner's disk is too full for new values.
-    #[error("{0}; reads and deletes still work")]
+    /// An owner's disk is too full for the write.
+    #[error("{0}; reads still work")]
     DiskFull(String),
 }
 

@@ -310,9 +310,11 @@ impl Coordinator {
             let name = self.shared.view.name(self.shared.me);
             return Err(RingError::NotReady(format!("{name}: {}", StateError::FilesDeleted)));
         }
-        // A full disk refuses new values, but still serves reads and deletes.
-        if change.as_ref().is_some_and(|change| change.value.is_some()) && self.shared.replica.is_disk_full() {
-            let view = &self.shared.view;
+        // A full disk refuses new values. It accepts deletes until other programs use up the space reserved for them.
+        let view = &self.shared.view;
+        if change.as_ref().is_some_and(|change| change.value.is_some() || view.is_disk_too_full_to_apply())
+            && self.shared.replica.is_disk_full()
+        {
             let why = format!("{}: {}", view.name(self.shared.me), view.disk_full_message());
             return Err(RingError::DiskFull(why));
         }
