@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::Args;
 use muster_client::api::quantity::Span;
-use muster_client::http::{Credentials, Login, Registry, Source};
+use muster_client::http::{Builder, Credentials, Login, Registry, Source};
 use muster_client::{Client, Error};
 use muster_secret::SecretFile;
 
@@ -164,6 +164,10 @@ impl ConnectOptions {
 
     /// Builds a client that uses `timeout` for each call.
     pub(crate) fn build_client_with_timeout(&self, timeout: Duration) -> Result<Client, Error> {
+        self.client_builder(timeout)?.build()
+    }
+
+    pub(crate) fn client_builder(&self, timeout: Duration) -> Result<Builder, Error> {
         let mut builder = Client::builder()
             .credentials(self.load_credentials()?)
             .timeout(timeout)
@@ -175,7 +179,7 @@ impl ConnectOptions {
         } else if self.endpoint.is_empty() {
             builder = builder.endpoint(DEFAULT_ENDPOINT);
         }
-        builder.build()
+        Ok(builder)
     }
 
     /// Returns the first `--endpoint`, or the default endpoint.

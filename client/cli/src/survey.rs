@@ -9,10 +9,15 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use muster_client::api::FailureKind;
 use muster_client::{Client, Error};
-use muster_doctor::views::{NodeView, current_members, nodes_reachable_only_via_peers};
+use muster_doctor::Evidence;
+use muster_doctor::views::{
+    NodeView, current_members, dropped_replicas, nodes_reachable_only_via_peers, rank_as_source,
+};
+use muster_doctor::words::format_age;
+use tokio::time::{Instant, timeout, timeout_at};
 use uuid::Uuid;
 
-/// The timeout for querying one node. Nodes respond from memory, so a slower node is unhealthy.
+/// How long a first query waits for a node. It is short because nodes respond from memory.
 pub(crate) const NODE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum number of rounds of queries. Each round queries the members discovered in the previous round, and two
 /// rounds normally find all of them.
@@ -20,12 +25,26 @@ const ROUNDS: usize = 3;
 /// The maximum number of addresses that [`query_all_nodes`] queries.
 const MAX_ADDRESSES: usize = 256;
 
+/// The time that the steps of a survey may take.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct TimeLimit {
+    pub(crate) deadline: Option<Instant>,
+    pub(crate) per_step: Duration,
+}
+
+impl TimeLimit {
+    /// Returns the timeout of a step that begins now. It leaves a third of the remaining time to the later steps.
+    pub(crate) fn for_next_step(self) -> Duration {
+        self.deadline.map_or(self.per_step, |deadline| self.per_step.min((deadline - Instant::now()) / 3 * 2))
+    }
+}
+
 /// Queries the client's endpoints, the addresses in `more`, and the members that those nodes list. Returns one view for
 /// each node that responds, and one view for each unresponsive address whose node was not reached another way.
 ///
 /// Only the nodes of one cluster count. That is the client's cluster, if it has one.
 pub(crate) async fn query_all_nodes(client: &Client, more: impl IntoIterator<Item = String>) -> Vec<NodeView> {
-    query_cluster(client, client.cluster_id(), more).await
+    query_cluster(client, client.cluster_id(), more, TimeLimit { deadline: None, per_step: NODE_TIMEOUT }).await
 }
 
 /// Like [`query_all_nodes`], for the nodes of `cluster`. Without an id, the first responses decide.
@@ -33,6 +52,7 @@ pub(crate) async fn query_cluster(
     client: &Client,
     mut cluster: Option<Uuid>,
     more: impl IntoIterator<Item = String>,
+    limit: TimeLimit,
 ) -> Vec<NodeView> {
     let mut given: Vec<String> = client.endpoints().iter().map(|url| strip_scheme(url).to_owned()).collect();
     given.extend(more);
@@ -45,7 +65,7 @@ pub(crate) async fn query_cluster(
         if new.is_empty() {
             break;
         }
-        let views = join_all(new.iter().map(|address| query_node(client, address))).await;
+        let views = join_all(new.iter().map(|address| query_node(client, address, limit))).await;
         cluster = cluster.or_else(|| find_intended_cluster(&views, &given));
         for mut view in views {
             let is_foreign = view.status.as_ref().is_ok_and(|status| match status.cluster_id {
@@ -58,7 +78,9 @@ pub(crate) async fn query_cluster(
             if let Ok(list) = &view.members
                 && client.discovers()
             {
-                let members = current_members(&list.members).filter(|member| !member.http.is_empty());
+                let members = current_members(&list.members)
+                    .chain(dropped_replicas(&list.members))
+                    .filter(|member| !member.http.is_empty());
                 addresses.extend(members.map(|member| member.http.clone()));
                 member_ids.extend(list.members.iter().map(|member| member.id));
             }
@@ -78,17 +100,33 @@ fn find_intended_cluster(views: &[NodeView], given: &[String]) -> Option<Uuid> {
     views.iter().filter(|view| view.cluster_id().is_some()).max_by_key(coverage)?.cluster_id()
 }
 
-/// Asks a reachable node to probe the other members, and returns the members that do not respond to that node. Returns
-/// `None` if this command has reached every member that is reported up, or if no node can do the probing.
-pub(crate) async fn find_unresponsive_peers(client: &Client, views: &[NodeView]) -> Option<BTreeSet<Uuid>> {
-    if nodes_reachable_only_via_peers(views).is_empty() {
-        return None;
+/// Asks a reachable node for the statuses of all members, if some seem to be up but have not responded.
+pub(crate) async fn query_through_peer(client: &Client, evidence: &mut Evidence, deadline: Instant) {
+    if nodes_reachable_only_via_peers(&evidence.nodes).is_empty() {
+        return;
     }
-    let reached = views.iter().find(|view| view.status.as_ref().is_ok_and(|status| status.leader.is_some()))?;
-    let health = client.at(&reached.address).ok()?.cluster_health().await.ok()?;
-    let admitted = health.members.iter().filter(|member| member.role.is_some()).map(|member| member.id);
-    let asked = admitted.filter(|id| !health.unasked.contains(id));
-    Some(asked.filter(|id| health.statuses.iter().all(|status| status.id != *id)).collect())
+    let best = evidence.nodes.iter().max_by_key(|view| view.status.as_ref().ok().map(rank_as_source));
+    let Some(Ok(peer)) = best.map(|view| client.at(&view.address)) else { return };
+    let Ok(Ok(health)) = timeout_at(deadline, peer.cluster_health()).await else { return };
+    for member in health.members {
+        let Some(status) = health.statuses.iter().find(|status| status.id == member.id).cloned() else {
+            evidence.unresponsive_peers.extend(member.role.map(|_| member.id));
+            continue;
+        };
+        // The earlier status is several seconds old if a query has timed out, and may be from before an election.
+        if let Some(earlier) = evidence.nodes.iter_mut().flat_map(|view| &mut view.status).find(|it| it.id == member.id)
+        {
+            *earlier = status;
+            continue;
+        }
+        let is_silent = |view: &NodeView| view.address == member.http && view.status.is_err() && view.foreign.is_none();
+        if let Some(at) = evidence.nodes.iter().position(is_silent) {
+            evidence.nodes.remove(at);
+            evidence.relayed.insert(member.id);
+        }
+        let unasked = NodeView::unreachable(member.http, FailureKind::Other, "not asked".to_owned());
+        evidence.nodes.push(NodeView { status: Ok(status), ..unasked });
+    }
 }
 
 /// Strips the scheme from a URL such as `http://host:port`.
@@ -111,12 +149,12 @@ fn dedup_by_node(views: impl Iterator<Item = NodeView>) -> Vec<NodeView> {
     reached
 }
 
-async fn query_node(client: &Client, address: &str) -> NodeView {
+async fn query_node(client: &Client, address: &str, limit: TimeLimit) -> NodeView {
     let address = address.to_owned();
     // A slow name server says nothing about the node, so the lookup does not count against the node's timeout.
     let resolved = async {
         let node = client.at(&address)?;
-        node.resolve(None).await.map(|()| node)
+        node.resolve(limit.deadline.map(|deadline| (deadline - Instant::now()) / 3 * 2)).await.map(|()| node)
     };
     let node = match resolved.await {
         Ok(node) => node,
@@ -126,27 +164,34 @@ async fn query_node(client: &Client, address: &str) -> NodeView {
     };
     // Give each request its own timeout. A node that has not joined a cluster may not serve some of these requests, and
     // that must not discard its response to the health check.
-    let ring = async { with_node_timeout(node.ring().layout()).await.ok().filter(|ring| ring.version > 0) };
+    let (limit, ring) = (limit.for_next_step(), node.ring());
     let (status, members, health, ring) = tokio::join!(
-        with_node_timeout(node.status()),
-        with_node_timeout(node.members()),
-        with_node_timeout(node.readiness()),
-        ring
+        within(limit, node.status()),
+        within(limit, node.members()),
+        within(limit, node.readiness()),
+        within(limit, ring.layout())
     );
+    let errors = [status.as_ref().err(), members.as_ref().err(), health.as_ref().err(), ring.as_ref().err()];
+    let is_partial = errors.into_iter().flatten().any(|(kind, _)| *kind == FailureKind::Timeout);
+    let ring = ring.ok().filter(|ring| ring.version > 0);
     let failure = status.as_ref().err().map_or(FailureKind::Other, |(kind, _)| *kind);
     let (status, members) = (status.map_err(|(_, why)| why), members.map_err(|(_, why)| why));
-    NodeView { address, status, failure, members, health: health.ok(), ring, foreign: None }
+    NodeView { address, status, failure, members, health: health.ok(), ring, is_partial, foreign: None }
 }
 
-async fn with_node_timeout<T>(answer: impl Future<Output = Result<T, Error>>) -> Result<T, (FailureKind, String)> {
-    match tokio::time::timeout(NODE_TIMEOUT, answer).await {
+/// Waits up to `limit` for a response. The error is the kind of the failure, and its message.
+pub(crate) async fn within<T>(
+    limit: Duration,
+    answer: impl Future<Output = Result<T, Error>>,
+) -> Result<T, (FailureKind, String)> {
+    match timeout(limit, answer).await {
         Ok(answer) => answer.map_err(|error| (error.failure_kind(), format_error_without_address(&error))),
-        Err(_) => Err((FailureKind::Timeout, format!("no response within {} s", NODE_TIMEOUT.as_secs()))),
+        Err(_) => Err((FailureKind::Timeout, format!("no response within {}", format_age(limit)))),
     }
 }
 
 /// Formats the error without the address, which the caller shows anyway.
-pub(crate) fn format_error_without_address(error: &Error) -> String {
+fn format_error_without_address(error: &Error) -> String {
     match error {
         Error::NoResponse { tried, .. } if !tried.is_empty() => tried[tried.len() - 1].reason.clone(),
         other => other.to_string(),

@@ -491,15 +491,12 @@ async fn commands_work_through_the_endpoints_that_respond() {
     let said = String::from_utf8(status.stdout).unwrap();
     assert_eq!(status.status.code(), Some(0), "{said}");
     assert!(said.contains("n1 leads") && said.contains(&format!("not reachable from here: n2 ({silent})")), "{said}");
-    let doctor = run(&[&at[..], &["doctor"]].concat()).await;
+    let doctor = run(&[&at[..], &["doctor", "--timeout", "2s"]].concat()).await;
     let said = String::from_utf8(doctor.stdout).unwrap();
-    assert!(
-        said.contains(&format!("not reachable from here, but connected to the other nodes: n2 ({silent})")),
-        "{said}"
-    );
-    assert!(!said.contains("critical") && !said.contains("does not respond"), "{said}");
-    let doctor = run(&[&at[..], &["doctor", "--no-discovery"]].concat()).await;
-    assert!(!String::from_utf8(doctor.stdout).unwrap().contains("reachable"), "it asks the given endpoint only");
+    assert!(said.contains("could not check n2") && doctor.status.code() == Some(1), "{said}");
+    assert!(!said.contains("critical") && !said.contains("is down"), "{said}");
+    let doctor = run(&[&at[..], &["doctor", "--no-discovery", "--timeout", "2s"]].concat()).await;
+    assert!(!String::from_utf8(doctor.stdout).unwrap().contains(&silent), "it asks the given endpoint only");
     let bench = ["bench", "--connections", "2", "--duration", "50ms"];
     assert_eq!(run(&[&at[..], &bench].concat()).await.status.code(), Some(0));
 }

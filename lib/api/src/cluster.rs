@@ -188,6 +188,8 @@ pub struct Status {
     /// A human-readable explanation of why there is no leader.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub no_leader_reason: Option<String>,
+    /// For how many milliseconds this node has had no leader; `null` if it has one, and from nodes before release 4.3.
+    pub no_leader_ms: Option<u64>,
     /// Causes that the messages of this node describe, for programs; absent before release 4.2.
     pub conditions: Option<Conditions>,
     /// Index of the last entry in the log.

@@ -314,6 +314,26 @@ pub struct Finding {
     pub what: String,
     /// What the operator should do; empty if there is no advice.
     pub advice: String,
+    /// Whether something could not be checked, so that it may work or fail. The level is then `warning`.
+    #[serde(default)]
+    pub unchecked: bool,
+}
+
+/// The state of the cluster on which the findings are based.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub struct HealthSummary {
+    /// The node whose status describes the cluster best, usually the leader; `null` if no node has responded.
+    pub source: Option<uuid::Uuid>,
+    /// The leader; `null` if the responding nodes have none.
+    pub leader: Option<uuid::Uuid>,
+    /// Whether writes fail for lack of a leader. This is `false` in the first seconds of an election.
+    pub leader_lost: bool,
+    /// How many more nodes may fail; `null` without a leader, or if a voter could not be checked.
+    pub failures_tolerated: Option<u32>,
+    /// The members that are known to be down. Other members without a status may be running.
+    pub down: Vec<uuid::Uuid>,
 }
 
 /// Response to `GET /cluster/health`: the health of all nodes that the responding node can reach.
@@ -328,6 +348,9 @@ pub struct ClusterHealth {
     pub cluster: String,
     /// The findings of `muster doctor`, the worst first.
     pub findings: Vec<Finding>,
+    /// The state on which the findings are based. Releases before 4.3 leave it out.
+    #[serde(default)]
+    pub summary: HealthSummary,
     /// The current members of the cluster.
     pub members: Vec<Member>,
     /// The status of each member that has responded.

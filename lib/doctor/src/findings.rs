@@ -3,6 +3,7 @@
 mod archive;
 mod faults;
 mod integrity;
+mod leadership;
 mod network;
 mod security;
 
@@ -10,31 +11,39 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use muster_api::cluster::{Conditions, Member, Members, Role, Status};
-use muster_api::health::{Check, FaultKind, Finding, Level, Warning, WarningKind};
+use muster_api::health::{Check, FaultKind, Finding, HealthSummary, Level, Warning, WarningKind};
 use muster_api::ring::{Ring, RingNode};
 use uuid::Uuid;
 
 use self::integrity::waiting_rebuilds;
-use super::{Evidence, RESTORED_DISKS_ADVICE};
+use self::leadership::{Leadership, has_lost_leader};
+use super::Evidence;
 use crate::views::{self, nodes_reachable_only_via_peers};
-use crate::words::{describe_tombstones, format_age, format_count, format_short_id, name_or_short_id};
+use crate::words::{describe_tombstones, format_age, format_count, format_short_id};
 
 /// A move of ring slots is reported as stuck after this long without progress. One step of a move usually takes less
 /// than a second.
 const STUCK_MOVE_MS: u64 = 120_000;
 /// The age at which a tombstone in the ring causes a warning. Tombstones are usually removed after a minute or two.
 const OLD_TOMBSTONE_MS: u64 = 86_400_000;
+/// An election or a stalled disk is an outage once it has lasted this long. A busy machine causes shorter ones.
+const OUTAGE_MS: u64 = 5_000;
 
 const NO_TOLERANCE_SUFFIX: &str = "; no further failure is tolerated";
-const NOTHING_LOST: &str =
-    "No data is lost meanwhile. (If their disks are permanently lost, see docs/operations/recovery.md.)";
+const RETRY_ADVICE: &str = "The machine or the network may be slow. Run `muster doctor` with a longer --timeout.";
 
 /// Returns the findings, the worst first.
 ///
 /// Each root cause is reported only once: the checks run from causes to consequences, and skip the members that an
 /// earlier finding explains. Findings of the same severity stay in that order.
 pub fn diagnose(evidence: &Evidence) -> Vec<Finding> {
+    examine(evidence).0
+}
+
+/// Like [`diagnose`], and also returns the state of the cluster on which the findings are based.
+pub fn examine(evidence: &Evidence) -> (Vec<Finding>, HealthSummary) {
     let mut report = Report::new(evidence);
+    report.check_shared_addresses(evidence);
     report.check_cluster_ids(evidence);
     report.check_leadership(evidence);
     report.check_assembly(evidence);
@@ -46,10 +55,12 @@ pub fn diagnose(evidence: &Evidence) -> Vec<Finding> {
     report.check_full_or_stalled_disks(evidence);
     report.check_faults(evidence);
     report.check_peer_connections(evidence);
+    report.check_lag(evidence);
     report.check_gossip_disagreements(evidence);
     report.check_slow_or_nearly_full_disks(evidence);
     report.check_nodes_without_leader(evidence);
     report.check_readiness(evidence);
+    report.check_partial_responses(evidence);
     report.check_ring_degradation(evidence);
     report.check_restoration(evidence);
     report.check_failure_tolerance(evidence);
@@ -61,7 +72,8 @@ pub fn diagnose(evidence: &Evidence) -> Vec<Finding> {
     report.check_learner_progress(evidence);
     report.check_registries(evidence);
     report.findings.sort_by_key(|finding| std::cmp::Reverse(finding.level));
-    report.findings
+    let summary = report.summarize();
+    (report.findings, summary)
 }
 
 struct Report<'a> {
@@ -72,10 +84,15 @@ struct Report<'a> {
     /// Every member that any node reported. If the member lists differ, the list of the node in `best` takes
     /// precedence.
     members: Vec<Member>,
-    /// The nodes that responded.
+    /// The nodes whose status is known.
     reached: BTreeSet<Uuid>,
-    /// The nodes that did not respond to the doctor, but are connected to a node that did.
-    up_elsewhere: BTreeSet<Uuid>,
+    /// The other nodes that seem to work: they are connected to a node that has responded, or have responded in part.
+    unchecked: BTreeSet<Uuid>,
+    /// The nodes that respond, but have not opened their data or have left the cluster.
+    standing_by: BTreeSet<Uuid>,
+    /// The nodes at whose addresses nothing listens.
+    refused: BTreeSet<Uuid>,
+    leadership: Leadership,
     /// The nodes that know no leader and must not vote, because their disks are old copies.
     old_disks: BTreeSet<Uuid>,
     /// The members whose problems an earlier finding already explains.
@@ -88,8 +105,7 @@ struct Report<'a> {
 
 impl<'a> Report<'a> {
     fn new(evidence: &'a Evidence) -> Self {
-        let best = node_statuses(evidence)
-            .max_by_key(|status| (status.leader == Some(status.id), status.term, status.last_log_index));
+        let best = node_statuses(evidence).max_by_key(|status| (views::rank_as_source(status), status.last_log_index));
         let mut lists: Vec<&Members> = evidence.nodes.iter().filter_map(|node| node.members.as_ref().ok()).collect();
         lists.sort_by_key(|list| best.is_none_or(|best| best.id != list.local));
         let mut members: BTreeMap<Uuid, Member> = BTreeMap::new();
@@ -97,21 +113,48 @@ impl<'a> Report<'a> {
             members.entry(member.id).or_insert_with(|| member.clone());
         }
         let is_old = |status: &&Status| status.leader.is_none() && conditions(status).outdated_disk;
-        Self {
+        let mut report = Self {
             findings: Vec::new(),
             best,
             members: members.into_values().collect(),
             reached: node_statuses(evidence).map(|status| status.id).collect(),
-            up_elsewhere: &nodes_reachable_only_via_peers(&evidence.nodes) - &evidence.unresponsive_peers,
+            unchecked: nodes_reachable_only_via_peers(&evidence.nodes),
+            standing_by: BTreeSet::new(),
+            refused: BTreeSet::new(),
+            leadership: Leadership::Unknown,
             old_disks: node_statuses(evidence).filter(is_old).map(|status| status.id).collect(),
             explained: BTreeSet::new(),
             no_leader: None,
             has_reported_no_tolerance: false,
+        };
+        report.classify_silent_nodes(evidence);
+        report
+    }
+
+    fn summarize(&self) -> HealthSummary {
+        let leader = if let Leadership::Held(id) = self.leadership { Some(id) } else { None };
+        let checked = self.best.filter(|best| leader.is_some() && !self.has_unchecked_voter(best));
+        HealthSummary {
+            source: self.best.map(|best| best.id),
+            leader,
+            leader_lost: matches!(self.leadership, Leadership::Lost | Leadership::Unreachable),
+            failures_tolerated: checked
+                .map(|best| best.failures_tolerated.min(self.tolerated_voter_failures(best) as u32)),
+            down: views::current_members(&self.members)
+                .map(|member| member.id)
+                .filter(|id| self.is_down(*id))
+                .collect(),
         }
     }
 
     fn add_finding(&mut self, level: Level, what: impl Into<String>, advice: impl Into<String>) {
-        self.findings.push(Finding { level, what: what.into(), advice: advice.into() });
+        self.findings.push(Finding { level, what: what.into(), advice: advice.into(), unchecked: false });
+    }
+
+    /// Adds a finding about missing evidence. `what` completes the words "could not check".
+    fn add_unchecked(&mut self, what: &str, advice: &str) {
+        let what = format!("could not check {what}");
+        self.findings.push(Finding { level: Level::Warning, what, advice: advice.to_owned(), unchecked: true });
     }
 
     /// Adds a finding about the unhealthy member `id`, so that later checks skip that member. If the cluster cannot
@@ -145,11 +188,19 @@ impl<'a> Report<'a> {
 
     /// Formats a member's name and short id. The id is needed because names and addresses can be reused.
     fn name_and_id(&self, id: Uuid) -> String {
-        format!("{} ({})", self.member_name(id), format_short_id(id))
+        let short_id = format_short_id(id);
+        self.find_name(id).map(|name| format!("{name} ({short_id})")).unwrap_or(short_id)
     }
 
     fn member_name(&self, id: Uuid) -> String {
-        name_or_short_id(id, &self.members)
+        self.find_name(id).cloned().unwrap_or_else(|| format_short_id(id))
+    }
+
+    fn find_name(&self, id: Uuid) -> Option<&String> {
+        let members = self.members.iter().map(|member| (member.id, &member.name));
+        let replicas = self.best.into_iter().flat_map(|best| best.voters.iter().chain(&best.learners));
+        let mut names = members.chain(replicas.map(|replica| (replica.id, &replica.name)));
+        names.find(|(named, name)| *named == id && !name.is_empty()).map(|(_, name)| name)
     }
 
     fn member_names<'i>(&self, ids: impl IntoIterator<Item = &'i Uuid>) -> String {
@@ -157,7 +208,18 @@ impl<'a> Report<'a> {
     }
 
     fn is_up(&self, id: Uuid) -> bool {
-        self.reached.contains(&id) || self.up_elsewhere.contains(&id)
+        self.reached.contains(&id) || self.unchecked.contains(&id)
+    }
+
+    /// Whether a node is known to be down. It is not enough that a minority misses it, which may be cut off itself.
+    fn is_down(&self, id: Uuid) -> bool {
+        let is_confirmed =
+            matches!(self.leadership, Leadership::Held(_) | Leadership::Lost) || self.refused.contains(&id);
+        is_confirmed && !self.is_up(id) && !self.standing_by.contains(&id)
+    }
+
+    fn has_unchecked_voter(&self, best: &Status) -> bool {
+        best.voters.iter().any(|voter| self.unchecked.contains(&voter.id))
     }
 
     fn check_cluster_ids(&mut self, evidence: &Evidence) {
@@ -220,43 +282,6 @@ impl<'a> Report<'a> {
         }
     }
 
-    fn check_leadership(&mut self, evidence: &Evidence) {
-        let all: Vec<&Status> = node_statuses(evidence).filter(|status| status.cluster_id.is_some()).collect();
-        if all.is_empty() {
-            return;
-        }
-        // A leader that has lost its quorum no longer reports itself as leader, although its followers still may.
-        let leads = |status: &&Status| match status.leader {
-            Some(leader) => leader == status.id || self.up_elsewhere.contains(&leader),
-            None => false,
-        };
-        let needs_recovery = |status: &&Status| conditions(status).needs_recovery;
-        if all.iter().any(|status| status.leader == Some(status.id) && needs_recovery(status)) {
-            let what = "the leader's disk is an old copy, and too few voters are left to elect another leader";
-            return self.add_finding(Level::Critical, what, format!("{RESTORED_DISKS_ADVICE}."));
-        }
-        if !all.iter().any(leads) {
-            let what = self.describe_missing_leader(&all);
-            let advice = if all.iter().any(needs_recovery) {
-                format!("{RESTORED_DISKS_ADVICE}.")
-            } else {
-                self.advice_for_no_leader()
-            };
-            self.no_leader = Some(self.findings.len());
-            return self.add_finding(Level::Critical, what, advice);
-        }
-        let latest = all.iter().map(|status| status.term).max().unwrap_or_default();
-        let leaders: BTreeSet<Uuid> = all.iter().filter(|s| s.term == latest).filter_map(|s| s.leader).collect();
-        if leaders.len() > 1 {
-            let names = leaders.iter().map(|id| self.member_name(*id)).collect::<Vec<_>>().join(" and ");
-            self.add_finding(
-                Level::Warning,
-                format!("nodes disagree about the leader: {names}"),
-                "An election may be in progress. If this persists, check which nodes cannot reach each other.",
-            );
-        }
-    }
-
     fn check_assembly(&mut self, evidence: &Evidence) {
         let Some(why) = self.best.and_then(|best| best.assembling.as_ref()) else { return };
         self.explained.extend(node_statuses(evidence).map(|status| status.id));
@@ -265,71 +290,10 @@ impl<'a> Report<'a> {
         self.add_finding(Level::Critical, why, advice);
     }
 
-    fn check_nodes_without_leader(&mut self, evidence: &Evidence) {
-        for status in node_statuses(evidence) {
-            if self.no_leader.is_none() && status.cluster_id.is_some() && status.leader.is_none() {
-                let why = status.no_leader_reason.as_deref().map_or(String::new(), |why| format!(": {why}"));
-                let what = format!("{} has no leader, although other nodes have one{why}", self.name_and_id(status.id));
-                let advice = if self.old_disks.contains(&status.id) {
-                    "Keep the node running. See docs/operations/machine-snapshots.md."
-                } else {
-                    "The node only serves local reads. Check which nodes it cannot reach."
-                };
-                self.warn_unless_explained(status.id, what, advice);
-            }
-        }
-    }
-
-    fn describe_missing_leader(&self, all: &[&Status]) -> String {
-        let named: BTreeSet<Uuid> = all.iter().filter_map(|status| status.leader).collect();
-        if let Some(gone) = named.difference(&self.reached).next() {
-            let name = self.member_name(*gone);
-            return format!("the leader, {name}, does not respond, and no other node has taken over: writes fail");
-        }
-        let others = all.iter().filter(|status| !self.old_disks.contains(&status.id));
-        let mut reasons: BTreeSet<String> = others.filter_map(|status| status.no_leader_reason.clone()).collect();
-        if !self.old_disks.is_empty() {
-            reasons.insert(format!("nodes with outdated disks must not vote: {}", self.member_names(&self.old_disks)));
-        }
-        let reasons = reasons.into_iter().collect::<Vec<_>>().join("; ");
-        let why = if reasons.is_empty() { String::new() } else { format!(" ({reasons})") };
-        format!("there is no leader, so writes fail{why}")
-    }
-
-    fn advice_for_no_leader(&mut self) -> String {
-        let voters: BTreeSet<Uuid> = self.best.iter().flat_map(|best| &best.voters).map(|voter| voter.id).collect();
-        let missing: Vec<Uuid> = voters.iter().copied().filter(|id| !self.is_up(*id)).collect();
-        let needed = voters.len() / 2 + 1;
-        let old = voters.intersection(&self.old_disks).count();
-        if old > 0 && voters.len() - old < needed {
-            return format!("{RESTORED_DISKS_ADVICE}.");
-        }
-        // Our count of live voters may be based on an outdated voter set, because a node that is down may have a newer
-        // one. So also check whether the most up-to-date node itself reports missing voters.
-        let lacks_quorum = self.best.is_some_and(|best| conditions(best).too_few_voters);
-        if voters.is_empty() || voters.len() - missing.len() - old >= needed {
-            if lacks_quorum {
-                return format!(
-                    "Start the voters that are not seen, or check that the others can reach them. {NOTHING_LOST}"
-                );
-            }
-            return "Enough voters are up. Check below which of them cannot reach each other. An election takes less \
-                than a second."
-                .to_owned();
-        }
-        self.explained.extend(&missing);
-        format!(
-            "{needed} of {} voters must be up. Bring back {}{}. {NOTHING_LOST}",
-            voters.len(),
-            if missing.len() == 1 { "" } else { "enough of " },
-            missing.iter().map(|id| self.name_and_id(*id)).collect::<Vec<_>>().join(", ")
-        )
-    }
-
     fn check_failure_tolerance(&mut self, evidence: &Evidence) {
         // Skip this check if there is no leader, which `check_leadership` has already reported.
         let Some(best) = self.best.filter(|best| best.leader.is_some() && self.no_leader.is_none()) else { return };
-        if best.assembling.is_some() {
+        if best.assembling.is_some() || self.has_unchecked_voter(best) {
             return;
         }
         let voters = best.voters.len();
@@ -350,13 +314,7 @@ impl<'a> Report<'a> {
             (_, 0) => self.add_finding(
                 Level::Warning,
                 format!("no failure is tolerated now: {up} of {voters} voters {verb} up"),
-                match voters {
-                    2 => "Start another node: three voters tolerate one failure.",
-                    _ => {
-                        "A voter is catching up or cannot reach the leader, or the voters are changing. Try again in \
-                        a moment."
-                    }
-                },
+                self.advice_for_no_tolerance(best),
             ),
             (_, _) if best.failures_tolerated == 0 && !is_explained => self.add_finding(
                 Level::Warning,
@@ -376,6 +334,22 @@ impl<'a> Report<'a> {
             }
         }
         self.check_zones(best, evidence);
+    }
+
+    fn advice_for_no_tolerance(&self, best: &Status) -> String {
+        if best.voters.len() == 2 {
+            return "Start another node: three voters tolerate one failure.".to_owned();
+        }
+        let voters = best.voters.iter().map(|voter| &voter.id);
+        let late = self.member_names(voters.filter(|id| best.health_of(**id).is_some_and(|health| !health.up)));
+        let cause = match (late.is_empty(), self.explained.is_empty()) {
+            (false, _) => {
+                format!("{} gets no timely response from {late}. Check their CPU, disks and network.", best.name)
+            }
+            (true, false) => "See the other findings.".to_owned(),
+            (true, true) => "A voter is catching up, or the voters are changing.".to_owned(),
+        };
+        format!("{cause} Stop no node until `muster wait safe-to-stop` succeeds.")
     }
 
     fn check_zones(&mut self, status: &Status, evidence: &Evidence) {
@@ -418,13 +392,22 @@ impl<'a> Report<'a> {
         let Some(ring) = views::merge_ring_reports(&evidence.nodes).filter(|ring| ring.unavailable > 0) else { return };
         let verb = if ring.unavailable == 1 { "has" } else { "have" };
         let slots = format!("{} of {} slots of the ring {verb} too few live owners", ring.unavailable, ring.slots);
-        let (mut running, down): (Vec<&RingNode>, Vec<_>) =
-            down_slot_owners(&ring).partition(|owner| runs_without_serving(evidence, owner.id));
+        let (down, mut running): (Vec<&RingNode>, Vec<_>) = down_slot_owners(&ring)
+            .partition(|owner| self.is_down(owner.id) && !runs_without_serving(evidence, owner.id));
         if let Some(at) = self.no_leader
             && down.iter().all(|owner| self.explained.contains(&owner.id))
         {
-            self.findings[at].what += &format!("; {slots}");
+            if self.leadership == Leadership::Lost {
+                self.findings[at].what += &format!("; {slots}");
+            }
             return;
+        }
+        // The report may come from a node that is slow or cut off, so each missing owner needs other evidence.
+        let is_in_doubt = |id: &&Uuid| !self.standing_by.contains(*id) && !runs_without_serving(evidence, **id);
+        let in_doubt = self.member_names(running.iter().map(|owner| &owner.id).filter(is_in_doubt));
+        if !in_doubt.is_empty() {
+            let what = format!("the ring: a node gets no timely response from {in_doubt}, which may be running");
+            return self.add_unchecked(&what, RETRY_ADVICE);
         }
         self.explained.extend(down.iter().map(|owner| owner.id));
         let lags = |id| views::member_faults(&evidence.nodes, id).iter().any(|fault| fault.kind == FaultKind::Lag);
@@ -433,7 +416,7 @@ impl<'a> Report<'a> {
         let cause = match causes {
             [Some(down), Some(running)] => format!("{down}, and {running}"),
             [Some(cause), None] | [None, Some(cause)] => cause,
-            [None, None] => "some nodes have not caught up with the leader".to_owned(),
+            [None, None] => return self.add_unchecked("the ring: some owners are catching up", RETRY_ADVICE),
         };
         let advice = match down.len() {
             0 => "See the findings about these nodes, and stop no other node.".to_owned(),
@@ -460,7 +443,7 @@ impl<'a> Report<'a> {
         // removed is no longer a member, but keeps its slots until they have moved.
         if ring.failures_tolerated == 0 {
             for owner in down_slot_owners(&ring) {
-                if runs_without_serving(evidence, owner.id) {
+                if !self.is_down(owner.id) || runs_without_serving(evidence, owner.id) {
                     continue;
                 }
                 let what = format!(
@@ -521,7 +504,17 @@ impl<'a> Report<'a> {
 
     fn check_readiness(&mut self, evidence: &Evidence) {
         for node in &evidence.nodes {
-            let Some(health) = &node.health else { continue };
+            let Some(health) = &node.health else {
+                // A status that another node has fetched has the verdict, but not the checks.
+                if let Ok(status) = &node.status
+                    && self.no_leader.is_none()
+                    && status.health_of(status.id).is_some_and(|health| !health.ready)
+                {
+                    let what = format!("{} is not ready", self.name_and_id(status.id));
+                    self.warn_unless_explained(status.id, what, "Run `muster status ready` on its machine.");
+                }
+                continue;
+            };
             let is_outdated = node.status.as_ref().is_ok_and(|status| self.old_disks.contains(&status.id));
             // If the missing leader has already been reported, skip the readiness checks that fail only for that
             // reason.
@@ -671,7 +664,11 @@ fn down_slot_owners(ring: &Ring) -> impl Iterator<Item = &RingNode> {
 /// why.
 fn runs_without_serving(evidence: &Evidence, id: Uuid) -> bool {
     let status = node_statuses(evidence).find(|status| status.id == id);
-    status.is_some_and(|status| status.leader.is_none() || status.health_of(id).is_some_and(|health| !health.up))
+    let is_out = |status: &Status| match status.disk.stalled_ms {
+        Some(ms) => ms >= OUTAGE_MS,
+        None => status.health_of(id).is_some_and(|health| !health.up),
+    };
+    status.is_some_and(|status| has_lost_leader(status) || is_out(status))
         || waiting_rebuilds(evidence).any(|node| node.id == id)
 }
 

@@ -4,6 +4,10 @@
 //! `muster doctor` asks over the client ports ─┬─> Evidence ──diagnose──> findings
 //! a node asks its peers, for the dashboard ───┘
 //! ```
+//!
+//! - A node that has responded to any request is never called down.
+//! - A silent node is down only if the other nodes miss it too. Otherwise it could not be checked.
+//! - The state of the cluster comes from the leader, or else from a node that follows it.
 
 mod findings;
 pub mod views;
@@ -11,7 +15,7 @@ pub mod words;
 
 use std::collections::BTreeSet;
 
-pub use findings::diagnose;
+pub use findings::{diagnose, examine};
 use uuid::Uuid;
 use views::{NodeView, RegistryView};
 
@@ -25,6 +29,10 @@ pub const RESTORED_DISKS_ADVICE: &str = "Bring back the current disks if you hav
     ring` lists each node only once; until then, reads of the ring can miss keys. See \
     docs/operations/machine-snapshots.md";
 
+/// The advice for nodes that advertise the same address. The nodes print it too.
+pub const SHARED_ADDRESS_ADVICE: &str = "Give each node the address of its machine with --advertise. A node cannot find \
+    that address behind a port forwarder such as rootless Podman's.";
+
 /// The responses of all nodes and registries.
 #[derive(Debug, Default)]
 pub struct Evidence {
@@ -34,9 +42,11 @@ pub struct Evidence {
     pub nodes: Vec<NodeView>,
     /// One view for each registry that was asked.
     pub registries: Vec<RegistryView>,
-    /// The members that did not respond when another node queried them. They count as down, even though gossip may list
-    /// them as alive for a few more seconds.
+    /// The members that did not respond when another node queried them. If they also miss their heartbeats, they count as
+    /// down, even though gossip may list them as alive for a few more seconds.
     pub unresponsive_peers: BTreeSet<Uuid>,
+    /// The members that did not respond at their client addresses, but whose status another node has fetched.
+    pub relayed: BTreeSet<Uuid>,
 }
 
 impl Evidence {

@@ -1,5 +1,6 @@
 //! The responses of nodes and registries, and facts derived from several responses.
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use muster_api::FailureKind;
@@ -28,6 +29,9 @@ pub struct NodeView {
     pub health: Option<Health>,
     /// The state of the ring keyspace as the node reports it, if there is a ring.
     pub ring: Option<Ring>,
+    /// Whether any of the requests has timed out.
+    #[serde(default)]
+    pub is_partial: bool,
     /// The status of the node of another cluster that has responded at this address.
     #[serde(skip)]
     pub foreign: Option<Status>,
@@ -58,7 +62,16 @@ pub struct Registered {
 impl NodeView {
     /// Creates the view of a node that did not respond. `why` is the error message.
     pub fn unreachable(address: String, failure: FailureKind, why: String) -> Self {
-        Self { address, status: Err(why.clone()), failure, members: Err(why), health: None, ring: None, foreign: None }
+        Self {
+            address,
+            status: Err(why.clone()),
+            failure,
+            members: Err(why),
+            health: None,
+            ring: None,
+            is_partial: false,
+            foreign: None,
+        }
     }
 
     /// Returns the cluster of the node, if it has responded and has a cluster.
@@ -84,14 +97,16 @@ impl NodeView {
 /// Returns the nodes that did not respond to the caller, but are connected to a node that did. Such nodes are up,
 /// although the caller cannot reach their addresses.
 pub fn nodes_reachable_only_via_peers(views: &[NodeView]) -> BTreeSet<Uuid> {
-    let responses = || views.iter().filter_map(|view| Some((view.status.as_ref().ok()?, view.members.as_ref().ok()?)));
+    let responses = || views.iter().filter_map(|view| Some((view.status.as_ref().ok()?, &view.members)));
     let mut up = BTreeSet::new();
     for (status, list) in responses() {
-        let alive = list.members.iter().filter(|member| member.state == MemberState::Alive);
+        let members = list.iter().flat_map(|list| &list.members).map(|member| (member.id, Some(member.state)));
+        let replicas = status.voters.iter().chain(&status.learners).map(|replica| (replica.id, replica.state));
+        let alive = members.chain(replicas).filter(|(_, state)| *state == Some(MemberState::Alive));
         // Nodes connect on demand, so a link without an error counts as working even if it is not open.
         let connected = status.network.iter().filter(|link| link.connected || link.last_error.is_none());
         let connected: BTreeSet<Uuid> = connected.map(|link| link.id).collect();
-        up.extend(alive.map(|member| member.id).filter(|id| connected.contains(id)));
+        up.extend(alive.map(|(id, _)| id).filter(|id| connected.contains(id)));
     }
     for (status, _) in responses() {
         up.remove(&status.id);
@@ -112,12 +127,23 @@ pub fn member_faults(views: &[NodeView], id: Uuid) -> Vec<&Fault> {
     faults
 }
 
-/// Merges the nodes' reports on the ring. The result is the report with the newest layout, except that `kept_deletes`
-/// comes from the node with the oldest tombstone, because each node knows only its own tombstones.
+/// Ranks a node as a source for the state of the cluster. The latest leader ranks highest, and a node without a leader
+/// lowest, because it may be cut off.
+pub fn rank_as_source(status: &Status) -> impl Ord + use<> {
+    (status.leader.is_some(), status.term, status.leader == Some(status.id))
+}
+
+/// Merges the nodes' reports on the ring. The result is the report of the leader or of a node that follows it, or else
+/// of the node that reaches the most slots. `kept_deletes` comes from the node with the oldest tombstone, because each
+/// node knows only its own tombstones.
 pub fn merge_ring_reports(views: &[NodeView]) -> Option<Ring> {
     let rings = || views.iter().filter_map(|view| view.ring.as_ref());
     let kept_deletes = rings().filter_map(|ring| ring.kept_deletes.clone()).max_by_key(|kept| kept.oldest_ms);
-    rings().max_by_key(|ring| ring.version).map(|latest| Ring { kept_deletes, ..latest.clone() })
+    let reports = views.iter().filter_map(|view| Some((view.status.as_ref().ok()?, view.ring.as_ref()?)));
+    let (_, best) = reports.max_by_key(|(status, ring)| {
+        (status.leader.map(|_| rank_as_source(status)), ring.version, Reverse(ring.unavailable))
+    })?;
+    Some(Ring { kept_deletes, ..best.clone() })
 }
 
 /// Returns the current members, leaving out departed nodes that gossip still remembers. Before there are voters, failed
@@ -130,6 +156,11 @@ pub fn current_members(members: &[Member]) -> impl Iterator<Item = &Member> {
         (None, MemberState::Failed) => !has_voters,
         (None, MemberState::Left) => false,
     })
+}
+
+/// Returns the read replicas that the cluster has dropped because it lost contact. They may still serve their clients.
+pub fn dropped_replicas(members: &[Member]) -> impl Iterator<Item = &Member> {
+    members.iter().filter(|member| member.replica && member.role.is_none() && member.state == MemberState::Failed)
 }
 
 #[cfg(test)]

@@ -237,6 +237,7 @@ impl Admin {
                 .and_then(|_| self.view.leader_since())
                 .map(|since| to_whole_millis(since.elapsed())),
             no_leader_reason: leader.is_none().then(|| self.no_leader_reason()),
+            no_leader_ms: leader.is_none().then(|| to_whole_millis(self.view.time_without_leader())),
             conditions: Some(Conditions {
                 outdated_disk: self.wait_kind() == Some(WaitKind::Rebuild),
                 too_few_voters: self.view.sees_too_few_voters(),

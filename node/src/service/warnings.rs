@@ -29,10 +29,21 @@ impl Admin {
     pub(super) fn with_connection_problem(&self, reason: String) -> String {
         let connectivity = self.connectivity.borrow();
         let neighbor = connectivity.neighbors.values().find(|it| it.level != Level::Note);
-        match neighbor.or(connectivity.warnings.first()) {
+        let shared_address = self.shared_address_warning();
+        match neighbor.or(shared_address.as_ref()).or(connectivity.warnings.first()) {
             Some(Warning { what, advice, .. }) => format!("{reason}; {what}. {}", advice.trim_end_matches('.')),
             None => reason,
         }
+    }
+
+    /// Returns a warning if a registry lists another node at this node's address.
+    fn shared_address_warning(&self) -> Option<Warning> {
+        let me = self.view.me();
+        let address = self.view.member_list().members.get(&me)?.peer.to_string();
+        let is_shared =
+            self.registries.as_ref()?.borrow().seeds.iter().any(|seed| seed.id != me && seed.peer == address);
+        let what = format!("several nodes advertise the same address, {address}");
+        is_shared.then(|| Warning::new(WarningKind::Address, what, muster_doctor::SHARED_ADDRESS_ADVICE))
     }
 
     pub(crate) fn warnings(&self) -> Vec<Warning> {

@@ -3,7 +3,7 @@
 use muster_api::health::FaultKind;
 use uuid::Uuid;
 
-use super::{Evidence, Level, Report, node_statuses};
+use super::{Evidence, Level, OUTAGE_MS, Report, node_statuses};
 use crate::views;
 use crate::words::format_short_id;
 
@@ -14,10 +14,8 @@ const SLOW_SYNC_MS: f64 = 100.0;
 /// and leaves the operator a few minutes to act.
 const LOW_SPACE_BYTES: u64 = 256 << 20;
 
-fn advice_for_full_disk(evidence: &Evidence) -> String {
-    let ring = if evidence.has_ring() { " For the ring, more nodes also help." } else { "" };
-    format!("Delete keys or free some space.{ring} Writes then resume by themselves.")
-}
+pub(super) const DISK_FULL_ADVICE: &str =
+    "Enlarge the disk or remove other programs' files from it. Writes then resume by themselves.";
 
 impl Report<'_> {
     pub(super) fn check_full_or_stalled_disks(&mut self, evidence: &Evidence) {
@@ -27,7 +25,8 @@ impl Report<'_> {
                 let what = format!("the disk of {node} has not responded for {} s", ms / 1_000);
                 let advice = "The node neither leads nor acknowledges writes until the disk responds. Check the disk \
                     and the machine.";
-                self.add_member_finding(status.id, Level::Critical, what, advice);
+                let level = if ms < OUTAGE_MS { Level::Warning } else { Level::Critical };
+                self.add_member_finding(status.id, level, what, advice);
             } else if let Some(needed) = status.disk.snapshot_needs_bytes {
                 let what = format!(
                     "{node} cannot catch up, because it lacks the disk space for a snapshot: {} MiB are free, {} MiB are \
@@ -48,21 +47,16 @@ impl Report<'_> {
         }
     }
 
-    /// Reports the faults that nodes detect themselves: a full disk, corruption, lag and clock skew.
+    /// Reports the faults that nodes detect themselves: a full disk, corruption and clock skew.
     pub(super) fn check_faults(&mut self, evidence: &Evidence) {
         let members: Vec<Uuid> = self.members.iter().map(|member| member.id).filter(|id| self.is_up(*id)).collect();
         for id in members {
             for fault in views::member_faults(&evidence.nodes, id) {
                 let (level, advice) = match fault.kind {
-                    // Skip a member that already has a finding, such as a full or stalled disk, which also explains its
-                    // lag.
-                    FaultKind::DiskFull | FaultKind::Lag if self.explained.contains(&id) => continue,
-                    FaultKind::DiskFull => (Level::Critical, advice_for_full_disk(evidence)),
+                    FaultKind::Lag => continue,
+                    FaultKind::DiskFull if self.explained.contains(&id) => continue,
+                    FaultKind::DiskFull => (Level::Critical, DISK_FULL_ADVICE.to_owned()),
                     FaultKind::Corruption => self.assess_corruption(evidence, id),
-                    FaultKind::Lag => {
-                        let advice = "The node catches up once the cause is fixed. Don't stop other nodes until then.";
-                        (Level::Warning, advice.to_owned())
-                    }
                     FaultKind::Clock => {
                         let mut advice = "Fix the time synchronization on that machine.".to_owned();
                         if evidence.has_ring() {
@@ -73,6 +67,22 @@ impl Report<'_> {
                     FaultKind::Other => (Level::Warning, String::new()),
                 };
                 self.add_member_finding(id, level, format!("{} {}", self.name_and_id(id), fault.message), advice);
+            }
+        }
+    }
+
+    /// Reports the lag that no earlier finding explains, as a stalled disk or a broken link would.
+    pub(super) fn check_lag(&mut self, evidence: &Evidence) {
+        for id in &(&self.reached | &self.unchecked) - &self.explained {
+            let faults = views::member_faults(&evidence.nodes, id);
+            if let Some(lag) = faults.iter().find(|fault| fault.kind == FaultKind::Lag) {
+                let advice = "The node catches up once the cause is fixed. Don't stop other nodes until then.";
+                self.add_member_finding(
+                    id,
+                    Level::Warning,
+                    format!("{} {}", self.name_and_id(id), lag.message),
+                    advice,
+                );
             }
         }
     }

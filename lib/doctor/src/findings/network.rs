@@ -6,14 +6,52 @@ use muster_api::FailureKind;
 use muster_api::cluster::{Member, MemberState, Role, Status};
 use uuid::Uuid;
 
-use super::{Evidence, Level, Report, node_statuses};
-use crate::views::{NodeView, current_members};
+use super::{Evidence, Level, RETRY_ADVICE, Report, node_statuses};
+use crate::views::{NodeView, current_members, dropped_replicas};
 use crate::words::member_state_name;
 
 /// The only check in `/readyz` of a node that has not opened its data.
 pub(super) const STARTUP_CHECK: &str = "startup";
 
 impl Report<'_> {
+    /// Sorts the nodes without a status by what else is known about them.
+    pub(super) fn classify_silent_nodes(&mut self, evidence: &Evidence) {
+        for id in &evidence.unresponsive_peers {
+            if self.best.and_then(|best| best.health_of(*id)).is_none_or(|health| !health.up) {
+                self.unchecked.remove(id);
+            }
+        }
+        for member in current_members(&self.members).filter(|member| !self.reached.contains(&member.id)) {
+            for node in evidence.nodes.iter().filter(|node| node.address == member.http && node.status.is_err()) {
+                if is_standing_by(node) {
+                    self.unchecked.remove(&member.id);
+                    self.standing_by.insert(member.id);
+                } else if node.health.is_some() || node.members.is_ok() {
+                    self.unchecked.insert(member.id);
+                } else if node.failure == FailureKind::ConnectionRefused {
+                    self.refused.insert(member.id);
+                }
+            }
+        }
+    }
+
+    /// Reports nodes that register the same address, as they do behind a port forwarder that hides the real one.
+    pub(super) fn check_shared_addresses(&mut self, evidence: &Evidence) {
+        // In a working cluster, a registry briefly lists both a dead node and its replacement.
+        if self.best.is_some_and(|best| best.leader.is_some() && best.assembling.is_none()) {
+            return;
+        }
+        let mut nodes: BTreeMap<&str, BTreeMap<Uuid, &str>> = BTreeMap::new();
+        for node in evidence.registries.iter().flat_map(|view| &view.response).flat_map(|known| &known.nodes) {
+            nodes.entry(&node.peer).or_default().insert(node.id, &node.name);
+        }
+        for (address, names) in nodes.into_iter().filter(|(_, names)| names.len() > 1) {
+            let names = Vec::from_iter(names.into_values()).join(", ");
+            let what = format!("several nodes advertise the same address, {address}: {names}");
+            self.add_finding(Level::Critical, what, crate::SHARED_ADDRESS_ADVICE);
+        }
+    }
+
     /// Reports the nodes that respond to probes, but have not opened their data.
     pub(super) fn check_starting_nodes(&mut self, evidence: &Evidence) {
         for node in evidence.nodes.iter().filter(|node| node.status.is_err()) {
@@ -36,22 +74,33 @@ impl Report<'_> {
 
     pub(super) fn check_unreachable_nodes(&mut self, evidence: &Evidence) {
         if evidence.nodes.is_empty() && evidence.registries.iter().any(|view| view.response.is_err()) {
-            let what = "no node is known, because the registry does not respond";
-            return self.add_finding(Level::Critical, what, "The nodes may be running. Name one with --endpoint.");
+            let what = "any node, because the registry does not respond";
+            return self.add_unchecked(what, "The nodes may be running. Name one with --endpoint.");
         }
         if evidence.nodes.is_empty() {
             let what = format!("no node of the cluster `{}` is known", evidence.cluster);
             return self.add_finding(Level::Critical, what, "Start nodes, or name one with --endpoint.");
         }
         let members: Vec<Member> = current_members(&self.members).cloned().collect();
-        let mut unreachable = Vec::new();
         for member in &members {
+            let id = member.id;
             let failure = find_status_request_error(evidence, &member.http);
-            if self.up_elsewhere.contains(&member.id) {
-                unreachable.extend(failure.map(|_| format!("{} ({})", member.name, member.http)));
-            } else if !self.reached.contains(&member.id) && !self.explained.contains(&member.id) {
-                self.report_down_member(member, failure, evidence);
+            if self.reached.contains(&id) || self.standing_by.contains(&id) || self.explained.contains(&id) {
+                continue;
             }
+            if self.is_down(id) {
+                self.report_down_member(member, failure);
+                continue;
+            }
+            let why = failure.map_or("it was not asked".to_owned(), |(_, why)| {
+                format!("it does not respond at {}: {why}", member.http)
+            });
+            let advice = match failure {
+                Some((FailureKind::Timeout, _)) => RETRY_ADVICE,
+                Some((kind @ FailureKind::Credentials, _)) => advice_for_request_error(kind),
+                _ => "It may be running. Name an address that leads to it with --endpoint.",
+            };
+            self.add_unchecked(&format!("{}: {why}", self.name_and_id(id)), advice);
         }
         for node in &evidence.nodes {
             // The address of a former member needs no finding: that node has been replaced or removed.
@@ -60,36 +109,49 @@ impl Report<'_> {
                 && !is_known
             {
                 let mut advice = advice_for_request_error(kind).to_owned();
-                let mut level = Level::Warning;
                 if self.reached.is_empty() {
                     advice += " Or name another node with --endpoint, or a registry with --registry-address.";
-                    level = Level::Critical;
                 }
                 let verb = if node.foreign.is_some() { "is not a member" } else { "does not respond" };
                 let what = format!("{} {verb}: {why}", node.address);
-                self.add_finding(level, what, advice);
+                if self.reached.is_empty() {
+                    self.add_unchecked(&format!("the cluster: {what}"), &advice);
+                } else {
+                    self.add_finding(Level::Warning, what, advice);
+                }
             }
         }
-        if !unreachable.is_empty() {
-            let what = format!("not reachable from here, but connected to the other nodes: {}", unreachable.join(", "));
-            let advice = "The address may be valid only inside the cluster's network. To check such a node too, name \
-                an address that works with --endpoint.";
+        let relayed = members.iter().filter(|member| evidence.relayed.contains(&member.id));
+        let relayed = Vec::from_iter(relayed.map(|member| format!("{} ({})", member.name, member.http))).join(", ");
+        if !relayed.is_empty() {
+            let what = format!("not reachable from here, so checked through another node: {relayed}");
+            let advice = "The client port may be slow, or its address may be valid only inside the cluster's network.";
             self.add_finding(Level::Note, what, advice);
+        }
+        let dropped = dropped_replicas(&self.members).map(|member| &member.id);
+        let dropped = self.member_names(dropped.filter(|id| !self.reached.contains(*id)));
+        if !dropped.is_empty() {
+            let what = format!("the cluster has dropped read replicas that it could not reach: {dropped}");
+            self.add_finding(Level::Note, what, "If such a replica is still running, it serves outdated data.");
+        }
+    }
+
+    pub(super) fn check_partial_responses(&mut self, evidence: &Evidence) {
+        for status in evidence.nodes.iter().filter(|node| node.is_partial).flat_map(|node| &node.status) {
+            if status.cluster_id.is_some() && !self.explained.contains(&status.id) {
+                let what = format!("{} completely: some requests timed out", self.name_and_id(status.id));
+                self.add_unchecked(&what, RETRY_ADVICE);
+            }
         }
     }
 
     /// Reports a member that responds neither to the doctor nor to the other nodes. `failure` is the error of the
     /// doctor's own request, if it sent one.
-    fn report_down_member(&mut self, member: &Member, failure: Option<(FailureKind, &str)>, evidence: &Evidence) {
+    fn report_down_member(&mut self, member: &Member, failure: Option<(FailureKind, &str)>) {
         let has_address = |other: &&Member| other.http == member.http && self.reached.contains(&other.id);
         let successor = self.members.iter().find(has_address);
-        // Don't report a node as down if it still serves `/readyz`. Such a node is starting or has left the cluster,
-        // and has a finding of its own.
-        let is_unready =
-            evidence.nodes.iter().any(|node| node.address == member.http && serves_only_failing_readyz(node));
         let (kind, why) = match (successor, failure) {
             (Some(successor), _) => (FailureKind::Other, format!("{} has its address now", successor.name)),
-            (None, _) if is_unready => return,
             (None, Some((kind, why))) => (kind, why.to_owned()),
             (None, None) => (FailureKind::Timeout, "the other nodes get no response".to_owned()),
         };
@@ -151,7 +213,7 @@ impl Report<'_> {
             let known: BTreeSet<Uuid> = status.network.iter().map(|link| link.id).chain([status.id]).collect();
             let unknown = status.voters.iter().map(|voter| voter.id);
             let unknown: Vec<Uuid> = unknown.filter(|id| here.contains_key(id) && !known.contains(id)).collect();
-            if !unknown.is_empty() {
+            if !unknown.is_empty() && !status.disk.full {
                 let what = format!("{} does not know the addresses of {}", status.name, self.member_names(&unknown));
                 let advice = "They have just started, or their addresses have changed. Restart one node with --join \
                     and the peer port of another, or with a registry.";
@@ -163,7 +225,10 @@ impl Report<'_> {
     pub(super) fn check_gossip_disagreements(&mut self, evidence: &Evidence) {
         // For each member, lists the gossip states that were reported for it, each with the nodes that reported it.
         let mut views: BTreeMap<Uuid, Vec<(MemberState, Vec<Uuid>)>> = BTreeMap::new();
-        for list in evidence.nodes.iter().filter_map(|node| node.members.as_ref().ok()) {
+        for node in &evidence.nodes {
+            // A node that is cut off doubts all others, and has a finding of its own.
+            let is_cut_off = self.no_leader.is_none() && node.status.as_ref().is_ok_and(|it| it.leader.is_none());
+            let Some(list) = node.members.as_ref().ok().filter(|_| !is_cut_off) else { continue };
             for member in &list.members {
                 let states = views.entry(member.id).or_default();
                 match states.iter_mut().find(|(state, _)| *state == member.state) {
@@ -201,12 +266,16 @@ impl Report<'_> {
 
 /// Returns the error of the doctor's status request to `address`, or `None` if the node responded or was not queried.
 fn find_status_request_error<'a>(evidence: &'a Evidence, address: &str) -> Option<(FailureKind, &'a str)> {
-    let asked = evidence.nodes.iter().filter(|node| node.address == address && !serves_only_failing_readyz(node));
+    let asked = evidence.nodes.iter().filter(|node| node.address == address && !is_standing_by(node));
     asked.filter_map(|node| Some((node.failure, node.status.as_ref().err()?.as_str()))).next()
 }
 
-fn serves_only_failing_readyz(node: &NodeView) -> bool {
-    node.status.is_err() && node.health.as_ref().is_some_and(|health| !health.ok)
+fn is_standing_by(node: &NodeView) -> bool {
+    node.status.is_err()
+        && node
+            .health
+            .as_ref()
+            .is_some_and(|health| health.checks.contains_key(STARTUP_CHECK) || health.has_left_cluster())
 }
 
 fn advice_for_request_error(kind: FailureKind) -> &'static str {
@@ -214,7 +283,7 @@ fn advice_for_request_error(kind: FailureKind) -> &'static str {
         FailureKind::Credentials => "Check your --secret, --profile or --user, and the clocks of both machines.",
         FailureKind::ConnectionRefused => "Nothing is listening on that address. Start the node, or check its log.",
         FailureKind::Timeout => {
-            "The process is hung or the network is down. Check that the node is running, and check its log."
+            "The process is hung or slow, or the network is down. Check that the node is running, and check its log."
         }
         FailureKind::OtherCluster => "Leave the new owner as it is, and use another address.",
         FailureKind::Other => "Check that the node is running, and check its log.",

@@ -43,6 +43,7 @@ fn status(n: u128, leader: Option<u128>) -> Status {
         leader: leader.map(id),
         leader_since_ms: None,
         no_leader_reason: leader.is_none().then(|| "no majority".to_owned()),
+        no_leader_ms: None,
         conditions: None,
         last_log_index: 1,
         committed_index: 1,
@@ -99,6 +100,7 @@ fn members(local: u128) -> Members {
 fn well() -> Evidence {
     let node = |n| NodeView {
         foreign: None,
+        is_partial: false,
         address: format!("h:{n}"),
         status: Ok(status(n, Some(1))),
         failure: FailureKind::Other,
@@ -141,6 +143,13 @@ fn found(evidence: &Evidence) -> Vec<(Level, String)> {
     diagnose(evidence).into_iter().map(|finding| (finding.level, finding.what)).collect()
 }
 
+#[track_caller]
+fn assert_unchecked(evidence: &Evidence, what: &str) {
+    let (findings, summary) = examine(evidence);
+    assert!(findings[0].unchecked && findings[0].what.starts_with(&format!("could not check {what}")), "{findings:?}");
+    assert!(!summary.leader_lost && summary.failures_tolerated.is_none(), "{summary:?}");
+}
+
 #[test]
 fn a_healthy_cluster_brings_only_notes() {
     assert_eq!(found(&well()), [(Level::Note, "3 of 3 voters are up; 1 of them may fail now".to_owned())]);
@@ -170,22 +179,51 @@ fn a_ring_without_a_spare_is_not_well() {
 }
 
 #[test]
-fn nodes_with_addresses_that_are_not_valid_here_are_well() {
+fn a_node_that_could_not_be_asked_is_neither_well_nor_down() {
     let mut evidence = well();
-    for leader in [1, 3] {
-        evidence.nodes[2].status = Ok(status(3, Some(leader)));
-        silence(&mut evidence, 1);
-        silence(&mut evidence, 2);
-        let found = diagnose(&evidence);
-        assert!(found.iter().all(|finding| finding.level == Level::Note), "{found:?}");
-        assert_eq!(found[0].what, "not reachable from here, but connected to the other nodes: n1 (h:1), n2 (h:2)");
-        assert_eq!(found[1].what, "3 of 3 voters are up; 1 of them may fail now");
-    }
+    silence(&mut evidence, 1);
+    assert_unchecked(&evidence, "n1 (00000001): it does not respond at h:1");
+    // Another node's query times out too, but heartbeats arrive.
+    evidence.unresponsive_peers.insert(id(1));
+    change(&mut evidence, 3, |status| {
+        status.health = vec![MemberHealth { id: id(1), up: true, ..MemberHealth::default() }]
+    });
+    assert_unchecked(&evidence, "n1 (00000001)");
+}
+
+#[test]
+fn a_slow_member_list_is_no_outage() {
+    let mut evidence = well();
+    evidence.nodes.drain(..2);
+    (evidence.nodes[0].members, evidence.nodes[0].is_partial) = (Err("timeout".to_owned()), true);
+    assert_unchecked(&evidence, "n3 (00000003) completely");
+}
+
+#[test]
+fn a_missing_leader_is_an_outage_only_after_some_time() {
+    let mut evidence = well();
+    evidence.nodes.truncate(1);
+    evidence.nodes[0].status = Ok(Status { no_leader_ms: Some(900), ..status(1, None) });
+    assert_unchecked(&evidence, "whether writes work");
+    change(&mut evidence, 1, |status| status.no_leader_ms = Some(OUTAGE_MS));
+    let what = "there is no leader for n1, so writes fail there (no majority)";
+    assert_eq!(found(&evidence)[0], (Level::Critical, what.to_owned()));
+}
+
+#[test]
+fn a_node_that_is_cut_off_does_not_speak_for_the_ring() {
+    let mut evidence = well();
+    let mut ring = Ring { unavailable: 1024, failures_tolerated: 0, ..well_ring() };
+    ring.nodes[..2].iter_mut().for_each(|node| node.alive = false);
+    (evidence.nodes[2].status, evidence.nodes[2].ring) = (Ok(status(3, None)), Some(ring));
+    assert!(found(&evidence)[0].1.starts_with("could not check the ring"));
+    evidence.nodes[0].ring = Some(well_ring());
+    assert!(found(&evidence)[0].1.starts_with("n3 (00000003) has no leader"));
 }
 
 #[test]
 fn a_hanging_node_is_reported_once_also_if_it_was_not_asked() {
-    for asked in [3, 1] {
+    for asked in [3, 2] {
         let mut evidence = Evidence { unresponsive_peers: [id(3)].into(), ..well() };
         silence(&mut evidence, 3);
         evidence.nodes.truncate(asked);
@@ -271,15 +309,7 @@ fn the_advice_for_a_lost_quorum_counts_the_newest_voters() {
         status.voters[1].id = id(5);
     });
     let first = &diagnose(&evidence)[0];
-    assert!(first.advice.starts_with("2 of 3 voters must be up"), "{}", first.advice);
-}
-
-#[test]
-fn a_hanging_leader_is_critical_while_its_followers_still_name_it() {
-    let mut evidence = Evidence { unresponsive_peers: [id(1)].into(), ..well() };
-    silence(&mut evidence, 1);
-    let what = "the leader, n1, does not respond, and no other node has taken over: writes fail";
-    assert_eq!(found(&evidence)[0], (Level::Critical, what.to_owned()));
+    assert!(first.advice.contains("2 of 3 voters must be up"), "{}", first.advice);
 }
 
 #[test]
@@ -296,6 +326,7 @@ fn a_node_that_has_left_says_so_itself() {
         health: Some(health),
         ring: None,
         foreign: None,
+        is_partial: false,
     };
     evidence.nodes.push(left);
     let expected = (Level::Warning, "h:4 is not ready: cluster: this node has left".to_owned());
@@ -347,6 +378,9 @@ fn the_ring_has_findings_of_its_own() {
         let mut evidence = well();
         let mut ring = well_ring();
         change(&mut ring);
+        if !ring.nodes[2].alive {
+            kill(&mut evidence, 3);
+        }
         evidence.nodes[1].ring = Some(ring);
         let mut found = found(&evidence);
         found.retain(|(_, what)| !what.contains("voters"));
@@ -436,13 +470,11 @@ fn nodes_that_have_all_moved_do_not_find_each_other() {
 }
 
 #[test]
-fn a_dead_leader_that_the_others_still_name_is_critical() {
+fn a_dead_leader_that_the_others_still_name_is_about_to_be_replaced() {
     let mut evidence = well();
     kill(&mut evidence, 1);
-    let first = &diagnose(&evidence)[0];
-    let what = "the leader, n1, does not respond, and no other node has taken over: writes fail";
-    assert_eq!((first.level, &*first.what), (Level::Critical, what));
-    assert!(first.advice.starts_with("Enough voters are up"), "{}", first.advice);
+    assert_unchecked(&evidence, "whether writes work");
+    assert_eq!(examine(&evidence).1.down, [id(1)]);
 }
 
 #[test]
@@ -604,7 +636,7 @@ fn a_cluster_without_nodes_is_critical() {
     let silent =
         RegistryView { is_open: false, address: "r1".to_owned(), response: Err("Connection refused".to_owned()) };
     let first = &diagnose(&Evidence { registries: vec![silent], ..nothing })[0];
-    assert_eq!(first.what, "no node is known, because the registry does not respond");
+    assert_eq!(first.what, "could not check any node, because the registry does not respond");
     assert!(first.advice.starts_with("The nodes may be running"), "{}", first.advice);
 }
 

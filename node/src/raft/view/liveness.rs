@@ -30,6 +30,14 @@ impl ClusterView {
         if is_current { Some(leader) } else { None }
     }
 
+    /// Returns a lower bound on the time since this node last had a leader. Only meaningful while it has none.
+    pub(crate) fn time_without_leader(&self) -> Duration {
+        let since = self.leadership.borrow().since;
+        let acked = self.raft.data_metrics().borrow_watched().last_quorum_acked;
+        let silences = [acked.map(|acked| acked.elapsed()), self.contact.time_since_last_contact()];
+        silences.into_iter().flatten().fold(since.elapsed(), Duration::min)
+    }
+
     /// Whether this node is the leader and has a quorum.
     pub fn is_active_leader(&self) -> bool {
         self.leader() == Some(self.me)

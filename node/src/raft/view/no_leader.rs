@@ -1,6 +1,7 @@
 //! Explains to clients and operators why there is no leader.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use muster_cluster::election::Activity;
 use muster_store::storage::DELETED_FILES_ADVICE;
@@ -9,6 +10,9 @@ use uuid::Uuid;
 use super::ClusterView;
 use super::eligibility::CONFLICTING_LOGS;
 use super::members::voter_sets;
+
+/// Gossip suspects a silent node within this time, unless other nodes still reach it.
+const SUSPICION_DELAY: Duration = Duration::from_secs(3);
 
 impl ClusterView {
     /// Explains why a request did not reach a leader: either no leader is known, or the leader did not respond.
@@ -72,6 +76,16 @@ impl ClusterView {
         }
         if !eligibility.may_vote {
             return eligibility.not_voting_reason();
+        }
+
+        let last_leader = self.leadership.borrow().leader;
+        if let Some(leader) = last_leader.filter(|id| *id != self.me && self.appears_alive(*id))
+            && self.time_without_leader() > SUSPICION_DELAY
+        {
+            return format!(
+                "the last leader, {}, is running, but this node does not hear from it; the link between them may be broken",
+                self.name(leader)
+            );
         }
 
         // A quorum seems to be available, so report the state of the election.

@@ -6,17 +6,26 @@ use std::time::Duration;
 
 use clap::Args;
 use futures_util::future::join_all;
+use muster_client::Client;
+use muster_client::api::FailureKind;
 use muster_client::api::health::{Finding, Level};
 use muster_client::http::{Credentials, Registry};
 use muster_doctor::views::RegistryView;
 use muster_doctor::{Evidence, diagnose};
+use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
 use crate::commands::monitoring::registry;
 use crate::connect::ConnectOptions;
 use crate::failure::{Failure, Status as Exit};
 use crate::output::{self, Format, TextStyle};
-use crate::survey::{self, query_cluster};
+use crate::survey::{self, NODE_TIMEOUT, TimeLimit, query_cluster, within};
+
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// With their pauses, these retries outlast the five seconds after which a missing leader counts as an outage.
+const MAX_RETRIES: usize = 6;
+/// A longer `--timeout` could overflow the deadline.
+const MAX_TIMEOUT: Duration = Duration::from_secs(86_400);
 
 /// Diagnose problems in the cluster and suggest fixes
 ///
@@ -24,7 +33,8 @@ use crate::survey::{self, query_cluster};
 /// or full disks, different versions, different clusters under one name, gaps in security, certificates that expire,
 /// and how many failures the cluster tolerates.
 ///
-/// Exits with 0 if all is well, with 1 if something needs attention, and with 5 if no node responds.
+/// It asks slow nodes again within --timeout. Exits with 0 if all is well, with 1 if something needs attention or could
+/// not be checked, and with 5 if no node responds.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   muster doctor
@@ -36,30 +46,24 @@ pub(crate) struct Doctor {}
 
 impl Doctor {
     pub(crate) async fn run(self, connect: &ConnectOptions, format: Format) -> Result<(), Failure> {
-        let client = &connect.build_client()?;
-        let cluster = connect.cluster();
-        let registries = connect.configured_registries()?;
-        let mut anonymous = Credentials::default();
-        anonymous.ca = connect.credentials_without_login()?.ca;
-        let registries = join_all(
-            registries.iter().map(|registry| query_registry(registry, cluster, &anonymous, connect.timeout())),
-        )
-        .await;
-        let mut registered = Vec::new();
-        if client.discovers() {
-            for listing in registries.iter().filter_map(|view| view.response.as_ref().ok()) {
-                registered.extend(listing.nodes.iter().map(|node| node.http.clone()));
+        let timeout = connect.timeout().min(MAX_TIMEOUT);
+        let client = &connect.client_builder(timeout)?.attempt_timeout(timeout).build()?;
+        let deadline = Instant::now() + timeout;
+        // The first survey is quick, so that a dead machine does not cost the whole timeout.
+        let mut best = Survey::take(connect, client, deadline, NODE_TIMEOUT).await?;
+        for retry in 0..MAX_RETRIES {
+            let is_in_doubt = best.is_incomplete() || (retry == 0 && best.needs_confirmation());
+            if !is_in_doubt || Instant::now() + 2 * RETRY_PAUSE > deadline {
+                break;
+            }
+            sleep(RETRY_PAUSE).await;
+            let next = Survey::take(connect, client, deadline, timeout).await?;
+            // Close to the deadline, a survey may learn less than the one before.
+            if next.count_responses() >= best.count_responses() {
+                best = next;
             }
         }
-        if !registered.is_empty() {
-            // The result is not needed. This call only triggers the client's node discovery, which can find a node
-            // whose port Docker has published on localhost.
-            let _: Result<_, _> = tokio::time::timeout(survey::NODE_TIMEOUT, client.members()).await;
-        }
-        let nodes = query_cluster(client, registries.iter().find_map(recorded_cluster), registered).await;
-        let silent_peers = survey::find_unresponsive_peers(client, &nodes).await.unwrap_or_default();
-        let evidence = Evidence { cluster: cluster.to_owned(), nodes, registries, unresponsive_peers: silent_peers };
-        let findings = diagnose(&evidence);
+        let Survey { evidence, findings, .. } = best;
         print_findings(&evidence, &findings, format)?;
         if findings.iter().all(|finding| finding.level == Level::Note) {
             return Ok(());
@@ -70,6 +74,60 @@ impl Doctor {
     }
 }
 
+/// One round of queries to all registries and nodes.
+struct Survey {
+    evidence: Evidence,
+    findings: Vec<Finding>,
+    has_slow_registry: bool,
+}
+
+impl Survey {
+    async fn take(
+        connect: &ConnectOptions,
+        client: &Client,
+        deadline: Instant,
+        per_step: Duration,
+    ) -> Result<Self, Failure> {
+        let limit = TimeLimit { deadline: Some(deadline), per_step };
+        let cluster = connect.cluster();
+        let mut anonymous = Credentials::default();
+        anonymous.ca = connect.credentials_without_login()?.ca;
+        let registries = connect.configured_registries()?;
+        let queries = registries.iter().map(|registry| query_registry(registry, cluster, &anonymous, limit));
+        let (registries, timed_out): (Vec<RegistryView>, Vec<bool>) = join_all(queries).await.into_iter().unzip();
+        let mut registered = Vec::new();
+        if client.discovers() {
+            for listing in registries.iter().filter_map(|view| view.response.as_ref().ok()) {
+                registered.extend(listing.nodes.iter().map(|node| node.http.clone()));
+            }
+        }
+        if !registered.is_empty() {
+            // The client's own discovery can find a node whose port Docker has published on localhost.
+            let _: Result<_, _> = client.resolve(Some(limit.for_next_step().min(NODE_TIMEOUT))).await;
+        }
+        let nodes = query_cluster(client, registries.iter().find_map(recorded_cluster), registered, limit).await;
+        let mut evidence = Evidence { cluster: cluster.to_owned(), nodes, registries, ..Evidence::default() };
+        survey::query_through_peer(client, &mut evidence, deadline).await;
+        Ok(Self { findings: diagnose(&evidence), evidence, has_slow_registry: timed_out.contains(&true) })
+    }
+
+    fn count_responses(&self) -> usize {
+        self.evidence.nodes.iter().filter(|node| node.status.is_ok()).count()
+    }
+
+    /// Whether something could not be checked, and more time may help.
+    fn is_incomplete(&self) -> bool {
+        self.findings.iter().any(|finding| finding.unchecked)
+            && self.evidence.nodes.iter().any(|node| node.status.is_ok() || node.is_partial)
+    }
+
+    /// Whether a pause of a busy machine could explain a finding.
+    fn needs_confirmation(&self) -> bool {
+        let is_critical = self.findings.iter().any(|finding| finding.level == Level::Critical);
+        self.has_slow_registry || (is_critical && self.evidence.nodes.iter().all(|node| node.members.is_ok()))
+    }
+}
+
 /// Returns the cluster in a registry's record, unless the registered nodes cast doubt on that record.
 fn recorded_cluster(view: &RegistryView) -> Option<Uuid> {
     let cluster = view.response.as_ref().ok()?.cluster.as_ref()?;
@@ -77,22 +135,23 @@ fn recorded_cluster(view: &RegistryView) -> Option<Uuid> {
     (!cluster.disputed && (cluster.seen.is_empty() || cluster.seen.contains(&id))).then_some(id)
 }
 
+/// Returns the response of a registry, and whether the query has timed out.
 async fn query_registry(
     registry: &Registry,
     cluster: &str,
     anonymous: &Credentials,
-    timeout: Duration,
-) -> RegistryView {
-    let answer = registry::fetch_registry_view(registry, cluster)
-        .await
-        .map_err(|error| survey::format_error_without_address(&error));
+    limit: TimeLimit,
+) -> (RegistryView, bool) {
+    let answer = within(limit.for_next_step(), registry::fetch_registry_view(registry, cluster)).await;
+    let has_timed_out = matches!(answer, Err((FailureKind::Timeout, _)));
     // Check whether the registry serves anonymous clients. If no CA is configured, connect without TLS.
     let url = if anonymous.ca.is_some() { registry.endpoint() } else { survey::strip_scheme(registry.endpoint()) };
     let is_open = match Registry::with_credentials(url, anonymous) {
-        Ok(unnamed) => answer.is_ok() && unnamed.with_timeout(timeout).clusters().await.is_ok(),
+        Ok(unnamed) => answer.is_ok() && unnamed.with_timeout(limit.for_next_step()).clusters().await.is_ok(),
         Err(_) => false,
     };
-    RegistryView { address: registry.endpoint().to_owned(), response: answer, is_open }
+    let response = answer.map_err(|(_, why)| why);
+    (RegistryView { address: registry.endpoint().to_owned(), response, is_open }, has_timed_out)
 }
 
 fn print_findings(evidence: &Evidence, findings: &[Finding], format: Format) -> Result<(), Failure> {
@@ -119,7 +178,8 @@ fn print_findings(evidence: &Evidence, findings: &[Finding], format: Format) -> 
                     Level::Warning => TextStyle::Warning,
                     Level::Note => TextStyle::Strong,
                 };
-                let level = output::colourize(&format!("{:<8}", finding.level.name()), tone, colour);
+                let label = if finding.unchecked { "unknown" } else { finding.level.name() };
+                let level = output::colourize(&format!("{label:<8}"), tone, colour);
                 output::print_line(&format!("{level}  {}", output::escape_control_chars(&finding.what)))?;
                 if !finding.advice.is_empty() {
                     output::print_line(&format!("          {}", finding.advice))?;

@@ -187,10 +187,9 @@ fn print_overview(members: &Members, views: &[NodeView], answered: &[&NodeStatus
 }
 
 fn format_cluster_summary(members: &Members, answered: &[&NodeStatus]) -> String {
-    // Prefer the leader's view, and otherwise the view of the node with the highest term.
-    let ranked =
-        |status: &&&NodeStatus| (status.leader == Some(status.id), status.term, status.role == Some(Role::Leader));
-    let Some(best) = answered.iter().max_by_key(ranked) else { return "no node reported its status".to_owned() };
+    let Some(best) = answered.iter().max_by_key(|status| views::rank_as_source(status)) else {
+        return "no node reported its status".to_owned();
+    };
     let leader = match (best.leader, &best.no_leader_reason) {
         (Some(id), _) => {
             let since =

@@ -11,7 +11,7 @@ use muster_api::events::ClusterEvents;
 use muster_api::health::{ClusterHealth, Health};
 use muster_api::usage::MAX_TRAFFIC_DEPTH;
 use muster_doctor::views::{NodeView, current_members};
-use muster_doctor::{Evidence, diagnose};
+use muster_doctor::{Evidence, examine};
 use serde::de::DeserializeOwned;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
@@ -134,12 +134,13 @@ async fn collect_cluster_health(app: &AppState) -> ClusterHealth {
         }
         members.push(member);
     }
-    let findings = diagnose(&evidence);
+    let (findings, summary) = examine(&evidence);
     let statuses = evidence.nodes.into_iter().filter_map(|node| node.status.ok()).collect();
     ClusterHealth {
         local: app.admin.view.me(),
         cluster: evidence.cluster,
         findings,
+        summary,
         members,
         statuses,
         unasked: Vec::new(),
@@ -204,14 +205,15 @@ impl InspectHandler for AppState {
 
 /// Returns this node's status report for a cluster-wide health query. The requesting node fills in the address.
 async fn build_local_node_view(app: &AppState) -> NodeView {
-    let ring = timeout(RING_TIMEOUT, layout::build_ring_overview(app)).await.ok().and_then(Result::ok);
+    let ring = timeout(RING_TIMEOUT, layout::build_ring_overview(app)).await;
     NodeView {
         foreign: None,
+        is_partial: ring.is_err(),
         address: String::new(),
         status: Ok(cluster::local_node_status(app)),
         failure: FailureKind::default(),
         members: Ok(app.admin.members()),
         health: Some(Health::new(app.admin.run_readiness_checks())),
-        ring: ring.filter(|ring| ring.version > 0),
+        ring: ring.ok().and_then(Result::ok).filter(|ring| ring.version > 0),
     }
 }
