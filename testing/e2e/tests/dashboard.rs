@@ -42,7 +42,7 @@ async fn the_first_screen_shows_dead_nodes_and_a_lost_majority() {
     browser.shows("td", "connected");
     browser.fits("node", ".stats");
     browser.click("Ring");
-    browser.shows("td", "n3 down");
+    browser.shows("td", "n3 unreachable");
     browser.fits("ring", "td");
 
     browser.click("Health");

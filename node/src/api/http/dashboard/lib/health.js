@@ -15,7 +15,8 @@ export async function pollHealth() {
   let failure = null;
   try {
     const health = await requestJson("/cluster/health", { signal: AbortSignal.timeout(TIMEOUT_MS) });
-    latestHealth = { ...health, receivedAt: new Date() };
+    // During an upgrade, a load balancer may pick a node of release 4.2, which sends no summary.
+    latestHealth = { summary: { down: [] }, ...health, receivedAt: new Date() };
   } catch (error) {
     failure = error;
   }
@@ -50,6 +51,11 @@ export function nameOf(health, id) {
 /** Returns the status that a node reported, or undefined if it did not respond. */
 export function statusOf(health, id) {
   return health.statuses.find((status) => status.id === id);
+}
+
+/** Returns whether a node is known to be down. A node that has not responded may only be slow. */
+export function isDown(health, id) {
+  return health.summary.down.includes(id);
 }
 
 /** Returns the faults that any node has observed in the given node. */

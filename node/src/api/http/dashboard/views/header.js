@@ -28,12 +28,15 @@ export function showHealthInHeader() {
 
 function verdictOf(health) {
   const problems = health.findings.filter((finding) => finding.level !== "note");
-  const unreachable = health.members.length - health.statuses.length;
+  const down = health.summary.down.length;
   if (problems.some((problem) => problem.level === "critical")) {
     return { tone: "critical", text: "Requests are failing" };
   }
-  if (unreachable > 0) {
-    return { tone: "warning", text: `${formatCount(unreachable, "node")} down` };
+  if (down > 0) {
+    return { tone: "warning", text: `${formatCount(down, "node")} down` };
+  }
+  if (problems.some((problem) => problem.unchecked)) {
+    return { tone: "warning", text: "Could not check everything" };
   }
   if (problems.length > 0) {
     return { tone: "warning", text: formatCount(problems.length, "warning") };

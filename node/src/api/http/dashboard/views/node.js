@@ -2,7 +2,7 @@
 
 import { div, element, paragraph, section, small, span, stat, table } from "../lib/dom.js";
 import { formatDuration, formatLatency, formatNumber, formatSize } from "../lib/format.js";
-import { faultsOf, memberOf, nameOf, statusOf, withHealth } from "../lib/health.js";
+import { faultsOf, isDown, memberOf, nameOf, statusOf, withHealth } from "../lib/health.js";
 import { dashboardLink, viewUrl } from "../lib/navigation.js";
 
 const FAULT_LABELS = { corruption: "corrupt data", lag: "far behind", clock: "wrong clock" };
@@ -27,7 +27,7 @@ export function nodeTile(health, member) {
 function stateOf(health, member) {
   const status = statusOf(health, member.id);
   if (!status) {
-    return { tone: "critical", text: "down" };
+    return isDown(health, member.id) ? { tone: "critical", text: "down" } : { tone: "warning", text: "no response" };
   }
   if (status.disk.stalled_ms) {
     return { tone: "critical", text: "disk stalled" };
@@ -35,7 +35,8 @@ function stateOf(health, member) {
   if (status.disk.full) {
     return { tone: "critical", text: "disk full" };
   }
-  if (!status.leader) {
+  // A node of release 4.2 sends no summary.
+  if (!status.leader || (health.summary.source && status.leader !== health.summary.leader)) {
     return { tone: "warning", text: "no leader" };
   }
   const [fault] = faultsOf(health, member.id);

@@ -17,21 +17,19 @@ export function overviewView(_parameters, signal) {
 }
 
 function renderSummary(health) {
-  // A deposed leader may not know it yet, so prefer the leader with the highest term.
-  const leaders = health.statuses.filter((status) => status.leader === status.id).sort((a, b) => b.term - a.term);
-  const status = leaders[0] ?? statusOf(health, health.local);
+  const status = statusOf(health, health.summary.source);
   if (!status) {
     return null;
   }
   const up = health.statuses.length;
   const total = health.members.length;
-  const tolerated = status.failures_tolerated;
+  const tolerated = health.summary.failures_tolerated;
   return div(
     "stats",
-    stat(`${up} of ${total}`, "nodes are up", up < total ? "critical" : ""),
+    stat(`${up} of ${total}`, "nodes responded", up < total ? "warning" : ""),
     leaderStat(health, status),
     stat(
-      formatNumber(tolerated),
+      tolerated === null ? "–" : formatNumber(tolerated),
       `more ${tolerated === 1 ? "failure" : "failures"} tolerated`,
       tolerated ? "" : "warning",
     ),
@@ -56,10 +54,14 @@ function archiveStat({ lag_ms: lag, upload_interval_ms: interval, error }) {
 }
 
 function leaderStat(health, status) {
-  if (!status.leader) {
+  const { leader, leader_lost: isLost } = health.summary;
+  if (isLost) {
     return stat("No leader", "writes to /kv fail", "critical");
   }
-  return stat(nameOf(health, status.leader), `leader for ${formatDuration(status.leader_since_ms)}`);
+  if (!leader) {
+    return stat("Election", "waiting for a leader", "warning");
+  }
+  return stat(nameOf(health, leader), `leader for ${formatDuration(status.leader_since_ms)}`);
 }
 
 function renderZones(health) {
@@ -84,7 +86,7 @@ function renderFindings(health) {
   return health.findings.map(renderFinding);
 }
 
-function renderFinding({ level, what, advice }) {
+function renderFinding({ level, what, advice, unchecked }) {
   const description = div("", renderAdvice(what), advice && small(renderAdvice(advice)));
-  return div("finding", element("b", { className: level }, level), description);
+  return div("finding", element("b", { className: level }, unchecked ? "unknown" : level), description);
 }

@@ -41,12 +41,12 @@ function ownersSection(ring) {
   const kept = ring.kept_deletes;
   const note =
     kept && small(`Tombstones have been kept for ${formatDuration(kept.oldest_ms)}, because ${kept.reason}.`);
-  return section("Owners", table(["Node", "Slots", "Share", "Records", "Anti-entropy"], rows), note);
+  return section("Owners, as this node sees them", table(["Node", "Slots", "Share", "Records", "Anti-entropy"], rows), note);
 }
 
 function ownerRow({ id, name, zone, alive, slots, target, repair }, totalSlots) {
   return [
-    [link(name, "node", { id }), !alive && span("critical", " down"), zone && small(`zone ${zone}`)],
+    [link(name, "node", { id }), !alive && span("critical", " unreachable"), zone && small(`zone ${zone}`)],
     slots === target ? formatNumber(slots) : `${formatNumber(slots)} → ${formatNumber(target)}`,
     meter(slots, totalSlots),
     typeof repair?.keys === "number" && formatNumber(repair.keys),
