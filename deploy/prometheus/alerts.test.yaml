@@ -48,6 +48,20 @@ tests:
       - {expr: *firing, eval_time: 0m, exp_samples: []}
       - {expr: *firing, eval_time: 2m, exp_samples: [*no-leader]}
 
+  - name: a node is cut off, until its link is repaired
+    interval: 1m
+    input_series:
+      - {series: 'muster_has_leader{job="muster", instance="a"}', values: 1x5}
+      - {series: 'muster_has_leader{job="muster", instance="b"}', values: 0x3 1 1}
+      - {series: 'muster_warnings{job="muster", instance="a", kind="link"}', values: 1x3 0 0}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 3m
+        exp_samples:
+          - {labels: '{alertname="MusterLinkBroken", instance="a"}', value: 1}
+          - {labels: '{alertname="MusterNodeCutOff", instance="b"}', value: 1}
+      - {expr: *firing, eval_time: 4m, exp_samples: []}
+
   # The tests below have no targets, so MusterNoLeader fires in all of them.
   - name: one node restarts, and another keeps waiting
     interval: 1m

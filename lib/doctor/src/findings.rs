@@ -46,6 +46,7 @@ pub fn examine(evidence: &Evidence) -> (Vec<Finding>, HealthSummary) {
     report.check_shared_addresses(evidence);
     report.check_cluster_ids(evidence);
     report.check_leadership(evidence);
+    report.check_leader_fault();
     report.check_assembly(evidence);
     report.check_waiting_rebuilds(evidence);
     report.check_starting_nodes(evidence);
@@ -54,6 +55,7 @@ pub fn examine(evidence: &Evidence) -> (Vec<Finding>, HealthSummary) {
     report.check_unreachable_nodes(evidence);
     report.check_full_or_stalled_disks(evidence);
     report.check_faults(evidence);
+    report.check_broken_links(evidence);
     report.check_peer_connections(evidence);
     report.check_lag(evidence);
     report.check_gossip_disagreements(evidence);
@@ -97,6 +99,8 @@ struct Report<'a> {
     old_disks: BTreeSet<Uuid>,
     /// The members whose problems an earlier finding already explains.
     explained: BTreeSet<Uuid>,
+    /// The pairs of nodes whose link has a finding, in both orders.
+    cut_links: BTreeSet<(Uuid, Uuid)>,
     /// The index in `findings` of the "no leader" finding, or `None` if there is a leader.
     no_leader: Option<usize>,
     /// Whether a finding already says that no further failure is tolerated.
@@ -124,6 +128,7 @@ impl<'a> Report<'a> {
             leadership: Leadership::Unknown,
             old_disks: node_statuses(evidence).filter(is_old).map(|status| status.id).collect(),
             explained: BTreeSet::new(),
+            cut_links: BTreeSet::new(),
             no_leader: None,
             has_reported_no_tolerance: false,
         };
@@ -342,12 +347,12 @@ impl<'a> Report<'a> {
         }
         let voters = best.voters.iter().map(|voter| &voter.id);
         let late = self.member_names(voters.filter(|id| best.health_of(**id).is_some_and(|health| !health.up)));
-        let cause = match (late.is_empty(), self.explained.is_empty()) {
-            (false, _) => {
-                format!("{} gets no timely response from {late}. Check their CPU, disks and network.", best.name)
-            }
-            (true, false) => "See the other findings.".to_owned(),
-            (true, true) => "A voter is catching up, or the voters are changing.".to_owned(),
+        let cause = if !self.explained.is_empty() || !self.cut_links.is_empty() {
+            "See the other findings.".to_owned()
+        } else if late.is_empty() {
+            "A voter is catching up, or the voters are changing.".to_owned()
+        } else {
+            format!("{} gets no timely response from {late}. Check the CPUs and disks of these nodes.", best.name)
         };
         format!("{cause} Stop no node until `muster wait safe-to-stop` succeeds.")
     }
@@ -485,7 +490,8 @@ impl<'a> Report<'a> {
     fn check_node_warnings(&mut self, evidence: &Evidence) {
         let mut reporters: Vec<(&Warning, BTreeSet<&str>)> = Vec::new();
         for status in node_statuses(evidence) {
-            for warning in &status.warnings {
+            // `check_broken_links` combines the reports from both ends of a link.
+            for warning in status.warnings.iter().filter(|warning| warning.kind != WarningKind::Link) {
                 match reporters.iter_mut().find(|(known, _)| *known == warning) {
                     Some((_, names)) => drop(names.insert(&status.name)),
                     None => reporters.push((warning, [&*status.name].into())),

@@ -34,7 +34,19 @@ use super::admin::Admin;
 /// The kind of each logged event that belongs in the list. Every user may read these lines, so none may name a key.
 const KINDS: [(&str, &[&str]); 9] = [
     ("election", &["leader_elected", "stepping_down", "stepped_down"]),
-    ("node", &["started", "member_failed", "member_stopped", "member_returned", "address_changed", "removed"]),
+    (
+        "node",
+        &[
+            "started",
+            "member_failed",
+            "member_stopped",
+            "member_returned",
+            "address_changed",
+            "removed",
+            "link_failed",
+            "link_recovered",
+        ],
+    ),
     ("voters", &["bootstrap", "cluster_assembled", "voters_changed", "learners_changed"]),
     ("repair", &["repaired"]),
     ("rebuild", &["rebuild_permitted", "quarantined"]),

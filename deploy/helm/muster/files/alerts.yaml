@@ -47,6 +47,22 @@ groups:
           summary: "{{ $labels.job }} stops taking writes if one more node fails."
           description: Pause all maintenance. `muster doctor` names the node that is down or unhealthy.
 
+      - alert: MusterNodeCutOff
+        expr: muster_has_leader{job="muster"} == 0 and on (job) muster_has_leader{job="muster"} == 1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has no leader, although other nodes have one."
+          description: Writes through it fail, and its local reads return old data. `muster doctor` names the cause.
+
+      - alert: MusterLinkBroken
+        expr: muster_warnings{job="muster", kind="link"} > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has a broken link to a running node."
+          description: Check the firewalls and the MTU. `muster doctor` names the link, and says how it fails.
+
       - alert: MusterNodeLagging
         expr: muster_fault{job="muster", kind="lag"} == 1
         for: 5m

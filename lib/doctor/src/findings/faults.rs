@@ -71,7 +71,7 @@ impl Report<'_> {
         }
     }
 
-    /// Reports the lag that no earlier finding explains, as a stalled disk or a broken link would.
+    /// Reports the lag that no earlier finding explains, as a stalled disk would.
     pub(super) fn check_lag(&mut self, evidence: &Evidence) {
         for id in &(&self.reached | &self.unchecked) - &self.explained {
             let faults = views::member_faults(&evidence.nodes, id);

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use muster_api::cluster::Status;
+use muster_api::health::LeaderFaultKind;
 use uuid::Uuid;
 
 use super::faults::DISK_FULL_ADVICE;
@@ -58,6 +59,26 @@ impl Report<'_> {
         };
         self.no_leader = Some(self.findings.len());
         self.add_finding(Level::Critical, format!("{what}{}", self.explain_missing_leader(&all)), advice);
+    }
+
+    /// Reports a leader that has a quorum for its heartbeats, but is slow or cannot get its work done.
+    pub(super) fn check_leader_fault(&mut self) {
+        let Leadership::Held(leader) = self.leadership else { return };
+        let Some(fault) = self.best.and_then(|best| best.health_of(leader)?.leader_fault.as_ref()) else { return };
+        let (level, effect) = match fault.kind {
+            LeaderFaultKind::CannotReplicate => (Level::Critical, ", so writes fail"),
+            LeaderFaultKind::CannotBeCalled => (Level::Critical, ", so writes through those nodes fail"),
+            LeaderFaultKind::Slow | LeaderFaultKind::Other => (Level::Warning, ""),
+        };
+        let advice = match &fault.stays_because {
+            Some(why) => format!(
+                "It stays the leader, because {why}. Repair the broken links, and start any voter that is down."
+            ),
+            None if level == Level::Critical => "It is about to hand over. Repair its links.".to_owned(),
+            None => "Check its CPU and its disk. If the other nodes are faster, run `muster cluster transfer-leader`."
+                .to_owned(),
+        };
+        self.add_finding(level, format!("the leader {} {}{effect}", self.name_and_id(leader), fault.message), advice);
     }
 
     fn assess_leadership(&self, all: &[&Status]) -> Leadership {

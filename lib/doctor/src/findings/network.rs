@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use muster_api::FailureKind;
 use muster_api::cluster::{Member, MemberState, Role, Status};
+use muster_api::health::LinkFault;
 use uuid::Uuid;
 
 use super::{Evidence, Level, RETRY_ADVICE, Report, node_statuses};
@@ -12,6 +13,8 @@ use crate::words::member_state_name;
 
 /// The only check in `/readyz` of a node that has not opened its data.
 pub(super) const STARTUP_CHECK: &str = "startup";
+/// From this cluster version on, all nodes check their links regularly.
+const LINK_CHECK_VERSION: u16 = 7;
 
 impl Report<'_> {
     /// Sorts the nodes without a status by what else is known about them.
@@ -168,6 +171,32 @@ impl Report<'_> {
         self.add_member_finding(member.id, Level::Warning, what, advice);
     }
 
+    /// Reports the links between running nodes that have failed their checks.
+    pub(super) fn check_broken_links(&mut self, evidence: &Evidence) {
+        let mut broken: BTreeMap<(Uuid, Uuid), LinkFault> = BTreeMap::new();
+        for own in node_statuses(evidence).filter_map(|status| status.health_of(status.id)) {
+            let links = own.broken_links.iter().filter(|link| self.is_up(link.to));
+            broken.extend(links.map(|link| ((own.id, link.to), link.fault)));
+        }
+        for (&(from, to), &fault) in &broken {
+            let is_mutual = broken.get(&(to, from)) == Some(&fault);
+            let (source, target) = (self.member_name(from), self.member_name(to));
+            if is_mutual && (&source, from) > (&target, to) {
+                continue;
+            }
+            let link =
+                if is_mutual { format!("between {source} and {target}") } else { format!("from {source} to {target}") };
+            if fault == LinkFault::Other {
+                self.add_unchecked(&format!("the link {link}"), fault.advice());
+                continue;
+            }
+            self.cut_links.extend([(from, to), (to, from)]);
+            let what = format!("the link {link} is broken: {source} {}", fault.describe(&target));
+            self.add_finding(Level::Warning, what, fault.advice());
+        }
+    }
+
+    /// Reports the failed connections that the checks of the links do not cover.
     pub(super) fn check_peer_connections(&mut self, evidence: &Evidence) {
         let of_a_cluster = || node_statuses(evidence).filter(|status| status.cluster_id.is_some());
         let here: BTreeMap<Uuid, &Status> = of_a_cluster().map(|status| (status.id, status)).collect();
@@ -183,18 +212,23 @@ impl Report<'_> {
                 // a peer without a leader may decline the connection, but another finding already reports the missing
                 // leader.
                 let is_explained = is_declined && to.leader.is_none();
-                if from.cluster_id == to.cluster_id && !is_explained {
+                // The error may be old if neither node has needed the other since, so prefer the checks.
+                let is_checked = !is_declined
+                    && [from, to]
+                        .iter()
+                        .all(|end| end.leader.is_some() && end.cluster_version >= Some(LINK_CHECK_VERSION));
+                if from.cluster_id == to.cluster_id && !is_explained && !is_checked {
                     cut.insert((from.id, to.id), (why, is_declined));
                 }
             }
         }
-        let explained = self.explained.clone();
+        cut.retain(|link, _| !self.cut_links.contains(link));
         for ((from, to), (why, is_declined)) in &cut {
             let both = cut.contains_key(&(*to, *from));
-            if both && from > to || explained.contains(from) || explained.contains(to) {
+            if both && from > to || self.explained.contains(from) || self.explained.contains(to) {
                 continue;
             }
-            self.explained.extend([from, to]);
+            self.cut_links.extend([(*from, *to), (*to, *from)]);
             let from = self.member_name(*from);
             let to = self.member_name(*to);
             let what = match both {
@@ -242,7 +276,7 @@ impl Report<'_> {
             let doubts = |state: &MemberState| matches!(state, MemberState::Suspect | MemberState::Failed);
             let doubting: Vec<Uuid> =
                 states.iter().filter(|(state, _)| doubts(state)).flat_map(|(_, by)| by.clone()).collect();
-            if self.explained.contains(&id) {
+            if self.explained.contains(&id) || self.cut_links.iter().any(|(_, to)| *to == id) {
                 continue;
             }
             if self.reached.contains(&id) && !doubting.is_empty() {

@@ -2,7 +2,7 @@
 
 use muster_api::FailureKind;
 use muster_api::cluster::{Disk, Link, MemberState, Replica, Security};
-use muster_api::health::{Fault, FaultKind, Health, MemberHealth};
+use muster_api::health::{BrokenLink, Fault, FaultKind, Health, LeaderFault, LeaderFaultKind, LinkFault, MemberHealth};
 use muster_api::integrity::{Integrity, WaitingRebuild};
 use muster_api::registry::Cluster;
 use muster_api::ring::Tombstones;
@@ -491,6 +491,24 @@ fn a_stream_may_be_cut_in_one_direction() {
     change(&mut evidence, 3, cut);
     assert_eq!(found(&evidence)[0].1, "n2 and n3 cannot reach each other over their peer ports: refused");
     assert_eq!(found(&evidence).iter().filter(|(_, what)| what.contains("reach")).count(), 1);
+}
+
+#[test]
+fn a_broken_link_comes_before_the_lag_that_it_causes() {
+    let mut evidence = well();
+    for (from, to) in [(1, 2), (2, 1)] {
+        let broken_links = vec![BrokenLink { to: id(to), fault: LinkFault::LargePackets, fails_calls: true }];
+        change(&mut evidence, from, |it| {
+            it.health = vec![MemberHealth { id: it.id, broken_links, ..MemberHealth::default() }]
+        });
+    }
+    change(&mut evidence, 2, |it| it.health[0].faults.push(Fault { kind: FaultKind::Lag, message: "lags".into() }));
+    assert!(found(&evidence)[0].1.starts_with("the link between n1 and n2 is broken: n1 loses large packets"));
+    assert_eq!(found(&evidence)[1].1, "n2 (00000002) lags");
+
+    let fault = LeaderFault { kind: LeaderFaultKind::CannotReplicate, message: "is stuck".into(), stays_because: None };
+    change(&mut evidence, 1, |it| it.health[0].leader_fault = Some(fault));
+    assert_eq!(found(&evidence)[0], (Level::Critical, "the leader n1 (00000001) is stuck, so writes fail".to_owned()));
 }
 
 #[test]

@@ -6,6 +6,11 @@ import { faultsOf, isDown, memberOf, nameOf, statusOf, withHealth } from "../lib
 import { dashboardLink, viewUrl } from "../lib/navigation.js";
 
 const FAULT_LABELS = { corruption: "corrupt data", lag: "far behind", clock: "wrong clock" };
+const LINK_LABELS = {
+  unreachable: "unreachable",
+  new_connections: "new connections fail",
+  large_packets: "large packets are lost",
+};
 
 export function nodeView({ id }, signal) {
   return withHealth(signal, (health) => renderNode(health, id));
@@ -142,13 +147,18 @@ function describeLag(replica) {
 function connectionsSection(health, status) {
   const rows = status.network.map((peer) => [
     nameOf(health, peer.id),
-    describeConnection(peer),
+    describeConnection(status, peer),
     peer.round_trip_ms !== null && formatLatency(peer.round_trip_ms),
   ]);
   return section("Connections", table(["Peer", "State", "Round trip"], rows, "There are no other nodes."));
 }
 
-function describeConnection(peer) {
+function describeConnection(status, peer) {
+  const own = status.health.find((member) => member.id === status.id);
+  const broken = own?.broken_links?.find((link) => link.to === peer.id);
+  if (broken) {
+    return span("critical", LINK_LABELS[broken.fault] ?? "could not be checked");
+  }
   if (peer.connected) {
     return span("good", "connected");
   }
