@@ -208,9 +208,11 @@ fn next_steps_hint(layout: &ClusterSpec, children: &[Child<'_>]) -> String {
         ),
         None => (String::new(), format!("curl {other}/kv/greeting"), format!("The dashboard is at {other}/")),
     };
-    // Suggest the registry's address rather than a node's, so that the commands still work after any node is killed.
+    // With both the registry and the nodes, the commands still work after any process is killed.
+    let endpoints = Vec::from_iter(children.iter().skip(1).take(3).map(|child| child.spec.url())).join(",");
     format!(
         "In another terminal, try:\n\n  export MUSTER_REGISTRY_ADDRESS={}{cluster}{secret}\n  \
+         export MUSTER_ENDPOINT={endpoints}\n  \
          muster put greeting hello\n  {read}\n  muster status\n  muster status leader\n\n\
          and kill the leader to see what happens. {dashboard}\n\
          Ctrl-C stops the cluster; the data stays in {}.",
