@@ -5,6 +5,8 @@ pub mod archive;
 pub mod checksum;
 #[cfg(feature = "data-dir")]
 pub mod data_dir;
+#[cfg(feature = "fair")]
+pub mod fair;
 #[cfg(feature = "program")]
 pub mod flags;
 #[cfg(feature = "program")]
