@@ -9,6 +9,7 @@
 //!
 //! - The last part of the budget is a *reserve*, which is rationed. An IP address may take from the reserve only if it
 //!   leaves at least as much free as it then holds. A single connection must leave three times as much free.
+//! - Each user has its own ration, so that users behind one proxy cannot displace each other.
 //! - Below 3/4 of the limit, acquiring a share costs one atomic operation. Consumers are tracked only for the reserve.
 
 use std::collections::HashMap;
@@ -19,6 +20,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll};
 
 use futures_util::{Stream, StreamExt};
+use muster_common::fair::ClientId;
 use parking_lot::Mutex;
 
 /// The remote address of a connection, by which budgets tell clients apart.
@@ -33,7 +35,7 @@ struct BudgetState {
     limit: usize,
     used: AtomicUsize,
     /// How much each consumer holds of the reserve, which is the part of the budget above 3/4 of the limit.
-    reserve: Mutex<HashMap<Consumer, usize>>,
+    reserve: Mutex<HashMap<Holder, usize>>,
 }
 
 /// A connection or an IP address whose use of a budget's reserve is tracked and limited.
@@ -45,11 +47,15 @@ pub enum Consumer {
     Address(Option<IpAddr>),
 }
 
+/// A consumer, with the user on whose behalf it holds a part of the reserve.
+type Holder = (Consumer, Option<u64>);
+
 /// A reservation of part of a [`Budget`]. The reserved amount is returned to the budget on drop.
 #[derive(Debug)]
 pub struct BudgetShare {
     budget: Budget,
     client: RemoteAddr,
+    user: Option<u64>,
     amount: usize,
     /// The part of `amount` that was taken while the budget was more than 3/4 full, and so counts against the client's
     /// fairness limits.
@@ -108,12 +114,12 @@ impl Budget {
     pub fn has_capacity(&self, client: RemoteAddr, amount: usize) -> bool {
         let used = self.used().saturating_add(amount);
         used <= self.fairness_threshold()
-            || self.leaves_enough_for_other_clients(&self.0.reserve.lock(), client, amount)
+            || self.leaves_enough_for_other_clients(&self.0.reserve.lock(), holders(client, current_user()), amount)
     }
 
     /// Creates an empty reservation for `client`, which can be enlarged with [`BudgetShare::try_grow`].
     pub fn empty_share(&self, client: RemoteAddr) -> BudgetShare {
-        BudgetShare { budget: self.clone(), client, amount: 0, reserved: 0 }
+        BudgetShare { budget: self.clone(), client, user: current_user(), amount: 0, reserved: 0 }
     }
 
     /// Reserves `amount` for `client` until the returned [`BudgetShare`] is dropped.
@@ -134,14 +140,14 @@ impl Budget {
     /// consumer already holds of the part of the budget above 3/4 of the limit.
     fn leaves_enough_for_other_clients(
         &self,
-        reserve: &HashMap<Consumer, usize>,
-        client: RemoteAddr,
+        reserve: &HashMap<Holder, usize>,
+        client: [Holder; 2],
         amount: usize,
     ) -> bool {
         let beyond = self.used().saturating_add(amount).saturating_sub(self.fairness_threshold());
         let Some(free) = (self.0.limit / 2).checked_sub(beyond) else { return false };
         let held = |consumer| reserve.get(&consumer).unwrap_or(&0) + amount.min(beyond);
-        let [connection, address] = Consumer::for_client(client).map(held);
+        let [connection, address] = client.map(held);
         connection <= free / 3 && address <= free
     }
 }
@@ -175,14 +181,16 @@ impl BudgetShare {
         // because the counter guards no other data.
         if ledger.used.try_update(Ordering::Relaxed, Ordering::Relaxed, within_open_part).is_err() && amount > 0 {
             let mut reserve = ledger.reserve.lock();
-            if enforce_limit && !self.budget.leaves_enough_for_other_clients(&reserve, self.client, amount) {
+            if enforce_limit
+                && !self.budget.leaves_enough_for_other_clients(&reserve, holders(self.client, self.user), amount)
+            {
                 return Err(BudgetExceeded);
             }
             let used = ledger.used.fetch_add(amount, Ordering::Relaxed) + amount;
             // Keep `reserved` at 1 or more. If it were 0, `drop` would skip its cleanup and leak the map entries that
             // are inserted below.
             let reserved = used.saturating_sub(open_part).clamp(1, amount);
-            for consumer in Consumer::for_client(self.client) {
+            for consumer in holders(self.client, self.user) {
                 *reserve.entry(consumer).or_default() += reserved;
             }
             self.reserved += reserved;
@@ -200,12 +208,20 @@ impl Drop for BudgetShare {
             return;
         }
         let mut reserve = ledger.reserve.lock();
-        for consumer in Consumer::for_client(self.client) {
+        for consumer in holders(self.client, self.user) {
             if let Some(held) = reserve.remove(&consumer).filter(|held| *held > self.reserved) {
                 reserve.insert(consumer, held - self.reserved);
             }
         }
     }
+}
+
+fn holders(client: RemoteAddr, user: Option<u64>) -> [Holder; 2] {
+    Consumer::for_client(client).map(|consumer| (consumer, user))
+}
+
+fn current_user() -> Option<u64> {
+    if let ClientId::User(user) = ClientId::current() { Some(user) } else { None }
 }
 
 #[cfg(test)]

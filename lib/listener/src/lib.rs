@@ -21,6 +21,7 @@ use std::future::poll_fn;
 use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::num::NonZero;
+use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::task::Poll;
@@ -39,7 +40,7 @@ use connection::idle::{ConnectionState, IdleMonitor, MonitoredConnection};
 pub use connection::peer::Peer;
 use connection::stream::WatchedStream;
 pub use connection::tls::{Tls, TlsFlags};
-use connection::{tls, untrusted};
+use connection::{scheduler, tls, untrusted};
 pub use cors::parse_origin;
 pub use endless::{TooManyStreams, build_endless_response};
 pub use error::SecurityError;
@@ -47,6 +48,7 @@ use futures_util::FutureExt;
 use guard::RequestGuard;
 pub use guard::parse_host_name;
 pub use http2::{GrpcHandler, await_unless_stream_reset, send_with_backpressure};
+use muster_common::fair::{Account, ClientId};
 use muster_common::tls::Reloading;
 pub use outgoing::{MessageParts, ResponseBudget, TooMuchUnread};
 use socket2::{SockRef, TcpKeepalive};
@@ -231,17 +233,18 @@ fn add_listener(
                         };
                         let peer = Rc::clone(&stream.peer);
                         // Serve the connection until it ends or its certificate is revoked.
-                        let serving = async {
+                        let serving = pin!(async {
                             if is_http2 {
                                 Ok(Box::pin(worker.serve_http2(stream, stopping.notified())).await?)
                             } else {
                                 serve_http1(http, stream).await
                             }
-                        };
+                        });
+                        let account = Account::new(ClientId::of_address(peer.address));
                         tokio::select! {
                             biased;
                             () = tls::wait_until_connection_is_disallowed(worker.site.tls.as_ref(), &peer) => Ok(()),
-                            served = serving => served,
+                            served = account.scope(scheduler::run_fairly(serving)) => served,
                         }
                     }
                 }))

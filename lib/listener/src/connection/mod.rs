@@ -2,6 +2,7 @@
 
 pub(crate) mod idle;
 pub(crate) mod peer;
+pub(crate) mod scheduler;
 pub(crate) mod stream;
 pub(crate) mod tls;
 pub(crate) mod untrusted;
