@@ -135,7 +135,7 @@ async fn handle_call(this: &Replication, from: Uuid, call: Call) -> Response {
             if this.stopping.load(Ordering::Relaxed) && !this.view.is_active_leader() {
                 return Response::Write(Err(Refusal::NotLeader(this.view.leader())), None);
             }
-            let outcomes = this.proposer.propose_forwarded(writes).await;
+            let outcomes = this.proposer.propose_forwarded(from, writes).await;
             Response::Write(outcomes, this.log_store.last_applied_entry_and_vote(this.view.run_id))
         }
         Call::Admin(AdminCall::YouHaveLeft) => {

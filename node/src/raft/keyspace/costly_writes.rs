@@ -16,9 +16,10 @@
 use std::sync::Arc;
 
 use muster_cluster::world;
+use muster_common::fair::{ClientId, FairSemaphore};
 use muster_store::model::{Command, MAX_STORED_BYTES, ReadError, StoredReads};
 use muster_store::storage::Storage;
-use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// Writes above this size count as costly. They are only possible with a raised `--max-value-size`.
 const LARGE_WRITE_BYTES: usize = 4 << 20;
@@ -30,13 +31,13 @@ const COPIES_ON_DISK: usize = 3;
 const PERMITS: u32 = 64;
 const PERMIT_BYTES: usize = MAX_STORED_BYTES / PERMITS as usize;
 
-/// Limits the total cost of the costly writes that one node has in flight. Writes are admitted in order of arrival.
+/// Limits the total cost of the costly writes that one node has in flight. Clients share the admission fairly.
 #[derive(Debug)]
 pub(super) struct CostlyWrites {
     storage: Arc<Storage>,
     budget: Arc<Semaphore>,
     /// Locked by the write that is being admitted, so that only one write's cost is measured at a time.
-    admission_lock: Mutex<()>,
+    admission_lock: FairSemaphore,
 }
 
 /// The decision on a costly write.
@@ -64,12 +65,17 @@ pub(super) fn is_costly_write(command: &Command) -> bool {
 
 impl CostlyWrites {
     pub(super) fn new(storage: Arc<Storage>) -> Self {
-        Self { storage, budget: Arc::new(Semaphore::new(PERMITS as usize)), admission_lock: Mutex::default() }
+        Self { storage, budget: Arc::new(Semaphore::new(PERMITS as usize)), admission_lock: FairSemaphore::new(1) }
     }
 
     /// Waits for the budget, and decides whether to admit a command. Only the leader refuses commands.
-    pub(super) async fn wait_for_admission(&self, command: &Command, is_leader: bool) -> Result<Admission, ReadError> {
-        let _head = self.admission_lock.lock().await;
+    pub(super) async fn wait_for_admission(
+        &self,
+        client: ClientId,
+        command: &Command,
+        is_leader: bool,
+    ) -> Result<Admission, ReadError> {
+        let _head = self.admission_lock.acquire_for(client, 1).await;
         let reads_values = command.data_read_when_applied().keys_whose_values_are_read().next().is_some();
         let mut permit = self.acquire_budget(if reads_values { PERMITS } else { 1 }).await?;
         let cost = self.measure_cost(command).await?;

@@ -2,6 +2,7 @@
 //!
 //! Each of them works on any node. A follower forwards the operation to the leader.
 
+mod backlog;
 mod costly_writes;
 pub(super) mod leases;
 mod log_clock;

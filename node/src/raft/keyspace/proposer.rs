@@ -9,6 +9,8 @@
 //! to the log. This is safe because all their writes are concurrent, and because log times and sessions tolerate any
 //! order.
 //!
+//! The [backlog](super::backlog) shares the batches among the clients, and among the nodes that forward writes.
+//!
 //! A [costly write](super::costly_writes) is never batched, so that its refusal affects no other write.
 //!
 //! A write only returns its outcome after this node has applied it. Local reads therefore see every write that this
@@ -19,6 +21,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use muster_common::fair::{self, ClientId};
 use muster_store::memory;
 use muster_store::model::{ClusterOperation, ClusterVersion, Command, Outcome, Rejection, Write};
 use muster_store::state::{ApplyProgress, State};
@@ -27,10 +30,12 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, ForwardToLeader, RaftError};
 use openraft::raft::AppendEntriesRequest;
 use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit, mpsc, oneshot, watch};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
+use tokio_util::task::AbortOnDropHandle;
 use uuid::Uuid;
 
+use super::backlog::{Backlog, Flight, Lane, Work};
 use super::costly_writes::{Admission, CostlyWrites, is_costly_write};
 use super::log_clock::LogClock;
 use crate::peers::rpc::{RpcError, SendGate};
@@ -39,8 +44,6 @@ use crate::raft::view::ClusterView;
 use crate::raft::wire::{Call, Commit, RaftRpcClient, Refusal, Response};
 use crate::tasks;
 
-/// How many requests may wait for a batch. Additional requests are refused as overloaded.
-const QUEUE_CAPACITY: usize = 16 * 1024;
 /// The number of permits that limit concurrent proposals. A single write takes one permit, so that two writers don't
 /// wait for each other. A batch of several writes takes all permits, so that such batches run one at a time. This is
 /// faster, because most of the cost is per batch, and two concurrent batches would each be half as large.
@@ -54,12 +57,7 @@ const SHORT_WAIT: Duration = Duration::from_micros(500);
 const LONG_WAIT: Duration = Duration::from_millis(20);
 /// Limits the total size of all batches in flight, in parts of [`memory::PROPOSALS`]. Unlike [`IN_FLIGHT_PERMITS`],
 /// a batch cannot bypass this limit after a timeout. When the limit is reached, requests wait in the queue.
-const WINDOW_UNITS: u32 = 256;
-/// The most writes and bytes in a batch, not counting its first request, which may be of any size. A batch is applied
-/// in one step and should not delay the next batches. It must also fit into a frame
-/// ([`crate::peers::frame::MAX_BODY`]), or it could never be replicated.
-const BATCH_WRITES: usize = 1024;
-const BATCH_BYTES: usize = 1024 * 1024;
+const MEMORY_UNITS: u32 = 256;
 /// How long a follower waits for the leader's response to a forwarded batch before it reports an unknown outcome. This
 /// is longer than the usual request timeout.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(10);
@@ -70,9 +68,9 @@ struct Job {
     writes: Vec<Write>,
     /// Whether the writes must be proposed on this node, usually because another node has already forwarded them.
     forwarded: bool,
-    /// Resolves the race between proposing and cancelling the job. The batcher sets the gate of the job's batch before
-    /// it proposes, and a caller sets `None` when it times out. The first task to set a value wins.
-    claimed: Arc<OnceLock<Option<SendGate>>>,
+    /// Resolves the race between proposing and cancelling the job. The batcher sets the gate of the job's batch and the
+    /// time before it proposes, and a caller sets `None` when it times out. The first task to set a value wins.
+    claimed: Arc<OnceLock<Option<(SendGate, Instant)>>>,
     response: oneshot::Sender<Result<Vec<Outcome>, Refusal>>,
 }
 
@@ -85,9 +83,46 @@ impl Job {
 /// Proposes writes. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct Proposer {
-    queue: mpsc::Sender<Job>,
     context: Arc<Context>,
+    /// The in-flight permits of the regular lane.
     in_flight: Arc<Semaphore>,
+    _batchers: Arc<[AbortOnDropHandle<()>; 2]>,
+}
+
+/// Whatever limits a proposal. It is dropped when the proposal no longer counts as in flight.
+trait Permit: Sized {
+    /// Releases the permit of a proposal that was committed.
+    fn release_committed(self) {}
+}
+
+impl Permit for OwnedSemaphorePermit {}
+impl<P> Permit for Arc<P> {}
+
+/// A batch's part of the backlog's window, and its other permits.
+struct BatchPermit {
+    context: Arc<Context>,
+    flight: Flight,
+    committed_at: Option<Instant>,
+    _in_flight: Option<OwnedSemaphorePermit>,
+    _memory: Option<OwnedSemaphorePermit>,
+}
+
+impl Permit for BatchPermit {
+    fn release_committed(mut self) {
+        self.committed_at.replace(Instant::now());
+    }
+}
+
+impl Drop for BatchPermit {
+    fn drop(&mut self) {
+        let mut backlog = self.context.backlog.lock();
+        backlog.finish(self.flight, self.committed_at);
+        let is_ready = backlog.is_ready(self.flight.lane, Instant::now());
+        drop(backlog);
+        if is_ready {
+            self.context.wake_batcher[self.flight.lane as usize].notify_one();
+        }
+    }
 }
 
 #[derive(Debug)]
@@ -97,6 +132,9 @@ struct Context {
     state: Arc<State>,
     progress: watch::Receiver<ApplyProgress>,
     costly_writes: CostlyWrites,
+    backlog: Mutex<Backlog<Job>>,
+    /// Wakes the batcher of each lane.
+    wake_batcher: [Notify; 2],
     log_clock: Mutex<LogClock>,
     /// The term and the Unix time in seconds at which this node last recorded the wall-clock time in the log, with a
     /// `NoteTime` command.
@@ -107,27 +145,31 @@ struct Context {
 
 impl Proposer {
     pub(in crate::raft) fn start(view: Arc<ClusterView>, calls: RaftRpcClient, storage: Arc<Storage>) -> Self {
-        let (queue, jobs) = mpsc::channel(QUEUE_CAPACITY);
         let context = Arc::new(Context {
             view,
             calls,
             state: storage.state().clone(),
             progress: storage.state().subscribe_progress(),
             costly_writes: CostlyWrites::new(storage),
+            backlog: Mutex::new(Backlog::new()),
+            wake_batcher: Default::default(),
             log_clock: Mutex::default(),
             noted_time: Mutex::default(),
             identified_term: AtomicU64::new(0),
         });
-        let in_flight = Arc::new(Semaphore::new(IN_FLIGHT_PERMITS as usize));
-        tasks::spawn(run_batcher(context.clone(), in_flight.clone(), jobs));
-        Self { queue, context, in_flight }
+        let [in_flight, express] = [(); 2].map(|()| Arc::new(Semaphore::new(IN_FLIGHT_PERMITS as usize)));
+        let memory_budget = Arc::new(Semaphore::new(MEMORY_UNITS as usize));
+        let batchers = [(Lane::Regular, in_flight.clone()), (Lane::Express, express)].map(|(lane, in_flight)| {
+            AbortOnDropHandle::new(tasks::spawn(run_batcher(context.clone(), lane, in_flight, memory_budget.clone())))
+        });
+        Self { context, in_flight, _batchers: Arc::new(batchers) }
     }
 
     /// Proposes writes, forwarding them to the leader if necessary, and returns one outcome for each. Does not retry.
     /// After [`Refusal::Unknown`], the writes may have been applied. After any other error they were not, because
     /// writes that are still queued at the deadline are withdrawn.
     pub(crate) async fn propose(&self, writes: Vec<Write>, deadline: Instant) -> Result<Vec<Outcome>, Refusal> {
-        self.propose_without_retry(writes, false, deadline).await
+        self.propose_without_retry(ClientId::current(), writes, false, deadline).await
     }
 
     /// Like [`Self::propose`], but fails unless this node is the leader.
@@ -136,16 +178,21 @@ impl Proposer {
         writes: Vec<Write>,
         deadline: Instant,
     ) -> Result<Vec<Outcome>, Refusal> {
-        self.propose_without_retry(writes, true, deadline).await
+        self.propose_without_retry(ClientId::current(), writes, true, deadline).await
     }
 
     /// Proposes writes that another node has forwarded. That node enforces the client's timeout.
-    pub(in crate::raft) async fn propose_forwarded(&self, writes: Vec<Write>) -> Result<Vec<Outcome>, Refusal> {
-        self.propose_as_leader(writes, Instant::now() + FORWARD_TIMEOUT).await
+    pub(in crate::raft) async fn propose_forwarded(
+        &self,
+        from: Uuid,
+        writes: Vec<Write>,
+    ) -> Result<Vec<Outcome>, Refusal> {
+        self.propose_without_retry(ClientId::Node(from.as_u128()), writes, true, Instant::now() + FORWARD_TIMEOUT).await
     }
 
     async fn propose_without_retry(
         &self,
+        client: ClientId,
         mut writes: Vec<Write>,
         forwarded: bool,
         deadline: Instant,
@@ -153,14 +200,16 @@ impl Proposer {
         // A costly write is always proposed and forwarded by itself.
         if matches!(&writes[..], [write] if is_costly_write(&write.command)) {
             // Box this rare path, so that it doesn't enlarge the future of every request.
-            let proposing = Box::pin(self.admit_and_propose_costly_write(writes.remove(0), forwarded, deadline));
+            let proposing =
+                Box::pin(self.admit_and_propose_costly_write(client, writes.remove(0), forwarded, deadline));
             return Ok(vec![proposing.await?]);
         }
-        self.propose_batched(writes, forwarded, deadline).await
+        self.propose_batched(client, writes, forwarded, deadline).await
     }
 
     async fn admit_and_propose_costly_write(
         &self,
+        client: ClientId,
         write: Write,
         forwarded: bool,
         deadline: Instant,
@@ -171,7 +220,8 @@ impl Proposer {
             return Err(Refusal::NotLeader(leader));
         }
         let admission =
-            timeout_at(deadline, self.context.costly_writes.wait_for_admission(&write.command, is_leader)).await;
+            timeout_at(deadline, self.context.costly_writes.wait_for_admission(client, &write.command, is_leader))
+                .await;
         let permit = match admission {
             Ok(Ok(Admission::Granted(permit))) => permit,
             Ok(Ok(Admission::ReadsTooMuchData)) => return Ok(Outcome::Rejected(Rejection::TooManyKeys)),
@@ -198,16 +248,18 @@ impl Proposer {
 
     async fn propose_batched(
         &self,
+        client: ClientId,
         writes: Vec<Write>,
         forwarded: bool,
         deadline: Instant,
     ) -> Result<Vec<Outcome>, Refusal> {
         let leader = self.context.view.leadership.borrow().leader;
+        let work = Work::of(&writes);
         // Fast path: if nothing is queued, propose from this task instead of through the batcher. A follower always
         // uses the batcher, which is faster for forwarding: it runs on the same runtime as Raft, which saves two thread
         // switches.
         let is_forwarding = !forwarded && leader.is_some_and(|leader| leader != self.context.view.me());
-        if !is_forwarding && let Some(permit) = self.try_acquire_permit_to_bypass_queue(&writes) {
+        if !is_forwarding && let Some(permit) = self.try_acquire_permit_to_bypass_queue(client, work) {
             if forwarded && leader != Some(self.context.view.me()) {
                 return Err(Refusal::NotLeader(leader));
             }
@@ -219,47 +271,67 @@ impl Proposer {
         let (response, receiver) = oneshot::channel();
         let claimed = Arc::new(OnceLock::new());
         let job = Job { writes, forwarded, claimed: claimed.clone(), response };
-        self.queue.try_send(job).map_err(|_| Refusal::Overloaded)?;
-        match timeout_at(deadline, receiver).await {
+        let queued_at = Instant::now();
+        self.enqueue(client, work, job, queued_at);
+        let result = match timeout_at(deadline, receiver).await {
             Ok(response) => response.unwrap_or(Err(Refusal::Unknown)),
-            Err(_) => Err(claimed.get_or_init(|| None).as_ref().map_or(Refusal::Overloaded, withdraw)),
+            Err(_) => {
+                Err(claimed.get_or_init(|| None).as_ref().map_or(Refusal::Overloaded, |(gate, _)| withdraw(gate)))
+            }
+        };
+        let left_queue_at = claimed.get().and_then(Option::as_ref).map_or_else(Instant::now, |(_, at)| *at);
+        fair::record_queued_time(left_queue_at - queued_at);
+        result
+    }
+
+    fn enqueue(&self, client: ClientId, work: Work, job: Job, now: Instant) {
+        let mut backlog = self.context.backlog.lock();
+        let (lane, evicted) = backlog.push(client, work, job, now);
+        let is_ready = backlog.is_ready(lane, now);
+        drop(backlog);
+        if is_ready {
+            self.context.wake_batcher[lane as usize].notify_one();
+        }
+        if let Some(job) = evicted {
+            let _: Result<_, _> = job.response.send(Err(Refusal::Overloaded));
         }
     }
 
     /// Returns a permit to propose directly if nothing is queued. Going through the queue's task would add 10 % to the
     /// latency of a single writer.
-    fn try_acquire_permit_to_bypass_queue(&self, writes: &[Write]) -> Option<SemaphorePermit<'_>> {
-        if self.queue.capacity() < QUEUE_CAPACITY {
-            return None;
-        }
-        self.in_flight.try_acquire_many(if writes.len() > 1 { IN_FLIGHT_PERMITS } else { 1 }).ok()
+    fn try_acquire_permit_to_bypass_queue(&self, client: ClientId, work: Work) -> Option<BatchPermit> {
+        let permits = if work.writes > 1 { IN_FLIGHT_PERMITS } else { 1 };
+        let permit = self.in_flight.clone().try_acquire_many_owned(permits).ok()?;
+        let flight = self.context.backlog.lock().try_bypass(client, work, Instant::now())?;
+        let context = self.context.clone();
+        Some(BatchPermit { context, flight, committed_at: None, _in_flight: Some(permit), _memory: None })
     }
 }
 
-/// Turns queued jobs into batches, and spawns a task to propose each batch.
-async fn run_batcher(context: Arc<Context>, in_flight: Arc<Semaphore>, mut jobs: mpsc::Receiver<Job>) {
-    let window = Arc::new(Semaphore::new(WINDOW_UNITS as usize));
-    let mut next = None;
+/// Turns the jobs of a lane into batches, and spawns a task to propose each batch.
+async fn run_batcher(context: Arc<Context>, lane: Lane, in_flight: Arc<Semaphore>, memory_budget: Arc<Semaphore>) {
     loop {
-        // Start with the job that did not fit into the previous batch, or wait for a new job.
-        let waited = match next.take() {
-            Some(job) => Some(job),
-            None => jobs.recv().await,
-        };
-        let Some(first) = waited else { return };
+        while !context.backlog.lock().is_ready(lane, Instant::now()) {
+            context.wake_batcher[lane as usize].notified().await;
+        }
+        let round_trip = context.view.round_trips.longest();
+        let fsync = context.view.fsync_latency();
+        // A flood makes fsyncs several times slower, and must not widen its own window that way.
+        context.backlog.lock().min_latency = round_trip + fsync / 4;
 
         // Wait briefly for the batches in flight. More jobs arrive in the meantime, which makes this batch larger.
-        let is_slow = context.view.round_trips.longest() + context.view.fsync_latency() >= SLOW_COMMIT;
-        let permit = acquire_in_flight_permits(&in_flight, || !jobs.is_empty() || first.writes.len() > 1);
+        let is_slow = round_trip + fsync >= SLOW_COMMIT;
+        let permit = acquire_in_flight_permits(&in_flight, || context.backlog.lock().has_several_writes(lane));
         let permit = timeout(if is_slow { SHORT_WAIT } else { LONG_WAIT }, permit).await.unwrap_or(None);
-        let (batch, leftover) = collect_batch(first, &mut jobs);
-        next = leftover;
+        let Some((batch, flight)) = context.backlog.lock().take_batch(lane, Instant::now()) else { continue };
 
         // Apply backpressure: wait until the batch fits within the limit on the total bytes in flight.
         let bytes: usize = batch.iter().map(Job::size).sum();
-        let units = WINDOW_UNITS.min(1 + (bytes / (memory::PROPOSALS.bytes() / WINDOW_UNITS as usize)) as u32);
-        let Ok(window_permit) = window.clone().acquire_many_owned(units).await else { return };
-        tasks::spawn(propose_batch(context.clone(), batch, (permit, window_permit)));
+        let units = MEMORY_UNITS.min(1 + (bytes / (memory::PROPOSALS.bytes() / MEMORY_UNITS as usize)) as u32);
+        let memory = memory_budget.clone().acquire_many_owned(units).await.ok();
+        let permit =
+            BatchPermit { context: context.clone(), flight, committed_at: None, _in_flight: permit, _memory: memory };
+        tasks::spawn(propose_batch(context.clone(), batch, permit));
     }
 }
 
@@ -275,25 +347,8 @@ async fn acquire_in_flight_permits(
     Some(permit)
 }
 
-/// Collects a batch from `first` and the queued jobs that fit. Also returns the first job that didn't fit, which starts
-/// the next batch.
-fn collect_batch(first: Job, jobs: &mut mpsc::Receiver<Job>) -> (Vec<Job>, Option<Job>) {
-    let mut batch = vec![first];
-    let mut writes = 0;
-    let mut bytes = 0;
-    while let Ok(job) = jobs.try_recv() {
-        writes += job.writes.len();
-        bytes += job.size();
-        if writes > BATCH_WRITES || bytes > BATCH_BYTES {
-            return (batch, Some(job));
-        }
-        batch.push(job);
-    }
-    (batch, None)
-}
-
 /// Proposes a batch, and sends each job its result.
-async fn propose_batch<P>(context: Arc<Context>, mut batch: Vec<Job>, permit: P) {
+async fn propose_batch<P: Permit>(context: Arc<Context>, mut batch: Vec<Job>, permit: P) {
     let leader = context.view.leadership.borrow().leader;
     if leader != Some(context.view.me()) {
         for job in batch.extract_if(.., |job| job.forwarded) {
@@ -321,10 +376,11 @@ fn needs_disk_space(write: &Write) -> bool {
 }
 
 /// Proposes the writes of several jobs as one entry, and distributes the outcomes.
-async fn propose_jobs_as_one_entry<P>(context: &Context, leader: Option<Uuid>, mut batch: Vec<Job>, permit: P) {
+async fn propose_jobs_as_one_entry<P: Permit>(context: &Context, leader: Option<Uuid>, mut batch: Vec<Job>, permit: P) {
     let gate = SendGate::default();
+    let now = Instant::now();
     // Skip the jobs whose callers have given up. They were told that nothing was written.
-    batch.retain(|job| !job.response.is_closed() && job.claimed.set(Some(gate.clone())).is_ok());
+    batch.retain(|job| !job.response.is_closed() && job.claimed.set(Some((gate.clone(), now))).is_ok());
     if batch.is_empty() {
         return;
     }
@@ -355,7 +411,7 @@ fn withdraw(gate: &SendGate) -> Refusal {
 
 /// Appends the writes if this node is the leader, and otherwise forwards them. Does not retry. Releases `permit` early
 /// if the leader loses its quorum, because openraft may then never respond.
-async fn append_or_forward<P>(
+async fn append_or_forward<P: Permit>(
     context: &Context,
     leader: Option<Uuid>,
     writes: Vec<Write>,
@@ -374,7 +430,12 @@ async fn append_or_forward<P>(
             loop {
                 tokio::select! {
                     biased;
-                    proposed = &mut proposed => return proposed,
+                    proposed = &mut proposed => {
+                        if let (Ok(_), Some(permit)) = (&proposed, permit.take()) {
+                            permit.release_committed();
+                        }
+                        return proposed;
+                    }
                     () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => {
                         return Err(Refusal::Unknown);
                     }
@@ -392,7 +453,7 @@ async fn append_or_forward<P>(
             let latest = Instant::now() + FORWARD_TIMEOUT;
             let deadline = deadline.map_or(latest, |deadline| deadline.min(latest));
             let (outcomes, commit) = forward_to_leader(context, leader, writes, gate, deadline).await?;
-            drop(permit);
+            permit.release_committed();
             timeout_at(deadline, wait_until_applied(context, commit)).await.map_err(|_| Refusal::Unknown)??;
             Ok(outcomes)
         }
@@ -537,6 +598,7 @@ mod tests {
     use super::*;
     use crate::flags::MAX_VALUE;
     use crate::peers::frame;
+    use crate::raft::keyspace::backlog::{BATCH_BYTES, BATCH_WRITES};
     use crate::raft::testing::{DEADLINE, bootstrap, id};
 
     /// The longest write that a client may send with a value of this length.
@@ -555,16 +617,13 @@ mod tests {
 
     /// The number of jobs in each batch that is made of these.
     fn batches(waiting: impl IntoIterator<Item = Vec<Write>>) -> Vec<usize> {
-        let (queue, mut jobs) = mpsc::channel(QUEUE_CAPACITY);
-        waiting.into_iter().for_each(|writes| queue.try_send(job(writes)).unwrap());
-        let mut next = jobs.try_recv().ok();
-        let mut lengths = Vec::new();
-        while let Some(first) = next {
-            let (batch, leftover) = collect_batch(first, &mut jobs);
-            lengths.push(batch.len());
-            next = leftover.or_else(|| jobs.try_recv().ok());
+        let now = Instant::now();
+        let mut backlog = Backlog::new();
+        backlog.min_latency = Duration::from_secs(1);
+        for writes in waiting {
+            backlog.push(ClientId::Internal, Work::of(&writes), (), now);
         }
-        lengths
+        std::iter::from_fn(|| backlog.take_batch(Lane::Regular, now)).map(|(batch, _)| batch.len()).collect()
     }
 
     #[test]
@@ -632,11 +691,10 @@ mod tests {
         let small = || write(BATCH_BYTES / BATCH_WRITES - MAX_KEY);
         let mut forwarded = vec![write(MAX_VALUE as usize), write(MAX_VALUE as usize)];
         forwarded.extend((0..BATCH_WRITES).map(|_| small()));
-        let (queue, mut jobs) = mpsc::channel(QUEUE_CAPACITY);
-        (0..=BATCH_WRITES).for_each(|_| queue.try_send(job(vec![small()])).unwrap());
-        let (batch, leftover) = collect_batch(job(forwarded), &mut jobs);
-        assert!(batch.len() == BATCH_WRITES + 1 && leftover.is_some(), "this is the longest batch");
-        let writes = batch.into_iter().flat_map(|job| job.writes).collect();
+        let mut waiting = vec![forwarded];
+        waiting.extend((0..=BATCH_WRITES).map(|_| vec![small()]));
+        assert_eq!(batches(waiting.clone()), [BATCH_WRITES + 1, 1], "this is the longest batch");
+        let writes = waiting[..=BATCH_WRITES].concat();
         frame::encode_frame(&mut BytesMut::new(), 1, &Batch::new(u64::MAX, writes)).unwrap();
     }
 
@@ -655,10 +713,10 @@ mod tests {
         }
         let applied = || node.proposer.context.progress.borrow().applied;
         let before = applied();
-        let rejected = node.proposer.propose_forwarded(vec![keep(0..17)]).await.unwrap();
+        let rejected = node.proposer.propose_forwarded(id(2), vec![keep(0..17)]).await.unwrap();
         assert_eq!(rejected, [Outcome::Rejected(Rejection::TooManyKeys)]);
         assert_eq!(applied(), before, "the write has reached the log");
-        let accepted = node.proposer.propose_forwarded(vec![keep(0..16)]).await.unwrap();
+        let accepted = node.proposer.propose_forwarded(id(2), vec![keep(0..16)]).await.unwrap();
         assert!(matches!(accepted[..], [Outcome::Txn { .. }]), "{accepted:?}");
         node.shutdown().await;
     }
