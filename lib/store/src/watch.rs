@@ -23,6 +23,7 @@ use std::task::{Poll, Waker};
 use std::time::Duration;
 
 use bytes::Bytes;
+use muster_common::fair::{ClientId, FairSemaphore};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::{Instant, sleep_until};
@@ -56,7 +57,7 @@ pub struct Watches {
     table: Mutex<WatchTable>,
     /// Wakes the dispatcher when the first watch is created.
     first_watch_added: Notify,
-    readers: Semaphore,
+    readers: FairSemaphore,
 }
 
 #[derive(Debug, Default)]
@@ -111,6 +112,8 @@ pub struct Watcher {
     /// revision.
     held_back_event: Option<Arc<Event>>,
     group: Option<WatchGroup>,
+    /// The client that is charged for reading old events.
+    client: ClientId,
 }
 
 /// A group of watches polled by one task. Only a few watches of a group read old events at a time, so if a slow client
@@ -131,7 +134,7 @@ impl Watches {
             state,
             table: Mutex::default(),
             first_watch_added: Notify::new(),
-            readers: Semaphore::new(MAX_DISK_READERS),
+            readers: FairSemaphore::new(MAX_DISK_READERS),
         }
     }
 
@@ -149,7 +152,15 @@ impl Watches {
         table.arbitrary_ranges += usize::from(keys.is_non_prefix_range());
         table.watches.insert(id, WatchState { keys: keys.clone(), next, is_idle: false, waker: None });
         table.advance_watch_cursor(id, next, next.at >= past);
-        Watcher { watches: self.clone(), id, keys, history_end_at_start: past, held_back_event: None, group: None }
+        Watcher {
+            watches: self.clone(),
+            id,
+            keys,
+            history_end_at_start: past,
+            held_back_event: None,
+            group: None,
+            client: ClientId::current(),
+        }
     }
 
     /// Returns the number of watches.
@@ -217,10 +228,11 @@ impl Watches {
     /// Returns a batch that contains `next`, for a watch that is behind the recent batches.
     async fn read_events_for_lagging_watch(
         &self,
+        client: ClientId,
         keys: Keys,
         next: HistoryPosition,
     ) -> Result<Arc<EventBatch>, ReadError> {
-        let _permit = self.readers.acquire().await;
+        let _permit = self.readers.acquire_for(client, 1).await;
         if let Some(piece) = self.table.lock().find_cached_older_events(&keys, next.at) {
             return Ok(piece);
         }
@@ -423,11 +435,11 @@ impl Watcher {
             };
             let watches = self.watches.clone();
             let keys = self.keys.clone();
+            let client = self.client;
             // Read in a separate task, so that a caller that stops polling does not hold on to a reader permit.
-            let read =
-                AbortOnDropHandle::new(tokio::spawn(
-                    async move { watches.read_events_for_lagging_watch(keys, next).await },
-                ));
+            let read = AbortOnDropHandle::new(tokio::spawn(async move {
+                watches.read_events_for_lagging_watch(client, keys, next).await
+            }));
             pieces.push(read.await.map_err(|error| ReadError::Storage(error.to_string()))??);
         }
 

@@ -56,7 +56,7 @@ struct LatencyHistogram(Histogram<u32>);
 
 impl ActivityRecorder {
     /// Records the traffic and latency of a finished request. Requests that accessed no key are ignored.
-    pub(super) fn record_request(&self, trace: &Trace, client: RemoteAddr, took: Option<Duration>) {
+    pub(super) fn record_request(&self, trace: &Trace, client: RemoteAddr, took: Option<Duration>, queued: Duration) {
         let Some((access, space, keys)) = &trace.target else { return };
         let is_read = *access == Access::Read;
         let mut shard = self.shards[SHARD.with(|at| *at)].lock();
@@ -67,6 +67,7 @@ impl ActivityRecorder {
             *space,
             keys.start(),
             is_read,
+            queued,
         );
         if let Some(took) = took {
             let times = if is_read { &mut shard.reads } else { &mut shard.writes };

@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use muster_api::users::{Access, KeyspaceKind};
+use muster_common::fair::{self, ClientId};
 use muster_listener::{Peer, RemoteAddr, Tls};
 use muster_store::model::auth::access::RequiredPermissions;
 use muster_store::model::auth::users::{Permission, UserChange, UserError, Users};
@@ -325,12 +326,15 @@ impl AuthGate {
         }
     }
 
-    /// Checks that the caller has the given privilege level.
+    /// Checks that the caller has the given privilege level. From here on, the request is charged to a verified user.
     pub(super) fn check_privilege(&self, caller: &Caller, level: PrivilegeLevel) -> Result<(), Denial> {
         if let Some(name) = caller.name() {
             trace::record_user(name);
         }
-        match (level, caller.rights(&self.users.borrow())) {
+        let rights = caller.rights(&self.users.borrow());
+        let user = caller.name().filter(|_| rights.is_ok());
+        fair::identify_client(user.map_or(ClientId::of_address(caller.address), ClientId::of_user));
+        match (level, rights) {
             (PrivilegeLevel::Anyone, _) => Ok(()),
             (PrivilegeLevel::Root, Ok(Rights::OfUser(name))) => Err(root_required_denial(name)),
             (PrivilegeLevel::User | PrivilegeLevel::Root, rights) => rights.map(drop),

@@ -5,19 +5,28 @@
 //! displace other clients. Waiting requests and partly received bodies can last a long time, so they have separate
 //! [`Budget`]s, which no single client can exhaust.
 //!
+//! Above the in-flight limit there is some headroom for the clients with few requests in flight, so the client with the
+//! most is refused first. Each [`Priority`] has its own limit and headroom, above those of the previous priority.
+//!
 //! The Raft queues for proposals and reads are longer than the limit on in-flight requests, so this node's own clients
 //! cannot fill them. Those queues bound the requests that other nodes forward.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::hash::{BuildHasher, RandomState};
+use std::sync::atomic::{AtomicIsize, AtomicUsize, Ordering};
 
+use muster_common::fair::ClientId;
 use muster_listener::{Budget, BudgetExceeded, BudgetShare, Peer, RemoteAddr};
 use muster_store::memory;
 
 /// The maximum number of requests in progress. This is several hundred milliseconds of work at full speed, so admitting
 /// more would only add latency.
 const MAX_IN_FLIGHT: usize = 4_096;
-/// How far lease renewals may exceed [`MAX_IN_FLIGHT`], which the writes that wait behind a long entry can use up.
-const RENEWAL_RESERVE: usize = 1_024;
+/// How many more requests each higher [`Priority`] may have, since writes behind a long entry can use up the others.
+const RESERVE: usize = 1_024;
+/// How far light clients may exceed a limit. A client must leave four times as much of it free as it has in flight.
+const HEADROOM: usize = 512;
+/// Clients are hashed to this many counters, which need no lock. Clients that share a counter are refused together.
+const CLIENT_COUNTERS: usize = 1 << 14;
 /// The limit on requests in a long wait, such as long polls and lock requests. They are cheap, but may wait for a
 /// minute.
 const MAX_WAITING: usize = 4_096;
@@ -34,10 +43,30 @@ impl From<BudgetExceeded> for Overloaded {
     }
 }
 
+/// Decides which requests are still admitted under overload.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Priority {
+    Ordinary,
+    /// Lease renewals and cheap administrative calls.
+    Reserved,
+    /// Health checks and metrics.
+    Monitoring,
+}
+
+impl Priority {
+    /// The number of requests in flight up to which every client is admitted.
+    fn limit(self) -> usize {
+        MAX_IN_FLIGHT + self as usize * (HEADROOM + RESERVE)
+    }
+}
+
 /// Counts requests in progress and the bytes of their bodies.
 #[derive(Debug)]
 pub(crate) struct LoadLimits {
     in_flight: AtomicUsize,
+    /// The requests in flight of each client.
+    clients: Box<[AtomicIsize]>,
+    hasher: RandomState,
     waiting: Budget,
     unauthenticated: Budget,
     bodies: Budget,
@@ -47,11 +76,16 @@ pub(crate) struct LoadLimits {
 #[derive(Debug)]
 pub(crate) struct InFlight<'a>(&'a AtomicUsize);
 
+/// Counts a request toward its client until it is dropped.
+#[derive(Debug)]
+pub(crate) struct ClientShare<'a>(&'a AtomicIsize);
+
 /// While this guard exists, its request does not count as in flight. It is held while the request waits for its client
 /// or for other clients' writes.
 #[derive(Debug)]
 pub(crate) struct WaitPermit<'a> {
-    in_flight: &'a AtomicUsize,
+    limits: &'a LoadLimits,
+    client: &'a AtomicIsize,
     waiting: Option<BudgetShare>,
 }
 
@@ -60,29 +94,45 @@ impl LoadLimits {
         let bodies = Budget::new(memory::REQUEST_BODIES.bytes().max(max_value_size.saturating_mul(5)));
         Self {
             in_flight: AtomicUsize::new(0),
+            clients: (0..CLIENT_COUNTERS).map(|_| AtomicIsize::new(0)).collect(),
+            hasher: RandomState::new(),
             waiting: Budget::new(MAX_WAITING),
             unauthenticated: Budget::new(MAX_UNAUTHENTICATED_WAITING),
             bodies,
         }
     }
 
-    /// Counts a request as in flight, or rejects it if there are too many. If `always` is set, as for health checks and
-    /// metrics, the request is never rejected.
-    pub(crate) fn admit_request(&self, always: bool) -> Result<InFlight<'_>, Overloaded> {
-        self.admit_below(if always { usize::MAX } else { MAX_IN_FLIGHT })
-    }
-
-    /// Like [`Self::admit_request`], with the higher limit for lease renewals.
-    pub(crate) fn admit_renewal(&self) -> Result<InFlight<'_>, Overloaded> {
-        self.admit_below(MAX_IN_FLIGHT + RENEWAL_RESERVE)
-    }
-
-    fn admit_below(&self, limit: usize) -> Result<InFlight<'_>, Overloaded> {
+    /// Counts a request as in flight, or rejects it if there is no room for any client. Call [`Self::admit_client`] once
+    /// the client is authenticated.
+    pub(crate) fn admit_request(&self, priority: Priority) -> Result<InFlight<'_>, Overloaded> {
         // Relaxed, because the count guards no other data. Increment before checking, so that two requests cannot both
         // take the last permit.
         let before = self.in_flight.fetch_add(1, Ordering::Relaxed);
         let request = InFlight(&self.in_flight);
-        if before < limit { Ok(request) } else { Err(Overloaded) }
+        if before < priority.limit() + HEADROOM { Ok(request) } else { Err(Overloaded) }
+    }
+
+    /// Counts a request in flight toward the current client, or rejects it if that client has more than its share.
+    pub(crate) fn admit_client(&self, priority: Priority) -> Result<ClientShare<'_>, Overloaded> {
+        let share = ClientShare(self.current_client_counter());
+        share.0.fetch_add(1, Ordering::Relaxed);
+        self.check_share(share.0, priority)?;
+        Ok(share)
+    }
+
+    /// Takes both steps of the admission for a client that is already authenticated.
+    pub(crate) fn admit(&self, priority: Priority) -> Result<(InFlight<'_>, ClientShare<'_>), Overloaded> {
+        Ok((self.admit_request(priority)?, self.admit_client(priority)?))
+    }
+
+    fn current_client_counter(&self) -> &AtomicIsize {
+        &self.clients[self.hasher.hash_one(ClientId::current()) as usize % CLIENT_COUNTERS]
+    }
+
+    fn check_share(&self, client: &AtomicIsize, priority: Priority) -> Result<(), Overloaded> {
+        let excess = self.in_flight_count().saturating_sub(priority.limit());
+        let free = HEADROOM as isize - excess as isize;
+        if excess == 0 || 4 * client.load(Ordering::Relaxed) <= free { Ok(()) } else { Err(Overloaded) }
     }
 
     /// Takes a permit for a request that must wait for a leader before its client is authenticated. A
@@ -112,7 +162,9 @@ impl LoadLimits {
     /// because the connection limit bounds such requests.
     pub(crate) fn stop_counting_as_in_flight(&self) -> WaitPermit<'_> {
         self.in_flight.fetch_sub(1, Ordering::Relaxed);
-        WaitPermit { in_flight: &self.in_flight, waiting: None }
+        let client = self.current_client_counter();
+        client.fetch_sub(1, Ordering::Relaxed);
+        WaitPermit { limits: self, client, waiting: None }
     }
 
     /// Stops counting a request as in flight during a long wait, such as for a lock or a future revision. Fails if too
@@ -146,41 +198,52 @@ impl Drop for InFlight<'_> {
     }
 }
 
+impl Drop for ClientShare<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
 impl WaitPermit<'_> {
-    /// Counts the request as in flight again.
+    /// Counts the request as in flight again. `priority` is evaluated only under overload.
     ///
     /// # Errors
     /// If too many requests are in flight by now.
-    pub(crate) fn count_as_in_flight_again(mut self) -> Result<(), Overloaded> {
-        let in_flight = self.in_flight;
-        self.waiting = None;
+    pub(crate) fn count_as_in_flight_again(self, priority: impl FnOnce() -> Priority) -> Result<(), Overloaded> {
+        let (limits, client) = (self.limits, self.client);
         drop(self);
-        if in_flight.load(Ordering::Relaxed) > MAX_IN_FLIGHT { Err(Overloaded) } else { Ok(()) }
+        if limits.in_flight_count() <= MAX_IN_FLIGHT { Ok(()) } else { limits.check_share(client, priority()) }
     }
 }
 
 impl Drop for WaitPermit<'_> {
     fn drop(&mut self) {
         // Count the request as in flight again. Its `InFlight` guard decrements the count when the request ends.
-        self.in_flight.fetch_add(1, Ordering::Relaxed);
+        self.limits.in_flight.fetch_add(1, Ordering::Relaxed);
+        self.client.fetch_add(1, Ordering::Relaxed);
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt;
+    use muster_common::fair::Account;
+
     use super::*;
 
     #[test]
-    fn requests_over_the_limit_are_refused_until_one_ends() {
+    fn the_client_with_the_most_requests_is_refused_first() {
         let admission = LoadLimits::new(1 << 20);
-        let mut taken: Vec<_> = (0..MAX_IN_FLIGHT).map(|_| admission.admit_request(false).unwrap()).collect();
-        assert!(admission.admit_request(false).is_err());
-        assert!(admission.admit_request(true).is_ok());
-        let renewals: Vec<_> = (0..RENEWAL_RESERVE).map(|_| admission.admit_renewal().unwrap()).collect();
-        assert!(admission.admit_renewal().is_err());
-        drop(renewals);
-        taken.pop();
-        assert!(admission.admit_request(false).is_ok());
+        let fill = |priority| Vec::from_iter(std::iter::from_fn(|| admission.admit(priority).ok()));
+        let mut taken = Vec::new();
+        for priority in [Priority::Ordinary, Priority::Reserved, Priority::Monitoring] {
+            taken.extend(fill(priority));
+            assert_eq!(taken.len(), priority.limit());
+            // Try two users, because one of them may share the counter of the flood.
+            let admitted = [1, 2]
+                .map(|user| Account::new(ClientId::User(user)).scope(async { fill(priority).len() }).now_or_never());
+            assert!(admitted.contains(&Some(HEADROOM / 5)), "{admitted:?}");
+        }
         drop(taken);
         assert_eq!(admission.in_flight_count(), 0);
     }
@@ -212,14 +275,14 @@ mod tests {
     #[test]
     fn a_waiting_request_takes_no_place_and_returns_to_the_limit() {
         let admission = LoadLimits::new(1 << 20);
-        let first = admission.admit_request(false).unwrap();
+        let first = admission.admit(Priority::Ordinary).unwrap();
         let permit = admission.stop_counting_as_in_flight();
-        let mut others: Vec<_> = (0..MAX_IN_FLIGHT).map(|_| admission.admit_request(false).unwrap()).collect();
-        assert!(permit.count_as_in_flight_again().is_err());
+        let mut others: Vec<_> = (0..MAX_IN_FLIGHT).map(|_| admission.admit(Priority::Ordinary).unwrap()).collect();
+        assert!(permit.count_as_in_flight_again(|| Priority::Ordinary).is_err());
         others.truncate(MAX_IN_FLIGHT / 2);
         let permit = admission.begin_long_wait(None).unwrap();
         assert_eq!((admission.in_flight_count(), admission.waiting_request_count()), (MAX_IN_FLIGHT / 2, 1));
-        permit.count_as_in_flight_again().unwrap();
+        permit.count_as_in_flight_again(|| Priority::Ordinary).unwrap();
         // The client gave up while the request waited.
         drop(admission.begin_long_wait(None).unwrap());
         drop((first, others));

@@ -10,6 +10,7 @@ pub(crate) mod http;
 mod limits;
 mod login;
 mod observer;
+mod ring_queue;
 mod security;
 mod state;
 mod throttle;

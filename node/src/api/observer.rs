@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use muster_api::Key;
 use muster_api::users::KeyspaceKind;
+use muster_common::fair::{Account, ClientId};
 use muster_common::rate_limit::LogRateLimit;
 use muster_listener::RemoteAddr;
 use muster_store::model::Keys;
@@ -26,17 +27,19 @@ pub(super) struct RequestObserver<'a, C: Display> {
     began: Instant,
     is_timed: bool,
     trace: Rc<RefCell<Trace>>,
+    account: Rc<Account>,
 }
 
 impl<'a, C: Display> RequestObserver<'a, C> {
     /// `is_timed` is false for requests that are expected to take long, such as watches and backups.
     pub(super) fn new(app: &'a AppState, call: C, client: RemoteAddr, is_timed: bool) -> Self {
         let began = Instant::now();
-        Self { app, call, client, began, is_timed, trace: Rc::new(RefCell::new(Trace::new(began))) }
+        let account = Account::new(ClientId::of_address(client));
+        Self { app, call, client, began, is_timed, account, trace: Rc::new(RefCell::new(Trace::new(began))) }
     }
 
     pub(super) fn run_with_trace<F: Future>(&self, request: F) -> impl Future<Output = F::Output> {
-        trace::run_with_trace(self.trace.clone(), request)
+        self.account.clone().scope(trace::run_with_trace(self.trace.clone(), request))
     }
 
     pub(super) fn elapsed(&self) -> Duration {
@@ -83,6 +86,6 @@ impl<C: Display> Drop for RequestObserver<'_, C> {
         if let Some(took) = took.filter(|took| *took >= self.app.slow_request) {
             self.log_slow_request(&mut trace, took);
         }
-        self.app.activity.record_request(&trace, self.client, took);
+        self.app.activity.record_request(&trace, self.client, took, self.account.take_queued_time());
     }
 }

@@ -5,15 +5,16 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::{Duration, UNIX_EPOCH};
 
+use muster_common::fair::FairSemaphore;
 use muster_listener::{ResponseBudget, Tls};
 use muster_store::memory;
-use tokio::sync::Semaphore;
 
 use super::activity::ActivityRecorder;
 use super::etcd::EtcdApiState;
 use super::gate::AuthGate;
 use super::http::{ClusterReportCache, Metrics};
 use super::limits::LoadLimits;
+use super::ring_queue::RingQueue;
 use crate::flags::{DEFAULT_MAX_VALUE_SIZE, Flags};
 use crate::service::admin::Admin;
 use crate::service::kv::Keyspace;
@@ -51,6 +52,7 @@ impl WriteLimits {
 pub(crate) struct AppState {
     pub(super) keyspace: Arc<Keyspace>,
     pub(super) ring: Arc<Ring>,
+    pub(super) ring_queue: RingQueue,
     pub(super) admin: Arc<Admin>,
     pub(super) limits: WriteLimits,
     /// The write limits for etcd's API and for `/txn`, which may allow larger values than `limits`.
@@ -69,8 +71,8 @@ pub(crate) struct AppState {
     pub(super) cluster_reports: ClusterReportCache,
     /// Permits for summary scans such as `/usage`. Each keyspace has its own permits, because scanning the ring takes
     /// much longer.
-    pub(super) kv_scan_permits: Semaphore,
-    pub(super) ring_scan_permits: Semaphore,
+    pub(super) kv_scan_permits: FairSemaphore,
+    pub(super) ring_scan_permits: FairSemaphore,
     /// Set when shutdown begins. `/readyz` then fails, so that load balancers choose another node.
     pub(super) stopping: AtomicBool,
     /// Dropping this sender tells the server that the state has been released. It must be the last field, so that it is
@@ -104,6 +106,7 @@ impl AppState {
         Self {
             keyspace: keyspace.clone(),
             ring: admin.ring.clone(),
+            ring_queue: RingQueue::new(),
             admin,
             limits,
             etcd_limits,
@@ -116,8 +119,8 @@ impl AppState {
             activity: ActivityRecorder::default(),
             slow_request: flags.slow_request.0,
             cluster_reports: ClusterReportCache::new(flags.cluster.clone()),
-            kv_scan_permits: Semaphore::new(MAX_CONCURRENT_SUMMARY_SCANS),
-            ring_scan_permits: Semaphore::new(MAX_CONCURRENT_SUMMARY_SCANS),
+            kv_scan_permits: FairSemaphore::new(MAX_CONCURRENT_SUMMARY_SCANS),
+            ring_scan_permits: FairSemaphore::new(MAX_CONCURRENT_SUMMARY_SCANS),
             stopping: AtomicBool::new(false),
             _in_use: None,
         }

@@ -1,7 +1,9 @@
 //! Request counts by prefix and by client, for `muster status top`. Each row records its user, because users may see
 //! only their own rows.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::time::Duration;
 
 use muster_api::usage::{ClientTraffic, MAX_ROWS, MAX_TRAFFIC_DEPTH, PrefixTraffic, Requests, Traffic};
 use muster_api::users::KeyspaceKind;
@@ -11,6 +13,8 @@ use serde::{Deserialize, Serialize};
 
 /// Only directories within the first 128 bytes of a key are counted.
 const MAX_PREFIX: usize = 128;
+/// The most addresses that get a series of their own in `/metrics`.
+const MAX_QUEUED_SERIES: usize = 10;
 
 /// Counts requests by key prefix and by client.
 #[derive(Debug, Default)]
@@ -49,8 +53,9 @@ impl TrafficCounter {
         keyspace: KeyspaceKind,
         key: &[u8],
         is_read: bool,
+        queued: Duration,
     ) {
-        let request = Requests { reads: is_read.into(), writes: (!is_read).into() };
+        let request = Requests { reads: is_read.into(), writes: (!is_read).into(), queued: queued.as_secs_f64() };
         let prefix = directory_prefix(&key[..key.len().min(MAX_PREFIX)], MAX_TRAFFIC_DEPTH);
         self.prefix_counts.add(Prefix { prefix, keyspace, user: user.clone() }, request);
         self.sources.add(Source { address, user }, request);
@@ -58,7 +63,11 @@ impl TrafficCounter {
 
     /// Adds the counts in `rows` to this counter, each multiplied by `factor`.
     pub(super) fn add_scaled(&mut self, rows: &TrafficRows, factor: f64) {
-        let scaled = |Requests { reads, writes }| Requests { reads: reads * factor, writes: writes * factor };
+        let scaled = |Requests { reads, writes, queued }| Requests {
+            reads: reads * factor,
+            writes: writes * factor,
+            queued: queued * factor,
+        };
         for (prefix, requests) in &rows.prefix_counts {
             self.prefix_counts.add(prefix.clone(), scaled(*requests));
         }
@@ -73,6 +82,18 @@ impl TrafficCounter {
 }
 
 impl TrafficRows {
+    /// Returns the mean number of queued requests for each address that is held back, and for all `others`. Users are
+    /// not named, because `/metrics` needs no credentials.
+    pub(super) fn queued_by_address(&self) -> BTreeMap<String, f64> {
+        let mut series = BTreeMap::from([("others".to_owned(), 0.0)]);
+        for (source, requests) in &self.sources {
+            let address = source.address.filter(|_| requests.queued >= 1.0 && series.len() <= MAX_QUEUED_SERIES);
+            let label = address.map_or("others".to_owned(), |address| address.to_string());
+            *series.entry(label).or_default() += requests.queued;
+        }
+        series
+    }
+
     /// Returns the rows that a caller with `rights` may see, grouped by prefixes of up to `depth` directories. `silent`
     /// lists the nodes that did not report their traffic.
     pub(super) fn visible_traffic(&self, rights: &Rights<'_>, depth: usize, silent: Vec<String>) -> Traffic {
@@ -138,7 +159,7 @@ mod tests {
             } else {
                 format!("users/{number}/name")
             };
-            counter.record_request(None, None, KeyspaceKind::Kv, key.as_bytes(), true);
+            counter.record_request(None, None, KeyspaceKind::Kv, key.as_bytes(), true, Duration::ZERO);
         }
         let rows = counter.into_rows();
         let shown = |depth| rows.visible_traffic(&Rights::All, depth, Vec::new()).prefixes;

@@ -1,13 +1,15 @@
 //! Runs reads that may need the disk on blocking threads, so that a slow disk does not delay reads from memory.
 //!
 //! Point reads have their own threads. Short scans may borrow them while long scans occupy all the scan threads.
+//! Clients share both kinds of thread by the time that their scans take.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use muster_common::fair::{FairPermit, FairSemaphore};
 use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
 use crate::memory;
@@ -38,14 +40,14 @@ pub trait DiskReadable: Send + Sync + 'static {
 }
 
 /// A queued point read: the key, and the channel on which to send the result.
-type QueuedRead<T> = (Vec<u8>, oneshot::Sender<(Result<T, ReadError>, Option<OwnedSemaphorePermit>)>);
+type QueuedRead<T> = (Vec<u8>, oneshot::Sender<(Result<T, ReadError>, Option<FairPermit>)>);
 
 /// Schedules the disk reads of one keyspace on a limited number of blocking threads.
 #[derive(Debug)]
 pub struct DiskReads<S: DiskReadable> {
     state: Arc<S>,
-    pub(crate) scans: Arc<Semaphore>,
-    pub(crate) batches: Arc<Semaphore>,
+    pub(crate) scans: FairSemaphore,
+    pub(crate) batches: FairSemaphore,
     /// The point reads that [`Self::get`] has queued for the next batch.
     keys: Mutex<Vec<QueuedRead<S::Found>>>,
 }
@@ -53,7 +55,7 @@ pub struct DiskReads<S: DiskReadable> {
 impl<S: DiskReadable> DiskReads<S> {
     /// Creates the scheduler for a keyspace. Its threads exist only while they read.
     pub fn new(state: Arc<S>) -> Arc<Self> {
-        let threads = || Arc::new(Semaphore::new(memory::scale_to_memory_limit(THREADS).max(2)));
+        let threads = || FairSemaphore::new(memory::scale_to_memory_limit(THREADS).max(2));
         Arc::new(Self { state, scans: threads(), batches: threads(), keys: Mutex::default() })
     }
 
@@ -64,15 +66,13 @@ impl<S: DiskReadable> DiskReads<S> {
         read: impl FnOnce(&S) -> Result<T, ReadError> + Send + 'static,
     ) -> Result<T, ReadError> {
         let _phase = trace::enter_phase(Phase::DiskRead);
-        read_with_deadline(deadline, async {
-            self.run_on_blocking_thread(acquire_thread_permit(&self.scans).await?, read).await
-        })
-        .await
+        read_with_deadline(deadline, async { self.run_on_blocking_thread(self.scans.acquire().await, read).await })
+            .await
     }
 
     pub(crate) async fn run_on_blocking_thread<T: Send + 'static>(
         &self,
-        permit: OwnedSemaphorePermit,
+        permit: FairPermit,
         read: impl FnOnce(&S) -> Result<T, ReadError> + Send + 'static,
     ) -> Result<T, ReadError> {
         let state = self.state.clone();
@@ -104,7 +104,8 @@ impl<S: DiskReadable> DiskReads<S> {
         while !keys.is_empty() {
             let permit = tokio::select! {
                 biased;
-                Ok(permit) = self.batches.clone().acquire_owned() => permit,
+                // A batch is charged to the node itself, so a point read does not wait behind its own client's scans.
+                permit = self.batches.acquire() => permit,
                 // Give up once all callers have stopped waiting, so that batches do not pile up while the disk hangs.
                 _ = join_all(keys.iter_mut().map(|(_, reply)| reply.closed())) => return,
             };
@@ -117,7 +118,7 @@ impl<S: DiskReadable> DiskReads<S> {
     fn serve_keys_up_to_byte_limit(
         &self,
         keys: Vec<QueuedRead<S::Found>>,
-        permit: OwnedSemaphorePermit,
+        permit: FairPermit,
     ) -> Vec<QueuedRead<S::Found>> {
         let mut wanted = keys.into_iter().filter(|(_, reply)| !reply.is_closed());
         let mut bytes = 0;
@@ -132,10 +133,6 @@ impl<S: DiskReadable> DiskReads<S> {
         }
         wanted.collect()
     }
-}
-
-pub(crate) async fn acquire_thread_permit(threads: &Arc<Semaphore>) -> Result<OwnedSemaphorePermit, ReadError> {
-    threads.clone().acquire_owned().await.map_err(|closed| ReadError::Storage(closed.to_string()))
 }
 
 fn read_panicked_error() -> ReadError {

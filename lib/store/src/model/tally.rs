@@ -97,10 +97,12 @@ impl Amount for Requests {
     fn add(&mut self, other: Self) {
         self.reads += other.reads;
         self.writes += other.writes;
+        self.queued += other.queued;
     }
 
     fn weight(&self) -> f64 {
-        self.reads + self.writes
+        // A client with few but expensive requests must not disappear among the others.
+        self.reads + self.writes + self.queued
     }
 }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::{Reader, ScanBudget, State};
-use crate::disk::reads::{DiskReadable, DiskReads, acquire_thread_permit};
+use crate::disk::reads::{DiskReadable, DiskReads};
 use crate::model::{ReadError, Versioned};
 use crate::trace::{self, Phase};
 
@@ -40,13 +40,13 @@ impl DiskReads<State> {
                 self.run_on_blocking_thread(permit, move |state| read(&state.reader()?.with_budget(budget))).await
             }
         };
-        if self.scans.available_permits() == 0 {
-            match attempt(acquire_thread_permit(&self.batches).await?, SHORT_SCAN).await {
+        if self.scans.is_exhausted() {
+            match attempt(self.batches.acquire().await, SHORT_SCAN).await {
                 Err(ReadError::Interrupted) => {}
                 result => return result,
             }
         }
-        attempt(acquire_thread_permit(&self.scans).await?, i64::MAX).await
+        attempt(self.scans.acquire().await, i64::MAX).await
     }
 }
 

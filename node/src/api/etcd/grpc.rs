@@ -102,7 +102,7 @@ async fn start_call(app: &Arc<AppState>, head: &Parts, body: RecvStream, peer: &
             }
         };
         let request = timeout(STALL_TIMEOUT, only).await.map_err(|_| request_timeout_status())??;
-        let in_flight = app.load_limits.admit_request(super::is_health_check(method))?;
+        let in_flight = app.load_limits.admit(super::priority(method))?;
         Ok((Requests::One(request), Some((share, in_flight))))
     };
     let reply = super::handle_etcd_call(app, head, read).await;

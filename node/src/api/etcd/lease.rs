@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures_util::{FutureExt, Stream, StreamExt, future};
 use muster_api::users::Access;
+use muster_common::fair::{Account, ClientId};
 use muster_etcd_wire::Status;
 use muster_etcd_wire::messages::{
     Done, Empty, Lease, LeaseGrantRequest, LeaseLeasesResponse, LeaseResponse, LeaseTimeToLiveRequest,
@@ -15,6 +16,7 @@ use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{Call, MAX_WAIT, Messages, Reply, kv};
+use crate::api::limits::Priority;
 
 /// etcd's TTL limits, in seconds.
 const MIN_TTL: i64 = 2;
@@ -53,6 +55,7 @@ pub(super) async fn revoke_lease(call: &Call, request: Lease) -> Result<Done, St
 /// Handles `LeaseKeepAlive`. An expired or revoked lease is reported with a TTL of 0.
 pub(super) fn handle_lease_keep_alive(call: Call, requests: Messages) -> Reply {
     let own = call.clone();
+    let account = Account::new(ClientId::current());
     let renew = move |request: Result<_, Status>| {
         let call = own.clone();
         // Run each renewal in its own task. Otherwise it would stall whenever the client stops reading responses,
@@ -60,12 +63,13 @@ pub(super) fn handle_lease_keep_alive(call: Call, requests: Messages) -> Reply {
         let renewal = Box::pin(async move {
             let request: Lease = call.codec.decode(request?)?;
             let header = call.current_header();
-            let _share = call.app.load_limits.admit_renewal()?;
+            let _share = call.app.load_limits.admit(Priority::Reserved)?;
             let Some(id) = to_lease_id(request.id) else { return Ok(LeaseResponse { header, id: 0, ttl: 0 }) };
             call.app.gate.check_renewal_access(&call.caller, id, MAX_WAIT).await?;
             let ttl = none_if_lease_missing(call.app.keyspace.renew_lease(id, MAX_WAIT).await)?;
             Ok(LeaseResponse { header, id: request.id, ttl: ttl.map_or(0, ttl_in_seconds) })
         });
+        let renewal = account.clone().scope(renewal);
         AbortOnDropHandle::new(tokio::task::spawn_local(renewal)).map(|done| done.unwrap_or(Err(Status::STOPPED)))
     };
     call.streaming_reply(respond_in_order_unless_late(requests.map(renew)))

@@ -33,6 +33,7 @@ pub(super) use codec::Codec;
 pub(super) use error::unknown_method_status;
 use futures_util::stream::LocalBoxStream;
 use futures_util::{Stream, StreamExt, TryStreamExt};
+use muster_cluster::world;
 use muster_common::metrics::{LatencyHistogram, MetricsPage};
 use muster_etcd_wire::messages::{Done, Header};
 use muster_etcd_wire::{Code, Message, Method, Status};
@@ -48,7 +49,9 @@ use uuid::Uuid;
 use super::AppState;
 use super::admission::{self, CallClass};
 use super::gate::{Caller, PrivilegeLevel};
+use super::limits::Priority;
 use super::observer::RequestObserver;
+use crate::raft::ClusterView;
 
 /// The etcd version that this API emulates. Clients parse it as three numbers and use it to detect features.
 pub(super) const VERSION: &str = "3.6.0";
@@ -61,6 +64,8 @@ const NO_LEADER_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_STREAMED_REQUEST_BYTES: usize = 64 << 10;
 /// The request size limit for an unauthenticated client.
 const MAX_UNAUTHENTICATED_REQUEST_BYTES: usize = 4 << 10;
+/// A response of this size takes a few milliseconds to encode as JSON.
+const LARGE_RESPONSE_BYTES: usize = 256 << 10;
 /// The maximum number of concurrent `Health/Watch` calls without credentials. No other call can stay open without them.
 /// The limit on unauthenticated connections does not cover these calls, because a proxy may send them over a connection
 /// that another client has authenticated.
@@ -121,8 +126,18 @@ struct Call {
 }
 
 /// Whether a method is a health check.
-pub(super) fn is_health_check(method: Method) -> bool {
+fn is_health_check(method: Method) -> bool {
     matches!(method, Method::HealthCheck | Method::HealthWatch)
+}
+
+/// Returns a method's priority under overload.
+pub(super) fn priority(method: Method) -> Priority {
+    use Method::*;
+    match method {
+        HealthCheck | HealthWatch => Priority::Monitoring,
+        LeaseKeepAlive | MemberList | Status | Alarm | MoveLeader | UserDelete | UserRevokeRole => Priority::Reserved,
+        _ => Priority::Ordinary,
+    }
 }
 
 /// Whether a method is expected to respond promptly.
@@ -287,7 +302,7 @@ async fn dispatch_to_handler(call: &Call, method: Method, request: Bytes) -> Res
     match method {
         Range | Put | Watch | LeaseKeepAlive => Err(unknown_method_status(method.grpc_path())),
         RangeStream => streaming!(range::handle_range_stream),
-        Txn => unary!(kv::handle_txn),
+        Txn => call.possibly_large_reply(kv::handle_txn(call, call.codec.decode(request)?).await?).await,
         DeleteRange => streaming!(kv::handle_delete_range),
         Compact => unary!(kv::handle_compact),
         LeaseGrant => unary!(lease::grant_lease),
@@ -370,6 +385,12 @@ fn uuid_to_etcd_id(id: Uuid) -> u64 {
     id.as_u64_pair().0
 }
 
+fn response_header(view: &ClusterView, revision: u64) -> Option<Header> {
+    let cluster_id = view.cluster_id().map_or(0, uuid_to_etcd_id);
+    let member_id = uuid_to_etcd_id(view.me());
+    Some(Header { cluster_id, member_id, revision: revision as i64, raft_term: view.term() })
+}
+
 impl Call {
     /// Runs `read` on a consistent snapshot of the keyspace. The server's timeout limits the wait for sufficiently
     /// fresh data. Only the client's deadline limits the scan itself.
@@ -388,10 +409,7 @@ impl Call {
     }
 
     fn response_header(&self, revision: u64) -> Option<Header> {
-        let view = &self.app.admin.view;
-        let cluster_id = view.cluster_id().map_or(0, uuid_to_etcd_id);
-        let member_id = uuid_to_etcd_id(view.me());
-        Some(Header { cluster_id, member_id, revision: revision as i64, raft_term: view.term() })
+        response_header(&self.app.admin.view, revision)
     }
 
     /// Returns a header with this node's current revision.
@@ -408,15 +426,25 @@ impl Call {
     }
 
     fn unary_reply(&self, response: &impl Message) -> Result<Reply, Status> {
+        self.encoded_reply(self.codec.encode(response))
+    }
+
+    /// Like [`Self::unary_reply`], but encodes a large response on another thread, because this one serves other clients.
+    async fn possibly_large_reply(&self, response: impl Message + 'static) -> Result<Reply, Status> {
+        if response.encoded_len() < LARGE_RESPONSE_BYTES {
+            return self.unary_reply(&response);
+        }
+        let codec = self.codec;
+        let encoded = world::spawn_blocking(move || codec.encode(&response)).await;
+        self.encoded_reply(encoded.map_err(|error| Status::new(Code::Unknown, error.to_string()))?)
+    }
+
+    fn encoded_reply(&self, response: Bytes) -> Result<Reply, Status> {
         // If the response does not fit the memory budget, report `Unknown`. On `OVERLOADED`, the client would wrongly
         // assume that the call had no effect.
         let unread =
             |_| Status::new(Code::Unknown, "call completed, but its response was dropped: too many unread responses");
-        self.app
-            .response_budget
-            .try_charge(self.caller.address, self.codec.encode(response))
-            .map(Reply::One)
-            .map_err(unread)
+        self.app.response_budget.try_charge(self.caller.address, response).map(Reply::One).map_err(unread)
     }
 
     /// Like [`Self::unary_reply`], for a call without side effects. If the response does not fit the memory budget,

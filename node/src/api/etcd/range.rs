@@ -6,6 +6,8 @@
 //! length first, so the range is scanned twice at the same revision: once to measure it without reading large values,
 //! and once to send it. The response pins that revision and reserves memory for one piece up front. Once it has
 //! started, neither a compaction nor other clients' memory use can abort it.
+//!
+//! Encoding a piece takes longer than reading it. The scan's thread does both, so that the connection's thread stays free.
 
 use std::cmp::Ordering;
 use std::collections::VecDeque;
@@ -14,7 +16,7 @@ use std::ops::ControlFlow::{Break, Continue};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures_util::{Stream, StreamExt, TryStreamExt, future, stream};
+use futures_util::{StreamExt, TryStreamExt, future, stream};
 use muster_api::key::MAX_STORED_KEY;
 use muster_etcd_wire::messages::{
     DeleteRangeRequest, DeleteRangeResponse, KeyValue, RangeRequest, RangeResponse, RangeStreamResponse, SortOrder,
@@ -27,7 +29,7 @@ use muster_store::state::{HistoryGuard, KeyRow, Reader, RevisionView};
 use parking_lot::Mutex;
 use prost::Message;
 
-use super::{Call, Reply};
+use super::{Call, Messages, Reply};
 
 /// A range response larger than this many bytes is streamed in pieces of this size.
 const PIECE_BYTES: usize = 2 << 20;
@@ -36,8 +38,8 @@ pub(super) const MAX_BUFFERED_BYTES: usize = 64 << 20;
 /// The number of recent range counts that [`KeyCountCache`] caches.
 const MAX_CACHED_COUNTS: usize = 64;
 
-/// One piece of a large response: its keys, and whether it is the last piece.
-type Piece = (Vec<KeyValue>, bool);
+/// Encodes one piece of a large response from its keys, and from whether it is the last piece.
+type PieceEncoder = Arc<dyn Fn(Vec<KeyValue>, bool) -> Bytes + Send + Sync>;
 
 /// A validated range request.
 #[derive(Debug, Clone)]
@@ -52,6 +54,10 @@ struct RemainingKeys {
     keys: usize,
     /// The total protobuf size of those keys and their values, in bytes.
     bytes: usize,
+    /// The last key of the first piece.
+    after: Option<Bytes>,
+    /// The protobuf size of the first piece, in bytes.
+    first_bytes: usize,
 }
 
 /// Caches the key counts of recent listings.
@@ -93,15 +99,21 @@ pub(super) async fn handle_range(call: &Call, request: RangeRequest) -> Result<R
         });
     }
     let hold = call.app.keyspace.pin_history(query.revision());
-    let (first, rest, revision) = Box::pin(read_first_piece(call, &query)).await?;
-    if rest.keys == 0 {
-        return call.read_only_reply(&first);
-    }
     let codec = call.codec;
-    let pieces = stream_remaining_pieces(call, query, &first, &rest, revision, hold)?
-        .map(move |piece| piece.map(|(kvs, is_last)| codec.encode_next_keys::<RangeResponse>(kvs, is_last)));
-    let beginning =
-        codec.encode_key_list_start(RangeResponse { kvs: Vec::new(), ..first.clone() }, first.kvs, rest.bytes)?;
+    let encode = move |mut first: RangeResponse, rest: &RemainingKeys| {
+        if rest.keys == 0 {
+            return Ok(codec.encode(&first));
+        }
+        let kvs = std::mem::take(&mut first.kvs);
+        codec.encode_key_list_start(first, kvs, rest.bytes)
+    };
+    let (beginning, rest, revision) = Box::pin(read_first_piece(call, &query, encode)).await?;
+    let beginning = beginning?;
+    if rest.keys == 0 {
+        return call.encoded_reply(beginning).map_err(|_| Status::OVERLOADED);
+    }
+    let encode = Arc::new(move |kvs, is_last| codec.encode_next_keys::<RangeResponse>(kvs, is_last));
+    let pieces = stream_remaining_pieces(call, query, &rest, revision, hold, encode)?;
     Ok(Reply::Long(stream::iter([Ok(beginning)]).chain(pieces).boxed_local()))
 }
 
@@ -131,9 +143,8 @@ pub(super) async fn reply_with_deleted_values(
         return call.unary_reply(&DeleteRangeResponse { prev_kvs: first.kvs, ..response });
     }
     let codec = call.codec;
-    let pieces = stream_remaining_pieces(call, query, &first, &rest, revision - 1, hold).map_err(applied)?;
-    let pieces = pieces
-        .map(move |piece| piece.map(|(kvs, is_last)| codec.encode_next_keys::<DeleteRangeResponse>(kvs, is_last)));
+    let encode = Arc::new(move |kvs, is_last| codec.encode_next_keys::<DeleteRangeResponse>(kvs, is_last));
+    let pieces = stream_remaining_pieces(call, query, &rest, revision - 1, hold, encode).map_err(applied)?;
     let beginning = codec.encode_key_list_start(response, first.kvs, rest.bytes).map_err(applied)?;
     Ok(Reply::Long(stream::iter([Ok(beginning)]).chain(pieces.map_err(applied)).boxed_local()))
 }
@@ -142,64 +153,70 @@ pub(super) async fn reply_with_deleted_values(
 pub(super) async fn handle_range_stream(call: &Call, request: RangeRequest) -> Result<Reply, Status> {
     let query = RangeQuery::new(request)?;
     let hold = call.app.keyspace.pin_history(query.revision());
-    let (mut last, rest, revision) = read_first_piece(call, &query).await?;
-    let pieces = stream_remaining_pieces(call, query, &last, &rest, revision, hold)?;
-    let first: Piece = (std::mem::take(&mut last.kvs), rest.keys == 0);
-    let all = stream::once(future::ok(first)).chain(pieces);
     let codec = call.codec;
-    let responses = all.map(move |piece| {
-        let (kvs, is_last) = piece?;
+    let encode = move |last: &RangeResponse, kvs: Vec<KeyValue>, is_last: bool| {
         let others = if is_last { last.clone() } else { RangeResponse::default() };
-        let range_response = Some(RangeResponse { kvs, ..others });
-        Ok(vec![codec.encode_stream_item(&RangeStreamResponse { range_response })])
-    });
+        codec.encode_stream_item(&RangeStreamResponse { range_response: Some(RangeResponse { kvs, ..others }) })
+    };
+    let encode_first = move |mut last: RangeResponse, rest: &RemainingKeys| {
+        let kvs = std::mem::take(&mut last.kvs);
+        (encode(&last, kvs, rest.keys == 0), last)
+    };
+    let ((first, last), rest, revision) = read_first_piece(call, &query, encode_first).await?;
+    let encode_next = Arc::new(move |kvs, is_last| encode(&last, kvs, is_last));
+    let pieces = stream_remaining_pieces(call, query, &rest, revision, hold, encode_next)?;
+    let responses = stream::once(future::ok(first)).chain(pieces).map_ok(|piece| vec![piece]);
     Ok(Reply::Many(responses.boxed_local()))
 }
 
 /// Returns the whole response to a request whose result fits in one piece.
 pub(super) async fn read_small_range(call: &Call, request: RangeRequest) -> Result<RangeResponse, Status> {
-    Ok(read_first_piece(call, &RangeQuery::new(request)?).await?.0)
+    Ok(read_first_piece(call, &RangeQuery::new(request)?, |response, _| response).await?.0)
 }
 
-/// Reads the first piece of a range response. Also returns the number and size of the remaining keys, and the revision
-/// that was read.
-async fn read_first_piece(call: &Call, query: &RangeQuery) -> Result<(RangeResponse, RemainingKeys, u64), Status> {
+/// Reads the first piece of a range response, and passes it through `encode`. Also returns the number and size of the
+/// remaining keys, and the revision that was read.
+async fn read_first_piece<T: Send + 'static>(
+    call: &Call,
+    query: &RangeQuery,
+    encode: impl Fn(RangeResponse, &RemainingKeys) -> T + Send + Sync + 'static,
+) -> Result<(T, RemainingKeys, u64), Status> {
     call.app.gate.check_read_access(&call.caller, &query.keys)?;
     let own = query.clone();
     let counts = call.app.etcd.key_counts.clone();
-    let read =
-        move |reader: &Reader| own.read_range(&reader.view_at_revision(own.revision())?, Some(&counts), PIECE_BYTES);
+    let view = call.app.admin.view.clone();
+    let read = move |reader: &Reader| {
+        let (response, rest) = own.read_range(&reader.view_at_revision(own.revision())?, Some(&counts), PIECE_BYTES)?;
+        let header = super::response_header(&view, reader.revision());
+        Ok((encode(RangeResponse { header, ..response }, &rest), rest))
+    };
     let freshness = call.freshness_for_read(query.request.serializable);
     let reading = call.read_from_snapshot(query.revision(), freshness, read).await?;
     call.app.gate.check_read_access(&call.caller, &query.keys)?;
     let (response, rest) = reading.data;
-    Ok((
-        RangeResponse { header: call.response_header(reading.revision), ..response },
-        rest,
-        query.revision().unwrap_or(reading.revision),
-    ))
+    Ok((response, rest, query.revision().unwrap_or(reading.revision)))
 }
 
-/// Streams the keys that come after those in `first`, one piece at a time. Reserves memory for one piece up front, and
+/// Streams the keys that come after the first piece, one piece at a time. Reserves memory for one piece up front, and
 /// fails if that exceeds the client's budget.
 fn stream_remaining_pieces(
     call: &Call,
     query: RangeQuery,
-    first: &RangeResponse,
     rest: &RemainingKeys,
     revision: u64,
     hold: HistoryGuard,
-) -> Result<impl Stream<Item = Result<Piece, Status>> + use<>, Status> {
-    let share = call.app.response_budget.budget().try_acquire(call.caller.address, first.encoded_len());
+    encode: PieceEncoder,
+) -> Result<Messages, Status> {
+    let share = call.app.response_budget.budget().try_acquire(call.caller.address, rest.first_bytes);
     let share = share.map_err(|_| Status::OVERLOADED)?;
-    let after = first.kvs.last().map(|last| last.key.clone());
     let pieces = stream::try_unfold(
-        (call.clone(), Arc::new(query), after, rest.keys),
-        move |(call, query, after, left)| async move {
+        (call.clone(), Arc::new(query), encode, rest.after.clone(), rest.keys),
+        move |(call, query, encode, after, left)| async move {
             if left == 0 {
                 return Ok(None);
             }
             let own = query.clone();
+            let own_encode = encode.clone();
             let read = move |reader: &Reader| {
                 let mut kvs = Vec::new();
                 let mut bytes = 0;
@@ -211,16 +228,17 @@ fn stream_remaining_pieces(
                     }
                     Ok(if bytes < PIECE_BYTES && kvs.len() < left { Continue(()) } else { Break(()) })
                 })?;
-                Ok(kvs)
+                let after = kvs.last().map(|last| last.key.clone());
+                let left = left - kvs.len();
+                Ok((own_encode(kvs, left == 0), after, left))
             };
-            let kvs = call.read_from_snapshot(Some(revision), Freshness::default(), read).await?.data;
+            let (piece, after, left) = call.read_from_snapshot(Some(revision), Freshness::default(), read).await?.data;
             call.app.gate.check_read_access(&call.caller, &query.keys)?;
-            let after = kvs.last().ok_or(Status::COMPACTED)?.key.clone();
-            let left = left - kvs.len();
-            Ok(Some(((kvs, left == 0), (call, query, Some(after), left))))
+            let after = after.ok_or(Status::COMPACTED)?;
+            Ok(Some((piece, (call, query, encode, Some(after), left))))
         },
     );
-    Ok(muster_listener::GuardedStream::new(pieces.boxed_local(), (share, hold)))
+    Ok(muster_listener::GuardedStream::new(pieces.boxed_local(), (share, hold)).boxed_local())
 }
 
 impl RangeQuery {
@@ -317,6 +335,8 @@ impl RangeQuery {
             }
             Ok(Continue(()))
         })?;
+        rest.after = response.kvs.last().map(|last| last.key.clone());
+        rest.first_bytes = bytes;
         // If the limit cut the scan short, the count must still cover the whole range.
         let Some(first_omitted) = first_omitted else { return Ok((response, rest)) };
         response.more = true;

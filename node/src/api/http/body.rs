@@ -59,7 +59,7 @@ pub(super) async fn read_request_body(
     let _phase = trace::enter_phase(Phase::Receiving);
     let permit = app.load_limits.stop_counting_as_in_flight();
     let body = with_body_timeout(length, collect_chunks(payload, declared, limit, &mut share)).await?;
-    permit.count_as_in_flight_again()?;
+    permit.count_as_in_flight_again(|| super::request_priority(request))?;
     app.metrics.record_received_bytes(body.len());
     super::recheck_privilege(app, request)?;
     Ok((body, share))

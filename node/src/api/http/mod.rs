@@ -40,6 +40,7 @@ use uuid::Uuid;
 
 use super::admission::CallClass;
 use super::gate::{Caller, PrivilegeLevel};
+use super::limits::Priority;
 use super::observer::RequestObserver;
 use super::{AppState, admission};
 
@@ -65,6 +66,10 @@ async fn authenticate(app: &AppState, request: &HttpRequest, route: Route) -> Re
     app.gate.check_privilege_and_audit(&caller, route.required_privilege(request.method()), call)?;
     request.extensions_mut().insert(caller);
     Ok(())
+}
+
+fn request_priority(request: &HttpRequest) -> Priority {
+    Route::match_path(request.uri().path()).map_or(Priority::Ordinary, |(route, part)| route.priority(part))
 }
 
 fn authorization_header(request: &HttpRequest) -> Option<&[u8]> {
@@ -163,6 +168,11 @@ async fn admit_and_handle(
     {
         Box::pin(authenticate(app, request, at.route)).await?;
     }
+    let _share = match at.route {
+        // The gateway authenticates its clients itself.
+        Route::Gateway => None,
+        route => Some(app.load_limits.admit_client(route.priority(at.variable_part))?),
+    };
     // `Route::call` boxes the handler's future, because actix copies this function's future several times per request.
     // Reading a key is the most frequent call and has a small future, so its handler is called directly, without the
     // allocation.
@@ -222,10 +232,8 @@ async fn handle_http_request(app: &Arc<AppState>, request: &HttpRequest, payload
     let call = fmt::from_fn(|f| write!(f, "{} {}", request.method(), route.map_or("", Route::template)));
     let is_timed = route.is_some_and(Route::expects_prompt_response) && !has_query_parameter(request, "wait=");
     let observer = RequestObserver::new(app, call, request.head().peer_addr, is_timed);
-    let admitted = match route {
-        Some(Route::Renew) => app.load_limits.admit_renewal(),
-        _ => app.load_limits.admit_request(route.is_some_and(Route::is_monitoring)),
-    };
+    let priority = at.map_or(Priority::Ordinary, |at| at.route.priority(at.variable_part));
+    let admitted = app.load_limits.admit_request(priority);
     let result = match (at, admitted) {
         (_, Err(overloaded)) => Err(overloaded.into()),
         // This precedes the 404 for an unknown path, which a client would take for an absent key.

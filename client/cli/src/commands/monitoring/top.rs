@@ -76,11 +76,13 @@ fn print_traffic(traffic: &Traffic, format: Format) -> io::Result<()> {
         traffic_row(requests, if *keyspace == KeyspaceKind::Ring { "ring" } else { "kv" }, prefix)
     };
     let of_client = |ClientTraffic { user, address, requests }: &ClientTraffic| {
-        traffic_row(requests, address.as_deref().unwrap_or("(others)"), user.as_deref().unwrap_or("-").as_bytes())
+        let [reads, writes, address, user] =
+            traffic_row(requests, address.as_deref().unwrap_or("(others)"), user.as_deref().unwrap_or("-").as_bytes());
+        [reads, writes, address, user, format!("{:.1}", requests.queued)]
     };
     output::print_page(format, ["READS/S", "WRITES/S", "KEYSPACE", "PREFIX"], &traffic.prefixes, of_prefix, true)?;
     output::print_line("")?;
-    output::print_page(format, ["READS/S", "WRITES/S", "CLIENT", "USER"], &traffic.clients, of_client, true)?;
+    output::print_page(format, ["READS/S", "WRITES/S", "CLIENT", "USER", "QUEUED"], &traffic.clients, of_client, true)?;
     if !traffic.silent.is_empty() {
         output::print_to_stderr(&format!(
             "These nodes did not respond: {}",

@@ -154,6 +154,7 @@ async fn call_etcd_method(
         needs_leader: header("grpc-metadata-hasleader") == Some(b"true"),
     };
     let read = async |limit: usize| {
+        let admitted = app.load_limits.admit_client(etcd::priority(method))?;
         let (body, share) = body::read_request_body(app, request, payload, limit / 3 * 4).await.map_err(|error| {
             match error.status() {
                 StatusCode::PAYLOAD_TOO_LARGE => Status::TOO_LARGE,
@@ -169,7 +170,7 @@ async fn call_etcd_method(
         } else {
             Requests::One(body)
         };
-        Ok((requests, share))
+        Ok((requests, (share, admitted)))
     };
     etcd::handle_etcd_call(app, head, read).await
 }

@@ -154,6 +154,12 @@ async fn render_metrics_page(app: &AppState) -> Bytes {
         "Requests in a long wait, such as lock requests, long polls and scans. They do not count as in flight.",
         waiting,
     );
+    page.add_labeled_gauges(
+        "muster_client_queued_requests",
+        "Requests that waited in this node's fair queues, on average over ten seconds, by client address.",
+        "client",
+        app.activity.mean_traffic().queued_by_address(),
+    );
     let unread_bytes = app.response_budget.budget().used() + app.event_budget.budget().used();
     page.add_gauge(
         "muster_http_answer_bytes",

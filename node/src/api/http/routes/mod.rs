@@ -33,9 +33,10 @@ use futures_util::future::LocalBoxFuture;
 
 use super::error::ApiError;
 use super::{dashboard, openapi};
-use crate::api::AppState;
 use crate::api::admission::CallClass;
 use crate::api::gate::PrivilegeLevel;
+use crate::api::limits::Priority;
+use crate::api::{AppState, etcd};
 
 macro_rules! routes {
     (
@@ -258,9 +259,17 @@ impl Route {
         listed.or(self.methods().last()).map_or(PrivilegeLevel::Root, |(_, level)| *level)
     }
 
-    /// Whether this is a monitoring route. Such requests are admitted under any load.
-    pub(super) fn is_monitoring(self) -> bool {
-        matches!(self, Self::Live | Self::LiveCheck | Self::Ready | Self::ReadyCheck | Self::Health | Self::Metrics)
+    /// Returns the priority under overload. `part` is the variable part of the path.
+    pub(super) fn priority(self, part: &str) -> Priority {
+        use Route::*;
+        match self {
+            Live | LiveCheck | Ready | ReadyCheck | Health | Metrics => Priority::Monitoring,
+            Renew | Members | Leader | Transfer | Status | ClusterHealth | Traffic | SafeToStop | Users | Version => {
+                Priority::Reserved
+            }
+            Gateway => muster_etcd_wire::Method::from_json_path(part).map_or(Priority::Ordinary, etcd::priority),
+            _ => Priority::Ordinary,
+        }
     }
 
     /// Whether this route is expected to respond promptly. Gateway calls are excluded, because the etcd API measures

@@ -66,7 +66,8 @@ pub(super) async fn get_ring_key(
     query.reject_unknown_parameters()?;
     reject_conditional_request(request)?;
     let key = Bytes::from(key);
-    let found = app.ring.execute_request(RingRequest { key: key.clone(), change: None, consistency, timeout }).await?;
+    let found =
+        app.ring_queue.execute(&app.ring, RingRequest { key: key.clone(), change: None, consistency, timeout }).await?;
     parse_and_authorize_key(app, request, raw_key, Access::Read)?;
     let latest = found.record.versions().first().map(|latest| latest.dot);
     let context = found.record.encode_client_context(&key, |version| wants_all || Some(version.dot) == latest);
@@ -157,7 +158,7 @@ pub(super) async fn list_ring_keys(app: &AppState, request: &HttpRequest) -> Res
     let after = query.take_ring_key("start_after")?.map(Bytes::from);
     query.reject_unknown_parameters()?;
     let KeyPage { keys, next, slots_without_quorum: missing } =
-        app.ring.list_keys(prefix.clone(), after, limit).await?;
+        app.ring_queue.list(app.ring.list_keys(prefix.clone(), after, limit)).await?;
     allow()?;
     let text = |key: Bytes| String::from_utf8_lossy(&key).into_owned();
     let response = response::ok_json(&RingKeys {
@@ -261,7 +262,8 @@ async fn write_to_ring(
     let id = id ^ value.as_ref().map_or(0, |value| xxh3_64(value));
     let change = RingChange { id, sent_before, seen, value, metadata };
     let key = Bytes::copy_from_slice(name.as_bytes());
-    let found = app.ring.execute_request(RingRequest { key, change: Some(change), consistency, timeout }).await?;
+    let found =
+        app.ring_queue.execute(&app.ring, RingRequest { key, change: Some(change), consistency, timeout }).await?;
     let context = found.record.encode_client_context(name.as_bytes(), |version| version.write == id);
     let written = RingWriteResponse { key: name, context, copies: found.copies };
     let mut response = response::json(StatusCode::OK, &written);

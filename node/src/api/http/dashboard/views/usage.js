@@ -46,6 +46,7 @@ async function loadTraffic() {
 function rateTable(labelHeadings, rows, labelsOf) {
   const cells = rows
     .slice(0, MAX_ROWS)
-    .map((row) => [...labelsOf(row), formatNumber(row.reads), formatNumber(row.writes)]);
-  return table([...labelHeadings, "Reads/s", "Writes/s"], cells, "There were no requests in the last ten seconds.");
+    .map((row) => [...labelsOf(row), formatNumber(row.reads), formatNumber(row.writes), formatNumber(row.queued)]);
+  const headings = [...labelHeadings, "Reads/s", "Writes/s", "Queued"];
+  return table(headings, cells, "There were no requests in the last ten seconds.");
 }
