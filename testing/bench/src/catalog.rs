@@ -53,6 +53,11 @@ pub(crate) const BENCHMARKS: &[Benchmark] = &[
         measure: |options| block_on(versus::control_plane::measure(options)),
     },
     Benchmark {
+        name: "versus/floods",
+        about: "A quiet client beside four kinds of flood, compared with etcd",
+        measure: |options| block_on(versus::floods::measure(options)),
+    },
+    Benchmark {
         name: "versus/apiserver",
         about: "A real kube-apiserver with 100,000 objects, compared with etcd",
         measure: |options| block_on(versus::apiserver::measure(options)),

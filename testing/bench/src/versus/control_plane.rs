@@ -3,6 +3,7 @@
 use muster_load::Tally;
 use tokio::time::sleep;
 
+use super::floods::run_quiet_client;
 use super::{Comparison, Sample, Unit};
 use crate::machine;
 use crate::options::{Options, System};
@@ -14,6 +15,7 @@ pub(crate) async fn measure(options: &Options) -> Section {
     let duration = options.duration(30);
     let mut comparison = Comparison::start(options, &[System::Grpc, System::Etcd], 3).await;
     let mut tallies = Vec::new();
+    let mut quiet = Vec::new();
     let mut costs = Vec::new();
     for store in &comparison.stores {
         eprintln!("measuring {}", store.name);
@@ -23,7 +25,7 @@ pub(crate) async fn measure(options: &Options) -> Section {
         sleep(duration / 6).await;
         workload.take();
         let before = machine::processor_time(&store.pids());
-        sleep(duration).await;
+        quiet.push(Sample::latency(&run_quiet_client(servers[0], duration).await, 0.9));
         tallies.push(workload.take());
         let used = machine::processor_time(&store.pids()) - before;
         costs.push(Sample::of(used.div_duration_f64(duration) * 1e3));
@@ -35,6 +37,7 @@ pub(crate) async fn measure(options: &Options) -> Section {
         let tails = tallies.iter().map(|flows| Sample::latency(&flows[index], 0.99));
         results.add_once(&format!("p99 of {}", flow.title), Unit::Milliseconds, tails);
     }
+    results.add_once("p90 of a quiet client at another address", Unit::Milliseconds, quiet.into_iter());
     results.add_once("processor time of all nodes, per second", Unit::Milliseconds, costs.into_iter());
     comparison.add_memory();
 

@@ -7,6 +7,7 @@ pub(crate) mod control_plane;
 pub(crate) mod copies;
 pub(crate) mod distance;
 pub(crate) mod failover;
+pub(crate) mod floods;
 pub(crate) mod keys;
 pub(crate) mod kubernetes;
 pub(crate) mod large;
