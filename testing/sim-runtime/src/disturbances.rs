@@ -11,6 +11,8 @@ pub struct Disturbances {
     pub datagrams_cut: u64,
     /// Segments dropped because only streams were cut.
     pub streams_cut: u64,
+    /// Packets dropped by a filter.
+    pub filtered: u64,
     /// Packets lost at random.
     pub lost: u64,
     /// Packets that took longer than on a good local network.
@@ -24,6 +26,7 @@ impl AddAssign for Disturbances {
         self.cut += more.cut;
         self.datagrams_cut += more.datagrams_cut;
         self.streams_cut += more.streams_cut;
+        self.filtered += more.filtered;
         self.lost += more.lost;
         self.delayed += more.delayed;
         self.duplicated += more.duplicated;
@@ -38,6 +41,7 @@ impl Sub for Disturbances {
             cut: self.cut - before.cut,
             datagrams_cut: self.datagrams_cut - before.datagrams_cut,
             streams_cut: self.streams_cut - before.streams_cut,
+            filtered: self.filtered - before.filtered,
             lost: self.lost - before.lost,
             delayed: self.delayed - before.delayed,
             duplicated: self.duplicated - before.duplicated,

@@ -28,7 +28,7 @@ mod simulation;
 mod world;
 
 pub use disturbances::Disturbances;
-pub use link::Link;
+pub use link::{Filter, Link};
 pub use random::{random, uuid};
 pub use simulation::Simulation;
 pub use world::{Millis, now, wall_clock};

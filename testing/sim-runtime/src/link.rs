@@ -11,6 +11,39 @@ use crate::world::Millis;
 /// The longest delay on a good local network.
 const GOOD: Millis = 2;
 
+/// The most bytes in a packet that passes [`Filter::LargePackets`].
+const SMALL_PACKET: usize = 1_400;
+
+/// Drops only some packets, as a firewall or a wrong MTU does.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Filter {
+    /// Drops packets of more than 1,400 bytes.
+    LargePackets,
+    /// Drops connection requests. Open connections keep working.
+    NewConnections,
+    /// Drops the packets of all connections that the sender opens or has opened.
+    Calls,
+}
+
+/// A packet, as a [`Filter`] sees it.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Packet {
+    Syn,
+    Segment { bytes: usize, is_from_dialler: bool },
+    Datagram { bytes: usize },
+}
+
+impl Filter {
+    pub(crate) fn drops(self, packet: Packet) -> bool {
+        match (self, packet) {
+            (Self::LargePackets, Packet::Segment { bytes, .. } | Packet::Datagram { bytes }) => bytes > SMALL_PACKET,
+            (Self::NewConnections | Self::Calls, Packet::Syn) => true,
+            (Self::Calls, Packet::Segment { is_from_dialler, .. }) => is_from_dialler,
+            _ => false,
+        }
+    }
+}
+
 /// The faults and the delay of a link.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Link {
@@ -20,6 +53,8 @@ pub struct Link {
     pub datagrams_cut: bool,
     /// Drops the segments of streams only.
     pub streams_cut: bool,
+    /// Drops the packets that match.
+    pub filter: Option<Filter>,
     /// The delay of each packet is random in this range.
     pub delay: RangeInclusive<Millis>,
     /// The bytes that each stream carries in a millisecond; `None`: no limit.
@@ -37,6 +72,7 @@ impl Default for Link {
             cut: false,
             datagrams_cut: false,
             streams_cut: false,
+            filter: None,
             delay: 1..=GOOD,
             stream_rate: None,
             loss: 0.0,

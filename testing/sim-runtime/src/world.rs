@@ -10,7 +10,7 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 
 use crate::disturbances::Disturbances;
-use crate::link::Link;
+use crate::link::{Link, Packet};
 use crate::machine::Machine;
 use crate::net::Sent;
 use crate::queue::{Arrival, Queue};
@@ -142,6 +142,14 @@ impl World {
         link.passes_segment(disturbances, &mut self.rng)
     }
 
+    /// Whether the filter of a link drops a packet.
+    pub(crate) fn is_filtered(&mut self, from: usize, to: usize, packet: Packet) -> bool {
+        let Some(Path { link, disturbances }) = self.paths.get_mut(&(from, to)) else { return false };
+        let is_dropped = link.filter.is_some_and(|filter| filter.drops(packet));
+        disturbances.filtered += u64::from(is_dropped);
+        is_dropped
+    }
+
     pub(crate) fn put(&mut self, at: Millis, arrival: Arrival) {
         self.queue.put(at, arrival);
     }
@@ -149,7 +157,7 @@ impl World {
     /// Sends a datagram. The network may drop or duplicate it.
     pub(crate) fn send_datagram(&mut self, from: std::net::SocketAddr, to: std::net::SocketAddr, bytes: &[u8]) {
         let (Some(source), Some(target)) = (self.find(from.ip()), self.find(to.ip())) else { return };
-        if !self.machines[source].powered {
+        if !self.machines[source].powered || self.is_filtered(source, target, Packet::Datagram { bytes: bytes.len() }) {
             return;
         }
         let mut copies = 1;

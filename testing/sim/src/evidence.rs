@@ -103,6 +103,7 @@ impl ActiveFault {
             }
             Fault::GossipCut => count(packets.datagrams_cut, "of gossip dropped"),
             Fault::StreamsCut => count(packets.streams_cut, "of streams dropped"),
+            Fault::LargeLost | Fault::NewConnectionsCut | Fault::CallsCut => count(packets.filtered, "dropped"),
             Fault::Lossy => count(packets.lost, "lost"),
             Fault::Slow => count(packets.delayed, "delayed"),
             Fault::Duplicated => count(packets.duplicated, "duplicated"),

@@ -1,6 +1,6 @@
 //! The faults of a run. Each begins at a random time and lasts until [`repair`].
 
-use muster_sim_runtime::{Link, Millis};
+use muster_sim_runtime::{Filter, Link, Millis};
 
 use crate::bad_blocks::break_blocks;
 use crate::cluster::Cluster;
@@ -43,6 +43,12 @@ pub enum Fault {
     GossipCut,
     /// Drops the streams of a machine, but not its datagrams.
     StreamsCut,
+    /// Drops large packets on some paths.
+    LargeLost,
+    /// Drops connection requests on some paths, while open connections keep working.
+    NewConnectionsCut,
+    /// Keeps some machines from calling others, which can still call them.
+    CallsCut,
     /// Changes all clocks by up to a day.
     Clocks,
     /// Transfers the leadership again and again.
@@ -54,7 +60,7 @@ pub enum Fault {
 }
 
 /// All kinds.
-pub const ALL: [Fault; 21] = [
+pub const ALL: [Fault; 24] = [
     Fault::Kill,
     Fault::KillAll,
     Fault::PowerOff,
@@ -72,11 +78,17 @@ pub const ALL: [Fault; 21] = [
     Fault::Duplicated,
     Fault::GossipCut,
     Fault::StreamsCut,
+    Fault::LargeLost,
+    Fault::NewConnectionsCut,
+    Fault::CallsCut,
     Fault::Clocks,
     Fault::Transfer,
     Fault::WipedDisk,
     Fault::BadBlocks,
 ];
+
+/// The kinds that drop only some packets of a path.
+pub const PARTIAL: [Fault; 3] = [Fault::LargeLost, Fault::NewConnectionsCut, Fault::CallsCut];
 
 /// A day in milliseconds.
 const DAY: i64 = 86_400_000;
@@ -209,6 +221,19 @@ impl Fault {
                 change_links(cluster, &|from, to| (from == one) != (to == one), &|link| link.streams_cut = true);
                 vec![one]
             }
+            Self::LargeLost | Self::NewConnectionsCut | Self::CallsCut => {
+                let other = (one + cluster.sim.draw(1..count)) % count;
+                let shapes: [&dyn Fn(usize, usize) -> bool; 6] = [
+                    &|from, to| (from, to) == (one, other),
+                    &|from, to| (from, to) == (one, other) || (from, to) == (other, one),
+                    &|from, _| from == one,
+                    &|_, to| to == one,
+                    &|from, to| from == one || to == one,
+                    &|_, _| true,
+                ];
+                let shape = shapes[cluster.sim.draw(0..shapes.len())];
+                return self.begin_on_paths(cluster, shape);
+            }
             Self::Clocks => {
                 for &node in &all {
                     let by = cluster.sim.draw(-DAY..DAY);
@@ -218,6 +243,21 @@ impl Fault {
             }
             Self::Transfer => all,
         };
+        ActiveFault { fault: self, on, paths, before }
+    }
+
+    /// Begins one of the [`PARTIAL`] faults on the chosen paths.
+    pub fn begin_on_paths(self, cluster: &mut Cluster, chosen: &dyn Fn(usize, usize) -> bool) -> ActiveFault {
+        let filter = match self {
+            Self::LargeLost => Filter::LargePackets,
+            Self::NewConnectionsCut => Filter::NewConnections,
+            Self::CallsCut => Filter::Calls,
+            _ => panic!("{self:?} chooses its own paths"),
+        };
+        let before = Counters::read(cluster);
+        let paths = change_links(cluster, chosen, &|link| link.filter = Some(filter));
+        let on =
+            (0..cluster.count()).filter(|node| paths.iter().any(|(from, to)| node == from || node == to)).collect();
         ActiveFault { fault: self, on, paths, before }
     }
 }

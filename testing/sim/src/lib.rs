@@ -30,5 +30,6 @@ pub mod ring_faults;
 pub mod run;
 pub mod scene;
 pub mod service;
+pub mod signals;
 mod transport;
 pub mod watchdog;

@@ -22,9 +22,9 @@ mod simulated {
     use clap::Parser;
     use muster_sim::archive::copies;
     use muster_sim::configuration::Configuration;
-    use muster_sim::course;
     use muster_sim::operator::{self, Signals};
     use muster_sim::run::{Plan, run};
+    use muster_sim::{course, signals};
     use muster_store::model::BrokenRule;
 
     /// The allocator of `muster-node`. The system's allocator takes a tenth of a run.
@@ -61,6 +61,12 @@ mod simulated {
         /// With --failing-over: compare logs as release 4.2 does, with which some seeds must diverge
         #[arg(long, requires = "failing_over")]
         old_comparison: bool,
+        /// With --operator: compare the health signals with the results of writes, while the network fails in part
+        #[arg(long, requires = "operator", conflicts_with_all = ["believing", "restoring", "rolling_back", "failing_over"])]
+        partial_failures: bool,
+        /// With --partial-failures: check no links, as in release 4.2, with which some seeds must fail
+        #[arg(long, requires = "partial_failures")]
+        no_link_checks: bool,
         /// Give every seed an archive, instead of half of them
         #[arg(long, conflicts_with = "operator")]
         archive: bool,
@@ -104,6 +110,7 @@ mod simulated {
                         Arguments { restoring: true, .. } => " --operator --restoring",
                         Arguments { rolling_back: true, .. } => " --operator --rolling-back",
                         Arguments { failing_over: true, .. } => " --operator --failing-over",
+                        Arguments { partial_failures: true, .. } => " --operator --partial-failures",
                         Arguments { operator: true, .. } => " --operator",
                         Arguments { copies: true, .. } => " --copies",
                         Arguments { archive: true, .. } => " --archive",
@@ -163,6 +170,8 @@ mod simulated {
                 BrokenRule::TrustsNextTerm.run_with_defect(|| operator::run_with_failovers(seed))
             }
             Arguments { failing_over: true, .. } => operator::run_with_failovers(seed),
+            Arguments { no_link_checks: true, .. } => BrokenRule::ChecksNoLinks.run_with_defect(|| signals::run(seed)),
+            Arguments { partial_failures: true, .. } => signals::run(seed),
             _ => operator::run(seed, signals),
         };
         match &result {

@@ -2,7 +2,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::print_stdout, reason = "tests")]
 
 use muster_sim::cluster::Cluster;
-use muster_sim::faults::{ALL, Fault, repair};
+use muster_sim::faults::{ALL, Fault, PARTIAL, repair};
 use muster_sim_runtime::Millis;
 
 /// The limit for every wait, in virtual time.
@@ -42,8 +42,9 @@ fn every_fault_has_a_measurable_effect() {
     (0..5).for_each(|node| cluster.start(node));
     wait_until_complete(&mut cluster);
     cluster.set_bootstrapped();
-    // Only a scrub is certain to read a bad block, so that fault has a test of its own.
-    for fault in ALL.into_iter().filter(|fault| *fault != Fault::BadBlocks) {
+    // Only a scrub is certain to read a bad block, so that fault has a test of its own. So do the partial faults,
+    // which an idle cluster may not meet.
+    for fault in ALL.into_iter().filter(|fault| *fault != Fault::BadBlocks && !PARTIAL.contains(fault)) {
         if NEED_TIME.contains(&fault) {
             let begun = fault.begin(&mut cluster);
             repair(&mut cluster);

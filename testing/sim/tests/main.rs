@@ -12,6 +12,7 @@ mod late_uploads;
 mod layouts;
 mod lost_majority;
 mod operator;
+mod partial_failures;
 mod paused_nodes;
 mod rare_rules;
 mod read_index;

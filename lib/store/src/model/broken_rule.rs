@@ -35,6 +35,8 @@ pub enum BrokenRule {
     TrustsOldRingFiles,
     /// Writes to the ring carry no tokens, so an owner takes an attempt of a forgotten write for a new one.
     TrustsLateAttempts,
+    /// As in release 4.2, no node checks its links, so health follows from heartbeats and probes alone.
+    ChecksNoLinks,
 }
 
 impl BrokenRule {

@@ -90,6 +90,10 @@ impl LinkMonitor {
 
     /// Whether the node `id` takes part in link checks with this node. Read replicas need no links to each other.
     pub(super) fn can_check(&self, id: Uuid) -> bool {
+        #[cfg(simulated)]
+        if muster_store::model::BrokenRule::ChecksNoLinks.is_active() {
+            return false;
+        }
         let member_list = self.view.member_list();
         let metadata = |id| member_list.members.get(&id).map(|entry| &entry.metadata);
         let (Some(own), Some(theirs)) = (metadata(self.view.me()), metadata(id)) else { return false };

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Waker;
 
 use super::LOST;
+use crate::link::Packet;
 use crate::queue::Arrival;
 use crate::world::{Millis, World, try_with, with};
 
@@ -210,7 +211,7 @@ pub(super) fn handle_request(connection: &Arc<Connection>) {
     let from = connection.machine(Side::Dialler);
     let to = connection.machine(Side::Acceptor);
     let listener = with(|world| {
-        if !world.segment_passes(from, to) {
+        if world.is_filtered(from, to, Packet::Syn) || !world.segment_passes(from, to) {
             world.put(world.now + SYN_RETRY, Arrival::Syn(connection.clone()));
             return None;
         }
@@ -263,7 +264,11 @@ pub(super) fn handle_segments(connection: &Arc<Connection>, side: Side) {
     if direction.retry_at > now || direction.in_flight.front().is_none_or(|(due, _)| *due > now) {
         return;
     }
-    if !with(|world| world.segment_passes(from, to)) {
+    // TCP sends the segments that are due together, so small ones can add up to a large packet.
+    let due = direction.in_flight.iter().take_while(|(due, _)| *due <= now);
+    let bytes = due.map(|(_, segment)| if let Segment::Bytes(bytes) = segment { bytes.len() } else { 0 }).sum();
+    let packet = Packet::Segment { bytes, is_from_dialler: side == Side::Dialler };
+    if with(|world| world.is_filtered(from, to, packet) || !world.segment_passes(from, to)) {
         let lost_since = *direction.lost_since.get_or_insert(now);
         if now - lost_since > LOST {
             drop(direction);

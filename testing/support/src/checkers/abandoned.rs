@@ -13,12 +13,13 @@ use crate::history::record::{Injection, Record};
 const CLEANUP: Micros = 2_000_000;
 
 /// The faults that end no process, and let nodes notice a client that hangs up.
-const HARMLESS: [&[&str]; 4] = [
+const HARMLESS: [&[&str]; 5] = [
     &["pause", "pause-all", "alone", "halves", "one-way", "bridge", "ring", "gossip-cut", "streams-cut", "transfer"],
     &["lost-majority", "leader-in-minority"],
     // The simulation has its own names.
     &["Pause", "PauseAll", "CutOff", "Halves", "OneWay", "Ring", "GossipCut", "StreamsCut", "Transfer"],
     &["Lossy", "Slow", "Duplicated", "Clocks", "LateJoin", "LostMajority", "LeaderInMinority"],
+    &["LargeLost", "NewConnectionsCut", "CallsCut"],
 ];
 
 /// Returns the violations in a record.
