@@ -16,6 +16,12 @@ pub enum Kind {
     Datagrams,
     /// TCP, used by replication.
     Streams,
+    /// Packets of more than 1,400 bytes.
+    LargePackets,
+    /// TCP to the default peer port.
+    Calls,
+    /// Connection requests to the default peer port.
+    NewConnections,
 }
 
 impl Kind {
@@ -24,6 +30,9 @@ impl Kind {
             Self::All => "",
             Self::Datagrams => "meta l4proto udp",
             Self::Streams => "meta l4proto tcp",
+            Self::LargePackets => "meta length > 1400",
+            Self::Calls => "tcp dport 8051",
+            Self::NewConnections => "tcp dport 8051 tcp flags & (syn | ack) == syn",
         }
     }
 }

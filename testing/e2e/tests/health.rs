@@ -1,4 +1,4 @@
-//! The health signals of real nodes with lag and corruption, and the advice that comes with them.
+//! The health signals of real nodes with lag, corruption and broken links, and the advice that comes with them.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a panic is the verdict of a test")]
 
 use std::time::{Duration, Instant};
@@ -6,6 +6,8 @@ use std::time::{Duration, Instant};
 use muster_api::health::{Finding, Level};
 use muster_e2e::cli::{CommandOutput, muster};
 use muster_e2e::cluster::SOON;
+use muster_e2e::figures::figure;
+use muster_e2e::firewall::{self, Kind};
 use muster_e2e::netns::Net;
 use muster_e2e::{Cluster, eventually};
 use serde_json::{Value, json};
@@ -198,4 +200,60 @@ async fn min_voters_is_never_above_voters() {
 async fn a_first_start_does_not_advise_forgetting_the_cluster() {
     let cluster = Cluster::start(3).await;
     assert!(cluster.nodes.iter().all(|node| !node.process.whole_log().contains("release-name")));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
+async fn a_leader_with_a_wrong_mtu_or_a_closed_port_hands_over() {
+    let net = Net::new(3).expect("this test needs root and network namespaces");
+    let mut cluster = net.cluster().await;
+    for kind in [Kind::LargePackets, Kind::Calls] {
+        let leader = cluster.settled().await;
+        let others = [1, 2].map(|offset| (leader + offset) % 3);
+        firewall::block_incoming(&net, leader, &others, kind).unwrap();
+        let began = Instant::now();
+        if kind == Kind::LargePackets {
+            others.iter().for_each(|other| firewall::block_incoming(&net, *other, &[leader], kind).unwrap());
+            cluster.http.put(cluster.nodes[leader].url("/kv/large?timeout=1s"), vec![7; 2_000]).expect(504).await;
+        }
+        for other in others {
+            let url = cluster.nodes[other].url("/kv/small?timeout=500ms");
+            eventually("a write", SOON, async || cluster.http.put(&url, "1").send().await.ok()?.is_ok().then_some(()))
+                .await;
+        }
+        let outage = began.elapsed();
+        figure(&format!("{kind:?} dropped at the leader, writes resume"), &format!("{} ms", outage.as_millis()));
+        assert!(outage < Duration::from_secs(10), "{kind:?}: {outage:?}");
+        cluster.http.put(cluster.nodes[others[0]].url("/kv/large"), vec![7; 2_000]).ok().await;
+        wait_for_readiness(&cluster, leader, 503).await;
+        assert_ne!(cluster.leader_among(&others).await, leader);
+        (0..3).for_each(|machine| firewall::open(&net, machine));
+        ask(&cluster, leader, &["wait", "safe-to-stop", "--timeout", "20s"]).await.exits(0);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
+async fn a_leader_must_not_stop_while_the_link_between_its_followers_is_broken() {
+    let net = Net::new(3).expect("this test needs root and network namespaces");
+    let mut cluster = net.cluster().await;
+    let faults =
+        [(Kind::NewConnections, "new connections"), (Kind::LargePackets, "large packets"), (Kind::All, "cannot reach")];
+    for (kind, reason) in faults {
+        let leader = cluster.settled().await;
+        let [one, other] = [1, 2].map(|offset| (leader + offset) % 3);
+        ask(&cluster, leader, &["wait", "safe-to-stop", "--timeout", "20s"]).await.exits(0);
+        firewall::block_incoming(&net, one, &[other], kind).unwrap();
+        eventually("the reason", SOON, async || {
+            let check: Value = cluster.http.get(cluster.nodes[leader].url("/cluster/safe-to-stop")).ok().await.json();
+            assert_eq!(check["ok"], false, "{kind:?}: {check}");
+            check["message"].as_str()?.contains(reason).then_some(())
+        })
+        .await;
+        eventually("no spare", SOON, async || (cluster.status(leader).await.failures_tolerated == 0).then_some(()))
+            .await;
+        let condition = format!("safe-to-stop={}", cluster.status(one).await.id);
+        ask(&cluster, leader, &["wait", &condition, "--timeout", "20s"]).await.exits(0);
+        firewall::open(&net, one);
+    }
 }
