@@ -4,10 +4,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use muster_api::health::{BrokenLink, LinkFault};
 use muster_ring_core::{Layout, Member, Move, NodeNumber, Slot, Step};
 use proptest::prelude::*;
+use tokio::time::Instant;
 use uuid::Uuid;
 
+use super::fitness::FitnessTracker;
 use super::{Blocker, ClusterHealth, NodeReport};
 use crate::raft::wire::lag::Lag;
 
@@ -70,6 +73,13 @@ impl ClusterHealth {
     pub(crate) fn with(mut self, number: u32, change: impl FnOnce(&mut NodeReport)) -> Self {
         change(self.reports.get_mut(&id(number)).unwrap());
         self
+    }
+
+    fn with_broken_links(self, links: &[(u32, u32)]) -> Self {
+        links.iter().fold(self, |health, &(from, to)| {
+            let link = BrokenLink { to: id(to), fault: LinkFault::Unreachable, fails_calls: true };
+            health.with(from, |report| report.broken_links.push(link))
+        })
     }
 
     fn may_stop(&self) -> Vec<u32> {
@@ -206,15 +216,44 @@ fn a_member_that_a_quorum_needs_must_not_leave() {
     assert_eq!(why(cluster(ALL, ALL, &[]).with(3, corrupt), 3), None);
 }
 
+#[test]
+fn a_node_may_stop_only_if_a_quorum_of_the_others_is_linked() {
+    let broken = |voters, owners| cluster(voters, voters, owners).with_broken_links(&[(2, 3)]);
+    assert_eq!(broken(ALL, ALL).may_stop(), [2, 3]);
+    assert_eq!(broken(FIVE, ALL).may_stop(), [2, 3, 4, 5]);
+    assert_eq!(broken(FIVE, &[]).failures_tolerated(), 1);
+    assert_eq!(describe(&broken(ALL, ALL).fault_tolerance_blockers()), "n2 cannot reach n3 on the peer port");
+    assert!(matches!(broken(ALL, ALL).find_removal_blocker(id(1)), Some(Blocker::BrokenLinks(_))));
+    assert_eq!(broken(ALL, ALL).find_removal_blocker(id(3)), None);
+    assert_eq!(broken(FIVE, ALL).new_node_readiness_blockers(id(5)), []);
+}
+
+#[test]
+fn a_fault_that_follows_the_leadership_causes_few_handovers_in_a_day() {
+    let health = ClusterHealth { leader: Some(id(1)), ..cluster(ALL, ALL, &[]).with_broken_links(&[(2, 1), (3, 1)]) };
+    let mut tracker = FitnessTracker::default();
+    let start = Instant::now();
+    let mut handovers = 0;
+    for minute in 0..24 * 60 {
+        let now = start + Duration::from_secs(60 * minute);
+        if tracker.assess(&health, id(1), now).should_hand_over {
+            tracker.record_handover(now);
+            handovers += 1;
+        }
+    }
+    assert_eq!(handovers, 13);
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { cases: 1_000, failure_persistence: None, ..ProptestConfig::default() })]
 
     /// Each node is down (5), has one of the faults, or is healthy.
     #[test]
     fn the_signals_agree(states in [0..12_usize, 0..12, 0..12, 0..12, 0..12],
-        voters in 1..=5_usize, owners in 0..=3_usize) {
+        voters in 1..=5_usize, owners in 0..=3_usize, mut links in prop::collection::vec((1..=5_u32, 1..=5_u32), 0..4)) {
         let up: Vec<u32> = (1..).zip(states).filter(|(_, state)| *state != 5).map(|(number, _)| number).collect();
-        let mut health = cluster(&up, &FIVE[..voters], &FIVE[5 - owners..]);
+        links.retain(|(from, to)| from != to && up.contains(from));
+        let mut health = cluster(&up, &FIVE[..voters], &FIVE[5 - owners..]).with_broken_links(&links);
         for (number, state) in (1..).zip(states) {
             if let Some(fault) = FAULTS.get(state) {
                 health = health.with(number, fault);
