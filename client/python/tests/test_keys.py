@@ -243,3 +243,9 @@ def _describe_api(cls: type) -> dict[str, list[str]]:
 def test_the_version_is_that_of_the_workspace() -> None:
     manifest = (PACKAGE_DIR.parents[1] / "Cargo.toml").read_text()
     assert re.findall(r'^version = "(.*)"', manifest, re.MULTILINE) == [muster_client.__version__]
+
+
+def test_one_level_is_listed_in_order(client: Client, key: str) -> None:
+    client.txn(then=[Operation.put(key + name, "v") for name in ["a/1", "a/2", "b", "c", "d/1", "e/1"]])
+    level = [(entry.key.removeprefix(key), entry.is_prefix) for entry in client.list(key, delimiter="/", page_size=2)]
+    assert level == [("a/", True), ("b", False), ("c", False), ("d/", True), ("e/", True)]

@@ -77,3 +77,12 @@ def test_a_watch_survives_a_restart_but_not_a_replacement(servers: Servers) -> N
         with pytest.raises(ClusterReplacedError):
             next(events)
         assert client.get("k") is None
+
+
+@pytest.mark.slow
+def test_an_expiry_differs_from_a_delete(client: Client, key: str) -> None:
+    with client.watch(key) as watch:
+        client.put(key, "", ttl=600)
+        client.delete(key)
+        client.put(key, "", ttl=1)
+        assert [next(watch).expired for _ in range(4)] == [False, False, False, True]

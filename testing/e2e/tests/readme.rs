@@ -51,6 +51,9 @@ async fn commands_write_several_keys_read_old_values_and_let_keys_expire() {
     assert_eq!(run(&cluster, "get b").await.out, "too");
     assert_eq!(run(&cluster, &format!("get --revision {} a", first["revision"])).await.out, "old");
 
+    assert_eq!(run(&cluster, "put a/n --increment -2").await.out.trim(), "-2");
+    assert_eq!(run(&cluster, "list a --delimiter / --keys -o plain").await.out.trim(), "a\na/");
+
     run(&cluster, "put --ttl 1s b brief").await.exits(0);
     eventually("the key expires", SOON, async || (run(&cluster, "get b").await.status == Some(3)).then_some(())).await;
 }

@@ -64,6 +64,9 @@ const TABLE: &[Row] = &[
           (Method::Lock, r#"{"name":"YS9s","lease":9}"#), (Method::Campaign, r#"{"name":"YS9s","lease":9}"#),
           (Method::Proclaim, r#"{"leader":{"key":"YS94","rev":1}}"#),
           (Method::Resign, r#"{"leader":{"key":"YS94","rev":1}}"#)]),
+    (OWNER, &["POST /increment/a/n", r#"POST /txn {"else":[{"increment":{"key":"a/n"}}]}"#], &[]),
+    (READERS, &["GET /kv?prefix=a/&delimiter=/"], &[]),
+    (ROOT, &["GET /kv?delimiter=/"], &[]),
     (RING, &["GET /d/a/k", "GET /d?prefix=a/", "PUT /d/a/k", "DELETE /d/a/k", "GET /cluster/ring?key=a/k"], &[]),
     // Other keys, ranges that reach beyond `a/`, and a lease with another key.
     (ROOT, &["GET /kv/b", "GET /kv", "GET /kv?prefix=a", "GET /history/b", "GET /watch", "GET /watch?start=a/",

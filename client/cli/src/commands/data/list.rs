@@ -23,9 +23,9 @@ use crate::output::{self, Format};
   muster list config/ --delimiter /       one level, like a directory
   muster list -o json | jq -r .key
 
-Tables shorten long values. Tables and plain text escape control characters. JSON has one line for each
-key, with the exact value in base64, and with `text` if it is UTF-8. The line of a common prefix has only
-the field `prefix`.")]
+Tables shorten long values. Tables and plain text escape control characters. JSON has one line
+for each key, with the exact value in base64, and with `text` if it is UTF-8. The line of a
+common prefix has only the field `prefix`.")]
 pub(crate) struct List {
     /// List only keys that start with this prefix
     #[arg(default_value = "", hide_default_value = true, value_parser = crate::key_parser())]

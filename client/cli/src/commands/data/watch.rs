@@ -26,10 +26,10 @@ use crate::output::{self, Format};
   muster watch --prefix jobs/ --from 41 -o json
   muster watch --prefix config/ -- systemctl reload app
 
-The command runs for one change at a time. It gets the new value on standard input, and the variables
-MUSTER_WATCH_TYPE (put or delete), MUSTER_WATCH_KEY, MUSTER_WATCH_REVISION and MUSTER_WATCH_EXPIRED
-(true if the key's lease or TTL expired, or false). If it fails, the watch ends with its exit status.
-A zero byte in a key is written as \\0.")]
+The command runs for one change at a time. It gets the new value on standard input, and the
+variables MUSTER_WATCH_TYPE (put or delete), MUSTER_WATCH_KEY, MUSTER_WATCH_REVISION and
+MUSTER_WATCH_EXPIRED (true if the key's lease or TTL expired, or false). If it fails, the watch
+ends with its exit status. A zero byte in a key is written as \\0.")]
 pub(crate) struct Watch {
     #[arg(value_parser = crate::key_parser(), conflicts_with_all = ["prefix", "start", "end"])]
     key: Option<Key>,
