@@ -93,13 +93,14 @@ impl Browser {
         ));
     }
 
-    /// Checks that the page fits the width of a phone and of a desktop, and that both show `selector` without
-    /// scrolling.
+    /// Checks that the page and its tables fit the width of a phone and of a desktop, and that both show `selector`
+    /// without scrolling.
     pub fn fits(&mut self, name: &str, selector: &str) {
         for (screen, width, height) in SCREENS {
             let size = json!({"width": width, "height": height, "deviceScaleFactor": 1, "mobile": false});
             self.call("Emulation.setDeviceMetricsOverride", size);
             self.until(&format!("document.documentElement.scrollWidth <= {width}"));
+            self.until("[...document.querySelectorAll('.scroll')].every(it => it.scrollWidth <= it.clientWidth)");
             self.until(&format!("document.querySelector({selector:?}).getBoundingClientRect().top < {height}"));
             if let Ok(dir) = std::env::var("MUSTER_SCREENSHOTS") {
                 let picture = self.call("Page.captureScreenshot", json!({}));

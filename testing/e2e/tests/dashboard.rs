@@ -114,6 +114,8 @@ async fn keys_are_browsed_compared_and_changed() {
     browser.click("carts/");
     browser.click("1");
     browser.shows("del", "apples");
+    browser.shows("small", "18 B of name and values");
+    browser.shows("button.danger", "Delete");
     browser.click("Delete");
     browser.shows("small", "This key does not exist");
 }
@@ -212,7 +214,7 @@ async fn a_user_sees_only_the_permitted_keys_in_each_view() {
     browser.shows("p", "Watching");
     muster(&["-e", &node.url(""), "-u", "root:secret", "put", "a/k", "fresh"]).await.exits(0);
     browser.shows("td", "fresh");
-    for (view, text) in [("Keys", "You may read only"), ("Usage", "Total"), ("Leases and locks", "Waiting")] {
+    for (view, text) in [("Keys", "You may read only"), ("Usage", "Total"), ("Leases", "Waiting")] {
         browser.click(view);
         browser.shows("table", text);
         browser.until("!/Loading|hidden/.test(document.body.innerText)");
@@ -269,7 +271,6 @@ async fn the_events_show_a_restore_a_repair_and_a_failover() {
     let mut browser = Browser::start();
     let survivor = (leader + 1) % 3;
     browser.open(&cluster.nodes[survivor].url("/"));
-    browser.shows("header", "muster");
     browser.shows(".finding", "the cluster was restored at");
 
     crate::healing::xor(&cluster.nodes[survivor].dir().join("identity.json"), 20, &[1]);

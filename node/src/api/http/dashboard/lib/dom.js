@@ -55,8 +55,9 @@ export function stat(value, label, tone = "") {
   return div("", element("b", { className: tone }, value), small(label));
 }
 
-export function button(text, onclick) {
-  return element("button", { type: "button", onclick }, text);
+/** `className` is "primary" for the main action of a view, and "danger" for an action that destroys data. */
+export function button(text, onclick, className = "") {
+  return element("button", { type: "button", onclick, className }, text);
 }
 
 export function meter(value, max) {
@@ -71,12 +72,18 @@ export function table(headings, rows, textIfEmpty) {
   if (rows.length === 0) {
     return small(textIfEmpty);
   }
-  const body = rows.map((cells) => tableRow("td", cells));
-  return div("scroll", element("table", {}, tableRow("th", headings), body));
+  const head = tableRow("th", headings);
+  const labels = [...head.cells].map((cell) => cell.textContent);
+  const body = rows.map((cells) => tableRow("td", cells, labels));
+  return div("scroll", element("table", {}, head, body));
 }
 
-function tableRow(cellTag, contents) {
+/** On a phone, a wide table has no row of headings, and each cell shows its label instead. */
+function tableRow(cellTag, contents, labels = []) {
   const cells = contents.map((content) => element(cellTag, {}, content));
+  for (const [index, cell] of cells.entries()) {
+    cell.dataset.label = labels[index] ?? "";
+  }
   return element("tr", {}, cells);
 }
 

@@ -59,7 +59,8 @@ export function prefixForm(view, { keyspace, prefix }, submitText) {
     autocapitalize: "off",
   });
   const select = keyspace ? keyspaceSelect(keyspace) : null;
-  const form = element("form", { className: "tools" }, select, input, element("button", {}, submitText));
+  const submit = element("button", { className: "primary" }, submitText);
+  const form = element("form", { className: "tools" }, select, input, submit);
   select?.addEventListener("change", () => form.requestSubmit());
   form.addEventListener("submit", (event) => {
     event.preventDefault();

@@ -10,16 +10,17 @@ import { formatValue } from "../lib/value.js";
 /**
  * `target` is `{keyspace, key, exists, headers, expiry}`. `headers` are sent with every write, and `expiry()` returns the
  * parameters with which a write keeps the key's lease or TTL. `version` is a history event or a ring sibling, or
- * undefined if the key has neither.
+ * undefined if the key has neither. In the ring, `target.otherSiblings` has the remaining concurrent values.
  */
 export function keyEditor(target, version) {
   const hasValue = typeof version?.value === "string";
   const content = div("");
   const errorArea = div("");
-  const editButton = button(hasValue ? "Edit" : "Create", () => showEditForm(target, version, content, errorArea));
-  const deleteButton = target.exists && button("Delete", () => confirmAndDelete(target, errorArea));
+  const edit = () => showEditForm(target, version, content, errorArea);
+  const editButton = button(hasValue ? "Edit" : "Create", edit, "primary");
+  const deleteButton = target.exists && button("Delete", () => confirmAndDelete(target, errorArea), "danger");
   setChildren(content, hasValue && element("pre", {}, formatValue(version)), div("tools", editButton, deleteButton));
-  return [small(hasValue ? describeVersion(version) : "This key does not exist."), content, errorArea];
+  return [small(hasValue ? describeVersion(target, version) : "This key does not exist."), content, errorArea];
 }
 
 /** Returns a button that brings back the last version of a deleted key. */
@@ -30,9 +31,11 @@ export function restoreButton(target, version) {
   return [div("tools", restore, note), errorArea];
 }
 
-function describeVersion(version) {
+function describeVersion({ key, otherSiblings = [] }, version) {
   const bytes = atob(version.value);
-  const details = [formatSize(bytes.length)];
+  // Count what /usage counts, so that the key has the same size here as in the listings.
+  const size = otherSiblings.reduce((sum, other) => sum + atob(other.value ?? "").length, key.length + bytes.length);
+  const details = [`${formatSize(size)} of name and ${otherSiblings.length > 0 ? "values" : "value"}`];
   if (decodeUtf8(bytes) === null) {
     details.push("binary");
   }
@@ -60,12 +63,14 @@ function showEditForm(target, version, content, errorArea) {
     spellcheck: false,
   });
 
-  const saveButton = button("Save", () => {
+  const save = () => {
     const problem = !readOnly && shouldBeJson(target.key, version, text) && jsonError(input.value);
     if (!problem || confirm(`This is not valid JSON: ${problem}\n\nSave it anyway?`)) {
       saveValue(target, version, readOnly ? toUint8Array(bytes) : new TextEncoder().encode(input.value), errorArea);
     }
-  });
+  };
+  // The ring has no history, so the concurrent values that a write replaces are lost.
+  const saveButton = button("Save", save, target.otherSiblings?.length > 0 ? "danger" : "primary");
   setChildren(content, input, div("tools", saveButton, button("Cancel", reloadView)));
   input.focus();
 }

@@ -14,7 +14,8 @@ export function showHealthInHeader() {
     verdict.className = tone;
     verdict.textContent = text;
     if (health) {
-      document.getElementById("cluster").textContent = `cluster ${health.cluster}`;
+      // The default name would only repeat the title.
+      document.getElementById("cluster").textContent = health.cluster === "muster" ? "" : health.cluster;
     }
     document.title = `${text} - ${health?.cluster ?? "Muster"}`;
 

@@ -54,7 +54,7 @@ function historySection(key, { events, next }) {
     link(String(event.modify_revision), "key", { key, revision: event.modify_revision }),
     event.time && new Date(event.time).toLocaleString(),
     event.author,
-    event.type === "put" ? previewValue(event.value) : span("critical", "deleted"),
+    event.type === "put" ? span("preview", previewValue(event.value)) : span("critical", "deleted"),
   ]);
   const older = next && link("Older changes", "key", { key, revision: next });
   return section("History", table(["Revision", "Time", "Author", "Value"], rows), older);
@@ -72,7 +72,7 @@ async function loadRingKey(key) {
   const title =
     others.length > 0 ? `The latest of ${siblings.length} concurrent values. Saving replaces all of them` : "";
   return [
-    section(title, keyEditor(target, latest)),
+    section(title, keyEditor({ ...target, otherSiblings: others }, latest)),
     others.map((other) => section("Changes from a concurrent value to the latest", renderDiff(other, latest))),
   ];
 }

@@ -65,7 +65,7 @@ function renderEvents(events) {
     String(event.modify_revision),
     event.expired ? "delete (expired)" : event.type,
     keyLink(parseKey(event.key)),
-    event.value,
+    span("preview", event.value),
   ]);
   return table(["Revision", "Change", "Key", "Value"], rows, "No key has changed yet.");
 }
