@@ -7,6 +7,8 @@ pub const NODE: &str = "muster-node";
 pub const CLUSTER: &str = "muster-cluster";
 /// How many seconds ago the node's cluster was bootstrapped or restored, or [`UNKNOWN`]; on a `wrong_cluster` error.
 pub const CLUSTER_AGE: &str = "muster-cluster-age";
+/// The error of a comparison of two ages, in seconds. Both are computed from whole seconds.
+pub const AGE_TOLERANCE_SECS: u64 = 2;
 /// The path of a request as the client has sent it. A node refuses a request whose path means something else, which
 /// happens if a proxy normalizes it.
 pub const PATH: &str = "muster-path";

@@ -262,6 +262,7 @@ impl NodeParts {
         } else {
             let alone = MemberHints { known_addresses: Vec::new(), registries: RegistryListing::NotConfigured };
             replication.guard.handle_member_hints(alone);
+            replication.guard.finish_search_for_successor();
             tasks::spawn(async move { gossip.publish_metadata_changes().await });
             None
         };

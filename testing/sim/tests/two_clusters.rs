@@ -188,10 +188,31 @@ fn a_claim_from_a_remembered_address_stops_no_quorum_but_informs_a_survivor() {
     until(&mut machines, "a leader", |machines| machines.inspect(1, |it| it.view.leader())?);
     assert!(ask(&machines, 1, put("later")).wait(&mut machines).is_acked());
 
-    // The same claim counts if the node's own flags lead to it.
-    machines.stop(1, false);
-    machines.start_with_join(1, &[0, 2]);
-    until(&mut machines, "a stopped voter", |machines| says(machines, 1, "this node does not vote"));
+    // Even from an address in --join, the claim stops no cluster that has had a quorum since.
+    run_for(&mut machines, 20_000);
+    machines.set_bootstrapped();
+    for restarted in [&[1][..], &[0, 1]] {
+        restarted.iter().for_each(|machine| machines.stop(*machine, false));
+        restarted.iter().for_each(|machine| machines.start_with_join(*machine, &[0, 1, 2]));
+        run_for(&mut machines, 5_000);
+        assert!(says(&machines, 1, "has replaced").is_some() && says(&machines, 1, "rejoin").is_none());
+        assert!(ask(&machines, 1, put("again")).wait(&mut machines).is_acked());
+    }
+}
+
+#[test]
+fn a_replaced_quorum_does_not_vote_before_it_has_asked_its_seeds() {
+    let Network { mut machines, ids, .. } = Network::start(1);
+    (0..6).for_each(|machine| machines.stop(machine, false));
+    machines.recover(2, ids[0]).unwrap();
+    machines.start(2);
+    run_for(&mut machines, 5_000);
+    machines.set_bootstrapped();
+    (0..2).for_each(|machine| machines.start_with_join(machine, &[0, 1, 2]));
+    until(&mut machines, "two stopped voters", |machines| {
+        assert!((0..2).all(|machine| machines.inspect(machine, |it| it.view.may_vote()) != Some(true)));
+        (0..2).try_for_each(|machine| says(machines, machine, "this node does not vote"))
+    });
 }
 
 #[test]

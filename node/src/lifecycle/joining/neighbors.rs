@@ -3,10 +3,10 @@
 //! | the other cluster is found | it claims to have replaced this cluster | it does not |
 //! |---|---|---|
 //! | in a registry | the rollback guard stops the voter | the registry agent reports the conflict |
-//! | through `--join` | the rollback guard stops the voter | a warning, because `--join` is wrong |
+//! | through `--join` | a warning; a starting voter waits unless its cluster has had a quorum since | a warning, because `--join` is wrong |
 //! | at a remembered address, or it calls | a warning | a note |
 //!
-//! The last claim may come from a test cluster that was restored from this cluster's backup, so it stops no voter. A
+//! A drill that was restored from this cluster's backup makes the same claim, so no warning advises giving up data. A
 //! true survivor has no quorum, and gives the warning as the reason why it has no leader.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,8 +15,9 @@ use std::time::Duration;
 
 use futures_util::future::OptionFuture;
 use muster_api::health::{Level, Warning, WarningKind};
+use muster_store::model::ClusterOperation;
 use tokio::sync::watch;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use uuid::Uuid;
 
 use super::ClusterJoiner;
@@ -31,9 +32,8 @@ const MAX_PAUSE: Duration = Duration::from_secs(15);
 /// The most nodes from gossip that are asked in one round. Any node can speak for its cluster.
 const MAX_FOREIGN_NODES: usize = 8;
 
-const CLAIM_ADVICE: &str = "If this cluster was meant to be replaced, stop its nodes, run `muster-node rejoin \
-    --data-dir DIR --even-if-no-quorum` on each, and start them. If the other cluster is only a copy, \
-    both can keep running.";
+const CLAIM_ADVICE: &str = "If the other cluster is only a drill, both can keep running, but remove its address from \
+    --join. Otherwise see \"If a lost disk turns up again\" in docs/operations/recovery.md.";
 const SURVIVOR_ADVICE: &str = "If that cluster was meant to be replaced, see \"If a lost disk turns up again\" in \
     docs/operations/recovery.md. If this cluster is only a copy, both can keep running.";
 const JOIN_ADVICE: &str = "If the address has a new owner, remove it from --join. If both were meant to be one \
@@ -48,6 +48,8 @@ struct Sightings {
     addresses: BTreeSet<String>,
     /// The clusters that the registries know under this node's cluster name.
     registered: Vec<Uuid>,
+    /// Whether the first request to a registry is still running.
+    is_pending: bool,
 }
 
 impl ClusterJoiner {
@@ -62,6 +64,9 @@ impl ClusterJoiner {
             let names = BTreeSet::from_iter(self.context.flags.join.iter().chain(&sightings.addresses));
             let checks = names.into_iter().map(|name| self.check_neighbors_at(own, name, &sightings));
             self.publish_neighbors(join_all(checks).await.concat());
+            if !sightings.is_pending {
+                self.replication.guard.finish_search_for_successor();
+            }
             pause = match timeout(pause, self.wait_for_other_sightings(own, &sightings)).await {
                 Ok(()) => MIN_PAUSE,
                 Err(_) => MAX_PAUSE.min(pause * 2),
@@ -74,12 +79,13 @@ impl ClusterJoiner {
         let state = self.context.discovery.as_ref().map(|it| it.subscribe_state().borrow().clone()).unwrap_or_default();
         let met = list.foreign_nodes(Some(own)).take(MAX_FOREIGN_NODES).map(|node| node.peer.to_string());
         let listed = state.seeds.into_iter().filter(|seed| seed.cluster_id.is_some_and(|id| id != own));
+        let is_pending = self.context.discovery.is_some() && matches!(state.status, ClusterStatus::Pending);
         let registered = match state.status {
             ClusterStatus::Cluster(id) => vec![id],
             ClusterStatus::Conflict(ids) => ids,
             _ => Vec::new(),
         };
-        Sightings { addresses: met.chain(listed.map(|seed| seed.peer)).collect(), registered }
+        Sightings { addresses: met.chain(listed.map(|seed| seed.peer)).collect(), registered, is_pending }
     }
 
     async fn wait_for_other_sightings(&self, own: Uuid, before: &Sightings) {
@@ -119,20 +125,25 @@ impl ClusterJoiner {
             (id, ReportedCluster::Member(theirs)) if theirs != own => (id, theirs),
             _ => return None,
         };
-        let is_configured = is_in_join || registered.contains(&theirs);
+        let is_registered = registered.contains(&theirs);
+        let is_configured = is_in_join || is_registered;
         if is_configured {
             // The other node needs this node's metadata to tell which of two restores was the later one.
             let _: Result<_, _> = self.gossip.cluster.exchange_with(address).await;
         }
-        let (level, detail, advice) = match peers.query_replacement(id, address, own).await {
-            Some(ago) if is_configured => {
-                self.replication.guard.handle_replacement_claim(own, theirs, ago);
-                (
-                    Level::Critical,
-                    ", which has replaced this node's cluster",
-                    "See \"If a lost disk turns up again\" in docs/operations/recovery.md.",
-                )
+        let claim = peers.query_replacement(id, address, own).await;
+        if let Some(ago) = claim {
+            if is_configured {
+                self.replication.guard.handle_replacement_claim(own, theirs, ago, is_registered);
             }
+            self.record_quorum().await;
+        }
+        let (level, detail, advice) = match claim {
+            Some(_) if is_registered => (
+                Level::Critical,
+                ", which has replaced this node's cluster",
+                "See \"If a lost disk turns up again\" in docs/operations/recovery.md.",
+            ),
             Some(_) => (Level::Warning, ", which says that it has replaced this node's cluster", CLAIM_ADVICE),
             None if self.replication.view.replaced_clusters().contains(&theirs) => {
                 (Level::Warning, ", from which this cluster was restored or recovered", SURVIVOR_ADVICE)
@@ -142,6 +153,16 @@ impl ClusterJoiner {
         };
         let what = format!("the node at {address} is part of another cluster of this name, {theirs}{detail}");
         Some((theirs, Warning { level, ..Warning::new(WarningKind::Peer, what, advice) }))
+    }
+
+    /// On the leader, writes the time to the log. Even an idle cluster can then refute a claim after all its nodes restart.
+    async fn record_quorum(&self) {
+        let view = &self.replication.view;
+        if view.is_active_leader() && view.may_vote() {
+            let writes = vec![ClusterOperation::NoteTime(view.clock.now().as_secs()).into()];
+            // After a failure, the next round tries again.
+            let _: Result<_, _> = self.replication.proposer.propose_as_leader(writes, Instant::now() + MIN_PAUSE).await;
+        }
     }
 
     /// Publishes the most severe warning about each cluster.

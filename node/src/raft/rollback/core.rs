@@ -9,8 +9,11 @@
 //!      |                                                                |
 //!      +--> RolledBack: permanent, a peer knows more than the disk <----+
 //!      +--> Diverged: permanent, the leader lacks committed entries <---+
-//!      +--> Replaced: until a restart, by another cluster <-------------+ only if that happened before this start
+//!      +--> Replaced: by another cluster <------------------------------+ if a registry says so, and before this start
 //! ```
+//!
+//! A drill that was restored from a backup makes the same claim as a true successor, and may have an address in `--join`.
+//! Such a claim only keeps a node from starting to vote, and only while no member knows of a quorum since the restore.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -22,7 +25,7 @@ use uuid::Uuid;
 
 use super::verdict::{
     MemberHints, RecallRound, Verdict, decide_if_node_may_vote, find_disqualified_voters, find_leader,
-    find_rollback_evidence, has_too_few_eligible_voters, peer_knows_newer_voters,
+    find_rollback_evidence, has_had_quorum_within, has_too_few_eligible_voters, peer_knows_newer_voters,
 };
 use crate::raft::view::eligibility::CONFLICTING_LOGS;
 use crate::raft::view::{Disqualification, Eligibility};
@@ -33,6 +36,8 @@ use crate::raft::wire::PeerRecord;
 /// runs, it contradicts this node's gossip every few seconds. Gossip also keeps reporting the conflict for a minute
 /// after the duplicate has stopped.
 const DUPLICATE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long after its start a node that finds no leader waits for a successor's claim, or for a peer that refutes it.
+const CLAIM_WAIT: Duration = Duration::from_secs(2);
 
 /// An event for the rollback guard.
 #[derive(Debug)]
@@ -66,8 +71,11 @@ pub(super) enum Input<'a> {
     DuplicateGone { on_disk: DurableState },
     /// Gossip reports incarnation `heard` for this node, but the disk only stores the older incarnation `on_disk`.
     NewerIncarnation { heard: u64, on_disk: u64 },
-    /// The cluster `by` claims to have replaced this node's cluster `own`. `ago` is the time since then.
-    Replaced { own: Uuid, by: Uuid, ago: Duration },
+    /// Whether the first search for a successor, in the registries and at the addresses in `--join`, is running.
+    SearchingSuccessor(bool),
+    /// The cluster `by` claims to have replaced this node's cluster `own`. `ago` is the time since then. Unless the
+    /// claimant `is_registered`, only `--join` leads to it.
+    Replaced { own: Uuid, by: Uuid, ago: Duration, is_registered: bool },
     /// A majority of the voters says that this node was removed.
     Removed,
 }
@@ -89,6 +97,9 @@ pub(super) struct GuardState {
     confirmed_incarnation: Option<u64>,
     /// When another node with this node's id was last heard.
     duplicate_heard: Instant,
+    is_searching_successor: bool,
+    /// The last claim from an address in `--join`: its description, when it was heard, and its age at that time.
+    refutable_claim: Option<(String, Instant, Duration)>,
     /// Whether another cluster's claim to have replaced this node's cluster has already been logged.
     has_logged_replacement_claim: bool,
     has_logged_recovery_steps: bool,
@@ -108,6 +119,8 @@ impl GuardState {
             others: None,
             confirmed_incarnation: None,
             duplicate_heard: now,
+            is_searching_successor: false,
+            refutable_claim: None,
             has_logged_replacement_claim: false,
             has_logged_recovery_steps: false,
             eligibility,
@@ -177,7 +190,15 @@ impl GuardState {
             }
             Input::DuplicateGone { on_disk } => self.handle_duplicate_gone(now, on_disk),
             Input::NewerIncarnation { heard, on_disk } => self.handle_newer_incarnation(now, heard, on_disk),
-            Input::Replaced { own, by, ago } => self.handle_replacement_claim(now, own, by, ago),
+            Input::SearchingSuccessor(is_searching) => self.is_searching_successor = is_searching,
+            Input::Replaced { own, by, ago, is_registered } => {
+                let what = format!("cluster {by} has replaced this node's cluster {own} in a restore or a recovery");
+                if is_registered {
+                    self.handle_registered_claim(now, what, by, ago);
+                } else if self.eligibility.disqualification.is_none() {
+                    self.refutable_claim = Some((what, now, ago));
+                }
+            }
             Input::Removed => self.eligibility.removed = true,
         }
     }
@@ -191,6 +212,13 @@ impl GuardState {
         self.eligibility.reported_leader = find_leader(round);
         let voting = round.responses.values().filter(|record| record.votes);
         self.eligibility.current_peer_term = voting.filter_map(|record| record.current_term).max();
+        let refuted = self
+            .refutable_claim
+            .take_if(|(_, heard, ago)| has_had_quorum_within(round, ago.saturating_add(now - *heard)));
+        if refuted.is_some() && matches!(self.eligibility.disqualification, Some(Disqualification::Replaced(_))) {
+            log::info!("this node's cluster was not replaced after all: it has had a quorum since");
+            self.eligibility.disqualification = None;
+        }
         match self.eligibility.disqualification {
             Some(_) => {}
             // Don't campaign until this node has the latest membership that its peers know. A round without responses
@@ -207,8 +235,16 @@ impl GuardState {
     /// Decides from the responses in `round` whether the disk was rolled back, and updates the eligibility. Called
     /// until the disk is confirmed to be current.
     fn check_for_rollback(&mut self, now: Instant, round: &RecallRound) {
-        match decide_if_node_may_vote(round, self.on_disk, self.others.as_ref(), now.duration_since(self.started)) {
+        let waited = now.duration_since(self.started);
+        let may_be_replaced =
+            self.refutable_claim.is_some() || (self.is_searching_successor && find_leader(round).is_none());
+        match decide_if_node_may_vote(round, self.on_disk, self.others.as_ref(), waited) {
             Verdict::RolledBack(why) => self.disqualify(Disqualification::RolledBack(why)),
+            // The survivors of a replaced cluster must not elect a leader before they have heard the claim.
+            Verdict::Vote(_) if may_be_replaced && waited < CLAIM_WAIT => {}
+            _ if let Some((what, ..)) = self.refutable_claim.clone().filter(|_| waited >= CLAIM_WAIT) => {
+                self.disqualify(Disqualification::Replaced(what));
+            }
             Verdict::Wait(why) => {
                 if self.eligibility.wait_reason != why {
                     log::info!(reason = why; "not voting yet: {why}");
@@ -279,12 +315,12 @@ impl GuardState {
         }
     }
 
-    /// Handles the claim of cluster `by` to have replaced this node's cluster in a recovery or a restore. The node
+    /// Handles the claim of the cluster `by`, which a registry lists, to have replaced this node's cluster. The node
     /// stops voting if it started after the replacement, or if its peers have not yet ruled out a rollback of its disk.
     /// Otherwise the node only logs an error: it was running the whole time, so its cluster was never lost and the
     /// replacement was a mistake.
-    fn handle_replacement_claim(&mut self, now: Instant, own: Uuid, by: Uuid, ago: Duration) {
-        let what = format!("cluster {by} has replaced this node's cluster {own} in a restore or a recovery");
+    fn handle_registered_claim(&mut self, now: Instant, what: String, by: Uuid, ago: Duration) {
+        self.refutable_claim = None;
         if self.confirmed_incarnation.is_none() || now.duration_since(self.started) < ago {
             self.disqualify(Disqualification::Replaced(what));
         } else if !self.has_logged_replacement_claim {
@@ -355,6 +391,7 @@ mod tests {
             responses: BTreeMap::from([(OTHER, record)]),
             foreign_nodes: BTreeSet::new(),
             rebuilt: BTreeSet::new(),
+            quorum_age: None,
         }
     }
 
@@ -452,7 +489,7 @@ mod tests {
     #[test]
     fn a_node_gives_way_to_a_recovery_before_its_start_only() {
         let now = Instant::now();
-        let replaced = |ago| Input::Replaced { own: Uuid::nil(), by: OTHER, ago };
+        let replaced = |ago| Input::Replaced { own: Uuid::nil(), by: OTHER, ago, is_registered: true };
         let mut core = voting(now);
         core.handle_input(now + SECOND * 60, replaced(SECOND * 30));
         assert_eq!(rights(&core), (true, true), "this cluster ran all the time");
@@ -461,6 +498,33 @@ mod tests {
         let mut starting = GuardState::new(now, HELD);
         starting.handle_input(now + SECOND * 60, replaced(SECOND * 30));
         assert!(matches!(starting.eligibility().disqualification, Some(Disqualification::Replaced(_))));
+    }
+
+    #[test]
+    fn a_claim_from_a_seed_stops_no_cluster_that_has_had_a_quorum_since() {
+        let now = Instant::now();
+        let later = now + CLAIM_WAIT;
+        let claim = || Input::Replaced { own: Uuid::nil(), by: OTHER, ago: SECOND * 60, is_registered: false };
+        let mut running = voting(now);
+        running.handle_input(now, claim());
+        running.handle_input(later, Input::Responses(&round(HELD)));
+        assert_eq!(rights(&running), (true, true));
+
+        for (own, peers, votes) in [(61, None, false), (900, Some(61), false), (30, None, true), (900, Some(30), true)]
+        {
+            let mut core = GuardState::new(now, HELD);
+            for input in [Input::SearchingSuccessor(true), claim(), Input::SearchingSuccessor(false)] {
+                core.handle_input(now, input);
+                core.handle_input(now, Input::Responses(&round(HELD)));
+                assert_eq!(rights(&core), (false, false));
+            }
+            core.handle_input(later, Input::Responses(&round(HELD)));
+            assert!(matches!(core.eligibility().disqualification, Some(Disqualification::Replaced(_))));
+            let mut evidence = RecallRound { quorum_age: Some(own), ..round(HELD) };
+            evidence.responses.get_mut(&OTHER).unwrap().quorum_age = peers;
+            core.handle_input(later, Input::Responses(&evidence));
+            assert_eq!(rights(&core), (votes, votes), "{own} {peers:?}");
+        }
     }
 
     #[test]

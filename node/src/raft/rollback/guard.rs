@@ -61,6 +61,8 @@ pub struct RollbackGuard {
     pub(super) witness: Witness,
     pub(super) context: Context,
     pub(super) ring_store: Mutex<Weak<RingStore>>,
+    /// When this node last had a leader, or else the time of its last write, in seconds since 1970.
+    last_quorum: Mutex<Option<u64>>,
     /// Locked while this node verifies that it was removed. The leader repeats its removal notice, and one check at a
     /// time is enough.
     removal_check_lock: tokio::sync::Mutex<()>,
@@ -94,9 +96,12 @@ impl RollbackGuard {
         eligibility: watch::Sender<Eligibility>,
         context: Context,
     ) -> Self {
-        let core = Mutex::new(GuardState::new(context.view.started, on_disk));
+        let mut core = GuardState::new(context.view.started, on_disk);
+        core.handle_input(Instant::now(), Input::SearchingSuccessor(context.view.cluster_id().is_some()));
+        let last_write = context.storage.state().reader().ok().and_then(|it| it.time_of_revision(u64::MAX).ok()?);
         Self {
-            core,
+            core: Mutex::new(core),
+            last_quorum: Mutex::new(last_write),
             eligibility,
             witness,
             context,
@@ -128,8 +133,19 @@ impl RollbackGuard {
 
     /// Handles the claim of the cluster `by`, to which this node's registry or `--join` leads, to have replaced the
     /// cluster `own`. A false claim only stops this node from voting until it restarts, and loses no data.
-    pub(crate) fn handle_replacement_claim(&self, own: Uuid, by: Uuid, ago: Duration) {
-        self.apply_input(Input::Replaced { own, by, ago });
+    pub(crate) fn handle_replacement_claim(&self, own: Uuid, by: Uuid, ago: Duration, is_registered: bool) {
+        self.apply_input(Input::Replaced { own, by, ago, is_registered });
+    }
+
+    /// Records that every cluster to which the registries or `--join` lead has had its chance to make such a claim.
+    pub(crate) fn finish_search_for_successor(&self) {
+        self.apply_input(Input::SearchingSuccessor(false));
+    }
+
+    /// Returns how many seconds ago this node last knew its cluster to have a quorum, or `None` if it cannot tell.
+    pub(crate) fn quorum_age(&self) -> Option<u64> {
+        let last_quorum = (*self.last_quorum.lock())?;
+        self.context.view.clock.now().as_secs().checked_sub(last_quorum)
     }
 
     /// Lets this node vote without asking peers, because it has just bootstrapped a new cluster.
@@ -276,6 +292,7 @@ impl RollbackGuard {
             self.context.lineage.find_conflicts(voters.collect()).await;
             self.apply_input(Input::Deadlocked(is_deadlocked(&round, &self.build_peer_record(view.me()))));
         } else {
+            *self.last_quorum.lock() = Some(view.clock.now().as_secs());
             self.apply_input(Input::Deadlocked(false));
         }
     }
@@ -336,6 +353,7 @@ impl RollbackGuard {
             last_entry: self.context.storage.log().bounds().last,
             conflicts: self.context.lineage.conflicts(),
             ring: self.witness.ring_progress(id),
+            quorum_age: self.quorum_age(),
         }
     }
 
@@ -386,6 +404,7 @@ impl RollbackGuard {
             responses,
             foreign_nodes: foreign_nodes.collect(),
             rebuilt: records::REBUILD.all_valid(&view.configuration()).values().map(|permit| permit.id).collect(),
+            quorum_age: self.quorum_age(),
         }
     }
 

@@ -36,11 +36,10 @@ impl fmt::Display for Disqualification {
             ),
             Self::Replaced(why) => write!(
                 f,
-                "{why}. This disk does not belong to the new cluster, so this node does not vote. Stop it, run \
-                 `muster-node rejoin --data-dir DIR --even-if-no-quorum`, and start it again. Do not empty the \
-                 directory, which may have the last copy of ring data. \
-                 If replacing the cluster was a mistake, stop the nodes of the new cluster, then restart the \
-                 nodes of the old one"
+                "{why}, so this node does not vote. If the new cluster is only a drill or a mistake, stop its nodes, and \
+                 then restart this node. Otherwise stop this node, run `muster-node rejoin --data-dir DIR \
+                 --even-if-no-quorum`, and start it again. Do not empty the directory, which may have the last copy of \
+                 ring data"
             ),
         }
     }

@@ -273,6 +273,9 @@ pub(crate) struct PeerRecord {
     /// The highest progress of the ring that the caller has reported to the member.
     #[serde(deserialize_with = "trailing")]
     pub(crate) ring: Option<RingProgress>,
+    /// How many seconds ago the member last knew its cluster to have a quorum.
+    #[serde(deserialize_with = "trailing")]
+    pub(crate) quorum_age: Option<u64>,
 }
 
 /// Identifies the history that a node's log belongs to.
