@@ -359,6 +359,27 @@ async fn a_lease_renewal_leaves_the_report_of_a_replaced_cluster_to_the_applicat
 }
 
 #[tokio::test]
+async fn a_client_follows_a_successor_unless_its_own_cluster_has_had_a_quorum_since() {
+    let respond = |status, cluster, age: (&'static str, &str), code: &str| {
+        let headers = vec![("Muster-Node", id(cluster)), ("Muster-Cluster", id(cluster)), (age.0, age.1.to_owned())];
+        let body = format!(r#"{{"error":{{"code":"{code}","message":"","outcome":"not_applied"}}}}"#);
+        let action = Action::Answer(status, headers, body);
+        StandIn::start(move |_| action.clone())
+    };
+    for (quorum_age, expected) in [("70", 11), ("30", 10)] {
+        let survivor = || respond(503, 10, ("Muster-Quorum-Age", quorum_age), "no_leader");
+        let survivors = [survivor().await, survivor().await];
+        let claimant = respond(421, 11, ("Muster-Cluster-Age", "60"), "cluster_replaced").await;
+        let client = client([&survivors[0], &survivors[1], &claimant]);
+        // The second write arrives only after the client has judged the first claim.
+        while claimant.kv().len() < 2 {
+            client.put("k", "v").timeout(Duration::from_millis(500)).await.unwrap_err();
+        }
+        assert_eq!(client.cluster_id(), Some(uuid::Uuid::from_u128(expected)));
+    }
+}
+
+#[tokio::test]
 async fn a_stale_node_does_not_reset_the_revision() {
     let node = StandIn::start(|request| match request.method.as_str() {
         "PUT" => put(5000),

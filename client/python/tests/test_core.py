@@ -121,6 +121,28 @@ def test_a_cluster_that_ran_next_to_the_clients_is_no_successor(age: str | None,
     assert cluster.may_be_successor(Response("a", 421, headers, b""), 110) == expected
 
 
+@pytest.mark.parametrize(
+    ("status", "sender", "age", "expected"),
+    [(200, "ours", "", True), (503, "ours", "30", True), (503, "ours", "59", False), (200, "theirs", "", False)],
+)
+def test_a_quorum_since_the_restore_refutes_a_claim(status: int, sender: str, age: str, expected: bool) -> None:
+    cluster = Cluster(Settings(endpoints=("a",)), Random(0))
+    cluster.switch_to("ours")
+    claim = Response("b", 421, {"muster-cluster-age": "60"}, b"")
+    readiness = Response("a", status, {"muster-cluster": sender, "muster-quorum-age": age}, b"")
+    assert cluster.is_claim_refuted(claim, readiness) == expected
+
+
+def test_a_client_that_has_seen_a_leader_since_the_restore_follows_only_most_of_its_endpoints() -> None:
+    cluster = Cluster(Settings(endpoints=("a", "b", "c")), Random(0))
+    ours = {"muster-cluster": "ours", "muster-leader": "1"}
+    cluster.record_response(Response("a", 200, ours, b""), 100, to_leader=False)
+    headers = {"muster-node": "2", "muster-cluster": "theirs", "muster-cluster-age": "60"}
+    body = b'{"error":{"code":"cluster_replaced","message":""}}'
+    for endpoint, now, expected in [("c", 170, True), ("c", 110, False), ("b", 110, True)]:
+        assert cluster.may_be_successor(Response(endpoint, 421, headers, body), now) == expected
+
+
 @pytest.mark.parametrize("writes", [False, True])
 def test_a_slow_request_is_retried_but_not_abandoned(writes: bool) -> None:
     cluster = new_cluster()

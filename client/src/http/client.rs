@@ -380,7 +380,7 @@ impl Client {
     /// Returns the responding node's cluster id if it differs from the cluster that the request was meant for.
     fn foreign_cluster_id(&self, response: &Response, request: &Request) -> Option<Uuid> {
         let theirs = response.header_uuid(header::CLUSTER)?;
-        let is_pinned = self.pin_or_check_cluster(theirs);
+        let is_pinned = self.pin_or_check_cluster(theirs, response.header_text(header::LEADER).is_some());
         let is_ours = request.cluster.map_or(is_pinned, |ours| ours == theirs);
         if is_ours { None } else { Some(theirs) }
     }

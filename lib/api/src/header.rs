@@ -5,8 +5,10 @@ pub const NODE: &str = "muster-node";
 /// The id of the cluster, on every response of a node that has one. A node refuses a request that names another
 /// cluster.
 pub const CLUSTER: &str = "muster-cluster";
-/// How many seconds ago the node's cluster was bootstrapped or restored, or [`UNKNOWN`]; on a `wrong_cluster` error.
+/// How many seconds ago the node's cluster was bootstrapped, restored or recovered, or [`UNKNOWN`]; with status 421.
 pub const CLUSTER_AGE: &str = "muster-cluster-age";
+/// How many seconds ago the node last knew its cluster to have a quorum, if it can tell; with status 503.
+pub const QUORUM_AGE: &str = "muster-quorum-age";
 /// The error of a comparison of two ages, in seconds. Both are computed from whole seconds.
 pub const AGE_TOLERANCE_SECS: u64 = 2;
 /// The path of a request as the client has sent it. A node refuses a request whose path means something else, which

@@ -7,8 +7,8 @@
 //! The client moves to another cluster only if
 //!
 //! - a registry has a bootstrap record for the other cluster and lists one of its nodes, or
-//! - a node reports that its cluster has replaced the client's cluster, whose nodes are neither ready nor the
-//!   majority of those that respond, or
+//! - a node reports that its cluster has replaced the client's cluster, in which no node is ready or knows of a
+//!   quorum since then (if the client itself has seen a leader since, most of its endpoints must make the claim), or
 //! - the client has no registry, all configured endpoints belong to the other cluster, no other known node
 //!   responds, and the other cluster did not exist yet when the client's cluster last responded.
 //!
@@ -38,8 +38,6 @@ use crate::http::transport::{Response, ServerKind};
 
 /// The fewest endpoints among which a foreign node can be outvoted.
 const MIN_ENDPOINTS_TO_COMPARE: usize = 3;
-/// The error of a cluster's reported age, which is computed from whole seconds.
-const AGE_TOLERANCE: Duration = Duration::from_secs(2);
 
 /// Tracks which cluster a client is pinned to.
 #[derive(Debug, Default)]
@@ -57,6 +55,8 @@ struct State {
     unreported_old_id: Option<Uuid>,
     /// When a node of the cluster last responded.
     last_response: Option<ClockReading>,
+    /// When such a response last named a leader.
+    last_leader: Option<ClockReading>,
 }
 
 /// The parts of a registry's bootstrap record that decide which cluster the client uses.
@@ -103,7 +103,7 @@ impl Client {
             if let Some(record) = self.find_bootstrap_record().await {
                 self.switch_to_recorded_cluster(&record);
             } else if let Some(id) = self.find_cluster_of_most_endpoints().await {
-                self.pin_or_check_cluster(id);
+                self.pin_or_check_cluster(id, false);
             }
         };
         let now = Instant::now();
@@ -132,8 +132,8 @@ impl Client {
     }
 
     /// Returns whether the client may use a response from the cluster `id`. A client that has no cluster yet is pinned
-    /// to `id`.
-    pub(crate) fn pin_or_check_cluster(&self, id: Uuid) -> bool {
+    /// to `id`. Also records when the cluster was last seen, and whether it had a leader.
+    pub(crate) fn pin_or_check_cluster(&self, id: Uuid, has_leader: bool) -> bool {
         if self.shared.settings.inspects_one_node {
             return true;
         }
@@ -141,6 +141,9 @@ impl Client {
         let is_ours = *state.id.get_or_insert(id) == id;
         if is_ours {
             state.last_response = Some(ClockReading::now());
+            if has_leader {
+                state.last_leader = state.last_response;
+            }
         }
         is_ours
     }
@@ -148,46 +151,42 @@ impl Client {
     /// Handles the response of a node that belongs to the other cluster `theirs`.
     pub(crate) async fn handle_foreign_node(&self, node: &Endpoint, theirs: Uuid, response: Response) {
         let is_the_only_one = self.lock_routes().record_foreign_cluster(node, theirs);
-        let is_new = self.is_cluster_new(&response);
+        // Releases before 4.3 do not send their age.
+        let age = response.header_text(header::CLUSTER_AGE).map_or(Some(0), |age| age.parse::<u64>().ok());
+        let silence = self.shared.pin.lock_state().last_response.map_or(Duration::ZERO, ClockReading::elapsed);
+        let is_new = age.is_some_and(|age| age <= silence.as_secs() + header::AGE_TOLERANCE_SECS);
+        // No node can refute a drill's claim while all of them restart. But a successor may have been restored in advance.
+        let leader_age = self.shared.pin.lock_state().last_leader.map(|seen| seen.elapsed().as_secs());
+        let is_credible = !is_more_recent(leader_age, age) || self.lock_routes().mostly_lead_to(theirs);
         let claims_replacement =
-            response.into_error(false, ServerKind::Node).code() == Some(ErrorCode::ClusterReplaced);
+            is_credible && response.into_error(false, ServerKind::Node).code() == Some(ErrorCode::ClusterReplaced);
         // A registry that is temporarily down may still name the client's current cluster as the right one.
         let has_taken_over = is_the_only_one && is_new && self.shared.settings.registries.is_empty();
         match self.find_bootstrap_record().await {
             Some(record) if record.has_nodes => self.switch_to_cluster(record.id),
             // A test cluster that was restored from a backup makes the same claim as a true successor.
-            _ if (claims_replacement || has_taken_over) && !self.is_own_cluster_alive(theirs).await => {
+            _ if (claims_replacement || has_taken_over) && !self.has_had_quorum_within(age).await => {
                 self.switch_to_cluster(theirs)
             }
             _ => {}
         }
     }
 
-    /// Whether the cluster that has sent `response` was created after the client's cluster last responded.
-    fn is_cluster_new(&self, response: &Response) -> bool {
-        // Releases before 4.3 do not send their age.
-        let Some(age) = response.header_text(header::CLUSTER_AGE) else { return true };
-        let silence = self.shared.pin.lock_state().last_response.map_or(Duration::ZERO, ClockReading::elapsed);
-        age.parse().is_ok_and(|age| Duration::from_secs(age) <= silence + AGE_TOLERANCE)
-    }
-
-    /// Whether a node of the client's cluster is ready. No node is ready during an election, so it is also enough that
-    /// more nodes respond for the client's cluster than for the cluster `theirs`.
-    async fn is_own_cluster_alive(&self, theirs: Uuid) -> bool {
+    /// Whether a node of the client's cluster is ready, or knows of a quorum within the last `seconds`.
+    async fn has_had_quorum_within(&self, seconds: Option<u64>) -> bool {
         let endpoints = self.lock_routes().endpoints();
         let mut probes =
             FuturesUnordered::from_iter(endpoints.iter().map(|endpoint| self.probe_briefly(endpoint, "/readyz")));
-        let mut lead = 0;
         while let Some(probed) = probes.next().await {
-            let Some(response) = probed else { continue };
-            match response.header_uuid(header::CLUSTER) {
-                id if id == self.cluster_id() && response.status.is_success() => return true,
-                id if id == self.cluster_id() => lead += 1,
-                id if id == Some(theirs) => lead -= 1,
-                _ => {}
+            let Some(response) = probed.filter(|it| it.header_uuid(header::CLUSTER) == self.cluster_id()) else {
+                continue;
+            };
+            let age = response.header_text(header::QUORUM_AGE).and_then(|age| age.parse::<u64>().ok());
+            if response.status.is_success() || is_more_recent(age, seconds) {
+                return true;
             }
         }
-        lead > 0
+        false
     }
 
     /// Like [`Self::probe`], but gives up on a slow name server too, because a call is waiting.
@@ -236,6 +235,11 @@ impl Client {
         self.shared.owners.reset();
         self.lock_routes().reset();
     }
+}
+
+/// Whether both ages, in seconds, are known, and `age` is clearly less than `other`.
+fn is_more_recent(age: Option<u64>, other: Option<u64>) -> bool {
+    age.zip(other).is_some_and(|(age, other)| age.saturating_add(header::AGE_TOLERANCE_SECS) < other)
 }
 
 /// Fails with [`Error::ClusterReplaced`] if both cluster ids are known and they differ.

@@ -218,6 +218,12 @@ impl Routes {
         self.known.iter().all(agrees)
     }
 
+    /// Whether most of the configured endpoints are known to belong to the other `cluster`.
+    pub(crate) fn mostly_lead_to(&self, cluster: Uuid) -> bool {
+        let configured = || self.known.iter().filter(|known| known.is_configured);
+        configured().filter(|known| known.foreign_cluster == Some(cluster)).count() * 2 > configured().count()
+    }
+
     /// Discards all state except the addresses that the user configured.
     pub(crate) fn reset(&mut self) {
         let given = self.known.iter().filter(|known| known.is_configured).map(|known| known.endpoint.clone());

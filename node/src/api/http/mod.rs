@@ -103,7 +103,9 @@ fn check_cluster_id_header(app: &AppState, request: &HttpRequest) -> Result<(), 
 /// Returns `Muster-Cluster-Age`, from which a client of another cluster tells whether this cluster may be its successor.
 fn cluster_age_header(app: &AppState) -> HeaderValue {
     let view = &app.admin.view;
-    match view.unix_time_of_creation().filter(|_| !app.admin.is_isolated) {
+    let replacements =
+        view.replaced_clusters().into_iter().filter_map(|id| view.unix_time_when_cluster_was_replaced(id));
+    match replacements.chain(view.unix_time_of_creation()).max().filter(|_| !app.admin.is_isolated) {
         Some(created) => view.clock.now().as_secs().saturating_sub(created).into(),
         None => HeaderValue::from_static(muster_api::header::UNKNOWN),
     }

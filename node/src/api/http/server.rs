@@ -112,6 +112,10 @@ impl BoundSocket {
                     let mut response = super::handle_http_request(&app, &request, payload).await;
                     if response.status() == StatusCode::MISDIRECTED_REQUEST {
                         response.headers_mut().insert(response::CLUSTER_AGE, super::cluster_age_header(&app));
+                    } else if response.status() == StatusCode::SERVICE_UNAVAILABLE
+                        && let Some(age) = app.admin.replication.guard.quorum_age()
+                    {
+                        response.headers_mut().insert(response::QUORUM_AGE, age.into());
                     }
                     if app.stopping.load(Ordering::Relaxed) {
                         response.head_mut().set_connection_type(ConnectionType::Close);

@@ -2,10 +2,10 @@
 
 A client is pinned to one cluster. It takes the id from a registry, from most of its endpoints or from the first
 response, and sends it with every request, so that a node of another cluster rejects the request without acting on it.
-It moves to another cluster only if a registry records that cluster and lists a node of it. Or else, if the nodes of its
-own cluster are neither ready nor the majority of those that respond, and
+It moves to another cluster only if a registry records that cluster and lists a node of it. Or else, if no node of its
+own cluster is ready or knows of a quorum since the other cluster was created, and
 
-- a node reports that its cluster has replaced this one, or
+- a node reports that its cluster has replaced this one (most addresses must, if the client has seen a leader since), or
 - the client has no registry, all configured addresses belong to that cluster, no other known node responds, and that
   cluster did not exist yet when this one last responded.
 """
@@ -42,6 +42,7 @@ class Cluster:
         id: The cluster that the client is pinned to. Nodes before release 4.0 send no id.
         revision: The highest revision that the client has seen. Later reads show at least this state.
         has_responded: Whether any node has ever responded. If none has, the addresses are probably wrong.
+        leader_seen_at: When a response or a watch last showed that the cluster has a leader.
     """
 
     def __init__(self, settings: Settings, random: Random) -> None:
@@ -53,6 +54,7 @@ class Cluster:
         self.revision = 0
         self.has_responded = False
         self._responded_at = -math.inf
+        self.leader_seen_at = -math.inf
         self._hedge_tokens = MAX_HEDGE_TOKENS
         self._unreported_old_id: str | None = None
 
@@ -63,6 +65,7 @@ class Cluster:
         self.revision = parent.revision
         self.has_responded = parent.has_responded
         self._responded_at = parent._responded_at
+        self.leader_seen_at = parent.leader_seen_at
 
     def observe_revision(self, revision: int | None) -> None:
         """Remembers a revision, so that later reads do not show an older state."""
@@ -74,6 +77,8 @@ class Cluster:
         self.id = self.id or headers.get("muster-cluster")
         if "muster-cluster" in headers:
             self._responded_at = now
+        if "muster-leader" in headers:
+            self.leader_seen_at = now
         self.has_responded |= response.is_from_node
         self.routes.record_response(
             response.endpoint, headers.get("muster-node"), headers.get("muster-leader"), to_leader=to_leader
@@ -90,13 +95,23 @@ class Cluster:
     def may_be_successor(self, response: Response, now: float) -> bool:
         """Records the response of a foreign node, and returns whether its cluster may have replaced this one."""
         is_the_only_cluster = self.routes.record_foreign_cluster(response.endpoint, response.headers["muster-cluster"])
-        if response.to_error(writes=False).code == "cluster_replaced":
-            return True
         # Releases before 4.3 do not send their age.
         age = response.header_number("muster-cluster-age") if "muster-cluster-age" in response.headers else 0
+        if response.to_error(writes=False).code == "cluster_replaced":
+            # No node can refute a drill's claim while all restart. But a successor may have been restored in advance.
+            has_worked_since = now - self.leader_seen_at + AGE_TOLERANCE < (age or 0)
+            return not has_worked_since or self.routes.mostly_lead_to(response.headers["muster-cluster"])
         is_new = age is not None and age <= now - self._responded_at + AGE_TOLERANCE
         # A registry that is merely down may still record the current cluster.
         return is_the_only_cluster and is_new and not self.settings.registries
+
+    def is_claim_refuted(self, claim: Response, readiness: Response) -> bool:
+        """Returns whether a response to `/readyz` shows that this cluster has worked since the claimant was created."""
+        if readiness.headers.get("muster-cluster") != self.id:
+            return False
+        quorum_age = readiness.header_number("muster-quorum-age")
+        claim_age = claim.header_number("muster-cluster-age") or 0
+        return readiness.is_success or (quorum_age is not None and quorum_age + AGE_TOLERANCE < claim_age)
 
     def handle_record(self, record: BootstrapRecord) -> None:
         """Moves to the recorded cluster. A record without nodes may be outdated, so it only pins a new client."""

@@ -109,6 +109,11 @@ class Routes:
             node.foreign_cluster == cluster_id or (node.failures > 0 and not node.is_configured) for node in self._nodes
         )
 
+    def mostly_lead_to(self, cluster_id: str) -> bool:
+        """Returns whether most of the configured addresses are known to belong to that other cluster."""
+        clusters = [node.foreign_cluster for node in self._nodes if node.is_configured]
+        return 2 * clusters.count(cluster_id) > len(clusters)
+
     def merge(self, listed: Mapping[str, str], leader_id: str | None = None, *, is_complete: bool) -> None:
         """Adds listed addresses with their node ids. A complete list also removes the other discovered addresses."""
         if is_complete:

@@ -93,7 +93,7 @@ class WatchCursor:
         self._endpoint = endpoint
         self._buffer = bytearray()
         self._received = 0
-        self._had_leader = True
+        self.has_leader = True
 
     def _handle_message(self, text: bytes) -> Message | None:
         fields = {name: value for name, _, value in (line.partition(b": ") for line in text.split(b"\n"))}
@@ -120,9 +120,9 @@ class WatchCursor:
     def _handle_progress(self, progress: codec.Json, completed: int | None) -> Message:
         has_leader = progress["leader"] is not None
         # One report without a leader is an election, but two in a row suggest that the node is partitioned.
-        if not has_leader and not self._had_leader:
+        if not has_leader and not self.has_leader:
             raise self._disconnect("the node has no leader")
-        self._had_leader = has_leader
+        self.has_leader = has_leader
         if completed is not None and self._received == self._delivered:
             self._resume_from = completed + 1
         return Message(None, completed)

@@ -105,11 +105,8 @@ class Discovery:
         elif may_be_successor:
             # A test cluster that was restored from a backup makes the same claim as a true successor.
             probes = await asyncio.gather(*(self._probe(it, "/readyz") for it in self._cluster.routes.endpoints))
-            ours, theirs = self._cluster.id, response.headers["muster-cluster"]
-            ids = [cluster_id for cluster_id, _ in probes]
-            # No node is ready during an election, so the number of nodes counts too.
-            if (ours, True) not in probes and ids.count(ours) <= ids.count(theirs):
-                self._cluster.switch_to(theirs)
+            if not any(self._cluster.is_claim_refuted(response, probe) for probe in probes if probe):
+                self._cluster.switch_to(response.headers["muster-cluster"])
 
     async def _find_bootstrap_record(self) -> BootstrapRecord | None:
         """Returns the record of the first registry that has one."""
@@ -149,7 +146,8 @@ class Discovery:
         try:
             while pending and not self._cluster.id:
                 done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
-                ids += filter(None, (probe.result()[0] for probe in done))
+                responses = filter(None, (probe.result() for probe in done))
+                ids += filter(None, (response.headers.get("muster-cluster") for response in responses))
                 # An endpoint that has failed does not count, but one that may still respond does.
                 majority = next((it for it in ids if 2 * ids.count(it) > len(ids) + len(pending)), None)
                 self._cluster.id = self._cluster.id or majority
@@ -267,14 +265,12 @@ class Discovery:
         except MusterError:
             return None
 
-    async def _probe(self, endpoint: str, path: str) -> tuple[str | None, bool]:
-        """Returns the cluster of the node at `endpoint`, and whether that node passes the health check at `path`."""
-        request = Request(path=path, decode=Response.json)
+    async def _probe(self, endpoint: str, path: str) -> Response | None:
+        """Returns the response of `endpoint` to the health check at `path`, if there is one."""
         try:
-            response = await race(self._fetch(endpoint, request), timeout=TIMEOUT)
+            return await race(self._fetch(endpoint, Request(path=path, decode=Response.json)), timeout=TIMEOUT)
         except (MusterError, TimeLimitError):
-            return None, False
-        return response.headers.get("muster-cluster"), response.is_success
+            return None
 
     async def _send(self, endpoint: str, request: Request[T]) -> T:
         return (await self._fetch(endpoint, request)).decode(request)
