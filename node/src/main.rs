@@ -54,7 +54,7 @@ fn main() -> ExitCode {
             to_exit_code(muster_node::offline::recovery::run_recover_command(&flags.data_dir, how).map(print_to_stdout))
         }
         Some(NodeCommand::Rejoin(how)) => {
-            to_exit_code(muster_node::offline::rejoin::run_rejoin_command(&flags.data_dir, *how).map(print_to_stdout))
+            to_exit_code(muster_node::offline::rejoin::run_rejoin_command(&flags, *how).map(print_to_stdout))
         }
         Some(NodeCommand::Restore(how)) => {
             to_exit_code(muster_node::offline::restore::run_restore_command(how, &flags).map(print_to_stdout))

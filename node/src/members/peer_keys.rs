@@ -12,6 +12,8 @@ use muster_cluster::runtime::Cluster;
 use muster_common::tls::{FileError, ReloadError, Reloading};
 use muster_secret::SecretFile;
 
+use crate::flags::Flags;
+
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The file that provides the peer keys. It always has at least one key. Cheap to clone.
@@ -29,6 +31,15 @@ impl PeerKeys {
         let path = path.to_owned();
         let file = Reloading::new(vec![path.clone()], move || read_keys_file(&path))?;
         Ok(Self::KeysFile(Arc::new(file)))
+    }
+
+    /// Reads the keys for a command that runs no node. There are none without `--secret` or `--keys-file`.
+    pub(crate) fn read_once(flags: &Flags) -> Result<Keyring, FileError> {
+        Ok(match (&flags.tls.secret, &flags.keys_file) {
+            (Some(path), _) => Self::Secret(SecretFile::open(path)?).current(),
+            (None, Some(path)) => Self::open_keys_file(path)?.current(),
+            (None, None) => Keyring::default(),
+        })
     }
 
     /// Returns the most recently loaded keys, without any disk I/O.

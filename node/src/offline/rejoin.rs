@@ -3,17 +3,28 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
+use muster_cluster::world;
 use muster_common::data_dir::IoCause;
 use muster_store::datadir::identity::Identity;
 use muster_store::datadir::quarantine;
 use muster_store::datadir::state::{Action, Command, DirError, DirState};
-use muster_store::storage::StoppedReplica;
+use muster_store::storage::{self, StoppedReplica};
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
 use uuid::Uuid;
 
-use super::recovery::find_reachable_addresses;
-use crate::flags::Rejoin;
+use super::archive::CommandRuntime;
+use crate::flags::{Flags, Rejoin};
+use crate::members::peer_keys::PeerKeys;
+use crate::peers::Peers;
 use crate::raft::offline;
+use crate::tasks::join_all;
+
+/// How long each voter has to confirm that it votes. A voter that has just started needs a moment.
+const VOTER_TIMEOUT: Duration = Duration::from_secs(3);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Why `muster-node rejoin` failed.
 #[derive(Debug, thiserror::Error)]
@@ -31,27 +42,32 @@ pub enum RejoinError {
     /// The other voters could never admit the node again.
     #[error(
         "the other voters may have no quorum without the node in {0}, so all writes could stop for good; nothing was \
-         changed. Start the nodes that are down, or add a third node. If `recover` has replaced the cluster from \
+         changed. Start the nodes that are down, or add a third node. In a secured cluster, put --secret or \
+         --keys-file before `rejoin`, so that it can ask the voters. If `recover` has replaced the cluster from \
          another disk, or if the others accept writes now, add --even-if-no-quorum"
     )]
     NoQuorum(PathBuf),
+    /// The keys cannot be read, or the system refuses a resource.
+    #[error("failed to ask the other voters: {0}; nothing was changed")]
+    Query(io::Error),
     /// Some files cannot be moved.
     #[error("failed to quarantine the old data in {0}: {1}; {advice}, then try again", advice = IoCause::classify(.1))]
     Quarantine(PathBuf, io::Error),
 }
 
-/// Quarantines the data in `dir`, and returns the text for the operator.
+/// Quarantines the data in `--data-dir`, and returns the text for the operator.
 ///
 /// # Errors
 /// Fails if the node is running, if its files cannot be moved, or if its cluster needs them and `how` does not
 /// confirm that.
-pub fn run_rejoin_command(dir: &Path, how: Rejoin) -> Result<String, RejoinError> {
+pub fn run_rejoin_command(flags: &Flags, how: Rejoin) -> Result<String, RejoinError> {
+    let dir = flags.data_dir.as_path();
     if let (_, Action::Report) = Command::Rejoin.admit(dir)? {
         return Ok(format!("{} belongs to no cluster; nothing was changed\n", dir.display()));
     }
     let (locked, state, action) = Command::Rejoin.lock(dir)?;
     if action == Action::Proceed {
-        check_cluster_survives(locked.path(), how)?;
+        check_cluster_survives(locked.path(), flags, how)?;
     }
     let quarantined = match (action, state) {
         (Action::FinishQuarantine, _) => quarantine::finish_quarantine(locked.path()),
@@ -65,7 +81,7 @@ pub fn run_rejoin_command(dir: &Path, how: Rejoin) -> Result<String, RejoinError
 }
 
 /// Fails unless the other voters have the data, and a quorum without this node.
-fn check_cluster_survives(dir: &Path, how: Rejoin) -> Result<(), RejoinError> {
+fn check_cluster_survives(dir: &Path, flags: &Flags, how: Rejoin) -> Result<(), RejoinError> {
     let as_only_copy = if how.even_if_only_copy { Ok(()) } else { Err(RejoinError::OnlyCopy(dir.to_owned())) };
     let Ok((identity, _)) = Identity::read(dir) else { return as_only_copy };
     let me = identity.id();
@@ -77,15 +93,32 @@ fn check_cluster_survives(dir: &Path, how: Rejoin) -> Result<(), RejoinError> {
     if how.even_if_no_quorum {
         return Ok(());
     }
-    // The other voters may be down, or about to get this command too.
-    let keeps_quorum = |set: &BTreeSet<Uuid>| {
-        let others = BTreeSet::from_iter(set.iter().filter_map(|id| identity.voter_address(*id)));
-        let others = Vec::from_iter(others.iter().map(ToString::to_string));
-        !set.contains(&me) || find_reachable_addresses(&others).is_ok_and(|running| running.len() > set.len() / 2)
-    };
-    if voter_sets.is_some_and(|sets| sets.iter().all(keeps_quorum)) {
-        Ok(())
-    } else {
-        Err(RejoinError::NoQuorum(dir.to_owned()))
+    let no_quorum = || RejoinError::NoQuorum(dir.to_owned());
+    let (sets, cluster) = voter_sets.zip(storage::read_cluster_id(dir).ok().flatten()).ok_or_else(no_quorum)?;
+    for set in sets.iter().filter(|set| set.contains(&me)) {
+        // The other voters may be down, or may already have got this command too.
+        if set.len() <= 2 || count_voting(flags, &identity, cluster, set).map_err(RejoinError::Query)? <= set.len() / 2
+        {
+            return Err(no_quorum());
+        }
     }
+    Ok(())
+}
+
+/// Returns how many of the other `voters` respond at their last known address, and are allowed to vote.
+fn count_voting(flags: &Flags, identity: &Identity, cluster: Uuid, voters: &BTreeSet<Uuid>) -> io::Result<usize> {
+    let keys = PeerKeys::read_once(flags).map_err(|error| io::Error::other(error.to_string()))?;
+    let name = identity.cluster_name().unwrap_or(&flags.cluster);
+    let known = Vec::from_iter(voters.iter().filter_map(|id| Some((*id, identity.voter_address(*id)?))));
+    CommandRuntime::new()?.block_on(async {
+        let peers = &Peers::without_members(name, world::uuid(), keys, watch::channel(Some(cluster)).1).await?;
+        let asked = known.into_iter().map(|(id, address)| {
+            timeout(VOTER_TIMEOUT, async move {
+                while !offline::is_voting(peers, cluster, id, address).await {
+                    sleep(RETRY_DELAY).await;
+                }
+            })
+        });
+        Ok(join_all(asked).await.into_iter().flatten().count())
+    })
 }

@@ -11,6 +11,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::net::SocketAddr;
 
 use muster_store::integrity::salvage::wait_until_durable;
 use muster_store::log::Record;
@@ -21,6 +22,8 @@ use uuid::Uuid;
 
 use super::store::state_machine::to_state_entry;
 use super::types::{Batch, Entry, Membership, Node, NodeId, Payload, StoredMembership, Vote, to_raft_log_id};
+use super::wire::{CALL_STREAM, Call, Response};
+use crate::peers::{Peers, ReportedCluster};
 
 /// How many revisions a recovery skips: as many as a cluster assigns in eight hours at full speed. Lost writes may have
 /// used some of these revisions, and a revision must never identify two different writes.
@@ -118,6 +121,16 @@ pub fn read_disk_contents(replica: &StoppedReplica) -> io::Result<DiskContents> 
         replaced_clusters: replaced,
         last_write,
     })
+}
+
+/// Returns whether the node `id` of `cluster` runs at `address`, and is allowed to vote. There is no timeout.
+pub(crate) async fn is_voting(peers: &Peers, cluster: Uuid, id: Uuid, address: SocketAddr) -> bool {
+    // Identify the node first, because an empty node may join the cluster that a caller names.
+    if peers.query_node_identity(address).await != Some((id, ReportedCluster::Member(cluster))) {
+        return false;
+    }
+    let response = peers.call_address(address, cluster, CALL_STREAM, Call::Recall).await;
+    matches!(response, Some(Response::Recall(record)) if record.votes && record.confirmed)
 }
 
 /// Decodes a log entry, so that a state can apply it without Raft.

@@ -235,6 +235,11 @@ async fn rejoin_needs_no_flag_only_while_a_quorum_is_running() {
     cluster.nodes[..2].iter_mut().for_each(|node| node.kill());
     assert!(run_in(cluster.nodes[0].dir(), &["rejoin"]).await.exits(1).err.contains("--even-if-no-quorum"));
     cluster.nodes[1].start().await;
+    // A frozen voter still accepts connections.
+    cluster.nodes[2].process.pause();
+    run_in(cluster.nodes[0].dir(), &["rejoin"]).await.exits(1);
+    cluster.nodes[2].process.resume();
+    eventually("a leader", SOON, async || cluster.status(1).await.leader).await;
     run_in(cluster.nodes[0].dir(), &["rejoin"]).await.exits(0);
     cluster.nodes[0].start().await;
     eventually("it rejoins", SOON, async || cluster.status(0).await.leader).await;

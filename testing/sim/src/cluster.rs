@@ -347,7 +347,7 @@ impl Cluster {
         self.sim
             .within(node, || {
                 muster_node::offline::rejoin::run_rejoin_command(
-                    &flags.data_dir,
+                    &flags,
                     Rejoin { even_if_no_quorum: true, ..Rejoin::default() },
                 )
             })

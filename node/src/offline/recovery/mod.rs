@@ -300,7 +300,7 @@ fn execute_recovery_plan(locked: &LockedDir, plan: &Plan) -> Result<(), Recovery
 ///
 /// # Errors
 /// Fails on a local error, such as too many open files, which says nothing about whether the other members are up.
-pub(super) fn find_reachable_addresses(addresses: &[String]) -> io::Result<Vec<String>> {
+fn find_reachable_addresses(addresses: &[String]) -> io::Result<Vec<String>> {
     let accepts = |address: &str| match address.parse().map(|at| TcpStream::connect_timeout(&at, CONNECT_TIMEOUT)) {
         Ok(Ok(_)) => Ok(true),
         Ok(Err(cause)) if IoCause::classify(&cause).is_temporary() => Err(cause),

@@ -27,7 +27,6 @@ use muster_cluster::world;
 use muster_common::archive::is_archive;
 use muster_common::checksum::{CHUNK_BYTES, Verified, Verifier};
 use muster_common::progress::Progress;
-use muster_secret::SecretFile;
 use muster_store::datadir::identity::Identity;
 use muster_store::datadir::restored::RestoredData;
 use muster_store::datadir::state::{Command, DirError, DirState};
@@ -284,12 +283,9 @@ pub(crate) fn load_archive(
 /// Parses the URL of an archive, and reads the secrets that may open it.
 pub(super) fn open_archive(url: &str, flags: &Flags) -> Result<(ArchiveLocation, Keyring), RestoreError> {
     let location = url.parse().map_err(|why| RestoreError::archive(&"URL", ArchiveError::local(why)))?;
-    let secrets = match (&flags.tls.secret, &flags.keys_file) {
-        (Some(path), _) => SecretFile::open(path).map(PeerKeys::Secret),
-        (None, Some(path)) => PeerKeys::open_keys_file(path),
-        (None, None) => return Ok((location, Keyring::default())),
-    };
-    Ok((location, secrets.map_err(|error| RestoreError::archive(&url, ArchiveError::local(error)))?.current()))
+    let secrets =
+        PeerKeys::read_once(flags).map_err(|error| RestoreError::archive(&url, ArchiveError::local(error)))?;
+    Ok((location, secrets))
 }
 
 /// Returns the first revision of the restored store, which must be higher than any revision that clients have seen,
