@@ -22,8 +22,8 @@ use views::{NodeView, RegistryView};
 /// The procedure for a cluster in which too many nodes have rolled-back or diverged disks. The nodes print it too.
 pub const RESTORED_DISKS_ADVICE: &str = "Bring back the current disks if you have them. Otherwise: (1) Stop the \
     clients and all nodes. (2) Run `muster-node recover --data-dir DIR` on each node, and choose the node whose log \
-    ends with the highest term, then the highest entry. Pass over nodes that have logged that the cluster lacks their \
-    writes. The cluster will lack the /kv writes that only other disks \
+    ends with the highest term, then the highest entry. Pass over nodes whose log it marks as \
+    diverged. The cluster will lack the /kv writes that only other disks \
     have. (3) Run it there again with `--confirm CLUSTER_ID`, and start that node. (4) Run `muster-node rejoin \
     --data-dir DIR --even-if-no-quorum` on each other node, and start it. (5) Start the clients once `muster status \
     ring` lists each node only once; until then, reads of the ring can miss keys. See \

@@ -92,7 +92,8 @@ async fn recover_as_advised(cluster: &mut Cluster) {
     let mut ends = Vec::new();
     for node in &mut cluster.nodes {
         node.stop().await;
-        ends.push(ends_with(&recover(node.dir(), &[]).await.exits(0)));
+        let preview = recover(node.dir(), &[]).await.exits(0);
+        ends.push((!preview.out.contains("DIVERGED"), ends_with(&preview)));
     }
     let newest = (0..ends.len()).max_by_key(|node| ends[*node]).unwrap();
     recover(cluster.nodes[newest].dir(), &["--confirm", &id]).await.exits(0);
@@ -151,6 +152,7 @@ async fn a_newer_disk_that_starts_late_is_quarantined_and_stays_readable() {
     let dir = cluster.directory("lost-writes");
     copy(&cluster.nodes[2].dir().join(name), &dir).unwrap();
     let id = cluster.status(0).await.cluster_id.unwrap().to_string();
+    assert!(recover(&dir, &[]).await.exits(0).out.contains("THIS LOG HAS DIVERGED"));
     recover(&dir, &["--confirm", &id, "--even-if-reached"]).await.exits(0);
     let host = muster_e2e::cluster::own_loopback();
     let addresses = ["--http".to_owned(), format!("{host}:9050"), "--peer".to_owned(), format!("{host}:9051")];

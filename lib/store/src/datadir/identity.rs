@@ -55,6 +55,9 @@ struct IdentityFile {
     /// Whether the data is a copy for inspection, in which case the node must not contact the original cluster.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     is_isolated: bool,
+    /// Whether the last leader that this node has met lacked some of its committed entries.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    has_diverged: bool,
     /// Identifies the backup restore that provided this node's data, if the node bootstrapped its cluster from a
     /// backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -214,6 +217,7 @@ impl Identity {
             left: false,
             is_new: true,
             is_isolated: false,
+            has_diverged: false,
             is_only_voter: false,
             restored_from: None,
             has_ring: false,
@@ -293,6 +297,7 @@ impl Identity {
             content.bootstrap_claim = None;
             content.supports = None;
             content.left = false;
+            content.has_diverged = false;
             content.has_ring = false;
             content.external = None;
             content.peers.clear();
@@ -374,6 +379,16 @@ impl Identity {
     /// Whether the cluster had other voters when this node last ran, as far as this file can tell.
     pub fn knows_other_voters(&self) -> bool {
         !self.content.is_only_voter && !self.content.peers.is_empty()
+    }
+
+    /// Whether the last leader that this node has met lacked some of its committed entries.
+    pub fn has_diverged(&self) -> bool {
+        self.content.has_diverged
+    }
+
+    /// Records the result of a comparison with the leader's log.
+    pub fn set_diverged(&mut self, has_diverged: bool) -> Result<(), IdentityError> {
+        self.update_and_save(|content| content.has_diverged = has_diverged)
     }
 
     /// Returns the last known peer address of another voter.

@@ -20,7 +20,7 @@ use uuid::Uuid;
 use super::ClusterJoiner;
 use crate::members::discovery::DiscoveryState;
 use crate::members::route;
-use crate::raft::{MemberHints, RegistryListing};
+use crate::raft::{Disqualification, MemberHints, RegistryListing};
 use crate::tasks::join_all;
 
 /// The number of peer addresses saved for a restart without a registry. At least one of these peers must be up when the
@@ -79,6 +79,23 @@ impl ClusterJoiner {
             };
             // Start to wait first, so that a change during the write is not missed.
             tokio::join!(biased; changed, save());
+        }
+    }
+
+    /// Saves whether this node's log has diverged, so that `recover` can warn against its disk.
+    pub(super) async fn persist_divergence(&self) {
+        let mut eligibility = self.replication.guard.eligibility();
+        let mut saved = self.context.with_identity(|identity| identity.has_diverged()).await;
+        loop {
+            let is_proven =
+                matches!(eligibility.borrow_and_update().disqualification, Some(Disqualification::Diverged(_)));
+            let has_diverged = is_proven || (saved && !self.replication.reads.has_caught_up());
+            if has_diverged != saved
+                && self.context.with_identity(move |it| it.set_diverged(has_diverged)).await.is_ok()
+            {
+                saved = has_diverged;
+            }
+            let _: Result<_, _> = timeout(RETRY_DELAY, eligibility.changed()).await;
         }
     }
 

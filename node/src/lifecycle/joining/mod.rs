@@ -92,6 +92,7 @@ impl ClusterJoiner {
                 self.forward_seeds_to_gossip(),
                 self.persist_peer_addresses(),
                 self.persist_voters(),
+                self.persist_divergence(),
                 self.report_peers_to_rollback_guard(),
                 self.announce_cluster_origin(),
                 self.announce_cluster_id(),

@@ -109,6 +109,7 @@ struct Survivor {
     cluster_id: Uuid,
     name: String,
     contents: DiskContents,
+    has_diverged: bool,
     /// The last known addresses of other members that still accept connections.
     reachable_members: Vec<String>,
     /// The time since the last write to the log.
@@ -230,6 +231,7 @@ fn inspect_survivor(dir: &Path) -> Result<Survivor, RecoveryError> {
         cluster_id,
         name: identity.cluster_name().unwrap_or_default().to_owned(),
         contents: found,
+        has_diverged: identity.has_diverged(),
         reachable_members: find_reachable_addresses(identity.peer_addresses()).map_err(io_error(dir))?,
         time_since_last_write: time_since_last_write(&dir.join(LOG)),
     })

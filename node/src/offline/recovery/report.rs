@@ -61,6 +61,12 @@ pub(super) fn format_recovery_advice(dir: &Path, survivor: &Survivor) -> String 
     let mut point = |point: &str| {
         let _: Result<_, _> = writeln!(text, "- {point}");
     };
+    if survivor.has_diverged {
+        point(
+            "THIS LOG HAS DIVERGED: the cluster went on without some of its writes, so it lacks the writes since. Unless \
+             you want this side of the history, choose another disk, even if its log ends earlier.",
+        );
+    }
     if !found.voters.contains_key(node) {
         point(
             "THIS NODE DID NOT VOTE. Writes were acknowledged without waiting for it, so look at the disks of the \
