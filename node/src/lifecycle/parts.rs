@@ -4,23 +4,14 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use futures_util::future::OptionFuture;
-use muster_api::registry::Registration;
 use muster_cluster::runtime::Cluster;
 use muster_cluster::world::net::{TcpListener, UdpSocket};
-use muster_common::data_dir::LockedDir;
-use muster_store::datadir::identity::Identity;
-use muster_store::datadir::restored::RestoredData;
-use muster_store::datadir::state::{DirError, DirState, Refusal};
 #[cfg(simulated)]
 pub use muster_store::model::BrokenRule;
-use muster_store::model::settings;
-use muster_store::options::StorageOptions;
 use muster_store::storage::Storage;
-use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 use uuid::Uuid;
 
-use crate::flags::Flags;
 use crate::lifecycle::StartError;
 use crate::lifecycle::joining::ClusterJoiner;
 use crate::members::context::{Mode, NodeContext};
@@ -28,7 +19,6 @@ use crate::members::discovery::Discovery;
 use crate::members::gossip::Gossip;
 use crate::members::incarnation::read_last_incarnation;
 use crate::members::member_list::NodeMetadata;
-use crate::members::peer_keys::PeerKeys;
 use crate::peers::Peers;
 use crate::raft::{self, Compaction, Eligibility, MemberHints, RegistryListing, Replication};
 use crate::service::admin::Admin;
@@ -59,96 +49,6 @@ pub enum Event {
     DiskRecovered,
 }
 
-/// An open data directory.
-#[derive(Debug)]
-pub struct DataDir {
-    /// The identity of this node.
-    pub identity: Identity,
-    /// The node's Raft log and state machine.
-    pub storage: Arc<Storage>,
-    pub(super) mode: Mode,
-}
-
-impl DataDir {
-    /// Opens or creates the data directory.
-    ///
-    /// # Errors
-    /// Fails if the directory is unusable or belongs to another cluster, or if the flags can never lead to a cluster.
-    pub fn open(flags: &Flags, dir: &LockedDir, options: &StorageOptions) -> Result<Self, StartError> {
-        let restored = RestoredData::load_pending_or_finish_restore(dir, options)
-            .map_err(|cause| StartError::Restored { dir: flags.data_dir.clone(), cause })?;
-        let storage = Arc::new(Storage::open_locked(dir, options)?);
-        storage.purge_log_if_disk_full();
-        let mut identity = Identity::open(&flags.data_dir, storage.cluster_id().is_some())?;
-        if identity.has_ring_data() {
-            storage.check_ring_files_exist().map_err(StartError::RingData)?;
-        }
-        let mode = derive_mode(DirState::inspect(dir.path())?, restored, flags, !identity.peer_addresses().is_empty())?;
-        if let Some(name) = identity.cluster_name()
-            && name != flags.cluster
-            && storage.cluster_id().is_some()
-        {
-            return Err(StartError::ClusterName {
-                dir: flags.data_dir.clone(),
-                stored: name.to_owned(),
-                requested: flags.cluster.clone(),
-            });
-        }
-        identity.set_cluster_name(&flags.cluster)?;
-        Ok(Self { identity, storage, mode })
-    }
-
-    /// Builds the registration that this node sends to the registries.
-    pub(crate) fn build_registration(&self, flags: &Flags, http_at: SocketAddr, peer_at: SocketAddr) -> Registration {
-        Registration {
-            created: None,
-            name: flags.name.clone(),
-            cluster: flags.cluster.clone(),
-            http: flags.advertised_http_address(http_at.port()).unwrap_or_else(|| http_at.to_string()),
-            peer: peer_at.to_string(),
-            cluster_id: self.storage.cluster_id(),
-            advertise: flags.advertise.clone(),
-            bootstrap_expect: flags.expected_nodes(),
-            replaces: match &self.mode {
-                Mode::Restored(restored) => restored.predecessors.clone(),
-                _ => settings::replaced_clusters(&self.storage.state().subscribe_configuration().borrow()),
-            },
-            restored: matches!(self.mode, Mode::Restored(_)),
-            replica: flags.replica,
-        }
-    }
-}
-
-/// Returns the mode for a directory that has just been opened. Fails if the flags can never lead to a cluster.
-fn derive_mode(
-    state: DirState,
-    restored: Option<RestoredData>,
-    flags: &Flags,
-    remembers_peers: bool,
-) -> Result<Mode, StartError> {
-    let mode = match (state, restored) {
-        (DirState::Member, None) => return Ok(Mode::Member),
-        (DirState::Isolated, None) => return Ok(Mode::Isolated),
-        (DirState::Unjoined, None) => Mode::New,
-        (DirState::Rejoining, None) => Mode::Rejoining,
-        (DirState::Staged, Some(restored)) => Mode::Restored(restored),
-        _ => return Err(DirError::Refused(flags.data_dir.clone(), Refusal::Changed).into()),
-    };
-    let has_seeds = !flags.registry_address.is_empty() || !flags.join.is_empty();
-    match (&mode, flags.bootstrap_expect) {
-        (Mode::New | Mode::Restored(_), Some(nodes)) if nodes.get() > 1 && !has_seeds => {
-            Err(StartError::NoDiscovery(nodes))
-        }
-        (Mode::Restored(_), _) if flags.replica => {
-            Err(StartError::ReadReplica("its restored data needs a node that can bootstrap a cluster"))
-        }
-        _ if flags.replica && !has_seeds && !remembers_peers => {
-            Err(StartError::ReadReplica("it could never find a cluster; add --registry-address or --join"))
-        }
-        _ => Ok(mode),
-    }
-}
-
 /// The running components of a node.
 #[derive(Debug)]
 pub struct NodeParts {
@@ -177,16 +77,14 @@ impl NodeParts {
     /// # Errors
     /// Fails on a disk error or on invalid flags.
     pub async fn start(
-        flags: &Flags,
-        data: DataDir,
+        context: NodeContext,
+        storage: Arc<Storage>,
         sockets: Option<(UdpSocket, TcpListener)>,
         http_at: SocketAddr,
-        discovery: Option<Discovery>,
-        peer_keys: Option<PeerKeys>,
     ) -> Result<Self, StartError> {
-        let DataDir { identity, storage, mode } = data;
+        let flags = context.flags.clone();
         let options = raft::Options {
-            id: identity.id(),
+            id: context.identity.lock().id(),
             name: flags.name.clone(),
             priority: flags.priority,
             expected_nodes: flags.expected_nodes() as usize,
@@ -197,8 +95,6 @@ impl NodeParts {
             // Read the last incarnation before gossip starts and overwrites the file.
             incarnation: read_last_incarnation(&flags.data_dir)?,
         };
-        let identity = Arc::new(Mutex::new(identity));
-        let context = NodeContext { flags: Arc::new(flags.clone()), identity, discovery, peer_keys, mode };
         let (gossip, incoming) = Gossip::start(&context, storage.cluster_id(), sockets, http_at).await?;
         let why_refused = |metadata: &[u8]| NodeMetadata::decode(metadata)?.unsupported_release_warning();
         let peers = Peers::new(gossip.cluster.clone(), storage.subscribe_cluster_id(), why_refused);
@@ -218,17 +114,11 @@ impl NodeParts {
             Healer::new(context.clone(), replication.clone(), keyspace.clone(), ring.ring.clone(), storage.clone());
         let healer = Arc::new(healer);
         let has_peers = context.mode != Mode::Isolated;
-        let archiver = flags
-            .archive
-            .location
-            .clone()
-            .filter(|_| has_peers)
-            .map(|location| Archiver::new(location, &context, &replication, &keyspace, &ring.ring, &storage));
         let admin = Admin {
             healer: healer.clone(),
-            archiver,
+            archiver: Archiver::new(&context, &replication, &keyspace, &ring.ring, &storage),
             inspector: inspector.clone(),
-            flags: context.flags.clone(),
+            flags,
             is_isolated: !has_peers,
             keyspace: keyspace.clone(),
             ring: ring.ring.clone(),
@@ -392,7 +282,9 @@ mod tests {
     use std::future::pending;
     use std::time::Duration;
 
+    use muster_store::datadir::identity::Identity;
     use muster_store::model::{Author, Freshness, ReadError};
+    use muster_store::options::StorageOptions;
     use tempfile::TempDir;
     use tokio::time::{sleep, timeout};
 
@@ -420,10 +312,11 @@ mod tests {
             reserve_bytes: 0,
             ..StorageOptions::default()
         };
-        let dir = LockedDir::lock_without_anchor(&flags.data_dir).unwrap();
-        let data = DataDir::open(&flags, &dir, &options).unwrap();
-        let sockets = port::bind(flags.peer).await.unwrap();
-        NodeParts::start(&flags, data, Some(sockets), flags.http.address, None, None).await.unwrap()
+        let identity = Arc::new(Identity::open(&flags.data_dir, false).unwrap().into());
+        let storage = Arc::new(Storage::open(&flags.data_dir, &options).unwrap());
+        let (sockets, http_at) = (port::bind(flags.peer).await.unwrap(), flags.http.address);
+        let context = NodeContext { flags: flags.into(), identity, discovery: None, peer_keys: None, mode: Mode::New };
+        NodeParts::start(context, storage, Some(sockets), http_at).await.unwrap()
     }
 
     #[tokio::test(flavor = "multi_thread")]

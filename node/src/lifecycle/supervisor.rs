@@ -9,7 +9,7 @@
 //!  └──> Waiting: for disk space, for a signal after leaving, or for a rebuild ─────┘
 //! ```
 //!
-//! - The supervisor keeps the lock on the data directory, the client port and the stop requests in every phase.
+//! - The supervisor keeps the data directory's lock and state, the client port and the stop requests in every phase.
 //! - It uses neither HTTP nor signals itself, so the simulation runs it too.
 
 use std::net::SocketAddr;
@@ -18,21 +18,24 @@ use std::time::Duration;
 
 use futures_util::future::OptionFuture;
 use log::{error, info, warn};
+use muster_api::registry::Registration;
 use muster_client::http::{Credentials, Source};
 use muster_common::data_dir::LockedDir;
 use muster_common::logging;
+use muster_store::datadir::identity::Identity;
 use muster_store::datadir::quarantine;
 use muster_store::datadir::restored::RestoredData;
-use muster_store::datadir::state::{Action, Command};
+use muster_store::datadir::state::{Action, Command, DirError, DirState, Refusal};
+use muster_store::model::settings;
 use muster_store::options::StorageOptions;
 use muster_store::storage::Storage;
 use tokio::sync::mpsc;
 
 use super::StartError;
-use super::parts::{DataDir, Event, NodeParts, RebuildCause};
+use super::parts::{Event, NodeParts, RebuildCause};
 use super::rebuild::Applicant;
 use crate::flags::Flags;
-use crate::members::context::Mode;
+use crate::members::context::{Mode, NodeContext};
 use crate::members::discovery::Discovery;
 use crate::members::peer_keys::PeerKeys;
 use crate::offline::recovery;
@@ -81,6 +84,8 @@ pub struct Supervisor<P> {
     stop_requests: StopRequests,
     /// The data directory, once it is locked. From then on, `flags.data_dir` can lead to no other directory.
     dir: Option<LockedDir>,
+    /// The state in which the node last ran. Unlike the files, it cannot be deleted under the node.
+    state: DirState,
 }
 
 #[derive(Debug)]
@@ -99,7 +104,7 @@ impl<P: ClientPort> Supervisor<P> {
         stop_requests: mpsc::Receiver<StopRequest>,
     ) -> Self {
         let stop_requests = StopRequests { receiver: stop_requests, has_received_one: false };
-        Self { flags, options, peer_keys, port, stop_requests, dir: None }
+        Self { flags, options, peer_keys, port, stop_requests, dir: None, state: DirState::Empty }
     }
 
     /// Runs the node from `event` until the next event. Unless the result is [`Event::Stopped`], the caller must drop the tokio
@@ -155,10 +160,10 @@ impl<P: ClientPort> Supervisor<P> {
         let (_, action) = command.admit(dir.path())?;
         match (action, event) {
             (Action::Proceed, _) => {}
-            (Action::AskForRebuild, Event::CorruptionFound(cause, error)) => {
+            (Action::AskForRebuild, Event::CorruptionFound(cause, error)) if self.state != DirState::Isolated => {
                 return self.wait_for_rebuild(cause, *error).await;
             }
-            (Action::Report, Event::CorruptionFound(_, error)) => return Err(*error),
+            (Action::Report | Action::AskForRebuild, Event::CorruptionFound(_, error)) => return Err(*error),
             (Action::Report | Action::AskForRebuild, _) => return self.wait_after_leaving().await,
             (Action::Quarantine, Event::RebuildPermitted(cause)) => cause.quarantine(dir.path()).map_err(failed)?,
             (Action::Quarantine, _) => {
@@ -176,15 +181,14 @@ impl<P: ClientPort> Supervisor<P> {
 
     /// Opens the data and the peer port, starts the node's parts, and serves clients until the node stops.
     async fn open_and_serve(&mut self, dir: &LockedDir) -> Result<Event, StartError> {
-        self.refuse_unauthenticated_restore(dir)?;
-        let mut data = DataDir::open(&self.flags, dir, &self.options)?;
-        logging::set_node_id(data.identity.id());
-        logging::set_cluster_id(data.storage.cluster_id());
+        let (mut identity, storage, mode) = self.open_data(dir)?;
+        logging::set_node_id(identity.id());
+        logging::set_cluster_id(storage.cluster_id());
         self.refuse_security_downgrade()?;
 
         let starting = WaitKind::Starting.because("finding this node's address, and replaying the log");
         let http_at = self.port.stand_by(starting).await?;
-        let (sockets, peer_at, discovery) = match data.mode {
+        let (sockets, peer_at, discovery) = match mode {
             Mode::Isolated => {
                 info!(
                     "this node serves an isolated copy, and ignores --peer, --registry-address, --join and --archive"
@@ -192,16 +196,17 @@ impl<P: ClientPort> Supervisor<P> {
                 (None, None, None)
             }
             Mode::New | Mode::Rejoining | Mode::Restored(_) | Mode::Member => {
-                let peer_at = with_saved_port(self.flags.peer, || data.identity.ports().1);
+                let peer_at = with_saved_port(self.flags.peer, || identity.ports().1);
                 let sockets = port::bind(peer_at).await.map_err(StartError::from_bind(peer_at, "--peer"))?;
                 let peer_at = sockets.1.local_addr()?;
-                (Some(sockets), Some(peer_at), self.start_discovery(&data, http_at, peer_at)?)
+                (Some(sockets), Some(peer_at), self.start_discovery(&identity, &storage, &mode, (http_at, peer_at))?)
             }
         };
-        data.identity.set_ports(http_at.port(), peer_at.map(|at| at.port()))?;
+        identity.set_ports(http_at.port(), peer_at.map(|at| at.port()))?;
 
-        let storage = data.storage.clone();
-        let starting = NodeParts::start(&self.flags, data, sockets, http_at, discovery, self.peer_keys.clone());
+        let (flags, peer_keys) = (Arc::new(self.flags.clone()), self.peer_keys.clone());
+        let context = NodeContext { flags, identity: Arc::new(identity.into()), discovery, peer_keys, mode };
+        let starting = NodeParts::start(context, storage.clone(), sockets, http_at);
         let parts = match self.stop_requests.unless_stopped(starting).await {
             None => return Ok(Event::Stopped),
             Some(Err(_)) if storage.state().ran_out_of_space() => return self.wait_for_disk_space(&storage).await,
@@ -218,7 +223,44 @@ impl<P: ClientPort> Supervisor<P> {
             info!(event = "removed"; "this node was removed from its cluster");
         }
         self.shut_down(&parts, &end).await;
+        if storage.cluster_id().is_some() && self.state != DirState::Isolated {
+            self.state = DirState::Member;
+        }
         end
+    }
+
+    /// Opens or creates the data, and derives the node's mode from the directory's state.
+    fn open_data(&mut self, dir: &LockedDir) -> Result<(Identity, Arc<Storage>, Mode), StartError> {
+        let path = || dir.path().to_owned();
+        let failed = |cause| StartError::Restored { dir: path(), cause };
+        // Restored data has the passwords, so it must not be forged.
+        let has_secret = self.peer_keys.as_ref().is_some_and(|keys| keys.current().encryption_key().is_some());
+        if has_secret
+            && RestoredData::read_marker_file(dir.path()).map_err(failed)?.is_some_and(|it| it.is_unauthenticated)
+        {
+            return Err(StartError::UnauthenticatedRestore(path()));
+        }
+        let restored = RestoredData::load_pending_or_finish_restore(dir, &self.options).map_err(failed)?;
+        let storage = Arc::new(Storage::open_locked(dir, &self.options)?);
+        storage.purge_log_if_disk_full();
+        let mut identity = Identity::open(dir.path(), storage.cluster_id().is_some())?;
+        if identity.has_ring_data() {
+            storage.check_ring_files_exist().map_err(StartError::RingData)?;
+        }
+
+        let before = std::mem::replace(&mut self.state, DirState::inspect(dir.path())?);
+        let mode = match (before, self.state, restored) {
+            // A member whose files were deleted must not bootstrap an empty cluster.
+            (DirState::Empty | DirState::Unjoined, DirState::Unjoined, None) => Mode::New,
+            (_, DirState::Rejoining, None) => Mode::Rejoining,
+            (_, DirState::Staged, Some(restored)) => Mode::Restored(restored),
+            (_, DirState::Member, None) => Mode::Member,
+            (_, DirState::Isolated, None) => Mode::Isolated,
+            _ => return Err(DirError::Refused(path(), Refusal::Changed).into()),
+        };
+        check_flags(&self.flags, &mode, &identity)?;
+        identity.set_cluster_name(&self.flags.cluster)?;
+        Ok((identity, storage, mode))
     }
 
     /// Waits for a stop request, and then drains the connections and leaves the cluster if the node should.
@@ -341,30 +383,34 @@ impl<P: ClientPort> Supervisor<P> {
         )?)
     }
 
-    /// Fails if this node has a secret, but its restored data, with the passwords in it, could be forged.
-    fn refuse_unauthenticated_restore(&self, dir: &LockedDir) -> Result<(), StartError> {
-        let has_secret = self.peer_keys.as_ref().is_some_and(|keys| keys.current().encryption_key().is_some());
-        let failed = |cause| StartError::Restored { dir: self.flags.data_dir.clone(), cause };
-        match RestoredData::read_marker_file(dir.path()).map_err(failed)? {
-            Some(restored) if restored.is_unauthenticated && has_secret => {
-                Err(StartError::UnauthenticatedRestore(self.flags.data_dir.clone()))
-            }
-            Some(_) | None => Ok(()),
-        }
-    }
-
     fn start_discovery(
         &self,
-        data: &DataDir,
-        http_at: SocketAddr,
-        peer_at: SocketAddr,
+        identity: &Identity,
+        storage: &Storage,
+        mode: &Mode,
+        (http_at, peer_at): (SocketAddr, SocketAddr),
     ) -> Result<Option<Discovery>, StartError> {
-        let urls = &self.flags.registry_address;
+        let (flags, urls) = (&self.flags, &self.flags.registry_address);
         if urls.is_empty() {
             return Ok(None);
         }
-        let registration = data.build_registration(&self.flags, http_at, peer_at);
-        let discovery = Discovery::start(data.identity.id(), urls, &self.registry_credentials(), registration);
+        let registration = Registration {
+            created: None,
+            name: flags.name.clone(),
+            cluster: flags.cluster.clone(),
+            http: flags.advertised_http_address(http_at.port()).unwrap_or_else(|| http_at.to_string()),
+            peer: peer_at.to_string(),
+            cluster_id: storage.cluster_id(),
+            advertise: flags.advertise.clone(),
+            bootstrap_expect: flags.expected_nodes(),
+            replaces: match mode {
+                Mode::Restored(restored) => restored.predecessors.clone(),
+                _ => settings::replaced_clusters(&storage.state().subscribe_configuration().borrow()),
+            },
+            restored: matches!(mode, Mode::Restored(_)),
+            replica: flags.replica,
+        };
+        let discovery = Discovery::start(identity.id(), urls, &self.registry_credentials(), registration);
         discovery.map(Some).map_err(StartError::Registry)
     }
 
@@ -424,6 +470,28 @@ impl StopRequests {
     }
 }
 
+/// Fails if the flags name another cluster than the data, or can never lead to a cluster.
+fn check_flags(flags: &Flags, mode: &Mode, identity: &Identity) -> Result<(), StartError> {
+    let has_seeds = !flags.registry_address.is_empty() || !flags.join.is_empty();
+    match (mode, flags.bootstrap_expect) {
+        (Mode::Member | Mode::Isolated, _) => {
+            let Some(name) = identity.cluster_name().filter(|name| *name != flags.cluster) else { return Ok(()) };
+            let (dir, requested) = (flags.data_dir.clone(), flags.cluster.clone());
+            Err(StartError::ClusterName { dir, stored: name.to_owned(), requested })
+        }
+        (Mode::New | Mode::Restored(_), Some(nodes)) if nodes.get() > 1 && !has_seeds => {
+            Err(StartError::NoDiscovery(nodes))
+        }
+        (Mode::Restored(_), _) if flags.replica => {
+            Err(StartError::ReadReplica("its restored data needs a node that can bootstrap a cluster"))
+        }
+        _ if flags.replica && !has_seeds && identity.peer_addresses().is_empty() => {
+            Err(StartError::ReadReplica("it could never find a cluster; add --registry-address or --join"))
+        }
+        _ => Ok(()),
+    }
+}
+
 /// If `address` has port 0, replaces it with the port that the system chose at the last start.
 pub(super) fn with_saved_port(mut address: SocketAddr, saved: impl FnOnce() -> Option<u16>) -> SocketAddr {
     if address.port() == 0 {
@@ -434,8 +502,6 @@ pub(super) fn with_saved_port(mut address: SocketAddr, saved: impl FnOnce() -> O
 
 #[cfg(test)]
 mod tests {
-    use muster_store::datadir::state::DirState;
-
     use super::*;
     use crate::flags;
     use crate::service::healer::rebuild::DiskFault;
@@ -478,5 +544,10 @@ mod tests {
         let (end, ()) = tokio::join!(supervisor.run_once(Event::RebuildPermitted(cause)), finish_read);
         assert!(matches!(end, Err(StartError::System(_))), "{end:?}");
         assert_eq!(DirState::inspect(root.path()).unwrap(), DirState::Rejoining);
+
+        // Without its identity, the directory looks as if it had never had a cluster.
+        std::fs::remove_file(root.path().join("identity.json")).unwrap();
+        let error = supervisor.run_once(Event::DiskRecovered).await.unwrap_err().to_string();
+        assert!(error.contains("another program has changed its files"), "{error}");
     }
 }

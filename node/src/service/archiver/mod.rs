@@ -43,8 +43,8 @@ use self::status::Problem;
 pub(crate) use self::status::collect_metrics;
 use self::uploader::{SEGMENT_BYTES, Uploader};
 use crate::archive::{ArchiveError, Bucket, RestorePoint, Timeline, UploadId};
-use crate::flags::{ArchiveFlags, ArchiveLocation};
-use crate::members::context::NodeContext;
+use crate::flags::ArchiveFlags;
+use crate::members::context::{Mode, NodeContext};
 use crate::raft::{ClusterView, Replication};
 use crate::service::kv::Keyspace;
 use crate::service::ring::Ring;
@@ -80,16 +80,16 @@ pub(crate) struct Archiver {
 }
 
 impl Archiver {
+    /// Returns `None` without `--archive`, and for an isolated copy.
     pub(crate) fn new(
-        location: ArchiveLocation,
         context: &NodeContext,
         replication: &Arc<Replication>,
         keyspace: &Arc<Keyspace>,
         ring: &Arc<Ring>,
         storage: &Arc<Storage>,
-    ) -> Self {
-        Self {
-            bucket: Bucket::new(location),
+    ) -> Option<Self> {
+        Some(Self {
+            bucket: Bucket::new(context.flags.archive.location.clone().filter(|_| context.mode != Mode::Isolated)?),
             view: replication.view.clone(),
             context: context.clone(),
             replication: replication.clone(),
@@ -102,7 +102,7 @@ impl Archiver {
             has_led: AtomicBool::new(false),
             last_manifest: Mutex::default(),
             core_changed: Notify::new(),
-        }
+        })
     }
 
     /// Passes facts and results to the core, and runs the jobs that it asks for.
