@@ -12,7 +12,8 @@ use tokio::time::{Instant, timeout_at};
 use super::ClusterView;
 
 impl ClusterView {
-    /// Whether the cluster is still waiting for its first nodes.
+    /// Whether the cluster is still waiting for its first nodes. A malformed record suspends the wait, because a cluster
+    /// that has long been serving would otherwise refuse all writes as soon as one node is down.
     pub(crate) fn is_assembling(&self) -> bool {
         // Check this first, because it stops being true at the moment when the setting appears.
         self.is_about_to_assemble() || records::ASSEMBLING.get_valid(&self.configuration.borrow()) == Some(true)
