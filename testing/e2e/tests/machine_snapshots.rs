@@ -127,7 +127,7 @@ async fn fork(early: &[usize], late: &[usize]) -> Cluster {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "waits for a rebuild and for anti-entropy"]
 async fn a_newer_disk_that_starts_late_is_quarantined_and_stays_readable() {
-    let mut cluster = fork(&[0, 1], &[2]).await;
+    let mut cluster = fork(&[0, 1, 3, 4], &[2]).await;
     write(&cluster, 0, "new").await;
     let endpoint = cluster.endpoint(0);
     muster(&["-e", &endpoint, "config", "auto-rebuild", "off"]).await.exits(0);
@@ -161,7 +161,9 @@ async fn a_newer_disk_that_starts_late_is_quarantined_and_stays_readable() {
     muster(&["-e", &reader.endpoint(), "wait", "leader"]).await.exits(0);
     let exported = muster(&["-e", &reader.endpoint(), "export", "lost/"]).await.exits(0).out;
     assert!((0..KEYS).all(|n| exported.contains(&format!("lost/{n}"))), "{exported}");
+    std::fs::remove_dir_all(cluster.nodes[2].dir().join(name)).unwrap();
     write(&cluster, 2, "undisturbed").await;
+    assert_full_strength(&mut cluster, &["old", "new"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

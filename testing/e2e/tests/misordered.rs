@@ -34,9 +34,8 @@ async fn write_session(cluster: &Cluster, value: &'static str) {
     cluster.http.put(cluster.nodes[0].url("/d/session?consistency=all&timeout=20s"), value).ok().await;
 }
 
-/// Starts a cluster in which the faulty merge has brought back the deleted key `token` on `nodes`, and stops it.
-async fn misordered_cluster(size: usize, nodes: &[usize]) -> Cluster {
-    let mut cluster = Cluster::start(size).await;
+/// Lets the faulty merge bring back the deleted key `token` on `nodes`, and stops the cluster.
+pub(crate) async fn misorder_tables(mut cluster: Cluster, nodes: &[usize]) -> Cluster {
     for command in ["put balance old", "put token valid", "ring put other 1"] {
         run(&cluster, command).await.exits(0);
     }
@@ -55,7 +54,7 @@ async fn misordered_cluster(size: usize, nodes: &[usize]) -> Cluster {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_only_copy_is_reported_and_serves_until_it_is_restored() {
-    let mut cluster = misordered_cluster(1, &[0]).await;
+    let mut cluster = misorder_tables(Cluster::start(1).await, &[0]).await;
     let dir = cluster.nodes[0].dir().to_owned();
     let report = run(&cluster, &format!("check --data-dir {}", dir.display())).await.exits(1).out;
     assert_eq!(report.matches("deleted keys may have returned").count(), 2, "{report}");
@@ -81,7 +80,7 @@ async fn the_only_copy_is_reported_and_serves_until_it_is_restored() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "waits for two rebuilds"]
 async fn a_misordered_majority_is_rebuilt_from_the_sound_replica() {
-    let mut cluster = misordered_cluster(3, &[0, 1]).await;
+    let mut cluster = misorder_tables(Cluster::start(3).await, &[0, 1]).await;
     cluster.start_all().await;
     for node in [0, 1] {
         eventually("a quarantine", 6 * SOON, async || has_quarantine(&cluster, node).then_some(())).await;
