@@ -10,11 +10,12 @@ use std::time::{Duration, Instant};
 use muster_e2e::cluster::SOON;
 use muster_e2e::figures::{figure, summary};
 use muster_e2e::history::{WriteOutcome, Written};
-use muster_e2e::raw_sockets::open_files;
+use muster_e2e::raw_sockets::{connect_from, open_files};
 use muster_e2e::{Cluster, History, Http, eventually};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::task::JoinSet;
 
-/// The limit of a node: `node/src/api/admission.rs`.
+/// The limit of a node: `node/src/api/limits.rs`.
 const IN_FLIGHT: usize = 4_096;
 const BODIES: u64 = 64 << 20;
 /// A refusal only needs to check a counter.
@@ -189,6 +190,14 @@ async fn thousands_of_surplus_writes_are_refused() {
     assert!(in_flight <= IN_FLIGHT as u64 + 1, "{in_flight}");
     let took = overloaded.more_are_refused(200, |n| format!("more-{n}")).await;
     overloaded.cluster.http.get(format!("{}/livez", overloaded.endpoint())).ok().await;
+    // The reserve is open even to the flood's address, and another client's ordinary requests are admitted.
+    overloaded.cluster.http.get(format!("{}/cluster/members", overloaded.endpoint())).ok().await;
+    let node = overloaded.cluster.nodes[overloaded.leader].http();
+    let mut quiet = connect_from([127, 0, 0, 2].into(), node).await.unwrap();
+    quiet.write_all(b"GET /kv/absent HTTP/1.1\r\nHost: localhost\r\n\r\n").await.unwrap();
+    let mut status = [0; 12];
+    quiet.read_exact(&mut status).await.unwrap();
+    assert_eq!(String::from_utf8_lossy(&status), "HTTP/1.1 404");
     let grown = overloaded.grown();
     figure("a write beyond 4,096 in flight is refused", &took);
     figure("memory of a leader with 4,096 writes in flight", &format!("{} MiB more", grown >> 20));
