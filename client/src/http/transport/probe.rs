@@ -38,7 +38,9 @@ impl Transport {
                 let others = pool.resolver.addresses().into_iter().filter(|address| !activity.is_awaiting(*address));
                 witnesses.extend(others.map(|address| (pool.clone(), address)));
             }
-            if !witnesses.is_empty() && self.is_silent(&upload, witnesses, step).await {
+            let before = upload.progress().moves_until;
+            let is_silent = !witnesses.is_empty() && self.is_silent(&upload, witnesses, step).await;
+            if is_silent && upload.progress().moves_until == before {
                 upload.progress().moves_until = None;
                 return;
             }
@@ -55,8 +57,8 @@ impl Transport {
         let comparison = async {
             sleep(step).await;
             let Ok(latency) = first_success(probes, step).await else { return false };
-            // Ask again, because a full link may have dropped the first probe.
-            timeout(step.max(2 * latency), wait_for_response()).await.is_err()
+            // Ask again, because a full link may have dropped the first probe. A new connection needs three round trips.
+            timeout(step.max(4 * latency), wait_for_response()).await.is_err()
         };
         tokio::select! {
             biased;

@@ -51,11 +51,12 @@ async def _is_silent(transport: Transport, upload: Exchange, witnesses: list[tup
         await asyncio.sleep(step)
         with contextlib.suppress(NoResponseError):
             latency = await first_success(lambda witness: transport.probe(*witness), witnesses, step)
-            # Ask again, because a full link may have dropped the first probe.
-            await race(wait_for_response(), timeout=max(step, 2 * latency))
+            # Ask again, because a full link may have dropped the first probe. A new connection needs three round trips.
+            await race(wait_for_response(), timeout=max(step, 4 * latency))
 
+    before = upload.moves_until
     try:
         await race(wait_for_response(), compare())
     except TimeLimitError:
-        return True
+        return upload.moves_until == before
     return False
