@@ -10,7 +10,7 @@ use crate::words::format_age;
 /// A healthy archive lags by its upload interval, and by a few seconds more after a failover.
 const MAX_EXTRA_LAG_MS: u64 = 9_000;
 const ADVICE: &str = "Writes continue, but may be only on the nodes' disks. If uploads fail, check the store, \
-    --archive and the AWS_* variables. See docs/operations/backup.md.";
+    --archive and the AWS_* variables. See docs/reference/backups.md.";
 
 impl Report<'_> {
     pub(super) fn check_restoration(&mut self, evidence: &Evidence) {

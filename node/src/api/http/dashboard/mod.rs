@@ -67,6 +67,7 @@ const FILES: &[(&str, &str)] = &[
     ("docs/operations/corruption.md", include_str!("manual/corruption")),
     ("docs/operations/recovery.md", include_str!("manual/recovery")),
     ("docs/operations/secret.md", include_str!("manual/secret")),
+    ("docs/reference/backups.md", include_str!("manual/backups")),
 ];
 
 const STYLE: &str = include_str!("style.css");

@@ -13,6 +13,7 @@ export const MANUAL_PAGES = new Map([
   ["docs/operations/corruption.md", "the guide to corruption"],
   ["docs/operations/recovery.md", "the recovery guide"],
   ["docs/operations/secret.md", "the guide to securing a cluster"],
+  ["docs/reference/backups.md", "the reference on archives"],
 ]);
 
 /** Matches `code` or the path of a manual page. */
