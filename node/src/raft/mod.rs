@@ -196,6 +196,7 @@ impl Replication {
             contact,
             member_list,
             configuration: storage.state().subscribe_configuration(),
+            pending_settings: offline::read_pending_settings(&storage).unwrap_or_default(),
             ring: storage.state().subscribe_layout(),
             eligibility: eligible,
             activity: activity_seen,

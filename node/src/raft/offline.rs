@@ -123,6 +123,21 @@ pub fn read_disk_contents(replica: &StoppedReplica) -> io::Result<DiskContents> 
     })
 }
 
+/// Returns the settings in the last log entry, unless it is applied. After a recovery or a restore, they name the
+/// replaced clusters.
+pub(super) fn read_pending_settings(storage: &Storage) -> Option<BTreeMap<String, String>> {
+    let last = storage.log().bounds().last.filter(|last| Some(*last) > storage.state().applied())?;
+    let record = storage.log().read(last.index, last.index + 1, 1).ok()?.pop()?;
+    let Payload::Normal(batch) = postcard::from_bytes::<Payload>(&record.payload).ok()? else { return None };
+    let mut settings = BTreeMap::new();
+    for write in batch.writes.iter() {
+        if let Command::Cluster(ClusterOperation::Configure { name, value }) = &write.command {
+            settings.insert(name.clone(), value.clone());
+        }
+    }
+    Some(settings)
+}
+
 /// Returns whether the node `id` of `cluster` runs at `address`, and is allowed to vote. There is no timeout.
 pub(crate) async fn is_voting(peers: &Peers, cluster: Uuid, id: Uuid, address: SocketAddr) -> bool {
     // Identify the node first, because an empty node may join the cluster that a caller names.

@@ -59,6 +59,8 @@ pub struct ClusterView {
     pub(in crate::raft) contact: Arc<LeaderContact>,
     pub(in crate::raft) member_list: watch::Receiver<Arc<MemberList>>,
     pub(in crate::raft) configuration: watch::Receiver<Configuration>,
+    /// The settings that were not yet applied at the start. A recovered node may wait 20 s before it applies them.
+    pub(in crate::raft) pending_settings: BTreeMap<String, String>,
     pub(in crate::raft) ring: watch::Receiver<Arc<Layout>>,
     pub(in crate::raft) eligibility: watch::Receiver<Eligibility>,
     pub(in crate::raft) activity: watch::Receiver<Activity>,
@@ -129,7 +131,8 @@ impl ClusterView {
     /// Returns when this cluster replaced `other`, in seconds since the Unix epoch, or `None` if it did not.
     pub(crate) fn unix_time_when_cluster_was_replaced(&self, other: Uuid) -> Option<u64> {
         let configuration = self.configuration.borrow().clone();
-        if let Some(time) = settings::cluster_replacement_time(&configuration, other) {
+        let pending = settings::cluster_replacement_time(&self.pending_settings, other);
+        if let Some(time) = settings::cluster_replacement_time(&configuration, other).or(pending) {
             return Some(time);
         }
         // If the same backup is restored twice, neither cluster has a record of the other. So of two restored clusters,
