@@ -6,7 +6,7 @@
 //! [`Budget`]s, which no single client can exhaust.
 //!
 //! Above the in-flight limit there is some headroom for the clients with few requests in flight, so the client with the
-//! most is refused first. Each [`Priority`] has its own limit and headroom, above those of the previous priority.
+//! most is refused first. Each [`Priority`] has its own limit and headroom.
 //!
 //! The Raft queues for proposals and reads are longer than the limit on in-flight requests, so this node's own clients
 //! cannot fill them. Those queues bound the requests that other nodes forward.
@@ -21,9 +21,10 @@ use muster_store::memory;
 /// The maximum number of requests in progress. This is several hundred milliseconds of work at full speed, so admitting
 /// more would only add latency.
 const MAX_IN_FLIGHT: usize = 4_096;
-/// How many more requests each higher [`Priority`] may have, since writes behind a long entry can use up the others.
-const RESERVE: usize = 1_024;
-/// How far light clients may exceed a limit. A client must leave four times as much of it free as it has in flight.
+/// The same for the other priorities. They count separately, since writes behind a long entry can fill their limit.
+const MAX_RESERVED: usize = 5_120;
+const MAX_MONITORING: usize = 1_024;
+/// How far light clients may exceed a limit.
 const HEADROOM: usize = 512;
 /// Clients are hashed to this many counters, which need no lock. Clients that share a counter are refused together.
 const CLIENT_COUNTERS: usize = 1 << 14;
@@ -56,15 +57,20 @@ pub(crate) enum Priority {
 impl Priority {
     /// The number of requests in flight up to which every client is admitted.
     fn limit(self) -> usize {
-        MAX_IN_FLIGHT + self as usize * (HEADROOM + RESERVE)
+        match self {
+            Self::Ordinary => MAX_IN_FLIGHT,
+            Self::Reserved => MAX_RESERVED,
+            Self::Monitoring => MAX_MONITORING,
+        }
     }
 }
 
 /// Counts requests in progress and the bytes of their bodies.
 #[derive(Debug)]
 pub(crate) struct LoadLimits {
-    in_flight: AtomicUsize,
-    /// The requests in flight of each client.
+    /// The requests in flight of each [`Priority`].
+    in_flight: [AtomicUsize; 3],
+    /// The requests in flight of each client and priority.
     clients: Box<[AtomicIsize]>,
     hasher: RandomState,
     waiting: Budget,
@@ -85,6 +91,7 @@ pub(crate) struct ClientShare<'a>(&'a AtomicIsize);
 #[derive(Debug)]
 pub(crate) struct WaitPermit<'a> {
     limits: &'a LoadLimits,
+    priority: Priority,
     client: &'a AtomicIsize,
     waiting: Option<BudgetShare>,
 }
@@ -93,7 +100,7 @@ impl LoadLimits {
     pub(crate) fn new(max_value_size: usize) -> Self {
         let bodies = Budget::new(memory::REQUEST_BODIES.bytes().max(max_value_size.saturating_mul(5)));
         Self {
-            in_flight: AtomicUsize::new(0),
+            in_flight: Default::default(),
             clients: (0..CLIENT_COUNTERS).map(|_| AtomicIsize::new(0)).collect(),
             hasher: RandomState::new(),
             waiting: Budget::new(MAX_WAITING),
@@ -107,14 +114,14 @@ impl LoadLimits {
     pub(crate) fn admit_request(&self, priority: Priority) -> Result<InFlight<'_>, Overloaded> {
         // Relaxed, because the count guards no other data. Increment before checking, so that two requests cannot both
         // take the last permit.
-        let before = self.in_flight.fetch_add(1, Ordering::Relaxed);
-        let request = InFlight(&self.in_flight);
+        let request = InFlight(&self.in_flight[priority as usize]);
+        let before = request.0.fetch_add(1, Ordering::Relaxed);
         if before < priority.limit() + HEADROOM { Ok(request) } else { Err(Overloaded) }
     }
 
     /// Counts a request in flight toward the current client, or rejects it if that client has more than its share.
     pub(crate) fn admit_client(&self, priority: Priority) -> Result<ClientShare<'_>, Overloaded> {
-        let share = ClientShare(self.current_client_counter());
+        let share = ClientShare(self.current_client_counter(priority));
         share.0.fetch_add(1, Ordering::Relaxed);
         self.check_share(share.0, priority)?;
         Ok(share)
@@ -125,14 +132,17 @@ impl LoadLimits {
         Ok((self.admit_request(priority)?, self.admit_client(priority)?))
     }
 
-    fn current_client_counter(&self) -> &AtomicIsize {
-        &self.clients[self.hasher.hash_one(ClientId::current()) as usize % CLIENT_COUNTERS]
+    fn current_client_counter(&self, priority: Priority) -> &AtomicIsize {
+        let hash = self.hasher.hash_one(ClientId::current()) as usize;
+        &self.clients[hash.wrapping_add(priority as usize) % CLIENT_COUNTERS]
     }
 
+    /// Above the limit, the less headroom is left, the fewer requests a client may have. A client with half of the
+    /// limit gets none of it.
     fn check_share(&self, client: &AtomicIsize, priority: Priority) -> Result<(), Overloaded> {
-        let excess = self.in_flight_count().saturating_sub(priority.limit());
-        let free = HEADROOM as isize - excess as isize;
-        if excess == 0 || 4 * client.load(Ordering::Relaxed) <= free { Ok(()) } else { Err(Overloaded) }
+        let excess = self.in_flight[priority as usize].load(Ordering::Relaxed).saturating_sub(priority.limit());
+        let allowed = (HEADROOM + 1).saturating_sub(excess) * (priority.limit() / 2 / HEADROOM);
+        if excess == 0 || client.load(Ordering::Relaxed) <= allowed as isize { Ok(()) } else { Err(Overloaded) }
     }
 
     /// Takes a permit for a request that must wait for a leader before its client is authenticated. A
@@ -160,25 +170,25 @@ impl LoadLimits {
 
     /// Stops counting a request as in flight while its client is sending the body. This needs no limit of its own,
     /// because the connection limit bounds such requests.
-    pub(crate) fn stop_counting_as_in_flight(&self) -> WaitPermit<'_> {
-        self.in_flight.fetch_sub(1, Ordering::Relaxed);
-        let client = self.current_client_counter();
+    pub(crate) fn stop_counting_as_in_flight(&self, priority: Priority) -> WaitPermit<'_> {
+        self.in_flight[priority as usize].fetch_sub(1, Ordering::Relaxed);
+        let client = self.current_client_counter(priority);
         client.fetch_sub(1, Ordering::Relaxed);
-        WaitPermit { limits: self, client, waiting: None }
+        WaitPermit { limits: self, priority, client, waiting: None }
     }
 
     /// Stops counting a request as in flight during a long wait, such as for a lock or a future revision. Fails if too
     /// many requests are already waiting.
-    pub(crate) fn begin_long_wait(&self, client: RemoteAddr) -> Result<WaitPermit<'_>, Overloaded> {
+    pub(crate) fn begin_long_wait(&self, client: RemoteAddr, priority: Priority) -> Result<WaitPermit<'_>, Overloaded> {
         let waiting = self.waiting.try_acquire(client, 1)?;
-        let mut permit = self.stop_counting_as_in_flight();
+        let mut permit = self.stop_counting_as_in_flight(priority);
         permit.waiting = Some(waiting);
         Ok(permit)
     }
 
     /// The number of requests in flight.
     pub(crate) fn in_flight_count(&self) -> usize {
-        self.in_flight.load(Ordering::Relaxed)
+        self.in_flight.iter().map(|count| count.load(Ordering::Relaxed)).sum()
     }
 
     /// The number of requests in a long wait, such as long polls and lock requests.
@@ -205,21 +215,21 @@ impl Drop for ClientShare<'_> {
 }
 
 impl WaitPermit<'_> {
-    /// Counts the request as in flight again. `priority` is evaluated only under overload.
+    /// Counts the request as in flight again.
     ///
     /// # Errors
     /// If too many requests are in flight by now.
-    pub(crate) fn count_as_in_flight_again(self, priority: impl FnOnce() -> Priority) -> Result<(), Overloaded> {
-        let (limits, client) = (self.limits, self.client);
+    pub(crate) fn count_as_in_flight_again(self) -> Result<(), Overloaded> {
+        let Self { limits, priority, client, .. } = self;
         drop(self);
-        if limits.in_flight_count() <= MAX_IN_FLIGHT { Ok(()) } else { limits.check_share(client, priority()) }
+        limits.check_share(client, priority)
     }
 }
 
 impl Drop for WaitPermit<'_> {
     fn drop(&mut self) {
         // Count the request as in flight again. Its `InFlight` guard decrements the count when the request ends.
-        self.limits.in_flight.fetch_add(1, Ordering::Relaxed);
+        self.limits.in_flight[self.priority as usize].fetch_add(1, Ordering::Relaxed);
         self.client.fetch_add(1, Ordering::Relaxed);
     }
 }
@@ -236,13 +246,15 @@ mod tests {
         let admission = LoadLimits::new(1 << 20);
         let fill = |priority| Vec::from_iter(std::iter::from_fn(|| admission.admit(priority).ok()));
         let mut taken = Vec::new();
-        for priority in [Priority::Ordinary, Priority::Reserved, Priority::Monitoring] {
-            taken.extend(fill(priority));
-            assert_eq!(taken.len(), priority.limit());
+        // The flood's calls of one priority take nothing from the others.
+        for priority in [Priority::Monitoring, Priority::Reserved, Priority::Ordinary] {
+            let flood = fill(priority);
+            assert_eq!(flood.len(), priority.limit());
+            taken.extend(flood);
             // Try two users, because one of them may share the counter of the flood.
             let admitted = [1, 2]
                 .map(|user| Account::new(ClientId::User(user)).scope(async { fill(priority).len() }).now_or_never());
-            assert!(admitted.contains(&Some(HEADROOM / 5)), "{admitted:?}");
+            assert!(admitted.iter().any(|count| *count >= Some(HEADROOM / 2)), "{admitted:?}");
         }
         drop(taken);
         assert_eq!(admission.in_flight_count(), 0);
@@ -276,15 +288,15 @@ mod tests {
     fn a_waiting_request_takes_no_place_and_returns_to_the_limit() {
         let admission = LoadLimits::new(1 << 20);
         let first = admission.admit(Priority::Ordinary).unwrap();
-        let permit = admission.stop_counting_as_in_flight();
+        let permit = admission.stop_counting_as_in_flight(Priority::Ordinary);
         let mut others: Vec<_> = (0..MAX_IN_FLIGHT).map(|_| admission.admit(Priority::Ordinary).unwrap()).collect();
-        assert!(permit.count_as_in_flight_again(|| Priority::Ordinary).is_err());
+        assert!(permit.count_as_in_flight_again().is_err());
         others.truncate(MAX_IN_FLIGHT / 2);
-        let permit = admission.begin_long_wait(None).unwrap();
+        let permit = admission.begin_long_wait(None, Priority::Ordinary).unwrap();
         assert_eq!((admission.in_flight_count(), admission.waiting_request_count()), (MAX_IN_FLIGHT / 2, 1));
-        permit.count_as_in_flight_again(|| Priority::Ordinary).unwrap();
+        permit.count_as_in_flight_again().unwrap();
         // The client gave up while the request waited.
-        drop(admission.begin_long_wait(None).unwrap());
+        drop(admission.begin_long_wait(None, Priority::Ordinary).unwrap());
         drop((first, others));
         assert_eq!((admission.in_flight_count(), admission.waiting_request_count()), (0, 0));
     }

@@ -16,6 +16,7 @@ use muster_store::model::{Freshness, Keys};
 use tokio::time::timeout;
 
 use super::{Call, MAX_WAIT, Reply, kv, lease, range};
+use crate::api::limits::Priority;
 use crate::service::lock::{Contender, LockLease, LockName, LockRequest};
 
 /// The TTL of the lease created for a client that supplies none, as in etcd.
@@ -148,7 +149,7 @@ async fn acquire_lock(call: &Call, request: &CampaignRequest, value: Option<Byte
     };
     allow()?;
     gate.check_lease_access(&call.caller, Access::Write, given.into_iter().collect(), call.timeout).await?;
-    let _permit = call.app.load_limits.begin_long_wait(call.caller.address)?;
+    let _permit = call.app.load_limits.begin_long_wait(call.caller.address, Priority::Ordinary)?;
     let lease = given.map_or(LockLease::New(DEFAULT_TTL), LockLease::Given);
     let request = LockRequest {
         name: name.clone(),

@@ -57,9 +57,9 @@ pub(super) async fn read_request_body(
         return Ok((Bytes::new(), share));
     }
     let _phase = trace::enter_phase(Phase::Receiving);
-    let permit = app.load_limits.stop_counting_as_in_flight();
+    let permit = app.load_limits.stop_counting_as_in_flight(super::request_priority(request));
     let body = with_body_timeout(length, collect_chunks(payload, declared, limit, &mut share)).await?;
-    permit.count_as_in_flight_again(|| super::request_priority(request))?;
+    permit.count_as_in_flight_again()?;
     app.metrics.record_received_bytes(body.len());
     super::recheck_privilege(app, request)?;
     Ok((body, share))

@@ -40,7 +40,7 @@ use uuid::Uuid;
 
 use super::admission::CallClass;
 use super::gate::{Caller, PrivilegeLevel};
-use super::limits::Priority;
+use super::limits::{Overloaded, Priority, WaitPermit};
 use super::observer::RequestObserver;
 use super::{AppState, admission};
 
@@ -70,6 +70,11 @@ async fn authenticate(app: &AppState, request: &HttpRequest, route: Route) -> Re
 
 fn request_priority(request: &HttpRequest) -> Priority {
     Route::match_path(request.uri().path()).map_or(Priority::Ordinary, |(route, part)| route.priority(part))
+}
+
+/// Stops counting a request as in flight until the permit is dropped. Fails if too many requests are waiting.
+fn begin_long_wait<'a>(app: &'a AppState, request: &HttpRequest) -> Result<WaitPermit<'a>, Overloaded> {
+    app.load_limits.begin_long_wait(request.peer_addr(), request_priority(request))
 }
 
 fn authorization_header(request: &HttpRequest) -> Option<&[u8]> {

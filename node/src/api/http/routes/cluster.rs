@@ -20,7 +20,7 @@ use crate::api::http::error::ApiError;
 #[cfg(test)]
 use crate::api::http::openapi::{params, responses::*};
 use crate::api::http::query::Query;
-use crate::api::http::{body, caller, response};
+use crate::api::http::{begin_long_wait, body, caller, response};
 use crate::api::{AppState, security};
 use crate::service::admin::AdminError;
 use crate::service::backup::{self, BackupOptions};
@@ -111,6 +111,7 @@ pub(super) async fn check_safe_to_stop(app: &AppState, request: &HttpRequest) ->
     {
         return Err(AdminError::NotFound(format!("member {id} not found")).into());
     }
+    let _permit = begin_long_wait(app, request)?;
     Ok(response::ok_json(&app.admin.handover.check_safe_to_stop(node).await))
 }
 
@@ -251,7 +252,7 @@ pub(super) async fn start_check(
     payload: Payload,
 ) -> Result<HttpResponse, ApiError> {
     let (timeout, Nothing {}) = parse_timeout_and_body(app, request, payload, &[]).await?;
-    let _permit = app.load_limits.begin_long_wait(request.peer_addr())?;
+    let _permit = begin_long_wait(app, request)?;
     let caller = caller(request);
     let report = caller.audit(Action::StartCheck, app.admin.healer.start_check(&caller.author, timeout)).await?;
     Ok(response::ok_json(&report))
@@ -267,7 +268,7 @@ pub(super) async fn start_check(
 ))]
 pub(super) async fn get_check_report(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     Query::require_empty(request)?;
-    let _permit = app.load_limits.begin_long_wait(request.peer_addr())?;
+    let _permit = begin_long_wait(app, request)?;
     Ok(response::ok_json(&app.admin.healer.collect_reports(None).await))
 }
 

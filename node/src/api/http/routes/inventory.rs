@@ -12,7 +12,7 @@ use crate::api::http::error::ApiError;
 #[cfg(test)]
 use crate::api::http::openapi::{params, responses::*};
 use crate::api::http::query::{Query, invalid_parameter};
-use crate::api::http::{caller, cancel_on_disconnect, response};
+use crate::api::http::{begin_long_wait, caller, cancel_on_disconnect, response};
 use crate::service::inventory::{self, UsageCounter};
 
 const MAX_DEPTH: usize = 32;
@@ -119,7 +119,7 @@ async fn respond_with_scan_summary<T: Serialize, E: Into<ApiError>, F: Future<Ou
 ) -> Result<HttpResponse, ApiError> {
     app.keyspace.check_has_data()?;
     let readable = app.gate.readable_keys(&caller(request), space)?;
-    let _permit = app.load_limits.begin_long_wait(request.peer_addr())?;
+    let _permit = begin_long_wait(app, request)?;
     muster_listener::disable_response_timeout(request);
     let made = async {
         let semaphore = if space == KeyspaceKind::Ring { &app.ring_scan_permits } else { &app.kv_scan_permits };

@@ -22,7 +22,7 @@ use crate::api::http::error::ApiError;
 #[cfg(test)]
 use crate::api::http::openapi::{params, responses::*};
 use crate::api::http::query::Query;
-use crate::api::http::{authenticate, body, caller, idempotency, response};
+use crate::api::http::{authenticate, begin_long_wait, body, caller, idempotency, response};
 use crate::api::limits::WaitPermit;
 use crate::api::{AppState, audit};
 
@@ -116,7 +116,7 @@ async fn long_poll_key(
     timeout: Duration,
 ) -> Result<ReadResult<Option<Versioned>>, ApiError> {
     let until = Instant::now() + wait;
-    let _permit = app.load_limits.begin_long_wait(request.peer_addr())?;
+    let _permit = begin_long_wait(app, request)?;
     // First catch up with the revision that the client already has. Otherwise a lagging node would report its older
     // value as a change.
     app.keyspace.catch_up_to_revision(conditions.newest_client_revision(), Instant::now() + timeout).await?;
@@ -317,9 +317,7 @@ pub(super) fn acquire_revision_wait_permit<'a>(
     freshness: Freshness,
 ) -> Result<Option<WaitPermit<'a>>, ApiError> {
     match freshness.min_revision {
-        Some(revision) if revision > app.keyspace.revision() => {
-            Ok(Some(app.load_limits.begin_long_wait(request.peer_addr())?))
-        }
+        Some(revision) if revision > app.keyspace.revision() => Ok(Some(begin_long_wait(app, request)?)),
         _ => Ok(None),
     }
 }

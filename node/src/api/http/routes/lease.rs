@@ -21,7 +21,7 @@ use crate::api::http::error::ApiError;
 #[cfg(test)]
 use crate::api::http::openapi::{params, responses::*};
 use crate::api::http::query::{self, Query};
-use crate::api::http::{body, caller, cancel_on_disconnect, idempotency, response};
+use crate::api::http::{begin_long_wait, body, caller, cancel_on_disconnect, idempotency, response};
 use crate::service::lock::{Contender, LockLease, LockName, LockRequest};
 
 /// Grant a lease.
@@ -156,7 +156,7 @@ pub(super) async fn acquire_lock(
     if let LockLease::Given(id) = lease {
         app.gate.check_lease_access(&caller(request), Access::Write, vec![id], timeout).await?;
     }
-    let _permit = app.load_limits.begin_long_wait(request.peer_addr())?;
+    let _permit = begin_long_wait(app, request)?;
     let caller = caller(request);
     let wanted = LockRequest { name: lock, author: caller.author.clone(), lease, value, wait: Some(wait), timeout };
     let allow = || {

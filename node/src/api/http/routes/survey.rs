@@ -22,7 +22,7 @@ use crate::api::http::error::ApiError;
 #[cfg(test)]
 use crate::api::http::openapi::responses::*;
 use crate::api::http::query::Query;
-use crate::api::http::{caller, recheck_privilege, response};
+use crate::api::http::{begin_long_wait, caller, recheck_privilege, response};
 use crate::api::traffic::{TrafficCounter, TrafficRows};
 use crate::service::events;
 use crate::service::inspector::{InspectError, InspectHandler, InspectRequest};
@@ -62,7 +62,7 @@ impl ClusterReportCache {
 ))]
 pub(super) async fn get_cluster_health(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     Query::require_empty(request)?;
-    let _permit = app.load_limits.begin_long_wait(request.peer_addr())?;
+    let _permit = begin_long_wait(app, request)?;
     let health = get_cached_or_refresh(&app.cluster_reports.health, collect_cluster_health(app)).await;
     recheck_privilege(app, request)?;
     Ok(response::charge_to_memory_budget(response::ok_json(&*health), request, &app.response_budget)?)
@@ -77,7 +77,7 @@ pub(super) async fn get_cluster_health(app: &AppState, request: &HttpRequest) ->
 ))]
 pub(super) async fn get_cluster_events(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     Query::require_empty(request)?;
-    let _permit = app.load_limits.begin_long_wait(request.peer_addr())?;
+    let _permit = begin_long_wait(app, request)?;
     let events = get_cached_or_refresh(&app.cluster_reports.events, collect_cluster_events(app)).await;
     recheck_privilege(app, request)?;
     Ok(response::charge_to_memory_budget(response::ok_json(&*events), request, &app.response_budget)?)
@@ -98,7 +98,7 @@ pub(super) async fn get_cluster_traffic(app: &AppState, request: &HttpRequest) -
     let depth = query.take_depth(MAX_TRAFFIC_DEPTH)?.unwrap_or(2);
     query.reject_unknown_parameters()?;
     app.keyspace.check_has_data()?;
-    let _permit = app.load_limits.begin_long_wait(request.peer_addr())?;
+    let _permit = begin_long_wait(app, request)?;
     let (rows, silent) = &*get_cached_or_refresh(&app.cluster_reports.traffic, collect_cluster_traffic(app)).await;
     let traffic = rows.visible_traffic(&caller(request).rights(&app.gate.users())?, depth, silent.clone());
     Ok(response::charge_to_memory_budget(response::ok_json(&traffic), request, &app.response_budget)?)

@@ -48,7 +48,7 @@ use crate::api::http::error::ApiError;
 use crate::api::http::openapi::{params, responses::*};
 use crate::api::http::query::{self, Query};
 use crate::api::http::response::Encoding;
-use crate::api::http::{caller, response};
+use crate::api::http::{begin_long_wait, caller, response};
 
 /// The default interval between `progress` events. It is short enough to stop proxies from closing the connection as
 /// idle, which some do after 30 s.
@@ -190,7 +190,7 @@ async fn reject_future_revision(
     seen: u64,
     deadline: Instant,
 ) -> Result<(), ApiError> {
-    let _permit = app.load_limits.begin_long_wait(request.peer_addr())?;
+    let _permit = begin_long_wait(app, request)?;
     app.keyspace.catch_up_to_revision(seen, deadline).await?;
     match app.keyspace.revision() {
         latest if latest >= seen => Ok(()),
@@ -217,7 +217,7 @@ async fn find_resumable_revision(
     let own_id = id.filter(|(_, cluster)| cluster.parse().ok() == app.admin.view.cluster_id());
     let Some(seen) = own_id.and_then(|(revision, _)| revision.parse::<u64>().ok()) else { return Ok(None) };
     if seen > app.keyspace.revision() {
-        let _permit = app.load_limits.begin_long_wait(request.peer_addr())?;
+        let _permit = begin_long_wait(app, request)?;
         app.keyspace.catch_up_to_revision(seen, deadline).await?;
     }
     let oldest = app.keyspace.history_range().unwrap_or_default().oldest_watchable_revision();
@@ -255,7 +255,7 @@ async fn long_poll_events(
     format: EventFormat,
     until: Instant,
 ) -> Result<HttpResponse, ApiError> {
-    let _permit = app.load_limits.begin_long_wait(request.peer_addr())?;
+    let _permit = begin_long_wait(app, request)?;
     let mut events = Vec::<json::Event>::new();
     let mut bytes = 0;
     let latest = app.keyspace.revision();
