@@ -70,6 +70,17 @@ impl<S: DiskReadable> DiskReads<S> {
             .await
     }
 
+    /// Like [`Self::run_with_deadline`], on a thread for point reads. Use it for a short read that must not wait for scans.
+    pub async fn run_promptly<T: Send + 'static>(
+        &self,
+        deadline: Instant,
+        read: impl FnOnce(&S) -> Result<T, ReadError> + Send + 'static,
+    ) -> Result<T, ReadError> {
+        let _phase = trace::enter_phase(Phase::DiskRead);
+        read_with_deadline(deadline, async { self.run_on_blocking_thread(self.batches.acquire().await, read).await })
+            .await
+    }
+
     pub(crate) async fn run_on_blocking_thread<T: Send + 'static>(
         &self,
         permit: FairPermit,

@@ -48,7 +48,7 @@ impl Keyspace {
         let time = self.fetch_lease_time(id, timeout).await?;
         self.ensure_linearizable(deadline).await?;
         let keys = move |state: &State| state.reader()?.list_lease_keys(id, start_after.as_deref(), limit);
-        Ok((time, self.disk.run_with_deadline(deadline, keys).await?.ok_or(Rejection::NoLease(id))?))
+        Ok((time, self.disk.run_promptly(deadline, keys).await?.ok_or(Rejection::NoLease(id))?))
     }
 
     /// Returns a lease's keys in the local state, which may be stale, or `None` if this node does not know the lease.
@@ -58,7 +58,7 @@ impl Keyspace {
         timeout: Duration,
     ) -> Result<Option<Vec<Bytes>>, ReadError> {
         self.check_has_data()?;
-        self.disk.run_with_deadline(Instant::now() + timeout, move |state| state.list_latest_lease_keys(id)).await
+        self.disk.run_promptly(Instant::now() + timeout, move |state| state.list_latest_lease_keys(id)).await
     }
 
     /// Lists all leases with a linearizable read.
