@@ -3,6 +3,7 @@
 use std::io;
 use std::sync::atomic::Ordering;
 
+use muster_common::fair::ClientId;
 use uuid::Uuid;
 
 use super::Replication;
@@ -130,7 +131,7 @@ async fn handle_call(this: &Replication, from: Uuid, call: Call) -> Response {
         Call::ReadIndex(follower) => {
             Response::ReadIndex(this.reads.get_read_index_for_follower(&this.view, from, follower).await)
         }
-        Call::Lease(call) => Response::Lease(this.leases.handle_lease_call(call).await),
+        Call::Lease(call) => Response::Lease(this.leases.handle_lease_call(ClientId::Node(from.as_u128()), call).await),
         Call::Write(writes) => {
             if this.stopping.load(Ordering::Relaxed) && !this.view.is_active_leader() {
                 return Response::Write(Err(Refusal::NotLeader(this.view.leader())), None);

@@ -77,6 +77,11 @@ impl Account {
         CURRENT.scope(self, work)
     }
 
+    /// Like [`Self::scope`], for one step of a stream.
+    pub fn enter<R>(self: Rc<Self>, step: impl FnOnce() -> R) -> R {
+        CURRENT.sync_scope(self, step)
+    }
+
     /// Returns the time that this account and its parents have spent in queues, and resets it.
     pub fn take_queued_time(&self) -> Duration {
         self.queued.take() + self.parent.as_ref().map_or(Duration::ZERO, |parent| parent.take_queued_time())

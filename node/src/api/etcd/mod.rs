@@ -34,6 +34,7 @@ pub(super) use error::unknown_method_status;
 use futures_util::stream::LocalBoxStream;
 use futures_util::{Stream, StreamExt, TryStreamExt};
 use muster_cluster::world;
+use muster_common::fair::{Account, ClientId};
 use muster_common::metrics::{LatencyHistogram, MetricsPage};
 use muster_etcd_wire::messages::{Done, Header};
 use muster_etcd_wire::{Code, Message, Method, Status};
@@ -280,11 +281,18 @@ async fn authorize_and_run_call<R>(
             }
         }
         (Reply::Many(responses), _) => {
-            let responses = GuardedStream::new(responses, health_watch_permit).boxed_local();
+            let responses = GuardedStream::new(charge_to_current_client(responses), health_watch_permit).boxed_local();
             Reply::Many(end_on_stop_or_leader_loss(app.clone(), needs_leader, responses))
         }
-        (reply, _) => reply,
+        (Reply::Long(pieces), _) => Reply::Long(charge_to_current_client(pieces)),
+        (reply @ Reply::One(_), _) => reply,
     })
+}
+
+/// Charges the reads of a stream to this call's client. Behind a proxy, the connection also carries other users' calls.
+fn charge_to_current_client<T: 'static>(mut items: LocalBoxStream<'static, T>) -> LocalBoxStream<'static, T> {
+    let account = Account::new(ClientId::current());
+    futures_util::stream::poll_fn(move |cx| account.clone().enter(|| items.poll_next_unpin(cx))).boxed_local()
 }
 
 async fn dispatch_to_handler(call: &Call, method: Method, request: Bytes) -> Result<Reply, Status> {

@@ -15,6 +15,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use muster_common::fair::ClientId;
 use muster_store::model::lessor::{CONTACT_INTERVAL, Lessor};
 use muster_store::model::{ClusterOperation, LeaseId, Outcome, Position};
 use muster_store::state::{ApplyProgress, State};
@@ -54,7 +55,7 @@ impl Leases {
     pub(crate) async fn send_to_leader(&self, call: LeaseCall) -> Result<Option<LeaseTime>, Refusal> {
         let leader = self.view.leadership.borrow().leader.ok_or(Refusal::NotLeader(None))?;
         if leader == self.view.me() {
-            return self.handle_lease_call(call).await;
+            return self.handle_lease_call(ClientId::current(), call).await;
         }
         match send_call_to_leader(&self.view, &self.calls, leader, Call::Lease(call), ATTEMPT_TIMEOUT).await? {
             Response::Lease(result) => result,
@@ -65,6 +66,7 @@ impl Leases {
     /// Like [`Self::send_to_leader`], but fails unless this node is the leader.
     pub(in crate::raft) async fn handle_lease_call(
         &self,
+        client: ClientId,
         LeaseCall { id, renew }: LeaseCall,
     ) -> Result<Option<LeaseTime>, Refusal> {
         let index = self.reads.get_read_index_as_leader().await?;
@@ -89,7 +91,7 @@ impl Leases {
         if renew && timer.is_some_and(|timer| timer.is_logged) {
             let outcomes = self
                 .proposer
-                .propose_as_leader(vec![ClusterOperation::Renew(id).into()], now + ATTEMPT_TIMEOUT)
+                .propose_without_retry(client, vec![ClusterOperation::Renew(id).into()], true, now + ATTEMPT_TIMEOUT)
                 .await?;
             if outcomes != [Outcome::Configured] {
                 return Ok(None);
@@ -205,7 +207,7 @@ mod tests {
         let [unrelated, revoked, expired, regranted, new] = ["1", "2", "3", "4", "5"].map(|id| id.parse().unwrap());
         let grant = |id, seconds: u64| Operation::Grant { id: Some(id), ttl_ms: seconds * 1_000 }.into();
         let renew = async |id| {
-            let time = leases.handle_lease_call(LeaseCall { id, renew: true }).await;
+            let time = leases.handle_lease_call(ClientId::Internal, LeaseCall { id, renew: true }).await;
             time.map(|time| time.map(|time| time.ttl.as_secs())).ok()
         };
         let mut writes = Vec::from([unrelated, revoked, expired, regranted].map(|id| grant(id, 100)));

@@ -190,7 +190,8 @@ impl Proposer {
         self.propose_without_retry(ClientId::Node(from.as_u128()), writes, true, Instant::now() + FORWARD_TIMEOUT).await
     }
 
-    async fn propose_without_retry(
+    /// Proposes writes that are charged to `client`. If they are `forwarded`, fails unless this node is the leader.
+    pub(super) async fn propose_without_retry(
         &self,
         client: ClientId,
         mut writes: Vec<Write>,
