@@ -41,7 +41,7 @@ const MAX_ATTEMPTS: u32 = 8;
 struct Attempts {
     failed_to_connect: AtomicU32,
     connected: AtomicU32,
-    connected_promptly: AtomicU32,
+    stuck_after_prompt_start: AtomicU32,
 }
 
 impl Peers {
@@ -64,7 +64,7 @@ impl Peers {
                     () = sleep_until(next_attempt) => break,
                 }
             }
-            if attempts.connected_promptly.load(Ordering::Relaxed) >= MIN_ATTEMPTS {
+            if attempts.stuck_after_prompt_start.load(Ordering::Relaxed) >= MIN_ATTEMPTS {
                 return Err(LinkFault::LargePackets);
             }
             if started >= MIN_ATTEMPTS
@@ -85,11 +85,16 @@ impl Peers {
         };
         attempts.connected.fetch_add(1, Ordering::Relaxed);
         stream.read_u8().await?;
-        if began.elapsed() < prompt {
-            attempts.connected_promptly.fetch_add(1, Ordering::Relaxed);
-        }
-        stream.write_all(&[0; PAYLOAD_BYTES]).await?;
-        stream.read_u8().await.map(drop)
+        let is_prompt = u32::from(began.elapsed() < prompt);
+        attempts.stuck_after_prompt_start.fetch_add(is_prompt, Ordering::Relaxed);
+        let result = async {
+            stream.write_all(&[0; PAYLOAD_BYTES]).await?;
+            stream.read_u8().await.map(drop)
+        };
+        // Lost packets cause silence. A peer that closes the connection is merely busy or stopping.
+        result.await.inspect_err(|_| {
+            attempts.stuck_after_prompt_start.fetch_sub(is_prompt, Ordering::Relaxed);
+        })
     }
 }
 

@@ -8,6 +8,9 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 use uuid::Uuid;
 
+/// After this many checks in a row without a result, a link counts as unconfirmed.
+const MAX_INCONCLUSIVE: u32 = 3;
+
 /// The links from this node, by the peer at the other end.
 #[derive(Debug, Default)]
 pub(crate) struct Links {
@@ -22,6 +25,7 @@ struct Link {
     /// The stream kinds on which calls have failed since the link last passed a check.
     failed_kinds: BTreeSet<u8>,
     last_connected: Option<Instant>,
+    inconclusive_checks: u32,
 }
 
 impl Links {
@@ -49,10 +53,17 @@ impl Links {
     }
 
     /// Records the fault that a check has found, unless a connection that was opened since it `began` refutes it.
+    /// A check without a clear result is repeated.
     pub(crate) fn record_fault(&self, peer: Uuid, fault: LinkFault, began: Instant) {
         let mut links = self.links.lock();
         let link = links.entry(peer).or_default();
-        if fault == LinkFault::LargePackets || link.last_connected < Some(began) {
+        if fault == LinkFault::Other {
+            link.is_due = true;
+            link.inconclusive_checks += 1;
+            if link.inconclusive_checks >= MAX_INCONCLUSIVE {
+                link.fault.get_or_insert(fault);
+            }
+        } else if fault == LinkFault::LargePackets || link.last_connected < Some(began) {
             link.fault = Some(fault);
         }
     }
@@ -67,14 +78,20 @@ impl Links {
         let mut broken = Vec::new();
         for (peer, link) in self.links.lock().iter() {
             if let Some(fault) = link.fault {
-                let fails_calls = fault == LinkFault::Unreachable || link.failed_kinds.contains(&kind);
+                let fails_calls = match fault {
+                    LinkFault::Unreachable => true,
+                    LinkFault::NewConnections | LinkFault::LargePackets => link.failed_kinds.contains(&kind),
+                    // Overload can fail both a call and a check.
+                    LinkFault::Other => false,
+                };
                 broken.push(BrokenLink { to: *peer, fault, fails_calls });
             }
         }
         broken
     }
 
-    pub(super) fn record_failed_call(&self, peer: Uuid, kind: u8) {
+    /// Records that work on a stream of `kind` has failed, and makes the link due for a check.
+    pub(crate) fn record_failed_call(&self, peer: Uuid, kind: u8) {
         self.links.lock().entry(peer).or_default().failed_kinds.insert(kind);
         self.request_check(peer);
     }

@@ -91,6 +91,20 @@ fn large_values_on_slow_links_cause_no_handover() {
 }
 
 #[test]
+fn slow_commits_are_not_blamed_on_links_that_only_refuse_new_connections() {
+    let cluster = &mut signals::start(1, 3);
+    let before = term(cluster);
+    let leader = cluster.leader().unwrap();
+    Fault::NewConnectionsCut.begin_on_paths(cluster, &|from, _| from == leader);
+    (0..3).for_each(|to| cluster.sim.link(leader, to, |link| link.stream_rate = Some(60)));
+    for _ in 0..6 {
+        assert!(ask(cluster, leader, put(&"v".repeat(100_000))).wait(cluster).is_acked());
+    }
+    assert!(!ask_safe_to_stop(cluster, leader).ok, "the links were not checked");
+    assert_eq!((term(cluster), count_ready(cluster)), (before, 3));
+}
+
+#[test]
 fn a_write_that_never_left_its_node_is_not_applied() {
     let cluster = &mut signals::start(1, 3);
     let leader = cluster.leader().unwrap();

@@ -21,7 +21,7 @@ use super::model::ClusterHealth;
 const STALL: Duration = Duration::from_secs(1);
 /// A stall without a broken link is reported after this time, which is the default timeout of a write.
 const LONG_STALL: Duration = Duration::from_secs(5);
-/// A node that is cut off campaigns after all once no node has served for this long, because the others may be unable
+/// A node that is cut off campaigns after all once no voter has served for this long, because the others may be unable
 /// to elect a leader for a reason that their reports do not show.
 const MAX_OUTAGE: Duration = Duration::from_secs(15);
 /// After this many handovers, each further one needs a pause, which doubles. This ends the series if the fault follows
@@ -47,7 +47,7 @@ pub(in crate::raft) struct Fitness {
 pub(super) struct FitnessTracker {
     /// The commit index beyond which entries are waiting, and since when.
     waiting: Option<(u64, Instant)>,
-    /// Since when this node has been cut off while no node serves.
+    /// Since when this node has been cut off while no voter serves.
     outage: Option<Instant>,
     /// The number of recent handovers, and the time of the last one.
     handovers: Option<(u32, Instant)>,
@@ -75,7 +75,8 @@ impl FitnessTracker {
     /// Assesses the node `me` while links are broken.
     pub(super) fn assess(&mut self, health: &ClusterHealth, me: Uuid, now: Instant) -> Fitness {
         let is_cut_off = health.is_cut_off(me);
-        let is_outage = is_cut_off && !health.reports.values().any(|report| report.can_serve);
+        let can_serve = |id: &Uuid| health.node_report(*id).is_some_and(|report| report.can_serve);
+        let is_outage = is_cut_off && !health.voters().iter().any(can_serve);
         self.outage = is_outage.then(|| self.outage.unwrap_or(now));
         let abstains = is_cut_off && self.outage.is_none_or(|since| now - since < MAX_OUTAGE);
 

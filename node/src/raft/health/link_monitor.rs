@@ -10,12 +10,13 @@ use std::time::Duration;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use muster_api::health::{BrokenLink, LinkFault};
 use muster_store::model::ClusterVersion;
+use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 use uuid::Uuid;
 
 use crate::peers::Peers;
 use crate::raft::view::ClusterView;
-use crate::raft::wire::{CALL_STREAM, Call, RaftRpcClient};
+use crate::raft::wire::{APPEND_STREAM, CALL_STREAM, Call, RaftRpcClient};
 use crate::tasks::join_all;
 
 /// The bounds of the pause after a check of a link that is not broken.
@@ -25,7 +26,7 @@ const MAX_PAUSE: Duration = Duration::from_secs(4);
 const PING_DELAY: Duration = Duration::from_millis(250);
 /// How long the open connection may take for a ping while new connections fail.
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
-/// The longest that [`LinkMonitor::verify`] takes.
+/// The longest that [`LinkMonitor::verify`] takes, once it is its turn.
 pub(super) const VERIFY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Finds the broken links from this node.
@@ -34,19 +35,38 @@ pub(super) struct LinkMonitor {
     pub(super) view: Arc<ClusterView>,
     pub(super) peers: Peers,
     pub(super) calls: RaftRpcClient,
+    /// Locked during a verification, so that a flood of requests cannot multiply the connections.
+    pub(super) last_verification: Mutex<Option<Verification>>,
+}
+
+/// The result of [`LinkMonitor::verify`].
+#[derive(Debug)]
+pub(super) struct Verification {
+    began: Instant,
+    nodes: BTreeSet<Uuid>,
+    broken: Vec<BrokenLink>,
 }
 
 impl LinkMonitor {
     /// Lists the links that have failed their latest check.
     pub(super) fn broken(&self) -> Vec<BrokenLink> {
-        self.peers.links.list_broken(CALL_STREAM)
+        // A leader's work is to send entries, and a follower's is to forward calls.
+        self.peers.links.list_broken(if self.view.is_active_leader() { APPEND_STREAM } else { CALL_STREAM })
     }
 
     /// Checks the links to these nodes now. Returns all broken links, and the links that did not pass in time.
     pub(super) async fn verify(&self, nodes: &BTreeSet<Uuid>) -> Vec<BrokenLink> {
+        let arrived = Instant::now();
+        let mut last = self.last_verification.lock().await;
+        if let Some(shared) = last.as_ref().filter(|it| it.began > arrived && it.nodes.is_superset(nodes)) {
+            return shared.broken.clone();
+        }
+        let began = Instant::now();
         let mut broken = self.broken();
         let mut unknown = nodes.clone();
-        unknown.retain(|id| self.can_check(*id) && broken.iter().all(|link| link.to != *id));
+        // The check of a node whose address is not known fails, as it should.
+        let has_address = |id| self.view.member_list().members.contains_key(&id);
+        unknown.retain(|id| (self.can_check(*id) || !has_address(*id)) && broken.iter().all(|link| link.to != *id));
         let results = join_all(unknown.iter().map(|id| timeout(VERIFY_TIMEOUT, self.check(*id)))).await;
         for (to, result) in unknown.into_iter().zip(results) {
             if let Err(fault) = result.unwrap_or(Err(LinkFault::Other)) {
@@ -54,6 +74,7 @@ impl LinkMonitor {
                 broken.push(BrokenLink { to, fault, fails_calls: false });
             }
         }
+        *last = Some(Verification { began, nodes: nodes.clone(), broken: broken.clone() });
         broken
     }
 
@@ -107,7 +128,7 @@ impl LinkMonitor {
     /// Checks a link. Returns `id`, and whether gossip considered that node alive beforehand.
     async fn check_in_background(&self, id: Uuid) -> (Uuid, bool) {
         let was_alive = self.view.is_alive_in_gossip(id);
-        let is_broken = || self.broken().iter().any(|link| link.to == id);
+        let is_broken = || self.broken().iter().any(|link| link.to == id && link.fault != LinkFault::Other);
         let was_broken = is_broken();
         let began = Instant::now();
         let _: Result<_, _> = self.check(id).await;
@@ -118,7 +139,7 @@ impl LinkMonitor {
         (id, was_alive)
     }
 
-    /// Checks a link, and records the result if it is clear.
+    /// Checks a link, and records the result.
     async fn check(&self, id: Uuid) -> Result<(), LinkFault> {
         let began = Instant::now();
         let round_trip = self.view.member_list().members.get(&id).and_then(|entry| entry.round_trip);
@@ -138,7 +159,6 @@ impl LinkMonitor {
         };
         match result {
             Ok(()) => self.peers.links.clear(id),
-            Err(LinkFault::Other) => {}
             Err(fault) => self.peers.links.record_fault(id, fault, began),
         }
         result

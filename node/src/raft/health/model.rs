@@ -529,7 +529,7 @@ impl ClusterHealth {
         self.reports.iter().filter(|(id, _)| !self.read_replicas.contains(id)).map(|(_, report)| report)
     }
 
-    fn voters(&self) -> BTreeSet<Uuid> {
+    pub(super) fn voters(&self) -> BTreeSet<Uuid> {
         self.voter_sets.iter().flatten().copied().collect()
     }
 

@@ -77,8 +77,8 @@ impl HealthMonitor {
         reads: ReadIndex,
         stopping: Arc<AtomicBool>,
     ) -> Self {
-        let (responses, clocks, fitness_tracker, fitness, joined) = Default::default();
-        let links = LinkMonitor { view: view.clone(), peers, calls: calls.clone() };
+        let (responses, clocks, fitness_tracker, fitness, joined, last_verification) = Default::default();
+        let links = LinkMonitor { view: view.clone(), peers, calls: calls.clone(), last_verification };
         let held_slots_at_start = view.holds_slots();
         Self {
             view,

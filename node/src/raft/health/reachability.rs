@@ -11,7 +11,7 @@
 
 use std::collections::BTreeSet;
 
-use muster_api::health::{BrokenLink, LeaderFaultKind};
+use muster_api::health::{BrokenLink, LeaderFaultKind, LinkFault};
 use uuid::Uuid;
 
 use super::blocker::Blocker;
@@ -41,7 +41,9 @@ impl ClusterHealth {
             let count = |voters: &BTreeSet<Uuid>| voters.iter().filter(|id| self.is_up(**id) && counts(**id)).count();
             self.voter_sets.iter().all(|voters| count(voters) > voters.len() / 2)
         };
-        let gets_entries = |voter| !are_commits_stalled || self.broken_link(leader, voter).is_none();
+        // A link that only refuses new connections still carries entries on the open connection.
+        let loses_entries = |link: &BrokenLink| link.fails_calls || link.fault == LinkFault::LargePackets;
+        let gets_entries = |voter| !are_commits_stalled || !self.broken_link(leader, voter).is_some_and(loses_entries);
         let can_call = |voter| !self.broken_link(voter, leader).is_some_and(|link| link.fails_calls);
         if !has_quorum(&|_| true) {
             None

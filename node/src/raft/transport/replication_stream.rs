@@ -134,7 +134,10 @@ impl ReplicationStream {
             if first.is_none() {
                 return Ok(Box::pin(stream::empty()));
             }
-            let opened = self.peers.connect(self.target.0, APPEND_STREAM).await.map_err(to_unreachable_error)?;
+            let opened = self.peers.connect(self.target.0, APPEND_STREAM).await.map_err(|error| {
+                self.peers.links.record_failed_call(self.target.0, APPEND_STREAM);
+                to_unreachable_error(error)
+            })?;
             self.connection = Some(Connection::new(opened.into_split()));
         }
         self.session = self.session.wrapping_add(1);
