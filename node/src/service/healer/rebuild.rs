@@ -310,7 +310,7 @@ impl Healer {
 
     /// Probes all members, and collects the other inputs of the decision.
     async fn observe_cluster(&self) -> Observations {
-        let health = self.replication.health.probe_all_members().await;
+        let health = self.replication.health.probe_members_and_links(|_| true).await;
         let is_turned_off = !settings::AUTO_REBUILD.get(&self.view.subscribe_configuration().borrow()).0;
         let mut waiting = BTreeMap::from_iter(self.recent_refusals().iter().map(|(id, refused)| (*id, refused.ring)));
         // Nodes with misordered tables keep their part in the quorums until it is their turn.
