@@ -388,7 +388,8 @@ impl<'a> Report<'a> {
         if !needed.is_empty() {
             self.add_finding(level, format!("writes stop if one of these zones fails: {}", needed.join(", ")), advice);
         }
-        if !spare.is_empty() {
+        // With a broken link, the remaining nodes may be too few although all of them are up.
+        if !spare.is_empty() && self.cut_links.is_empty() {
             self.add_finding(Level::Note, format!("any one of these zones may fail now: {}", spare.join(", ")), "");
         }
     }

@@ -124,7 +124,9 @@ impl Survey {
     /// Whether a pause of a busy machine could explain a finding.
     fn needs_confirmation(&self) -> bool {
         let is_critical = self.findings.iter().any(|finding| finding.level == Level::Critical);
-        self.has_slow_registry || (is_critical && self.evidence.nodes.iter().all(|node| node.members.is_ok()))
+        let nodes = &self.evidence.nodes;
+        let has_slow_node = nodes.iter().any(|node| node.status.is_err() && node.failure == FailureKind::Timeout);
+        self.has_slow_registry || (is_critical && (has_slow_node || nodes.iter().all(|node| node.members.is_ok())))
     }
 }
 
