@@ -128,9 +128,12 @@ def test_a_cluster_that_ran_next_to_the_clients_is_no_successor(age: str | None,
 def test_a_quorum_since_the_restore_refutes_a_claim(status: int, sender: str, age: str, expected: bool) -> None:
     cluster = Cluster(Settings(endpoints=("a",)), Random(0))
     cluster.switch_to("ours")
-    claim = Response("b", 421, {"muster-cluster-age": "60"}, b"")
+    claim = Response("b", 421, {"muster-cluster": "theirs", "muster-cluster-age": "60"}, b"")
     readiness = Response("a", status, {"muster-cluster": sender, "muster-quorum-age": age}, b"")
     assert cluster.is_claim_refuted(claim, readiness) == expected
+    # Against most of the endpoints, only a ready node holds the client.
+    cluster.routes.record_foreign_cluster("a", "theirs")
+    assert cluster.is_claim_refuted(claim, readiness) == (expected and status == 200)
 
 
 def test_a_client_that_has_seen_a_leader_since_the_restore_follows_only_most_of_its_endpoints() -> None:

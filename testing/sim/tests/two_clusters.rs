@@ -188,12 +188,12 @@ fn a_claim_from_a_remembered_address_stops_no_quorum_but_informs_a_survivor() {
     until(&mut machines, "a leader", |machines| machines.inspect(1, |it| it.view.leader())?);
     assert!(ask(&machines, 1, put("later")).wait(&mut machines).is_acked());
 
-    // Even from an address in --join, the claim stops no cluster that has had a quorum since.
+    // Even from an address in --join, the claim stops no voter while a running member has seen a quorum since.
     run_for(&mut machines, 20_000);
     machines.set_bootstrapped();
-    for restarted in [&[1][..], &[0, 1]] {
-        restarted.iter().for_each(|machine| machines.stop(*machine, false));
-        restarted.iter().for_each(|machine| machines.start_with_join(*machine, &[0, 1, 2]));
+    for restarted in [1, 0] {
+        machines.stop(restarted, false);
+        machines.start_with_join(restarted, &[0, 1, 2]);
         run_for(&mut machines, 5_000);
         assert!(says(&machines, 1, "has replaced").is_some() && says(&machines, 1, "rejoin").is_none());
         assert!(ask(&machines, 1, put("again")).wait(&mut machines).is_acked());

@@ -7,8 +7,8 @@
 //! The client moves to another cluster only if
 //!
 //! - a registry has a bootstrap record for the other cluster and lists one of its nodes, or
-//! - a node reports that its cluster has replaced the client's cluster, in which no node is ready or knows of a
-//!   quorum since then (if the client itself has seen a leader since, most of its endpoints must make the claim), or
+//! - a node reports that its cluster has replaced the client's cluster, in which no node is ready (if a node or the
+//!   client has seen a quorum since then, most of the client's endpoints must make the claim), or
 //! - the client has no registry, all configured endpoints belong to the other cluster, no other known node
 //!   responds, and the other cluster did not exist yet when the client's cluster last responded.
 //!
@@ -157,11 +157,14 @@ impl Client {
         let is_new = age.is_some_and(|age| age <= silence.as_secs() + header::AGE_TOLERANCE_SECS);
         // No node can refute a drill's claim while all of them restart. But a successor may have been restored in advance.
         let leader_age = self.shared.pin.lock_state().last_leader.map(|seen| seen.elapsed().as_secs());
-        let is_credible = !is_more_recent(leader_age, age) || self.lock_routes().mostly_lead_to(theirs);
+        let has_most_endpoints = self.lock_routes().mostly_lead_to(theirs);
+        let is_credible = !is_more_recent(leader_age, age) || has_most_endpoints;
         let claims_replacement =
             is_credible && response.into_error(false, ServerKind::Node).code() == Some(ErrorCode::ClusterReplaced);
         // A registry that is temporarily down may still name the client's current cluster as the right one.
         let has_taken_over = is_the_only_one && is_new && self.shared.settings.registries.is_empty();
+        // For the same reason, a leftover node without a quorum cannot hold the client against most of its endpoints.
+        let age = age.filter(|_| !has_most_endpoints);
         match self.find_bootstrap_record().await {
             Some(record) if record.has_nodes => self.switch_to_cluster(record.id),
             // A test cluster that was restored from a backup makes the same claim as a true successor.

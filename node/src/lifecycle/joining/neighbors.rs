@@ -3,7 +3,7 @@
 //! | the other cluster is found | it claims to have replaced this cluster | it does not |
 //! |---|---|---|
 //! | in a registry | the rollback guard stops the voter | the registry agent reports the conflict |
-//! | through `--join` | a warning; a starting voter waits unless its cluster has had a quorum since | a warning, because `--join` is wrong |
+//! | through `--join` | a warning; a starting voter waits unless a running member has seen a quorum since | a warning, because `--join` is wrong |
 //! | at a remembered address, or it calls | a warning | a note |
 //!
 //! A drill that was restored from this cluster's backup makes the same claim, so no warning advises giving up data. A
@@ -15,9 +15,8 @@ use std::time::Duration;
 
 use futures_util::future::OptionFuture;
 use muster_api::health::{Level, Warning, WarningKind};
-use muster_store::model::ClusterOperation;
 use tokio::sync::watch;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 use uuid::Uuid;
 
 use super::ClusterJoiner;
@@ -132,11 +131,8 @@ impl ClusterJoiner {
             let _: Result<_, _> = self.gossip.cluster.exchange_with(address).await;
         }
         let claim = peers.query_replacement(id, address, own).await;
-        if let Some(ago) = claim {
-            if is_configured {
-                self.replication.guard.handle_replacement_claim(own, theirs, ago, is_registered);
-            }
-            self.record_quorum().await;
+        if let Some(ago) = claim.filter(|_| is_configured) {
+            self.replication.guard.handle_replacement_claim(own, theirs, ago, is_registered);
         }
         let (level, detail, advice) = match claim {
             Some(_) if is_registered => (
@@ -153,16 +149,6 @@ impl ClusterJoiner {
         };
         let what = format!("the node at {address} is part of another cluster of this name, {theirs}{detail}");
         Some((theirs, Warning { level, ..Warning::new(WarningKind::Peer, what, advice) }))
-    }
-
-    /// On the leader, writes the time to the log. Even an idle cluster can then refute a claim after all its nodes restart.
-    async fn record_quorum(&self) {
-        let view = &self.replication.view;
-        if view.is_active_leader() && view.may_vote() {
-            let writes = vec![ClusterOperation::NoteTime(view.clock.now().as_secs()).into()];
-            // After a failure, the next round tries again.
-            let _: Result<_, _> = self.replication.proposer.propose_as_leader(writes, Instant::now() + MIN_PAUSE).await;
-        }
     }
 
     /// Publishes the most severe warning about each cluster.

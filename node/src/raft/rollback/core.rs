@@ -13,7 +13,8 @@
 //! ```
 //!
 //! A drill that was restored from a backup makes the same claim as a true successor, and may have an address in `--join`.
-//! Such a claim only keeps a node from starting to vote, and only while no member knows of a quorum since the restore.
+//! Such a claim stops only a node that has started since the restore, and only while no running member has seen a quorum
+//! since then.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -36,7 +37,7 @@ use crate::raft::wire::PeerRecord;
 /// runs, it contradicts this node's gossip every few seconds. Gossip also keeps reporting the conflict for a minute
 /// after the duplicate has stopped.
 const DUPLICATE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long after its start a node that finds no leader waits for a successor's claim, or for a peer that refutes it.
+/// How long a starting node that finds no leader waits for a successor's claim, or for a peer that refutes it.
 const CLAIM_WAIT: Duration = Duration::from_secs(2);
 
 /// An event for the rollback guard.
@@ -98,6 +99,8 @@ pub(super) struct GuardState {
     /// When another node with this node's id was last heard.
     duplicate_heard: Instant,
     is_searching_successor: bool,
+    /// When the wait of [`CLAIM_WAIT`] ends. It begins with the search, because replaying the log can take longer.
+    claim_deadline: Instant,
     /// The last claim from an address in `--join`: its description, when it was heard, and its age at that time.
     refutable_claim: Option<(String, Instant, Duration)>,
     /// Whether another cluster's claim to have replaced this node's cluster has already been logged.
@@ -120,6 +123,7 @@ impl GuardState {
             confirmed_incarnation: None,
             duplicate_heard: now,
             is_searching_successor: false,
+            claim_deadline: now + CLAIM_WAIT,
             refutable_claim: None,
             has_logged_replacement_claim: false,
             has_logged_recovery_steps: false,
@@ -190,7 +194,12 @@ impl GuardState {
             }
             Input::DuplicateGone { on_disk } => self.handle_duplicate_gone(now, on_disk),
             Input::NewerIncarnation { heard, on_disk } => self.handle_newer_incarnation(now, heard, on_disk),
-            Input::SearchingSuccessor(is_searching) => self.is_searching_successor = is_searching,
+            Input::SearchingSuccessor(is_searching) => {
+                self.is_searching_successor = is_searching;
+                if is_searching {
+                    self.claim_deadline = now + CLAIM_WAIT;
+                }
+            }
             Input::Replaced { own, by, ago, is_registered } => {
                 let what = format!("cluster {by} has replaced this node's cluster {own} in a restore or a recovery");
                 if is_registered {
@@ -219,6 +228,13 @@ impl GuardState {
             log::info!("this node's cluster was not replaced after all: it has had a quorum since");
             self.eligibility.disqualification = None;
         }
+        if let Some((what, heard, ago)) = self.refutable_claim.clone()
+            && self.eligibility.disqualification.is_none()
+            && now >= self.claim_deadline
+            && self.is_bound_by_claim(heard, ago)
+        {
+            self.disqualify(Disqualification::Replaced(what));
+        }
         match self.eligibility.disqualification {
             Some(_) => {}
             // Don't campaign until this node has the latest membership that its peers know. A round without responses
@@ -241,10 +257,7 @@ impl GuardState {
         match decide_if_node_may_vote(round, self.on_disk, self.others.as_ref(), waited) {
             Verdict::RolledBack(why) => self.disqualify(Disqualification::RolledBack(why)),
             // The survivors of a replaced cluster must not elect a leader before they have heard the claim.
-            Verdict::Vote(_) if may_be_replaced && waited < CLAIM_WAIT => {}
-            _ if let Some((what, ..)) = self.refutable_claim.clone().filter(|_| waited >= CLAIM_WAIT) => {
-                self.disqualify(Disqualification::Replaced(what));
-            }
+            Verdict::Vote(_) if may_be_replaced && now < self.claim_deadline => {}
             Verdict::Wait(why) => {
                 if self.eligibility.wait_reason != why {
                     log::info!(reason = why; "not voting yet: {why}");
@@ -315,13 +328,17 @@ impl GuardState {
         }
     }
 
-    /// Handles the claim of the cluster `by`, which a registry lists, to have replaced this node's cluster. The node
-    /// stops voting if it started after the replacement, or if its peers have not yet ruled out a rollback of its disk.
-    /// Otherwise the node only logs an error: it was running the whole time, so its cluster was never lost and the
-    /// replacement was a mistake.
+    /// Whether a replacement that was `ago` old when it was `heard` of concerns this node. It does if the node has started
+    /// since, or if its peers have not yet ruled out a rollback of its disk. Otherwise the node was running the whole
+    /// time, so its cluster was never lost.
+    fn is_bound_by_claim(&self, heard: Instant, ago: Duration) -> bool {
+        self.confirmed_incarnation.is_none() || heard.duration_since(self.started) < ago
+    }
+
+    /// Handles the claim of the cluster `by`, which a registry lists, to have replaced this node's cluster.
     fn handle_registered_claim(&mut self, now: Instant, what: String, by: Uuid, ago: Duration) {
         self.refutable_claim = None;
-        if self.confirmed_incarnation.is_none() || now.duration_since(self.started) < ago {
+        if self.is_bound_by_claim(now, ago) {
             self.disqualify(Disqualification::Replaced(what));
         } else if !self.has_logged_replacement_claim {
             self.has_logged_replacement_claim = true;
@@ -347,12 +364,13 @@ impl GuardState {
         self.eligibility.is_deadlocked = false;
         let is_changed = match (&self.eligibility.disqualification, &new) {
             (None, _)
-            | (Some(Duplicate(_) | Replaced(_)), RolledBack(_))
-            | (Some(Duplicate(_) | RolledBack(_)), Replaced(_) | Diverged(_)) => true,
+            | (Some(Duplicate(_) | Replaced(_)), RolledBack(_) | Diverged(_))
+            | (Some(Duplicate(_) | RolledBack(_)), Replaced(_))
+            | (Some(RolledBack(_)), Diverged(_)) => true,
             (Some(_), Duplicate(_))
             | (Some(Diverged(_)), _)
             | (Some(RolledBack(_)), RolledBack(_))
-            | (Some(Replaced(_)), Replaced(_) | Diverged(_)) => false,
+            | (Some(Replaced(_)), Replaced(_)) => false,
         };
         if !is_changed {
             return;
@@ -505,10 +523,13 @@ mod tests {
         let now = Instant::now();
         let later = now + CLAIM_WAIT;
         let claim = || Input::Replaced { own: Uuid::nil(), by: OTHER, ago: SECOND * 60, is_registered: false };
-        let mut running = voting(now);
-        running.handle_input(now, claim());
-        running.handle_input(later, Input::Responses(&round(HELD)));
-        assert_eq!(rights(&running), (true, true));
+        // A voter without a leader stops if it has started since the replacement, even if it hears the claim late.
+        for (heard, votes) in [(now + SECOND * 61, true), (later, false)] {
+            let mut running = voting(now);
+            running.handle_input(heard, claim());
+            running.handle_input(heard, Input::Responses(&round(HELD)));
+            assert_eq!(rights(&running), (votes, votes));
+        }
 
         for (own, peers, votes) in [(61, None, false), (900, Some(61), false), (30, None, true), (900, Some(30), true)]
         {

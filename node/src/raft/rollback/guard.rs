@@ -61,8 +61,8 @@ pub struct RollbackGuard {
     pub(super) witness: Witness,
     pub(super) context: Context,
     pub(super) ring_store: Mutex<Weak<RingStore>>,
-    /// When this node last had a leader, or else the time of its last write, in seconds since 1970.
-    last_quorum: Mutex<Option<u64>>,
+    /// When this process last had a leader. The times on disk are no evidence, because they depend on wall clocks.
+    last_quorum: Mutex<Option<Instant>>,
     /// Locked while this node verifies that it was removed. The leader repeats its removal notice, and one check at a
     /// time is enough.
     removal_check_lock: tokio::sync::Mutex<()>,
@@ -98,10 +98,9 @@ impl RollbackGuard {
     ) -> Self {
         let mut core = GuardState::new(context.view.started, on_disk);
         core.handle_input(Instant::now(), Input::SearchingSuccessor(context.view.cluster_id().is_some()));
-        let last_write = context.storage.state().reader().ok().and_then(|it| it.time_of_revision(u64::MAX).ok()?);
         Self {
             core: Mutex::new(core),
-            last_quorum: Mutex::new(last_write),
+            last_quorum: Mutex::default(),
             eligibility,
             witness,
             context,
@@ -132,7 +131,7 @@ impl RollbackGuard {
     }
 
     /// Handles the claim of the cluster `by`, to which this node's registry or `--join` leads, to have replaced the
-    /// cluster `own`. A false claim only stops this node from voting until it restarts, and loses no data.
+    /// cluster `own`. A false claim only stops this node from voting, and loses no data.
     pub(crate) fn handle_replacement_claim(&self, own: Uuid, by: Uuid, ago: Duration, is_registered: bool) {
         self.apply_input(Input::Replaced { own, by, ago, is_registered });
     }
@@ -144,8 +143,7 @@ impl RollbackGuard {
 
     /// Returns how many seconds ago this node last knew its cluster to have a quorum, or `None` if it cannot tell.
     pub(crate) fn quorum_age(&self) -> Option<u64> {
-        let last_quorum = (*self.last_quorum.lock())?;
-        self.context.view.clock.now().as_secs().checked_sub(last_quorum)
+        self.last_quorum.lock().map(|time| time.elapsed().as_secs())
     }
 
     /// Lets this node vote without asking peers, because it has just bootstrapped a new cluster.
@@ -292,7 +290,7 @@ impl RollbackGuard {
             self.context.lineage.find_conflicts(voters.collect()).await;
             self.apply_input(Input::Deadlocked(is_deadlocked(&round, &self.build_peer_record(view.me()))));
         } else {
-            *self.last_quorum.lock() = Some(view.clock.now().as_secs());
+            *self.last_quorum.lock() = Some(Instant::now());
             self.apply_input(Input::Deadlocked(false));
         }
     }

@@ -18,7 +18,7 @@ pub(super) mod round_trips;
 mod slow_commits;
 mod versions;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -116,9 +116,11 @@ impl ClusterView {
         self.configuration.borrow().clone()
     }
 
-    /// Returns the clusters that this cluster has replaced in a recovery or a restore, according to the applied state.
+    /// Returns the clusters that this cluster has replaced in a recovery or a restore.
     pub fn replaced_clusters(&self) -> Vec<Uuid> {
-        settings::replaced_clusters(&self.configuration.borrow())
+        let applied = settings::replaced_clusters(&self.configuration.borrow());
+        let all = applied.into_iter().chain(settings::replaced_clusters(&self.pending_settings));
+        BTreeSet::from_iter(all).into_iter().collect()
     }
 
     /// Returns when this cluster was bootstrapped or restored, in seconds since the Unix epoch.

@@ -109,6 +109,9 @@ class Cluster:
         """Returns whether a response to `/readyz` shows that this cluster has worked since the claimant was created."""
         if readiness.headers.get("muster-cluster") != self.id:
             return False
+        # A leftover node without a quorum cannot hold the client against most of its endpoints.
+        if self.routes.mostly_lead_to(claim.headers["muster-cluster"]):
+            return readiness.is_success
         quorum_age = readiness.header_number("muster-quorum-age")
         claim_age = claim.header_number("muster-cluster-age") or 0
         return readiness.is_success or (quorum_age is not None and quorum_age + AGE_TOLERANCE < claim_age)
