@@ -179,6 +179,12 @@ impl NodeParts {
         self.admin.status()
     }
 
+    /// Returns the response to `/cluster/members`, for simulations that bypass HTTP.
+    #[cfg(simulated)]
+    pub fn members(&self) -> muster_api::cluster::Members {
+        self.admin.members()
+    }
+
     /// Returns the applied index, and the digest of the state at that index.
     #[cfg(simulated)]
     pub fn state_digest(&self) -> Option<(u64, String)> {

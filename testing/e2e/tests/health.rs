@@ -24,6 +24,16 @@ async fn problems(cluster: &Cluster, node: usize) -> Vec<Finding> {
     findings
 }
 
+/// Waits until `muster doctor` names a broken link with this `reason`, and claims no outage.
+async fn wait_for_broken_link(cluster: &Cluster, node: usize, reason: &str) {
+    eventually("a finding about the link", SOON, async || {
+        let findings = problems(cluster, node).await;
+        let is_named = findings.iter().any(|it| it.what.contains("is broken") && it.what.contains(reason));
+        (is_named && findings.iter().all(|it| it.level < Level::Critical)).then_some(())
+    })
+    .await;
+}
+
 /// Waits until `muster doctor` has exactly one problem, which contains `text`.
 async fn only_problem(cluster: &Cluster, node: usize, text: &str) -> Finding {
     eventually(&format!("one finding with `{text}`"), SOON, async || {
@@ -227,6 +237,8 @@ async fn a_leader_with_a_wrong_mtu_or_a_closed_port_hands_over() {
         cluster.http.put(cluster.nodes[others[0]].url("/kv/large"), vec![7; 2_000]).ok().await;
         wait_for_readiness(&cluster, leader, 503).await;
         assert_ne!(cluster.leader_among(&others).await, leader);
+        wait_for_broken_link(&cluster, others[0], if kind == Kind::Calls { "cannot reach" } else { "large packets" })
+            .await;
         (0..3).for_each(|machine| firewall::open(&net, machine));
         ask(&cluster, leader, &["wait", "safe-to-stop", "--timeout", "20s"]).await.exits(0);
     }
@@ -252,6 +264,7 @@ async fn a_leader_must_not_stop_while_the_link_between_its_followers_is_broken()
         .await;
         eventually("no spare", SOON, async || (cluster.status(leader).await.failures_tolerated == 0).then_some(()))
             .await;
+        wait_for_broken_link(&cluster, leader, reason).await;
         let condition = format!("safe-to-stop={}", cluster.status(one).await.id);
         ask(&cluster, leader, &["wait", &condition, "--timeout", "20s"]).await.exits(0);
         firewall::open(&net, one);

@@ -2,12 +2,15 @@
 //!
 //! Clients write to both keyspaces through every node. Once the fault has lasted for [`NOTICED_WITHIN`]:
 //!
-//! 1. A node whose writes to `/kv` keep failing is unready. If its writes to the ring keep failing, some node warns.
-//! 2. If no write fails, all nodes are ready.
+//! 1. A node whose writes to `/kv` keep failing is unready. If its writes to either keyspace keep failing, `doctor` says so.
+//! 2. If no write fails, all nodes are ready, and `doctor` has no critical finding.
 //! 3. If the fault spares a quorum, writes succeed through a quorum of the nodes.
 //! 4. If `safe-to-stop` passes for a node, writes continue after that node is killed.
 
-use muster_api::health::WarningKind;
+use muster_api::FailureKind;
+use muster_api::health::{Finding, Level};
+use muster_doctor::Evidence;
+use muster_doctor::views::NodeView;
 use muster_sim_runtime::{Millis, now};
 use muster_test_support::history::ring::{RingResponse, RingWrite};
 
@@ -22,6 +25,8 @@ use crate::watchdog;
 pub const NOTICED_WITHIN: Millis = 10_000;
 /// The number of rounds of writes on which a verdict is based.
 const ROUNDS: usize = 2;
+/// The shortest round of writes.
+const ROUND_PAUSE: Millis = 500;
 /// A value fits into a packet, needs several packets, or is forwarded on the connection for large requests.
 const VALUE_BYTES: [usize; 4] = [10, 2_000, 2_000, 20_000];
 
@@ -77,22 +82,28 @@ pub fn check(cluster: &mut Cluster, active: &ActiveFault, bytes: usize) -> Resul
 
     let ready = Vec::from_iter(nodes.clone().filter(|node| is_ready(cluster, *node)));
     let rounds = Vec::from_iter((0..ROUNDS).map(|_| write_everywhere(cluster, bytes)));
-    let statuses = nodes.clone().filter_map(|node| cluster.inspect_parts(node, |parts| parts.status()));
-    let has_warning = statuses.flat_map(|status| status.warnings).any(|it| it.kind == WarningKind::Link);
+    let findings = run_doctor(cluster);
     for node in &ready {
         if rounds.iter().all(|round| !round[*node].kv) && is_ready(cluster, *node) {
             return Err(format!("n{node} is ready, but its writes keep failing"));
         }
-        if rounds.iter().all(|round| !round[*node].ring) && !has_warning {
-            return Err(format!("no node warns, but the ring writes of n{node} keep failing"));
+    }
+    let keeps_failing = |node: &usize| rounds.iter().all(|round| !round[*node].kv || !round[*node].ring);
+    if let Some(node) = nodes.clone().find(keeps_failing)
+        && findings.iter().all(|it| it.level == Level::Note)
+    {
+        return Err(format!("doctor says that all is well, but the writes of n{node} keep failing"));
+    }
+    if rounds.iter().flatten().all(|it| it.kv && it.ring) {
+        if let Some(node) = nodes.clone().find(|node| !ready.contains(node) && !is_ready(cluster, *node)) {
+            return Err(format!("n{node} is unready, but no write fails"));
+        }
+        if let Some(finding) = findings.iter().find(|it| it.level == Level::Critical) {
+            return Err(format!("no write fails, but doctor says: {}", finding.what));
         }
     }
-    if rounds.iter().flatten().all(|it| it.kv && it.ring)
-        && let Some(node) = nodes.clone().find(|node| !ready.contains(node) && !is_ready(cluster, *node))
+    if resumed.is_none_or(|after| after > NOTICED_WITHIN + ROUND_PAUSE) && spares_quorum(cluster.count(), &active.paths)
     {
-        return Err(format!("n{node} is unready, but no write fails"));
-    }
-    if resumed.is_none() && spares_quorum(cluster.count(), &active.paths) {
         return Err("a quorum is intact, but writes have not resumed".to_owned());
     }
 
@@ -132,13 +143,25 @@ fn write_everywhere(cluster: &mut Cluster, bytes: usize) -> Vec<Outcome> {
         let ring = RingClient::new(cluster, node).begin(cluster, node, &node.to_string(), Some(write));
         writes.push((ask(cluster, node, put(&value)), ring));
     }
-    run_for(cluster, 500);
+    run_for(cluster, ROUND_PAUSE);
     let mut outcomes = Vec::new();
     for (kv, ring) in writes {
         let kv = kv.wait(cluster).is_acked();
         outcomes.push(Outcome { kv, ring: matches!(ring.wait(cluster), RingResponse::Found(_)) });
     }
     outcomes
+}
+
+/// Returns the findings of a `doctor` that reaches the client ports of all nodes.
+fn run_doctor(cluster: &Cluster) -> Vec<Finding> {
+    let mut evidence = Evidence::default();
+    for node in 0..cluster.count() {
+        let Some((status, members)) = cluster.inspect_parts(node, |it| (it.status(), it.members())) else { continue };
+        let address = members.members.iter().find(|it| it.id == status.id).map(|it| it.http.clone());
+        let silent = NodeView::unreachable(address.unwrap_or_default(), FailureKind::Other, String::new());
+        evidence.nodes.push(NodeView { status: Ok(status), members: Ok(members), ..silent });
+    }
+    muster_doctor::diagnose(&evidence)
 }
 
 fn is_ready(cluster: &Cluster, node: usize) -> bool {
