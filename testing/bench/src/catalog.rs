@@ -68,6 +68,11 @@ pub(crate) const BENCHMARKS: &[Benchmark] = &[
         measure: |options| block_on(versus::writes::measure_batches(options)),
     },
     Benchmark {
+        name: "versus/counter",
+        about: "Increments of one key, compared with puts",
+        measure: |options| block_on(versus::writes::measure_increments(options)),
+    },
+    Benchmark {
         name: "versus/fsync",
         about: "Writes with an fsync of 3 ms, compared with etcd (needs strace)",
         measure: |options| block_on(versus::writes::measure_slow_fsync(options)),

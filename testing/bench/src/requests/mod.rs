@@ -47,6 +47,8 @@ pub(crate) enum Operation {
     SessionWrite,
     /// A write of a key below `leased/` that expires at this time. Only `/kv` supports it.
     LeasedWrite(Instant),
+    /// An increment of one key that all workers share. Only `/kv` supports it.
+    Increment,
     /// A read of one copy (etcd: serializable).
     LocalRead,
     /// A read that a majority confirms.
@@ -148,7 +150,7 @@ impl Worker for KeyWorker {
     async fn send(&mut self, key: u64) -> Outcome {
         let key = key_name(key * SHUFFLE % self.target.keys);
         let is_write = match self.operation {
-            Operation::Write | Operation::SessionWrite | Operation::LeasedWrite(_) => true,
+            Operation::Write | Operation::SessionWrite | Operation::LeasedWrite(_) | Operation::Increment => true,
             Operation::LocalRead | Operation::LinearizableRead => false,
             Operation::Mixed => rand::random(),
         };
@@ -186,6 +188,10 @@ impl KeyWorker {
             (Api::Http, Operation::LeasedWrite(end)) => {
                 let ttl = end.saturating_duration_since(Instant::now()).as_millis() + 1;
                 format!("/kv/leased/{key}?ttl={ttl}ms")
+            }
+            (Api::Http, Operation::Increment) => {
+                self.request = format!("POST /increment/counter HTTP/1.1\r\n{HEADERS}Content-Length: 0\r\n\r\n").into();
+                return None;
             }
             (Api::Http, _) => format!("/kv/{key}"),
         };

@@ -1,4 +1,4 @@
-//! Small writes that share a transaction, and small writes to a slow disk.
+//! Small writes that share a transaction, increments of one key, and small writes to a slow disk.
 
 use std::time::{Duration, Instant};
 
@@ -9,7 +9,7 @@ use muster_load::{Load, Outcome, Worker};
 use super::{Comparison, Sample, Store, Topology, Unit};
 use crate::options::{Options, System};
 use crate::report::{Section, count};
-use crate::requests::{Operation, SHUFFLE, measure_load, put_transaction};
+use crate::requests::{CLIENTS, Operation, SHUFFLE, measure_load, put_transaction};
 
 const BATCHING_CLIENTS: usize = 16;
 /// Typical of a network volume in a cloud.
@@ -34,6 +34,33 @@ pub(crate) async fn measure_batches(options: &Options) -> Section {
     section.note(format!(
         "{BATCHING_CLIENTS} clients share a connection to the leader of three nodes, and write {} keys of {value_size} \
          bytes. Rates count keys, whereas times are per transaction. Rounds: {rounds} of {duration:?}.",
+        count(keys)
+    ));
+    comparison.results.report(&mut section);
+    section
+}
+
+pub(crate) async fn measure_increments(options: &Options) -> Section {
+    let keys = options.keys(10_000);
+    let value_size = options.value_size(256);
+    let rounds = options.rounds(5);
+    let duration = options.duration(2);
+    let mut comparison = Comparison::start(options, &[System::Http], 3).await;
+    let rate = async |store: &Store, operation| {
+        let workers = store.target(keys, value_size).await.workers(operation, CLIENTS);
+        Sample::rate(measure_load(Load::start(workers, keys), duration, &store.pids()).await)
+    };
+    let increments = async |store: &Store| rate(store, Operation::Increment).await;
+    comparison.measure("increments of one key", Unit::PerSecond, rounds, increments).await;
+    let relative = async |store: &Store| {
+        let puts = rate(store, Operation::Write).await;
+        Sample::of(increments(store).await.value / puts.value)
+    };
+    comparison.measure("the same, relative to puts", Unit::Factor, rounds, relative).await;
+    let mut section = Section::new("A counter");
+    section.note(format!(
+        "{CLIENTS} clients are spread over three nodes. They increment the same key, or put {value_size} bytes into {} \
+         keys. Rounds: {rounds} of {duration:?}.",
         count(keys)
     ));
     comparison.results.report(&mut section);
