@@ -5,7 +5,8 @@
 They need the program `muster-node`, in the directory that `MUSTER_BIN_DIR` names, or else on the `PATH`.
 
 During such a test, a client whose address is the default or comes from the environment uses the test's node instead,
-whenever it was created. A thread that the test starts never reaches a real cluster. Other tests are not affected.
+whenever it was created. A thread that the test starts never reaches a real cluster, even after the test has ended.
+Apart from that, other tests are not affected.
 """
 
 import contextlib
