@@ -10,6 +10,9 @@ use crate::trace::{self, Phase};
 /// How many bytes a scan may read on a point-read thread, which it borrows when all scan threads are busy. A scan that
 /// needs more starts over on a scan thread.
 const SHORT_SCAN: i64 = 64 << 10;
+/// The same while other reads wait for such a thread. Otherwise a flood of scans would queue there, ahead
+/// of its client's small reads.
+const TINY_SCAN: i64 = 4 << 10;
 
 impl DiskReadable for State {
     type Found = (Option<Versioned>, u64);
@@ -41,7 +44,9 @@ impl DiskReads<State> {
             }
         };
         if self.scans.is_exhausted() {
-            match attempt(self.batches.acquire().await, SHORT_SCAN).await {
+            let permit = self.batches.acquire().await;
+            let bytes = if self.batches.waiter_count() > 0 { TINY_SCAN } else { SHORT_SCAN };
+            match attempt(permit, bytes).await {
                 Err(ReadError::Interrupted) => {}
                 result => return result,
             }
