@@ -118,7 +118,8 @@ def increment(
     def add(entry: Entry | None) -> str:
         nonlocal total
         value = entry.value.strip() if entry else b"0"
-        if not re.fullmatch(rb"[-+]?[0-9]{1,19}", value) or not -(2**63) <= int(value) + by < 2**63:
+        is_number = re.fullmatch(rb"[-+]?[0-9]{1,19}", value)
+        if not is_number or not all(-(2**63) <= it < 2**63 for it in (int(value), int(value) + by)):
             raise ConflictError(f"cannot increment {key!r}: {value[:40]!r} plus {by} is not a 64-bit integer")
         total = int(value) + by
         return str(total)
