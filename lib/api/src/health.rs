@@ -167,6 +167,8 @@ pub enum LeaderFaultKind {
     CannotBeCalled,
     /// The leader's links work, but its commits are slow.
     Slow,
+    /// The leader commits nothing, although its links pass their checks. All writes to `/kv` fail.
+    Stalled,
     /// A kind that a later release has added.
     #[serde(other)]
     Other,

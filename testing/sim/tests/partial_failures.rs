@@ -87,6 +87,9 @@ fn large_values_on_slow_links_cause_no_handover() {
         assert!(ask(cluster, leader, put(&"v".repeat(100_000))).wait(cluster).is_acked());
     }
     assert_eq!(leader_fault(cluster).unwrap().kind, LeaderFaultKind::Slow);
+    ask(cluster, leader, put(&"v".repeat(1_000_000)));
+    run_for(cluster, 14_000);
+    assert_eq!(leader_fault(cluster).unwrap().kind, LeaderFaultKind::Stalled);
     assert_eq!((term(cluster), count_ready(cluster)), (before, 3));
 }
 

@@ -66,7 +66,7 @@ impl Report<'_> {
         let Leadership::Held(leader) = self.leadership else { return };
         let Some(fault) = self.best.and_then(|best| best.health_of(leader)?.leader_fault.as_ref()) else { return };
         let (level, effect) = match fault.kind {
-            LeaderFaultKind::CannotReplicate => (Level::Critical, ", so writes fail"),
+            LeaderFaultKind::CannotReplicate | LeaderFaultKind::Stalled => (Level::Critical, ", so writes fail"),
             LeaderFaultKind::CannotBeCalled => (Level::Critical, ", so writes through those nodes fail"),
             LeaderFaultKind::Slow | LeaderFaultKind::Other => (Level::Warning, ""),
         };
@@ -74,6 +74,9 @@ impl Report<'_> {
             Some(why) => format!(
                 "It stays the leader, because {why}. Repair the broken links, and start any voter that is down."
             ),
+            None if fault.kind == LeaderFaultKind::Stalled => "Run `muster cluster transfer-leader`. Then check the \
+                voters' disks, and whether the network cuts off long transfers."
+                .to_owned(),
             None if level == Level::Critical => "It is about to hand over. Repair its links.".to_owned(),
             None => "Check its CPU and its disk. If the other nodes are faster, run `muster cluster transfer-leader`."
                 .to_owned(),

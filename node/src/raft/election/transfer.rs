@@ -145,7 +145,7 @@ impl LeadershipTransfer {
         }
         // No successor took over, so step down. A leader that has started a transfer accepts no writes, but the
         // heartbeats that it sends for reads would keep the followers from electing a new leader.
-        self.step_down(Some(first), term, "no other voter took over in time").await?;
+        self.step_down(Some(first), term, "it has not heard from a successor in time").await?;
         // Wait for another leader, but with a timeout, because this node may be elected again.
         match timeout(TRANSFER_TIMEOUT, another()).await {
             Ok(leader) => leader.ok_or_else(raft_stopped_error),

@@ -19,7 +19,8 @@ use super::model::ClusterHealth;
 
 /// Commits are stalled if entries are waiting, and none has committed for this long.
 const STALL: Duration = Duration::from_secs(1);
-/// A stall without a broken link is reported after this time, which is the default timeout of a write.
+/// A stall without a broken link is reported after this time, which is the default timeout of a write. After twice
+/// that time, it counts as an outage.
 const LONG_STALL: Duration = Duration::from_secs(5);
 /// A node that is cut off campaigns after all once no voter has served for this long, because the others may be unable
 /// to elect a leader for a reason that their reports do not show.
@@ -99,12 +100,14 @@ impl FitnessTracker {
 
     /// Returns the fault of a leader that has stalled, or whose recent commits have taken `slow_commit`.
     pub(super) fn find_slowness(&self, slow_commit: Option<Duration>, now: Instant) -> Option<LeaderFault> {
-        let message = if self.stall(now) >= LONG_STALL {
-            format!("has committed nothing for {} s", self.stall(now).as_secs())
+        let stall = self.stall(now);
+        let message = if stall >= LONG_STALL {
+            format!("has committed nothing for {} s", stall.as_secs())
         } else {
             format!("takes {} ms to commit a write", slow_commit?.as_millis())
         };
-        Some(LeaderFault { kind: LeaderFaultKind::Slow, message, stays_because: None })
+        let kind = if stall >= 2 * LONG_STALL { LeaderFaultKind::Stalled } else { LeaderFaultKind::Slow };
+        Some(LeaderFault { kind, message, stays_because: None })
     }
 
     fn reason_to_pause(&self, now: Instant) -> Option<String> {

@@ -28,11 +28,16 @@ impl SlowCommits {
     pub(in crate::raft) fn record_commit(&self, proposed: Instant) {
         let now = Instant::now();
         let mut series = self.0.lock();
+        if now - proposed < SLOW {
+            // On a flapping link, fast commits lie between the slow ones.
+            series.take_if(|it| now - it.last >= MIN_DURATION);
+            return;
+        }
         let first = series.filter(|it| now - it.last < MEMORY).map_or(now, |it| it.first);
-        *series = (now - proposed >= SLOW).then_some(Series { first, last: now, last_took: now - proposed });
+        *series = Some(Series { first, last: now, last_took: now - proposed });
     }
 
-    /// Returns how long the last commit took, if commits have been slow for a while.
+    /// Returns how long the last slow commit took, if commits have been slow for a while.
     pub(in crate::raft) fn latest(&self) -> Option<Duration> {
         let series = (*self.0.lock())?;
         (series.last - series.first >= MIN_DURATION && series.last.elapsed() < MEMORY).then_some(series.last_took)
