@@ -142,9 +142,13 @@ impl Json for Bytes {
     }
 
     fn read(value: &Value, _: Names) -> Result<Self, JsonError> {
-        // Ignore padding and line breaks, because the `base64` command wraps its output.
-        let text = value.as_str().map(|text| text.replace(['=', '\r', '\n'], ""));
-        let bytes = text.and_then(|text| STANDARD_NO_PAD.decode(&text).or_else(|_| URL_SAFE_NO_PAD.decode(&text)).ok());
+        // Ignore padding and line breaks, because the `base64` command wraps its output. Removing them takes several
+        // times as long as decoding, so try without that first.
+        let decode_leniently = |text: &str| {
+            let text = text.replace(['=', '\r', '\n'], "");
+            STANDARD_NO_PAD.decode(&text).or_else(|_| URL_SAFE_NO_PAD.decode(&text))
+        };
+        let bytes = value.as_str().and_then(|text| STANDARD.decode(text).or_else(|_| decode_leniently(text)).ok());
         bytes.map(Into::into).ok_or(JsonError::Expected("a string in base64"))
     }
 }

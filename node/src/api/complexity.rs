@@ -13,19 +13,26 @@ const COMPARE: u32 = 1;
 /// Returns the approximate number of array items and object members in a JSON text.
 pub(super) fn count_json_elements(text: &[u8]) -> usize {
     let mut count = 0;
-    let mut in_string = false;
-    let mut bytes = text.iter();
-    while let Some(byte) = bytes.next() {
+    let mut rest = text;
+    while let Some(byte) = rest.split_off_first() {
         match byte {
-            b'"' => in_string = !in_string,
-            b'\\' => {
-                bytes.next();
-            }
-            b',' | b'[' | b'{' if !in_string => count += 1,
+            b'"' => rest = skip_json_string(rest),
+            b',' | b'[' | b'{' => count += 1,
             _ => {}
         }
     }
     count
+}
+
+/// Returns the text after the quote that ends a string. A large request is mostly one string, so this must be fast.
+fn skip_json_string(mut text: &[u8]) -> &[u8] {
+    while let Some(at) = memchr::memchr2(b'"', b'\\', text) {
+        if text[at] == b'"' {
+            return &text[at + 1..];
+        }
+        text = text.get(at + 2..).unwrap_or_default();
+    }
+    &[]
 }
 
 /// Returns whether a protobuf `TxnRequest` has more than `limit` conditions and operations, including nested ones.
@@ -75,6 +82,7 @@ mod tests {
     #[test]
     fn punctuation_in_json_strings_is_not_counted() {
         assert_eq!(count_json_elements(br#"{"a":[1,2,{}],"b":"\",[{\\"}"#), 6);
+        assert_eq!(count_json_elements(br#"["unfinished,\"#), 1);
     }
 
     #[test]
