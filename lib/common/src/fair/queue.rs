@@ -117,7 +117,9 @@ impl<T> FairQueue<T> {
             self.flows.retain(|_, flow| !flow.items.is_empty());
         }
         let flow = self.flows.entry(client).or_insert_with(|| Flow { tag: 0, items: VecDeque::new(), cost: 0 });
-        if !self.order.remove(&(flow.tag, client)) {
+        let position = |flow: &Flow<T>| (!flow.items.is_empty()).then_some((flow.tag, client));
+        let before = position(flow);
+        if before.is_none() {
             flow.tag = flow.tag.max(self.virtual_time);
         }
         self.len -= flow.items.len();
@@ -127,8 +129,12 @@ impl<T> FairQueue<T> {
         self.cost += flow.cost;
         if flow.items.is_empty() {
             flow.items = VecDeque::new();
-        } else {
-            self.order.insert((flow.tag, client));
+        }
+        if position(flow) != before {
+            if let Some(before) = before {
+                self.order.remove(&before);
+            }
+            self.order.extend(position(flow));
         }
         result
     }
