@@ -35,7 +35,8 @@ pub(crate) struct TokenCache {
 struct Entry {
     token: DedupToken,
     requested_at: Instant,
-    /// The member's gossip incarnation at that time. A restart changes it, and makes the token invalid.
+    /// The member's gossip incarnation at that time. A restart changes it, and makes the token invalid. So does a
+    /// refuted suspicion, which leaves the token valid, so a token is used until it has been renewed.
     incarnation: Option<u64>,
     is_used: bool,
 }
@@ -63,15 +64,17 @@ impl TokenCache {
         consistency: Consistency,
         deadline: Instant,
     ) -> WriteTokens {
+        let is_usable =
+            |tokens: &WriteTokens, node| tokens.of(node).is_some() && !self.may_have_restarted(layout, node);
         let is_enough = |tokens: &WriteTokens| {
-            let may_vote = |node| tokens.of(node).is_some() && self.shared.node_id_if_alive(layout, node).is_some();
+            let may_vote = |node| is_usable(tokens, node) && self.shared.node_id_if_alive(layout, node).is_some();
             consistency.is_met(slot.write_groups(), may_vote)
         };
         let mut tokens = self.use_cached(layout, slot);
         if is_enough(&tokens) {
             return tokens;
         }
-        let missing = slot.data_holders().into_iter().filter(|node| tokens.of(*node).is_none());
+        let missing = slot.data_holders().into_iter().filter(|node| !is_usable(&tokens, *node));
         let mut fetches = FuturesUnordered::from_iter(missing.map(|node| self.fetch(layout, node)));
         while !is_enough(&tokens) && timeout_at(deadline, fetches.next()).await == Ok(Some(())) {
             tokens = self.use_cached(layout, slot);
@@ -98,7 +101,7 @@ impl TokenCache {
         let mut layouts = self.shared.layouts.subscribe();
         loop {
             let layout = self.shared.layout();
-            self.entries.lock().retain(|node, entry| entry.incarnation == self.incarnation(&layout, *node));
+            self.entries.lock().retain(|node, _| layout.members.contains_key(node));
             for &node in layout.members.keys().filter(|node| self.needs_renewal(&layout, **node)) {
                 // A silent member must not delay the others.
                 let (this, layout) = (self.clone(), layout.clone());
@@ -116,10 +119,16 @@ impl TokenCache {
     fn needs_renewal(&self, layout: &Layout, node: NodeNumber) -> bool {
         let is_due = |entry: &Entry| entry.is_used || entry.requested_at.elapsed() >= IDLE_INTERVAL;
         let is_due = self.entries.lock().get(&node).is_none_or(is_due);
-        is_due
+        (is_due || self.may_have_restarted(layout, node))
             && self.is_enabled()
             && self.shared.node_id_if_alive(layout, node).is_some()
             && layout.slots.iter().any(|slot| slot.is_held_by(node))
+    }
+
+    /// Whether the member's incarnation has changed since its token was requested.
+    fn may_have_restarted(&self, layout: &Layout, node: NodeNumber) -> bool {
+        let current = self.incarnation(layout, node);
+        self.entries.lock().get(&node).is_some_and(|entry| entry.incarnation != current)
     }
 
     async fn fetch(&self, layout: &Layout, node: NodeNumber) {
