@@ -83,6 +83,11 @@ fn late_write_back() -> Vec<String> {
     run_for(cluster, 15);
     set_delay(cluster, reader, behind, LATE);
     run_for(cluster, 30);
+    // The reader will close this connection. An even later request keeps the end of the stream from arriving with the
+    // write-back, which would cancel it.
+    set_delay(cluster, reader, behind, LATE + 1_000);
+    begin(cluster, reader, "key", None);
+    run_for(cluster, 5);
     set_delay(cluster, reader, behind, 1);
     let arrived = muster_sim_runtime::now() + LATE;
     read.wait(cluster);
