@@ -130,8 +130,8 @@ async fn clusters_with_the_same_name_never_merge() {
             let ready = cluster.http.get(format!("http://{http}/readyz")).send().await.ok()?;
             // A stray node must not make the members of a working cluster unready.
             let status = node.status(&cluster.http).await?;
-            let mut errors = status.network.iter().filter_map(|link| link.last_error.as_deref());
-            let said = told(&ready.text()) && told(&node.process.run_log()) && errors.any(told);
+            let has_warning = status.warnings.iter().any(|warning| told(&warning.what));
+            let said = told(&ready.text()) && told(&node.process.run_log()) && has_warning;
             (said && (stray || ready.is_ok())).then_some(())
         })
         .await;
