@@ -215,6 +215,22 @@ fn a_replaced_quorum_does_not_vote_before_it_has_asked_its_seeds() {
     });
 }
 
+/// A quorum that seemed more recent would refute the true claim of a cluster that was restored meanwhile.
+#[test]
+fn the_age_of_the_last_quorum_includes_a_suspension() {
+    for survivor in 0..3 {
+        let machines = &mut muster_sim::scene::start_cluster(1, 3);
+        let quorum_age = |machines: &Cluster| machines.inspect(survivor, |it| it.guard.quorum_age())?;
+        until(machines, "a quorum", quorum_age);
+        machines.sim.pause(survivor);
+        (0..3).filter(|machine| *machine != survivor).for_each(|machine| machines.stop(machine, false));
+        run_for(machines, 60_000);
+        machines.sim.wake(survivor);
+        run_for(machines, 15_000);
+        assert!(quorum_age(machines) >= Some(75), "n{survivor} reports {:?}", quorum_age(machines));
+    }
+}
+
 #[test]
 fn empty_seeds_do_not_bootstrap_while_a_survivor_calls_them() {
     let machines = &mut muster_sim::scene::start_cluster(1, 3);

@@ -30,6 +30,7 @@ use crate::raft::types::{LogId, TypeConfig, Vote, to_log_position};
 use crate::raft::view::{ClusterView, Disqualification, Eligibility};
 use crate::raft::wire::{Call, DiskReport, DurableState, PeerRecord, RaftRpcClient, Response};
 use crate::tasks::join_all;
+use crate::uptime::Uptime;
 
 /// How often a node queries its peers until it may vote.
 const QUERY_INTERVAL: Duration = Duration::from_millis(100);
@@ -61,8 +62,9 @@ pub struct RollbackGuard {
     pub(super) witness: Witness,
     pub(super) context: Context,
     pub(super) ring_store: Mutex<Weak<RingStore>>,
-    /// When this process last had a leader. The times on disk are no evidence, because they depend on wall clocks.
-    last_quorum: Mutex<Option<Instant>>,
+    /// When this process last had a leader, on two clocks that differ if the machine has been suspended since. The
+    /// times on disk are no evidence, because they depend on wall clocks.
+    last_quorum: Mutex<Option<(Instant, Uptime)>>,
     /// Locked while this node verifies that it was removed. The leader repeats its removal notice, and one check at a
     /// time is enough.
     removal_check_lock: tokio::sync::Mutex<()>,
@@ -142,8 +144,22 @@ impl RollbackGuard {
     }
 
     /// Returns how many seconds ago this node last knew its cluster to have a quorum, or `None` if it cannot tell.
-    pub(crate) fn quorum_age(&self) -> Option<u64> {
-        self.last_quorum.lock().map(|time| time.elapsed().as_secs())
+    pub fn quorum_age(&self) -> Option<u64> {
+        self.last_quorum.lock().map(|(_, uptime)| uptime.elapsed().as_secs())
+    }
+
+    /// Records that this node has a leader, unless it may know that leader only from before a suspension.
+    fn record_quorum(&self) {
+        let view = &self.context.view;
+        // The timeouts that end the belief in a leader stand still during a suspension.
+        let belief = view.quorum_timeout.max(view.liveness_window) + 2 * REPORT_INTERVAL;
+        let mut last = self.last_quorum.lock();
+        let has_just_woken = last.is_some_and(|(instant, uptime)| {
+            instant.elapsed() < belief && uptime.elapsed() > instant.elapsed() + REPORT_INTERVAL
+        });
+        if !has_just_woken {
+            *last = Some((Instant::now(), Uptime::now()));
+        }
     }
 
     /// Lets this node vote without asking peers, because it has just bootstrapped a new cluster.
@@ -290,7 +306,7 @@ impl RollbackGuard {
             self.context.lineage.find_conflicts(voters.collect()).await;
             self.apply_input(Input::Deadlocked(is_deadlocked(&round, &self.build_peer_record(view.me()))));
         } else {
-            *self.last_quorum.lock() = Some(Instant::now());
+            self.record_quorum();
             self.apply_input(Input::Deadlocked(false));
         }
     }
