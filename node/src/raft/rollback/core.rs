@@ -542,7 +542,9 @@ mod tests {
             core.handle_input(later, Input::Responses(&round(HELD)));
             assert!(matches!(core.eligibility().disqualification, Some(Disqualification::Replaced(_))));
             let mut evidence = RecallRound { quorum_age: Some(own), ..round(HELD) };
-            evidence.responses.get_mut(&OTHER).unwrap().quorum_age = peers;
+            // A peer that has an age also claims to lead, as it may just after a suspension.
+            let other = evidence.responses.get_mut(&OTHER).unwrap();
+            (other.quorum_age, other.leads, other.confirmed) = (peers, peers.is_some(), true);
             core.handle_input(later, Input::Responses(&evidence));
             assert_eq!(rights(&core), (votes, votes), "{own} {peers:?}");
         }

@@ -151,11 +151,12 @@ impl RollbackGuard {
     /// Records that this node has a leader, unless it may know that leader only from before a suspension.
     fn record_quorum(&self) {
         let view = &self.context.view;
-        // The timeouts that end the belief in a leader stand still during a suspension.
-        let belief = view.quorum_timeout.max(view.liveness_window) + 2 * REPORT_INTERVAL;
+        // A node gives up on its leader after this much silence, not counting a suspension.
+        let leader_timeout = view.quorum_timeout.max(view.liveness_window).max(view.expected_response_delay());
         let mut last = self.last_quorum.lock();
         let has_just_woken = last.is_some_and(|(instant, uptime)| {
-            instant.elapsed() < belief && uptime.elapsed() > instant.elapsed() + REPORT_INTERVAL
+            let awake = instant.elapsed();
+            awake < leader_timeout + 2 * REPORT_INTERVAL && uptime.elapsed() > awake + REPORT_INTERVAL
         });
         if !has_just_woken {
             *last = Some((Instant::now(), Uptime::now()));

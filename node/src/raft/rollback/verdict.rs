@@ -188,7 +188,10 @@ pub(super) fn find_leader(round: &RecallRound) -> Option<Uuid> {
 /// Whether this node or a peer knows that their cluster has had a quorum within the last `time`.
 pub(super) fn has_had_quorum_within(round: &RecallRound, time: Duration) -> bool {
     let mut ages = round.responses.values().filter_map(|record| record.quorum_age).chain(round.quorum_age);
-    find_leader(round).is_some() || ages.any(|age| age.saturating_add(AGE_TOLERANCE_SECS) < time.as_secs())
+    // A leader whose machine was suspended still claims to lead for a moment, but its last quorum is old.
+    let is_current = |leader| round.responses[&leader].quorum_age.is_none_or(|age| age <= AGE_TOLERANCE_SECS);
+    find_leader(round).is_some_and(is_current)
+        || ages.any(|age| age.saturating_add(AGE_TOLERANCE_SECS) < time.as_secs())
 }
 
 /// Whether a peer's record of this node no longer matters, because this node's log ends in a later term. The log then
