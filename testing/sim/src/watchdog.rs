@@ -5,8 +5,12 @@ use std::sync::Once;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use rustix::time::{ClockId, clock_gettime};
+
 /// The limit for a step. A step usually takes microseconds.
 const LIMIT: Duration = Duration::from_secs(60);
+/// A process that uses less CPU time than this during [`LIMIT`] is deadlocked. Even the lowest priority gets more.
+const BLOCKED_CPU_TIME: Duration = Duration::from_millis(2);
 
 static SEED: AtomicU64 = AtomicU64::new(0);
 static STEPS: AtomicU64 = AtomicU64::new(0);
@@ -23,14 +27,26 @@ pub fn step() {
     STEPS.fetch_add(1, Ordering::Relaxed);
 }
 
+fn cpu_time() -> Duration {
+    Duration::try_from(clock_gettime(ClockId::ProcessCPUTime)).unwrap_or_default()
+}
+
 #[expect(clippy::print_stderr, reason = "the process ends")]
 fn watch() {
+    let mut busy = Duration::ZERO;
     loop {
-        let before = STEPS.load(Ordering::Relaxed);
+        let (steps, began) = (STEPS.load(Ordering::Relaxed), cpu_time());
         std::thread::sleep(LIMIT);
         // The time between two runs is also shorter than the limit.
-        if STEPS.load(Ordering::Relaxed) == before {
-            eprintln!("seed {}: a node was busy for {LIMIT:?} without becoming idle", SEED.load(Ordering::Relaxed));
+        if STEPS.load(Ordering::Relaxed) != steps {
+            busy = Duration::ZERO;
+            continue;
+        }
+        // At a low priority, the process may only have waited for a core.
+        let used = cpu_time().saturating_sub(began);
+        busy += used;
+        if busy >= LIMIT || used < BLOCKED_CPU_TIME {
+            eprintln!("seed {}: a node has not become idle for {LIMIT:?}", SEED.load(Ordering::Relaxed));
             std::process::abort();
         }
     }
