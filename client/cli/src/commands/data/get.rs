@@ -130,8 +130,9 @@ impl Get {
         let is_in_ring = async {
             // A read would create the ring, so check first that it exists.
             let ring = client.ring();
+            let Ok(key) = std::str::from_utf8(self.key.as_bytes()) else { return false };
             ring.layout().await.is_ok_and(|layout| layout.version > 0)
-                && ring.get(&name).await.is_ok_and(|entry| entry.value.is_some())
+                && ring.get(key).await.is_ok_and(|entry| entry.value.is_some())
         };
         match tokio::join!(timeout(HINT_TIMEOUT, is_absent), timeout(HINT_TIMEOUT, is_in_ring)) {
             (_, Ok(true)) => {
