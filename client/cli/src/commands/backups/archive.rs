@@ -106,7 +106,10 @@ async fn print_leaders_summary(connect: &ConnectOptions, age: AgeFlags, format: 
     match &status.error {
         Some(error) => Err(failed(error)),
         None if status.snapshot_age_ms.is_none() => Err(failed("knows of no complete snapshot")),
-        None if is_too_old => Err(failed("has not archived all writes that are older than --max-age")),
+        None if is_too_old => {
+            let lag = lag.map_or("an unknown time".to_owned(), output::format_age);
+            Err(failed(&format!("has an archive that is behind by {lag}, which --max-age does not allow")))
+        }
         None => Ok(()),
     }
 }
