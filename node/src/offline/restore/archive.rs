@@ -175,6 +175,7 @@ impl ArchiveSource {
         BackupSummary {
             description: format!("{}.\n{ages}", self.summary),
             checksum: xxh3_64(format!("{timeline} {} {index} {}", snapshot.id, self.summary.revision).as_bytes()),
+            // A ring that was never used lacks no writes, so it is as recent as `/kv`.
             ring_time: Some(if has_ring { snapshot.point.time } else { self.summary.made }),
             is_secured: self.summary.secured,
         }
