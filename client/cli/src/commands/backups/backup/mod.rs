@@ -218,6 +218,10 @@ impl Verify {
     pub(crate) fn run(self, connect: &ConnectOptions, format: Format) -> Result<(), Failure> {
         let mut flags = self.point.to_args();
         flags.extend(self.age.to_arg());
+        if self.file.is_file() && !flags.is_empty() {
+            let message = "--max-age, --to and --timeline need an archive, but this is a backup file";
+            return Err(Failure::new(Status::Failed, message));
+        }
         if is_archive(&self.file) || !flags.is_empty() {
             if format == Format::Json {
                 return Err(Failure::new(
