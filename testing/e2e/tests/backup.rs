@@ -422,6 +422,15 @@ async fn a_backup_fails_while_a_slot_has_no_majority() {
     let refused = muster(&backup[..6]).await.exits(5).err;
     assert!(refused.contains("too few live owners") && !file.exists(), "{refused}");
     assert!(muster(&backup).await.exits(0).out.contains("of the ring: LEFT OUT"));
+
+    let file = file.to_str().unwrap();
+    assert!(muster(&["verify", file, "--max-age", "1h"]).await.exits(1).err.contains("need an archive"));
+    let mut restored = Plan::new(1).without_registry().lay();
+    muster(&["restore", file, "--data-dir", restored.nodes[0].dir().to_str().unwrap()]).await.exits(0);
+    restored.nodes[0].start().await;
+    muster(&["-e", &restored.endpoint(0), "wait", "leader"]).await.exits(0);
+    let events = muster(&["-e", &restored.endpoint(0), "status", "events"]).await.exits(0).out;
+    assert!(events.contains("without the ring"), "{events}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

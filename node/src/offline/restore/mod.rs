@@ -490,7 +490,7 @@ impl Source {
 
     /// Verifies the checksum of the file that was loaded, and returns a summary of its content.
     fn verify_and_summarize(self, head: &BackupHeader, without_ring: bool) -> io::Result<BackupSummary> {
-        let ring_time = matches!(self, Self::Backup { has_ring: true, .. }).then_some(head.made);
+        let mut ring_time = None;
         let (description, is_secured, verified) = match self {
             Self::Archive(archive) => return Ok(archive.summarize(without_ring)),
             Self::Etcd(_, verified) => (format!("revision {} of etcd", head.revision), false, verified),
@@ -504,6 +504,7 @@ impl Source {
                 if without_ring {
                     summary.ring_keys = None;
                 }
+                ring_time = summary.ring_keys.is_some().then_some(head.made);
                 (summary.to_string(), summary.secured, verified)
             }
         };
