@@ -93,8 +93,8 @@ impl DiscoveryState {
             ClusterStatus::MayBootstrap => "no cluster yet; this node may bootstrap it".to_owned(),
             ClusterStatus::Cluster(id) if self.has_no_members => format!(
                 "the registries know cluster {id}, but none of its members. Start the nodes of that cluster. Only if \
-                 their data is permanently lost, restore a backup, or abandon the cluster: run \
-                 `muster cluster release-name {} {id}` where this node runs",
+                 their data is permanently lost, restore a backup. If you have just restored one, or want to start \
+                 empty, abandon that cluster: run `muster cluster release-name {} {id}` where this node runs",
                 self.command_flags
             ),
             ClusterStatus::Cluster(id) if self.own_cluster_id.is_none() => {
