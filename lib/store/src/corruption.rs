@@ -9,8 +9,8 @@
 //!   snapshot deletes them along with the corrupt files, and a quarantine moves them.
 //! - A write-ahead log keeps its corruption marks only in memory, because the node verifies the whole log at startup
 //!   and never opens a corrupt one.
-//! - Only wrong content, a [bad block](super::media), a short file or a missing file sets a corruption mark. Other I/O
-//!   errors neither set nor clear a mark.
+//! - Only wrong content, a [bad block](crate::files::media), a short file or a missing file sets a corruption
+//!   mark. Other I/O errors neither set nor clear a mark.
 //! - A file is deleted only after its last reader has finished, so a reader that races with a compaction never finds it
 //!   missing.
 

@@ -150,7 +150,7 @@ fn read_panicked_error() -> ReadError {
     ReadError::Storage("a disk read task panicked".to_owned())
 }
 
-/// Awaits `read`, and fails if it has not finished by `deadline`. Always allows at least [`MIN_TIMEOUT`].
+/// Awaits `read`, and fails if it has not finished by `deadline`. Always allows at least `MIN_TIMEOUT`.
 pub async fn read_with_deadline<T>(
     deadline: Instant,
     read: impl Future<Output = Result<T, ReadError>>,

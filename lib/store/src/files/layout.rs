@@ -1,6 +1,6 @@
 //! The names in a data directory. [`crate::datadir`] derives the node's state from them.
 //!
-//! [`ENTRIES`] lists every name that Muster uses at the top of the directory, apart from temporary files and quarantine
+//! `ENTRIES` lists every name that Muster uses at the top of the directory, apart from temporary files and quarantine
 //! directories. All other files belong to the operator, and are never moved or deleted.
 
 use std::path::Path;

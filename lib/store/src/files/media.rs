@@ -173,7 +173,7 @@ pub(crate) fn has_bad_block(path: &Path) -> bool {
     find_bad_block(path).is_some()
 }
 
-/// Like [`has_bad_block`], but returns the error for the first bad block. Its kind is [`ErrorKind::InvalidData`].
+/// Like `has_bad_block`, but returns the error for the first bad block. Its kind is [`ErrorKind::InvalidData`].
 pub fn find_bad_block(path: &Path) -> Option<io::Error> {
     for_each_chunk(path, |chunk| chunk.into_complete().map(drop))
         .err()

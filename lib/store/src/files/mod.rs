@@ -1,7 +1,7 @@
 //! Durable files: what it takes for a file or a directory to survive a power failure, and what a failed read proves.
 //!
-//! - A new or renamed file is durable only after [`sync_dir`] on its directory.
-//! - A small file is changed only by [`replace_atomically`].
+//! - A new or renamed file is durable only after `sync_dir` on its directory.
+//! - A small file is changed only by `replace_atomically`.
 
 mod error;
 pub mod json_file;

@@ -117,7 +117,7 @@ impl Lessor {
         self.rebuild_deadline_index();
     }
 
-    /// Returns the total length of the outages up to `now`, each without its first [`MAX_GAP`]. An outage counts even
+    /// Returns the total length of the outages up to `now`, each without its first `MAX_GAP`. An outage counts even
     /// before it has ended. The result grows no faster than `now`.
     pub fn paused_time(&self, now: Instant) -> Duration {
         let gap = self.last_quorum_contact.map_or(Duration::ZERO, |last| now - last);

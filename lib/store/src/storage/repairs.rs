@@ -87,7 +87,7 @@ impl Storage {
         Ok(())
     }
 
-    /// Runs one [step](Scrub::step) of the scrub of a keyspace. Blocks.
+    /// Runs one step of the scrub of a keyspace. Blocks.
     pub fn scrub_step(&self, keyspace: KeyspaceKind, scrub: &mut Scrub) -> Result<Option<u64>, StateError> {
         match self.with_keyspace(keyspace, |log, engine| scrub.step(Some(log), engine))? {
             None if keyspace == KeyspaceKind::Kv => scrub.check_next_key_counter(&self.state().current_generation()),
@@ -124,7 +124,7 @@ impl Storage {
         })
     }
 
-    /// See [`Log::replace_corrupt_segment`].
+    /// See `Log::replace_corrupt_segment`.
     pub async fn replace_corrupt_log_segment(&self, keyspace: KeyspaceKind) -> Result<(), StateError> {
         let (done, replaced) = tokio::sync::oneshot::channel();
         self.with_keyspace(keyspace, |log, _| {
@@ -139,17 +139,17 @@ impl Storage {
         self.repair_requests.lock().await.recv().await
     }
 
-    /// See [`Engine::find_corrupt_values`].
+    /// See `Engine::find_corrupt_values`.
     pub fn find_corrupt_values(&self, keyspace: KeyspaceKind) -> Result<Vec<CorruptValue>, StateError> {
         self.with_keyspace(keyspace, |_, engine| engine.find_corrupt_values())
     }
 
-    /// See [`Engine::describe_unreadable_ranges`]. The ring is sorted by hash, so it has no ranges to name.
+    /// See `Engine::describe_unreadable_ranges`. The ring is sorted by hash, so it has no ranges to name.
     pub fn describe_unreadable_ranges(&self) -> Result<Vec<String>, StateError> {
         self.with_keyspace(KeyspaceKind::Kv, |_, engine| Ok(engine.describe_unreadable_ranges()))
     }
 
-    /// See [`crate::values::ValueLog::rewrite_value`].
+    /// See `crate::values::ValueLog::rewrite_value`.
     pub fn rewrite_value(&self, keyspace: KeyspaceKind, value: &CorruptValue, row: &[u8]) -> Result<bool, StateError> {
         self.with_keyspace(keyspace, |_, engine| engine.value_log().rewrite_value(value, row))
     }

@@ -1,4 +1,4 @@
-//! The value log stores each large row once. The LSM tree and the history store only [stubs](Stub) that point to it.
+//! The value log stores each large row once. The LSM tree and the history store only stubs that point to it.
 //!
 //! ```text
 //! tree       pod/a: stub ─────────────────────────────┐
@@ -12,7 +12,7 @@
 //!
 //! - A value's address never changes, so the garbage collector rewrites no rows and blocks no writes.
 //! - The files cover all addresses without a gap, so a missing file is detected at startup.
-//! - The engine fsyncs the value log before it writes a table. The row [`END`] records the durable end, and anything
+//! - The engine fsyncs the value log before it writes a table. The row `END` records the durable end, and anything
 //!   beyond that end is truncated at startup.
 //! - One writer at a time appends values and commits their stubs.
 //! - The size of a row does not say whether it is a stub, and replicas may store the same row differently. A row stays
