@@ -180,6 +180,16 @@ const TOLERATED: [Fault; 11] = [
     Fault::Transfer,
 ];
 
+/// Faults that end with the start of a process.
+const RESTARTS: [Fault; 5] = [Fault::Kill, Fault::KillAll, Fault::PowerOff, Fault::PowerOffAll, Fault::WipedDisk];
+/// For this long after an owner has started, a write may lack its token. If a second owner then fails, too few owners
+/// can tell whether they have seen the write, so its outcome is unknown. See "The ring" in `docs/reference/limits.md`.
+const TOKEN_RENEWAL: Micros = 1_000_000;
+
+fn is_one_of(faults: &[Fault], injection: &record::Injection) -> bool {
+    faults.iter().any(|fault| format!("{fault:?}") == injection.fault)
+}
+
 /// See [`served`](muster_test_support::checkers::served). Requests to the victim of a [tolerated](TOLERATED) fault do
 /// not count. A fault is tolerated only in a steady ring: its creation needs a leader, and a move needs majorities of
 /// two groups. With fewer than three owners, a quorum needs them all.
@@ -194,9 +204,12 @@ pub fn unserved(record: &record::Record, layouts: &Layouts) -> Vec<String> {
     }
     let record = record::Record { ring: record.ring.clone(), injections, ..Default::default() };
     let has_spare_owner = layouts.latest().is_some_and(|layout| layout.placement_candidates().len() > 2);
+    let restarts = Vec::from_iter(record.injections.iter().filter(|it| is_one_of(&RESTARTS, it)).map(|it| it.ended));
     served::unserved(&record, |fault, done| {
+        let may_lack_token = restarts.iter().any(|at| (*at..at + TOKEN_RENEWAL).contains(&done.began));
         has_spare_owner
-            && TOLERATED.iter().any(|tolerated| format!("{tolerated:?}") == fault.fault)
+            && !(may_lack_token && matches!(done.response, RingResponse::Unknown(_)))
+            && is_one_of(&TOLERATED, fault)
             && done.asked.is_none_or(|node| fault.on != format!("n{node}"))
             && layouts.was_steady(done.began / 1_000..done.ended / 1_000)
     })
