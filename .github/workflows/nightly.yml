@@ -24,7 +24,7 @@ jobs:
       matrix:
         step: [processes, upgrade, browser, tortures, store, simulation, seeds, operator]
     runs-on: ubuntu-24.04
-    timeout-minutes: 330
+    timeout-minutes: 240
     steps:
       - uses: actions/checkout@v5
         with:
