@@ -1,5 +1,6 @@
 //! Reads and writes while the owners stay the same.
 
+use muster_cluster::swim::MemberState;
 use muster_node::lifecycle::parts::BrokenRule;
 use muster_ring_core::VersionVector;
 
@@ -113,6 +114,27 @@ fn a_repeated_write_succeeds_while_the_silent_owner_writes_the_key() {
     cluster.stop(first, true);
     let response = response.wait(cluster);
     assert!(matches!(response, RingResponse::Found(_)), "{response:?}");
+}
+
+/// The third owner refutes a suspicion, which changes its incarnation as a restart would. The first owner fails before
+/// the second one has renewed the third one's token, so the write needs the old token for a majority of votes.
+#[test]
+fn a_write_fails_over_right_after_an_owner_has_refuted_a_suspicion() {
+    let cluster = &mut start(3, 3);
+    let [first, second, third] = owners(cluster);
+    // This opens the connections.
+    client(cluster, Consistency::All).begin(cluster, second, "key", put("old")).wait(cluster);
+    set_delay(cluster, second, third, 30);
+    let id = cluster.identity(third).unwrap();
+    let seen = |cluster: &Cluster| cluster.inspect_parts(second, |it| it.gossip.view().member(id).cloned())?;
+
+    cluster.sim.pause(third);
+    let suspect = until(cluster, "a suspicion", |cluster| seen(cluster).filter(|it| it.state == MemberState::Suspect));
+    cluster.sim.resume(third);
+    until(cluster, "a refutation", |cluster| seen(cluster).filter(|it| it.incarnation > suspect.incarnation));
+    run_for(cluster, 2);
+    cluster.stop(first, true);
+    assert_eq!(perform(cluster, second, "key", put("new")), ["new"]);
 }
 
 /// The only voter is dead for ten times `replace-after`, and a new node waits to join.
