@@ -58,6 +58,8 @@ async fn a_restore_has_keys_users_and_leases_and_never_goes_back() {
     let mut cluster = Cluster::start(1).await;
     let url = cluster.endpoint(0);
     let dir = cluster.directory("backups");
+    let refused = muster(&["-e", &url, "backup", dir.join("today").to_str().unwrap()]).await.exits(1).err;
+    assert!(refused.contains("backups does not exist"), "{refused}");
     fs::create_dir_all(&dir).unwrap();
     fill(&connect(&url).await.unwrap()).await;
     cluster.client().set_config("history_keep", "3h").await.unwrap();

@@ -203,6 +203,9 @@ fn failure_from_backup_error(error: BackupError, place: &Path) -> Failure {
             Failure::from(error).with_context("a backup needs a quorum, unless you add --stale")
         }
         BackupError::Cluster(error) => error.into(),
+        BackupError::Io(error) if error.kind() == ErrorKind::NotFound => {
+            Failure::new(Status::Failed, format!("the directory {} does not exist", place.display()))
+        }
         BackupError::Io(error) => {
             let mut message = format!("failed to write the backup to {}: {error}", place.display());
             if matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem) {
