@@ -96,7 +96,15 @@ impl Handover {
             Some(id) => Vec::from_iter(health.find_stop_blocker(id)),
             None => health.fault_tolerance_blockers(),
         };
-        let health = self.replication.health.probe_members_and_links(|health| find_blockers(health).is_empty()).await;
+        let monitor = &self.replication.health;
+        let mut health = monitor.probe_members_and_links(|health| find_blockers(health).is_empty()).await;
+        if find_blockers(&health).is_empty() {
+            // The check of a slow link takes seconds, in which any node may have fallen behind, including this one.
+            if let Err(why) = self.catch_up_with_leader().await {
+                return Check::failed(why.to_string());
+            }
+            health = monitor.refresh_reports(health).await;
+        }
         let blockers = find_blockers(&health);
         if !blockers.is_empty() {
             return Check::failed(self.describe_blockers(&blockers));

@@ -107,6 +107,28 @@ fn slow_commits_are_not_blamed_on_links_that_only_refuse_new_connections() {
     assert_eq!((term(cluster), count_ready(cluster)), (before, 3));
 }
 
+/// The check of a link that carries 8 bytes per millisecond takes more than a second. A write in that time puts the
+/// node behind that link 25 s behind, so the other two nodes are needed.
+#[test]
+fn safe_to_stop_notices_a_node_that_falls_behind_while_the_links_are_checked() {
+    for asked in 0..3 {
+        let cluster = &mut start_cluster(1, 3);
+        let leader = cluster.leader().unwrap();
+        let slow = (leader + 1) % 3;
+        (0..3).for_each(|from| cluster.sim.link(from, slow, |link| link.stream_rate = Some(8)));
+        run_for(cluster, 2_000);
+        assert!(ask_safe_to_stop(cluster, asked).ok, "the slow link alone stops nothing");
+
+        let handover = cluster.inspect_parts(asked, |parts| parts.handover.clone()).unwrap();
+        let check = spawn_on(cluster, asked, async move { handover.check_safe_to_stop(None).await });
+        run_for(cluster, 500);
+        assert!(ask(cluster, leader, put(&"v".repeat(200_000))).wait(cluster).is_acked());
+        assert!(check.seen().is_none(), "the check has ended before the write");
+        let check = check.wait(cluster);
+        assert!(!check.ok, "n{asked} says: {}", check.message);
+    }
+}
+
 #[test]
 fn a_write_that_never_left_its_node_is_not_applied() {
     let cluster = &mut signals::start(1, 3);

@@ -136,6 +136,19 @@ impl HealthMonitor {
         self.probe_members(&up, &(&up - &(&health.read_replicas & &health.learners))).await
     }
 
+    /// Probes the nodes that are up in `checked`, the result of [`Self::probe_members_and_links`], once more. The result
+    /// has their current reports, and the broken links from `checked`.
+    pub(crate) async fn refresh_reports(&self, checked: ClusterHealth) -> ClusterHealth {
+        let up = BTreeSet::from_iter(checked.reports.keys().copied());
+        let mut health = self.probe_members(&up, &BTreeSet::new()).await;
+        for (id, earlier) in checked.reports {
+            if let Some(report) = health.reports.get_mut(&id) {
+                report.broken_links = earlier.broken_links;
+            }
+        }
+        health
+    }
+
     /// Checks now whether the other voters form a working quorum. If so, counts a handover.
     pub(in crate::raft) async fn confirm_handover(&self) -> bool {
         let me = self.view.me();
