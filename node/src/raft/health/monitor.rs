@@ -137,16 +137,11 @@ impl HealthMonitor {
     }
 
     /// Probes the nodes that are up in `checked`, the result of [`Self::probe_members_and_links`], once more. The result
-    /// has their current reports, and the broken links from `checked`.
+    /// has their current reports. It also keeps the broken links from `checked`, because a node does not remember the
+    /// links whose check has merely timed out.
     pub(crate) async fn refresh_reports(&self, checked: ClusterHealth) -> ClusterHealth {
         let up = BTreeSet::from_iter(checked.reports.keys().copied());
-        let mut health = self.probe_members(&up, &BTreeSet::new()).await;
-        for (id, earlier) in checked.reports {
-            if let Some(report) = health.reports.get_mut(&id) {
-                report.broken_links = earlier.broken_links;
-            }
-        }
-        health
+        self.probe_members(&up, &BTreeSet::new()).await.with_broken_links_from(checked)
     }
 
     /// Checks now whether the other voters form a working quorum. If so, counts a handover.

@@ -18,6 +18,17 @@ use super::blocker::Blocker;
 use super::model::ClusterHealth;
 
 impl ClusterHealth {
+    /// Adds the broken links that only `earlier` lists.
+    pub(super) fn with_broken_links_from(mut self, earlier: Self) -> Self {
+        for (id, mut old) in earlier.reports {
+            if let Some(report) = self.reports.get_mut(&id) {
+                old.broken_links.retain(|link| report.broken_links.iter().all(|known| known.to != link.to));
+                report.broken_links.extend(old.broken_links);
+            }
+        }
+        self
+    }
+
     /// Whether broken links keep node `id` from every working quorum, while the other voters form one.
     pub(crate) fn is_cut_off(&self, id: Uuid) -> bool {
         self.has_broken_links()

@@ -229,6 +229,14 @@ fn a_node_may_stop_only_if_a_quorum_of_the_others_is_linked() {
 }
 
 #[test]
+fn a_link_is_broken_if_either_of_two_probes_says_so() {
+    let broken = |links: &[_]| cluster(ALL, ALL, ALL).with_broken_links(links);
+    let merged = broken(&[(1, 2), (2, 3)]).with_broken_links_from(broken(&[(2, 3), (2, 1)]));
+    let targets = |from| Vec::from_iter(merged.reports[&id(from)].broken_links.iter().map(|link| link.to));
+    assert_eq!([1, 2, 3].map(targets), [vec![id(2)], vec![id(3), id(1)], vec![]]);
+}
+
+#[test]
 fn a_fault_that_follows_the_leadership_causes_few_handovers_in_a_day() {
     let health = ClusterHealth { leader: Some(id(1)), ..cluster(ALL, ALL, &[]).with_broken_links(&[(2, 1), (3, 1)]) };
     let mut tracker = FitnessTracker::default();
