@@ -1,13 +1,17 @@
 //! The network fails only in part: for large packets, for new connections, or for calls in one direction.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::print_stdout, reason = "tests")]
 
+use std::sync::Arc;
+use std::time::Duration;
+
 use muster_api::health::{Check, LeaderFault, LeaderFaultKind};
 use muster_sim::cluster::Cluster;
 use muster_sim::faults::{Fault, repair};
-use muster_sim::scene::{ask, put, run_for, spawn_on, start_cluster, until};
+use muster_sim::scene::{Response, ask, put, run_for, spawn_on, start_cluster, until};
 use muster_sim::signals;
-use muster_store::model::BrokenRule;
+use muster_store::model::{Author, BrokenRule};
 use muster_test_support::history::operation::Seen;
+use tokio::time::Instant;
 
 /// Checks the signals under a fault of the paths for which `is_chosen(from the leader, to the leader)` holds. The
 /// checker must report `violation` with the rules of release 4.2.
@@ -107,26 +111,49 @@ fn slow_commits_are_not_blamed_on_links_that_only_refuse_new_connections() {
     assert_eq!((term(cluster), count_ready(cluster)), (before, 3));
 }
 
-/// The check of a link that carries 8 bytes per millisecond takes more than a second. A write in that time puts the
-/// node behind that link 25 s behind, so the other two nodes are needed.
+/// Starts three nodes. The check of the link to the node after the leader takes more than a second.
+fn start_with_a_slow_follower() -> Cluster {
+    let mut cluster = start_cluster(1, 3);
+    let slow = (cluster.leader().unwrap() + 1) % 3;
+    (0..3).for_each(|from| cluster.sim.link(from, slow, |link| link.stream_rate = Some(8)));
+    run_for(&mut cluster, 2_000);
+    cluster
+}
+
+/// Puts the slow follower 25 s behind while `check` is running, so that the other two nodes are needed.
+fn write_during<T: Clone>(cluster: &mut Cluster, check: &Response<T>) -> T {
+    let leader = cluster.leader().unwrap();
+    run_for(cluster, 500);
+    assert!(ask(cluster, leader, put(&"v".repeat(200_000))).wait(cluster).is_acked());
+    assert!(check.seen().is_none(), "the check has ended before the write");
+    check.wait(cluster)
+}
+
 #[test]
 fn safe_to_stop_notices_a_node_that_falls_behind_while_the_links_are_checked() {
     for asked in 0..3 {
-        let cluster = &mut start_cluster(1, 3);
-        let leader = cluster.leader().unwrap();
-        let slow = (leader + 1) % 3;
-        (0..3).for_each(|from| cluster.sim.link(from, slow, |link| link.stream_rate = Some(8)));
-        run_for(cluster, 2_000);
+        let cluster = &mut start_with_a_slow_follower();
         assert!(ask_safe_to_stop(cluster, asked).ok, "the slow link alone stops nothing");
-
         let handover = cluster.inspect_parts(asked, |parts| parts.handover.clone()).unwrap();
         let check = spawn_on(cluster, asked, async move { handover.check_safe_to_stop(None).await });
-        run_for(cluster, 500);
-        assert!(ask(cluster, leader, put(&"v".repeat(200_000))).wait(cluster).is_acked());
-        assert!(check.seen().is_none(), "the check has ended before the write");
-        let check = check.wait(cluster);
+        let check = write_during(cluster, &check);
         assert!(!check.ok, "n{asked} says: {}", check.message);
     }
+}
+
+#[test]
+fn a_removal_notices_a_node_that_falls_behind_while_the_links_are_checked() {
+    let cluster = &mut start_with_a_slow_follower();
+    let leader = cluster.leader().unwrap();
+    let fast = cluster.identity((leader + 2) % 3).unwrap();
+    let replication = cluster.inspect(leader, Arc::clone).unwrap();
+    let removal = spawn_on(cluster, leader, async move {
+        let deadline = Instant::now() + Duration::from_secs(5);
+        replication.requests.remove_live_member(fast, &Author::Node, deadline).await.map_err(|why| why.to_string())
+    });
+    let refusal = write_during(cluster, &removal).unwrap_err();
+    assert!(refusal.contains("the cluster needs"), "{refusal}");
+    assert!(ask(cluster, leader, put("v")).wait(cluster).is_acked());
 }
 
 #[test]

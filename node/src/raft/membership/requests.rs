@@ -178,7 +178,11 @@ impl MembershipRequests {
             return Err(AdminRefusal::NotFound(format!("member {id} not found")));
         }
         let name = self.view.name(id);
-        let health = self.health.probe_members_and_links(|health| health.find_removal_blocker(id).is_none()).await;
+        let mut health = self.health.probe_members_and_links(|health| health.find_removal_blocker(id).is_none()).await;
+        if health.find_removal_blocker(id).is_none() {
+            // The check of a slow link takes seconds, in which a node may have fallen behind.
+            health = self.health.refresh_reports(health).await;
+        }
         let why = match (health.is_up(id), wants_live, health.find_removal_blocker(id)) {
             (true, false, _) => format!("{name} is up; `muster cluster retire` lets it hand over its data"),
             (false, true, _) => format!("{name} is down; `muster cluster retire` removes it without a handover"),
