@@ -76,7 +76,8 @@ impl Client {
     }
 
     /// Checks whether both keyspaces would keep a healthy quorum after losing any one node and its disk. The responding
-    /// node probes all others, which takes two seconds if any of them is unresponsive.
+    /// node probes all others and their links. That takes two seconds if a node is unresponsive, and up to 15 s if
+    /// links are slow as well, which is more than the client's default timeout.
     ///
     /// # Errors
     /// Only the [common errors](Error#common-errors). If stopping a node is not safe, the result is a failed [`Check`].

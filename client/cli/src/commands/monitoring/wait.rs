@@ -27,8 +27,8 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 const SAFE_TO_STOP_TIMEOUT: Duration = Duration::from_secs(900);
 /// The timeout of one check of the condition. It is short so that the state reported on timeout is recent.
 const POLL_TIMEOUT: Duration = Duration::from_secs(2);
-/// The timeout of one `safe-to-stop` check, which is slower because the node probes all other nodes.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The timeout of one `safe-to-stop` check. The node probes all other nodes and their links, which can take 15 s.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(20);
 /// How often a long wait prints what it is waiting for.
 const REPORT_INTERVAL: Duration = Duration::from_secs(15);
 /// The pause between checks.
@@ -85,7 +85,7 @@ impl Wait {
         let mut last = if awaits_moves {
             Failure::new(
                 Status::Unavailable,
-                "the first check did not finish; a check takes 2 s if any node is unresponsive",
+                "the first check did not finish; a check takes 2 s or more if any node is unresponsive",
             )
         } else {
             Failure::new(Status::Unavailable, "no node responded")
