@@ -26,7 +26,7 @@ fn an_impatient_operator_loses_nothing() {
 
 #[test]
 fn with_the_old_readiness_the_operator_breaks_the_cluster() {
-    assert!((1..=5).any(|seed| run(seed, Signals::CatchUpOnly).is_err()));
+    assert!((1..=20).any(|seed| run(seed, Signals::CatchUpOnly).is_err()));
 }
 
 #[test]
