@@ -8,18 +8,21 @@
    Bounds: n0 coordinates the first write. With RETRY, n1 coordinates a second attempt of it. With SECOND_WRITE, n2
    coordinates another write, and it coordinates READS reads. Owners forget their votes FORGETS times, which stands for a
    restart or for two minutes. With OLD_DISK, the disk of n1 is copied once and put back once. With MOVE, the key moves from
-   n0 n1 n2 to n1 n2 n3. All of this together is too large, so the runs combine the parts.
+   n0 n1 n2 to n1 n2 n3. With LATE_TOKENS, the token of each owner is issued at any time, and the owner cannot vote before.
+   All of this together is too large, so the runs combine the parts.
 
-   Left out: siblings, tombstones, and levels below a quorum. A request to an owner and its response are one step, which
-   may happen at any time or never. There are no clocks, because no rule may depend on them. A reachable node has the
-   last report of the old disk; the guard promises nothing otherwise.
+   Left out: siblings, tombstones, levels below a quorum, and a client's retry, which has new tokens. A request to an
+   owner and its response are one step, which may happen at any time or never. There are no clocks, because no rule may
+   depend on them. A reachable node has the last report of the old disk; the guard promises nothing otherwise.
 
    small: RETRY=1 SECOND_WRITE=1 READS=0 FORGETS=1 OLD_DISK=0 MOVE=0
    small: RETRY=0 SECOND_WRITE=0 READS=1 FORGETS=0 OLD_DISK=1 MOVE=0
    full: RETRY=0 SECOND_WRITE=1 READS=2 FORGETS=0 OLD_DISK=0 MOVE=0
    full: RETRY=1 SECOND_WRITE=0 READS=1 FORGETS=2 OLD_DISK=0 MOVE=0
+   full: RETRY=1 SECOND_WRITE=1 READS=0 FORGETS=2 OLD_DISK=0 MOVE=0 LATE_TOKENS
    full: RETRY=1 SECOND_WRITE=1 READS=0 FORGETS=1 OLD_DISK=1 MOVE=0
    full: RETRY=1 SECOND_WRITE=0 READS=0 FORGETS=1 OLD_DISK=0 MOVE=1
+   full: RETRY=1 SECOND_WRITE=0 READS=0 FORGETS=1 OLD_DISK=0 MOVE=1 LATE_TOKENS
    full: RETRY=0 SECOND_WRITE=1 READS=0 FORGETS=0 OLD_DISK=0 MOVE=1
    full: RETRY=0 SECOND_WRITE=0 READS=1 FORGETS=0 OLD_DISK=1 MOVE=1
    small-broken: RETRY=1 SECOND_WRITE=1 READS=0 FORGETS=2 OLD_DISK=0 MOVE=0 IGNORES_TOKENS
@@ -54,7 +57,7 @@
 
 /* `vote` is what `RecentWrites` has about the first write: nothing, 1 + an attempt, or that it is stored. */
 #define STORED 3
-typedef Owner { byte version, epoch, vote; bool has_forgotten, is_disqualified };
+typedef Owner { byte version, epoch, vote; bool has_issued_token, has_forgotten, is_disqualified };
 Owner owners[NODES];
 
 mtype = { unborn, sent, collecting, storing, done };
@@ -69,6 +72,8 @@ byte epoch, first_epoch, filled_from, completed, created, reads, forgets, disk_c
 /* `RecentWrites::dedup_status`: a token is valid if its owner has forgotten nothing since it has issued the token. */
 #ifdef IGNORES_TOKENS
 #define IS_TOKEN_VALID(n) true
+#elif defined(LATE_TOKENS)
+#define IS_TOKEN_VALID(n) (owners[n].has_issued_token && !owners[n].has_forgotten)
 #else
 #define IS_TOKEN_VALID(n) (!owners[n].has_forgotten)
 #endif
@@ -172,6 +177,10 @@ proctype owner(byte n) {
 end: do
     /* `expire_old_writes`, or a restart. */
     :: d_step { forgets < FORGETS && owners[n].vote != 0; forgets++; printf("n%d forgets its votes\n", n); forget(n) }
+#ifdef LATE_TOKENS
+    /* `TokenCache::collect`, or `TokenCache::add_missing` before a retry. */
+    :: d_step { !owners[n].has_issued_token; owners[n].has_issued_token = true; owners[n].has_forgotten = false }
+#endif
     /* `build_progress_report` */
     :: d_step { n != 3 && epoch == SWITCH; owners[n].epoch = SWITCH }
 #if MOVE

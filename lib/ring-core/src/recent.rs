@@ -11,8 +11,9 @@
 //! ```
 //!
 //! An owner forgets its votes after a while, and when it restarts. No clock can tell how late an attempt is, because a
-//! suspended machine does not notice that time has passed. So all attempts of a write carry the same [`DedupToken`] of
-//! each owner, which is older than the write. An owner votes only if it has forgotten nothing since it issued that token.
+//! suspended machine does not notice that time has passed. So an owner votes only for an attempt that carries one of its
+//! [`DedupToken`]s, and only if it has forgotten nothing since it issued that token. A later attempt may add a token that
+//! was missing, but never replaces one.
 //!
 //! The model is `testing/models/ring.pml`.
 
@@ -96,7 +97,7 @@ impl RecentWrites {
         Self { max_writes, token, since: now, older: HashMap::new(), newer_since: now, newer: HashMap::new() }
     }
 
-    /// Returns a token for writes that have not been sent yet.
+    /// Returns a token for writes that have not had a token of this owner yet.
     pub fn issue_token(&self) -> DedupToken {
         self.token
     }

@@ -117,10 +117,10 @@ pub(crate) struct AttemptInfo {
     pub(super) tokens: Option<WriteTokens>,
 }
 
-/// What a node knew before it sent the first attempt of a write that may take effect.
+/// The tokens that the attempts of a write carry.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct WriteTokens {
-    /// The layout version.
+    /// The layout version before the first attempt that may take effect.
     pub(super) version: u64,
     pub(super) by_owner: Vec<(NodeNumber, DedupToken)>,
 }

@@ -3,6 +3,7 @@
 use muster_cluster::swim::MemberState;
 use muster_node::lifecycle::parts::BrokenRule;
 use muster_ring_core::VersionVector;
+use muster_sim::faults::{Fault, repair};
 
 use super::*;
 
@@ -134,6 +135,20 @@ fn a_write_fails_over_right_after_an_owner_has_refuted_a_suspicion() {
     until(cluster, "a refutation", |cluster| seen(cluster).filter(|it| it.incarnation > suspect.incarnation));
     run_for(cluster, 2);
     cluster.stop(first, true);
+    assert_eq!(perform(cluster, second, "key", put("new")), ["new"]);
+}
+
+/// A write begins once it has the tokens of a quorum, as the first write of a ring often does. Here the third owner's
+/// token has expired. The first owner then fails, so the retry needs that token for a majority of votes.
+#[test]
+fn a_write_fails_over_although_it_began_without_the_token_of_an_owner() {
+    let cluster = &mut start(3, 3);
+    let [first, second, third] = owners(cluster);
+    perform(cluster, second, "key", put("old"));
+    Fault::CallsCut.begin_on_paths(cluster, &|from, to| (from, to) == (second, third));
+    run_for(cluster, 50_000);
+    repair(cluster);
+    cluster.sim.pause(first);
     assert_eq!(perform(cluster, second, "key", put("new")), ["new"]);
 }
 

@@ -63,7 +63,7 @@ struct RetryState {
     effect: WriteEffect,
     /// The attempt number and the layout version to send to the next owner.
     next_attempt: AttemptInfo,
-    /// Whether an attempt of this request may still take effect. All later attempts must then have the same tokens.
+    /// Whether an attempt of this request may still take effect. Its tokens must then not be replaced.
     has_attempt_in_doubt: bool,
     /// The most informative error so far.
     best_error: Option<RingError>,
@@ -206,6 +206,7 @@ impl Coordinator {
                     Ok(found) => return Ok(found),
                     Err(error) => error,
                 };
+                let lacked_quorum = matches!(error, RingError::TooFew(_));
                 match retries.handle_error(error, now) {
                     NextStep::NextOwner if has_one_attempt && retries.has_attempt_in_doubt => {
                         return Err(retries.into_error());
@@ -213,6 +214,17 @@ impl Coordinator {
                     NextStep::NextOwner => {}
                     NextStep::NewRound => continue 'round,
                     NextStep::Fail(error) => return Err(error),
+                }
+                // The attempt in doubt may have taken one owner's vote, so a retry needs a quorum of the other owners.
+                if retries.has_attempt_in_doubt
+                    && let (Some(slot), Some(tokens)) = (slot, &mut retries.next_attempt.tokens)
+                {
+                    // Wait only after a retry has failed, because a write that is already stored needs no votes.
+                    if lacked_quorum {
+                        let until = last_try.min(Instant::now() + timeout / 4);
+                        self.tokens.fetch_missing(tokens, &layout, slot, until).await;
+                    }
+                    self.tokens.add_missing(tokens, &layout, slot);
                 }
             }
 

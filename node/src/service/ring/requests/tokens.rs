@@ -82,6 +82,23 @@ impl TokenCache {
         tokens
     }
 
+    /// Asks the responsive owners whose tokens are missing from `tokens`, and waits until `deadline` at most.
+    pub(super) async fn fetch_missing(&self, tokens: &WriteTokens, layout: &Layout, slot: &Slot, deadline: Instant) {
+        let is_responsive = |node| layout.node_id(node).is_some_and(|id| self.shared.is_node_responsive(id));
+        let missing = slot.data_holders().into_iter().filter(|node| tokens.of(*node).is_none() && is_responsive(*node));
+        let _: Result<_, _> = timeout_at(deadline, tasks::join_all(missing.map(|node| self.fetch(layout, node)))).await;
+    }
+
+    /// Adds the cached tokens that are missing from `tokens`. This is safe even if an attempt is in doubt, because an
+    /// owner whose token was missing has voted for no attempt of this request.
+    pub(super) fn add_missing(&self, tokens: &mut WriteTokens, layout: &Layout, slot: &Slot) {
+        for (node, token) in self.use_cached(layout, slot).by_owner {
+            if tokens.of(node).is_none() && !self.may_have_restarted(layout, node) {
+                tokens.by_owner.push((node, token));
+            }
+        }
+    }
+
     fn use_cached(&self, layout: &Layout, slot: &Slot) -> WriteTokens {
         let mut tokens = WriteTokens { version: layout.version, by_owner: Vec::new() };
         let now = Instant::now();
