@@ -155,3 +155,18 @@ fn a_node_that_meets_a_second_leader_of_its_term_forces_an_election() {
     until(cluster, "an election", |cluster| cluster.leader().filter(|leader| term(cluster, *leader) > Some(2)));
     assert!(can_write(cluster, 3));
 }
+
+/// A leader that is asked to leave hands over first. Its successor then gets the request before the distant followers
+/// know their new leader.
+#[test]
+fn a_new_leader_removes_a_member_before_all_followers_have_heard_from_it() {
+    let cluster = &mut start_cluster(1, 5);
+    let old = cluster.leader().unwrap();
+    let successor = (old + 1) % 5;
+    for distant in [(old + 2) % 5, (old + 3) % 5] {
+        cluster.sim.link(successor, distant, |link| link.delay = 40..=40);
+    }
+    run_for(cluster, 2_000);
+    request(cluster, Request::Lead, successor).unwrap();
+    request(cluster, Request::Leave, old).unwrap();
+}

@@ -27,6 +27,8 @@ const LEADER_EXECUTION_TIMEOUT: Duration = Duration::from_secs(10);
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(13);
 /// How long a request waits for a leader. This is longer than an election takes.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a removal waits for a new leader to apply its first entry.
+const FIRST_ENTRY_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Executes membership requests, or forwards them to the leader.
@@ -148,6 +150,15 @@ impl MembershipRequests {
         author: &Author,
         deadline: Instant,
     ) -> Result<(), AdminRefusal> {
+        // A new leader first applies an entry of its own. The probes wait for that entry, and so give the followers time
+        // to hear from their leader. If the entry does not commit, the probes show why.
+        let limit = FIRST_ENTRY_TIMEOUT.min(deadline.saturating_duration_since(Instant::now()) / 2);
+        let waiting = self.view.raft.wait(Some(limit));
+        let has_applied = waiting.metrics(
+            |metrics| metrics.last_applied.is_some_and(|applied| applied.leader_id.term == metrics.current_term),
+            "an entry of this term",
+        );
+        let _: Result<_, _> = has_applied.await.map(drop);
         let late = |_| AdminRefusal::Conflict("not all members responded in time; nothing was changed".to_owned());
         timeout_at(deadline, self.check_removal_is_safe(id, wants_live)).await.map_err(late)??;
         let name = self.view.name(id);
