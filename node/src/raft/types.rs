@@ -44,6 +44,16 @@ pub(crate) type StoredMembership = openraft::type_config::alias::StoredMembershi
 /// Last entry and membership of a snapshot.
 pub(crate) type SnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<TypeConfig>;
 
+/// Returns the vote that the leader with the vote `own` adopts if a follower reports the vote `reported`.
+///
+/// After a rollback of its disk, a leader can learn of a later term in which it has been a candidate itself. openraft
+/// would keep leading with such a vote, so it gets one for the nil id, which makes it a follower.
+pub(in crate::raft) fn vote_to_adopt(own: Vote, reported: Vote) -> Vote {
+    let LeaderId { term, voted_for } = reported.leader_id;
+    let is_forgotten = term > own.leader_id.term && voted_for == own.leader_id.voted_for;
+    if is_forgotten { Vote::new(term, NodeId::default()) } else { reported }
+}
+
 /// The id of a node, which is the UUID of its data directory.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
@@ -138,6 +148,18 @@ mod tests {
     use muster_store::model::Operation;
 
     use super::*;
+
+    #[test]
+    fn a_leader_adopts_no_later_vote_for_itself() {
+        let [me, other] = [1, 2].map(|id| NodeId(Uuid::from_u128(id)));
+        let own = Vote::new_committed(4, me);
+        for forgotten in [Vote::new(5, me), Vote::new_committed(5, me)] {
+            assert_eq!(vote_to_adopt(own, forgotten), Vote::new(5, NodeId::default()));
+        }
+        for reported in [own, Vote::new(5, other), Vote::new_committed(5, other)] {
+            assert_eq!(vote_to_adopt(own, reported), reported);
+        }
+    }
 
     #[test]
     fn an_entry_survives_its_encoding() {

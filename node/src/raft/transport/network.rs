@@ -22,7 +22,7 @@ use crate::peers::{ConnectError, Peers};
 use crate::raft::election::tally::{VoteRefusal, VoteRefusals, VoteRound};
 use crate::raft::store::Snapshot;
 use crate::raft::store::state_machine::SnapshotData;
-use crate::raft::types::{Node, NodeId, TypeConfig, Vote};
+use crate::raft::types::{Node, NodeId, TypeConfig, Vote, vote_to_adopt};
 use crate::raft::view::round_trips::RoundTrips;
 use crate::raft::wire::{Call, RaftRpcClient, Response};
 
@@ -181,6 +181,7 @@ impl NetSnapshot<TypeConfig> for Connection {
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         let Network { peers, snapshots, .. } = &self.network;
-        snapshot_stream::send_snapshot(peers, self.target, vote, snapshot, cancel, snapshots).await
+        let response = snapshot_stream::send_snapshot(peers, self.target, vote, snapshot, cancel, snapshots).await?;
+        Ok(SnapshotResponse::new(vote_to_adopt(vote, response.vote)))
     }
 }

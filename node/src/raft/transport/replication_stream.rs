@@ -27,7 +27,7 @@ use super::intake::{AppendHandler, LeaderGuard};
 use super::network::to_unreachable_error;
 use crate::peers::frame::{self, FrameReader};
 use crate::peers::{PeerReader, PeerStream, PeerWriter, Peers};
-use crate::raft::types::{LogId, NodeId, TypeConfig};
+use crate::raft::types::{LogId, NodeId, TypeConfig, Vote, vote_to_adopt};
 use crate::raft::view::leadership::LeaderContact;
 use crate::raft::wire::{APPEND_STREAM, AppendFrame, AppendResponse};
 
@@ -88,6 +88,7 @@ impl<R: AsyncRead + Unpin, W> Connection<R, W> {
 struct InFlightAppend {
     number: u64,
     bytes: usize,
+    vote: Vote,
     before: Option<LogId>,
     last: Option<LogId>,
     sent_at: Instant,
@@ -263,7 +264,8 @@ where
         let bytes = connection.buffer.len();
         let before = request.prev_log_id;
         let last = request.entries.last().map(|entry| entry.log_id).or(before);
-        self.pending.push_back(InFlightAppend { number, bytes, before, last, sent_at: Instant::now() });
+        let vote = request.vote;
+        self.pending.push_back(InFlightAppend { number, bytes, vote, before, last, sent_at: Instant::now() });
         Ok(())
     }
 
@@ -271,7 +273,7 @@ where
     fn handle_response(
         &mut self,
         number: u64,
-        response: AppendResponse,
+        mut response: AppendResponse,
     ) -> io::Result<Option<AppendResult<TypeConfig>>> {
         self.last_contact = Instant::now();
         let Some(asked) = self.pending.pop_front_if(|first| first.number == number) else { return Ok(None) };
@@ -282,6 +284,9 @@ where
             self.input = None;
             self.commit_delay.take_delayed();
             self.pending.clear();
+        }
+        if let AppendResponse::HigherVote(vote) = &mut response {
+            *vote = vote_to_adopt(asked.vote, *vote);
         }
         match response.into_append_result(asked.before, asked.last) {
             Some(result) => Ok(Some(result)),
