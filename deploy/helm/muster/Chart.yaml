@@ -2,7 +2,7 @@ apiVersion: v2
 name: muster
 description: A replicated key/value store with etcd's API, and no member list to maintain
 type: application
-version: 4.2.0
-appVersion: 4.2.0
+version: 4.3.0
+appVersion: 4.3.0
 kubeVersion: ">=1.30.0-0"
 keywords: [key-value, etcd, raft]
