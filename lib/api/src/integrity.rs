@@ -3,8 +3,6 @@
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::users::KeyspaceKind;
-
 /// What a node has checked and repaired. It names no keys, so every user may see it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -38,10 +36,6 @@ pub struct Integrity {
     /// Whether the node serves data from files that were deleted, which is lost when the node stops.
     #[serde(default)]
     pub has_deleted_files: bool,
-    /// The keyspaces in which deleted keys may have returned, because release 4.2 or earlier has merged the node's tables
-    /// in the wrong order.
-    #[serde(default)]
-    pub misordered_keyspaces: Vec<KeyspaceKind>,
     /// The names of the quarantined directories that hold committed writes that the cluster lacks.
     #[serde(default)]
     pub diverged_quarantines: Vec<String>,

@@ -66,7 +66,6 @@ pub fn examine(evidence: &Evidence) -> (Vec<Finding>, HealthSummary) {
     report.check_ring_degradation(evidence);
     report.check_restoration(evidence);
     report.check_failure_tolerance(evidence);
-    report.check_misordered_tables(evidence);
     report.check_scrubs_and_repairs(evidence);
     report.check_archive(evidence);
     report.check_security(evidence);

@@ -24,10 +24,6 @@ use crate::error::StateError;
 use crate::files::{OpenError, json_file, media};
 use crate::threads::Mutex;
 
-/// What is wrong with an engine that has misordered tables.
-pub(crate) const MISORDERED_TABLES: &str =
-    "release 4.2 or earlier has merged the tables in the wrong order, so deleted keys may have returned";
-
 const MARKS_FILE: &str = "corrupt.json";
 
 /// The maximum number of corruption marks per file. Each new mark costs an fsync, and without a cap every failed read

@@ -8,10 +8,8 @@
 //! k <key>                      the latest version of a key, see `encode_key_row`; or its stub
 //! l <u64 lease>                a lease (postcard)
 //! m applied                    the applied position (postcard)
-//! m convert                    ignored; releases 3.7 and 3.8 recorded their conversion to the value log here
 //! m layout                     the layout of the ring (postcard)
 //! m membership                 the membership, as encoded by the Raft layer
-//! m misordered                 empty: an earlier release has misordered the tables, see `engine/levels.rs`
 //! m users                      all users and roles (postcard)
 //! m values                     u64: the end of the value log
 //! o <u64 lease> <key>          empty: the keys of a lease that has had several
@@ -61,8 +59,6 @@ pub(crate) const LAYOUT: &[u8] = b"mlayout";
 pub(crate) const USERS: &[u8] = b"musers";
 /// This row exists only in a state whose keys were dropped to make room for a snapshot.
 pub(crate) const DROPPED: &[u8] = b"mdropped";
-/// This row exists only if deleted rows may have returned. Snapshots carry it, and release 4.2 ignores it.
-pub(crate) const MISORDERED: &[u8] = b"mmisordered";
 /// The row of the membership.
 pub(crate) const MEMBERSHIP: &[u8] = b"mmembership";
 /// The [`Landmarks`](crate::model::Landmarks) of the applied entries.

@@ -10,7 +10,6 @@ use muster_e2e::{Cluster, Node, Plan, eventually};
 
 use crate::lifecycle::run_in;
 use crate::machine_snapshots::{serves, write};
-use crate::misordered::misorder_tables;
 
 const LATER: Duration = Duration::from_secs(180);
 
@@ -122,12 +121,8 @@ async fn two_lost_disks_are_given_up_only_with_the_flag_that_retire_names() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow in a debug build"]
-async fn the_advice_for_misordered_tables_and_of_restore_keeps_both_keyspaces() {
-    let mut cluster = misorder_tables(start_five().await, &[0, 1, 2, 3, 4]).await;
-    cluster.start_all().await;
-    let advice = "No node has a sound copy";
-    eventually(advice, LATER, async || run(&cluster, "doctor").await.out.contains(advice).then_some(())).await;
-    succeed(&cluster, "delete token").await;
+async fn the_advice_of_restore_keeps_both_keyspaces() {
+    let mut cluster = start_five().await;
     let backup = cluster.directory("backup").display().to_string();
     succeed(&cluster, &format!("backup {backup}")).await;
     cluster.nodes.iter_mut().for_each(Node::kill);
@@ -139,8 +134,4 @@ async fn the_advice_for_misordered_tables_and_of_restore_keeps_both_keyspaces() 
     cluster.ready_all().await;
     succeed(&cluster, "wait safe-to-stop").await;
     assert_nothing_is_lost(&cluster).await;
-    for command in ["get balance", "ring get session"] {
-        assert_eq!(succeed(&cluster, command).await.trim(), "new");
-    }
-    assert!(!run(&cluster, "doctor").await.out.contains("misordered"));
 }

@@ -43,7 +43,6 @@ mod machine_snapshots;
 mod manual;
 mod membership;
 mod memory;
-mod misordered;
 mod modes;
 mod monitoring;
 mod old_disks;

@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use muster_api::health::FaultKind;
-use muster_api::integrity::{Integrity, WaitingRebuild};
-use muster_api::users::KeyspaceKind;
+use muster_api::integrity::WaitingRebuild;
 use uuid::Uuid;
 
 use super::{Evidence, Level, Report, node_statuses};
@@ -20,10 +19,8 @@ impl Report<'_> {
     /// Reports the nodes whose rebuild the leader refuses. To the other nodes, they usually appear to be down.
     pub(super) fn check_waiting_rebuilds(&mut self, evidence: &Evidence) {
         for WaitingRebuild { id, name, cause, blocker, needs_replacement, .. } in waiting_rebuilds(evidence) {
-            // Other checks report a node that still serves with corrupt or misordered data.
-            if views::member_faults(&evidence.nodes, *id).iter().any(|fault| fault.kind == FaultKind::Corruption)
-                || misordered_nodes(evidence).any(|(misordered, _)| misordered == *id)
-            {
+            // Other checks report a node that still serves with corrupt data.
+            if views::member_faults(&evidence.nodes, *id).iter().any(|fault| fault.kind == FaultKind::Corruption) {
                 continue;
             }
             let cause = if cause.is_empty() { String::new() } else { format!(" ({cause})") };
@@ -37,33 +34,6 @@ impl Report<'_> {
                 )
             };
             self.add_member_finding(*id, Level::Warning, what, advice);
-        }
-    }
-
-    /// Reports the nodes on which deleted keys may have returned.
-    pub(super) fn check_misordered_tables(&mut self, evidence: &Evidence) {
-        let all_are_affected = misordered_nodes(evidence).count() >= self.members.len();
-        for (id, integrity) in misordered_nodes(evidence) {
-            let paths = integrity.misordered_keyspaces.iter().map(|keyspace| match keyspace {
-                KeyspaceKind::Kv => "/kv",
-                KeyspaceKind::Ring => "/d",
-            });
-            let what = format!(
-                "deleted keys may have returned in {} on {}, because release 4.2 or earlier has misordered its tables",
-                Vec::from_iter(paths).join(" and "),
-                self.name_and_id(id)
-            );
-            let advice = match &integrity.rebuild_blocker {
-                _ if all_are_affected => {
-                    "No node has a sound copy. Delete such keys again. To end this finding, stop all writers, \
-                    take a backup, and restore the cluster from it."
-                        .to_owned()
-                }
-                Some(blocker) => format!("Keep the node running. It cannot rebuild itself yet: {blocker}."),
-                None => "Keep the node running, because it rebuilds itself from a sound replica.".to_owned(),
-            };
-            self.explained.insert(id);
-            self.add_finding(Level::Warning, what, format!("{advice} See docs/operations/corruption.md."));
         }
     }
 
@@ -178,11 +148,6 @@ impl Report<'_> {
 pub(super) fn waiting_rebuilds(evidence: &Evidence) -> impl Iterator<Item = &WaitingRebuild> {
     let leaders = node_statuses(evidence).filter(|status| status.leader == Some(status.id));
     leaders.filter_map(|status| status.integrity.as_ref()).flat_map(|integrity| &integrity.waiting_rebuilds)
-}
-
-fn misordered_nodes(evidence: &Evidence) -> impl Iterator<Item = (Uuid, &Integrity)> {
-    let nodes = node_statuses(evidence).filter_map(|status| Some((status.id, status.integrity.as_ref()?)));
-    nodes.filter(|(_, integrity)| !integrity.misordered_keyspaces.is_empty())
 }
 
 fn format_last_time(age_ms: Option<u64>) -> String {

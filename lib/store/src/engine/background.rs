@@ -91,7 +91,6 @@ pub(super) struct EngineShared {
     pub(super) thresholds: &'static Thresholds,
     /// Set when a write fails because the disk is full.
     pub(super) ran_out_of_space: AtomicBool,
-    pub(super) has_misordered_tables: AtomicBool,
     /// Declared last, so that it is released after the files are closed.
     pub(super) _reservation: Reservation,
 }

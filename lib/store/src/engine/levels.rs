@@ -14,18 +14,15 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-use bytes::Bytes;
 use lsm_tree::compaction::{CompactionStrategy, Leveled, PullDown};
-use lsm_tree::table::filter::standard_bloom::Builder as Filter;
-use lsm_tree::{AbstractTree, AnyTree, SeqNo, Table, TableId};
+use lsm_tree::{AbstractTree, AnyTree, Table, TableId};
 use parking_lot::MutexGuard;
 
+use super::Engine;
 use super::background::EngineShared;
-use super::{Engine, Rows};
 use crate::error::StateError;
 use crate::files::remove_path_if_exists;
 use crate::options::Thresholds;
-use crate::rows::MISORDERED;
 
 /// The deepest level of the LSM tree.
 pub(crate) const LAST_LEVEL: u8 = 6;
@@ -164,30 +161,32 @@ impl Engine {
         list_levels(&self.shared.tree)
     }
 
-    /// Returns whether a merge of release 4.2 or earlier has put newer rows below older ones, in this engine or in the
-    /// one that it was copied from. Deleted rows may then have returned. Does no disk I/O.
-    pub(crate) fn has_misordered_tables(&self) -> bool {
-        self.shared.has_misordered_tables.load(Relaxed)
-    }
+    /// Returns whether each version of a row is newer than its versions in the tables below. Blocks.
+    #[cfg(test)]
+    pub(crate) fn are_tables_in_order(&self) -> bool {
+        use lsm_tree::SeqNo;
+        use lsm_tree::table::filter::standard_bloom::Builder as Filter;
 
-    /// Determines [`Self::has_misordered_tables`] from the tables. Returns true if they are misordered, but lack the row
-    /// [`MISORDERED`]. Blocks.
-    pub(crate) fn check_table_order(&self) -> lsm_tree::Result<bool> {
-        let tables = self.shared.status.lock().view.tables.clone();
-        let is_recorded = (tables.get)(MISORDERED)?.is_some();
-        let is_new = !is_recorded && are_tables_misordered(&self.shared.tree)?;
-        self.shared.has_misordered_tables.store(is_recorded || is_new, Relaxed);
-        Ok(is_new)
-    }
-
-    /// Durably adds the row [`MISORDERED`]. Call it before the background threads start, because their first merge may
-    /// remove the evidence. Blocks.
-    pub(super) fn record_misordered_tables(&self) -> lsm_tree::Result<()> {
-        let mut status = self.shared.status.lock();
-        status.insert_batch(&Rows::from([(MISORDERED.to_vec(), Some(Bytes::new()))]), None);
-        status.flush_requested_up_to = status.committed.batches;
-        drop(status);
-        self.shared.flush().map(drop)
+        let has_newer_row = |lower: &Table, upper: &Table| {
+            let names = &lower.metadata.key_range;
+            upper.range(names.min().clone()..=names.max().clone()).any(|row| {
+                let row = row.unwrap().key;
+                let other = lower.get(&row.user_key, SeqNo::MAX, Filter::get_hash(&row.user_key)).unwrap();
+                other.is_some_and(|other| other.key.seqno > row.seqno)
+            })
+        };
+        let version = self.shared.tree.current_version();
+        let runs = Vec::from_iter(version.iter_levels().flat_map(|level| level.iter()));
+        for (position, run) in runs.iter().enumerate() {
+            for upper in run.iter() {
+                let below = runs[position + 1..].iter().flat_map(|run| run.get_overlapping(&upper.metadata.key_range));
+                let mut suspects = below.filter(|lower| lower.get_highest_seqno() > upper.get_highest_seqno());
+                if suspects.any(|lower| has_newer_row(lower, upper)) {
+                    return false;
+                }
+            }
+        }
+        true
     }
 }
 
@@ -215,36 +214,4 @@ fn total_size<'a>(tables: impl Iterator<Item = &'a Table>) -> (u64, u64) {
 fn estimate_freed_bytes((bytes_in, rows_in): (u64, u64), (bytes_out, rows_out): (u64, u64)) -> u64 {
     let by_rows = rows_in.saturating_sub(rows_out) * (bytes_in / rows_in.max(1));
     by_rows.min(bytes_in.saturating_sub(bytes_out))
-}
-
-/// Returns whether a table has a newer version of a row than a table above it.
-///
-/// The faulty merge moved rows past a level that had only older rows. So this reads a pair of tables only if the deeper
-/// table has the newest row of the two, which is rare in a sound tree. A later merge into that level may hide the fault.
-fn are_tables_misordered(tree: &AnyTree) -> lsm_tree::Result<bool> {
-    let version = tree.current_version();
-    let runs = Vec::from_iter(version.iter_levels().flat_map(|level| level.iter()));
-    for (position, run) in runs.iter().enumerate() {
-        for upper in run.iter() {
-            let below = runs[position + 1..].iter().flat_map(|run| run.get_overlapping(&upper.metadata.key_range));
-            for lower in below.filter(|lower| lower.get_highest_seqno() > upper.get_highest_seqno()) {
-                if has_newer_version_of_a_row(lower, upper)? {
-                    return Ok(true);
-                }
-            }
-        }
-    }
-    Ok(false)
-}
-
-fn has_newer_version_of_a_row(lower: &Table, upper: &Table) -> lsm_tree::Result<bool> {
-    let names = &lower.metadata.key_range;
-    for row in upper.range(names.min().clone()..=names.max().clone()) {
-        let row = row?.key;
-        let other = lower.get(&row.user_key, SeqNo::MAX, Filter::get_hash(&row.user_key))?;
-        if other.is_some_and(|other| other.key.seqno > row.seqno) {
-            return Ok(true);
-        }
-    }
-    Ok(false)
 }

@@ -52,7 +52,7 @@ pub(crate) use self::snapshot::Snapshot;
 pub(crate) use self::sorted_rows::{BulkRows, SortedRows};
 pub(crate) use self::verify::TableCheck;
 use self::view::{Tables, View};
-use crate::corruption::{CorruptionMarks, MISORDERED_TABLES};
+use crate::corruption::CorruptionMarks;
 use crate::error::StateError;
 use crate::event_log::{EventLog, EventLogPosition};
 use crate::files::{Access, OpenError};
@@ -79,16 +79,6 @@ impl Engine {
     /// Opens the engine in a directory, or creates it.
     pub(crate) fn open(dir: &Path, options: &StorageOptions) -> lsm_tree::Result<Self> {
         let mut engine = Self::open_without_threads(dir, dir, CorruptionMarks::open(dir)?, options)?;
-        // A corrupt table does not keep the engine from opening. The reads that need the table report it.
-        match engine.check_table_order() {
-            Ok(true) => engine.record_misordered_tables()?,
-            Ok(false) => {}
-            Err(error) if engine.shared.convert_read_error(&error).is_corruption() => {}
-            Err(error) => return Err(error),
-        }
-        if engine.has_misordered_tables() {
-            log::error!(event = "corruption", path:% = dir.display(); "{}: {MISORDERED_TABLES}", dir.display());
-        }
         engine.start_background_threads()?;
         Ok(engine)
     }
@@ -158,7 +148,6 @@ impl Engine {
             merge_schedule: Mutex::default(),
             thresholds,
             ran_out_of_space: AtomicBool::new(false),
-            has_misordered_tables: AtomicBool::new(false),
             _reservation: options.reservation.clone(),
         });
         Ok(Self { shared, threads: Vec::new() })
@@ -423,7 +412,7 @@ impl Engine {
             status.garbage.deletions = status.view.tables.bytes;
             shared.wake_background_threads(status);
         });
-        published.and_then(|()| self.check_table_order()).map(drop).map_err(error)
+        published.map_err(error)
     }
 
     /// Returns the size of the tables and the value log in bytes.

@@ -61,21 +61,15 @@ impl Tables {
             runs: tables.l0().run_count(),
             get: Box::new(move |row| {
                 let hash = Filter::get_hash(row);
-                let mut newest: Option<InternalValue> = None;
                 for table in tables.iter_levels().flat_map(|level| level.iter()).filter_map(|run| run.get_for_key(row))
                 {
-                    // The first match is the latest version, unless an earlier release has misordered the tables. Rely
-                    // on the sequence numbers instead, as scans do. They rule out nearly all deeper tables anyway.
-                    let is_newer = |number| newest.as_ref().is_none_or(|newest| number > newest.key.seqno);
-                    if is_newer(table.get_highest_seqno())
-                        && let Some(found) = table.get(row, SeqNo::MAX, hash)?
-                        && is_newer(found.key.seqno)
-                    {
-                        newest = Some(found);
+                    // The first match is the latest version, see `levels.rs`.
+                    if let Some(found) = table.get(row, SeqNo::MAX, hash)? {
+                        // Copy the value, so that it does not keep its whole block in memory.
+                        return Ok((!found.is_tombstone()).then(|| Bytes::copy_from_slice(&found.value)));
                     }
                 }
-                // Copy the value, so that it does not keep its whole block in memory.
-                Ok(newest.filter(|found| !found.is_tombstone()).map(|found| Bytes::copy_from_slice(&found.value)))
+                Ok(None)
             }),
             overlapping_runs: Box::new(move |range| {
                 let runs = version.iter_levels().flat_map(|level| level.iter());

@@ -16,7 +16,6 @@ use crate::state::open_engine_read_only;
 pub(crate) struct VerifiedState {
     pub(crate) applied: Option<Position>,
     pub(crate) is_dropped: bool,
-    pub(crate) has_misordered_tables: bool,
     pub(crate) problems: Vec<String>,
     /// The errors that left some data unchecked. They are among the problems too.
     pub(crate) errors: Vec<StateError>,
@@ -47,8 +46,7 @@ pub(crate) fn verify_state_offline(dir: &Path, keyspace: KeyspaceKind) -> Result
         let which = if value.replaced_at.is_some() { "an old value" } else { "the value" };
         problems.push(format!("{which} of {} is corrupt", value.describe_key(keyspace)));
     }
-    let has_misordered_tables = engine.has_misordered_tables();
-    Ok(VerifiedState { applied: applied.position, is_dropped, has_misordered_tables, problems, errors })
+    Ok(VerifiedState { applied: applied.position, is_dropped, problems, errors })
 }
 
 /// Checks that the state has applied every entry that was purged from the log.

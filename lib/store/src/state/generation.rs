@@ -182,8 +182,6 @@ pub(crate) fn open_engine_read_only(state_dir: &Path, scratch: &Path) -> Result<
     let options = StorageOptions { cache_bytes: 0, ..StorageOptions::default() };
     let engine =
         open_engine(&dir, || Engine::open_without_threads(&dir, scratch, CorruptionMarks::in_memory(&dir), &options))?;
-    // If a table cannot be read, the scrub that follows reports it.
-    let _: Result<_, _> = engine.check_table_order();
     engine.open_value_log(Access::ReadOnly)?;
     let applied = engine.get(APPLIED)?.and_then(|row| parse_applied_state(&row)).unwrap_or_default();
     engine.event_log().open(applied.history.unwrap_or_default(), Access::ReadOnly)?;

@@ -536,11 +536,6 @@ impl State {
         self.current_generation().engine().is_ok_and(Engine::ran_out_of_space)
     }
 
-    /// Returns whether an earlier release has misordered the tables, so that deleted keys may have returned.
-    pub fn has_misordered_tables(&self) -> bool {
-        self.current_generation().engine().is_ok_and(Engine::has_misordered_tables)
-    }
-
     /// Returns whether an entry could not be applied because it needs corrupt data.
     pub fn is_stopped_by_corruption(&self) -> bool {
         self.stopped_by_corruption.load(Ordering::Relaxed)

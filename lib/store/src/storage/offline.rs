@@ -5,7 +5,6 @@ use std::path::Path;
 
 use muster_api::users::KeyspaceKind;
 
-use crate::corruption::MISORDERED_TABLES;
 use crate::files::OpenError;
 use crate::files::layout::{FORMAT, LOCK, LOG, RING, STATE};
 use crate::format::read_format;
@@ -92,9 +91,6 @@ fn verify_keyspace_offline(dir: &Path, keyspace: KeyspaceKind, problems: &mut Ve
             problems
                 .extend(check_state_covers_purged_entries(dir, purged, state.applied).err().map(|it| it.to_string()));
             problems.extend(state.problems);
-            if state.has_misordered_tables {
-                problems.push(format!("{}: {MISORDERED_TABLES}", dir.join(STATE).display()));
-            }
         }
         Err(error) => problems.push(error.to_string()),
     }

@@ -5,11 +5,11 @@ use std::path::{Path, PathBuf};
 use muster_api::users::KeyspaceKind;
 
 use super::Storage;
-use crate::corruption::{CorruptFile, MISORDERED_TABLES, Remedy};
+use crate::corruption::{CorruptFile, Remedy};
 use crate::engine::Engine;
 use crate::error::StateError;
 use crate::files::json_file;
-use crate::files::layout::{FORMAT, RING, STATE};
+use crate::files::layout::FORMAT;
 use crate::integrity::scrub::Scrub;
 use crate::log::Log;
 use crate::model::Position;
@@ -38,25 +38,6 @@ impl Storage {
             }
         }
         files
-    }
-
-    /// Lists the keyspaces whose tables an earlier release has misordered. Does no disk I/O.
-    ///
-    /// They are not among [`Self::corrupt_files`], because all their data can be read and their log is intact. So the node
-    /// still counts toward quorums, which matters because its peers are often affected too.
-    pub fn misordered_tables(&self) -> Vec<CorruptFile> {
-        let mut found = Vec::new();
-        for (keyspace, path) in KEYSPACES.into_iter().zip([STATE, RING]) {
-            if self.with_keyspace(keyspace, |_, engine| Ok(engine.has_misordered_tables())) == Ok(true) {
-                found.push(CorruptFile {
-                    path: path.to_owned(),
-                    in_ring: keyspace == KeyspaceKind::Ring,
-                    reason: MISORDERED_TABLES.to_owned(),
-                    remedy: Remedy::Rebuild,
-                });
-            }
-        }
-        found
     }
 
     fn has_applied(&self, index: u64) -> bool {

@@ -1,15 +1,14 @@
 //! Transfers the leadership away from a leader that is unfit for it: its disk is full or stalled, it was removed from
-//! the cluster, or its data is corrupt or misordered, so that it could not send a sound snapshot to a new node.
+//! the cluster, or its data is corrupt, so that it could not send a sound snapshot to a new node.
 //! A leader also hands over if broken links keep it from its work (`health/fitness.rs`).
 
 use std::time::Duration;
 
 use muster_store::disk::DiskSpace;
 use tokio::time::Instant;
-use uuid::Uuid;
 
 use super::transfer::LeadershipTransfer;
-use crate::raft::health::{NodeReport, TableOrder};
+use crate::raft::health::NodeReport;
 
 /// How often a removed node, or a node with a bad disk, checks whether it is the leader.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -53,17 +52,12 @@ pub(in crate::raft) async fn transfer_leadership_when_unfit(transfer: Leadership
 
         // Find a reason to step down. If there is none, sleep until the earliest time at which the disk could count as
         // stalled.
-        let mut successor = None;
         let why = match (stalled, disk.space) {
             (Some(_), _) => "its disk is stalled",
             (None, DiskSpace::Low | DiskSpace::Critical) => "its disk is full",
             (None, DiskSpace::Ok) if view.is_removed(view.me()) => "it was removed from the cluster",
             (None, DiskSpace::Ok) if view.is_active_leader() && is_corrupt_with_healthy_successor(&transfer) => {
                 "it has corrupt data"
-            }
-            (None, DiskSpace::Ok) if let Some(voter) = find_successor_if_misordered(&transfer) => {
-                successor = Some(voter);
-                "its tables are misordered"
             }
             (None, DiskSpace::Ok) => {
                 pause = disk.time_until_stalled();
@@ -78,7 +72,7 @@ pub(in crate::raft) async fn transfer_leadership_when_unfit(transfer: Leadership
             event = "stepping_down", term = view.term(), reason = why;
             "this node is transferring the leadership to another voter because {why}"
         );
-        if let Err(refusal) = transfer.transfer_to(successor).await {
+        if let Err(refusal) = transfer.transfer_to(None).await {
             log::warn!(
                 term = view.term(), error:% = refusal;
                 "failed to transfer the leadership: {refusal}; retrying in {MIN_TRANSFER_INTERVAL:?}"
@@ -121,14 +115,4 @@ fn is_corrupt_with_healthy_successor(transfer: &LeadershipTransfer) -> bool {
         .voters()
         .into_iter()
         .any(|voter| health.node_report(voter).is_some_and(NodeReport::counts_toward_kv_quorum))
-}
-
-/// Returns a healthy voter with sound tables, if this node is the leader and its own tables are misordered.
-fn find_successor_if_misordered(transfer: &LeadershipTransfer) -> Option<Uuid> {
-    if !transfer.view.is_active_leader() || transfer.health.table_order() != TableOrder::Misordered {
-        return None;
-    }
-    let health = transfer.health.cached_health();
-    let is_fit = |report: &NodeReport| report.counts_toward_kv_quorum() && report.table_order == TableOrder::Sound;
-    transfer.view.voters().into_iter().find(|voter| health.node_report(*voter).is_some_and(is_fit))
 }

@@ -27,7 +27,7 @@ pub(in crate::raft) use fitness::Fitness;
 pub(crate) use model::ClusterHealth;
 pub(crate) use monitor::HealthMonitor;
 
-pub(crate) use crate::raft::wire::node_report::{NodeReport, TableOrder};
+pub(crate) use crate::raft::wire::node_report::NodeReport;
 
 /// The minimum number of voters, and of zones, that tolerates a failure.
 pub(crate) const MIN_VOTERS: usize = 3;

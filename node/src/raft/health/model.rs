@@ -22,7 +22,7 @@ use uuid::Uuid;
 
 use super::MIN_VOTERS;
 use super::blocker::{Blocker, RingDependence};
-use crate::raft::wire::node_report::{FaultSeverity, NodeReport, TableOrder};
+use crate::raft::wire::node_report::{FaultSeverity, NodeReport};
 
 /// The roles of the nodes, and their state.
 #[derive(Debug, Clone, Default)]
@@ -220,11 +220,6 @@ impl ClusterHealth {
         waiting.remove(&id);
         let rest = Self { layout: Arc::default(), ..self.without_nodes(&waiting) };
         rest.find_stop_blocker(id).map(|blocker| blocker.with_waiting_nodes(&waiting))
-    }
-
-    /// Returns what node `id` has reported about the order of its tables.
-    pub(crate) fn table_order(&self, id: Uuid) -> TableOrder {
-        self.node_report(id).map_or(TableOrder::Unchecked, |report| report.table_order)
     }
 
     /// Returns how the ring depends on node `id`, if it does. The ring data of the `waiting` nodes does not count.

@@ -29,7 +29,7 @@ use crate::peers::Peers;
 use crate::raft::keyspace::read_index::ReadIndex;
 use crate::raft::view::ClusterView;
 use crate::raft::wire::lag::Lag;
-use crate::raft::wire::node_report::{NodeReport, ProbeResponse, ProbeScope, TableOrder};
+use crate::raft::wire::node_report::{NodeReport, ProbeResponse, ProbeScope};
 use crate::raft::wire::{Call, RaftRpcClient, Response};
 use crate::tasks::join_all;
 use crate::uptime::Uptime;
@@ -419,7 +419,6 @@ impl HealthMonitor {
                 report.lag = report.lag.max(*lag);
             }
             report.ring_version = response.ring_version.unwrap_or(0);
-            report.table_order = response.table_order;
             report.broken_links = response.broken_links;
             report.leader_fault = response.leader_fault;
             report.is_checking_ring = response.is_checking_ring;
@@ -452,7 +451,6 @@ impl HealthMonitor {
             response.report = Some(self.build_own_report(wanted));
         }
         let layout = self.view.ring.borrow().clone();
-        response.table_order = self.table_order();
         response.is_checking_ring = self.is_checking_ring();
         response.broken_links = self.links.broken();
         let leader_fault = self.fitness.borrow().leader_fault.clone();
@@ -503,7 +501,6 @@ impl HealthMonitor {
             ring_corruption: corruption(true),
             clock_offset_ms: self.clock_offset_ms(),
             joined_cluster_of: joined.map(|(size, _)| size),
-            table_order: self.table_order(),
             ..NodeReport::default()
         }
     }
@@ -515,11 +512,6 @@ impl HealthMonitor {
         // A full disk may keep the files closed, and clients must still reach this node to delete keys.
         let is_opening = self.held_slots_at_start && !has_opened && !self.view.disk.borrow().is_full();
         (!has_asked || is_opening) && self.view.holds_slots()
-    }
-
-    /// Returns whether this node's tables are misordered.
-    pub(in crate::raft) fn table_order(&self) -> TableOrder {
-        if self.storage.misordered_tables().is_empty() { TableOrder::Sound } else { TableOrder::Misordered }
     }
 
     /// Describes the most likely reason why this node lags behind the leader.

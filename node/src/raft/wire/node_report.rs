@@ -39,9 +39,6 @@ pub(crate) struct NodeReport {
     /// A copy of [`ProbeResponse::ring_version`].
     #[serde(skip)]
     pub(crate) ring_version: u64,
-    /// A copy of [`ProbeResponse::table_order`].
-    #[serde(skip)]
-    pub(crate) table_order: TableOrder,
     /// A copy of [`ProbeResponse::broken_links`].
     #[serde(skip)]
     pub(crate) broken_links: Vec<BrokenLink>,
@@ -51,17 +48,6 @@ pub(crate) struct NodeReport {
     /// A copy of [`ProbeResponse::is_checking_ring`].
     #[serde(skip)]
     pub(crate) is_checking_ring: bool,
-}
-
-/// Whether release 4.2 or earlier has misordered a node's tables, so that deleted keys may have returned.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum TableOrder {
-    /// The node runs release 4.2, which cannot tell.
-    #[default]
-    Unchecked,
-    /// The node has found no sign of that in either keyspace.
-    Sound,
-    Misordered,
 }
 
 /// What a probe asks for besides a report. Release 4.2 ignores it.
@@ -88,8 +74,6 @@ pub(crate) struct ProbeResponse {
     /// The version of the node's ring layout, or 0 if the node is not a member in that layout. It is `None` only
     /// if the node did not respond.
     pub(in crate::raft) ring_version: Option<u64>,
-    #[serde(deserialize_with = "crate::peers::frame::trailing")]
-    pub(in crate::raft) table_order: TableOrder,
     /// The broken links from the node.
     #[serde(deserialize_with = "crate::peers::frame::trailing")]
     pub(in crate::raft) broken_links: Vec<BrokenLink>,

@@ -6,8 +6,7 @@
 //! ```
 //!
 //! The leader's digest counts no more than any other voter's. A node that skips the entry by installing a snapshot
-//! takes no part, and asks for another comparison later. A node with misordered tables takes no part either, because
-//! several such nodes can be wrong in the same way.
+//! takes no part, and asks for another comparison later.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -25,7 +24,6 @@ use uuid::Uuid;
 
 use super::wire::{HealerCall, HealerResponse};
 use super::{CALL_TIMEOUT, Healer, POLL_INTERVAL};
-use crate::raft::health::TableOrder;
 
 /// How often a node asks a voter that is still computing its digest.
 const DIGEST_POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -93,13 +91,11 @@ impl Healer {
         *checkpoints.borrow()
     }
 
-    /// Waits for the voters' digests in the latest comparison, and returns whether they allow rebuilding `applicant`.
-    pub(super) async fn do_digests_allow_rebuild(&self, applicant: Uuid) -> bool {
+    /// Waits for the voters' digests in the latest comparison, and returns whether a majority of them is equal.
+    pub(super) async fn do_voters_agree(&self) -> bool {
         let index = *self.storage.state().subscribe_checkpoint_index().borrow();
-        let (digests, _) = self.fetch_voter_digests(index, Duration::ZERO).await;
-        let health = self.replication.health.cached_health();
-        let voters = Vec::from_iter(self.view.voters().into_iter().map(|id| (id, health.table_order(id))));
-        allow_rebuild(applicant, &voters, digests)
+        let (digests, voter_count) = self.fetch_voter_digests(index, Duration::ZERO).await;
+        find_majority(&digests, voter_count).is_some()
     }
 
     fn is_comparison_due(&self) -> bool {
@@ -128,9 +124,6 @@ impl Healer {
     /// Compares the state in `checkpoint` with the voters', and marks it as corrupt if it differs. Returns the problem
     /// unless a majority has confirmed the state.
     async fn compare(&self, checkpoint: Checkpoint) -> Result<Option<String>, StateError> {
-        if !self.storage.misordered_tables().is_empty() {
-            return Ok(Some("takes no part in comparisons, because its tables are misordered".to_owned()));
-        }
         let (index, generation) = (checkpoint.index(), checkpoint.generation_number());
         let own = Arc::new(self.compute_digest(checkpoint).await?);
         self.progress.lock().comparison.digest = Some((index, own.clone()));
@@ -227,20 +220,6 @@ fn judge<D: PartialEq>(own: &D, digests: &BTreeMap<Uuid, D>, voter_count: usize)
     }
 }
 
-/// Returns whether a majority of the voters has equal digests. Voters with misordered tables send none, so if there are
-/// any, a majority of the remaining voters without the applicant is enough.
-fn allow_rebuild<D: PartialEq>(applicant: Uuid, voters: &[(Uuid, TableOrder)], mut digests: BTreeMap<Uuid, D>) -> bool {
-    if voters.iter().all(|(_, order)| *order != TableOrder::Misordered) {
-        return find_majority(&digests, voters.len()).is_some();
-    }
-    let own = digests.remove(&applicant);
-    match voters.iter().filter(|(id, order)| *id != applicant && *order != TableOrder::Misordered).count() {
-        // An applicant that can still read its state may have the only sound copy.
-        0 => own.is_none(),
-        others => find_majority(&digests, others).is_some(),
-    }
-}
-
 /// Returns a voter whose digest is shared by a majority of all voters.
 fn find_majority<D: PartialEq>(digests: &BTreeMap<Uuid, D>, voter_count: usize) -> Option<Uuid> {
     for (voter, digest) in digests {
@@ -254,29 +233,6 @@ fn find_majority<D: PartialEq>(digests: &BTreeMap<Uuid, D>, voter_count: usize) 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn misordered_voters_neither_block_a_rebuild_nor_replace_the_only_sound_copy() {
-        // The first voter is the applicant. A dot has sent no digest, and neither has `M`, whose tables are misordered.
-        for (voters, expected) in [
-            (".aa", true),
-            (".ab", false),
-            (".a.", false),
-            ("Maa", true),
-            ("Mab", false),
-            ("Ma.", false),
-            ("MMa", true),
-            (".Ma", true),
-            (".MM", true),
-            ("aMM", false),
-        ] {
-            let voters = Vec::from_iter((0..).map(Uuid::from_u128).zip(voters.chars()));
-            let order = |digest| if digest == 'M' { TableOrder::Misordered } else { TableOrder::Sound };
-            let orders = Vec::from_iter(voters.iter().map(|(id, digest)| (*id, order(*digest))));
-            let digests = voters.iter().copied().filter(|(_, digest)| digest.is_lowercase()).collect();
-            assert_eq!(allow_rebuild(Uuid::nil(), &orders, digests), expected, "{voters:?}");
-        }
-    }
 
     #[test]
     fn only_a_majority_of_all_voters_confirms_or_condemns_a_replica() {

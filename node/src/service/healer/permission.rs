@@ -18,7 +18,7 @@ use uuid::Uuid;
 
 use super::rebuild::{RebuildRefusal, RingFiles};
 use crate::members::member_list::Phase;
-use crate::raft::health::{Blocker, ClusterHealth, NodeReport, RingDependence, TableOrder};
+use crate::raft::health::{Blocker, ClusterHealth, NodeReport, RingDependence};
 
 /// The least time between two rebuilds of a corrupt node. A bad disk or a bug would otherwise fill the disk with
 /// quarantined copies.
@@ -166,8 +166,7 @@ fn is_rebuilding(name: &str, permit: &RebuildPermit, ring_needs_applicant: bool,
     let successor = seen.live_nodes.iter().find(|(id, (other, _))| **id != permit.id && other == name);
     match successor {
         None => {
-            let has_recovered = health.node_report(permit.id).is_some_and(NodeReport::is_healthy)
-                && health.table_order(permit.id) != TableOrder::Misordered;
+            let has_recovered = health.node_report(permit.id).is_some_and(NodeReport::is_healthy);
             health.members().contains(&permit.id) && !has_recovered
         }
         // A new node stays in this phase until all slots have a quorum. If that takes the applicant, the two nodes
@@ -206,10 +205,6 @@ mod tests {
             self
         }
 
-        fn misordered(self, node: u32) -> Self {
-            Self { health: self.health.with(node, |report| report.table_order = TableOrder::Misordered), ..self }
-        }
-
         /// The node has returned from its rebuild with the id 6.
         fn returned(mut self, node: u32, phase: Phase) -> Self {
             self.live_nodes.insert(id(6), (format!("n{node}"), phase));
@@ -239,7 +234,6 @@ mod tests {
             ("n4 has a permit", five(&[2, 3, 5]).permitted("n4", 4)),
             ("n4 has a permit, but still asks", five(&[2, 3, 5]).permitted("n4", 4).waits(4, Intact)),
             ("n4 has a permit, but has recovered", others().permitted("n4", 4)),
-            ("n4 has a permit, and still runs with misordered tables", others().permitted("n4", 4).misordered(4)),
             ("the new n4 is joining", five(&[2, 3, 5, 6]).returned(4, Phase::Joining)),
             ("the new n4 has joined", five(&[2, 3, 5, 6]).returned(4, Phase::Serving)),
             ("the new n2 has not caught up", five(&[3, 4, 5]).returned(2, Phase::Joining)),

@@ -27,7 +27,7 @@ use super::wire::{HealerCall, HealerResponse};
 use super::{CALL_TIMEOUT, Healer};
 use crate::flags::Flags;
 use crate::raft::Disqualification;
-use crate::raft::health::{ClusterHealth, TableOrder};
+use crate::raft::health::ClusterHealth;
 
 /// The timeout for the leader's decision, for which the leader probes all members.
 pub(crate) const DECISION_TIMEOUT: Duration = Duration::from_secs(10);
@@ -196,9 +196,6 @@ pub(crate) enum RebuildRefusal {
     NoSpace { free_bytes: u64, needed_bytes: u64 },
     #[error("a majority of the voters has not yet confirmed that their data is equal")]
     Unconfirmed,
-    /// The node finds this out itself, so it is never sent.
-    #[error("it needs a leader that runs release 4.3 or later, and whose tables are not misordered")]
-    NoSoundLeader,
 }
 
 impl RebuildRefusal {
@@ -312,9 +309,7 @@ impl Healer {
     async fn observe_cluster(&self) -> Observations {
         let health = self.replication.health.probe_members_and_links(|_| true).await;
         let is_turned_off = !settings::AUTO_REBUILD.get(&self.view.subscribe_configuration().borrow()).0;
-        let mut waiting = BTreeMap::from_iter(self.recent_refusals().iter().map(|(id, refused)| (*id, refused.ring)));
-        // Nodes with misordered tables keep their part in the quorums until it is their turn.
-        waiting.retain(|id, _| health.table_order(*id) != TableOrder::Misordered);
+        let waiting = BTreeMap::from_iter(self.recent_refusals().iter().map(|(id, refused)| (*id, refused.ring)));
         let member_list = self.view.member_list();
         let live = member_list.members.iter().filter(|(_, node)| node.state.is_live());
         let sizes = self.storage.status();
@@ -362,7 +357,7 @@ impl Healer {
             self.request_comparison(&Author::Node, CALL_TIMEOUT).await.map_err(|_| RebuildRefusal::NoLeader)?;
             compared_for.insert(id);
         }
-        let Ok(agree) = timeout(CALL_TIMEOUT, self.do_digests_allow_rebuild(id)).await else {
+        let Ok(agree) = timeout(CALL_TIMEOUT, self.do_voters_agree()).await else {
             return Err(RebuildRefusal::Unconfirmed);
         };
         compared_for.remove(&id);

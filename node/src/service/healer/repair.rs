@@ -19,7 +19,6 @@ use uuid::Uuid;
 use super::rebuild::{RebuildCause, RebuildRefusal};
 use super::wire::{HealerCall, HealerResponse, ValueId};
 use super::{CALL_TIMEOUT, Healer, POLL_INTERVAL};
-use crate::raft::health::TableOrder;
 
 /// The number of values that are repaired at the same time.
 const CONCURRENT_REPAIRS: usize = 8;
@@ -74,12 +73,8 @@ impl Healer {
             let remaining = self.storage.corrupt_files();
             let mut rebuild_blocker = None;
             let disqualification = self.replication.guard.eligibility().borrow().disqualification.clone();
-            let misordered = RebuildCause::from_files(self.storage.misordered_tables().iter());
-            match (RebuildCause::of_running_node(disqualification, corruption), misordered) {
-                (None, None) => {}
-                // The node would get a copy of the leader's data, so there is nothing to gain.
-                (None, Some(_)) if !self.has_sound_leader() => rebuild_blocker = Some(RebuildRefusal::NoSoundLeader),
-                (Some(cause), _) | (None, Some(cause)) => match self.ask_for_rebuild(&cause).await {
+            if let Some(cause) = RebuildCause::of_running_node(disqualification, corruption) {
+                match self.ask_for_rebuild(&cause).await {
                     Ok(()) => return cause,
                     // A node that was removed after the copy of its disk was made needs no permission. But a node that is
                     // retired while it waits must not come back.
@@ -88,7 +83,7 @@ impl Healer {
                         was_member |= !matches!(refusal, RebuildRefusal::NoLeader | RebuildRefusal::NotAMember);
                         rebuild_blocker = Some(refusal);
                     }
-                },
+                }
             }
             {
                 let status = &mut self.progress.lock().repair;
@@ -107,11 +102,6 @@ impl Healer {
             let pause = if remaining.is_empty() { POLL_INTERVAL } else { MIN_RETRY_DELAY };
             let _: Result<_, _> = timeout(pause, self.repair_wanted.notified()).await;
         }
-    }
-
-    fn has_sound_leader(&self) -> bool {
-        let health = self.replication.health.cached_health();
-        self.view.leader().is_some_and(|leader| health.table_order(leader) == TableOrder::Sound)
     }
 
     /// Returns the corruption that only a rebuild can remove. A corrupt log entry counts until it is applied, so this

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use muster_api::integrity::{CheckReport, DataRepair, Integrity, NodeCheck};
 use muster_common::metrics::MetricsPage;
-use muster_store::corruption::CorruptFile;
 use muster_store::datadir::quarantine;
 use muster_store::model::{Author, WriteError};
 use uuid::Uuid;
@@ -119,7 +118,7 @@ impl Healer {
 
     /// Lists what is wrong with this node. Each problem is worded to follow the node's name.
     fn list_problems(&self) -> Vec<String> {
-        let files = [self.storage.corrupt_files(), self.storage.misordered_tables()].concat();
+        let files = self.storage.corrupt_files();
         let mut problems =
             Vec::from_iter(files.iter().map(|file| format!("has corrupt data in {} ({})", file.path, file.reason)));
         if self.is_rejoining() {
@@ -173,7 +172,6 @@ impl Healer {
             rebuild_blocker: progress.repair.rebuild_blocker.as_ref().map(RebuildRefusal::to_string),
             needs_replacement: progress.repair.rebuild_blocker.as_ref().is_some_and(RebuildRefusal::needs_operator),
             has_deleted_files: self.storage.has_deleted_files(),
-            misordered_keyspaces: Vec::from_iter(self.storage.misordered_tables().iter().map(CorruptFile::keyspace)),
             waiting_rebuilds: self.waiting_rebuilds(),
             quarantined_bytes: progress.quarantined_bytes,
             diverged_quarantines: progress.diverged_quarantines.clone(),

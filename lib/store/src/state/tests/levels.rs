@@ -3,7 +3,6 @@
 use lsm_tree::AbstractTree;
 use lsm_tree::compaction::{Leveled, MoveDown, PullDown};
 
-use super::corruption::send_view;
 use super::*;
 use crate::engine::Rows;
 use crate::options::Thresholds;
@@ -55,33 +54,15 @@ fn a_merge_that_has_waited_for_another_one_plans_with_the_new_levels() {
 }
 
 #[test]
-fn misordered_tables_are_recognized_and_remembered_and_lose_no_write() {
+fn the_check_of_the_order_notices_a_merge_that_skips_a_level() {
     let dir = tempfile::tempdir().unwrap();
     let state = with_old_rows(&dir);
     merge_into_level_5_and_write(&state);
-    assert!(!open(&crashed_copy(&dir)).has_misordered_tables());
-    let applied = state.applied();
     let generation = state.current_generation();
-    generation.engine().unwrap().tree().compact(Arc::new(PullDown(0, 6)), u64::MAX).unwrap();
-
-    let dir = crashed_copy(&dir);
-    let state = open(&dir);
-    assert!(state.has_misordered_tables());
-    assert_eq!((state.applied(), value(&state, "balance")), (applied, Some("new".into())));
-
-    // The next merge removes the evidence, and the deleted key stays.
-    assert!(state.current_generation().engine().unwrap().merge_all_levels(u64::MAX, 0).unwrap());
-    let dir = crashed_copy(&dir);
-    let state = open(&dir);
-    assert!(state.has_misordered_tables() && value(&state, "token").is_some());
-
-    let other_dir = tempfile::tempdir().unwrap();
-    let other = open(&other_dir);
-    send_view(&state.snapshot_view().unwrap(), &other).unwrap();
-    assert!(other.has_misordered_tables(), "a copy has the same deleted keys");
-    let sound_dir = tempfile::tempdir().unwrap();
-    send_view(&with_old_rows(&sound_dir).snapshot_view().unwrap(), &state).unwrap();
-    assert!(!state.has_misordered_tables());
+    let engine = generation.engine().unwrap();
+    assert!(engine.are_tables_in_order());
+    engine.tree().compact(Arc::new(PullDown(0, 6)), u64::MAX).unwrap();
+    assert!(!engine.are_tables_in_order());
 }
 
 fn flush_table(engine: &Engine, names: &[&str]) {
@@ -100,8 +81,7 @@ fn a_deeper_table_may_have_newer_rows_of_other_keys() {
         engine.tree().compact(Arc::new(MoveDown(0, level)), 0).unwrap();
     }
     drop(levels);
-    drop(engine);
-    assert!(!Engine::open(dir.path(), &StorageOptions::small()).unwrap().has_misordered_tables());
+    assert!(engine.are_tables_in_order());
 }
 
 /// If the first assertion fails with a new `lsm-tree`, `run_leveled_merge` may no longer need its workaround.
@@ -134,6 +114,6 @@ fn level_0_is_merged_although_the_strategy_is_stuck_at_a_deeper_level() {
 
         while levels.run_leveled_merge().unwrap() {}
         assert_eq!(engine.tree().l0_run_count(), 0, "{case}: {:?}", levels.list());
-        assert!(!engine.check_table_order().unwrap(), "{case}");
+        assert!(engine.are_tables_in_order(), "{case}");
     }
 }

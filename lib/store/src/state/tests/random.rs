@@ -628,8 +628,7 @@ impl<'a> Run<'a> {
         let generation = self.state.current_generation();
         let engine = generation.engine().unwrap();
         assert_eq!(engine.corruption_marks().corrupt_files(), []);
-        engine.check_table_order().unwrap();
-        assert!(!engine.has_misordered_tables(), "the versions of a row must get older from level to level");
+        assert!(engine.are_tables_in_order(), "the versions of a row must get older from level to level");
         // The levels fill from the bottom up.
         if engine.estimate_levels().iter().any(|level| level.number == 1) {
             self.note("all levels used");
