@@ -57,8 +57,6 @@ pub(crate) const CLUSTER_VERSION: &[u8] = b"cversion";
 pub(crate) const LAYOUT: &[u8] = b"mlayout";
 /// The row of the users and roles.
 pub(crate) const USERS: &[u8] = b"musers";
-/// This row exists only in a state whose keys were dropped to make room for a snapshot.
-pub(crate) const DROPPED: &[u8] = b"mdropped";
 /// The row of the membership.
 pub(crate) const MEMBERSHIP: &[u8] = b"mmembership";
 /// The [`Landmarks`](crate::model::Landmarks) of the applied entries.

@@ -213,12 +213,6 @@ impl NodeParts {
         pieces.map_ok(Vec::from).try_concat().await
     }
 
-    /// Leaves this node's `/kv` state on disk as release 4.2 did to make room for a snapshot. Stop the node afterwards.
-    #[cfg(simulated)]
-    pub fn simulate_dropped_state(&self) -> Result<(), String> {
-        self.admin.storage.state().simulate_dropped_keys().map_err(|error| error.to_string())
-    }
-
     /// Leaves the cluster permanently, see [`Handover::leave_cluster`]. [`Self::run`] must keep being polled
     /// meanwhile.
     ///

@@ -47,11 +47,7 @@ impl Replication {
         let guard = &*self.guard;
         match kind {
             APPEND_STREAM => {
-                let intake = AppendHandler {
-                    raft: view.raft.clone(),
-                    log: self.storage.log().clone(),
-                    state: self.storage.state().clone(),
-                };
+                let intake = AppendHandler { raft: view.raft.clone(), log: self.storage.log().clone() };
                 let mut eligibility = view.eligibility.clone();
                 let served = tokio::select! {
                     served = replication_stream::serve_append_stream(&intake, stream, &view.contact, guard) => served,
@@ -95,9 +91,6 @@ async fn handle_call(this: &Replication, from: Uuid, call: Call) -> Response {
         // as a missing vote, and does not change its term.
         Call::Vote(_) | Call::PreVote(_) | Call::Transfer(_) if let Some(refused) = refuse_if_ineligible(this) => {
             refused
-        }
-        Call::Transfer(request) if this.view.has_dropped_state() && request.to_node_id().0 == this.view.me() => {
-            stopped_response("the node has dropped its /kv data and is waiting for a snapshot")
         }
         Call::Vote(request) | Call::PreVote(request) if !this.lineage.may_vote_for(&request).await => {
             stopped_response("the candidate has not confirmed that it has this node's committed entries")

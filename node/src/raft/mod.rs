@@ -275,7 +275,6 @@ impl Replication {
             tasks::spawn(compaction::run_log_compaction(
                 view.clone(),
                 storage.clone(),
-                health.clone(),
                 snapshots.clone(),
                 min_log_index.clone(),
                 options.compaction,

@@ -2,7 +2,6 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a panic is the verdict of a test")]
 
 use std::os::unix::fs::symlink;
-use std::path::PathBuf;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -10,7 +9,7 @@ use muster_e2e::cli::muster;
 use muster_e2e::cluster::SOON;
 use muster_e2e::disk::Disk;
 use muster_e2e::figures::figure;
-use muster_e2e::{Cluster, Plan, binaries, etcd, eventually};
+use muster_e2e::{Cluster, Plan, etcd, eventually};
 use muster_etcd_wire::messages::{Done, PutRequest, TxnRequest};
 use muster_etcd_wire::{Code, Method, Status};
 
@@ -275,11 +274,10 @@ async fn overwrite(cluster: &Cluster, node: usize, keys: u64, round: u8) {
 
 /// Starts three nodes with 60 MB of data, and lets one follower fall so far behind that it needs a snapshot. That
 /// follower is paused, and its disk has `free` bytes left. Returns it after the leader.
-async fn follower_behind(free: u64, program: fn(&str) -> PathBuf) -> (Disk, Cluster, usize, usize) {
+async fn follower_behind(free: u64) -> (Disk, Cluster, usize, usize) {
     let disk = Disk::mount().expect("this test needs root and /dev/fuse");
     disk.fill(1 << 30);
     let mut cluster = Plan::new(3).args(&["--snapshot-every", "4MiB", "--log-keep", "4MiB"]).lay();
-    cluster.run_as(program);
     let follower = 2;
     symlink(disk.path(), cluster.nodes[follower].dir()).unwrap();
     cluster.nodes[follower].process.args_mut().extend(["--priority".to_owned(), "-1".to_owned()]);
@@ -325,7 +323,7 @@ async fn wait_until_caught_up(cluster: &Cluster, follower: usize) {
 #[ignore = "needs root"]
 async fn a_follower_drops_its_history_to_make_room_for_a_snapshot() {
     // The leader's history of 180 MB does not fit even then.
-    let (_disk, cluster, _, follower) = follower_behind(100 * MB as u64, binaries::program).await;
+    let (_disk, cluster, _, follower) = follower_behind(100 * MB as u64).await;
     cluster.nodes[follower].process.resume();
     wait_until_caught_up(&cluster, follower).await;
     assert!(cluster.nodes[follower].process.has_logged("dropping this node's history"));
@@ -343,7 +341,7 @@ async fn keep_almost_full(disk: &Disk, what: &str, is_done: impl Fn() -> bool) {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root"]
 async fn a_follower_without_room_for_a_snapshot_keeps_its_keys_and_says_what_it_needs() {
-    let (disk, cluster, leader, follower) = follower_behind(60 * MB as u64, binaries::program).await;
+    let (disk, cluster, leader, follower) = follower_behind(60 * MB as u64).await;
     let node = &cluster.nodes[follower];
     node.process.resume();
     keep_almost_full(&disk, "a refusal", || node.process.has_logged("`muster doctor` lists the ways out")).await;
@@ -353,32 +351,4 @@ async fn a_follower_without_room_for_a_snapshot_keeps_its_keys_and_says_what_it_
 
     disk.fill(cluster.status(follower).await.disk.snapshot_needs_bytes.unwrap() + MB as u64);
     wait_until_caught_up(&cluster, follower).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs root and the previous release"]
-async fn a_state_that_the_previous_release_has_dropped_catches_up() {
-    let old = |name: &str| binaries::old_program(name).unwrap();
-    let (disk, mut cluster, leader, follower) = follower_behind(60 * MB as u64, old).await;
-    let node = &cluster.nodes[follower];
-    node.process.resume();
-    keep_almost_full(&disk, "the drop", || node.process.has_logged("dropping the outdated /kv data")).await;
-    cluster.nodes[leader].process.pause();
-    cluster.nodes[1 - leader].process.pause();
-    let read = async || cluster.http.get(node.url("/kv/large/0")).send().await.ok();
-    eventually("the keys are gone", SOON, async || read().await.filter(|read| read.status == 503)).await;
-
-    cluster.nodes[follower].kill();
-    cluster.nodes[follower].process.run_as(binaries::program("muster-node"));
-    cluster.nodes[follower].start().await;
-    for path in ["/kv/large/0", "/kv/absent", "/kv", "/watch"] {
-        cluster.http.get(cluster.nodes[follower].url(path)).query("timeout", "1s").expect(503).await;
-    }
-
-    // The next leader needs the follower's vote, and has to find out by itself that the follower needs a snapshot.
-    cluster.nodes[leader].kill();
-    cluster.nodes[1 - leader].process.resume();
-    wait_until_caught_up(&cluster, follower).await;
-    cluster.http.put(cluster.nodes[follower].url("/kv/after"), "the follower is a part of the quorum").ok().await;
-    assert_eq!(cluster.http.get(cluster.nodes[follower].url("/d/ring")).ok().await.text(), "kept");
 }

@@ -5,7 +5,6 @@ mod archive;
 mod bad_blocks;
 mod crash_points;
 mod distance;
-mod dropped_state;
 mod evidence;
 mod heartbeats;
 mod late_uploads;

@@ -9,13 +9,11 @@ use crate::error::StateError;
 use crate::files::layout::STATE;
 use crate::files::{OpenError, create_scratch_dir};
 use crate::model::Position;
-use crate::rows::DROPPED;
 use crate::state::open_engine_read_only;
 
 /// The result of [`verify_state_offline`].
 pub(crate) struct VerifiedState {
     pub(crate) applied: Option<Position>,
-    pub(crate) is_dropped: bool,
     pub(crate) problems: Vec<String>,
     /// The errors that left some data unchecked. They are among the problems too.
     pub(crate) errors: Vec<StateError>,
@@ -25,7 +23,6 @@ pub(crate) struct VerifiedState {
 pub(crate) fn verify_state_offline(dir: &Path, keyspace: KeyspaceKind) -> Result<VerifiedState, OpenError> {
     let scratch = create_scratch_dir()?;
     let (engine, applied) = open_engine_read_only(&dir.join(STATE), scratch.path())?;
-    let is_dropped = engine.get(DROPPED)?.is_some();
 
     let (mut problems, mut errors) = (Vec::new(), Vec::new());
     let mut scrub = Scrub::resume(ScrubCursor::default());
@@ -46,7 +43,7 @@ pub(crate) fn verify_state_offline(dir: &Path, keyspace: KeyspaceKind) -> Result
         let which = if value.replaced_at.is_some() { "an old value" } else { "the value" };
         problems.push(format!("{which} of {} is corrupt", value.describe_key(keyspace)));
     }
-    Ok(VerifiedState { applied: applied.position, is_dropped, problems, errors })
+    Ok(VerifiedState { applied: applied.position, problems, errors })
 }
 
 /// Checks that the state has applied every entry that was purged from the log.

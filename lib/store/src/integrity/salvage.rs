@@ -93,8 +93,6 @@ pub struct Salvage {
     pub keyspace: KeyspaceKind,
     /// The last entry that the state on disk contains.
     pub applied: Option<Position>,
-    /// Whether the state was dropped to make room for a snapshot.
-    pub is_state_dropped: bool,
     /// What is corrupt in the state.
     pub state_problems: Vec<String>,
     survey: Survey,
@@ -132,13 +130,7 @@ impl Salvage {
             return Err(error.into());
         }
         let survey = Survey::read(&dir.join(LOG))?;
-        Ok(Self {
-            keyspace,
-            applied: state.applied,
-            is_state_dropped: state.is_dropped,
-            state_problems: state.problems,
-            survey,
-        })
+        Ok(Self { keyspace, applied: state.applied, state_problems: state.problems, survey })
     }
 
     fn plan_repair(&self) -> LogRepair {

@@ -17,14 +17,12 @@ use std::sync::Once;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::key_count::KeyCounters;
-use super::reclaim::WAITING_FOR_SNAPSHOT;
 use crate::corruption::CorruptionMarks;
 use crate::engine::{Engine, foreign, precheck};
 use crate::error::StateError;
 use crate::files::{Access, OpenError, create_dir_durably, lock_dir, media, path_exists, replace_atomically, sync_dir};
-use crate::model::ReadError;
 use crate::options::{Reservation, StorageOptions};
-use crate::rows::{APPLIED, AppliedState, DROPPED, parse_applied_state};
+use crate::rows::{APPLIED, AppliedState, parse_applied_state};
 use crate::threads::detach;
 
 /// One copy of the state: a storage engine and its numbered directory.
@@ -33,8 +31,6 @@ pub(crate) struct Generation {
     pub(crate) dir: PathBuf,
     engine: Option<Engine>,
     pub(super) key_counters: KeyCounters,
-    /// Whether release 4.2 has dropped this generation's keys to make room for a snapshot.
-    pub(crate) is_dropped: bool,
     /// Whether to delete the directory when this value is dropped.
     delete_on_drop: AtomicBool,
     /// Held until the engine is closed, because `lsm-tree` does not lock its directory itself.
@@ -90,13 +86,11 @@ impl Generation {
         let lock = lock_dir(&dir)?;
         let engine = foreign::with_foreign_files_hidden(&dir, || open_engine(&dir, || Engine::open(&dir, options)))?;
         engine.open_value_log(Access::ReadWrite)?;
-        let is_dropped = engine.get(DROPPED)?.is_some();
         Ok(Self {
             number,
             dir,
             engine: Some(engine),
             key_counters: KeyCounters::new(options.thresholds),
-            is_dropped,
             delete_on_drop: AtomicBool::new(false),
             _lock: lock,
             reservation: options.reservation.clone(),
@@ -133,12 +127,6 @@ impl Generation {
 
     pub(crate) fn engine(&self) -> Result<&Engine, StateError> {
         self.engine.as_ref().ok_or(StateError::Closed)
-    }
-
-    /// Fails if this generation's keys were discarded to make room for a snapshot, because a read would wrongly find
-    /// every key absent.
-    pub(crate) fn check_not_dropped(&self) -> Result<(), ReadError> {
-        if self.is_dropped { Err(ReadError::NotReady(WAITING_FOR_SNAPSHOT.to_owned())) } else { Ok(()) }
     }
 
     /// Returns the error for a row that cannot be parsed.

@@ -47,7 +47,6 @@ mod key_count;
 mod offline;
 mod read;
 mod reader;
-mod reclaim;
 pub mod snapshot;
 
 #[cfg(any(test, feature = "fuzzing"))]
@@ -115,8 +114,6 @@ pub struct ApplyProgress {
     pub log_time_ms: u64,
     /// The range of revisions that the history covers, or `None` if the history is not enabled yet.
     pub history: Option<History>,
-    /// Whether release 4.2 has dropped the keys to make room for a snapshot that has not been installed yet.
-    pub is_dropped: bool,
 }
 
 /// A Raft log entry, in the form in which the state applies it.
@@ -186,7 +183,7 @@ impl State {
         let sessions = Sessions::load(&generation)?;
         let ClusterRows { configuration, layout, users } = ClusterRows::read_latest(&generation)?;
         engine.value_log().enable_if_supported_by(ClusterVersion::from_configuration(&configuration));
-        let progress = to_apply_progress(&applied, generation.is_dropped);
+        let progress = to_apply_progress(&applied);
         Ok(Self {
             dir: dir.to_owned(),
             format: None,
@@ -352,7 +349,7 @@ impl State {
         batch.raise_cluster_version(ClusterVersion::V4_0)?;
         items(&mut |item| batch.load_backup_item(item))?;
         batch.commit()?;
-        self.progress.send_replace(to_apply_progress(&applier.applied, generation.is_dropped));
+        self.progress.send_replace(to_apply_progress(&applier.applied));
         generation.engine()?.flush().map(drop)
     }
 
@@ -406,7 +403,7 @@ impl State {
 
     /// Starts receiving a snapshot into a new generation. Dropping the writer discards the generation. Blocks briefly.
     pub fn receive_snapshot(&self) -> Result<SnapshotWriter, StateError> {
-        SnapshotWriter::new(self.create_staging_generation()?, self.snapshot_reserve_bytes())
+        SnapshotWriter::new(self.create_staging_generation()?)
     }
 
     /// Creates an empty generation next to the current generation.
@@ -433,7 +430,7 @@ impl State {
         // Read the new generation's sessions, leases and settings first, so that a read error leaves the old generation
         // in use.
         let applied = read_applied_state(&generation)?;
-        let progress = to_apply_progress(&applied, generation.is_dropped);
+        let progress = to_apply_progress(&applied);
         let sessions = Sessions::load(&generation)?;
         let cluster = ClusterRows::read_latest(&generation)?;
         let lessor = read::load_lessor(&generation)?;
@@ -505,6 +502,20 @@ impl State {
             generation.sync_directories()?;
         }
         generation.engine()?.reclaim_space(disk)
+    }
+
+    /// Deletes this node's history, except for its last segment, and collects the garbage of the value log. This makes
+    /// room for a snapshot. Blocks.
+    pub fn drop_history(&self, disk: DiskState) -> Result<(), StateError> {
+        let applier = self.lock_applier()?;
+        let generation = self.current_generation();
+        let next_revision = applier.applied.revision + 1;
+        self.truncate_history(applier, Some(next_revision), None)?;
+        generation.engine()?.collect_all_value_garbage(disk)
+    }
+
+    pub(crate) fn sync_directories(&self) -> Result<(), StateError> {
+        self.current_generation().sync_directories()
     }
 
     /// Frees all garbage now, including the history that was already compacted in `earlier`. Blocks.
@@ -621,12 +632,11 @@ impl Drop for State {
     }
 }
 
-fn to_apply_progress(applied: &AppliedState, is_dropped: bool) -> ApplyProgress {
+fn to_apply_progress(applied: &AppliedState) -> ApplyProgress {
     ApplyProgress {
         applied: applied.position,
         revision: applied.revision,
         log_time_ms: applied.log_time_ms,
         history: applied.history,
-        is_dropped,
     }
 }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::history::times;
 use super::{ApplyProgress, open_engine_read_only, to_apply_progress};
 use crate::files::{OpenError, create_scratch_dir};
-use crate::rows::{CONFIGURATION, DROPPED, MEMBERSHIP};
+use crate::rows::{CONFIGURATION, MEMBERSHIP};
 
 /// What the state of a stopped node says about its cluster.
 #[derive(Debug)]
@@ -32,7 +32,7 @@ impl StateSummary {
             setting_names.push(String::from_utf8_lossy(&row?.0[1..]).into_owned());
         }
         Ok(Self {
-            progress: to_apply_progress(&applied, engine.get(DROPPED)?.is_some()),
+            progress: to_apply_progress(&applied),
             membership: engine.get(MEMBERSHIP)?,
             setting_names,
             last_write: times::time_of_revision(&snapshot, u64::MAX).ok().flatten(),

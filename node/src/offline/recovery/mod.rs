@@ -57,12 +57,6 @@ pub enum RecoveryError {
     /// recovery.
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    /// The node dropped its state to make room for a snapshot, and has not received that snapshot.
-    #[error(
-        "the node in {0} has dropped its outdated /kv data to make room for a snapshot; recover from another node's \
-         data directory, or restore a backup"
-    )]
-    StateDropped(PathBuf),
     /// The state is empty, and the first entry of the log is lost.
     #[error(
         "no data precedes the first lost entry; nothing was changed. Add --keep-later-entries, or restore a backup"
@@ -211,9 +205,6 @@ fn storage_options() -> StorageOptions {
 
 fn read_disk_contents(dir: &Path) -> Result<DiskContents, RecoveryError> {
     let replica = StoppedReplica::read(dir)?;
-    if replica.state.progress.is_dropped {
-        return Err(RecoveryError::StateDropped(dir.to_owned()));
-    }
     offline::read_disk_contents(&replica).map_err(io_error(dir))
 }
 

@@ -61,9 +61,6 @@ pub(super) fn run_if_needed(
     if corrupt.is_empty() {
         return Ok(None);
     }
-    if corrupt.iter().any(|salvage| salvage.is_state_dropped) {
-        return Err(RecoveryError::StateDropped(dir.to_owned()));
-    }
     let (identity, _) = Identity::read(dir)?;
     let mut text =
         format!("The data in {}, of cluster {cluster_id}, is too corrupt for the node to start.\n", dir.display());

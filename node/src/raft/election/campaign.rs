@@ -343,11 +343,7 @@ fn handle_election_output(
             // A voter with a stalled disk leaves the leadership to the others, unless it is the only voter.
             let disk = *view.disk.borrow();
             let is_unfit = (disk.stall_duration().is_some() || disk.has_deleted_kv_files) && view.voters().len() > 1;
-            if is_unfit
-                || view.has_dropped_state()
-                || context.stopping.load(Ordering::Relaxed)
-                || !view.eligibility.borrow().may_campaign
-            {
+            if is_unfit || context.stopping.load(Ordering::Relaxed) || !view.eligibility.borrow().may_campaign {
                 return;
             }
             // Don't start a campaign while the previous campaign is still running. openraft first fsyncs its own vote,

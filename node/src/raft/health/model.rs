@@ -89,11 +89,6 @@ impl ClusterHealth {
         healthy.any(|report| report.joined_cluster_of.is_some_and(|before| replicas > before))
     }
 
-    /// Whether any node has deleted its `/kv` data to free disk space, and now needs a snapshot.
-    pub(crate) fn has_replica_with_dropped_state(&self) -> bool {
-        self.reports.values().any(|report| report.has_dropped_state)
-    }
-
     /// How many more voters may fail before `/kv` has no healthy quorum.
     pub(crate) fn kv_failures_tolerated(&self) -> usize {
         self.voter_sets.iter().map(|voters| self.spare_voter_count(voters, None).unwrap_or(0)).min().unwrap_or(0)

@@ -494,7 +494,6 @@ impl HealthMonitor {
             is_departing: view.is_departing(view.me()),
             is_full,
             is_catching_up: !is_in_sync || applied < wanted,
-            has_dropped_state: view.has_dropped_state(),
             lag,
             lag_cause: if lag.is_caught_up() { String::new() } else { self.describe_lag_cause() },
             kv_corruption: corruption(false),

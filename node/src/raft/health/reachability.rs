@@ -100,7 +100,7 @@ impl ClusterHealth {
 
     /// Whether the chosen voters contain a working quorum. Lag is ignored, because a leader's broken links cause it.
     fn has_working_quorum(&self, is_chosen: impl Fn(Uuid) -> bool) -> bool {
-        let can_append = |id| self.node_report(id).is_some_and(|report| !report.is_full && !report.has_dropped_state);
+        let can_append = |id| self.node_report(id).is_some_and(|report| !report.is_full);
         self.voter_sets.iter().all(|voters| {
             let chosen = Vec::from_iter(voters.iter().copied().filter(|id| is_chosen(*id) && can_append(*id)));
             self.count_linked(&chosen) > voters.len() / 2

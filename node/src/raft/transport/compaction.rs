@@ -19,7 +19,6 @@ use tokio::time::Instant;
 
 use super::absences::Absences;
 use super::snapshot_stream::SnapshotTransfers;
-use crate::raft::health::HealthMonitor;
 use crate::raft::store::Raft;
 use crate::raft::view::ClusterView;
 
@@ -81,7 +80,6 @@ pub(crate) type MinLogIndex = Arc<AtomicU64>;
 pub(crate) async fn run_log_compaction(
     view: Arc<ClusterView>,
     storage: Arc<Storage>,
-    health: Arc<HealthMonitor>,
     snapshots: SnapshotTransfers,
     min_log_index: MinLogIndex,
     compaction: Compaction,
@@ -101,17 +99,6 @@ pub(crate) async fn run_log_compaction(
         tokio::select! {
             () = tokio::time::sleep(pause) => {}
             Ok(_) = full.wait_for(|disk| disk.space != DiskSpace::Ok), if !was_full => {}
-        }
-
-        // A replica that has dropped its state needs a snapshot. openraft only sends a snapshot if the entries that a
-        // follower needs were purged, so purge at least one entry.
-        if log.bounds().purged.is_none()
-            && view.is_active_leader()
-            && health.cached_health().has_replica_with_dropped_state()
-            && take_snapshot(raft).await.is_some()
-            && raft.trigger().purge_log(0).await.is_err()
-        {
-            return;
         }
 
         // By default, purge everything except the last `keep` bytes.

@@ -15,7 +15,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use muster_store::log::Log;
-use muster_store::state::State;
 use openraft::errors::RaftError;
 use openraft::raft::{AppendEntriesRequest, AppendError};
 use postcard::ser_flavors::Size;
@@ -43,7 +42,6 @@ pub(crate) trait LeaderGuard {
 pub(crate) struct AppendHandler {
     pub(crate) raft: Raft,
     pub(crate) log: Arc<Log>,
-    pub(crate) state: Arc<State>,
 }
 
 impl AppendHandler {
@@ -62,9 +60,6 @@ impl AppendHandler {
         &self,
         mut request: AppendEntriesRequest<TypeConfig>,
     ) -> Result<AppendResponse, RaftError<TypeConfig>> {
-        if self.state.is_dropped() {
-            return self.reject_entries_to_force_snapshot(request).await;
-        }
         let sent = request.entries.len();
         if self.log.subscribe_disk_state().borrow().has_deleted_kv_files {
             request.entries.clear();
@@ -97,28 +92,6 @@ impl AppendHandler {
         }
     }
 
-    /// Handles an append request after release 4.2 has dropped this node's state, which only a snapshot can restore. Accepts the
-    /// leader's term, but responds as if the log were empty. The leader then backtracks to the start of its log and
-    /// sends a snapshot.
-    async fn reject_entries_to_force_snapshot(
-        &self,
-        request: AppendEntriesRequest<TypeConfig>,
-    ) -> Result<AppendResponse, RaftError<TypeConfig>> {
-        let heartbeat =
-            AppendEntriesRequest { vote: request.vote, prev_log_id: None, entries: Vec::new(), leader_commit: None };
-        Ok(match self.raft.append_entries(heartbeat).await? {
-            Err(AppendError::HigherVote(vote)) => AppendResponse::HigherVote(vote),
-            Ok(_) if request.prev_log_id.is_none() && request.entries.is_empty() => AppendResponse::Success,
-            // The leader has never purged its log, so it cannot send a snapshot yet. It purges once its health probe
-            // shows that this node has dropped its state.
-            Ok(_) if request.prev_log_id.is_none() => {
-                tokio::time::sleep(PARTIAL_SUCCESS_DELAY).await;
-                AppendResponse::PartialSuccess(None)
-            }
-            Ok(_) | Err(AppendError::Conflict { .. }) => AppendResponse::Conflict(None),
-        })
-    }
-
     fn entries_fit_on_disk(&self, request: &AppendEntriesRequest<TypeConfig>) -> bool {
         let bytes = postcard::serialize_with_flavor::<_, _, usize>(&request.entries, Size::default());
         request.entries.is_empty() || bytes.is_ok_and(|bytes| bytes as u64 <= self.log.appendable_bytes())
@@ -144,8 +117,7 @@ mod tests {
         let storage = StorageOptions { cache_bytes: 1 << 20, reserve_bytes: 1 << 60, ..StorageOptions::default() };
         let storage = Arc::new(Storage::open(dir.path(), &storage).unwrap());
         let this = start(dir, storage.clone(), [], Duration::from_millis(500)).await;
-        let intake =
-            AppendHandler { raft: this.view.raft.clone(), log: storage.log().clone(), state: storage.state().clone() };
+        let intake = AppendHandler { raft: this.view.raft.clone(), log: storage.log().clone() };
         let entry = Entry { log_id: to_raft_log_id(Position { term: 1, index: 0 }), payload: Payload::Blank };
         let says = async |leader: u64, entries| {
             let vote = Vote::new_committed(leader, NodeId::from(leader));

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use muster_cluster::world::spawn_blocking;
-use muster_store::disk::DiskSpace;
+use muster_store::disk::{DISK_RESERVE_BYTES, DiskSpace};
 use muster_store::model::Position;
 use muster_store::state::snapshot::SnapshotSize;
 use muster_store::storage::Storage;
@@ -155,12 +155,12 @@ impl SnapshotSpace {
         };
         // Dropping the history begins with a flush, and a flush that finds no space stops the LSM tree.
         let can_flush = self.view.disk.borrow().space != DiskSpace::Critical;
-        let has_history = state.applied().is_some() && !state.is_dropped() && !attempts.has_dropped_history;
-        choose_next_step(size, free_bytes.saturating_sub(state.snapshot_reserve_bytes()), has_history && can_flush)
+        let has_history = state.applied().is_some() && !attempts.has_dropped_history;
+        choose_next_step(size, free_bytes.saturating_sub(DISK_RESERVE_BYTES), has_history && can_flush)
     }
 
     fn record_disk_space_shortage(&self, last: Option<Position>, snapshot_bytes: u64, free_bytes: u64) {
-        let needed_bytes = snapshot_bytes.saturating_add(self.storage.state().snapshot_reserve_bytes());
+        let needed_bytes = snapshot_bytes.saturating_add(DISK_RESERVE_BYTES);
         let shortage = SnapshotShortage { needed_bytes, free_bytes };
         if self.view.snapshot_shortage().is_none() {
             let (needed, free) = (needed_bytes >> 20, free_bytes >> 20);

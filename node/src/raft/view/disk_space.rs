@@ -59,9 +59,4 @@ impl ClusterView {
         let (last, shortage) = (*self.snapshot_shortage.lock())?;
         (self.progress.borrow().applied < last).then_some(shortage)
     }
-
-    /// Whether release 4.2 has deleted this node's `/kv` data to make room for a snapshot. Such a node must never lead.
-    pub(in crate::raft) fn has_dropped_state(&self) -> bool {
-        self.progress.borrow().is_dropped
-    }
 }

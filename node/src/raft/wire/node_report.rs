@@ -22,8 +22,6 @@ pub(crate) struct NodeReport {
     /// Whether the node knows no leader, has not caught up since it started, or has not applied the log entry that the
     /// probe asked for.
     pub(crate) is_catching_up: bool,
-    /// Whether release 4.2 has deleted the node's `/kv` data to free disk space for a snapshot.
-    pub(crate) has_dropped_state: bool,
     pub(crate) lag: Lag,
     /// The likely reason why the node is far behind the leader, or an empty string if it is not known.
     pub(crate) lag_cause: String,

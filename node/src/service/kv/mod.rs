@@ -90,7 +90,7 @@ impl Keyspace {
         let tasks = [tasks::spawn(watches.clone().run_dispatcher()), tasks::spawn(retention), tasks::spawn(upgrade)];
         let progress = state.subscribe_progress();
         let arrivals = RevisionWaiters::start(progress.clone());
-        let had_data = progress.borrow().applied.is_some() && !state.is_dropped();
+        let had_data = progress.borrow().applied.is_some();
         Self {
             view: replication.view.clone(),
             proposer: replication.proposer.clone(),

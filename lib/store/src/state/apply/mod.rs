@@ -171,7 +171,7 @@ impl State {
         }
         self.applied_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
         self.other_bytes_written.fetch_add(applier.applied.history_end_address() - before, Ordering::Relaxed);
-        self.progress.send_replace(to_apply_progress(&applier.applied, generation.is_dropped));
+        self.progress.send_replace(to_apply_progress(&applier.applied));
         Ok(outcomes)
     }
 }
@@ -204,9 +204,6 @@ impl<'a> Applier<'a> {
                 self.set_row(MEMBERSHIP.to_vec(), Some(membership.clone()));
                 Vec::new()
             }
-            // Ignore writes if release 4.2 has dropped the keys to make room for a snapshot. Any entry that is applied in
-            // the meantime precedes that snapshot, so the snapshot includes its effects.
-            StateChange::Writes { .. } if self.generation.is_dropped => Vec::new(),
             StateChange::Writes { log_time_ms, writes } => self.apply_writes(*log_time_ms, writes)?,
         };
         self.record_landmark(entry)?;

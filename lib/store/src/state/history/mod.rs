@@ -95,7 +95,6 @@ impl State {
     pub fn read_events(&self, keys: &Keys, from: HistoryPosition) -> Result<EventBatch, ReadError> {
         let progress = *self.progress.borrow();
         let generation = self.current_generation();
-        generation.check_not_dropped()?;
         let history = progress.history.unwrap_or_default();
         let log = generation.engine()?.event_log();
         // Take a view of the value log before reading any events. The view keeps the garbage collector from deleting
@@ -259,7 +258,7 @@ impl State {
             batch.advance_history_start(revision);
             batch.commit()?;
             applier.poisoned = false;
-            self.progress.send_replace(to_apply_progress(&applier.applied, generation.is_dropped));
+            self.progress.send_replace(to_apply_progress(&applier.applied));
         }
         // `earlier` may describe a generation that had less history than the snapshot that has replaced it since.
         let oldest_kept = applier.applied.history.unwrap_or_default().oldest_watchable_revision();

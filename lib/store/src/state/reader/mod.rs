@@ -156,7 +156,6 @@ impl Reader {
 
     /// Like [`Self::new`], but does not check that the history can hide a partially applied write.
     pub(super) fn including_partial_write(generation: Arc<Generation>, hold: HistoryGuard) -> Result<Self, ReadError> {
-        generation.check_not_dropped()?;
         let snapshot = generation.engine()?.snapshot();
         let applied = read::parse_applied_or_default(&generation, snapshot.get(APPLIED)?)?;
         Ok(Self { generation, snapshot, applied, budget: ScanBudget::new(i64::MAX), _hold: hold })

@@ -19,6 +19,7 @@ use lsm_tree::Slice;
 use serde::{Deserialize, Serialize};
 
 use super::{Generation, read_applied_state};
+use crate::disk::DISK_RESERVE_BYTES;
 use crate::engine::{LiveValues, RowIter, SearchStep, Snapshot};
 use crate::error::StateError;
 use crate::event_log::record::parse_records;
@@ -186,7 +187,6 @@ impl SnapshotView {
 
     /// Starts reading the snapshot from the beginning.
     pub fn start_reading(&self) -> Result<SnapshotReader, StateError> {
-        self.generation.check_not_dropped().map_err(StateError::Read)?;
         let start = |(oldest, events): &(u64, EventLogView)| Some((events.clone(), events.find_revision(*oldest)?));
         let history =
             self.history.as_ref().map(|history| start(history).ok_or(StateError::CorruptHistory)).transpose()?;
@@ -316,7 +316,7 @@ impl SnapshotReader {
 }
 
 impl SnapshotWriter {
-    pub(crate) fn new(generation: Generation, reserve_bytes: u64) -> Result<Self, StateError> {
+    pub(crate) fn new(generation: Generation) -> Result<Self, StateError> {
         let events = generation.engine()?.event_log().clone();
         let values = generation.engine()?.value_log().start_receiving_snapshot();
         let (sender, frames) = sync_channel(FRAMES_WAITING);
@@ -328,7 +328,7 @@ impl SnapshotWriter {
             events,
             values,
             events_end: None,
-            reserve_bytes,
+            reserve_bytes: DISK_RESERVE_BYTES,
             is_out_of_space: false,
             frames: 0,
             last_key: Vec::new(),

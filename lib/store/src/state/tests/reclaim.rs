@@ -1,7 +1,7 @@
-//! Making room for a snapshot: dropping the history, receiving a snapshot without one, and the keys that 4.2 has dropped.
+//! Making room for a snapshot: dropping the history, and receiving a snapshot without one.
 
 use super::corruption::send_view;
-use super::values::{fill, filled, write};
+use super::values::{fill, filled};
 use super::*;
 use crate::model::{Cursor, Rejection};
 
@@ -59,39 +59,6 @@ fn a_snapshot_has_about_the_offered_size_with_and_without_its_history() {
         leader.read_events(&Keys::ALL, Cursor::start_of_revision(2).into()).is_ok(),
         "the sender keeps its history"
     );
-}
-
-#[test]
-fn a_dropped_state_serves_nothing_until_a_snapshot_is_installed() {
-    let (dir, state) = filled();
-    let membership = StateChange::Membership("voters".into());
-    state.apply(&[StateEntry { position: Position { term: 1, index: 200 }, change: membership }]).unwrap();
-    let before = *state.subscribe_progress().borrow();
-    let configuration = state.subscribe_configuration().borrow().clone();
-    state.simulate_dropped_keys().unwrap();
-    let copy = crashed_copy(&dir);
-    let state = open(&copy);
-    let (_leader_dir, leader) = overwritten();
-    assert_eq!((state.applied(), state.subscribe_progress().borrow().revision), (before.applied, before.revision));
-    assert_eq!(state.read_membership().unwrap().unwrap(), "voters");
-    assert_eq!(*state.subscribe_configuration().borrow(), configuration);
-    // A committed entry that was still waiting changes nothing but the position.
-    let late = entry(201, 0, vec![plain(put("late", "v"))]);
-    state.apply(std::slice::from_ref(&late)).unwrap();
-    assert_eq!((state.applied(), state.subscribe_progress().borrow().revision), (Some(late.position), before.revision));
-
-    assert!(state.is_dropped());
-    assert_eq!(state.get_if_cached(b"k000"), Ok(None));
-    assert!(matches!(state.get(b"k000"), Err(ReadError::NotReady(_))));
-    assert!(matches!(state.reader(), Err(ReadError::NotReady(_))));
-    assert!(matches!(state.read_events(&Keys::ALL, Cursor::start_of_revision(2).into()), Err(ReadError::NotReady(_))));
-    assert!(state.snapshot_view().unwrap().start_reading().is_err());
-
-    send_view(&leader.snapshot_view().unwrap(), &state).unwrap();
-    assert!(!state.is_dropped());
-    assert_eq!(page(&state, &everything()), page(&leader, &everything()));
-    write(&state, put("new", "v"));
-    assert!(state.get(b"new").unwrap().0.is_some());
 }
 
 #[test]
