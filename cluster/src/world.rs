@@ -58,7 +58,7 @@ mod system {
 mod simulated {
     use std::pin::Pin;
 
-    pub use muster_sim_runtime::{disk, net, now, uuid, wall_clock};
+    pub use muster_sim_runtime::{disk, net, now, runs_next_release, uuid, wall_clock};
     use tokio::task::JoinHandle;
 
     /// A hasher with a fixed key, so that runs are reproducible.

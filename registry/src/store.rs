@@ -19,8 +19,10 @@ use std::sync::{Mutex, PoisonError};
 
 use muster_api::registry::BootstrapRecord;
 use muster_common::data_dir::{IoCause, LockedDir};
+use muster_common::upgrade::{REFUSED_RELEASES, UPGRADE_ADVICE};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+#[cfg(test)]
 use uuid::Uuid;
 
 use crate::member::Member;
@@ -28,7 +30,7 @@ use crate::registrations::SavedState;
 
 const RECORDS: &str = "foundings";
 const NODES: &str = "nodes";
-const VERSION: &str = "1";
+const VERSION: u32 = 2;
 
 /// Why the store cannot be opened. Nothing was changed; the message says what to do.
 #[derive(Debug, thiserror::Error)]
@@ -36,6 +38,13 @@ pub enum StoreError {
     /// Another registry runs on the directory.
     #[error("{} is in use by another registry; stop that registry, or give this one its own --data-dir", .0.display())]
     Locked(PathBuf),
+    /// The directory is too old for this release.
+    #[error(
+        "{}: {REFUSED_RELEASES} wrote this data directory, and this release cannot open it; nothing was changed. Give \
+         this registry an empty --data-dir, and upgrade the nodes with it. {UPGRADE_ADVICE}",
+        .0.display()
+    )]
+    Older(PathBuf),
     /// A file has a newer format than this release can read.
     #[error(
         "{} was written by a newer version (format {found}); run that version, or a newer one, on this --data-dir",
@@ -85,16 +94,6 @@ struct RecordLine {
     record: BootstrapRecord,
 }
 
-#[derive(Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-#[expect(clippy::large_enum_variant, reason = "one line is in memory at a time")]
-enum NodeLine {
-    Entered(Member),
-    /// A node was removed. Only releases up to 2.4 wrote such lines, because they appended each change to the file.
-    /// Such lines must remain readable, because later releases rewrite the file only when a registration changes.
-    Left(Uuid),
-}
-
 /// An open and locked data directory.
 #[derive(Debug)]
 pub struct Store {
@@ -106,6 +105,14 @@ pub struct Store {
 impl Store {
     /// Opens the directory, creates it if it is missing, and reads both files.
     pub fn open(dir: &Path) -> Result<(Self, SavedState), StoreError> {
+        // Check this before taking the lock, which may create a file.
+        let is_older = |name| {
+            std::fs::read(dir.join(name))
+                .is_ok_and(|bytes| bytes.starts_with(format!("muster-registry {name} 1\n").as_bytes()))
+        };
+        if [RECORDS, NODES].into_iter().any(is_older) {
+            return Err(StoreError::Older(dir.to_owned()));
+        }
         create_dir_durably(dir).map_err(io_error_at(dir))?;
         let dir = LockedDir::lock(dir).map_err(|source| match source.kind() {
             ErrorKind::WouldBlock => StoreError::Locked(dir.to_owned()),
@@ -172,7 +179,7 @@ impl Store {
 
     /// Replaces the node list. On error, the old file is unchanged.
     pub fn write_nodes(&self, nodes: &[Member]) -> io::Result<()> {
-        let lines = nodes.iter().map(|member| encode_line(&NodeLine::Entered(member.clone())));
+        let lines = nodes.iter().map(encode_line);
         self.write_file(NODES, header_line(NODES) + &lines.collect::<io::Result<String>>()?)
     }
 
@@ -240,7 +247,7 @@ fn strip_header<'a>(bytes: &'a [u8], kind: &str) -> HeaderCheck<'a> {
     let first = bytes.split(|byte| *byte == b'\n').next().and_then(|first| std::str::from_utf8(first).ok());
     let version = first.and_then(|first| first.strip_prefix(&format!("muster-registry {kind} ")));
     match version {
-        Some(version) if version.parse::<u32>().is_ok_and(|version| version > 1) => {
+        Some(version) if version.parse::<u32>().is_ok_and(|version| version > VERSION) => {
             HeaderCheck::Newer(version.to_owned())
         }
         _ => HeaderCheck::Corrupt,
@@ -283,18 +290,12 @@ fn parse_nodes(path: &Path, bytes: &[u8]) -> Result<Vec<Member>, StoreError> {
         HeaderCheck::Newer(found) => return Err(StoreError::Newer { path: path.to_owned(), found }),
         HeaderCheck::Corrupt => return Err(StoreError::Nodes(path.to_owned())),
     };
-    let mut nodes = BTreeMap::new();
+    let mut nodes = Vec::new();
     let mut corrupt = 0;
     for text in body.split_inclusive(|byte| *byte == b'\n') {
-        match text.strip_suffix(b"\n").and_then(decode_line::<NodeLine>) {
-            Some(NodeLine::Entered(member)) => {
-                nodes.insert(member.id, member);
-            }
-            Some(NodeLine::Left(id)) => {
-                nodes.remove(&id);
-            }
-            // Skip corrupt lines instead of failing. Older releases did not fsync this file, so a power failure may
-            // have corrupted any part of it.
+        match text.strip_suffix(b"\n").and_then(decode_line) {
+            Some(member) => nodes.push(member),
+            // Skip a corrupt line instead of failing, because a running node registers again.
             None => corrupt += 1,
         }
     }
@@ -306,7 +307,7 @@ fn parse_nodes(path: &Path, bytes: &[u8]) -> Result<Vec<Member>, StoreError> {
             nodes.len()
         );
     }
-    Ok(nodes.into_values().collect())
+    Ok(nodes)
 }
 
 /// Fuzz target: parses arbitrary bytes as the nodes file, both unchanged and with valid checksums.
@@ -345,16 +346,11 @@ pub(crate) fn sample_nodes_files() -> Vec<Vec<u8>> {
         let registration = serde_json::from_str(registration).unwrap();
         Member::new(Uuid::from_u128(n), registration, std::net::Ipv4Addr::LOCALHOST.into()).unwrap()
     };
-    let text = |lines: &[NodeLine]| {
+    let text = |lines: &[Member]| {
         let lines: String = lines.iter().map(|entry| encode_line(entry).unwrap()).collect();
         (header_line(NODES) + &lines).into_bytes()
     };
-    let entered = |n| NodeLine::Entered(member(n));
-    vec![
-        text(&[]),
-        text(&[entered(1)]),
-        text(&[entered(1), entered(2), NodeLine::Left(Uuid::from_u128(1)), entered(3)]),
-    ]
+    vec![text(&[]), text(&[member(1)]), text(&[member(1), member(2), member(3)])]
 }
 
 #[cfg(test)]
@@ -410,15 +406,13 @@ mod tests {
         (0..n).map(|n| (format!("c{n}"), BootstrapRecord { cluster_id: id(100 + n), bootstrap_node: id(n) })).collect()
     }
 
-    /// A directory with two foundings, and a journal of 2.4: three nodes entered, and one left.
+    /// A directory with two bootstrap records and three nodes.
     fn written() -> TempDir {
         let dir = TempDir::new().unwrap();
         let (store, saved) = Store::open(dir.path()).unwrap();
         assert!(!saved.has_records_file);
         store.write_records(&records(2)).unwrap();
-        let entered = (1..=3).map(|n| NodeLine::Entered(member(n)));
-        let lines = entered.chain([NodeLine::Left(id(2))]).map(|entry| encode_line(&entry).unwrap());
-        std::fs::write(dir.path().join(NODES), header_line(NODES) + &lines.collect::<String>()).unwrap();
+        store.write_nodes(&[1, 2, 3].map(member)).unwrap();
         dir
     }
 
@@ -441,7 +435,7 @@ mod tests {
         let (store, saved) = Store::open(dir.path()).unwrap();
         assert!(saved.has_records_file);
         assert_eq!(saved.records, records(2));
-        assert_eq!(saved.nodes, [member(1), member(3)]);
+        assert_eq!(saved.nodes, [1, 2, 3].map(member));
         store.write_nodes(&[member(2)]).unwrap();
         drop(store);
         assert_eq!(reopen(&dir).unwrap().nodes, [member(2)]);
@@ -458,7 +452,7 @@ mod tests {
     }
 
     #[test]
-    fn a_journal_cut_at_any_byte_keeps_what_was_whole() {
+    fn a_node_list_cut_at_any_byte_keeps_what_was_whole() {
         let dir = written();
         let path = dir.path().join(NODES);
         let whole = std::fs::read(&path).unwrap();
@@ -481,7 +475,7 @@ mod tests {
         let dir = written();
         let path = dir.path().join(NODES);
         let mut bytes = std::fs::read(&path).unwrap();
-        let begin = header_line(NODES).len() + encode_line(&NodeLine::Entered(member(1))).unwrap().len() - 20;
+        let begin = header_line(NODES).len() + encode_line(&member(1)).unwrap().len() - 20;
         bytes[begin..begin + 40].fill(0);
         std::fs::write(&path, &bytes).unwrap();
         assert_eq!(reopen(&dir).unwrap().nodes, [member(3)]);
@@ -532,9 +526,9 @@ mod tests {
     fn a_newer_format_is_named() {
         for name in [RECORDS, NODES] {
             let dir = written();
-            std::fs::write(dir.path().join(name), format!("muster-registry {name} 2\nwhatever\n")).unwrap();
+            std::fs::write(dir.path().join(name), format!("muster-registry {name} 3\nwhatever\n")).unwrap();
             let message = reopen(&dir).unwrap_err().to_string();
-            assert!(message.contains("format 2") && message.contains(name), "{message}");
+            assert!(message.contains("format 3") && message.contains(name), "{message}");
         }
     }
 }

@@ -186,25 +186,6 @@ fn damage_and_newer_formats_stop_it_with_one_line() {
     }
 }
 
-/// As 2.4.0 left it when it lost its power: node A came, B came, A went, and the line of its return is cut short.
-const JOURNAL: &str = r#"muster-registry nodes 1
-d5cc54bd {"entered":{"id":"00000000-0000-0000-0000-00000000000a","name":"n","cluster":"muster","http":"127.0.0.1:8050","peer":"127.0.0.1:8051","cluster_id":null,"expect":9,"observed_ip":"127.0.0.1"}}
-df8d39e2 {"entered":{"id":"00000000-0000-0000-0000-00000000000b","name":"n","cluster":"muster","http":"127.0.0.1:8050","peer":"127.0.0.1:8051","cluster_id":null,"expect":9,"observed_ip":"127.0.0.1"}}
-3b728056 {"left":"00000000-0000-0000-0000-00000000000a"}
-d5cc54bd {"entered":{"id":"00000000-0000-0000-0000-00000000000a","name":"n","cluster":"muster","http":"127.0.0.1:8050","peer":"127.0.0.1:8051","cluster_id":null,"expect":9,"observ"#;
-
-#[test]
-fn a_torn_journal_of_2_4_is_read() {
-    let dir = tempfile::tempdir().unwrap();
-    std::fs::write(dir.path().join("nodes"), JOURNAL).unwrap();
-    let mut child = command(dir.path()).spawn().unwrap();
-    let mut log = BufReader::new(child.stderr.take().unwrap()).lines().map_while(Result::ok);
-    let said = log.find(|line| line.contains("skipped"));
-    child.kill().unwrap();
-    child.wait().unwrap();
-    assert!(said.is_some_and(|line| line.contains("corrupt lines skipped: 1, nodes loaded: 1")));
-}
-
 #[test]
 fn a_usage_error_is_status_2_and_the_environment_counts() {
     let dir = tempfile::tempdir().unwrap();

@@ -20,5 +20,6 @@ pub mod paths;
 pub mod progress;
 pub mod rate_limit;
 pub mod tls;
+pub mod upgrade;
 pub mod warnings;
 pub mod worker;

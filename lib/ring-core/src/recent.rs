@@ -42,9 +42,8 @@ pub struct Attempt {
     pub number: u32,
     /// The time since the write's first attempt was sent, ignoring attempts that are known to have had no effect.
     pub age: Duration,
-    /// The token of the owner that is asked, or `None` before cluster version 7. It has a field of its own in a request.
-    #[serde(skip)]
-    pub token: Option<DedupToken>,
+    /// The token of the owner that is asked.
+    pub token: DedupToken,
 }
 
 /// A moment in the life of one [`RecentWrites`]. The default value is never valid.
@@ -105,9 +104,9 @@ impl RecentWrites {
     /// Whether this owner would still remember every earlier attempt of the write.
     fn remembers_since_first(&self, attempt: Attempt, now: Duration) -> bool {
         let kept = (self.token.generation - 1).max(1)..=self.token.generation;
-        let is_valid = |token: DedupToken| token.instance == self.token.instance && kept.contains(&token.generation);
+        let is_valid = attempt.token.instance == self.token.instance && kept.contains(&attempt.token.generation);
         // The retry of a client has new tokens, so only its age covers the earlier requests.
-        attempt.token.is_none_or(is_valid) && now.saturating_sub(self.since) >= attempt.age
+        is_valid && now.saturating_sub(self.since) >= attempt.age
     }
 
     /// Records the writes contained in a stored copy.
@@ -157,7 +156,7 @@ mod tests {
     const AT: fn(u64) -> Duration = Duration::from_secs;
 
     fn attempt(write: u64, number: u32, age: u64) -> Attempt {
-        Attempt { write, number, age: AT(age), token: None }
+        Attempt { write, number, age: AT(age), token: DedupToken { instance: 1, generation: 1 } }
     }
 
     #[test]
@@ -194,16 +193,19 @@ mod tests {
     fn an_owner_without_room_knows_that_it_has_forgotten() {
         let mut recent = RecentWrites::new(AT(0), 1);
         recent.vote_for_attempt(attempt(0, 0, 0), AT(1));
-        (1..=2 * MAX_WRITES as u64).for_each(|write| _ = recent.vote_for_attempt(attempt(write, 0, 0), AT(2)));
+        for write in 1..=2 * MAX_WRITES as u64 {
+            recent.vote_for_attempt(Attempt { token: recent.issue_token(), ..attempt(write, 0, 0) }, AT(2));
+        }
         assert_eq!(recent.older.len() + recent.newer.len(), MAX_WRITES + 1);
-        assert_eq!(recent.dedup_status(attempt(0, 1, 2), AT(3)), DedupStatus::Unsure);
+        let retry = Attempt { token: recent.issue_token(), ..attempt(0, 1, 2) };
+        assert_eq!(recent.dedup_status(retry, AT(3)), DedupStatus::Unsure);
     }
 
     #[test]
     fn a_token_is_valid_until_a_later_vote_may_be_forgotten() {
         let mut recent = RecentWrites::new(AT(0), 0);
-        let late = Attempt { token: Some(recent.issue_token()), ..attempt(7, 0, 0) };
-        let without_token = Attempt { token: Some(DedupToken::default()), ..late };
+        let late = Attempt { token: recent.issue_token(), ..attempt(7, 0, 0) };
+        let without_token = Attempt { token: DedupToken::default(), ..late };
         assert_eq!(recent.dedup_status(without_token, AT(0)), DedupStatus::Unsure);
         assert_eq!(RecentWrites::new(AT(0), 1).dedup_status(late, AT(9)), DedupStatus::Unsure, "after a restart");
         recent.expire_old_writes(AT(61));

@@ -110,7 +110,8 @@ impl Node {
 
     fn recall(&mut self, request: Request, votes: bool, broken: Broken, at: usize) -> DedupStatus {
         let age = time(at - request.first_sent);
-        let attempt = Attempt { write: request.operation as u64, number: request.number, age, token: None };
+        let token = self.recent.issue_token();
+        let attempt = Attempt { write: request.operation as u64, number: request.number, age, token };
         match broken {
             Broken::Recall => DedupStatus::New,
             _ if votes && broken != Broken::Votes => self.recent.vote_for_attempt(attempt, time(at)),

@@ -7,21 +7,13 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::files::layout::{FORMAT, LOG};
+use crate::files::layout::FORMAT;
 use crate::files::{OpenError, json_file};
-use crate::log::Log;
 use crate::model::ClusterVersion;
 use crate::threads::run_blocking_in_place;
 
-/// The data directory's format version at cluster version 0. Each cluster version raises the format by one, so that
-/// older releases refuse data that they cannot read.
-const FIRST_FORMAT: u16 = 4;
-/// The format of a new data directory, and the oldest one in which this release accepts a cluster's data.
-pub(crate) const OLDEST_FORMAT: u16 = format_for_version(ClusterVersion::OLDEST);
-/// The formats in which releases 4.1 and 4.2 create directories and stage restored data.
-const FORMAT_3_8: u16 = format_for_version(ClusterVersion::V3_8);
-const FORMAT_4_0: u16 = format_for_version(ClusterVersion::V4_0);
-const NEWEST_FORMAT: u16 = format_for_version(ClusterVersion::NEWEST);
+/// The format of a new data directory, and the oldest one that this release opens.
+pub(crate) const FIRST_FORMAT: u16 = format_for_version(ClusterVersion::FIRST);
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct FormatFile {
@@ -55,9 +47,10 @@ impl Format {
     }
 }
 
-/// Returns the format of a data directory at a cluster version.
+/// Returns the format of a data directory at a cluster version. Each version has a format of its own, so that a release
+/// refuses data that it cannot read.
 const fn format_for_version(version: ClusterVersion) -> u16 {
-    FIRST_FORMAT + version.0
+    version.0 + 4
 }
 
 /// Reads the `format` file, and checks that this release supports the format. Changes nothing.
@@ -73,23 +66,16 @@ pub(crate) fn read_format(dir: &Path) -> Result<Option<FormatFile>, OpenError> {
         Err(error) => return Err(OpenError::io("read", &path, error)),
     };
     let corrupt = |error: serde_json::Error| OpenError::corrupt(&path, 0, &format!("invalid format file: {error}"));
-    // Check the version first, because a newer release may have changed the other fields.
+    // Check the version first, because another release may have changed the other fields.
     let (object, has_checksum) = json_file::parse_and_verify(&bytes).map_err(corrupt)?;
     let version = Version::deserialize(&object).map_err(corrupt)?;
-    if version.format > NEWEST_FORMAT {
+    if version.format > format_for_version(ClusterVersion::newest()) {
         return Err(OpenError::newer_format(&path, version.format));
     }
-    let FormatFile { format, cluster_id, .. } = serde_json::from_value(object).map_err(corrupt)?;
-    match (format, cluster_id) {
-        (OLDEST_FORMAT.., _) => {}
-        // Earlier releases create directories in these formats, and raise the format only once they are in a cluster.
-        (FIRST_FORMAT | FORMAT_3_8 | FORMAT_4_0, None) => {}
-        // The node was admitted to a cluster, but has not received anything from it.
-        (FORMAT_3_8 | FORMAT_4_0, Some(_)) if Log::is_unused(&dir.join(LOG)) => {}
-        (FORMAT_4_0, Some(_)) => return Err(OpenError::NotFinalized(dir.to_owned())),
-        (FORMAT_3_8, Some(_)) => return Err(OpenError::Older { dir: dir.to_owned(), format, release: "4.1" }),
-        (..FORMAT_3_8, _) => return Err(OpenError::Older { dir: dir.to_owned(), format, release: "3.8" }),
+    if version.format < FIRST_FORMAT {
+        return Err(OpenError::Older(dir.to_owned()));
     }
+    let FormatFile { format, cluster_id, .. } = serde_json::from_value(object).map_err(corrupt)?;
     Ok(Some(FormatFile { format, cluster_id, lacks_checksum: !has_checksum }))
 }
 

@@ -9,7 +9,7 @@
 //! | an older timeline has outlived the newer one | the older timeline, at its next heartbeat |
 //! | a newer timeline did not know the older one | two clusters that began at the same time |
 //!
-//! Only timelines of release 4.1 are compared by their times. Once a catalog is read, all decisions are pure functions.
+//! Once a catalog is read, all decisions are pure functions.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,9 +20,6 @@ use muster_store::model::archive::{TimelineId, TimelinePosition};
 
 use super::objects::chain_segments;
 use super::{ArchiveError, Branch, Bucket, Target, Timeline, UploadId};
-
-/// How many seconds a deposed leader of release 4.1 may keep uploading after its successor has begun a timeline.
-const LATE_UPLOAD_SECONDS: u64 = 30;
 
 /// All timelines of an archive.
 #[derive(Debug, Default)]
@@ -58,10 +55,12 @@ pub(crate) enum Verdict<'a> {
 }
 
 impl Catalog {
-    /// Reads the manifests of all timelines. Fails if the store is unavailable.
+    /// Reads the manifests of all timelines. Fails if the store is unavailable, or if the archive is too old.
     pub(crate) async fn read(bucket: &Arc<Bucket>, secrets: &Keyring) -> Result<Self, ArchiveError> {
         let mut this = Self::default();
-        for id in Timeline::list(bucket).await? {
+        let ids = Timeline::list(bucket).await?;
+        Timeline::check_releases(bucket, &ids).await?;
+        for id in ids {
             this.read_timeline(bucket, id, secrets).await?;
         }
         Ok(this)
@@ -314,14 +313,10 @@ fn have_forked(older: &Branch, newer: &Branch) -> bool {
     if older_id == newer_id || older.manifest.details.outlived.contains(&newer_id) {
         return true;
     }
-    match newer.manifest.details.predecessors.as_ref().map(|limits| limits.get(&older_id)) {
-        Some(Some(limit)) => older.last_index() > *limit,
+    match newer.manifest.details.predecessors.get(&older_id) {
+        Some(limit) => older.last_index() > *limit,
         // The first objects of a deposed leader's timeline can arrive late, but they do not list a snapshot.
-        Some(None) => !older.manifest.snapshots.is_empty(),
-        None => {
-            let allowance = if older_id.cluster == newer_id.cluster { LATE_UPLOAD_SECONDS } else { 0 };
-            older.last_sign_of_life() > newer.manifest.created.saturating_add(allowance)
-        }
+        None => !older.manifest.snapshots.is_empty(),
     }
 }
 

@@ -18,7 +18,9 @@ use serde::de::DeserializeOwned;
 use super::ArchiveError;
 
 const MAGIC: &[u8] = b"MUSTRARC";
-const FORMAT: u8 = 1;
+const FORMAT: u8 = 2;
+/// The format of the [refused releases](muster_common::upgrade).
+const REFUSED_FORMAT: u8 = 1;
 /// The size limit of an object, before and after compression. It fits a full chunk plus the largest possible item.
 pub(super) const MAX_OBJECT_BYTES: usize = 128 << 20;
 
@@ -34,6 +36,14 @@ pub(super) fn seal(key: &Key, name: &str, content: &impl Serialize) -> Result<By
         .seal_in_place_separate_tag(Nonce::assume_unique_for_key(nonce), Aad::from(name), &mut body)
         .map_err(ArchiveError::local)?;
     Ok([MAGIC, &[FORMAT], &nonce, &body, tag.as_ref()].concat().into())
+}
+
+/// Fails if `object` shows that its archive is too old for this release. This needs no key.
+pub(super) fn check_release(object: &[u8]) -> Result<(), ArchiveError> {
+    match object.strip_prefix(MAGIC) {
+        Some([REFUSED_FORMAT, ..]) => Err(ArchiveError::Older),
+        _ => Ok(()),
+    }
 }
 
 /// Verifies and decodes the object `name`.

@@ -4,6 +4,7 @@ use std::io;
 use std::sync::Arc;
 
 use muster_api::time::Time;
+use muster_common::upgrade::{REFUSED_RELEASES, UPGRADE_ADVICE};
 use muster_store::error::StateError;
 use muster_store::files::OpenError;
 use muster_store::model::archive::TimelineId;
@@ -26,6 +27,11 @@ pub enum ArchiveError {
     Corrupt(String),
     #[error("{0} has an unknown format; it is corrupt, or needs a newer release")]
     UnknownFormat(String),
+    #[error(
+        "{REFUSED_RELEASES} has written to it, and this release can neither read nor continue it; nothing was changed. \
+         Keep it, and give this release's --archive a new path. {UPGRADE_ADVICE}"
+    )]
+    Older,
     #[error("timeline {} is encrypted; pass --secret with the secret named {}", .0.number, .1.join(" or "))]
     NeedsSecret(TimelineId, Vec<String>),
     #[error("timeline {name} was written without a secret, so it could be forged. {}", match encrypted {

@@ -46,11 +46,10 @@ pub(crate) struct Manifest {
     pub(crate) end: LogEnd,
     /// The verified snapshots, oldest first.
     pub(crate) snapshots: Vec<SnapshotInfo>,
-    #[serde(deserialize_with = "crate::peers::frame::trailing")]
     pub(crate) details: ManifestDetails,
 }
 
-/// The part of a manifest that release 4.1 neither reads nor writes.
+/// Who has written a timeline, and how it relates to other timelines.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct ManifestDetails {
     /// The name and the address of the leader.
@@ -58,8 +57,8 @@ pub(crate) struct ManifestDetails {
     /// Whether the leader has stopped cleanly after this manifest. It may start again.
     pub(crate) has_ended: bool,
     /// The timelines that existed when this one began, each with the last entry that its stopped writer can have
-    /// uploaded. `None` if release 4.1 has written the timeline.
-    pub(crate) predecessors: Option<BTreeMap<TimelineId, u64>>,
+    /// uploaded.
+    pub(crate) predecessors: BTreeMap<TimelineId, u64>,
     /// The timeline and the epoch whose data this timeline continues.
     pub(crate) parent: Option<(TimelineId, u64)>,
     /// The newer timelines that the leader has seen while a quorum confirmed its leadership.
@@ -254,18 +253,5 @@ mod tests {
             .map(|(first, last, epoch)| SegmentName { first, last, epoch, ..SegmentName::default() });
         let chain = chain_segments(5, segments.into());
         assert_eq!(Vec::from_iter(chain.iter().map(|segment| segment.last)), [9, 12, 15, 30]);
-    }
-
-    #[test]
-    fn a_manifest_is_compatible_with_release_4_1() {
-        type Old = (UploadId, u64, u64, LogEnd, Vec<SnapshotInfo>);
-        let details = ManifestDetails { has_ended: true, ..ManifestDetails::default() };
-        let new = Manifest { written: 7, snapshots: vec![SnapshotInfo::default()], details, ..Manifest::default() };
-        let bytes = postcard::to_stdvec(&new).unwrap();
-        assert!(postcard::from_bytes::<Manifest>(&bytes).unwrap().details.has_ended);
-
-        let old: Old = postcard::from_bytes(&bytes).unwrap();
-        let rewritten: Manifest = postcard::from_bytes(&postcard::to_stdvec(&old).unwrap()).unwrap();
-        assert_eq!((rewritten.written, rewritten.snapshots.len(), rewritten.details.has_ended), (7, 1, false));
     }
 }

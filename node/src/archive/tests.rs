@@ -34,7 +34,7 @@ fn timeline(number: u32, snapshots: &[u64], last: u64) -> Branch {
         point: end(at).point,
         ..SnapshotInfo::default()
     };
-    let predecessors = Some(BTreeMap::from_iter((1..number).map(|older| (id(older), created))));
+    let predecessors = BTreeMap::from_iter((1..number).map(|older| (id(older), created)));
     let manifest = Manifest {
         id: UploadId { epoch: 1, serial: last },
         created,
@@ -56,10 +56,6 @@ impl Branch {
         self.with(|details| details.outlived.extend([id(number)]))
     }
 
-    fn of_release_4_1(self) -> Self {
-        self.with(|details| *details = ManifestDetails::default())
-    }
-
     /// All snapshots from `first` to `last` come from a wrong replica.
     fn suspect(self, first: u64, last: u64) -> Self {
         self.with(|details| {
@@ -69,11 +65,6 @@ impl Branch {
 
     fn encrypted(mut self) -> Self {
         self.timeline.is_encrypted = true;
-        self
-    }
-
-    fn of_other_cluster(mut self) -> Self {
-        self.timeline.id.cluster = Uuid::max();
         self
     }
 }
@@ -116,7 +107,7 @@ fn a_plain_restore_chooses_a_timeline_only_if_there_is_no_doubt() {
     const LATEST: Target = Target::LATEST;
     let one = |last| timeline(1, &[10, 50], last);
     let two = || timeline(2, &[100], 200);
-    let concurrent = || two().with(|details| details.predecessors = Some(BTreeMap::new()));
+    let concurrent = || two().with(|details| details.predecessors.clear());
     for (case, catalog, target, expected) in [
         ("no timeline", catalog([]), LATEST, "Empty"),
         ("one timeline", catalog([one(90)]), LATEST, "1 from 50"),
@@ -144,9 +135,6 @@ fn a_plain_restore_chooses_a_timeline_only_if_there_is_no_doubt() {
         ("both have the revision", catalog([one(300), two()]), Revision(150), "Ambiguous"),
         ("only one has the revision", catalog([one(300), two()]), Revision(250), "1 from 50"),
         ("a successor of a fork", catalog([one(300), two(), timeline(3, &[400], 500)]), LATEST, "Forked"),
-        ("4.1: a late upload", catalog([one(130), two().of_release_4_1()]), LATEST, "2 from 100"),
-        ("4.1: a clone", catalog([one(131), two().of_release_4_1()]), LATEST, "Forked"),
-        ("4.1: a drill", catalog([one(101), two().of_release_4_1().of_other_cluster()]), LATEST, "Forked"),
         ("the newest is locked", catalog([one(90)]).with_unreadable(2, locked), LATEST, "NeedsSecret"),
         (
             "the newest has just begun",

@@ -40,6 +40,19 @@ impl Timeline {
         bucket.list_directories("", TimelineId::parse).await
     }
 
+    /// Fails if one of these timelines is too old for this release, which must then leave the whole archive alone.
+    pub(crate) async fn check_releases(bucket: &Bucket, ids: &[TimelineId]) -> Result<(), ArchiveError> {
+        for id in ids {
+            // The keys are the first objects of a timeline, and the last ones that are deleted.
+            let Some(name) = list_wrapped_keys(bucket, *id).await?.pop() else { continue };
+            match bucket.get(&format!("{id}/keys/{name}")).await {
+                Err(error) if error.is_corruption() => {}
+                object => cipher::check_release(&object?)?,
+            }
+        }
+        Ok(())
+    }
+
     /// Whether a timeline has nothing but keys, because its creation or deletion was interrupted.
     pub(crate) async fn is_abandoned(bucket: &Bucket, id: TimelineId) -> Result<bool, ArchiveError> {
         Ok(bucket.list_directories(&id.to_string(), |name| (name != "keys").then_some(())).await?.is_empty())

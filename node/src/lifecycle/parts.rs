@@ -18,7 +18,6 @@ use crate::members::context::{Mode, NodeContext};
 use crate::members::discovery::Discovery;
 use crate::members::gossip::Gossip;
 use crate::members::incarnation::read_last_incarnation;
-use crate::members::member_list::NodeMetadata;
 use crate::peers::Peers;
 use crate::raft::{self, Compaction, Eligibility, MemberHints, RegistryListing, Replication};
 use crate::service::admin::Admin;
@@ -96,8 +95,7 @@ impl NodeParts {
             incarnation: read_last_incarnation(&flags.data_dir)?,
         };
         let (gossip, incoming) = Gossip::start(&context, storage.cluster_id(), sockets, http_at).await?;
-        let why_refused = |metadata: &[u8]| NodeMetadata::decode(metadata)?.unsupported_release_warning();
-        let peers = Peers::new(gossip.cluster.clone(), storage.subscribe_cluster_id(), why_refused);
+        let peers = Peers::new(gossip.cluster.clone(), storage.subscribe_cluster_id());
         let members = gossip.members.clone();
         let replication =
             Replication::start(options, storage.clone(), peers, storage.subscribe_cluster_id(), members).await;
@@ -201,6 +199,14 @@ impl NodeParts {
     #[cfg(simulated)]
     pub fn simulate_full_disk(&self, is_full: bool) {
         self.admin.storage.simulate_full_disk(is_full);
+    }
+
+    /// Does what `muster cluster finalize-upgrade` does, without HTTP.
+    #[cfg(simulated)]
+    pub async fn simulate_finalize_upgrade(&self) -> Result<(), String> {
+        let finalizing =
+            self.admin.finalize_upgrade(&muster_store::model::Author::Node, std::time::Duration::from_secs(5));
+        finalizing.await.map_err(|error| error.to_string())
     }
 
     /// Returns a backup of `/kv`, without HTTP.

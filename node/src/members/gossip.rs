@@ -78,7 +78,7 @@ impl Gossip {
             http: context.advertised_client_address(http_at, host),
             cluster_id,
             priority: flags.priority,
-            version: ClusterVersion::NEWEST,
+            version: ClusterVersion::newest(),
             phase: if is_new { Phase::Joining } else { Phase::Serving },
             has_users: false,
             holds_version: flags.hold_version,

@@ -20,7 +20,7 @@ const RESTORE_WINDOW_SECS: u64 = 3_600;
 
 /// The metadata that a node publishes through gossip.
 ///
-/// Only add new fields at the end, where older nodes ignore them.
+/// Gossip limits its size, so it is compact: new fields go at the end, where a node that lacks them ignores them.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeMetadata {
     /// The human-readable name.
@@ -32,32 +32,23 @@ pub struct NodeMetadata {
     /// The election priority. Among nodes with equally recent logs, the highest priority wins.
     pub priority: i32,
     /// The node's vote while it takes part in electing a bootstrap node.
-    #[serde(skip)]
     pub bootstrap_vote: Option<BootstrapVote>,
     /// The node's zone, or an empty string if it has none.
-    #[serde(skip)]
     pub zone: String,
     /// The newest cluster version that the node supports.
-    #[serde(skip)]
     pub version: ClusterVersion,
     /// Whether the node is joining, serving or leaving.
-    #[serde(skip)]
     pub phase: Phase,
     /// Whether authentication is enabled in the node's data.
-    #[serde(skip)]
     pub has_users: bool,
     /// Whether the node runs with `--hold-version`.
-    #[serde(skip)]
     pub holds_version: bool,
     /// Identifies the backup restore from which the node's cluster was bootstrapped. On a node without a cluster,
     /// identifies the restore that wrote the node's own data.
-    #[serde(skip)]
     pub restore: Option<RestoreId>,
     /// Whether the node runs with `--replica`.
-    #[serde(skip)]
     pub is_read_replica: bool,
     /// The only cluster that may admit the node, while it has no `cluster_id`.
-    #[serde(skip)]
     pub awaited_cluster: Option<Uuid>,
 }
 
@@ -82,32 +73,11 @@ pub struct BootstrapVote {
     pub supports: Option<Uuid>,
 }
 
-/// Placeholder bytes that are encoded in front of the `bootstrap_vote` and `version` fields. They used to be feature
-/// flags. Their values no longer matter, but peers expect them at these positions.
-const BEFORE_VOTE: [u8; 1] = [2];
-const BEFORE_VERSION: [u8; 2] = [1, 1];
-/// The bytes that are encoded in place of a [`BootstrapVote`] when the node has no vote. No release can mistake them
-/// for a vote.
-const NO_VOTE: [u8; 2] = [0, 2];
-/// Until a read replica of release 4.2 has joined, it claims to hold this backup, so that release 4.1 refuses it.
-const UNKNOWN_BACKUP: RestoreId = RestoreId { checksum: 0, has_ring: false, time: 0 };
-
 impl NodeMetadata {
     /// Encodes the metadata in at most 512 bytes, given a name and a zone of up to 64 bytes and an address of up to
     /// 300.
     pub fn encode(&self) -> Bytes {
-        let mut bytes = postcard::to_stdvec(self).unwrap_or_default();
-        bytes.extend(BEFORE_VOTE);
-        let vote = self.bootstrap_vote.and_then(|vote| postcard::to_stdvec(&vote).ok());
-        bytes.extend(vote.unwrap_or_else(|| NO_VOTE.to_vec()));
-        bytes.extend(postcard::to_stdvec(&self.zone).unwrap_or_default());
-        bytes.extend(BEFORE_VERSION);
-        bytes.extend(postcard::to_stdvec(&self.version).unwrap_or_default());
-        bytes.extend(postcard::to_stdvec(&self.phase).unwrap_or_default());
-        bytes.extend(postcard::to_stdvec(&(self.has_users, self.holds_version, self.restore)).unwrap_or_default());
-        bytes.push(self.is_read_replica.into());
-        bytes.extend(postcard::to_stdvec(&self.awaited_cluster).unwrap_or_default());
-        bytes.into()
+        postcard::to_stdvec(self).unwrap_or_default().into()
     }
 
     /// Returns the id of the backup restore that wrote the node's data, as long as the node has no cluster yet.
@@ -125,11 +95,6 @@ impl NodeMetadata {
         self.cluster_id.or(self.awaited_cluster)
     }
 
-    /// Whether this is an empty node of release 4.2, which cannot say which cluster it waits for.
-    pub(crate) fn joins_any_cluster(&self) -> bool {
-        self.cluster_id.is_none() && self.version <= ClusterVersion::V4_2
-    }
-
     /// Decides whether this node and `other` gossip with each other.
     pub(crate) fn affiliation_with(&self, other: &Self) -> Affiliation {
         let (decided, undecided) = match (self.chosen_cluster(), other.chosen_cluster()) {
@@ -140,57 +105,12 @@ impl NodeMetadata {
         };
         // Empty nodes still wait for the lost cluster when a restored node is about to replace it.
         let bootstrap_together = undecided.restore.is_some() && decided.cluster_id.is_none();
-        if bootstrap_together || undecided.joins_any_cluster() { Affiliation::Same } else { Affiliation::Undecided }
+        if bootstrap_together { Affiliation::Same } else { Affiliation::Undecided }
     }
 
-    /// Whether the node's release is too old to be a peer of this node.
-    pub fn runs_unsupported_release(&self) -> bool {
-        self.version < ClusterVersion::OLDEST
-    }
-
-    /// Returns a warning if the node [is outdated](Self::runs_unsupported_release). The outdated node and this node
-    /// both log the warning.
-    pub fn unsupported_release_warning(&self) -> Option<String> {
-        let Self { name, http, .. } = self;
-        self.runs_unsupported_release().then(|| {
-            format!("{name} at {http} runs a release before 4.2, which this release refuses; upgrade it to 4.2 first")
-        })
-    }
-
-    /// Decodes metadata, or returns `None` if it is malformed. Also accepts the shorter metadata of unsupported old
-    /// releases, so that this node can name such a peer in the warning when it refuses to connect.
+    /// Decodes metadata, or returns `None` if it is malformed.
     pub fn decode(metadata: &[u8]) -> Option<Self> {
-        let (metadata, rest) = postcard::take_from_bytes::<Self>(metadata).ok()?;
-        Some(metadata.clone().decode_trailing_fields(rest).unwrap_or(metadata))
-    }
-
-    /// Decodes the fields that later releases append to the original metadata. Returns `None` if `bytes` lacks them.
-    fn decode_trailing_fields(self, bytes: &[u8]) -> Option<Self> {
-        let bytes = bytes.get(BEFORE_VOTE.len()..)?;
-        let (bootstrap_vote, bytes) = match postcard::take_from_bytes(bytes) {
-            Ok((vote, bytes)) => (Some(vote), bytes),
-            Err(_) => (None, bytes.strip_prefix(&NO_VOTE)?),
-        };
-        let (zone, bytes) = postcard::take_from_bytes(bytes).ok()?;
-        let (version, bytes) = postcard::take_from_bytes(bytes.get(BEFORE_VERSION.len()..)?).ok()?;
-        let (phase, bytes) = postcard::take_from_bytes(bytes).unwrap_or_default();
-        let (has_users, bytes) = postcard::take_from_bytes(bytes).unwrap_or_default();
-        let ((holds_version, restore), bytes) = postcard::take_from_bytes::<(_, Option<_>)>(bytes).unwrap_or_default();
-        let restore = restore.filter(|restore| *restore != UNKNOWN_BACKUP);
-        let (is_read_replica, bytes) = postcard::take_from_bytes(bytes).unwrap_or_default();
-        let awaited_cluster = postcard::from_bytes(bytes).unwrap_or_default();
-        Some(Self {
-            bootstrap_vote,
-            zone,
-            version,
-            phase,
-            has_users,
-            holds_version,
-            restore,
-            is_read_replica,
-            awaited_cluster,
-            ..self
-        })
+        postcard::from_bytes(metadata).ok()
     }
 }
 
@@ -276,12 +196,6 @@ impl MemberList {
         !was_member && self.restore_id_of_cluster(cluster).is_some_and(is_same_restore)
     }
 
-    /// Returns a warning if a live member of `cluster` [is outdated](NodeMetadata::runs_unsupported_release).
-    pub fn unsupported_member_warning(&self, cluster: Uuid) -> Option<String> {
-        let mut live = self.members_of_cluster(cluster).filter(|member| member.state.is_live());
-        live.find_map(|member| member.metadata.unsupported_release_warning())
-    }
-
     /// Returns the id of the backup restore from which `cluster` was bootstrapped, if a member has announced that id.
     pub fn restore_id_of_cluster(&self, cluster: Uuid) -> Option<RestoreId> {
         let nodes = self.members.values().chain(self.outsiders.values());
@@ -318,20 +232,18 @@ mod tests {
     #[test]
     fn nodes_gossip_only_within_the_cluster_that_they_have_chosen() {
         use Affiliation::{Different, Same, Undecided};
-        let new = || NodeMetadata { version: ClusterVersion::NEWEST, ..NodeMetadata::default() };
+        let new = || NodeMetadata { version: ClusterVersion::FIRST, ..NodeMetadata::default() };
         let member = |n| NodeMetadata { cluster_id: Some(Uuid::from_u128(n)), ..new() };
         let joiner = |n| NodeMetadata { awaited_cluster: Some(Uuid::from_u128(n)), ..new() };
-        let restored = || NodeMetadata { restore: Some(UNKNOWN_BACKUP), ..new() };
-        let of_4_2 = |node| NodeMetadata { version: ClusterVersion::V4_2, ..node };
+        let restored = || NodeMetadata { restore: Some(RestoreId { checksum: 1, has_ring: false, time: 2 }), ..new() };
         for (one, other, expected) in [
             (new(), new(), Same),
             (member(1), joiner(1), Same),
-            (member(1), of_4_2(new()), Same),
             (joiner(1), restored(), Same),
             (member(1), new(), Undecided),
             (member(1), restored(), Undecided),
             (joiner(1), new(), Undecided),
-            (member(1), of_4_2(member(2)), Different),
+            (member(1), member(2), Different),
             (member(1), joiner(2), Different),
             (joiner(1), joiner(2), Different),
         ] {
@@ -344,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn a_card_survives_its_encoding_and_fields_of_the_future() {
+    fn metadata_survives_its_encoding_and_appended_fields() {
         let metadata = NodeMetadata {
             restore: None,
             is_read_replica: true,
@@ -353,7 +265,7 @@ mod tests {
             http: "10.0.0.1:8050".into(),
             cluster_id: Some(Uuid::from_u128(7)),
             priority: -3,
-            version: ClusterVersion::NEWEST,
+            version: ClusterVersion::FIRST,
             phase: Phase::Leaving,
             has_users: true,
             bootstrap_vote: Some(BootstrapVote { expects: 3, supports: Some(Uuid::from_u128(8)) }),
@@ -370,47 +282,16 @@ mod tests {
     }
 
     #[test]
-    fn metadata_is_encoded_as_in_release_4_2() {
+    fn the_longest_metadata_fits_into_gossip() {
         let metadata = NodeMetadata {
-            name: "n1".into(),
-            zone: "z".into(),
-            version: ClusterVersion::V4_2,
-            ..NodeMetadata::default()
-        };
-        let of_4_2 = b"\x02n1\0\0\0\x02\0\x02\x01z\x01\x01\x06\0\0\0\0\0";
-        assert!(metadata.encode().starts_with(of_4_2));
-        assert_eq!(NodeMetadata::decode(of_4_2).as_ref(), Some(&metadata));
-        assert_eq!(metadata.unsupported_release_warning(), None);
-    }
-
-    #[test]
-    fn a_new_read_replica_of_release_4_2_holds_no_backup() {
-        let metadata = NodeMetadata { is_read_replica: true, ..NodeMetadata::default() };
-        let of_4_2 = NodeMetadata { restore: Some(UNKNOWN_BACKUP), ..metadata.clone() }.encode();
-        assert_eq!(NodeMetadata::decode(&of_4_2), Some(metadata));
-    }
-
-    #[test]
-    fn a_node_before_release_4_2_is_outdated() {
-        let of_4_1 = b"\x02n1\0\0\0\x02\0\x02\x01z\x01\x01\x05\0\0\0\0";
-        // Earlier releases end earlier.
-        for length in 6..=of_4_1.len() {
-            let warning = NodeMetadata::decode(&of_4_1[..length]).unwrap().unsupported_release_warning().unwrap();
-            assert!(warning.starts_with("n1 ") && warning.ends_with("upgrade it to 4.2 first"), "{warning}");
-        }
-    }
-
-    #[test]
-    fn the_longest_card_fits_into_the_metadata() {
-        let metadata = NodeMetadata {
-            restore: None,
+            restore: Some(RestoreId { checksum: u64::MAX, has_ring: true, time: u32::MAX.into() }),
             is_read_replica: true,
             holds_version: false,
             name: "n".repeat(64),
             http: "h".repeat(300),
             cluster_id: Some(Uuid::from_u128(7)),
             priority: i32::MIN,
-            version: ClusterVersion::NEWEST,
+            version: ClusterVersion::FIRST,
             phase: Phase::Leaving,
             has_users: true,
             bootstrap_vote: Some(BootstrapVote { expects: u32::MAX, supports: Some(Uuid::from_u128(8)) }),

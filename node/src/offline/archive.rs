@@ -64,6 +64,8 @@ pub fn run_archive_command(
             ArchiveCommand::Status { age, .. } => print_status(&bucket, &reading.await?, *age, as_json).await,
             ArchiveCommand::Log(filter) => print_log(&reading.await?, filter, as_json, flags).await,
             ArchiveCommand::Drop { timeline, yes, .. } => {
+                // Reading the store's clock writes an object, so first make sure that this release may use the archive.
+                reading.await?;
                 // A preview writes nothing, and a full store accepts nothing. Both rely on this machine's clock.
                 let store_time = if *yes { bucket.read_clock().await.ok() } else { None };
                 let now = store_time.unwrap_or(world::wall_clock().as_secs());

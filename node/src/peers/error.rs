@@ -69,9 +69,6 @@ pub(crate) enum DeclineReason {
     /// Another process responded at the peer's address, or the peer refused the stream.
     #[error(transparent)]
     Handshake(Arc<OpenError>),
-    /// This node's [`PeerFilter`](super::PeerFilter) rejected the peer, with this explanation.
-    #[error("{0}")]
-    Filtered(String),
     #[error("the peer is part of cluster {0}")]
     OtherCluster(Uuid),
     /// The peer cannot serve the connection yet, and sent this explanation.

@@ -24,7 +24,7 @@ use uuid::Uuid;
 
 use super::{PeerStream, Peers};
 
-/// The stream kind of link checks. Release 4.2 does not serve it.
+/// The stream kind of link checks.
 pub(crate) const LINK_STREAM: u8 = 23;
 
 /// More than a jumbo frame, and less than TCP's initial congestion window.

@@ -37,7 +37,8 @@ pub(crate) use muster_cluster::runtime::PeerReader;
 pub use muster_cluster::runtime::PeerStream;
 /// The write half of a connection.
 pub(crate) use muster_cluster::runtime::PeerWriter;
-use muster_cluster::runtime::{Cluster, Options, Peer, TimestampStore};
+use muster_cluster::runtime::{Cluster, OpenError, Options, Peer, TimestampStore};
+use muster_cluster::swim::wire::Refusal;
 use muster_cluster::swim::{Config, HlcTimestamp};
 use parking_lot::Mutex;
 pub use status::PeerStatus;
@@ -61,17 +62,15 @@ pub(crate) enum ReportedCluster {
     NoCluster,
     /// The node accepted the connection, but did not respond in time.
     TimedOut,
+    /// The node runs a release that cannot talk to this one, so it cannot tell whether it has a cluster.
+    IncompatibleRelease,
 }
-
-/// Takes the metadata of a member, and returns the reason why this node must not connect to it, if there is one.
-pub type PeerFilter = fn(&[u8]) -> Option<String>;
 
 /// Opens connections to peers. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Peers {
     gossip: Cluster,
     cluster_id: watch::Receiver<Option<Uuid>>,
-    peer_filter: PeerFilter,
     statuses: Arc<Mutex<BTreeMap<Uuid, StatusTracker>>>,
     pub(crate) links: Arc<Links>,
 }
@@ -79,8 +78,8 @@ pub struct Peers {
 impl Peers {
     /// Creates a handle that resolves peers through `gossip`, and introduces this node with the current value of
     /// `cluster_id`.
-    pub fn new(gossip: Cluster, cluster_id: watch::Receiver<Option<Uuid>>, why_refused: PeerFilter) -> Self {
-        Self { gossip, cluster_id, peer_filter: why_refused, statuses: Arc::default(), links: Arc::default() }
+    pub fn new(gossip: Cluster, cluster_id: watch::Receiver<Option<Uuid>>) -> Self {
+        Self { gossip, cluster_id, statuses: Arc::default(), links: Arc::default() }
     }
 
     /// Creates a handle for a node that stays out of gossip, and so can dial other nodes only by their addresses.
@@ -93,7 +92,7 @@ impl Peers {
         let mut options = Options::new(Config::lan(cluster_name), me, port::CLOSED, NoDisk);
         options.keys = keys;
         let (gossip, _) = Cluster::start_without_port(options).await.map_err(io::Error::other)?;
-        Ok(Self::new(gossip, cluster_id, |_| None))
+        Ok(Self::new(gossip, cluster_id))
     }
 
     /// Sends one request to the node at `address` as a member of `cluster_id`, even if gossip does not know that node.
@@ -118,7 +117,12 @@ impl Peers {
     /// Asks the node at `address` for its node id and its cluster id, even if gossip does not know that node. Returns
     /// `None` if the connection fails.
     pub(crate) async fn query_node_identity(&self, address: SocketAddr) -> Option<(Uuid, ReportedCluster)> {
-        let mut stream = self.gossip.open_stream(address, NO_PROTOCOL).await.ok()?;
+        let mut stream = match self.gossip.open_stream(address, NO_PROTOCOL).await {
+            Err(OpenError::Refused { by, reason: Refusal::Version, .. }) => {
+                return Some((by, ReportedCluster::IncompatibleRelease));
+            }
+            opened => opened.ok()?,
+        };
         let hello = Hello { cluster_id: None };
         let welcome = tokio::time::timeout(WELCOME_TIMEOUT, greeting::perform_handshake(&mut stream, &hello)).await;
         let cluster = match welcome {
@@ -167,9 +171,6 @@ impl Peers {
 
     async fn dial_and_handshake(&self, peer: Uuid, kind: u8) -> Result<PeerStream, ConnectError> {
         let mut stream = self.gossip.open_stream(peer, kind).await?;
-        if let Some(why) = self.gossip.view().member(peer).and_then(|member| (self.peer_filter)(&member.metadata)) {
-            return Err(DeclineReason::Filtered(why).into());
-        }
         let hello = Hello { cluster_id: *self.cluster_id.borrow() };
         let welcome =
             match tokio::time::timeout(WELCOME_TIMEOUT, greeting::perform_handshake(&mut stream, &hello)).await {

@@ -88,7 +88,7 @@ pub(super) async fn start(
     let alive = |id| {
         let peer = SocketAddr::from((Ipv4Addr::LOCALHOST, 1));
         let entry = MemberEntry {
-            metadata: NodeMetadata { version: ClusterVersion::NEWEST, awaited_cluster, ..NodeMetadata::default() },
+            metadata: NodeMetadata { version: ClusterVersion::newest(), awaited_cluster, ..NodeMetadata::default() },
             peer,
             state: MemberState::Alive,
             incarnation: 1,

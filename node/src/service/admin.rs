@@ -225,7 +225,7 @@ impl Admin {
             restoration: restoration
                 .filter(|it| now.saturating_sub(Duration::from_millis(it.time_ms)) < RESTORATION_NOTICE),
             assembling: self.view.is_assembling().then(|| self.view.assembly_message()),
-            holds_upgrade: self.flags.hold_version && self.view.cluster_version() < ClusterVersion::NEWEST,
+            holds_upgrade: self.flags.hold_version && self.view.cluster_version() < ClusterVersion::newest(),
             role: raft.role.map(|role| match role {
                 RaftRole::Leader => Role::Leader,
                 RaftRole::Voter => Role::Voter,
@@ -380,10 +380,10 @@ impl Admin {
     /// release refuses to open the data.
     pub(crate) async fn finalize_upgrade(&self, author: &Author, timeout: Duration) -> Result<(), AdminError> {
         self.keyspace.ensure_linearizable(Instant::now() + timeout).await.map_err(WriteError::from)?;
-        if self.view.cluster_version() >= ClusterVersion::NEWEST {
+        if self.view.cluster_version() >= ClusterVersion::newest() {
             return Ok(());
         }
-        if !self.view.all_nodes_support_version(ClusterVersion::NEWEST) {
+        if !self.view.all_nodes_support_version(ClusterVersion::newest()) {
             let why = "not all members run this release; upgrade or remove the others first. Nothing was changed";
             return Err(AdminError::Conflict(why.to_owned()));
         }

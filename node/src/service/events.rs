@@ -22,7 +22,7 @@ use muster_cluster::world;
 use muster_common::paths::with_given_paths;
 use muster_store::files::json_file;
 use muster_store::files::layout::EVENTS;
-use muster_store::model::{ClusterVersion, records, settings};
+use muster_store::model::{records, settings};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
@@ -290,7 +290,7 @@ impl Admin {
                 let name = name.replace('_', "-");
                 log::info!(event = "setting_changed", subject = name; "the setting {name} is now {new} (was {old})");
             }
-            if (ClusterVersion::OLDEST..*version).contains(&old_version) {
+            if *version > old_version {
                 log::info!(event = "version_raised"; "the cluster version is now {} (was {})", version.0, old_version.0);
             }
         }

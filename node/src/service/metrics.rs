@@ -48,7 +48,7 @@ impl Admin {
         );
         into.add_gauge(
             "muster_cluster_version",
-            "Cluster version: 6 has the rules of release 4.2, and 7 those of 4.3.",
+            "Cluster version, which decides the releases that can open the data.",
             u32::from(self.view.cluster_version().0),
         );
         let lag = |matched: Option<u64>| raft.last_log_index.saturating_sub(matched.unwrap_or(0));

@@ -29,7 +29,7 @@ impl RegistryServer {
         let memory = dir.join("foundings");
         if !memory.exists() {
             std::fs::create_dir_all(dir).expect("make the registry's data directory");
-            std::fs::write(memory, "muster-registry foundings 1\nf4dbdf21 0\n").expect("write the registry's file");
+            std::fs::write(memory, "muster-registry foundings 2\nf4dbdf21 0\n").expect("write the registry's file");
         }
         let process = Process::new("registry", binaries::program("muster-registry"), args);
         Self { process, dir: dir.to_owned(), at: (at.port() != 0).then_some(at) }

@@ -26,6 +26,7 @@ mod distance;
 mod etcd;
 mod failover;
 mod findings;
+mod from_4_3;
 mod full_disks;
 mod gossip;
 mod growth;

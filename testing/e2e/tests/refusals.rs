@@ -2,7 +2,6 @@
 //! and log the repair.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a panic is the verdict of a test")]
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::io::{Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::PermissionsExt;
@@ -27,14 +26,14 @@ async fn single_node() -> Cluster {
 }
 
 /// Starts a node that is expected to refuse.
-async fn start(dir: &Path, more: &[&str]) -> CommandOutput {
+pub(crate) async fn start(dir: &Path, more: &[&str]) -> CommandOutput {
     let dir = dir.display().to_string();
     let args = ["--data-dir", &dir, "--http", "127.0.0.1:0", "--peer", "127.0.0.1:0"];
     run("muster-node", &[&args[..], more].concat(), b"").await
 }
 
 /// The line that explains the refusal. It must be the only error and the last line.
-fn error_message(said: &CommandOutput) -> String {
+pub(crate) fn error_message(said: &CommandOutput) -> String {
     let everything = format!("{}{}", said.out, said.err);
     assert!(!everything.contains("panicked"), "{everything}");
     let errors: Vec<&str> =
@@ -43,7 +42,7 @@ fn error_message(said: &CommandOutput) -> String {
     errors[0].to_owned()
 }
 
-fn names(line: &str, words: &[&str]) {
+pub(crate) fn names(line: &str, words: &[&str]) {
     for word in words {
         assert!(line.to_lowercase().contains(&word.to_lowercase()), "`{word}` is missing from: {line}");
     }
@@ -165,43 +164,6 @@ async fn a_data_dir_of_a_newer_format() {
     cluster.nodes[0].start().await;
     cluster.usable().await;
     assert_eq!(cluster.everything(0, "kept/").await.len(), 20);
-}
-
-/// Returns the content of every file below `dir`, and `None` for every subdirectory.
-fn read_tree(dir: &Path) -> BTreeMap<PathBuf, Option<Vec<u8>>> {
-    let mut tree = BTreeMap::new();
-    for entry in fs::read_dir(dir).unwrap() {
-        let path = entry.unwrap().path();
-        if path.is_dir() {
-            tree.extend(read_tree(&path));
-            tree.insert(path, None);
-        } else {
-            let content = fs::read(&path).unwrap();
-            tree.insert(path, Some(content));
-        }
-    }
-    tree
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_data_dir_at_an_unsupported_cluster_version_is_left_untouched() {
-    let mut cluster = single_node().await;
-    cluster.nodes[0].kill();
-    let dir = cluster.nodes[0].dir();
-    // A start would also add the missing checksums, create the lock file, and replay the log into new tables.
-    edit(&dir.join("identity.json"), |_| {}).unwrap();
-    fs::remove_file(dir.join("lock")).unwrap();
-    for (old, advice) in [(7, "by release 3.8"), (8, "by release 4.1"), (9, "Finalize that upgrade with release 4.2")] {
-        edit(&dir.join("format"), |format| drop(format.insert("format".to_owned(), old.into()))).unwrap();
-        let before = read_tree(dir);
-        let started = start(dir, &[]).await.exits(1);
-        let recovered = run("muster-node", &["recover", "--data-dir", &dir.display().to_string()], b"").await.exits(1);
-        for said in [error_message(&started), error_message(&recovered)] {
-            names(&said, &[advice, "nothing was changed"]);
-            assert!(!said.contains("corrupt"), "{said}");
-        }
-        assert!(read_tree(dir) == before, "the data directory has changed");
-    }
 }
 
 /// Log segments of a node that contain records, oldest first.

@@ -1,6 +1,7 @@
 //! Nodes of the previous and the current release run together during a rolling upgrade.
 //!
-//! `MUSTER_OLD_BIN_DIR` names the directory with the binaries of the previous release.
+//! `MUSTER_OLD_BIN_DIR` names the directory with the binaries of the previous release, which must be a 5.x. The
+//! simulation tests the cluster version without them (`testing/sim/tests/upgrades.rs`).
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a panic is the verdict of a test")]
 
 use std::path::PathBuf;
@@ -9,17 +10,13 @@ use std::time::Duration;
 use muster_api::lease::Holder;
 use muster_client::Client;
 use muster_client::http::{Credentials, Login};
-use muster_cluster::runtime::{self, Options, TimestampFile};
-use muster_cluster::swim::Config;
 use muster_e2e::cli::{muster, system};
-use muster_e2e::cluster::{SOON, own_loopback};
+use muster_e2e::cluster::SOON;
 use muster_e2e::figures::figure;
 use muster_e2e::http::{Http, Response};
 use muster_e2e::{Cluster, History, Load, Plan, TestDir, binaries, etcd, eventually};
 use muster_etcd_wire::messages::RangeRequest;
 use serde_json::json;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, UdpSocket};
 use uuid::Uuid;
 
 /// 10 s more than programs of the previous release need to stop.
@@ -29,8 +26,8 @@ const STOP: Duration = Duration::from_secs(10);
 const LONG_TIMEOUTS: [&str; 4] = ["--heartbeat", "200ms", "--election-timeout", "1500ms"];
 
 /// The cluster versions of the previous release and of this release.
-const PREVIOUS_VERSION: u16 = 6;
-const NEW_VERSION: u16 = 7;
+const PREVIOUS_VERSION: u16 = 8;
+const NEW_VERSION: u16 = 8;
 
 fn old(name: &str) -> PathBuf {
     binaries::old_program(name).expect("MUSTER_OLD_BIN_DIR must name the binaries of the previous release")
@@ -252,58 +249,9 @@ async fn the_previous_release_agrees_on_the_keys_after_a_large_delete() {
             let request = RangeRequest { revision, count_only: true, ..etcd::prefix("many/") };
             assert_eq!(etcd::range(&client, request).await.count, count);
         }
-        muster(&["-e", &cluster.endpoint(1), "check"]).await.exits(0);
+        muster(&["-e", &cluster.endpoint(1), "cluster", "check"]).await.exits(0);
     }
     assert!(!cluster.nodes.iter().any(|node| node.process.whole_log().contains("is corrupt")));
-}
-
-/// A member of gossip with the metadata of release 4.1 plays the old node, so this test needs no old binaries.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_node_before_4_2_is_refused_and_told_why() {
-    const ADVICE: &str = "upgrade it to 4.2 first";
-    let mut cluster = Cluster::start(1).await;
-    let cluster_id = cluster.status(0).await.cluster_id.unwrap();
-    let node = &cluster.nodes[0];
-    let tcp = TcpListener::bind((own_loopback(), 0)).await.unwrap();
-    let address = tcp.local_addr().unwrap();
-    let udp = UdpSocket::bind(address).await.unwrap();
-    let stamps = TimestampFile::new(cluster.directory("stamp"));
-    let mut options = Options::new(Config::lan("muster"), Uuid::new_v4(), address, stamps);
-    options.seeds = vec![node.peer().to_string()];
-    options.metadata =
-        [&b"\x03old\x03h:1\x01\x10"[..], cluster_id.as_bytes(), b"\0\x02\0\x02\0\x01\x01\x05\0\0\0\0"].concat().into();
-    let (old_node, _incoming) = runtime::Cluster::start(options, udp, tcp).await.unwrap();
-
-    eventually("the node warns", SOON, async || node.process.has_logged(ADVICE).then_some(())).await;
-    eventually("the status has the advice", SOON, async || {
-        cluster.status(0).await.network.pop()?.last_error.filter(|why| why.contains(ADVICE))
-    })
-    .await;
-
-    let mut calls = old_node.open_stream(node.peer(), 17).await.unwrap();
-    // A frame of one byte: the hello of a node without a cluster.
-    calls.write_all(&[1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]).await.unwrap();
-    let mut response = Vec::new();
-    calls.read_to_end(&mut response).await.unwrap();
-    assert!(response.ends_with(ADVICE.as_bytes()), "{}", response.escape_ascii());
-
-    cluster.http.put(node.url("/kv/later"), "").ok().await;
-    assert!(cluster.status(0).await.learners.is_empty());
-
-    // A new node does not join a cluster that has such a member.
-    let late = cluster.add(&[]);
-    cluster.nodes[late].start().await;
-    eventually("the new node declines to join", SOON, async || {
-        let links = cluster.status(0).await.network;
-        let refused = links.iter().filter(|link| link.last_error.as_ref().is_some_and(|why| why.contains(ADVICE)));
-        (refused.count() == 2).then_some(())
-    })
-    .await;
-    old_node.leave(SOON).await.unwrap();
-    eventually("the new node joins", SOON, async || {
-        cluster.copy_of(late, "later").await.contains_key("later").then_some(())
-    })
-    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -381,14 +329,8 @@ async fn a_held_upgrade_is_rolled_back_with_all_writes_or_finalized() {
     let mut cluster =
         old_cluster_with(&["--hold-version", "--archive", archive, "--archive-snapshot-interval", "5s"]).await;
     let run = async |cluster: &Cluster, args: &[&str]| muster(&[&["-e", &cluster.endpoint(0)], args].concat()).await;
-    // With that flag, release 4.2 starts a cluster at version 5.
-    run(&cluster, &["finalize-upgrade"]).await.exits(0);
-    has_version(&cluster, PREVIOUS_VERSION).await;
     let mut histories = roll(&mut cluster, true, "up").await;
     serves(&cluster, "held").await;
-    let increment = json!({"then": [{"increment": {"key": "counter"}}]});
-    let refusal = cluster.http.post(cluster.nodes[0].url("/txn"), &increment).expect(409).await;
-    assert!(refusal.text().contains("upgrade_pending"));
     let written = cluster.http.put(cluster.nodes[0].url("/kv/brief?ttl=1s"), "").ok().await.revision();
     let expiry = format!("/watch?key=brief&wait=20s&from={}", written + 1);
     assert!(cluster.http.get(cluster.nodes[0].url(&expiry)).ok().await.text().contains(r#""expired":true"#));
@@ -396,11 +338,12 @@ async fn a_held_upgrade_is_rolled_back_with_all_writes_or_finalized() {
     for path in ["/kv/large", "/d/large"] {
         cluster.http.put(cluster.nodes[0].url(path), vec![7; 500_000]).ok().await;
     }
-    assert!(run(&cluster, &["doctor"]).await.out.contains("the upgrade is held"));
+    let is_held = run(&cluster, &["doctor"]).await.out.contains("the upgrade is held");
+    assert_eq!(is_held, NEW_VERSION > PREVIOUS_VERSION);
     has_version(&cluster, PREVIOUS_VERSION).await;
-    run(&cluster, &["check"]).await.exits(0);
+    run(&cluster, &["cluster", "check"]).await.exits(0);
     // Keep checking during the rolling restarts, which must raise no false alarm.
-    run(&cluster, &["config", "check-interval", "1s"]).await.exits(0);
+    run(&cluster, &["cluster", "config", "check-interval", "1s"]).await.exits(0);
     // The previous release must also read the files of a node that was created during the hold.
     cluster.nodes[2].kill();
     cluster.nodes[2].wipe();
@@ -419,11 +362,10 @@ async fn a_held_upgrade_is_rolled_back_with_all_writes_or_finalized() {
     restores_archive(&mut cluster, archive, old("muster-node")).await;
 
     histories.extend(roll(&mut cluster, true, "again").await);
-    run(&cluster, &["finalize-upgrade"]).await.exits(0);
+    run(&cluster, &["cluster", "finalize-upgrade"]).await.exits(0);
     has_version(&cluster, NEW_VERSION).await;
-    cluster.http.post(cluster.nodes[0].url("/txn"), &increment).ok().await;
-    run(&cluster, &["config", "check-interval", "24h"]).await.exits(0);
-    run(&cluster, &["check"]).await.exits(0);
+    run(&cluster, &["cluster", "config", "check-interval", "24h"]).await.exits(0);
+    run(&cluster, &["cluster", "check"]).await.exits(0);
     assert!(!cluster.nodes.iter().any(|node| node.process.whole_log().contains("is corrupt")));
     assert!(!run(&cluster, &["doctor"]).await.out.contains("held"));
     restores_archive(&mut cluster, archive, binaries::program("muster-node")).await;
@@ -457,31 +399,13 @@ async fn an_upgrade_that_forgets_the_secret_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_new_cluster_with_a_held_version_has_the_features_of_the_previous_release() {
+async fn a_new_cluster_with_a_held_version_has_all_features() {
     let cluster = Plan::new(1).args(&["--hold-version"]).start().await;
-    muster(&["-e", &cluster.endpoint(0), "config", "min-voters", "1"]).await.exits(0);
+    let increment = json!({"then": [{"increment": {"key": "counter"}}]});
+    cluster.http.post(cluster.nodes[0].url("/txn"), &increment).ok().await;
     has_version(&cluster, PREVIOUS_VERSION).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs the previous release"]
-async fn a_cluster_that_is_held_at_version_5_must_be_finalized_with_4_2() {
-    let mut cluster = old_cluster_with(&["--hold-version"]).await;
-    has_version(&cluster, PREVIOUS_VERSION - 1).await;
-    let node = &mut cluster.nodes[0];
-    node.kill();
-    node.process.run_as(binaries::program("muster-node"));
-    node.spawn();
-    assert_eq!(node.process.wait(SOON).await.code(), Some(1));
-    assert!(node.process.has_logged("Finalize that upgrade with release 4.2"), "{}", node.process.run_log());
-
-    node.process.run_as(old("muster-node"));
-    node.start().await;
-    let leader = cluster.settled().await;
-    muster(&["-e", &cluster.endpoint(leader), "finalize-upgrade"]).await.exits(0);
-    has_version(&cluster, PREVIOUS_VERSION).await;
-    replaced(&mut cluster, 0, binaries::program("muster-node"), "up").await;
-    serves(&cluster, "finalized").await;
+    muster(&["-e", &cluster.endpoint(0), "cluster", "finalize-upgrade"]).await.exits(0);
+    has_version(&cluster, NEW_VERSION).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -31,4 +31,4 @@ pub use disturbances::Disturbances;
 pub use link::{Filter, Link};
 pub use random::{random, uuid};
 pub use simulation::Simulation;
-pub use world::{Millis, now, wall_clock};
+pub use world::{Millis, now, runs_next_release, wall_clock};

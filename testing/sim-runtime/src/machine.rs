@@ -21,6 +21,8 @@ pub(crate) struct Machine {
     pub(crate) powered: bool,
     /// The time on its clock at the beginning of the run, since 1970.
     pub(crate) clock: Duration,
+    /// See [`crate::runs_next_release`].
+    pub(crate) runs_next_release: bool,
     pub(crate) rng: StdRng,
     pub(crate) disk: Disk,
     /// How long its processes were paused in total.
@@ -35,7 +37,18 @@ impl Machine {
         let datagrams = BTreeMap::new();
         let listeners = BTreeMap::new();
         let disk = Disk::default();
-        Self { ip, powered: true, clock, rng, disk, slept: 0, datagrams, listeners, next_port: EPHEMERAL }
+        Self {
+            ip,
+            powered: true,
+            clock,
+            runs_next_release: false,
+            rng,
+            disk,
+            slept: 0,
+            datagrams,
+            listeners,
+            next_port: EPHEMERAL,
+        }
     }
 
     /// Returns an unused port. The same port comes again only after all others.

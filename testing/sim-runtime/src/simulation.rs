@@ -132,6 +132,12 @@ impl Simulation {
         });
     }
 
+    /// Installs the [next release](crate::runs_next_release) on a machine, or the current one again. Stop its program
+    /// first.
+    pub fn install_release(&mut self, machine: usize, is_next: bool) {
+        with(|world| world.machines[machine].runs_next_release = is_next);
+    }
+
     /// The wall clock of a machine, without the time that has passed since the beginning of the run.
     pub fn clock(&self, machine: usize) -> Duration {
         with(|world| world.machines[machine].clock)

@@ -51,6 +51,11 @@ pub fn now() -> Millis {
     with(|world| world.now)
 }
 
+/// Whether the programs of the current machine play the next release, so that a test can upgrade them.
+pub fn runs_next_release() -> bool {
+    try_with(|world| world.current.is_some_and(|machine| world.machines[machine].runs_next_release)) == Some(true)
+}
+
 /// The time on the clock of the current machine, since 1970.
 pub fn wall_clock() -> Duration {
     with(|world| world.here().clock + Duration::from_millis(world.now))

@@ -23,4 +23,5 @@ mod slow_disks;
 mod starved;
 mod stopped_raft;
 mod two_clusters;
+mod upgrades;
 mod voters;

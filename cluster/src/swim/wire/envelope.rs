@@ -76,10 +76,7 @@ pub(crate) fn validate_header(bytes: &[u8], cluster: ClusterHash) -> Result<u8, 
         return Err(WireError::Malformed("magic"));
     }
     let version = reader.read_u8()?;
-    // Also accept the old version numbers 1 and 2. Release 3.4 speaks version 3, but writes those numbers into its
-    // frames, and into packets to members that it does not know. Accepting them lets the application see such a member
-    // and tell the operator to upgrade it.
-    if !(1..=VERSIONS.max).contains(&version) {
+    if !(VERSIONS.min..=VERSIONS.max).contains(&version) {
         return Err(WireError::Version(version));
     }
     let flags = reader.read_u8()?;

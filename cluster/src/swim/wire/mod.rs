@@ -20,7 +20,7 @@ pub(crate) use message::{ACCUSATION_LEN, BROADCAST_LEN, DIGEST_LEN, MIN_STATEMEN
 pub use preface::{Preface, PrefaceError, PrefaceResponse, Refusal, StreamKind};
 
 /// The protocol versions that this build speaks.
-pub const VERSIONS: VersionRange = VersionRange { min: 3, max: 3 };
+pub const VERSIONS: VersionRange = VersionRange { min: 4, max: 4 };
 
 /// The maximum size of a member's metadata in bytes, chosen so that two statements always fit into one packet.
 pub const MAX_METADATA: usize = 512;

@@ -19,7 +19,7 @@ pub enum StreamKind {
     Exchange,
     /// A TCP probe of a member that does not respond to datagrams (kind 1).
     Probe,
-    /// Reserved (2 to 15). Release 3.8 sends key management requests as kind 2, so that number must not be reused.
+    /// Reserved (2 to 15).
     Reserved(u8),
     /// An application-defined stream (kinds 16 to 255).
     Application(u8),
@@ -209,8 +209,8 @@ fn parse_uuid(bytes: &[u8]) -> Result<Uuid, PrefaceError> {
 /// Why a stream was refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    /// There is no common version (1). Upgrade the older side.
-    #[error("no common protocol version; upgrade the older member")]
+    /// There is no common version (1). The two members run releases that cannot work together.
+    #[error("no common protocol version")]
     Version,
     /// The acceptor's cluster has another name (2).
     #[error("cluster name mismatch")]
@@ -323,13 +323,13 @@ mod tests {
     }
 
     #[test]
-    fn only_members_that_speak_version_3_are_accepted() {
+    fn only_members_that_speak_version_4_are_accepted() {
         let verdict = |max| {
             let preface = Preface { versions: VersionRange { min: 1, max }, ..preface() };
             preface.build_response(ClusterHash::from_name("muster"), Uuid::from_u128(2)).result
         };
-        assert_eq!(verdict(2), Err(Refusal::Version));
-        assert_eq!(verdict(3), Ok(3));
+        assert_eq!(verdict(3), Err(Refusal::Version));
+        assert_eq!(verdict(4), Ok(4));
     }
 
     #[test]

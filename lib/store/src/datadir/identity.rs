@@ -14,8 +14,8 @@ use crate::files::layout::IDENTITY;
 use crate::files::{KEEP_DATA_DIR, OpenError, json_file};
 use crate::model::backup::RestoreId;
 
-/// The format version that this release writes. Files with a higher version are rejected.
-const VERSION: u32 = 1;
+/// The format version of the file. Any other version is refused.
+const VERSION: u32 = 2;
 
 /// The contents of `identity.json`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,7 +37,7 @@ struct IdentityFile {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     external: Option<IpAddr>,
     /// The id of the cluster that this node has started to bootstrap, until the bootstrap is complete.
-    #[serde(default, rename = "founding")]
+    #[serde(default)]
     bootstrap_claim: Option<Uuid>,
     /// The candidate that this node has voted for in the election of the bootstrap node.
     #[serde(default)]
@@ -111,6 +111,9 @@ pub enum IdentityError {
         /// The file.
         path: PathBuf,
     },
+    /// The data directory is too old for this release.
+    #[error("{}", OpenError::Older(.0.clone()))]
+    Older(PathBuf),
     /// A newer release wrote the file.
     #[error("{path} has format {found}, but this release only reads up to {VERSION}; start the newer release again")]
     Newer {
@@ -171,6 +174,9 @@ impl Identity {
         let corrupt = |cause| IdentityError::Corrupt { path: path.clone(), cause };
         let (object, has_checksum) = json_file::parse_and_verify(&text).map_err(corrupt)?;
         let head = FormatVersion::deserialize(&object).map_err(corrupt)?;
+        if head.version < VERSION {
+            return Err(IdentityError::Older(dir.to_owned()));
+        }
         if head.version > VERSION {
             return Err(IdentityError::Newer { path, found: head.version });
         }

@@ -42,7 +42,6 @@ pub struct RestoredData {
     /// The cluster that this node bootstraps with the data, once that is decided.
     pub cluster_id: Option<Uuid>,
     /// Whether the data comes from an archive without encryption, and no operator has vouched for it.
-    #[serde(default)]
     pub is_unauthenticated: bool,
 }
 
@@ -161,7 +160,7 @@ fn move_restored_files_into_place(dir: &Path) -> io::Result<()> {
 }
 
 fn check_work_dirs_are_ours(dir: &Path) -> io::Result<()> {
-    // `muster restore` of release 4.2 wrote only the second marker.
+    // Staged data outlives the first marker.
     let is_claimed = dir.join(WORK_MARKER).try_exists()? || dir.join(RESTORE_MARKER).try_exists()?;
     for name in [REPLAY, LOADING, STAGED] {
         if !is_claimed && dir.join(name).try_exists()? {

@@ -135,7 +135,7 @@ pub enum DirError {
     /// The directory is locked or unreadable, or has the format of another release.
     #[error(transparent)]
     Open(#[from] OpenError),
-    /// The identity is unreadable, or has the format of a newer release.
+    /// The identity is unreadable, or has the format of another release.
     #[error(transparent)]
     Identity(#[from] IdentityError),
 }
@@ -213,10 +213,15 @@ impl DirState {
     /// # Errors
     /// If the directory cannot be read, or has the format of a release that this one does not support.
     pub fn inspect(dir: &Path) -> Result<Self, DirError> {
-        // Read the format first, because the markers of another release may mean something else.
+        // Read the format first, because the markers of another release may mean something else. A directory may lack
+        // its format file, as after a restore or a quarantine, so the identity has a version too.
         let cluster_id = match storage::read_cluster_id(dir) {
             Err(corrupt @ OpenError::Corrupt(_)) => Err(corrupt),
             read => Ok(read?),
+        };
+        let identity = match Identity::read(dir) {
+            Err(error @ (IdentityError::Older(_) | IdentityError::Newer { .. })) => return Err(error.into()),
+            read => read,
         };
 
         // During an interrupted operation, any other file may be missing.
@@ -232,7 +237,7 @@ impl DirState {
         }
 
         let Ok(cluster_id) = cluster_id else { return Ok(Self::Corrupt) };
-        let identity = match Identity::read(dir) {
+        let identity = match identity {
             Ok((identity, _)) => Some(identity),
             Err(IdentityError::Missing { .. }) => None,
             Err(IdentityError::Corrupt { .. }) => return Ok(Self::Corrupt),

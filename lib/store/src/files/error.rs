@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use muster_common::data_dir::IoCause;
 use muster_common::paths::shown;
+use muster_common::upgrade::{REFUSED_RELEASES, UPGRADE_ADVICE};
 
 use super::media;
 
@@ -20,27 +21,13 @@ pub enum OpenError {
     /// A newer release has written the data directory. Nothing was changed.
     #[error("{0}")]
     Newer(String),
-    /// The data directory is too old even for the previous release. Nothing was changed.
+    /// The data directory is too old for this release. Nothing was changed.
     #[error(
-        "{dir}: this data directory (format {format}) must be upgraded by release {release} first; nothing was changed. \
-         Follow docs/operations/upgrading.md from there, one release at a time. If the node cannot rejoin its cluster \
-         with {release}, {KEEP_DATA_DIR}"
+        "{}: {REFUSED_RELEASES} wrote this data directory, and this release cannot open it; nothing was changed. Keep \
+         it. {UPGRADE_ADVICE}",
+        shown(.0)
     )]
-    Older {
-        /// The data directory.
-        dir: PathBuf,
-        /// The format version of the data directory.
-        format: u16,
-        /// The newest release that can open the directory.
-        release: &'static str,
-    },
-    /// The data belongs to a cluster that is still at version 5. Nothing was changed.
-    #[error(
-        "{0}: this data is still at the cluster version of release 4.1; nothing was changed. Finalize that upgrade \
-         with release 4.2 first: run 4.2 on all nodes, run `muster cluster finalize-upgrade`, and wait until this \
-         node's /metrics shows `muster_cluster_version 6`"
-    )]
-    NotFinalized(PathBuf),
+    Older(PathBuf),
     /// The data directory belongs to another cluster. Nothing was changed.
     #[error("{0}")]
     OtherCluster(String),

@@ -26,13 +26,6 @@ impl Log {
         Ok(contents.watermarks.purged)
     }
 
-    /// Returns whether the log of a stopped node is readable and has never held an entry. Changes nothing. Blocks.
-    pub(crate) fn is_unused(dir: &Path) -> bool {
-        let Ok((_, contents)) = ControlFile::open(&dir.join("control"), Access::ReadOnly) else { return false };
-        let recovered = recovery::recover_log(dir, &contents.watermarks, 0, Access::ReadOnly);
-        recovered.is_ok_and(|recovered| recovered.index.last_position().is_none())
-    }
-
     /// Returns the path of a file in use that was deleted or replaced. Blocks.
     pub(crate) fn find_deleted_file(&self) -> Option<PathBuf> {
         let control = self.shared.watched_control.lock();

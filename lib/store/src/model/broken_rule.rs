@@ -29,13 +29,13 @@ pub enum BrokenRule {
     ReusesTerms,
     /// Like [`Self::ReusesTerms`], and a node also follows a leader that contradicts its committed entries.
     TrustsEveryLeader,
-    /// As in release 4.2, a node compares no landmarks, and follows the leader of the next term without a comparison.
+    /// A node compares no landmarks, and follows the leader of the next term without a comparison.
     TrustsNextTerm,
     /// A node ignores what its peers have seen of its ring files.
     TrustsOldRingFiles,
-    /// Writes to the ring carry no tokens, so an owner takes an attempt of a forgotten write for a new one.
+    /// An owner ignores the tokens of writes to the ring, and so takes an attempt of a forgotten write for a new one.
     TrustsLateAttempts,
-    /// As in release 4.2, no node checks its links, so health follows from heartbeats and probes alone.
+    /// No node checks its links, so health follows from heartbeats and probes alone.
     ChecksNoLinks,
 }
 

@@ -126,7 +126,7 @@ pub enum ClusterOperation {
     /// `history_keep` is suspended, and the size limit `history_size` is quadrupled.
     PauseRetention(u64),
     /// Names the run id of the leader's process, for the [`Landmarks`](super::Landmarks). It must be the first write of its
-    /// entry, and needs [`ClusterVersion::V4_3`].
+    /// entry.
     IdentifyLeader(u64),
 }
 

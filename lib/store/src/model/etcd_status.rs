@@ -52,10 +52,9 @@ impl From<Rejection> for Status {
             Rejection::NoKey => Self::NO_KEY,
             Rejection::Compacted { .. } => Self::COMPACTED,
             Rejection::Future { .. } => Self::FUTURE,
-            Rejection::TooManyKeys
-            | Rejection::LeaseOfAKey(_)
-            | Rejection::Increment { .. }
-            | Rejection::UpgradePending => Self::new(Code::FailedPrecondition, rejection.to_string()),
+            Rejection::TooManyKeys | Rejection::LeaseOfAKey(_) | Rejection::Increment { .. } => {
+                Self::new(Code::FailedPrecondition, rejection.to_string())
+            }
             Rejection::Users(error) => error.into(),
             Rejection::Denied(error) => error.into(),
         }

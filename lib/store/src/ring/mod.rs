@@ -54,7 +54,7 @@ use crate::error::StateError;
 use crate::files::OpenError;
 use crate::log::Log;
 use crate::memory;
-use crate::model::{ClusterVersion, ReadError};
+use crate::model::ReadError;
 use crate::options::StorageOptions;
 use crate::state::{Cache, Generation};
 use crate::threads::{Mutex, run_blocking_in_place, spawn_blocking};
@@ -195,8 +195,6 @@ impl RingStore {
             Log::open_with_monitor(path, options.segment_bytes, disk.clone(), DiskUser::Ring)
         })?;
         let generation = Generation::open_current(&dir.join("state"), options)?;
-        let engine = generation.engine()?;
-        engine.value_log().enable_if_supported_by(ClusterVersion::V3_7);
         let is_new = log.bounds().last.is_none();
         let shared = StoreShared {
             dir: dir.to_owned(),
@@ -341,6 +339,8 @@ impl RingStore {
         votes: bool,
     ) -> Result<(Record, DedupStatus), StateError> {
         let mut waiting = self.shared.waiting.lock();
+        #[cfg(simulated)]
+        let attempt = with_trusted_token(attempt, &waiting.recent);
         let now = self.shared.recent_writes_epoch.elapsed();
         let record = self.shared.get_including_pending(&waiting, key)?;
         Ok((
@@ -392,6 +392,8 @@ impl RingStore {
     pub fn merge_if_newer(&self, key: RingKey, record: &Record, attempt: Attempt) -> Result<OfferResult, StateError> {
         let mut waiting = self.shared.waiting.lock();
         let own = self.shared.get_including_pending(&waiting, &key)?;
+        #[cfg(simulated)]
+        let attempt = with_trusted_token(attempt, &waiting.recent);
         let recall = waiting.recent.dedup_status(attempt, self.shared.recent_writes_epoch.elapsed());
         if recall != DedupStatus::New || !record.version_vector().covers_all(own.version_vector()) {
             return Ok(OfferResult::Refused(own, recall));
@@ -589,4 +591,11 @@ impl fmt::Debug for RingStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("RingStore").field("dir", &self.shared.generation.dir).finish_non_exhaustive()
     }
+}
+
+/// Makes the token of `attempt` valid if the simulation has broken that rule.
+#[cfg(simulated)]
+fn with_trusted_token(attempt: Attempt, recent: &RecentWrites) -> Attempt {
+    let token = crate::model::BrokenRule::TrustsLateAttempts.pick_right_or_wrong(attempt.token, recent.issue_token());
+    Attempt { token, ..attempt }
 }

@@ -182,7 +182,6 @@ impl State {
         let lessor = read::load_lessor(&generation)?;
         let sessions = Sessions::load(&generation)?;
         let ClusterRows { configuration, layout, users } = ClusterRows::read_latest(&generation)?;
-        engine.value_log().enable_if_supported_by(ClusterVersion::from_configuration(&configuration));
         let progress = to_apply_progress(&applied);
         Ok(Self {
             dir: dir.to_owned(),
@@ -344,9 +343,6 @@ impl State {
         let generation = self.current_generation();
         applier.applied = AppliedState { revision, log_time_ms, ..AppliedState::from_position(position) };
         let mut batch = Applier::new(self, &generation, &mut applier);
-        // Release 4.2 uses this version too, so the nodes that restore a backup get the same state with either release.
-        // The first leader raises it.
-        batch.raise_cluster_version(ClusterVersion::V4_0)?;
         items(&mut |item| batch.load_backup_item(item))?;
         batch.commit()?;
         self.progress.send_replace(to_apply_progress(&applier.applied));
@@ -434,9 +430,7 @@ impl State {
         let sessions = Sessions::load(&generation)?;
         let cluster = ClusterRows::read_latest(&generation)?;
         let lessor = read::load_lessor(&generation)?;
-        let version = ClusterVersion::from_configuration(&cluster.configuration);
-        self.upgrade_data_format(version)?;
-        generation.engine()?.value_log().enable_if_supported_by(version);
+        self.upgrade_data_format(ClusterVersion::from_configuration(&cluster.configuration))?;
         // Make the new generation current on disk. On an error the old engine stays in use, so let that engine convert
         // the error and record whether the disk is full.
         let current = self.current_generation();
@@ -479,7 +473,7 @@ impl State {
     /// Raises the format of the data directory, so that releases that do not support `version` refuse to open it. Call
     /// this before the state is changed to that cluster version.
     fn upgrade_data_format(&self, version: ClusterVersion) -> Result<(), StateError> {
-        if version > ClusterVersion::NEWEST {
+        if version > ClusterVersion::newest() {
             return Err(StateError::UnsupportedVersion(version));
         }
         let Some(format) = &self.format else { return Ok(()) };

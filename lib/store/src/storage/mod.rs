@@ -37,9 +37,8 @@ use self::maintenance::Maintenance;
 pub use self::offline::{StoppedReplica, lock_for_reading, verify_offline};
 use crate::error::StateError;
 use crate::files::layout::{FORMAT, LOG, QUARANTINE_PREFIX, RING, STATE};
-use crate::format::{Format, FormatFile, OLDEST_FORMAT, read_format, write_format};
+use crate::format::{FIRST_FORMAT, Format, FormatFile, read_format, write_format};
 use crate::log::{Log, LogOptions};
-use crate::model::ClusterVersion;
 use crate::ring::{RingMember, RingSpace, RingStore, RingStoreFailure};
 use crate::state::State;
 use crate::values::RepairRequest;
@@ -128,7 +127,6 @@ impl Storage {
         let mut log = salvage::open_log(dir, KeyspaceKind::Kv, |path| Log::open(path, &log_options))?;
         log.reservation.clone_from(&options.reservation);
         let format = Arc::new(Format { dir: dir.to_owned(), file: Mutex::new(file) });
-        format.upgrade_to_version(ClusterVersion::OLDEST)?;
         let mut state = State::open(&dir.join(STATE), options)?;
         state.format = Some(format.clone());
         check_state_covers_purged_entries(dir, log.bounds().purged, state.applied())?;
@@ -381,8 +379,8 @@ fn read_or_create_format(dir: &Path) -> Result<FormatFile, OpenError> {
             return Err(OpenError::corrupt(&dir.join(FORMAT), 0, &format!("the file is missing, but {part}/ exists")));
         }
     }
-    write_format(dir, OLDEST_FORMAT, None)?;
-    Ok(FormatFile { format: OLDEST_FORMAT, cluster_id: None, lacks_checksum: false })
+    write_format(dir, FIRST_FORMAT, None)?;
+    Ok(FormatFile { format: FIRST_FORMAT, cluster_id: None, lacks_checksum: false })
 }
 
 /// Reads which cluster a data directory belongs to, without opening it.

@@ -98,35 +98,15 @@ fn damaged_engine_files_cause_no_panic() {
 }
 
 #[test]
-fn a_directory_that_release_3_8_has_not_upgraded_is_refused() {
-    let cluster = Some(Uuid::from_u128(1));
-    for (format, cluster_id) in [(1, None), (3, cluster), (4, cluster), (7, None), (7, cluster)] {
-        let dir = tempfile::tempdir().unwrap();
-        write_format(dir.path(), format, cluster_id).unwrap();
-        assert_eq!(refusal(dir.path()), OpenError::Older { dir: dir.path().to_owned(), format, release: "3.8" });
-        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1, "not even the lock file was created");
+fn a_directory_of_an_older_format_is_refused() {
+    for format in 0..FIRST_FORMAT {
+        for cluster_id in [None, Some(Uuid::max())] {
+            let dir = tempfile::tempdir().unwrap();
+            write_format(dir.path(), format, cluster_id).unwrap();
+            assert_eq!(refusal(dir.path()), OpenError::Older(dir.path().to_owned()));
+            assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1, "not even the lock file was created");
+        }
     }
-}
-
-#[test]
-fn an_old_directory_without_cluster_data_opens() {
-    for (format, cluster_id) in [(4, None), (8, None), (9, None), (8, Some(Uuid::max())), (9, Some(Uuid::max()))] {
-        let dir = tempfile::tempdir().unwrap();
-        drop(Storage::open(dir.path(), &StorageOptions::small()).unwrap());
-        write_format(dir.path(), format, cluster_id).unwrap();
-        drop(Storage::open(dir.path(), &StorageOptions::small()).unwrap());
-        assert_eq!(read_format(dir.path()).unwrap().unwrap().format, OLDEST_FORMAT);
-    }
-}
-
-#[test]
-fn a_cluster_below_version_6_is_refused() {
-    let dir = tempfile::tempdir().unwrap();
-    purge_unapplied(dir.path());
-    write_format(dir.path(), 8, Some(Uuid::from_u128(1))).unwrap();
-    assert_eq!(refusal(dir.path()), OpenError::Older { dir: dir.path().to_owned(), format: 8, release: "4.1" });
-    write_format(dir.path(), 9, Some(Uuid::from_u128(1))).unwrap();
-    assert_eq!(refusal(dir.path()), OpenError::NotFinalized(dir.path().to_owned()));
 }
 
 fn flip(path: &Path, offset: usize) {

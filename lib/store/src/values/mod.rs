@@ -45,7 +45,6 @@ pub use self::repair::{CorruptValue, RepairRequest};
 pub(crate) use self::stub::{Pointer, Stub, full_row_len, hash_value, len_in_value_log};
 use crate::corruption::CorruptionMarks;
 use crate::files::{Access, OpenError, create_dir_durably, media, path_exists, recreate_subdir, sync_dir};
-use crate::model::ClusterVersion;
 use crate::options::Thresholds;
 use crate::threads::Mutex;
 
@@ -67,11 +66,6 @@ const MAX_UNSYNCED: u64 = 64 << 20;
 pub(crate) struct ValueLog {
     dir: Arc<Path>,
     thresholds: &'static Thresholds,
-    /// Whether large rows are moved to the value log. False while the state is below cluster version 3, as it is when a
-    /// node replays the start of an old log.
-    is_enabled: AtomicBool,
-    /// Whether the cluster version allows medium rows in the value log.
-    may_store_medium_rows: AtomicBool,
     is_store_large: AtomicBool,
     /// The current files. This lock is never held during disk I/O. It is taken under the lock of the engine's status, where
     /// a test must not switch threads.
@@ -106,8 +100,6 @@ impl ValueLog {
         Self {
             thresholds,
             dir: dir.into(),
-            is_enabled: AtomicBool::new(false),
-            may_store_medium_rows: AtomicBool::new(false),
             is_store_large: AtomicBool::new(false),
             current: UnscheduledMutex::new(ValueLogView {
                 dir: dir.into(),
@@ -162,7 +154,6 @@ impl ValueLog {
         self.bytes.store(files.iter().map(ValueFile::bytes).sum(), SeqCst);
         self.current.lock().files = files.into_iter().map(|file| (file.start, Arc::new(file))).collect();
         self.tail.lock().end = end;
-        self.is_enabled.store(end > 0, SeqCst);
         Ok(())
     }
 
@@ -210,12 +201,6 @@ impl ValueLog {
         if remains.is_empty() { Ok(()) } else { self.sync_directory() }
     }
 
-    /// Enables the value log if all nodes of a cluster at `version` can read it.
-    pub(crate) fn enable_if_supported_by(&self, version: ClusterVersion) {
-        self.is_enabled.fetch_or(version >= ClusterVersion::V3_7, SeqCst);
-        self.may_store_medium_rows.fetch_or(version >= ClusterVersion::V4_2, SeqCst);
-    }
-
     /// Adapts [`Self::min_row_bytes`] to the number of keys in the store.
     pub(crate) fn set_key_count(&self, keys: u64) {
         self.is_store_large.store(keys > self.thresholds.small_store_keys, SeqCst);
@@ -223,7 +208,7 @@ impl ValueLog {
 
     /// Returns the size from which new rows go into the value log.
     pub(crate) fn min_row_bytes(&self) -> usize {
-        if self.is_store_large.load(SeqCst) && self.may_store_medium_rows.load(SeqCst) {
+        if self.is_store_large.load(SeqCst) {
             self.thresholds.medium_row_bytes
         } else {
             self.thresholds.large_row_bytes
@@ -232,7 +217,7 @@ impl ValueLog {
 
     /// Returns whether a row of this length belongs in the value log.
     pub(crate) fn should_store_row_of_len(&self, length: usize) -> bool {
-        length >= self.min_row_bytes() && self.is_enabled.load(SeqCst)
+        length >= self.min_row_bytes()
     }
 
     /// Appends a row. Returns its stub, and the new value of the row [`END`]. Blocks.

@@ -214,7 +214,6 @@ impl From<Rejection> for ApiError {
             ) => (ErrorCode::NotFound, None),
             Rejection::Users(UserError::InvalidName | UserError::NoKeys) => (ErrorCode::BadRequest, None),
             Rejection::Increment { .. } => (ErrorCode::InvalidValue, None),
-            Rejection::UpgradePending => (ErrorCode::UpgradePending, None),
             Rejection::Users(_) => (ErrorCode::Conflict, None),
             Rejection::Denied(AccessError::Anonymous | AccessError::Unproven) => (ErrorCode::Unauthenticated, None),
             Rejection::Denied(_) => (ErrorCode::Forbidden, None),
@@ -291,7 +290,7 @@ impl From<RingError> for ApiError {
                 Self::new(ErrorCode::TooFewCopies, message)
             }
             RingError::Unknown(_) => Self::new(ErrorCode::Timeout, message),
-            RingError::TooManySiblings { .. } => Self::new(ErrorCode::Conflict, message),
+            RingError::TooManySiblings => Self::new(ErrorCode::Conflict, message),
             RingError::NotReady(_) => Self::new(ErrorCode::NotReady, message),
             RingError::DiskFull(_) => Self::new(ErrorCode::DiskFull, message),
             RingError::Storage(_) => Self::internal(message),

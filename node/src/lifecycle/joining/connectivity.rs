@@ -19,6 +19,7 @@ use muster_cluster::runtime::{Metrics, OpenError, Peer};
 use muster_cluster::swim::MemberState;
 use muster_cluster::swim::wire::Refusal;
 use muster_cluster::world;
+use muster_common::upgrade::UPGRADE_ADVICE;
 use muster_doctor::words::format_short_id;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -249,6 +250,11 @@ impl ClusterJoiner {
             let what =
                 format!("the address of {}, {}, has a new owner in another cluster", contact.label, contact.address);
             Outcome::Failed(Warning::new(WarningKind::Peer, what, NEW_OWNER_ADVICE))
+        } else if failures.iter().any(|(_, error)| matches!(error, OpenError::Refused { reason: Refusal::Version, .. }))
+        {
+            let what = format!("{what}, which runs a release that cannot talk to this one");
+            let advice = format!("{UPGRADE_ADVICE}. If that is done already, keep the old node stopped.");
+            Outcome::Failed(Warning::new(WarningKind::Peer, what, advice))
         } else if failures.iter().any(|(_, error)| suggests_mismatch(error)) {
             let what = format!("{what}, which may have another secret or cluster name");
             Outcome::Failed(Warning::new(WarningKind::Peer, what, MISMATCH_ADVICE))

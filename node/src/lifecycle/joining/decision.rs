@@ -3,6 +3,7 @@
 //! | this node | it finds | it waits until |
 //! |---|---|---|
 //! | any | a member of a cluster, through its own seeds | that cluster admits it |
+//! | any | a node of an incompatible release | that node has stopped |
 //! | any | members of several clusters | its seeds lead to only one |
 //! | empty | a restored node | that node has bootstrapped the cluster |
 //! | empty | an archive with data, or no access to the archive | the archive is restored, or turns out to be empty |
@@ -117,7 +118,9 @@ pub(super) enum WaitReason {
 pub(super) fn decide(origin: Origin, seen: &Observations) -> Decision {
     use Decision::{Bootstrap, Vote, Wait};
     use Nomination::{Candidate, Claimed, Pending, ThisNode};
-    use Obstacle::{Conflict, LiveCluster, NoGossip, NoResponse, RestoredPeer, Searching, Survivor};
+    use Obstacle::{
+        Conflict, IncompatibleRelease, LiveCluster, NoGossip, NoResponse, RestoredPeer, Searching, Survivor,
+    };
 
     // The archive is the last resort, so it counts only if no other node may have the data.
     if seen.obstacle.is_none()
@@ -127,7 +130,7 @@ pub(super) fn decide(origin: Origin, seen: &Observations) -> Decision {
         return decision;
     }
     match (&seen.nomination, &seen.obstacle) {
-        (_, Some(conflict @ Conflict(_))) => Wait(WaitReason::Peer(conflict.clone())),
+        (_, Some(conflict @ (Conflict(_) | IncompatibleRelease(_)))) => Wait(WaitReason::Peer(conflict.clone())),
         // An election that waits is of no interest if another node has data.
         (Pending(WaitReason::Election(_)), Some(peer @ (LiveCluster { .. } | Survivor { .. } | RestoredPeer(_)))) => {
             Wait(WaitReason::Peer(peer.clone()))
@@ -198,6 +201,7 @@ impl WaitReason {
             )),
             Self::ReadReplica => Admission.because("this read replica is waiting for a cluster to admit it"),
             Self::Peer(Obstacle::Conflict(conflict)) => Conflict.because(conflict),
+            Self::Peer(old @ Obstacle::IncompatibleRelease(_)) => Conflict.because(old),
             Self::Peer(cluster @ Obstacle::LiveCluster { .. }) => Admission.because(cluster),
             Self::Peer(obstacle) => Bootstrap.because(obstacle),
             Self::UnreadArchive => Archive.because("checking whether the archive has data"),
@@ -250,6 +254,7 @@ mod tests {
         ];
         let obstacles = [
             Obstacle::Conflict(RestoreConflict::OtherBackup(text())),
+            Obstacle::IncompatibleRelease(address),
             Obstacle::LiveCluster { cluster: id, address },
             Obstacle::NoResponse(address),
             Obstacle::NoGossip(address),

@@ -38,12 +38,6 @@ impl ClusterJoiner {
 
     fn handle_gossip_event(&self, event: Event, absent: &mut BTreeMap<Uuid, Absence>) {
         let me = self.replication.view.me();
-        if let Event::Joined(member) | Event::Updated(member) = &event
-            && let Some(metadata) = NodeMetadata::decode(&member.metadata)
-            && let Some(warning) = metadata.unsupported_release_warning()
-        {
-            warn!(peer = metadata.name, peer_id:% = member.id; "{warning}");
-        }
         match event {
             Event::RolledBack { seen_by_cluster: heard, on_disk: held } => {
                 self.replication.guard.handle_newer_incarnation(heard.to_bits(), held.to_bits())

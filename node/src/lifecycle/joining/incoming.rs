@@ -70,14 +70,6 @@ async fn serve_peer_connection(services: PeerServices, from: Uuid, kind: u8, mut
     if let Some(why) = refusal {
         return greeting::send_welcome(&mut stream, &Welcome::NotReady(why)).await;
     }
-    // Don't join a cluster that is still being upgraded to release 4.2. This node could not talk to the members that
-    // run older releases, and those members could not read this node's writes.
-    if let (None, Some(theirs)) = (storage.cluster_id(), hello.cluster_id) {
-        let warning = members.borrow().unsupported_member_warning(theirs);
-        if let Some(why) = warning {
-            return greeting::send_welcome(&mut stream, &Welcome::NotReady(why)).await;
-        }
-    }
     // The leader of a cluster admits a new node by connecting to it.
     let joined = match (storage.cluster_id(), hello.cluster_id) {
         (None, Some(theirs)) if own_metadata.borrow().chosen_cluster() != Some(theirs) => {

@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use muster_common::upgrade::UPGRADE_ADVICE;
 use muster_store::datadir::restored::RestoredData;
 use tokio::net::lookup_host;
 use tokio::time::timeout;
@@ -45,6 +46,11 @@ pub(super) enum Obstacle {
          cluster, add its address to --join. For a new cluster, use another --cluster name"
     )]
     Survivor { cluster: Uuid, address: SocketAddr },
+    #[error(
+        "not bootstrapping, because the node at {0} may have this cluster's data, but runs a release that cannot talk to \
+         this one. {UPGRADE_ADVICE}"
+    )]
+    IncompatibleRelease(SocketAddr),
     #[error("waiting for a response from the node at {0}")]
     NoResponse(SocketAddr),
     #[error("waiting for gossip from the node at {0}")]
@@ -95,6 +101,7 @@ impl ClusterJoiner {
             }
             match cluster {
                 ReportedCluster::Member(cluster) => return Some(Obstacle::LiveCluster { cluster, address }),
+                ReportedCluster::IncompatibleRelease => return Some(Obstacle::IncompatibleRelease(address)),
                 ReportedCluster::TimedOut => return Some(Obstacle::NoResponse(address)),
                 ReportedCluster::NoCluster if !is_known => return Some(Obstacle::NoGossip(address)),
                 ReportedCluster::NoCluster => {}

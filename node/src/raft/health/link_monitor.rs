@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use muster_api::health::{BrokenLink, LinkFault};
-use muster_store::model::ClusterVersion;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 use uuid::Uuid;
@@ -119,7 +118,6 @@ impl LinkMonitor {
         let metadata = |id| member_list.members.get(&id).map(|entry| &entry.metadata);
         let (Some(own), Some(theirs)) = (metadata(self.view.me()), metadata(id)) else { return false };
         id != self.view.me()
-            && theirs.version >= ClusterVersion::V4_3
             && theirs.cluster_id.is_some()
             && theirs.cluster_id == own.cluster_id
             && !(own.is_read_replica && theirs.is_read_replica)

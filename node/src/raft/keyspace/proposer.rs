@@ -23,7 +23,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use muster_common::fair::{self, ClientId};
 use muster_store::memory;
-use muster_store::model::{ClusterOperation, ClusterVersion, Command, Outcome, Rejection, Write};
+use muster_store::model::{ClusterOperation, Command, Outcome, Rejection, Write};
 use muster_store::state::{ApplyProgress, State};
 use muster_store::storage::Storage;
 use openraft::async_runtime::WatchReceiver;
@@ -468,7 +468,7 @@ fn prepend_setup_commands(context: &Context, writes: &mut Vec<Write>) -> usize {
     if context.progress.borrow().history.is_some() {
         return 0;
     }
-    let commands = [ClusterOperation::BeginHistory, ClusterOperation::RaiseVersion(ClusterVersion::OLDEST)];
+    let commands = [ClusterOperation::BeginHistory];
     let count = commands.len();
     writes.splice(..0, commands.into_iter().map(Write::from));
     count
@@ -502,8 +502,7 @@ async fn append_as_leader(context: &Context, mut writes: Vec<Write>) -> Result<V
         prepended += 1;
     }
     // Batches can overtake each other, so each of them has the run id until one is committed.
-    let identifies =
-        context.identified_term.load(Ordering::Relaxed) != term && view.cluster_version() >= ClusterVersion::V4_3;
+    let identifies = context.identified_term.load(Ordering::Relaxed) != term;
     if identifies {
         writes.insert(0, ClusterOperation::IdentifyLeader(view.run_id).into());
         prepended += 1;
@@ -676,12 +675,10 @@ mod tests {
             }
         };
         timeout(DEADLINE, admitted).await.unwrap();
-        assert_eq!(node.view.cluster_version(), ClusterVersion(0));
 
         let put = vec![Operation::from(Put::new("k", "v")).into()];
         let outcomes = node.proposer.propose(put, Instant::now() + DEADLINE).await.unwrap();
         assert_eq!(outcomes, [Outcome::Put { revision: 2, created: true }]);
-        assert_eq!(node.view.cluster_version(), ClusterVersion::OLDEST);
         assert!(node.proposer.context.progress.borrow().history.is_some());
         node.shutdown().await;
     }

@@ -205,13 +205,11 @@ impl MembershipController {
             } else {
                 cluster.is_removed(id)
             };
-            let wants_to_join = metadata.chosen_cluster() == cluster.cluster_id()
-                || (metadata.joins_any_cluster() && cluster.cluster_version() <= metadata.version);
-            // Don't add a node if it has not chosen this cluster, shares its id with another running node, runs an
-            // unsupported release, or would lose restored data by joining.
+            let wants_to_join = metadata.chosen_cluster() == cluster.cluster_id();
+            // Don't add a node if it has not chosen this cluster, shares its id with another running node, or
+            // would lose restored data by joining.
             // These checks only apply to new members, so they never remove an existing learner or demote a voter.
-            let may_join = entry
-                .is_none_or(|entry| wants_to_join && !entry.duplicate && !metadata.runs_unsupported_release())
+            let may_join = entry.is_none_or(|entry| wants_to_join && !entry.duplicate)
                 && (metadata.restore_id_if_not_joined().is_none()
                     || cluster.cluster_id().is_some_and(|own| cluster.member_list().may_join_cluster(id, own)));
             let may_learn = !metadata.is_in_other_cluster(cluster.cluster_id()) && (learners.contains(&id) || may_join);

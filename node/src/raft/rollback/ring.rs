@@ -5,7 +5,7 @@
 //!   after ring writes:   RingProgress -> the other replicas   kept there, in `witness`
 //! ```
 //!
-//! - Voters and learners report alike, from cluster version 7 on. A report covers only fsynced entries.
+//! - Voters and learners report alike. A report covers only fsynced entries.
 //! - A node reports to a peer only once it has checked that peer's record, so each checked record is of an earlier run.
 //! - The ring files count toward no quorum until all replicas have responded, or have had their time to do so.
 //!   A replica that was unreachable is asked when it returns.
@@ -15,7 +15,6 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use muster_store::model::ClusterVersion;
 use muster_store::ring::{RingProgress, RingStore};
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;
@@ -71,7 +70,7 @@ impl RollbackGuard {
         let began = Instant::now();
         let mut checked = CheckedPeers::new();
         let mut timeout = MAX_REACH_TIMEOUT;
-        while view.cluster_version() >= ClusterVersion::V4_3 {
+        loop {
             let round_began = began.elapsed();
             self.check_ring_records(self.other_replicas(), &mut checked).await;
             if !checked.is_empty() {
@@ -130,12 +129,8 @@ impl RollbackGuard {
     }
 
     async fn report_ring_progress(&self, mut peers: Vec<Uuid>, checked: &mut CheckedPeers) {
-        let view = &self.context.view;
         let store = Weak::upgrade(&self.ring_store.lock());
         let Some(progress) = store.and_then(|store| store.durable_progress()) else { return };
-        if view.cluster_version() < ClusterVersion::V4_3 {
-            return;
-        }
         peers.truncate(MAX_REPORT_TARGETS);
         peers.retain(|id| checked.get(id).is_some_and(|received| *received != Some(progress)));
         let timeout = self.call_timeout();

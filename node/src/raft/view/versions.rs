@@ -10,18 +10,17 @@ use crate::members::member_list::{MemberEntry, NodeMetadata};
 
 impl ClusterView {
     /// Returns the cluster version according to the applied state.
-    pub(crate) fn cluster_version(&self) -> ClusterVersion {
+    pub fn cluster_version(&self) -> ClusterVersion {
         ClusterVersion::from_configuration(&self.configuration.borrow())
     }
 
-    /// Returns the version to which the leader automatically raises the cluster once all nodes support it.
-    pub(crate) fn target_cluster_version(&self) -> ClusterVersion {
+    /// Whether any node runs with `--hold-version`.
+    pub(crate) fn is_version_held(&self) -> bool {
         let member_list = self.member_list();
         // Assume that a node without gossip metadata runs with `--hold-version`. Right after a start, gossip doesn't
         // even list this node.
         let holds = |id: &Uuid| member_list.members.get(id).is_none_or(|entry| entry.metadata.holds_version);
-        let is_held = self.current_and_joining_nodes().iter().any(holds);
-        if is_held { ClusterVersion::PREVIOUS } else { ClusterVersion::NEWEST }
+        self.current_and_joining_nodes().iter().any(holds)
     }
 
     /// Whether all replicas and all joining nodes support a cluster version.
@@ -34,9 +33,6 @@ impl ClusterView {
     /// Explains why a node's release is too old for this cluster, if it is. Such a node may be unable to decode the
     /// log, so it cannot learn the cluster version from the log and has to be told directly.
     pub(crate) fn outdated_release_message(&self, id: Uuid, metadata: &NodeMetadata) -> Option<String> {
-        if let Some(warning) = metadata.unsupported_release_warning() {
-            return Some(warning);
-        }
         // Voters are exempt: the cluster version is only raised once all voters support it, so a lower version in a
         // voter's gossip metadata is stale.
         let is_behind = metadata.version < self.cluster_version() && !self.voters().contains(&id);

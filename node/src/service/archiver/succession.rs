@@ -24,6 +24,7 @@ impl Archiver {
     /// Returns whether this cluster may write to the archive now, and otherwise reports why not.
     pub(super) async fn may_write(&self) -> Result<bool, ArchiveError> {
         let ids = Timeline::list(&self.bucket).await?;
+        Timeline::check_releases(&self.bucket, &ids).await?;
         let predecessors = self.view.replaced_clusters();
         let own = ids.iter().rfind(|id| Some(id.cluster) == self.view.cluster_id());
         let inherited = ids.iter().rfind(|id| predecessors.contains(&id.cluster));

@@ -165,7 +165,7 @@ impl Archiver {
             predecessors.insert(id, if has_own_log { found.max(index) } else { found });
         }
         let parent = own_branches.last().map(|it| it.id()).or(self.succession().and_then(|record| record.source));
-        let details = ManifestDetails { predecessors: Some(predecessors), parent, ..ManifestDetails::default() };
+        let details = ManifestDetails { predecessors, parent, ..ManifestDetails::default() };
         Ok((timeline, Manifest { created: point.time, end, details, ..Manifest::default() }))
     }
 

@@ -305,26 +305,18 @@ impl Keyspace {
     }
 }
 
-/// Raises the cluster version once this node is the leader and all nodes support the newest version. `--hold-version`
-/// limits how far the version is raised.
+/// Raises the cluster version once this node is the leader, all nodes support the newest version, and none of them runs
+/// with `--hold-version`.
 async fn raise_cluster_version_when_ready(view: Arc<ClusterView>, proposer: Proposer) {
+    let newest = ClusterVersion::newest();
     let mut leadership = view.subscribe_leadership();
-    while leadership.wait_for(|now| now.leader == Some(view.me())).await.is_ok() {
-        if view.cluster_version() >= ClusterVersion::NEWEST {
-            return;
-        }
-        // Check the nodes' versions before computing the target, which depends on their `--hold-version` flags. A node
-        // announces its version and that flag together, so this order cannot see a node as upgraded but miss its flag.
-        let all_know_newest = view.all_nodes_support_version(ClusterVersion::NEWEST);
-        let target = view.target_cluster_version();
-        if all_know_newest && view.cluster_version() < target {
-            let raise = ClusterOperation::RaiseVersion(target);
-            // Also record the current time in the log. Otherwise the first write after an idle period would have no
-            // earlier timestamp, so `muster revert` could not select a time just before that write.
-            let time = ClusterOperation::NoteTime(view.clock.now().as_secs());
+    while leadership.wait_for(|now| now.leader == Some(view.me())).await.is_ok() && view.cluster_version() < newest {
+        // A node announces its version and its `--hold-version` together, so checking them in this order cannot see a
+        // node as upgraded but miss its flag.
+        if view.all_nodes_support_version(newest) && !view.is_version_held() {
+            let raise = ClusterOperation::RaiseVersion(newest).into();
             // The next iteration retries if this fails.
-            let _: Result<_, _> =
-                proposer.propose_as_leader(vec![raise.into(), time.into()], Instant::now() + VERSION_TIMEOUT).await;
+            let _: Result<_, _> = proposer.propose_as_leader(vec![raise], Instant::now() + VERSION_TIMEOUT).await;
         }
         sleep(VERSION_POLL_INTERVAL).await;
     }

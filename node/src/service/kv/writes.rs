@@ -15,9 +15,9 @@ use muster_store::state::Reader;
 use muster_store::storage::DELETED_FILES_ADVICE;
 use muster_store::trace;
 use muster_store::trace::Phase;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
-use super::{Keyspace, VERSION_POLL_INTERVAL};
+use super::Keyspace;
 use crate::raft::Refusal;
 
 /// How long a large delete may make no progress before its outcome is reported as unknown. It may have to wait for a
@@ -65,11 +65,6 @@ impl Keyspace {
         origin: Origin,
         deadline: Instant,
     ) -> Result<TxnOutcome, WriteError> {
-        if txn.any_step(&|step| matches!(step, Step::Increment(_)))
-            && self.view.cluster_version() < ClusterVersion::V4_3
-        {
-            Box::pin(self.wait_for_cluster_version(ClusterVersion::V4_3, deadline)).await?;
-        }
         // A replica that cannot evaluate a condition has to stop, so find a corrupt value before the write is logged.
         // Half of the threshold is left for the header and the content type of the row.
         if txn.may_compare_large_values(self.state.value_log_threshold() / 2) {
@@ -83,21 +78,6 @@ impl Keyspace {
             Outcome::Txn { revision, path, numbers } => Ok(TxnOutcome { revision, path, numbers }),
             _ => Err(WriteError::IdempotencyMismatch),
         }
-    }
-
-    /// Waits for a cluster version that this node has not applied yet, or that the leader is about to set, as in a new
-    /// cluster. Fails without waiting if an old node or `--hold-version` prevents that version.
-    async fn wait_for_cluster_version(&self, version: ClusterVersion, deadline: Instant) -> Result<(), WriteError> {
-        self.view.wait_until_assembled(deadline).await.map_err(WriteError::NotReady)?;
-        self.ensure_linearizable(deadline).await?;
-        while self.view.cluster_version() < version {
-            let is_due = self.view.all_nodes_support_version(version) && self.view.target_cluster_version() >= version;
-            if !is_due || Instant::now() + VERSION_POLL_INTERVAL >= deadline {
-                return Err(WriteError::Rejected(Rejection::UpgradePending));
-            }
-            sleep(VERSION_POLL_INTERVAL).await;
-        }
-        Ok(())
     }
 
     /// Reads the results of the transaction that was applied at `revision`. This is the second half of
@@ -141,7 +121,7 @@ impl Keyspace {
     /// Raises the cluster version to the newest version, which all nodes must support.
     pub(crate) async fn finalize_upgrade(&self, author: &Author, timeout: Duration) -> Result<(), WriteError> {
         self.submit_cluster_operation(
-            ClusterOperation::RaiseVersion(ClusterVersion::NEWEST),
+            ClusterOperation::RaiseVersion(ClusterVersion::newest()),
             author,
             Instant::now() + timeout,
         )

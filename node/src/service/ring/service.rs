@@ -7,7 +7,7 @@ use bytes::Bytes;
 use muster_api::ring::Repair;
 use muster_common::metrics::MetricsPage;
 use muster_ring_core::record::{timestamp_from_millis, timestamp_to_millis};
-use muster_ring_core::{Attempt, Layout, NodeNumber, Record};
+use muster_ring_core::{Layout, NodeNumber, Record};
 use muster_store::error::StateError;
 use muster_store::ring::{RingStore, RingStoreFailure};
 use muster_store::storage::Storage;
@@ -224,13 +224,11 @@ impl Ring {
             RingCall::Ping => Ok(RingResponse::Pong),
             RingCall::Forward(..) if let Err(error) = self.check_not_outdated() => Ok(RingResponse::Done(Err(error))),
             _ if let Err(error) = self.check_not_outdated() => Ok(RingResponse::Failed(error.to_string())),
-            RingCall::Read { epoch, key, attempt, votes, digest, token } => {
-                let attempt = attempt.map(|attempt| Attempt { token, ..attempt });
+            RingCall::Read { epoch, key, attempt, votes, digest } => {
                 self.shared.replica.handle_read_request(epoch, &key, attempt, votes, digest).await
             }
             RingCall::RepairStatus => Ok(self.repairer.repair_status()),
-            RingCall::Store { horizon, epoch, key, record, offered, token } => {
-                let offered = offered.map(|attempt| Attempt { token, ..attempt });
+            RingCall::Store { horizon, epoch, key, record, offered } => {
                 self.shared.replica.handle_store_request(horizon, epoch, &key, &record, offered).await
             }
             RingCall::Page { epoch, slot, after, digest } => {
@@ -314,8 +312,7 @@ impl Ring {
         let ask = async |node: NodeNumber| {
             let id = self.node_id_if_alive(layout, node)?;
             let key = Bytes::copy_from_slice(key);
-            let call =
-                RingCall::Read { epoch: slot.epoch, key, attempt: None, votes: false, digest: None, token: None };
+            let call = RingCall::Read { epoch: slot.epoch, key, attempt: None, votes: false, digest: None };
             let RingResponse::Copy(mut copy, _) = self.call_node(id, call, CALL_TIMEOUT).await? else { return None };
             copy.remove_old_tombstones(layout.horizon);
             Some(copy)

@@ -10,7 +10,6 @@ use muster_store::ring::HashBounds;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::peers::frame::trailing;
 use crate::peers::rpc::{Request, RpcClient};
 
 /// The stream type of ring connections.
@@ -35,9 +34,6 @@ pub(crate) enum RingCall {
         votes: bool,
         /// The digest of the caller's copy. An owner with the same digest responds with [`RingResponse::Same`].
         digest: Option<u64>,
-        /// The [`Attempt::token`].
-        #[serde(deserialize_with = "trailing")]
-        token: Option<DedupToken>,
     },
     /// Asks an owner to merge this copy into its own. `horizon` is the sender's tombstone horizon at the time it read
     /// the record.
@@ -45,16 +41,7 @@ pub(crate) enum RingCall {
     /// `offered` is set if the copy contains a new write. The owner then stores the copy only if the copy supersedes
     /// all of the owner's versions and the write is not a duplicate. Otherwise the owner responds as for
     /// [`Self::Read`].
-    Store {
-        horizon: u64,
-        epoch: u64,
-        key: Bytes,
-        record: Record,
-        offered: Option<Attempt>,
-        /// The [`Attempt::token`].
-        #[serde(deserialize_with = "trailing")]
-        token: Option<DedupToken>,
-    },
+    Store { horizon: u64, epoch: u64, key: Bytes, record: Record, offered: Option<Attempt> },
     /// Asks an owner for a slot's records after a key. The owner sends none if its digest of the slot equals `digest`.
     Page { epoch: u64, slot: usize, after: Option<Bytes>, digest: u64 },
     /// Compares the records that both nodes own. `digest` is the caller's digest of them.
@@ -74,7 +61,7 @@ pub(crate) enum RingCall {
     Scan { epoch: u64, hashes: HashBounds, after: Option<Bytes> },
     /// Asks a rebuilt node which member its ring files belong to.
     StoredMember,
-    /// Asks an owner for a [`DedupToken`]. Needs cluster version 7.
+    /// Asks an owner for a [`DedupToken`].
     Token,
 }
 
@@ -112,8 +99,7 @@ pub(crate) struct AttemptInfo {
     pub(super) attempt: u32,
     /// The newest layout version known to the node that received the client's request.
     pub(super) version: u64,
-    /// `None` for a read, and before cluster version 7.
-    #[serde(deserialize_with = "trailing")]
+    /// `None` for a read.
     pub(super) tokens: Option<WriteTokens>,
 }
 
@@ -208,15 +194,15 @@ pub(crate) enum RingError {
     /// Too few owners acknowledged a write, but some may have stored it.
     #[error("{0}; the write may take effect later")]
     Unknown(String),
-    /// The key has too many concurrent values. The `context` field exists only to keep the encoding. The
-    /// field is always empty, so that a client cannot overwrite values that it has not read.
+    /// The key has too many concurrent values. The error has no causal context, so that a client cannot overwrite values
+    /// that it has not read.
     #[error(
         "the key has {} concurrent values or {} MiB of them; read them with `siblings=all`, and \
          write with the context from that response",
         muster_ring_core::record::MAX_SIBLINGS,
         muster_ring_core::record::MAX_SIBLING_BYTES >> 20
     )]
-    TooManySiblings { context: String },
+    TooManySiblings,
     /// The ring does not exist yet, or this node does not know its layout.
     #[error("{0}")]
     NotReady(String),

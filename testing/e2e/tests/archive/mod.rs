@@ -16,12 +16,13 @@ use muster_e2e::cluster::{SOON, own_loopback};
 use muster_e2e::figures::figure;
 use muster_e2e::s3::{self, S3Server};
 use muster_e2e::tap::Tap;
-use muster_e2e::{Cluster, Plan, binaries, directory, eventually};
+use muster_e2e::{Cluster, Plan, TestDir, binaries, directory, eventually};
 use tokio::time::sleep;
 
+use crate::from_4_3::FILES_OF_4_3;
 use crate::healing::files;
 
-/// Archives of earlier releases. Never change one; `UPDATE=1` adds an archive for a new release.
+/// An archive of each release from 5.0 on. Never change one; `UPDATE=1` adds an archive for a new release.
 const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/archives");
 
 /// A cluster with an archive.
@@ -224,13 +225,16 @@ async fn write_fixture(dir: &Path) {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_archives_of_all_releases_are_restored() {
     let release = concat!(env!("CARGO_PKG_VERSION_MAJOR"), ".", env!("CARGO_PKG_VERSION_MINOR"));
-    let current = Path::new(FIXTURES).join(release);
-    if std::env::var_os("UPDATE").is_some() && !current.exists() {
+    let scratch = TestDir::new("archive");
+    let is_kept = std::env::var_os("UPDATE").is_some();
+    let current = if is_kept { Path::new(FIXTURES) } else { scratch.path() }.join(release);
+    if !current.exists() {
         write_fixture(&current).await;
     }
-    for fixture in fs::read_dir(FIXTURES).unwrap() {
+    let kept = fs::read_dir(FIXTURES).into_iter().flatten().map(|entry| entry.unwrap().path());
+    for fixture in kept.chain([current]) {
         let mut it = Archived::new(Plan::new(1).without_registry(), None);
-        it.url = fixture.unwrap().path().display().to_string();
+        it.url = fixture.display().to_string();
         assert!(it.restore("").await.exits(1).err.contains("is encrypted; pass --secret"));
         it.set("MUSTER_SECRET", &format!("{}/secret", it.url));
         let log = it.offline("archive log URL").await.exits(0).out;
@@ -264,7 +268,8 @@ async fn a_bad_object_never_causes_a_wrong_restore() {
     let revision_of = |segment: &Path| segment.to_str().unwrap().rsplit('-').nth(1).unwrap().parse::<u64>().unwrap();
     let second_write = segments.partition_point(|segment| revision_of(segment) < revisions[1]);
     let [previous, middle, .., last] = &segments[second_write - 1..] else { panic!("{segments:?}") };
-    let foreign = files(Path::new(FIXTURES)).into_iter().find(|path| path.to_str().unwrap().contains("/log/")).unwrap();
+    let foreign =
+        files(Path::new(FILES_OF_4_3)).into_iter().find(|path| path.to_str().unwrap().contains("/log/")).unwrap();
     let advice = format!("--timeline 1 --to {}", revision_of(previous));
     for (object, message) in [
         (middle, &*advice),
@@ -297,7 +302,7 @@ async fn a_bad_object_never_causes_a_wrong_restore() {
     assert!(it.offline("verify URL").await.exits(1).err.contains("later writes may be missing"));
 
     // Anyone who can write to the bucket could plant an archive without encryption.
-    it.set("MUSTER_SECRET", &format!("{FIXTURES}/4.1/secret"));
+    it.set("MUSTER_SECRET", &format!("{FILES_OF_4_3}/secret"));
     assert!(it.offline("verify URL").await.exits(1).err.contains("could be forged"));
 }
 

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::{Lifetime, Put, Versioned};
 
-/// An increment. It needs [`ClusterVersion::V4_3`](crate::model::ClusterVersion::V4_3).
+/// An increment.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Increment {
     /// The key. If it is absent, it counts as 0.

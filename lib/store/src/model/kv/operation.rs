@@ -329,12 +329,6 @@ pub enum Rejection {
         /// The reason.
         error: IncrementError,
     },
-    /// The cluster version is too low for the write, so it was not logged.
-    #[error(
-        "this write needs a newer cluster version: upgrade all nodes, and run `muster cluster finalize-upgrade` if \
-         the upgrade is held"
-    )]
-    UpgradePending,
 }
 
 /// The result of a successful write to the keyspace.

@@ -137,7 +137,8 @@ async fn an_offer_is_taken_once_and_only_if_it_misses_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let key = RingKey::new(1, b"k");
-    let attempt = |write| Attempt { write, number: 0, age: Duration::ZERO, token: None };
+    let token = store.issue_token();
+    let attempt = |write| Attempt { write, number: 0, age: Duration::ZERO, token };
     let takes = async |record: &Record, id| match store.merge_if_newer(key.clone(), record, attempt(id)).unwrap() {
         OfferResult::Accepted(merging) => merging.await.is_ok(),
         OfferResult::Refused(..) => false,

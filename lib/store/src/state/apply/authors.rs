@@ -2,7 +2,7 @@
 
 use super::{Applier, encode_row_value};
 use crate::error::StateError;
-use crate::model::{ClusterVersion, Write};
+use crate::model::Write;
 use crate::state::history::authors::{AuthorChanges, author_rows_up_to_revision};
 
 /// The newest row of authors. It stays in memory, so that it is encoded at most once per batch.
@@ -16,41 +16,44 @@ impl Applier<'_> {
     /// Records who creates the next revisions. Call this before applying `write`, which may commit in between.
     pub(super) fn record_author(&mut self, write: &Write) -> Result<(), StateError> {
         let Some(author) = write.author_label() else { return Ok(()) };
-        if self.applier_state.authors.is_none() {
-            self.applier_state.authors = self.read_newest_authors()?;
-        }
         let revision = self.applier_state.applied.revision.saturating_add(1);
-        match &self.applier_state.authors {
-            Some(newest) if newest.row.latest_author() == Some(&author) => return Ok(()),
-            Some(newest) if !newest.row.covers(revision) => self.store_changed_authors()?,
-            Some(_) | None => {}
-        }
-        if let Some(newest) = &mut self.applier_state.authors {
+        let mut newest = match self.applier_state.authors.take() {
+            Some(newest) => newest,
+            None => self.read_newest_authors()?,
+        };
+        if newest.row.latest_author() != Some(&author) {
+            // The push starts a new row in this case.
+            if !newest.row.covers(revision) {
+                self.store_if_changed(&mut newest)?;
+            }
             newest.row.push(revision, author.into_owned());
             newest.is_changed = true;
         }
+        self.applier_state.authors = Some(newest);
         Ok(())
     }
 
     /// Adds the newest row to the pending batch, if it has changed.
     pub(super) fn store_changed_authors(&mut self) -> Result<(), StateError> {
-        if let Some(newest) = self.applier_state.authors.as_mut().filter(|newest| newest.is_changed) {
-            newest.is_changed = false;
-            let (name, value) = (newest.row.row_name(), encode_row_value(&newest.row)?);
-            self.set_row(name, Some(value));
+        if let Some(mut newest) = self.applier_state.authors.take() {
+            self.store_if_changed(&mut newest)?;
+            self.applier_state.authors = Some(newest);
         }
         Ok(())
     }
 
-    /// Returns `None` while the cluster may have nodes that record no authors, and whose digests would differ.
-    fn read_newest_authors(&self) -> Result<Option<NewestAuthors>, StateError> {
-        if self.cluster_version()? < ClusterVersion::V4_2 {
-            return Ok(None);
+    fn store_if_changed(&mut self, newest: &mut NewestAuthors) -> Result<(), StateError> {
+        if std::mem::take(&mut newest.is_changed) {
+            self.set_row(newest.row.row_name(), Some(encode_row_value(&newest.row)?));
         }
+        Ok(())
+    }
+
+    fn read_newest_authors(&self) -> Result<NewestAuthors, StateError> {
         let row = match self.read_next_rows(&mut author_rows_up_to_revision(u64::MAX), 1)?.pop() {
             Some((name, _)) => self.get_decoded_row(&name)?,
             None => None,
         };
-        Ok(Some(NewestAuthors { row: row.unwrap_or_default(), is_changed: false }))
+        Ok(NewestAuthors { row: row.unwrap_or_default(), is_changed: false })
     }
 }

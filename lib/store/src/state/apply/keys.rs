@@ -8,8 +8,8 @@ use crate::error::StateError;
 use crate::event_log::EventLogPosition;
 use crate::event_log::record::{EXPIRED, Record};
 use crate::model::{
-    ClusterVersion, Compare, Cursor, Increment, IncrementError, Keys, Lifetime, MAX_STORED_BYTES, Operation, Outcome,
-    Put, Rejection, Step, Txn, Versioned,
+    Compare, Cursor, Increment, IncrementError, Keys, Lifetime, MAX_STORED_BYTES, Operation, Outcome, Put, Rejection,
+    Step, Txn, Versioned,
 };
 use crate::rows;
 use crate::rows::{DELETED, Deletion, KEY, RowHeader};
@@ -84,14 +84,13 @@ impl Applier<'_> {
     }
 
     /// Returns whether the operation would read more than [`MAX_STORED_BYTES`] of values. The leader checked the limit
-    /// before proposing, but the values may have grown since. The limit applies only from cluster version 4.0 on,
-    /// because older entries had no such limit, and replaying them must give the same result.
+    /// before proposing, but the values may have grown since.
     fn exceeds_value_read_limit(&self, operation: &Operation) -> Result<bool, StateError> {
         let mut bytes = 0;
         for key in operation.data_read_when_applied().keys_whose_values_are_read() {
             bytes += self.read_key_row(key)?.and_then(|(stored, _)| rows::value_len(&stored)).unwrap_or(0);
         }
-        Ok(bytes > MAX_STORED_BYTES && self.cluster_version()? >= ClusterVersion::V4_0)
+        Ok(bytes > MAX_STORED_BYTES)
     }
 
     fn apply_txn(&mut self, txn: &Txn) -> Result<Outcome, StateError> {

@@ -465,13 +465,12 @@ impl<'a> Applier<'a> {
 
     /// Returns the cluster version at this position in the log.
     fn cluster_version(&self) -> Result<ClusterVersion, StateError> {
-        Ok(self.get_row(CLUSTER_VERSION)?.and_then(|value| ClusterVersion::parse(&value)).unwrap_or_default())
+        Ok(ClusterVersion::from_setting(self.get_row(CLUSTER_VERSION)?.as_deref()))
     }
 
-    pub(super) fn raise_cluster_version(&mut self, version: ClusterVersion) -> Result<(), StateError> {
+    fn raise_cluster_version(&mut self, version: ClusterVersion) -> Result<(), StateError> {
         if version > self.cluster_version()? {
             self.state.upgrade_data_format(version)?;
-            self.generation.engine()?.value_log().enable_if_supported_by(version);
             self.set_row(CLUSTER_VERSION.to_vec(), Some(version.0.to_string().into()));
             self.cluster_rows_changed = true;
         }

@@ -173,10 +173,6 @@ fn each_revision_keeps_its_author_through_rejections_restarts_and_compactions() 
     let mut replica = Replica::new();
     let latest = |replica: &Replica| replica.state.reader().unwrap().revision();
     let author = |replica: &Replica, revision| replica.state.reader().unwrap().author_of_revision(revision).unwrap();
-    replica.apply([by(&replica.login("ann"), put("a/k", ""))]);
-    assert_eq!(author(&replica, latest(&replica)), None, "a node of release 4.1 would compute another digest");
-
-    replica.apply([ClusterOperation::RaiseVersion(ClusterVersion::V4_2).into()]);
     let first = latest(&replica) + 1;
     let names = Vec::from_iter((0..60).map(|number| if number % 13 < 9 || number % 2 == 0 { "ann" } else { ROOT }));
     for (number, entry) in names.chunks(3).enumerate() {

@@ -43,8 +43,6 @@ fn nth(index: u64) -> StateEntry {
     let key = |n: u64| format!("{}/{n:02}", n % 3);
     let text = long(index);
     let first = match index % 7 {
-        // The later values go into the value log.
-        _ if index == 9 => ClusterOperation::RaiseVersion(ClusterVersion::NEWEST).into(),
         3 => Operation::Delete(key(index / 2).into(), Condition::Always).into(),
         4 => ClusterOperation::Configure { name: format!("setting/{index}"), value: text.clone() }.into(),
         5 => Write {

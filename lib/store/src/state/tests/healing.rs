@@ -6,7 +6,7 @@ use super::corruption::{first_file, flip, marked, marked_after_recheck, send_sna
 use super::values::{fill, filled, write};
 use super::*;
 use crate::integrity::scrub::{Scrub, ScrubCursor};
-use crate::model::{ClusterVersion, Cursor, records};
+use crate::model::{Cursor, records};
 use crate::values::CorruptValue;
 
 /// Scrubs from `cursor` on, and returns the cursor and the bytes read of each step.
@@ -133,7 +133,6 @@ fn a_deleted_or_replaced_file_is_found_and_stays_readable_until_it_is_back() {
 fn values_that_went_into_a_replaced_file_stay_in_the_log() {
     let dir = tempfile::tempdir().unwrap();
     let state = with_history(&dir);
-    write(&state, ClusterOperation::RaiseVersion(ClusterVersion::NEWEST));
     fill(&state, 0..1);
     let persisted = state.persist().unwrap();
     let (file, copy) = (first_file(&dir, "values"), dir.path().join("copy"));
@@ -268,10 +267,9 @@ fn a_difference_is_located() {
 }
 
 #[test]
-fn the_digest_is_the_same_as_in_release_4_0() {
+fn the_digest_is_the_same_in_every_release() {
     let dir = tempfile::tempdir().unwrap();
     let state = with_history(&dir);
-    write(&state, ClusterOperation::RaiseVersion(ClusterVersion::V4_0));
     fill(&state, 0..100);
     write(&state, put("large", &"v".repeat(3_000)));
     write(&state, keyed(put("a", "1"), "retry", 1));
@@ -280,11 +278,10 @@ fn the_digest_is_the_same_as_in_release_4_0() {
 }
 
 #[test]
-fn medium_rows_need_the_new_version_and_do_not_change_the_digest() {
-    let run = |version, keys| {
+fn medium_rows_do_not_change_the_digest() {
+    let run = |keys| {
         let dir = tempfile::tempdir().unwrap();
         let state = with_history(&dir);
-        write(&state, ClusterOperation::RaiseVersion(version));
         let generation = state.current_generation();
         let values = generation.engine().unwrap().value_log();
         values.set_key_count(keys);
@@ -293,8 +290,7 @@ fn medium_rows_need_the_new_version_and_do_not_change_the_digest() {
         }
         (values.bytes(), digest(&state))
     };
-    assert_eq!(run(ClusterVersion::V4_0, 0), run(ClusterVersion::V4_0, u64::MAX));
-    let [small, large] = [0, u64::MAX].map(|keys| run(ClusterVersion::NEWEST, keys));
+    let [small, large] = [0, u64::MAX].map(run);
     assert!(small.0 < large.0);
     assert_eq!(small.1, large.1);
 }

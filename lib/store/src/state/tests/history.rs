@@ -88,17 +88,15 @@ fn a_transaction_that_only_reads_may_not_scan_the_store_again_and_again() {
 }
 
 #[test]
-fn values_that_outgrow_the_limit_are_not_copied_once_no_replica_runs_3_8() {
+fn values_that_outgrow_the_limit_are_not_copied() {
     let dir = tempfile::tempdir().unwrap();
     let state = with_history(&dir);
     let grow = |key: &str| plain(put(key, &"v".repeat(9 << 20)));
     let then = ["a", "b"].map(|key| Step::Put(Put { value: None, ..Put::new(key, "") })).into();
     let keep = plain(Operation::Txn(Txn { then, ..Txn::default() }.into()));
-    apply(&state, 1, 0, ClusterOperation::RaiseVersion(ClusterVersion::V3_8).into());
-    let outcomes = state.apply(&[entry(2, 0, vec![grow("a"), grow("b"), keep.clone()])]).unwrap();
+    let outcomes = state.apply(&[entry(1, 0, vec![grow("a"), plain(put("b", "")), keep.clone()])]).unwrap();
     assert!(matches!(outcomes[0][2], Outcome::Txn { .. }));
-    let raise = ClusterOperation::RaiseVersion(ClusterVersion::V4_0).into();
-    let outcomes = state.apply(&[entry(3, 0, vec![raise, keep])]).unwrap();
+    let outcomes = state.apply(&[entry(2, 0, vec![grow("b"), keep])]).unwrap();
     assert_eq!(outcomes[0][1], Outcome::Rejected(Rejection::TooManyKeys));
 }
 

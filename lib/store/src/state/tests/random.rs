@@ -319,7 +319,6 @@ impl<'a> Run<'a> {
             }
             56 => Operation::Compact(self.revision()).into(),
             57 if self.one_in(4) => ClusterOperation::SkipRevisions { count: 1_000 }.into(),
-            58 | 59 => ClusterOperation::RaiseVersion(ClusterVersion::NEWEST).into(),
             _ => Operation::Put(self.put(), condition).into(),
         };
         let key = self.one_in(8).then(|| format!("retry {}", self.dice.random_range(0..3)));

@@ -16,10 +16,6 @@ pub(super) fn write(state: &State, write: impl Into<Write>) -> Outcome {
     apply(state, state.applied().unwrap().index + 1, 0, write.into())
 }
 
-fn upgrade(state: &State) {
-    write(state, ClusterOperation::RaiseVersion(ClusterVersion::NEWEST));
-}
-
 pub(super) fn fill(state: &State, keys: impl Iterator<Item = u64>) {
     for key in keys {
         let revision = state.subscribe_progress().borrow().revision;
@@ -30,7 +26,6 @@ pub(super) fn fill(state: &State, keys: impl Iterator<Item = u64>) {
 pub(super) fn filled() -> (TempDir, State) {
     let dir = tempfile::tempdir().unwrap();
     let state = with_history(&dir);
-    upgrade(&state);
     fill(&state, 0..KEYS);
     (dir, state)
 }
@@ -156,21 +151,6 @@ fn the_values_of_a_missing_or_short_file_can_be_repaired_after_a_start() {
         assert_eq!(page(&open(&missing), &everything()), expected, "{name:?}");
         assert!(directory(&missing).join(name).exists());
     }
-}
-
-#[test]
-fn a_large_row_from_before_the_value_log_stays_in_the_tree_until_it_is_replaced() {
-    let dir = tempfile::tempdir().unwrap();
-    let state = with_history(&dir);
-    fill(&state, 0..KEYS);
-    let expected = page(&state, &everything());
-    upgrade(&state);
-    drop(state);
-    let state = open(&dir);
-    assert_eq!(page(&state, &everything()), expected);
-    assert!(!directory(&dir).exists());
-    fill(&state, 0..KEYS);
-    assert_eq!(stored(&dir), KEYS);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -398,12 +398,11 @@ impl Planner {
         let view = &self.shared.view;
         let layout = self.shared.layout();
         let member_list = self.shared.members.borrow().clone();
-        let zone =
-            |id: Uuid| match member_list.members.get(&id).filter(|entry| !entry.metadata.runs_unsupported_release()) {
-                Some(entry) => entry.metadata.zone.clone(),
-                // Gossip may have forgotten a node that is down. Use its last known zone, so that its slots stay put.
-                None => layout.member(id).map(|member| member.zone.clone()).unwrap_or_default(),
-            };
+        let zone = |id: Uuid| match member_list.members.get(&id) {
+            Some(entry) => entry.metadata.zone.clone(),
+            // Gossip may have forgotten a node that is down. Use its last known zone, so that its slots stay put.
+            None => layout.member(id).map(|member| member.zone.clone()).unwrap_or_default(),
+        };
         let mut wanted = &view.voters() | &view.learners();
         wanted.retain(|id| is_live(*id) && !view.is_departing(*id) && !member_list.is_read_replica(*id));
         for id in reserve {

@@ -346,7 +346,7 @@ impl PeerComparison<'_> {
         let Some(epoch) = self.shared.layouts.slot_epoch_if_held_by(&name, self.me) else {
             return Ok(ExchangeOutcome::default());
         };
-        let read = RingCall::Read { epoch, key: name.clone(), attempt: None, votes: false, digest: None, token: None };
+        let read = RingCall::Read { epoch, key: name.clone(), attempt: None, votes: false, digest: None };
         let Ok(RingResponse::Copy(mut theirs, _)) = self.shared.calls.call(self.id, read, CALL_TIMEOUT).await else {
             return Ok(ExchangeOutcome::default());
         };

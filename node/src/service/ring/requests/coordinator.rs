@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use muster_cluster::world;
 use muster_ring_core::recent::MAX_REQUEST;
-use muster_ring_core::{Attempt, Layout, NodeNumber, Operation, Slot, Step, Write};
+use muster_ring_core::{Attempt, DedupToken, Layout, NodeNumber, Operation, Slot, Step, Write};
 use muster_store::error::StateError;
 use muster_store::memory;
 use tokio::runtime::Handle;
@@ -160,7 +160,7 @@ impl Coordinator {
         self.planner.create_ring_if_missing(deadline).await.map_err(|error| effect.to_client_error(error))?;
 
         let mut retries = RetryState::new(effect, abandoned);
-        let needs_tokens = request.change.is_some() && self.tokens.is_enabled();
+        let needs_tokens = request.change.is_some();
         'round: loop {
             // Look up the owners again in every round, because the slot may have moved.
             let layout = self.shared.layout();
@@ -378,7 +378,7 @@ impl Coordinator {
             write: change.id,
             number: this_try.attempt,
             age: change.sent_before.unwrap_or_default(),
-            token: None,
+            token: DedupToken::default(),
         });
         let write = change.map(|change| Write {
             id: change.id,
@@ -470,7 +470,7 @@ impl RetryState {
                 self.best_error.get_or_insert(error);
             }
             // Retrying cannot help. The outcome is still unknown if an earlier attempt may have been applied.
-            RingError::TooManySiblings { .. } | RingError::DiskFull(_) => {
+            RingError::TooManySiblings | RingError::DiskFull(_) => {
                 return NextStep::Fail(self.effect.to_client_error(error));
             }
             // The write may have been applied, so the owners must treat every further attempt as a retry.

@@ -206,7 +206,7 @@ impl RunningOperation {
     fn attempt_for(&self, owner: NodeNumber) -> Option<Attempt> {
         let attempt = self.attempt?;
         // An owner whose token is missing gets an invalid one, so that it does not vote.
-        let token = self.tokens.as_ref().map(|tokens| tokens.of(owner).unwrap_or_default());
+        let token = self.tokens.as_ref().and_then(|tokens| tokens.of(owner)).unwrap_or_default();
         Some(Attempt { age: attempt.age.saturating_add(self.began.elapsed()), token, ..attempt })
     }
 
@@ -215,10 +215,9 @@ impl RunningOperation {
         let attempt = self.attempt_for(owner);
         if owner != self.me {
             let digest = self.local_record.as_ref().map(|own| self.key.record_digest(own));
-            let token = attempt.and_then(|attempt| attempt.token);
             return self.send_call_to_owner(
                 owner,
-                RingCall::Read { epoch, key: self.key.key_bytes(), attempt, votes, digest, token },
+                RingCall::Read { epoch, key: self.key.key_bytes(), attempt, votes, digest },
             );
         }
         // This node cannot tell whether a retried write was already applied if the slot has moved since the first
@@ -246,8 +245,7 @@ impl RunningOperation {
         let horizon = self.horizon;
         let epoch = self.operation.epoch();
         let key = self.key.key_bytes();
-        let token = offered.and_then(|attempt| attempt.token);
-        self.send_call_to_owner(owner, RingCall::Store { horizon, epoch, key, record: record.clone(), offered, token });
+        self.send_call_to_owner(owner, RingCall::Store { horizon, epoch, key, record: record.clone(), offered });
     }
 
     fn send_call_to_owner(&mut self, owner: NodeNumber, call: RingCall) {
@@ -378,7 +376,7 @@ impl RunningOperation {
                 RingError::TooFew("the owners cannot tell whether an earlier attempt has applied the write".to_owned())
             }
             Failure::SlotMoved => RingError::Moved(self.layout.version),
-            Failure::TooManySiblings => RingError::TooManySiblings { context: String::new() },
+            Failure::TooManySiblings => RingError::TooManySiblings,
         };
         if self.operation.may_still_take_effect() { RingError::Unknown(error.to_string()) } else { error }
     }

@@ -10,7 +10,6 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use muster_ring_core::quorum::Consistency;
 use muster_ring_core::{DedupToken, Layout, NodeNumber, Slot};
-use muster_store::model::ClusterVersion;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
@@ -44,15 +43,6 @@ struct Entry {
 impl TokenCache {
     pub(crate) fn new(shared: Arc<RingShared>) -> Self {
         Self { shared, entries: Mutex::default() }
-    }
-
-    /// Whether all nodes understand tokens.
-    pub(super) fn is_enabled(&self) -> bool {
-        #[cfg(simulated)]
-        if muster_store::model::BrokenRule::TrustsLateAttempts.is_active() {
-            return false;
-        }
-        self.shared.view.cluster_version() >= ClusterVersion::V4_3
     }
 
     /// Returns the tokens for a write to `slot`. Asks the owners only if too few tokens are cached, and then waits
@@ -137,7 +127,6 @@ impl TokenCache {
         let is_due = |entry: &Entry| entry.is_used || entry.requested_at.elapsed() >= IDLE_INTERVAL;
         let is_due = self.entries.lock().get(&node).is_none_or(is_due);
         (is_due || self.may_have_restarted(layout, node))
-            && self.is_enabled()
             && self.shared.node_id_if_alive(layout, node).is_some()
             && layout.slots.iter().any(|slot| slot.is_held_by(node))
     }

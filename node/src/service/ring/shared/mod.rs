@@ -89,14 +89,7 @@ impl RingShared {
         let Ok(record) = store.get_including_pending(key) else { return false };
         self.throttle.acquire_bytes(record_cost_bytes(key.key(), &record)).await;
         let Some(epoch) = self.layouts.slot_epoch_if_held_by(key.key(), owner) else { return false };
-        let call = RingCall::Store {
-            horizon: layout.horizon,
-            epoch,
-            key: key.key_bytes(),
-            record,
-            offered: None,
-            token: None,
-        };
+        let call = RingCall::Store { horizon: layout.horizon, epoch, key: key.key_bytes(), record, offered: None };
         matches!(self.calls.call(member.id, call, CALL_TIMEOUT).await, Ok(RingResponse::Stored))
     }
 }

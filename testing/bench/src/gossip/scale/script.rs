@@ -32,7 +32,7 @@ pub(crate) struct Packet(Vec<u8>);
 impl Packet {
     pub(crate) fn new(cluster: ClusterHash, sender: Uuid) -> Self {
         let mut out = Vec::with_capacity(PACKET);
-        out.extend_from_slice(b"MS\x03\x00");
+        out.extend_from_slice(b"MS\x04\x00");
         out.extend_from_slice(&cluster.to_bits().to_le_bytes());
         out.extend_from_slice(sender.as_bytes());
         out.extend_from_slice(&SUM_HEAD);
@@ -67,7 +67,7 @@ impl Packet {
         let timestamp = of.last_timestamp.to_bits().to_le_bytes();
         let boot = of.boot.to_le_bytes();
         let port = of.address.port().to_le_bytes();
-        let parts: [&[u8]; 8] = [of.id.as_bytes(), &timestamp, &boot, &[4], &ip.octets(), &port, &[3, 3], &of.metadata];
+        let parts: [&[u8]; 8] = [of.id.as_bytes(), &timestamp, &boot, &[4], &ip.octets(), &port, &[4, 4], &of.metadata];
         let fits = self.0.len() + 3 + parts.iter().map(|part| part.len()).sum::<usize>() <= PACKET;
         if fits {
             self.message(ALIVE, &parts);
