@@ -33,7 +33,7 @@ settings! {
     /// How long a node must be down before its ring data moves to other nodes. It should outlast a reboot
     REPLACE_AFTER: Span = "replace_after", default seconds(300), min seconds(1);
     /// How long the history keeps a revision. New clusters set it to `auto`: an hour, and up to 30 days within 64MiB
-    HISTORY_KEEP: Retention = "history_keep", default Retention::For(HOUR), min Retention::For(seconds(1));
+    HISTORY_KEEP: Retention = "history_keep", default Retention::Auto, min Retention::For(seconds(1));
     /// The size limit of the history. Above it, the oldest revisions are dropped before history-keep has passed
     HISTORY_SIZE: Size = "history_size", default Size(8 << 30), min Size(1 << 20);
     /// How often each node scrubs its disk and compares its data with the other replicas
@@ -62,7 +62,8 @@ pub struct Setting<T> {
 }
 
 impl<T: FromStr<Err: Display> + Display + Ord + Copy> Setting<T> {
-    /// Returns the value in a stored configuration. A value that an old release accepted is raised to the minimum.
+    /// Returns the value in a stored configuration. A lower value than the minimum, as in a forged backup, counts as the
+    /// minimum.
     pub fn get(&self, configuration: &BTreeMap<String, String>) -> T {
         configuration.get(self.name).and_then(|text| text.parse().ok()).unwrap_or(self.default).max(self.min)
     }
@@ -168,6 +169,6 @@ mod tests {
     fn the_configuration_of_an_old_cluster_is_understood() {
         let stored = BTreeMap::from([("replace_after".to_owned(), "0s".to_owned())]);
         assert_eq!(REPLACE_AFTER.get(&stored), seconds(1));
-        assert_eq!(HISTORY_KEEP.get(&stored), Retention::For(HOUR));
+        assert_eq!(HISTORY_KEEP.get(&stored), Retention::Auto);
     }
 }

@@ -175,13 +175,6 @@ mod tests {
     }
 
     #[test]
-    fn older_releases_read_a_vector_as_before() {
-        let vector = VersionVector::from_iter([(Actor(3), 4)]);
-        assert_eq!(postcard::to_stdvec(&CausalContext::Through(vector.clone())), postcard::to_stdvec(&Some(vector)));
-        assert_eq!(postcard::to_stdvec(&CausalContext::All), postcard::to_stdvec(&None::<VersionVector>));
-    }
-
-    #[test]
     fn a_damaged_or_foreign_context_is_refused() {
         let text = encode_context(FORM_VECTOR, vec![Dot { actor: Actor(3), timestamp: 4 }], KEY);
         assert_eq!(text.len(), 28);

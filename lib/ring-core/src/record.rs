@@ -337,8 +337,6 @@ fn is_within_sibling_limits(versions: &[Version]) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
     use proptest::prelude::*;
 
     use super::*;
@@ -377,17 +375,6 @@ mod tests {
     }
 
     proptest! {
-        /// Up to 3.3.1, a vector was a map.
-        #[test]
-        fn a_vector_is_encoded_as_a_map(pairs in prop::collection::vec((0..6_u64, any::<u64>()), 0..9)) {
-            let mut map = BTreeMap::new();
-            for (actor, timestamp) in &pairs {
-                map.entry(*actor).and_modify(|known| *known = *timestamp.max(known)).or_insert(*timestamp);
-            }
-            let vector: VersionVector = postcard::from_bytes(&postcard::to_stdvec(&pairs).unwrap()).unwrap();
-            prop_assert_eq!(postcard::to_stdvec(&vector), postcard::to_stdvec(&map));
-        }
-
         #[test]
         fn a_record_keeps_what_no_writer_has_replaced(events in prop::collection::vec(event(), 1..60)) {
             let mut copies = vec![(Record::default(), Model::default()); COPIES];

@@ -93,7 +93,6 @@ pub(crate) enum CorruptData {
     },
     /// A segment of a log that is missing.
     LogRecord {
-        #[serde(rename = "generation")]
         reuse_count: u64,
         offset: u64,
     },

@@ -8,6 +8,7 @@
 //! k <key>                      the latest version of a key, see `encode_key_row`; or its stub
 //! l <u64 lease>                a lease (postcard)
 //! m applied                    the applied position (postcard)
+//! m landmarks                  the landmarks of the applied entries (postcard)
 //! m layout                     the layout of the ring (postcard)
 //! m membership                 the membership, as encoded by the Raft layer
 //! m users                      all users and roles (postcard)
@@ -30,7 +31,6 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use crate::error::StateError;
-use crate::model::legacy::LegacyAppliedRow;
 use crate::model::lessor::Timer;
 use crate::model::{Keys, LeaseId, Position, Rejection, Versioned};
 use crate::values::{Stub, full_row_len};
@@ -62,13 +62,10 @@ pub(crate) const MEMBERSHIP: &[u8] = b"mmembership";
 /// The [`Landmarks`](crate::model::Landmarks) of the applied entries.
 pub(crate) const LANDMARKS: &[u8] = b"mlandmarks";
 
-/// The maximum size of a key's row, excluding its content type and value.
-pub(crate) const MAX_HEADER: usize = 42;
+/// The size of a key's row, excluding its content type and value.
+pub(crate) const HEADER_BYTES: usize = 42;
 
 const NO_TYPE: u16 = u16::MAX;
-/// A flag in the highest bit of a row's create revision. It is set if the row's header also has the version, lease and
-/// address fields.
-const EXTENDED: u64 = 1 << 63;
 const NO_ADDRESS: u64 = u64::MAX;
 
 /// The applied position, and the counters that advance with it.
@@ -174,17 +171,7 @@ pub(crate) fn encode_applied_state(applied: &AppliedState) -> Result<Bytes, Stat
 
 /// Parses the row with the applied position.
 pub(crate) fn parse_applied_state(row: &[u8]) -> Option<AppliedState> {
-    postcard::from_bytes(row).ok().or_else(|| {
-        let LegacyAppliedRow { position, revision, log_time_ms, part } = postcard::from_bytes(row).ok()?;
-        let part = part.map(|(index, writes, deleted)| PartialEntry {
-            index,
-            writes,
-            deleted,
-            events: deleted,
-            ..PartialEntry::default()
-        });
-        Some(AppliedState { position, revision, log_time_ms, part, history: None })
-    })
+    postcard::from_bytes(row).ok()
 }
 
 /// A lease as it is stored in its row.
@@ -351,22 +338,19 @@ impl RowHeader {
     }
 }
 
-/// Encodes a key's row. A row at version 1 without a lease or an address uses a short format. Releases up to 3.0 wrote
-/// only such rows, and each of them remains until its key is written again.
+/// Encodes a key's row.
 ///
 /// ```text
-/// u64 create revision, u64 modify revision
-/// u64 version, u64 lease (0: none), u64 address      only if the highest bit of the create revision is set
+/// u64 create revision, u64 modify revision, u64 version, u64 lease (0: none), u64 address (2^64 - 1: none)
 /// u16 length of the content type (65535: none), the type, the value
 /// ```
 pub(crate) fn encode_key_row(head: RowHeader, content_type: Option<&[u8]>, value: &[u8]) -> Bytes {
     // HTTP headers are far shorter than 65535 bytes.
     let content_type = content_type.filter(|text| text.len() < usize::from(NO_TYPE));
     let text = content_type.unwrap_or_default();
-    let extension = [head.version, head.lease.map_or(0, |id| id.0.get()), head.address.unwrap_or(NO_ADDRESS)];
-    let (flag, extension) = if extension == [1, 0, NO_ADDRESS] { (0, &[][..]) } else { (EXTENDED, &extension[..]) };
-    let mut bytes = Vec::with_capacity(MAX_HEADER + text.len() + value.len());
-    for number in [head.create | flag, head.modify].iter().chain(extension) {
+    let lease = head.lease.map_or(0, |id| id.0.get());
+    let mut bytes = Vec::with_capacity(HEADER_BYTES + text.len() + value.len());
+    for number in [head.create, head.modify, head.version, lease, head.address.unwrap_or(NO_ADDRESS)] {
         bytes.extend_from_slice(&number.to_le_bytes());
     }
     bytes.extend_from_slice(&content_type.map_or(NO_TYPE, |text| text.len() as u16).to_le_bytes());
@@ -378,14 +362,13 @@ pub(crate) fn encode_key_row(head: RowHeader, content_type: Option<&[u8]>, value
 /// Parses the header of a key's row or stub, and also returns the remaining bytes.
 pub(crate) fn parse_key_row_header(stored: &[u8]) -> Option<(RowHeader, &[u8])> {
     let mut row = Stub::parse(stored).map_or(stored, |stub| stub.summary);
-    let first = take_u64_le(&mut row)?;
-    let modify = take_u64_le(&mut row)?;
-    let mut head = RowHeader { create: first & !EXTENDED, modify, version: 1, lease: None, address: None };
-    if first & EXTENDED != 0 {
-        head.version = take_u64_le(&mut row)?;
-        head.lease = NonZeroU64::new(take_u64_le(&mut row)?).map(LeaseId);
-        head.address = Some(take_u64_le(&mut row)?).filter(|address| *address != NO_ADDRESS);
-    }
+    let head = RowHeader {
+        create: take_u64_le(&mut row)?,
+        modify: take_u64_le(&mut row)?,
+        version: take_u64_le(&mut row)?,
+        lease: NonZeroU64::new(take_u64_le(&mut row)?).map(LeaseId),
+        address: Some(take_u64_le(&mut row)?).filter(|address| *address != NO_ADDRESS),
+    };
     Some((head, row))
 }
 
@@ -458,15 +441,11 @@ mod tests {
         assert!(expiry_row_name(255, "z") < expiry_row_name(256, "a"));
     }
 
+    /// If this changes, the next release cannot read the state of this one.
     #[test]
-    fn rows_of_release_3_0_are_read_and_written() {
-        assert_eq!(encode_key_row(PLAIN, None, b"v"), b"\x01\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\xff\xffv"[..]);
-        let applied = parse_applied_state(b"\x01\x02\x09\x07\x05\x01\x0a\x01\x28\x02a/").unwrap();
-        assert_eq!((applied.position, applied.revision), (Some(Position { term: 2, index: 9 }), 7));
-        assert_eq!(
-            applied.part,
-            Some(PartialEntry { index: 10, writes: 1, deleted: 40, events: 40, ..PartialEntry::default() })
-        );
+    fn a_row_keeps_its_encoding() {
+        let numbers = [1, 2, 1, 0, u64::MAX].map(u64::to_le_bytes).concat();
+        assert_eq!(encode_key_row(PLAIN, None, b"v"), [&numbers[..], b"\xff\xffv"].concat());
     }
 
     #[test]

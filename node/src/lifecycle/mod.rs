@@ -161,7 +161,7 @@ fn refuse_etcd_data_dir(dir: &Path) -> Result<(), StartError> {
     if !Identity::exists(dir) {
         return Err(StartError::EtcdData(etcd_dir.to_owned()));
     }
-    // The directory holds both etcd's data and Muster's, which releases before 3.4 allowed. Only warn, because the node
+    // Someone has put etcd's data next to this node's. Only warn, because the node
     // must keep serving its own data.
     let message =
         format!("{} also holds etcd data, which this node does not serve. {}", dir.display(), restore::ETCD_ADVICE);

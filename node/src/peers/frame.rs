@@ -19,9 +19,8 @@ use serde::de::DeserializeOwned;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::timeout;
 
-/// The maximum size of a frame's body. It must exceed the largest possible log entry, which is 37 MiB: two 16 MiB
-/// values, 1 MiB of batched writes after each value, and the keys of two thousand writes. Release 2.3.0 wrote such
-/// entries, and a log may still contain one.
+/// The maximum size of a frame's body. It must exceed the largest possible log entry, and the largest frame of a
+/// snapshot, which has an event with two values of 16 MiB.
 pub(crate) const MAX_BODY: usize = 48 * 1024 * 1024;
 /// The maximum size of a handshake frame, which holds an id or a short message.
 const MAX_HANDSHAKE_FRAME_BYTES: usize = 4 * 1024;

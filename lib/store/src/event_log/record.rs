@@ -24,7 +24,7 @@ use crate::rows;
 use crate::values::{ValueLogView, len_in_value_log};
 
 const HEAD: usize = 33;
-/// Marks a delete as an expiry. Release 4.2 ignores this extra byte, whereas it would reject a third kind of record.
+/// Marks a delete as an expiry.
 pub(crate) const EXPIRED: u8 = 1;
 
 /// An event whose rows are not parsed yet.

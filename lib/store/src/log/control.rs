@@ -22,7 +22,7 @@
 //! purge fsyncs both slots, as for the vote. Both slots are also fsynced when a new ring layout is committed, so that
 //! the node applies that layout's entry after a restart.
 //!
-//! **A clean close** appends the log's next index to the watermarks, as eight bytes that earlier releases ignore. If the
+//! **A clean close** appends the log's next index to the watermarks, as eight more bytes. If the
 //! last records turn out to be corrupt, that index says which entries they held. The next start removes it.
 //!
 //! **On startup**, both slots are rewritten and fsynced before they are used, because what was read from them may exist

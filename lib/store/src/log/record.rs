@@ -9,7 +9,7 @@
 //! 32  u32  checksum of the record before (of the segment's header for the first): a chain
 //! 36  u32  offset up to which this segment was synced when the record was written
 //! 40  u8   kind: 1 entry, 2 truncation
-//! 41  7    salt of the segment; in one of version 1: zero
+//! 41  7    salt of the segment
 //! 48       payload, then zeros up to a multiple of 8
 //! ```
 //!
@@ -40,8 +40,7 @@ pub(super) enum Kind {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct SegmentTag {
     pub(super) reuse_count: u64,
-    /// A random number of [`SALT_BITS`] bits that keeps clients from forging records. It is 0 in segments of format
-    /// version 1, which have no salt.
+    /// A random number of [`SALT_BITS`] bits that keeps clients from forging records.
     pub(super) salt: u64,
 }
 

@@ -174,12 +174,10 @@ fn replay_segment(
         Some(expected) if expected == (at as u64, chain) => Ok(chain),
         Some(_) => Err(OpenError::corrupt(path, at as u64, "a record is corrupt, and a newer segment follows")),
         None => {
-            let last = if index.is_empty() { None } else { index.last_position().map(|last| last.index) };
             check_and_repair_tail(
                 candidate,
                 &bytes,
                 synced.clamp(FIRST_RECORD_OFFSET as usize, at)..at,
-                last,
                 watermarks,
                 access,
             )?;
@@ -189,12 +187,11 @@ fn replay_segment(
 }
 
 /// Decides whether the end of the newest segment is intact, torn or corrupt, and repairs it if it is torn. `unproven`
-/// covers the final records, which may not have been fsynced. `last` is the index of the last entry.
+/// covers the final records, which may not have been fsynced.
 fn check_and_repair_tail(
     candidate: &SegmentInUse,
     bytes: &[u8],
     unproven: Range<usize>,
-    last: Option<u64>,
     watermarks: &LogWatermarks,
     access: Access,
 ) -> Result<(), OpenError> {
@@ -211,7 +208,7 @@ fn check_and_repair_tail(
         );
         return Err(OpenError::corrupt(path, at as u64, &what));
     }
-    let strays = find_records_beyond_end(bytes, at, header.tag, last);
+    let strays = find_records_beyond_end(bytes, at, header.tag);
     if strays == StrayRecords::Later {
         return Err(OpenError::corrupt(path, at as u64, "a record is corrupt, and valid newer records follow it"));
     }
@@ -266,33 +263,15 @@ pub(super) enum StrayRecords {
     Later,
 }
 
-/// Searches for valid records after the invalid record at offset `at`. Segments in the old format have no salt, so a
-/// leftover client value in them can look like many records. The search therefore skips implausible headers, and limits
-/// how many bytes it checksums.
-pub(super) fn find_records_beyond_end(bytes: &[u8], at: usize, tag: SegmentTag, last: Option<u64>) -> StrayRecords {
-    /// The search may checksum at most this multiple of the segment's size. Real records do not overlap, so a factor of
-    /// 1 is enough for them. The rest is a margin for corrupt length fields.
-    const OVERLAP: usize = 4;
-    let mut left = OVERLAP * bytes.len();
+/// Searches for valid records after the invalid record at offset `at`. The salt in `tag` keeps a leftover client value
+/// from passing for a record.
+pub(super) fn find_records_beyond_end(bytes: &[u8], at: usize, tag: SegmentTag) -> StrayRecords {
     let mut found = StrayRecords::Nothing;
     for stray in (at + ALIGN..end_of_data(bytes)).step_by(ALIGN) {
-        let Some((head, length)) = record::parse_header_unverified(&bytes[stray..], tag) else { continue };
-        let synced = head.synced as usize;
-        // Compute the highest plausible index at this offset: each record in between adds at most one entry. There is
-        // no lower bound, because the invalid record may be a truncation.
-        let highest = last.map_or(u64::MAX, |last| last.saturating_add(1 + ((stray - at) / record::HEADER) as u64));
-        if !(FIRST_RECORD_OFFSET as usize..=stray).contains(&synced) || head.index > highest {
-            continue;
-        }
-        // Stop once the search has checksummed too many bytes, which happens only with forged or corrupt records. This
-        // is safe, because the positions saved in the control file still reveal lost entries.
-        let Some(rest) = left.checked_sub(record::HEADER + length) else { break };
-        left = rest;
-        if record::parse_record(&bytes[stray..], tag).is_some() {
-            if synced > at {
-                return StrayRecords::Later;
-            }
-            found = StrayRecords::SameGroup;
+        match record::parse_record(&bytes[stray..], tag) {
+            Some(record) if record.head.synced as usize > at => return StrayRecords::Later,
+            Some(_) => found = StrayRecords::SameGroup,
+            None => {}
         }
     }
     found
@@ -321,7 +300,6 @@ fn rewrite_header_and_records(file: &LogFile, bytes: &[u8], records: Range<usize
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::log::record::RecordHeader;
 
     #[test]
     fn only_the_header_and_unproven_records_are_written_again() {
@@ -339,64 +317,5 @@ mod tests {
             }
             assert!(file.read_at(0, bytes.len()).unwrap() == expected, "case {number}");
         }
-    }
-
-    /// Bytes after an end: lures that look like long records, then a good record of a later group.
-    fn baited(lures: usize, tag: SegmentTag) -> Vec<u8> {
-        let head = RecordHeader {
-            kind: Kind::Entry,
-            tag,
-            index: 1,
-            term: 1,
-            previous: 0,
-            synced: FIRST_RECORD_OFFSET as u32 + 8,
-        };
-        let mut bytes = vec![0; FIRST_RECORD_OFFSET as usize + 8];
-        for _ in 0..lures {
-            record::encode_record(&RecordHeader { tag: SegmentTag { salt: 0, ..tag }, ..head }, &[], &mut bytes);
-        }
-        record::encode_record(&head, b"good", &mut bytes);
-        let end = bytes.len();
-        for lure in 0..lures {
-            let at = FIRST_RECORD_OFFSET as usize + 8 + lure * record::HEADER;
-            bytes[at + 4..at + 8].copy_from_slice(&((end - at - record::HEADER) as u32).to_le_bytes());
-        }
-        bytes
-    }
-
-    #[test]
-    fn forged_long_records_cost_little_time() {
-        let look = |lures, salt| {
-            let tag = SegmentTag { reuse_count: 5, salt };
-            find_records_beyond_end(&baited(lures, tag), FIRST_RECORD_OFFSET as usize, tag, Some(0))
-        };
-        assert_eq!((look(0, 0), look(0, 9)), (StrayRecords::Later, StrayRecords::Later));
-        assert_eq!((look(5, 0), look(5, 9)), (StrayRecords::Later, StrayRecords::Later));
-        // All of them would be 20,000 times half a megabyte.
-        assert_eq!((look(20_000, 0), look(20_000, 9)), (StrayRecords::Nothing, StrayRecords::Later));
-    }
-
-    #[test]
-    fn records_with_impossible_indices_are_skipped() {
-        let tag = SegmentTag { reuse_count: 5, salt: 0 };
-        let with = |index, last| {
-            let mut bytes = vec![0; FIRST_RECORD_OFFSET as usize + 2 * record::HEADER];
-            let head = RecordHeader {
-                kind: Kind::Entry,
-                tag,
-                index,
-                term: 1,
-                previous: 0,
-                synced: FIRST_RECORD_OFFSET as u32 + 8,
-            };
-            record::encode_record(&head, b"good", &mut bytes);
-            find_records_beyond_end(&bytes, FIRST_RECORD_OFFSET as usize, tag, last)
-        };
-        // Two records may lie between, with the entries 11 and 12, or a truncation.
-        assert_eq!(
-            [13, 10, 1].map(|index| with(index, Some(10))),
-            [StrayRecords::Later, StrayRecords::Later, StrayRecords::Later]
-        );
-        assert_eq!((with(14, Some(10)), with(14, None)), (StrayRecords::Nothing, StrayRecords::Later));
     }
 }

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! - The filler is a valid record of a purged entry, with the checksum that the next record refers to. All later records
-//!   therefore keep their bytes and offsets, and earlier releases can read the repaired log.
+//!   therefore keep their bytes and offsets.
 //! - The vote is not touched. After a crash between the two steps, the next start repeats the repair.
 
 use std::path::Path;

@@ -2,14 +2,14 @@
 //!
 //! ```text
 //!  0  8    "MUSTRLOG"
-//!  8  u16  format version: 2, or 1 without a salt
+//!  8  u16  format version: 2
 //! 10  u16  zero
 //! 12  u32  checksum (CRC-32) of the header without these four bytes
 //! 16  u64  reuse count: 1 for the first segment of the log, and one more for each later one; 0: never used
 //! 24  u64  size of the file
 //! 32  u64  end of the records of the previous segment; 0 if there is none
 //! 40  u32  checksum of its last record (of its header if it has none)
-//! 44  u64  salt: random for each use, not 0, below 2^56; every record of this use has it (version 1: zero)
+//! 44  u64  salt: random for each use, below 2^56; every record of this use has it
 //! 52  12   zero
 //! ```
 //!
@@ -17,7 +17,6 @@
 
 use super::record::{SALT_BITS, SegmentTag};
 use crate::files::{read_u32_le, read_u64_le};
-use crate::model::legacy::UNSALTED_SEGMENT_VERSION;
 
 /// Bytes of the header.
 pub(super) const HEADER: usize = 64;
@@ -54,12 +53,11 @@ pub(super) enum SegmentStart {
 }
 
 impl Header {
-    /// Encodes the header, as version 1 if it has no salt. Also returns its checksum.
+    /// Encodes the header. Also returns its checksum.
     pub(super) fn encode(&self) -> ([u8; HEADER], u32) {
         let mut bytes = [0; HEADER];
         bytes[..8].copy_from_slice(MAGIC);
-        let version = if self.tag.salt == 0 { UNSALTED_SEGMENT_VERSION } else { VERSION };
-        bytes[8..10].copy_from_slice(&version.to_le_bytes());
+        bytes[8..10].copy_from_slice(&VERSION.to_le_bytes());
         bytes[16..24].copy_from_slice(&self.tag.reuse_count.to_le_bytes());
         bytes[24..32].copy_from_slice(&self.size.to_le_bytes());
         bytes[32..40].copy_from_slice(&self.previous_end.to_le_bytes());
@@ -80,14 +78,12 @@ impl Header {
         if &bytes[..8] != MAGIC || header_checksum(bytes) != expected {
             return SegmentStart::Corrupt;
         }
-        let salt = match u16::from_le_bytes([bytes[8], bytes[9]]) {
-            UNSALTED_SEGMENT_VERSION => 0,
-            VERSION => match read_u64_le(bytes, 44) {
-                salt if salt != 0 && salt >> SALT_BITS == 0 => salt,
-                _ => return SegmentStart::Corrupt,
-            },
+        let salt = read_u64_le(bytes, 44);
+        match u16::from_le_bytes([bytes[8], bytes[9]]) {
+            VERSION if salt >> SALT_BITS == 0 => {}
+            ..=VERSION => return SegmentStart::Corrupt,
             newer => return SegmentStart::Newer(newer),
-        };
+        }
         let header = Self {
             tag: SegmentTag { reuse_count: read_u64_le(bytes, 16), salt },
             size: read_u64_le(bytes, 24),
@@ -115,11 +111,10 @@ mod tests {
 
     #[test]
     fn a_flipped_bit_in_a_header_is_found() {
-        for (salt, version) in [(0, 1), (1, 2), (u64::MAX >> 8, 2)] {
+        for salt in [0, u64::MAX >> 8] {
             let tag = SegmentTag { reuse_count: 5, salt };
             let header = Header { tag, size: 1 << 20, previous_end: 8192, previous_checksum: 17 };
             let (bytes, checksum) = header.encode();
-            assert_eq!(bytes[8], version);
             assert_eq!(Header::parse(&bytes), SegmentStart::Header(header, checksum));
             for bit in 0..HEADER * 8 {
                 let mut flipped = bytes;

@@ -245,12 +245,8 @@ impl Survey {
     }
 }
 
-/// Returns the offset of the first intact record after the corrupt record at `at`. Finds none in a segment without a
-/// salt, where a client's value could pass for a record.
+/// Returns the offset of the first intact record after the corrupt record at `at`.
 pub(super) fn find_next_record(bytes: &[u8], at: usize, tag: SegmentTag) -> Option<usize> {
-    if tag.salt == 0 {
-        return None;
-    }
     (at + ALIGN..bytes.len()).step_by(ALIGN).find(|at| record::parse_record(&bytes[*at..], tag).is_some())
 }
 
@@ -260,7 +256,7 @@ fn may_hide_synced_records(content: &PartialRead, at: usize, tag: SegmentTag) ->
     let rest = content.bytes.get(at..).unwrap_or_default();
     let end = at + if record::starts_like_record(rest, tag.reuse_count) { rest.len() } else { record::HEADER };
     content.bad_blocks.iter().any(|block| *block < end as u64 && block + BLOCK > at as u64)
-        || find_records_beyond_end(&content.bytes, at, tag, None) == StrayRecords::Later
+        || find_records_beyond_end(&content.bytes, at, tag) == StrayRecords::Later
 }
 
 fn read(file: &LogFile, offset: usize, limit: usize) -> Result<PartialRead, OpenError> {

@@ -342,8 +342,7 @@ impl Writer {
             Some(current) => (current.tag.reuse_count + 1, current.end),
             None => (self.watermarks.first_reuse_count, 0),
         };
-        // The salt must be at least 1, because 0 means that a segment has no salt.
-        let salt = (world::random() >> (u64::BITS - SALT_BITS)).max(1);
+        let salt = world::random() >> (u64::BITS - SALT_BITS);
         let tag = SegmentTag { reuse_count, salt };
         let header = Header { tag, size: file_size, previous_end, previous_checksum: self.last_checksum };
         let (bytes, checksum) = header.encode();

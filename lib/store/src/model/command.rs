@@ -15,7 +15,6 @@ use muster_ring_core::LayoutChange;
 use serde::{Deserialize, Serialize, Serializer};
 
 use super::auth::users::UserChange;
-use super::legacy::LegacyRetryId;
 use super::retry::session::WriteId;
 use super::{Author, ClusterVersion, Condition, Idempotency, LeaseId, Lifetime, Operation, Put, StoredReads, Txn};
 
@@ -34,8 +33,6 @@ pub struct Write {
 pub enum Envelope {
     /// Replicas neither deduplicate the write nor check permissions.
     Bare,
-    /// Replicas deduplicate the write, but check no permissions. Only releases up to 3.4 create this envelope.
-    Legacy(LegacyRetryId),
     /// Replicas check the author's permissions.
     Authored(Origin),
 }
@@ -299,22 +296,20 @@ impl<'a> From<&'a Command> for Encoded<&'a Bytes> {
 mod tests {
     use super::*;
 
-    /// Written by release 2.4.0.
-    const SAMPLE: &[u8] = b"\x05\x00\x01k\x01v\x01\ntext/plain\x03\x02\x05\xac\x02\x01\x05retry\x07\x01\x01k\x02\x00\
-        \x02\x02a/\x00\x03\x06voters\x013\x01#\x0100000000000000000000000000000001-1\x01\x04\xe8\x07\x00";
+    /// If this changes, the next release cannot read the log of this one.
+    const SAMPLE: &[u8] = b"\x05\x00\x01k\x01v\x01\ntext/plain\x03\x02\x05\xac\x02\x01\x00\x01\x00\x05retry\x07\
+        \x01\x01k\x02\x00\x02\x02a/\x00\x03\x06voters\x013\x00\x04\xe8\x07\x00";
 
     #[test]
-    fn commands_are_encoded_as_in_release_2_4() {
-        let idempotency = |key: &str, digest| Envelope::Legacy(LegacyRetryId::new(key, digest));
+    fn commands_keep_their_encoding() {
         let put = Put { content_type: Some("text/plain".into()), ..Put::new("k", "v") };
         let put = Operation::Put(put, Condition::ModifiedAt(vec![5, 300]));
         let configure = ClusterOperation::Configure { name: "voters".into(), value: "3".into() };
-        let forwarded = idempotency("\u{1}00000000000000000000000000000001-1", 1);
         let writes: Vec<Write> = vec![
-            Write { envelope: idempotency("retry", 7), ..put.into() },
+            Write { envelope: Envelope::keyed(Idempotency { key: "retry".into(), digest: 7 }), ..put.into() },
             Operation::Delete("k".into(), Condition::Absent).into(),
             Operation::DeletePrefix("a/".into()).into(),
-            Write { envelope: forwarded, ..configure.into() },
+            configure.into(),
             ClusterOperation::SkipRevisions { count: 1_000 }.into(),
         ];
         assert_eq!(postcard::to_stdvec(&writes).unwrap().escape_ascii().to_string(), SAMPLE.escape_ascii().to_string());

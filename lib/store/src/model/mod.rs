@@ -11,7 +11,6 @@ pub mod error;
 mod etcd_status;
 pub mod kv;
 mod landmarks;
-pub mod legacy;
 pub mod lessor;
 mod position;
 pub mod rebuild;

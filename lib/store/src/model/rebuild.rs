@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-/// The record of a permitted rebuild. It is stored as JSON, so older releases ignore new fields.
+/// The record of a permitted rebuild.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RebuildPermit {
     /// The node's id before the rebuild.
@@ -13,9 +13,7 @@ pub struct RebuildPermit {
     /// When the leader permitted the rebuild, as the time since 1970.
     pub time: Duration,
     /// Whether the rebuilt node continues as the same member of the ring, without copying its slots from a quorum.
-    #[serde(default)]
     pub keeps_slots: bool,
     /// Whether the disk was rolled back, which is no sign of a failing disk.
-    #[serde(default)]
     pub is_rollback: bool,
 }

@@ -40,13 +40,13 @@ pub const ARCHIVE_SNAPSHOT_AFTER: Record<u64> = Record::json("archive_snapshot_a
 pub const DIVERGED: Record<Divergence> = Record::json("diverged/", "deletions from the archive");
 /// The log time until which `history_keep` is ignored and `history_size` is quadrupled.
 pub const RETENTION_PAUSED: Record<u64> = Record::json("retention_paused", "automatic compaction");
-/// When the cluster was bootstrapped, in seconds since 1970. Clusters from before release 4.0 lack it.
+/// When the cluster was bootstrapped, in seconds since 1970. Restored clusters lack it.
 pub const CREATED: Record<u64> = Record::json("created", "reports of the cluster's age");
 /// Whether a new cluster is still waiting for the nodes of `--bootstrap-expect`.
 pub const ASSEMBLING: Record<bool> = Record::json("assembling", "the wait for --bootstrap-expect");
 /// The backup from which the cluster was restored.
 pub const RESTORED_FROM: Record<RestoreId> = Record::json("restored_from", "the admission of restored nodes");
-/// The restore or the recovery that has created the cluster, unless a release before 4.2 has made it.
+/// The restore or the recovery that has created the cluster.
 pub const RESTORATION: Record<Restoration> = Record::json("restoration", "reports of the last restore");
 /// The name of each node that was removed, by its id. No value is malformed.
 pub const REMOVED: Record<String> =
@@ -183,7 +183,7 @@ mod tests {
         [(name.to_owned(), value.to_owned())].into()
     }
 
-    /// `text` is a value in the encoding of release 4.2.
+    /// `text` is an encoded value, which every later release must read.
     fn check<T>(record: &Record<T>, name: &str, text: &str) {
         let value = record.get(&with(name, text)).unwrap();
         assert_eq!(record.set(value), ClusterOperation::Configure { name: name.to_owned(), value: text.to_owned() });

@@ -357,7 +357,7 @@ impl State {
         let has_large_write = entries.iter().any(|entry| match &entry.change {
             StateChange::Writes { writes, .. } => writes
                 .iter()
-                .any(|write| engine.value_log().should_store_row_of_len(write.command.size() + rows::MAX_HEADER)),
+                .any(|write| engine.value_log().should_store_row_of_len(write.command.size() + rows::HEADER_BYTES)),
             StateChange::Nothing | StateChange::Membership(_) => false,
         });
         if !engine.can_commit_without_blocking() || has_large_write || self.applier.is_locked() {

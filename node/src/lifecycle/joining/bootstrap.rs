@@ -199,20 +199,16 @@ impl ClusterJoiner {
 
     /// Initializes the new cluster's configuration from this node's flags.
     async fn write_initial_configuration(&self) {
-        // These come first, because the other settings are what marks a cluster that has served before.
+        // This comes first, because the other settings are what marks a cluster that has served before.
         let is_new = !self.replication.view.has_setting(settings::VOTERS.name);
         let must_wait = is_new && self.context.flags.expected_nodes() > 1;
         let (assembling, created) = (records::ASSEMBLING.name, records::CREATED.name);
-        let for_new_cluster = [
-            must_wait.then(|| (&*assembling, true.to_string())),
-            is_new.then(|| (settings::HISTORY_KEEP.name, settings::Retention::Auto.to_string())),
-        ];
         let values = [
             (settings::VOTERS.name, self.context.flags.voters.to_string()),
             (settings::REPLACE_AFTER.name, self.context.flags.replace_after.to_string()),
             (&*created, self.replication.view.clock.now().as_secs().to_string()),
         ];
-        for (name, value) in for_new_cluster.into_iter().flatten().chain(values) {
+        for (name, value) in must_wait.then(|| (&*assembling, true.to_string())).into_iter().chain(values) {
             // Don't overwrite an existing setting. A bootstrap that was interrupted by a crash wrote it, and an
             // operator may have changed it since.
             if self.replication.view.has_setting(name) {

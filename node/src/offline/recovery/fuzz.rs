@@ -12,9 +12,9 @@ pub(crate) fn plan(dir: &Path, bytes: &[u8]) {
 pub(crate) fn plan_samples() -> Vec<Vec<u8>> {
     let written = plan::sample_plan_file();
     let text = String::from_utf8(written.clone()).unwrap();
-    // Add a plan without a checksum, as releases before 2.4 wrote it, and a plan in a future format.
+    // Add a plan without a checksum, as an editor leaves it, and a plan in a future format.
     let unsummed: String = text.lines().filter(|line| !line.contains("\"sum\"")).collect::<Vec<_>>().join("\n");
     let unsummed = unsummed.replace(",\n}", "\n}");
-    let later = unsummed.replace("\"version\": 1", "\"version\": 3, \"more\": [null, 1.5]");
+    let later = unsummed.replace("\"version\": 2", "\"version\": 3, \"more\": [null, 1.5]");
     vec![written, unsummed.into_bytes(), later.into_bytes()]
 }

@@ -15,10 +15,8 @@ use uuid::Uuid;
 use super::salvage::SalvagePlan;
 use crate::raft::offline::{RecoveryEntries, SKIPPED_REVISIONS};
 
-/// The format version of a plan without a salvage.
-pub(super) const VERSION: u32 = 1;
-/// The format version of a plan with a salvage, which earlier releases would skip. Higher versions are rejected.
-pub(super) const SALVAGE_VERSION: u32 = 2;
+/// The format version of a plan. Higher versions are rejected.
+pub(super) const VERSION: u32 = 2;
 
 /// The plan of a recovery.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -57,10 +55,8 @@ impl Plan {
         }
         let (object, _) = json_file::parse_and_verify(&fs::read(dir.join(RECOVERY_MARKER))?)?;
         let FormatVersion { version } = FormatVersion::deserialize(&object)?;
-        if version > SALVAGE_VERSION {
-            let why = format!(
-                "unsupported format {version} (this release reads up to {SALVAGE_VERSION}); use a newer release"
-            );
+        if version > VERSION {
+            let why = format!("unsupported format {version} (this release reads up to {VERSION}); use a newer release");
             return Err(io::Error::new(io::ErrorKind::InvalidData, why));
         }
         Ok(serde_json::from_value(object)?)
@@ -104,7 +100,7 @@ pub(super) fn fuzz_plan_file(dir: &Path, bytes: &[u8]) {
     let read = |bytes: &[u8]| {
         fs::write(dir.join(RECOVERY_MARKER), bytes).unwrap();
         let plan = Plan::read(dir).ok()?;
-        assert!(plan.version <= SALVAGE_VERSION);
+        assert!(plan.version <= VERSION);
         plan.write(dir).unwrap();
         assert_eq!(Plan::read(dir).unwrap(), plan, "it changed when it was written again");
         Some(plan)

@@ -100,7 +100,7 @@ pub(super) fn begin(
 ) -> Result<(), RecoveryError> {
     let keyspaces = corrupt.iter().map(|salvage| salvage.keyspace).collect();
     let salvage = Some(SalvagePlan { keyspaces, keep_later_entries });
-    let plan = Plan { version: plan::SALVAGE_VERSION, from, to: world::uuid(), salvage, ..Plan::default() };
+    let plan = Plan { version: plan::VERSION, from, to: world::uuid(), salvage, ..Plan::default() };
     let originals = originals_dir(dir, plan.to);
     if let Err(cause) = Salvage::copy_originals(dir, &data_entries(), corrupt, &originals) {
         let _: Result<_, _> = fs::remove_dir_all(&originals);

@@ -685,7 +685,7 @@ mod tests {
 
     #[test]
     fn the_longest_entry_fits_into_a_frame() {
-        // A log of release 2.3.0 may have two of the largest values in one entry.
+        // Leave room for a second value of the largest size.
         let small = || write(BATCH_BYTES / BATCH_WRITES - MAX_KEY);
         let mut forwarded = vec![write(MAX_VALUE as usize), write(MAX_VALUE as usize)];
         forwarded.extend((0..BATCH_WRITES).map(|_| small()));

@@ -3,10 +3,10 @@
 //! | offset | bytes | |
 //! |---|---|---|
 //! | 0 | 8 | `MUSTRWIT` |
-//! | 8 | 2 | format version: 2 if any node has reported on its ring files, and otherwise 1 |
+//! | 8 | 2 | format version: 2 |
 //! | 10 | 2 | number of nodes |
 //! | 12 | 4 | checksum (CRC-32) of all the rest of the file |
-//! | 16 | 40 or 52 each | id, u64 incarnation, u64 term, u64 index; in version 2 also u32 ring member, u64 ring entries |
+//! | 16 | 52 each | id, u64 incarnation, u64 term, u64 index, u32 ring member, u64 ring entries |
 //!
 //! The file is replaced atomically: a temporary file is written, fsynced and renamed.
 
@@ -31,8 +31,7 @@ use crate::raft::wire::DurableState;
 const MAGIC: &[u8; 8] = b"MUSTRWIT";
 const VERSION: u16 = 2;
 const HEADER_BYTES: usize = 16;
-const ROW_BYTES: usize = 40;
-const RING_BYTES: usize = 12;
+const ROW_BYTES: usize = 52;
 /// The most nodes that the file stores, far more than there are voters. Beyond that, the oldest members of the ring,
 /// or the nodes with the oldest incarnations, are dropped.
 const MAX_NODES: usize = 256;
@@ -192,9 +191,7 @@ fn replace_file_atomically(path: &Path, bytes: &[u8]) -> io::Result<()> {
 fn encode_witness_file(marks: &DurableStates) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(HEADER_BYTES + ROW_BYTES * marks.len());
     bytes.put_slice(MAGIC);
-    // Release 4.2 must be able to read the file until the cluster version allows reports on the ring.
-    let has_ring = marks.values().any(|mark| mark.ring.is_some());
-    bytes.put_u16_le(if has_ring { VERSION } else { 1 });
+    bytes.put_u16_le(VERSION);
     bytes.put_u16_le(u16::try_from(marks.len()).unwrap_or(u16::MAX));
     bytes.put_u32_le(0);
     for (id, Reported { kv, ring }) in marks {
@@ -202,10 +199,8 @@ fn encode_witness_file(marks: &DurableStates) -> Vec<u8> {
         for number in [kv.incarnation, kv.term, kv.index] {
             bytes.put_u64_le(number);
         }
-        if has_ring {
-            bytes.put_u32_le(ring.map_or(0, |ring| ring.member.0));
-            bytes.put_u64_le(ring.map_or(0, |ring| ring.entries));
-        }
+        bytes.put_u32_le(ring.map_or(0, |ring| ring.member.0));
+        bytes.put_u64_le(ring.map_or(0, |ring| ring.entries));
     }
     let sum = compute_file_checksum(&bytes);
     bytes[12..HEADER_BYTES].copy_from_slice(&sum.to_le_bytes());
@@ -227,17 +222,16 @@ fn decode_witness_file(bytes: &[u8]) -> Result<DurableStates, DecodeError> {
         return corrupt("checksum mismatch");
     }
     let count = usize::from(u16::from_le_bytes([bytes[10], bytes[11]]));
-    let has_ring = version == VERSION;
     let mut rows = &bytes[HEADER_BYTES..];
-    if rows.len() != count * if has_ring { ROW_BYTES + RING_BYTES } else { ROW_BYTES } {
+    if rows.len() != count * ROW_BYTES {
         return corrupt("invalid length");
     }
     let mut marks = DurableStates::new();
     for _ in 0..count {
         let id = Uuid::from_u128(rows.get_u128());
         let kv = DurableState { incarnation: rows.get_u64_le(), term: rows.get_u64_le(), index: rows.get_u64_le() };
-        let ring = has_ring.then(|| RingProgress { member: NodeNumber(rows.get_u32_le()), entries: rows.get_u64_le() });
-        marks.insert(id, Reported { kv, ring: ring.filter(|ring| ring.entries > 0) });
+        let ring = RingProgress { member: NodeNumber(rows.get_u32_le()), entries: rows.get_u64_le() };
+        marks.insert(id, Reported { kv, ring: (ring.entries > 0).then_some(ring) });
     }
     Ok(marks)
 }

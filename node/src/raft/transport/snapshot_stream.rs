@@ -47,8 +47,6 @@ const RETRY_DELAY: Duration = Duration::from_secs(3);
 /// A message to the receiver, which responds to `End` with a [`SnapshotResponse`].
 #[derive(Debug, Serialize, Deserialize)]
 enum Message {
-    /// Keeps the positions of the other variants. Only releases before 4.2 sent it.
-    Unused,
     Frame(Bytes),
     End,
     /// Announces a snapshot. The receiver responds with an [`OfferResponse`].
@@ -256,7 +254,7 @@ pub(crate) async fn receive_and_install_snapshot(
                 }
             }
             Some((_, Message::End)) => break true,
-            Some((_, Message::Unused | Message::Offer { .. })) | None => {
+            Some((_, Message::Offer { .. })) | None => {
                 return Err(io::Error::from(io::ErrorKind::UnexpectedEof));
             }
         }

@@ -2,7 +2,7 @@
 
 mod corruption;
 mod full_disk;
-mod old_segments;
+mod recycled;
 mod repair;
 
 use std::fs;

@@ -21,7 +21,7 @@ pub enum UnknownTime {
     TooEarly(Time),
     #[error("this time is ambiguous, because the leader's clock jumped past it; use a revision")]
     Ambiguous,
-    #[error("the history has no timestamps yet (releases before 3.8 did not record them); use a revision")]
+    #[error("the history has no timestamps yet; use a revision")]
     NoTimes,
 }
 

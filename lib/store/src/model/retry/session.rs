@@ -21,8 +21,7 @@ pub const MAX_SESSIONS: usize = 1 << 16;
 /// The owner of a session. New variants go at the end.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum SessionOwner {
-    /// The session was opened without authentication, or by release 3.4 or older. The next user that writes in the
-    /// session becomes its owner.
+    /// The session was opened without authentication. The next user that writes in it becomes its owner.
     #[default]
     Unknown,
     /// A node.
@@ -57,8 +56,7 @@ pub struct SessionOutcomes {
 /// An applied write of a session.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SessionWrite {
-    /// The digest of the request. It is `None` for writes in a node's own session, and for writes in the format of
-    /// release 3.4 or older.
+    /// The digest of the request. It is `None` for writes in a node's own session.
     pub digest: Option<u64>,
     /// The outcome of the write.
     pub outcome: Outcome,

@@ -56,7 +56,7 @@ async fn large_records_are_compared_and_collected() {
     for key in &keys {
         store.merge(key.clone(), &large).unwrap().await.unwrap();
     }
-    // Move half of the records into the tree, where releases before 3.7 stored them.
+    // Move half of the records into the tree, as if they were below the threshold of the value log.
     let engine = store.shared.generation.engine().unwrap();
     let inline = keys[20..].iter().map(|key| (key.0.to_vec(), engine.get(&key.0).unwrap()));
     engine.commit_without_log_entry(&inline.collect()).unwrap();

@@ -7,7 +7,6 @@ use bytes::Bytes;
 
 use super::{Applier, encode_row_value};
 use crate::error::StateError;
-use crate::model::legacy::{LegacyRetry, LegacyRetryId};
 use crate::model::retry::idempotency::RETRY_WINDOW_MS;
 use crate::model::retry::session::{RetryStatus, SessionOwner, SessionWrite, WriteId};
 use crate::model::{Author, Envelope, Idempotency, IdempotencyRecord, Keys, Origin, Outcome, RetryId, Write};
@@ -35,23 +34,7 @@ impl Applier<'_> {
     pub(super) fn apply_deduplicated(&mut self, write: &Write) -> Result<Outcome, StateError> {
         match &write.envelope {
             Envelope::Bare => self.apply_if_allowed(write),
-            Envelope::Legacy(mark) => self.apply_legacy_write(write, mark),
             Envelope::Authored(origin) => self.apply_authored_write(write, origin),
-        }
-    }
-
-    /// Applies a write in the format of cluster version 0. By that version's rules, idle sessions expire only when a
-    /// new session begins.
-    fn apply_legacy_write(&mut self, write: &Write, mark: &LegacyRetryId) -> Result<Outcome, StateError> {
-        match mark.decode() {
-            LegacyRetry::Key(idempotency) => self.apply_with_idempotency_key(write, idempotency),
-            LegacyRetry::Session(id) => {
-                let begins_session = self.applier_state.sessions.owner(id.session).is_none();
-                if begins_session {
-                    self.applier_state.sessions.remove_expired(self.applier_state.applied.log_time_ms);
-                }
-                self.apply_in_session(write, id, SessionOwner::Unknown, None)
-            }
         }
     }
 

@@ -4,15 +4,17 @@
 //! Each row holds the outcomes of 32 consecutive writes, so a batch rewrites few rows. Outcomes are *settled* once the
 //! client will no longer retry their writes, and are then deleted a whole row at a time.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 
 use crate::engine::Snapshot;
 use crate::error::StateError;
+use crate::model::Outcome;
 use crate::model::retry::idempotency::RETRY_WINDOW_MS;
 use crate::model::retry::session::{RetryStatus, SessionOutcomes, SessionOwner, SessionWrite, WriteId};
-use crate::model::{Outcome, legacy};
 use crate::rows;
 use crate::rows::SESSION;
 use crate::state::digest::hash_fields;
@@ -39,11 +41,17 @@ pub(in crate::state) struct Sessions {
 /// A row name and its new value. `None` removes the row.
 pub(in crate::state) type RowChange = (Vec<u8>, Option<Bytes>);
 
-/// The first part of a session row. The fields are: (1) the lowest write number that the client may still retry, (2)
-/// the log time of the session's last write, and (3) the outcomes, each with its offset in the row.
-type RowStart = (u64, u64, Vec<(u8, Outcome)>);
-/// The second part of a session row: the session's owner, and the request digest of each write.
-type RowEnd = (SessionOwner, Vec<Option<u64>>);
+/// A row of a session, which has the outcomes of up to [`WRITES_PER_ROW`] writes.
+#[derive(Serialize, Deserialize)]
+struct SessionRow<'a> {
+    /// The lowest write number that the client may still retry.
+    settled_below: u64,
+    /// The log time of the session's last write.
+    log_time_ms: u64,
+    owner: Cow<'a, SessionOwner>,
+    /// The offset in the row, the request digest and the outcome of each write.
+    writes: Vec<(u8, Option<u64>, Cow<'a, Outcome>)>,
+}
 
 /// A session, and its rows on disk.
 #[derive(Debug, Default)]
@@ -69,14 +77,12 @@ impl Sessions {
             let (row, value) = row?;
             let unreadable = || generation.corrupt_row_error(&row);
             let (id, at) = rows::parse_session_row_name(&row).ok_or_else(unreadable)?;
-            let (start, end) = postcard::take_from_bytes::<RowStart>(&value).map_err(|_| unreadable())?;
-            let (settled_below, log_time_ms, outcomes) = start;
-            let (owner, digests): RowEnd = legacy::decode_session_row_end(end).ok_or_else(unreadable)?;
-            let mut digests = digests.into_iter();
-            let numbered = outcomes.into_iter().map(|(offset, outcome)| {
-                (at * WRITES_PER_ROW + u64::from(offset), SessionWrite { digest: digests.next().flatten(), outcome })
+            let SessionRow { settled_below, log_time_ms, owner, writes } =
+                postcard::from_bytes(&value).map_err(|_| unreadable())?;
+            let numbered = writes.into_iter().map(|(offset, digest, outcome)| {
+                (at * WRITES_PER_ROW + u64::from(offset), SessionWrite { digest, outcome: outcome.into_owned() })
             });
-            let entry = sessions.get_or_create_session(id, owner);
+            let entry = sessions.get_or_create_session(id, owner.into_owned());
             entry.session.merge_stored_outcomes(settled_below, log_time_ms, numbered);
             entry.stored.insert(at);
         }
@@ -178,13 +184,17 @@ impl Sessions {
             let settled = std::mem::replace(stored, open);
             rows.extend(settled.into_iter().map(|at| (rows::session_row_name(id, at), None)));
             for at in std::mem::take(changed).split_off(&lowest) {
-                let writes = || session.outcomes(at * WRITES_PER_ROW..=at * WRITES_PER_ROW + (WRITES_PER_ROW - 1));
-                let outcomes: Vec<_> =
-                    writes().map(|(number, write)| ((number % WRITES_PER_ROW) as u8, &write.outcome)).collect();
-                let digests: Vec<_> = writes().map(|(_, write)| write.digest).collect();
-                let value =
-                    postcard::to_stdvec(&(session.settled_below(), session.log_time_ms(), outcomes, &*owner, digests));
-                let value = value.map_err(StateError::Encode)?;
+                let writes = session.outcomes(at * WRITES_PER_ROW..=at * WRITES_PER_ROW + (WRITES_PER_ROW - 1));
+                let writes = writes.map(|(number, write)| {
+                    ((number % WRITES_PER_ROW) as u8, write.digest, Cow::Borrowed(&write.outcome))
+                });
+                let row = SessionRow {
+                    settled_below: session.settled_below(),
+                    log_time_ms: session.log_time_ms(),
+                    owner: Cow::Borrowed(owner),
+                    writes: writes.collect(),
+                };
+                let value = postcard::to_stdvec(&row).map_err(StateError::Encode)?;
                 rows.push((rows::session_row_name(id, at), Some(value.into())));
                 stored.insert(at);
             }
@@ -200,7 +210,6 @@ mod tests {
     use tempfile::TempDir;
 
     use super::*;
-    use crate::model::legacy::LegacyRetryId;
     use crate::model::{Command, Envelope, Origin, RetryId, Write};
     use crate::state::tests::{crash, entry, open, put};
     use crate::state::{State, StateEntry};
@@ -233,24 +242,6 @@ mod tests {
         assert_eq!((rows_on_disk(&state), state.session_count()), (1, 1));
         drop(state);
         assert_eq!(open(&dir).session_count(), 1);
-    }
-
-    #[test]
-    fn only_a_new_legacy_session_expires_others() {
-        let dir = tempfile::tempdir().unwrap();
-        let state = open(&dir);
-        let sessions_after = |index, log_time_ms, key| {
-            let write = Write { envelope: Envelope::Legacy(LegacyRetryId::new(key, 1)), ..put("k", "v").into() };
-            state.apply(&[entry(index, log_time_ms, vec![write])]).unwrap();
-            state.session_count()
-        };
-        assert_eq!(sessions_after(0, 0, "\u{1}a-1"), 1);
-        assert_eq!(sessions_after(1, 0, "\u{1}b-1"), 2);
-        assert_eq!(sessions_after(2, RETRY_WINDOW_MS, "\u{1}b-2"), 2);
-        assert_eq!(sessions_after(3, 2 * RETRY_WINDOW_MS, "a key"), 2);
-        assert_eq!(sessions_after(4, 2 * RETRY_WINDOW_MS, "a key"), 2);
-        assert_eq!(state.subscribe_progress().borrow().revision, 4, "the write with a key was applied once");
-        assert_eq!(sessions_after(5, 2 * RETRY_WINDOW_MS, "\u{1}c-1"), 1);
     }
 
     #[test]

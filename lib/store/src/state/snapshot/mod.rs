@@ -398,7 +398,7 @@ impl SnapshotWriter {
             _ if self.ended => Err(invalid_snapshot_error("received a frame after the end frame")),
             Frame::Head(frame::VERSION) if number == 0 => Ok(()),
             Frame::Head(version) if number == 0 => Err(invalid_snapshot_error(&format!(
-                "unsupported snapshot format {version}; upgrade the node that runs the older release"
+                "unsupported snapshot format {version}; run the same release on both nodes"
             ))),
             Frame::Rows(content) if number > 0 => {
                 for row in frame::parse_rows(content) {

@@ -6,7 +6,6 @@ use muster_api::users::{Access, KeyspaceKind, ROOT};
 
 use super::*;
 use crate::model::auth::users::{Permission, Secrets, UserChange};
-use crate::model::legacy::LegacyRetryId;
 use crate::model::retry::idempotency::RETRY_WINDOW_MS;
 use crate::model::retry::session::{MAX_SESSIONS, WriteId};
 use crate::model::{AccessError, Author, LeaseId, Lifetime, Origin, Rejection, RetryId};
@@ -130,26 +129,6 @@ fn a_retry_keeps_its_outcome_when_permissions_change() {
     let first = replica.apply([write(1)]);
     assert_eq!(replica.apply([change([UserChange::RevokeRole("ann".into(), "r".into())]), write(1)]), first);
     assert_eq!(replica.apply([write(2), change([grant("ann", "r")]), write(2)]), denied(AccessError::Keys));
-}
-
-#[test]
-fn a_session_survives_the_upgrade_and_gets_an_owner() {
-    let replica = Replica::new();
-    let [ann, root] = ["ann", ROOT].map(|name| replica.login(name));
-    let new = |author, number, digest| by(numbered(author, 1, number, digest), put("a/k", ""));
-    let old = |number: u64| {
-        let mark = LegacyRetryId::new(&format!("\u{1}{:032x}-{number:x}", 1), number);
-        Write { envelope: Envelope::Legacy(mark), ..plain(put("a/k", "")) }
-    };
-    let first = replica.apply([old(1)]);
-    assert_eq!(replica.apply([new(&ann, 1, 7)]), first);
-    let second = replica.apply([new(&ann, 2, 7)]);
-    assert_eq!(replica.apply([old(2)]), second, "a node that is behind sends the retry");
-
-    let replica = replica.restarted();
-    assert_eq!(replica.apply([new(&ann, 2, 7)]), second);
-    assert_eq!(replica.apply([new(&ann, 2, 8)]), Outcome::IdempotencyMismatch);
-    assert_eq!(replica.apply([new(&root, 2, 7)]), Outcome::UnknownSession);
 }
 
 #[test]

@@ -3,25 +3,6 @@
 use std::os::unix::fs::FileExt;
 
 use super::*;
-use crate::rows::PartialEntry;
-
-#[test]
-fn the_applied_position_of_older_releases_is_read() {
-    // Position, revision, stamp, and a part without its prefix.
-    let old =
-        postcard::to_stdvec(&(Some(Position { term: 1, index: 2 }), 3u64, 4u64, Some((5u64, 6u64, 7u64)))).unwrap();
-    let part = PartialEntry { index: 5, writes: 6, deleted: 7, events: 7, ..PartialEntry::default() };
-    let expected = AppliedState {
-        position: Some(Position { term: 1, index: 2 }),
-        revision: 3,
-        log_time_ms: 4,
-        part: Some(part),
-        history: None,
-    };
-    assert_eq!(rows::parse_applied_state(&old), Some(expected.clone()));
-    assert_eq!(rows::parse_applied_state(&postcard::to_stdvec(&expected).unwrap()), Some(expected));
-    assert_eq!(rows::parse_applied_state(&[0xff; 3]), None);
-}
 
 #[test]
 fn a_restart_applies_partly_applied_entries_again() {

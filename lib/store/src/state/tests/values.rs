@@ -44,7 +44,7 @@ fn directory(dir: &TempDir) -> PathBuf {
 /// The size of the value log's files, in values.
 fn stored(dir: &TempDir) -> u64 {
     let bytes: u64 = files(&directory(dir)).iter().map(|file| fs::metadata(file).unwrap().len()).sum();
-    bytes / (SIZE + rows::MAX_HEADER + "text/plain".len()) as u64
+    bytes / (SIZE + rows::HEADER_BYTES + "text/plain".len()) as u64
 }
 
 #[test]
