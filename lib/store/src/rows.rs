@@ -69,7 +69,7 @@ const NO_TYPE: u16 = u16::MAX;
 const NO_ADDRESS: u64 = u64::MAX;
 
 /// The applied position, and the counters that advance with it.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct AppliedState {
     pub(crate) position: Option<Position>,
     pub(crate) revision: u64,
@@ -77,9 +77,15 @@ pub(crate) struct AppliedState {
     pub(crate) log_time_ms: u64,
     /// How much of the next entry has been applied, if that entry is too large for one batch and is partially applied.
     pub(crate) part: Option<PartialEntry>,
-    /// The extent of the history, or `None` until a `BeginHistory` entry has been applied. The history is absent in a
-    /// new or restored cluster, and while a node replays log entries of release 3.0 or older.
-    pub(crate) history: Option<History>,
+    pub(crate) history: History,
+}
+
+impl Default for AppliedState {
+    /// Returns the state of an empty store, which is at revision 1, as in etcd.
+    fn default() -> Self {
+        let history = History { floor: 1, complete_from: 1, ..History::default() };
+        Self { position: None, revision: 1, log_time_ms: 0, part: None, history }
+    }
 }
 
 impl AppliedState {
@@ -88,18 +94,11 @@ impl AppliedState {
         Self { position: Some(position), ..Self::default() }
     }
 
-    /// Returns the address after the last event, or 0 before the history has begun.
-    pub(crate) fn history_end_address(&self) -> u64 {
-        self.history.map_or(0, |history| history.end)
-    }
-
     /// Skips ahead to `revision`, and restarts the history from there.
     pub(crate) fn skip_to_revision(&mut self, revision: u64) {
         self.revision = revision;
-        if let Some(history) = &mut self.history {
-            history.floor = revision;
-            history.complete_from = revision.saturating_add(1);
-        }
+        self.history.floor = revision;
+        self.history.complete_from = revision.saturating_add(1);
     }
 
     /// Returns whether a write is partially applied, so that some rows are newer than [`Self::revision`].
@@ -319,7 +318,7 @@ pub(crate) struct RowHeader {
     pub(crate) modify: u64,
     pub(crate) version: u64,
     pub(crate) lease: Option<LeaseId>,
-    /// The address of the event that wrote this row, or `None` if it was written without an event.
+    /// The address of the event that wrote this row, or `None` if it was restored from a backup.
     pub(crate) address: Option<u64>,
 }
 

@@ -148,7 +148,7 @@ pub(super) async fn sample_periodically(app: Weak<AppState>) {
             // Count writes by how far the revision has advanced since the last sample. Two kinds of advance are not
             // writes. A node that is receiving its initial data counts nothing (`before` is `None`). A jump from an
             // operator raising the revision is skipped by counting from `oldest`, because the jump drops the history.
-            let oldest = app.keyspace.history_range().map_or(0, |history| history.oldest_readable_revision());
+            let oldest = app.keyspace.history_range().oldest_readable_revision();
             let writes = before.map_or(0, |before| revision.saturating_sub(before.max(oldest)));
             app.activity.take_sample(
                 (now - then).as_secs_f64(),

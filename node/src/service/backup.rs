@@ -87,7 +87,7 @@ impl Admin {
                 "too many concurrent backups on this node (limit 2); retry later".to_owned(),
             ));
         };
-        self.keyspace.wait_until_history_started(Instant::now() + timeout).await?;
+        self.keyspace.wait_for_first_entry(Instant::now() + timeout).await?;
         let wait = if allow_stale { QUORUM_TIMEOUT.min(timeout / 2) } else { timeout };
         let stale = match self.keyspace.ensure_linearizable(Instant::now() + wait).await {
             Ok(()) => false,

@@ -93,7 +93,7 @@ impl Admin {
         if let Some(keys) = self.storage.state().key_count() {
             into.add_gauge("muster_keys", "Keys in /kv.", keys);
         }
-        let oldest = self.keyspace.history_range().map_or(0, |history| history.oldest_readable_revision());
+        let oldest = self.keyspace.history_range().oldest_readable_revision();
         into.add_gauge("muster_oldest_revision", "Oldest revision that can be read.", oldest);
         into.add_gauge("muster_watches", "Open watches, long polls and waits for a lock.", self.keyspace.watch_count());
         into.add_gauge(

@@ -34,9 +34,7 @@ impl Snapshot {
     /// revision of the remaining history.
     pub(crate) fn hide_history(&mut self, mut applied: AppliedState) -> Result<u64, StateError> {
         let next_revision = applied.revision + 1;
-        if let Some(history) = &mut applied.history {
-            history.complete_from = history.complete_from.max(next_revision);
-        }
+        applied.history.complete_from = applied.history.complete_from.max(next_revision);
         self.view.memtable.insert(APPLIED, Some(encode_applied_state(&applied)?));
         Ok(next_revision)
     }

@@ -95,8 +95,6 @@ pub enum ClusterOperation {
         /// The change.
         change: LayoutChange,
     },
-    /// Starts recording the history of key changes, unless it is already being recorded.
-    BeginHistory,
     /// Expires leases, each in a separate revision.
     Expire {
         /// The term in which the leader decided to expire the leases. If the command ends up in a log entry of another
@@ -210,7 +208,6 @@ enum Encoded<B = Bytes> {
     Configure { name: String, value: String },
     SkipRevisions { count: u64 },
     ChangeLayout { change: LayoutChange },
-    BeginHistory,
     Put(Put, Condition),
     Txn(Arc<Txn>),
     Grant { id: Option<LeaseId>, ttl_ms: u64 },
@@ -242,7 +239,6 @@ impl From<Encoded> for Command {
             Encoded::Configure { name, value } => Self::Cluster(ClusterOperation::Configure { name, value }),
             Encoded::SkipRevisions { count } => Self::Cluster(ClusterOperation::SkipRevisions { count }),
             Encoded::ChangeLayout { change } => Self::Cluster(ClusterOperation::ChangeLayout { change }),
-            Encoded::BeginHistory => Self::Cluster(ClusterOperation::BeginHistory),
             Encoded::Expire { term, seen, leases } => Self::Cluster(ClusterOperation::Expire { term, seen, leases }),
             Encoded::ChangeUsers(changes) => Self::Cluster(ClusterOperation::ChangeUsers(changes)),
             Encoded::Renew(lease) => Self::Cluster(ClusterOperation::Renew(lease)),
@@ -279,7 +275,6 @@ impl<'a> From<&'a Command> for Encoded<&'a Bytes> {
             Command::Cluster(ClusterOperation::Configure { name, value }) => Self::Configure { name, value },
             Command::Cluster(ClusterOperation::SkipRevisions { count }) => Self::SkipRevisions { count },
             Command::Cluster(ClusterOperation::ChangeLayout { change }) => Self::ChangeLayout { change },
-            Command::Cluster(ClusterOperation::BeginHistory) => Self::BeginHistory,
             Command::Cluster(ClusterOperation::Expire { term, seen, leases }) => Self::Expire { term, seen, leases },
             Command::Cluster(ClusterOperation::ChangeUsers(changes)) => Self::ChangeUsers(changes),
             Command::Cluster(ClusterOperation::Renew(lease)) => Self::Renew(lease),

@@ -134,7 +134,7 @@ impl Checkpoint {
     pub fn finish(mut self) -> Result<StateDigest, StateError> {
         while self.hash_next_rows()? > 0 {}
         let AppliedState { revision, log_time_ms, history, .. } = self.applied;
-        self.digest.revisions ^= hash_fields(&(revision, log_time_ms, history.map(|history| history.floor)))?;
+        self.digest.revisions ^= hash_fields(&(revision, log_time_ms, history.floor))?;
         self.digest.retries ^= Sessions::read(&self.generation, &self.snapshot)?.digest(log_time_ms)?;
         Ok(self.digest)
     }

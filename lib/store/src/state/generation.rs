@@ -172,7 +172,7 @@ pub(crate) fn open_engine_read_only(state_dir: &Path, scratch: &Path) -> Result<
         open_engine(&dir, || Engine::open_without_threads(&dir, scratch, CorruptionMarks::in_memory(&dir), &options))?;
     engine.open_value_log(Access::ReadOnly)?;
     let applied = engine.get(APPLIED)?.and_then(|row| parse_applied_state(&row)).unwrap_or_default();
-    engine.event_log().open(applied.history.unwrap_or_default(), Access::ReadOnly)?;
+    engine.event_log().open(applied.history, Access::ReadOnly)?;
     Ok((engine, applied))
 }
 

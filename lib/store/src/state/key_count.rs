@@ -250,8 +250,6 @@ impl Generation {
         let _recounting = counters.recounting.lock();
         let snapshot = self.engine()?.snapshot();
         let history = read::parse_applied_or_default(self, snapshot.get(APPLIED)?)?.history;
-        // Until the history has begun, keys change without events, so counters could not follow them.
-        let Some(history) = history else { return Ok(Recount::default()) };
         let Some((mut span, limit)) = counters.spans.lock().plan_recount(key) else { return Ok(Recount::default()) };
 
         let mut count = 0;
@@ -363,7 +361,7 @@ mod tests {
 
     use super::*;
     use crate::integrity::scrub::{Scrub, ScrubCursor};
-    use crate::model::{ClusterOperation, Operation, Put, Step, Txn, TxnOutcome, Write};
+    use crate::model::{Operation, Put, Step, Txn, TxnOutcome, Write};
     use crate::options::StorageOptions;
     use crate::state::tests::{entry, open, put};
     use crate::storage::Storage;
@@ -374,7 +372,6 @@ mod tests {
     }
 
     fn fill(state: &State, keys: u64) {
-        write(state, [ClusterOperation::BeginHistory]);
         write(state, (0..keys).map(|key| put(&format!("{key:04}"), "")));
         state.update_key_counters().unwrap();
     }

@@ -112,8 +112,8 @@ pub struct ApplyProgress {
     pub revision: u64,
     /// The highest log time of any applied entry, in milliseconds, or 0 if no entry had a log time.
     pub log_time_ms: u64,
-    /// The range of revisions that the history covers, or `None` if the history is not enabled yet.
-    pub history: Option<History>,
+    /// The range of revisions that the history covers.
+    pub history: History,
 }
 
 /// A Raft log entry, in the form in which the state applies it.
@@ -178,7 +178,7 @@ impl State {
         let applied = read_applied_state(&generation)?;
         let engine = generation.engine()?;
         engine.set_initial_position(applied.position);
-        engine.event_log().open(applied.history.unwrap_or_default(), Access::ReadWrite)?;
+        engine.event_log().open(applied.history, Access::ReadWrite)?;
         let lessor = read::load_lessor(&generation)?;
         let sessions = Sessions::load(&generation)?;
         let ClusterRows { configuration, layout, users } = ClusterRows::read_latest(&generation)?;
@@ -254,7 +254,7 @@ impl State {
 
     /// Returns a consistent snapshot for reads, without copying any data. Blocks.
     pub fn reader(&self) -> Result<Reader, ReadError> {
-        let oldest = self.progress.borrow().history.unwrap_or_default().oldest_readable_revision();
+        let oldest = self.progress.borrow().history.oldest_readable_revision();
         let hold = self.hold_history(oldest);
         Reader::new(self.current_generation(), hold)
     }
@@ -331,7 +331,7 @@ impl State {
     }
 
     /// Fills an empty state with the items of a backup, as if the entry at `position` had written them. Afterwards the
-    /// store is at `revision`, and all leases start at `log_time_ms`. Blocks.
+    /// store is at `revision`, its history begins there, and all leases start at `log_time_ms`. Blocks.
     pub fn load_backup(
         &self,
         position: Position,
@@ -341,7 +341,8 @@ impl State {
     ) -> Result<(), StateError> {
         let mut applier = self.lock_applier()?;
         let generation = self.current_generation();
-        applier.applied = AppliedState { revision, log_time_ms, ..AppliedState::from_position(position) };
+        applier.applied = AppliedState { log_time_ms, ..AppliedState::from_position(position) };
+        applier.applied.skip_to_revision(revision);
         let mut batch = Applier::new(self, &generation, &mut applier);
         items(&mut |item| batch.load_backup_item(item))?;
         batch.commit()?;
@@ -392,7 +393,7 @@ impl State {
         let snapshot = generation.engine()?.snapshot();
         let membership = snapshot.get(MEMBERSHIP)?;
         let events = generation.engine()?.event_log().view();
-        let history = applier.applied.history.map(|history| (history.oldest_watchable_revision(), events));
+        let history = (applier.applied.history.oldest_watchable_revision(), events);
         let applied = applier.applied.clone();
         Ok(SnapshotView { generation, snapshot, history, applied, membership, version: self.cluster_version() })
     }

@@ -173,7 +173,7 @@ pub(super) async fn hash_keys(call: &Call, request: HashRequest) -> Result<HashR
     Ok(HashResponse {
         header: call.response_header(reading.revision),
         hash: reading.data,
-        compact_revision: call.app.keyspace.history_range().map_or(0, |history| history.floor as i64),
+        compact_revision: call.app.keyspace.history_range().floor as i64,
         hash_revision: revision.unwrap_or(reading.revision) as i64,
     })
 }

@@ -77,7 +77,7 @@ struct WatchOptions {
 
 impl WatchEventReader {
     pub(super) fn new(call: Call, watcher: Watcher, request: &WatchCreateRequest, created: u64) -> Self {
-        let floor = call.app.keyspace.history_range().unwrap_or_default().floor;
+        let floor = call.app.keyspace.history_range().floor;
         let options = WatchOptions {
             puts: !request.filters.contains(&Filter::NOPUT),
             deletes: !request.filters.contains(&Filter::NODELETE),

@@ -220,10 +220,9 @@ async fn authorize_and_run_call<R>(
         let _permit = app.load_limits.acquire_unauthenticated_wait_permit(peer)?;
         Box::pin(wait_for_leader(app)).await?;
     }
-    if !is_health_check(method) && app.keyspace.history_range().is_none() {
-        // Wait until the node has begun to record history. Before that, the store is at revision 0, which etcd's
-        // clients treat as an error.
-        Box::pin(app.keyspace.wait_until_history_started(Instant::now() + timeout)).await?;
+    if !is_health_check(method) && !app.keyspace.has_applied_entries() {
+        // A node without a cluster has nothing to put into the header of a response.
+        Box::pin(app.keyspace.wait_for_first_entry(Instant::now() + timeout)).await?;
     }
     // Authenticate the client. Some calls are open to anyone, but unauthenticated clients get tighter limits.
     let caller = app.gate.authenticate_client(credentials, peer).await?;

@@ -35,7 +35,7 @@ use muster_store::files::layout::{LOADING, LOG, REPLAY, RING};
 use muster_store::files::{layout, remove_path_if_exists};
 use muster_store::model::auth::users;
 use muster_store::model::backup::{Item, RestoreId};
-use muster_store::model::{Position, records, settings};
+use muster_store::model::{ClusterOperation, Position, records, settings};
 use muster_store::options::StorageOptions;
 use muster_store::storage::Storage;
 use uuid::Uuid;
@@ -377,7 +377,7 @@ fn load_source(
     }
 
     // Load both keyspaces, and verify the checksum.
-    let loaded = load_keyspaces(&storage, node, head, &mut source, how, flags);
+    let loaded = load_keyspaces(&storage, node, head, revision, &mut source, how, flags);
     // A wrong checksum explains any other error.
     let BackupSummary { description, checksum, ring_time, is_secured } =
         source.verify_and_summarize(head, how.without_ring)?;
@@ -388,7 +388,8 @@ fn load_source(
     // Make this node the only voter of the new cluster, and record which cluster the new one replaces.
     let loaded = storage.state().applied().unwrap_or(LOADED_POSITION);
     let at = Position { term: loaded.term + 1, index: loaded.index + 1 };
-    let mut notes = vec![records::RESTORED_FROM.set(id)];
+    // The time lets `muster revert` select the restored state, before the first write.
+    let mut notes = vec![records::RESTORED_FROM.set(id), ClusterOperation::NoteTime(now.as_secs())];
     let restoration = Restoration {
         is_recovery: false,
         time_ms: now.as_millis() as u64,
@@ -402,10 +403,9 @@ fn load_source(
         notes.extend(predecessors.iter().map(|id| records::REPLACED.of(id).set(note)));
         notes.extend(succession);
     }
-    let skipped = revision - head.revision;
     offline::force_single_voter(
         &storage,
-        &RecoveryEntries { node, name: flags.name.clone(), at, skipped, settings: notes },
+        &RecoveryEntries { node, name: flags.name.clone(), at, skipped: 0, settings: notes },
     )?;
 
     predecessors.extend(settings::replaced_clusters(&storage.state().subscribe_configuration().borrow()));
@@ -414,17 +414,18 @@ fn load_source(
     Ok(LoadedRestore { data, is_secured, description, revision })
 }
 
-/// Loads `/kv` and the ring, and returns whether the ring had any records.
+/// Loads `/kv`, which continues at `revision`, and the ring. Returns whether the ring had any records.
 fn load_keyspaces(
     storage: &Storage,
     node: Uuid,
     head: &BackupHeader,
+    revision: u64,
     source: &mut Source,
     how: &Restore,
     flags: &Flags,
 ) -> Result<bool, Box<dyn Error + Send + Sync>> {
     let now = world::wall_clock();
-    storage.state().load_backup(LOADED_POSITION, head.revision, now.as_millis() as u64, |add| {
+    storage.state().load_backup(LOADED_POSITION, revision, now.as_millis() as u64, |add| {
         let loaded = source.for_each_item(&mut |item| match item {
             Item::Setting(name, _) if !settings::is_kept_by_restore(&name) => Ok(()),
             item => add(validate_backup_item(item, head)?).map_err(io::Error::other),

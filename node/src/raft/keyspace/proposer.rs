@@ -462,18 +462,6 @@ async fn append_or_forward<P: Permit>(
     }
 }
 
-/// Prepends the commands that a new or restored cluster must apply before its first write, and returns how many were
-/// added. If this node is behind, a command may be proposed twice, which is harmless.
-fn prepend_setup_commands(context: &Context, writes: &mut Vec<Write>) -> usize {
-    if context.progress.borrow().history.is_some() {
-        return 0;
-    }
-    let commands = [ClusterOperation::BeginHistory];
-    let count = commands.len();
-    writes.splice(..0, commands.into_iter().map(Write::from));
-    count
-}
-
 /// Appends the writes to the leader's log as one entry, and waits until it is applied.
 async fn append_as_leader(context: &Context, mut writes: Vec<Write>) -> Result<Vec<Outcome>, Refusal> {
     let view = &context.view;
@@ -491,14 +479,13 @@ async fn append_as_leader(context: &Context, mut writes: Vec<Write>) -> Result<V
         return Err(Refusal::NoMajority);
     }
 
-    // Prepend internal commands: the setup commands of a new cluster, and, once per second, a `NoteTime` that records
-    // the wall-clock time.
+    // Prepend internal commands: once per second a `NoteTime` that records the wall-clock time, and the run id.
     let applied = context.progress.borrow().log_time_ms;
-    let mut prepended = prepend_setup_commands(context, &mut writes);
+    let mut prepended = 0;
     let time = view.clock.now();
     let notes_time = *context.noted_time.lock() != (term, time.as_secs());
     if notes_time {
-        writes.insert(prepended, ClusterOperation::NoteTime(time.as_secs()).into());
+        writes.insert(0, ClusterOperation::NoteTime(time.as_secs()).into());
         prepended += 1;
     }
     // Batches can overtake each other, so each of them has the run id until one is committed.
@@ -663,23 +650,6 @@ mod tests {
         drop(timeout(DEADLINE, places.acquire()).await.expect("later writes have no place").unwrap());
         drop(resume);
         settling.abort();
-        node.shutdown().await;
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn the_first_write_raises_the_version_and_begins_the_history() {
-        let node = bootstrap([id(2)], Duration::from_millis(500)).await;
-        let admitted = async {
-            while !node.view.is_raft_member(id(2)) {
-                sleep(Duration::from_millis(5)).await;
-            }
-        };
-        timeout(DEADLINE, admitted).await.unwrap();
-
-        let put = vec![Operation::from(Put::new("k", "v")).into()];
-        let outcomes = node.proposer.propose(put, Instant::now() + DEADLINE).await.unwrap();
-        assert_eq!(outcomes, [Outcome::Put { revision: 2, created: true }]);
-        assert!(node.proposer.context.progress.borrow().history.is_some());
         node.shutdown().await;
     }
 

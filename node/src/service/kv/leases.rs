@@ -73,7 +73,7 @@ impl Keyspace {
     }
 
     async fn send_lease_call_to_leader(&self, call: LeaseCall, deadline: Instant) -> Result<LeaseTime, ReadError> {
-        self.wait_until_history_started(deadline).await?;
+        self.wait_for_first_entry(deadline).await?;
         Ok(self
             .call_leader_with_retries(deadline, || self.leases.send_to_leader(call))
             .await?

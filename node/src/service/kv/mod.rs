@@ -116,8 +116,8 @@ impl Keyspace {
         self.progress.borrow().revision
     }
 
-    /// Returns the range of revisions that this node's history covers, or `None` if the history has not started yet.
-    pub fn history_range(&self) -> Option<History> {
+    /// Returns the range of revisions that this node's history covers.
+    pub fn history_range(&self) -> History {
         self.progress.borrow().history
     }
 
@@ -185,22 +185,26 @@ impl Keyspace {
         })
     }
 
-    /// Waits until the cluster records a revision history. The first leader of a new or restored cluster starts the
-    /// history.
-    pub async fn wait_until_history_started(&self, deadline: Instant) -> Result<(), ReadError> {
-        if self.history_range().is_some() {
+    /// Returns whether this node has applied any log entry. Until then, it has not heard from its cluster.
+    pub fn has_applied_entries(&self) -> bool {
+        self.progress.borrow().applied.is_some()
+    }
+
+    /// Waits until [`Self::has_applied_entries`].
+    pub async fn wait_for_first_entry(&self, deadline: Instant) -> Result<(), ReadError> {
+        if self.has_applied_entries() {
             return Ok(());
         }
         let mut progress = self.progress.clone();
         let begun = async {
-            timeout_at(deadline, progress.wait_for(|now| now.history.is_some())).await.is_ok_and(|seen| seen.is_ok())
+            timeout_at(deadline, progress.wait_for(|now| now.applied.is_some())).await.is_ok_and(|seen| seen.is_ok())
         };
         tokio::select! {
             true = begun => return Ok(()),
             () = sleep_until(deadline) => {}
             stopping = self.wait_for_shutdown() => return Err(stopping),
         }
-        Err(ReadError::NotReady(format!("revision history not started yet: {}", self.view.leader_unavailable_reason())))
+        Err(ReadError::NotReady(format!("this node has no data yet: {}", self.view.leader_unavailable_reason())))
     }
 
     /// Signals shutdown: fails all waiting requests, and any later request that would have to wait.

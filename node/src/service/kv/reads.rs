@@ -82,7 +82,7 @@ impl Keyspace {
         freshness: Freshness,
         timeout: Duration,
     ) -> Result<ReadResult<(Vec<(Version, Option<Time>, Option<String>)>, bool)>, ReadError> {
-        self.wait_until_history_started(Instant::now() + timeout).await?;
+        self.wait_for_first_entry(Instant::now() + timeout).await?;
         let read = move |reader: &Reader| {
             let (versions, more) = reader.read_key_versions(&key, revision, limit)?;
             let describe = |version: Version| {
@@ -118,10 +118,10 @@ impl Keyspace {
         timeout: Duration,
     ) -> Result<Watcher, ReadError> {
         let deadline = Instant::now() + timeout;
-        self.wait_until_history_started(deadline).await?;
+        self.wait_for_first_entry(deadline).await?;
         self.wait_for_freshness(freshness, deadline).await?;
         let ApplyProgress { revision, history, .. } = *self.progress.borrow();
-        let oldest = history.unwrap_or_default().oldest_watchable_revision();
+        let oldest = history.oldest_watchable_revision();
         match from.unwrap_or(revision + 1) {
             from if from < oldest => Err(Rejection::Compacted { oldest }.into()),
             from => Ok(self.watches.start_watch(keys, from)),
@@ -151,7 +151,7 @@ impl Keyspace {
         deadline: Instant,
     ) -> Result<(), ReadError> {
         if let Some(revision) = revision {
-            self.wait_until_history_started(deadline).await?;
+            self.wait_for_first_entry(deadline).await?;
             self.catch_up_to_revision(revision, deadline).await?;
         }
         self.wait_for_freshness(freshness, deadline).await

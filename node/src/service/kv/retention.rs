@@ -14,7 +14,7 @@ use std::time::Duration;
 use muster_cluster::world;
 use muster_common::warnings;
 use muster_store::disk::{DiskSpace, DiskState};
-use muster_store::model::{ClusterOperation, Operation, Write, settings};
+use muster_store::model::{Operation, settings};
 use muster_store::state::State;
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior};
@@ -58,7 +58,7 @@ impl QuietHistory {
         }
         // Under a low limit, the node drops events before they exceed the budget. Only a compaction deletes their times
         // and authors.
-        let history = state.subscribe_progress().borrow().history.unwrap_or_default();
+        let history = state.subscribe_progress().borrow().history;
         let dropped = (size_limit < 2 * QUIET_HISTORY_BYTES).then(|| history.oldest_readable_revision());
         [self.expired, state.oldest_revision_within_size(QUIET_HISTORY_BYTES), dropped]
             .into_iter()
@@ -121,21 +121,16 @@ pub(super) async fn enforce_history_limits(
             now.revision,
             settings::HISTORY_KEEP.get(&configuration).period(),
         );
-        let write: Option<Write> = match now.history {
-            _ if !view.is_active_leader() => None,
-            None => Some(ClusterOperation::BeginHistory.into()),
-            Some(_) if is_paused => None,
-            Some(history) => {
-                let mut floor = by_age.unwrap_or(0);
-                if floor > history.floor && settings::HISTORY_KEEP.get(&configuration) == settings::Retention::Auto {
-                    floor = floor.min(quiet_history.find_compaction_target(&state, view.clock.now(), size_limit).await);
-                }
-                (floor > history.floor).then(|| Operation::Compact(floor).into())
+        if view.is_active_leader() && !is_paused {
+            let mut floor = by_age.unwrap_or(0);
+            if floor > now.history.floor && settings::HISTORY_KEEP.get(&configuration) == settings::Retention::Auto {
+                floor = floor.min(quiet_history.find_compaction_target(&state, view.clock.now(), size_limit).await);
             }
-        };
-        if let Some(write) = write {
-            // The next tick retries if this fails.
-            let _: Result<_, _> = proposer.propose_as_leader(vec![write], Instant::now() + TICK).await;
+            if floor > now.history.floor {
+                let compact = Operation::Compact(floor).into();
+                // The next tick retries if this fails.
+                let _: Result<_, _> = proposer.propose_as_leader(vec![compact], Instant::now() + TICK).await;
+            }
         }
         earlier.push_back(*progress.borrow());
         let due = if earlier.len() > DELETION_DELAY_TICKS { earlier.pop_front() } else { None };
@@ -151,6 +146,8 @@ pub(super) async fn enforce_history_limits(
 
 #[cfg(test)]
 mod tests {
+    use muster_store::model::{ClusterOperation, Write};
+
     use super::*;
 
     #[test]
@@ -194,7 +191,6 @@ mod tests {
             apply(vec![ClusterOperation::NoteTime(day(number).as_secs()).into(), put.into()]);
         };
         let target = async |number| QuietHistory::default().find_compaction_target(&state, day(number), u64::MAX).await;
-        apply(vec![ClusterOperation::BeginHistory.into()]);
         [0, 10, 20].into_iter().for_each(|number| write_on(number, 1));
         assert_eq!([target(29).await, target(31).await, target(41).await, target(99).await], [0, 2, 3, 4]);
 

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use std::{fs, process, thread};
 
-use muster_store::model::{ClusterOperation, Keys, Operation, PageQuery, Position, Put, Write};
+use muster_store::model::{Keys, Operation, PageQuery, Position, Put, Write};
 use muster_store::options::StorageOptions;
 use muster_store::state::{State, StateChange, StateEntry};
 use muster_store::storage::Storage;
@@ -52,8 +52,7 @@ fn entry(index: u64, keys: impl Iterator<Item = u64>, size: usize) -> StateEntry
         let key = format!("bench/{key:012}");
         Write::from(Operation::from(Put::new(key, value)))
     };
-    let begin = (index == 0).then(|| ClusterOperation::BeginHistory.into());
-    let change = StateChange::Writes { log_time_ms: index, writes: begin.into_iter().chain(keys.map(put)).collect() };
+    let change = StateChange::Writes { log_time_ms: index, writes: keys.map(put).collect() };
     StateEntry { position: Position { term: 1, index }, change }
 }
 

@@ -88,9 +88,8 @@ impl Applier<'_> {
             if let Some(id) = head.lease {
                 self.detach_key_in_bulk(&mut bulk, key, id)?;
             }
-            if let Some(deletion) = self.record_delete(key, earlier_deletes.get(key)?.as_deref(), &previous) {
-                bulk.deletions.push(&[DELETED], key, &deletion.encode());
-            }
+            let deletion = self.record_delete(key, earlier_deletes.get(key)?.as_deref(), &previous);
+            bulk.deletions.push(&[DELETED], key, &deletion.encode());
             bulk.tombstones.push(&[KEY], key, &[]);
             self.part.deleted += 1;
 

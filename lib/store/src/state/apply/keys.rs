@@ -69,16 +69,16 @@ impl Applier<'_> {
                 None => Outcome::Rejected(Rejection::NoLease(*id)),
             },
             Operation::Compact(revision) => {
-                match (self.check_revision_readable(*revision), &mut self.applier_state.applied.history) {
-                    (None, Some(history)) if history.floor < *revision => {
-                        history.floor = *revision;
-                        self.delete_times_and_authors_before(*revision)?;
-                        Outcome::Configured
-                    }
-                    (rejection, _) => {
-                        Outcome::Rejected(rejection.unwrap_or(Rejection::Compacted { oldest: *revision }))
-                    }
+                if let Some(rejection) = self.check_revision_readable(*revision) {
+                    return Ok(Outcome::Rejected(rejection));
                 }
+                let history = &mut self.applier_state.applied.history;
+                if history.floor == *revision {
+                    return Ok(Outcome::Rejected(Rejection::Compacted { oldest: *revision }));
+                }
+                history.floor = *revision;
+                self.delete_times_and_authors_before(*revision)?;
+                Outcome::Configured
             }
         })
     }
@@ -216,7 +216,7 @@ impl Applier<'_> {
     /// revision counts, not the history files on this node, because those files differ between replicas.
     fn check_revision_readable(&self, revision: u64) -> Option<Rejection> {
         let applied = &self.applier_state.applied;
-        rows::check_revision_in_range(revision, applied.history.unwrap_or_default().floor, applied.revision).err()
+        rows::check_revision_in_range(revision, applied.history.floor, applied.revision).err()
     }
 
     fn put_key(&mut self, put: &Put, previous: Option<Row>) -> Result<(), StateError> {
@@ -229,18 +229,12 @@ impl Applier<'_> {
         };
         self.move_key_between_leases(&put.key, before.and_then(|before| before.lease), lease)?;
         let revision = self.applier_state.applied.revision + 1;
-        // Until a `BeginHistory` entry has enabled the history, every key has version 1. After that, each put
-        // increments the version.
-        let version = match before {
-            Some(before) if self.applier_state.applied.history.is_some() => before.version + 1,
-            _ => 1,
-        };
         let head = RowHeader {
             create: before.map_or(revision, |before| before.create),
             modify: revision,
-            version,
+            version: before.map_or(1, |before| before.version + 1),
             lease,
-            address: self.next_event_address(),
+            address: Some(self.applier_state.applied.history.end),
         };
         let row = match &put.value {
             Some(value) => rows::encode_key_row(head, put.content_type.as_deref(), value),
@@ -292,21 +286,18 @@ impl Applier<'_> {
         self.move_key_between_leases(key, head.lease, None)?;
         let name = rows::row_name(DELETED, key);
         let earlier = self.get_row(&name)?;
-        if let Some(deletion) = self.record_delete(key, earlier.as_deref(), &previous) {
-            self.set_row(name, Some(Bytes::copy_from_slice(&deletion.encode())));
-        }
+        let deletion = self.record_delete(key, earlier.as_deref(), &previous);
+        self.set_row(name, Some(Bytes::copy_from_slice(&deletion.encode())));
         self.set_row(rows::row_name(KEY, key), None);
         Ok(())
     }
 
-    /// Records the event of deleting the row `previous`. `earlier` is the key's last [`Deletion`]. Returns the new one,
-    /// or `None` if the history is not enabled yet.
-    pub(super) fn record_delete(&mut self, key: &[u8], earlier: Option<&[u8]>, previous: &[u8]) -> Option<Deletion> {
+    /// Records the event of deleting the row `previous`. `earlier` is the key's last [`Deletion`]. Returns the new one.
+    pub(super) fn record_delete(&mut self, key: &[u8], earlier: Option<&[u8]>, previous: &[u8]) -> Deletion {
         let revision = self.applier_state.applied.revision + 1;
-        let deletion = self.next_event_address().map(|address| Deletion { revision, address });
-        if let Some(history) = &mut self.applier_state.applied.history {
-            history.last_delete = revision;
-        }
+        let history = &mut self.applier_state.applied.history;
+        history.last_delete = revision;
+        let deletion = Deletion { revision, address: history.end };
         let never = Deletion::default().encode();
         let earlier = earlier.unwrap_or(&never);
         if self.is_expiring {
@@ -327,11 +318,6 @@ impl Applier<'_> {
         self.delete_listed_keys(&[KEY], keys)
     }
 
-    /// Returns the address of the next event, or `None` if the history is not enabled yet.
-    fn next_event_address(&self) -> Option<u64> {
-        self.applier_state.applied.history.map(|history| history.end)
-    }
-
     /// Adds the history event for one changed key to the batch. The event belongs to the revision that the current
     /// write will get.
     fn record_event(&mut self, is_delete: bool, key: &[u8], row: &[u8], previous: &[u8]) {
@@ -347,24 +333,22 @@ impl Applier<'_> {
             });
         }
         self.batch.bytes += len_in_value_log(previous);
-        if let Some(history) = &mut self.applier_state.applied.history {
-            let address = history.end;
-            let start = EventLogPosition {
-                address,
-                after_revision: if at.index == 0 { at.last_complete_revision() } else { at.revision },
-            };
-            let record = Record { at, is_delete, key, row, previous };
-            let (_, records) = self.batch.events.get_or_insert((start, Vec::new()));
-            record.encode(address, records);
-            history.end += record.size() as u64;
-        }
+        let history = &mut self.applier_state.applied.history;
+        let address = history.end;
+        let start = EventLogPosition {
+            address,
+            after_revision: if at.index == 0 { at.last_complete_revision() } else { at.revision },
+        };
+        let record = Record { at, is_delete, key, row, previous };
+        let (_, records) = self.batch.events.get_or_insert((start, Vec::new()));
+        record.encode(address, records);
+        history.end += record.size() as u64;
     }
 
-    /// Advances the revision if any key changed, and returns the store's revision. Before a `BeginHistory` entry has
-    /// enabled the history, even a delete that found no key advances the revision, as it did in release 3.0.
+    /// Advances the revision if any key changed, and returns the store's revision.
     pub(super) fn finish_revision(&mut self) -> u64 {
         let applied = &mut self.applier_state.applied;
-        if self.part.events > 0 || applied.history.is_none() {
+        if self.part.events > 0 {
             applied.revision += 1;
         }
         self.part.events = 0;

@@ -43,8 +43,7 @@ use crate::model::{
 use crate::options::Thresholds;
 use crate::rows;
 use crate::rows::{
-    APPLIED, AppliedState, CLUSTER_VERSION, CONFIGURATION, History, KEY, LANDMARKS, LAYOUT, MEMBERSHIP, PartialEntry,
-    USERS,
+    APPLIED, AppliedState, CLUSTER_VERSION, CONFIGURATION, KEY, LANDMARKS, LAYOUT, MEMBERSHIP, PartialEntry, USERS,
 };
 
 /// A batch that is this many times too large is committed even in the middle of an entry.
@@ -157,7 +156,7 @@ impl State {
         let mut applier = self.lock_applier()?;
         let generation = self.current_generation();
         applier.poisoned = true;
-        let before = applier.applied.history_end_address();
+        let before = applier.applied.history.end;
         let mut batch = Applier::new(self, &generation, &mut applier);
         let outcomes = apply(&mut batch);
         if outcomes.as_ref().is_err_and(StateError::is_corruption) {
@@ -170,7 +169,7 @@ impl State {
             self.publish_cluster_rows(ClusterRows::read_latest(&generation)?);
         }
         self.applied_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
-        self.other_bytes_written.fetch_add(applier.applied.history_end_address() - before, Ordering::Relaxed);
+        self.other_bytes_written.fetch_add(applier.applied.history.end - before, Ordering::Relaxed);
         self.progress.send_replace(to_apply_progress(&applier.applied));
         Ok(outcomes)
     }
@@ -329,9 +328,8 @@ impl<'a> Applier<'a> {
     /// Moves the start of this node's history forward to `revision`. Older event files may be deleted once the next
     /// commit is durable.
     pub(super) fn advance_history_start(&mut self, revision: u64) {
-        if let Some(history) = &mut self.applier_state.applied.history {
-            history.complete_from = history.complete_from.max(revision);
-        }
+        let history = &mut self.applier_state.applied.history;
+        history.complete_from = history.complete_from.max(revision);
     }
 
     /// Starts this node's history anew after the current revision. The event log cannot delete its last segment, so
@@ -339,7 +337,7 @@ impl<'a> Applier<'a> {
     pub(super) fn restart_history(&mut self) {
         let revision = self.applier_state.applied.revision;
         self.advance_history_start(revision + 1);
-        let Some(history) = &mut self.applier_state.applied.history else { return };
+        let history = &mut self.applier_state.applied.history;
         let at = Cursor::start_of_revision(revision);
         let mut bytes = Vec::new();
         Record { at, is_delete: true, key: &[], row: &[], previous: &[] }.encode(history.end, &mut bytes);
@@ -402,13 +400,6 @@ impl<'a> Applier<'a> {
                     self.set_row(LAYOUT.to_vec(), Some(encode_row_value(&layout)?));
                     self.cluster_rows_changed = true;
                 }
-            }
-            ClusterOperation::BeginHistory => {
-                // An empty store is at revision 1, as in etcd.
-                let floor = applied.revision.max(1);
-                let complete_from = applied.revision.saturating_add(1);
-                applied.revision = floor;
-                applied.history.get_or_insert(History { floor, complete_from, ..History::default() });
             }
             ClusterOperation::Expire { term, seen, leases } => self.expire_leases(*term, *seen, leases)?,
             ClusterOperation::Renew(lease) => return self.renew_lease(*lease),

@@ -85,7 +85,7 @@ impl State {
     /// if they were not yet compacted in `earlier`, a previous state of this node.
     fn oldest_needed_revision(&self, earlier: &ApplyProgress) -> u64 {
         let held = self.history_guards.lock().keys().next().map_or(u64::MAX, |revision| revision.saturating_add(1));
-        earlier.history.unwrap_or_default().oldest_watchable_revision().min(held)
+        earlier.history.oldest_watchable_revision().min(held)
     }
 
     /// Reads the next events of `keys`, up to the latest applied revision. Blocks unless [`Self::has_events_in_memory`]
@@ -95,7 +95,7 @@ impl State {
     pub fn read_events(&self, keys: &Keys, from: HistoryPosition) -> Result<EventBatch, ReadError> {
         let progress = *self.progress.borrow();
         let generation = self.current_generation();
-        let history = progress.history.unwrap_or_default();
+        let history = progress.history;
         let log = generation.engine()?.event_log();
         // Take a view of the value log before reading any events. The view keeps the garbage collector from deleting
         // the large values that those events point to.
@@ -261,7 +261,7 @@ impl State {
             self.progress.send_replace(to_apply_progress(&applier.applied));
         }
         // `earlier` may describe a generation that had less history than the snapshot that has replaced it since.
-        let oldest_kept = applier.applied.history.unwrap_or_default().oldest_watchable_revision();
+        let oldest_kept = applier.applied.history.oldest_watchable_revision();
         drop(applier);
         // Flush before deleting files, so that a crash cannot roll the state back to a history whose files are gone.
         let engine = generation.engine()?;

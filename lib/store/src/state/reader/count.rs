@@ -19,7 +19,7 @@ impl Reader {
         after: Option<&[u8]>,
     ) -> Result<Vec<Range<Vec<u8>>>, ReadError> {
         let mut rest = rows::row_name_range(&[KEY], keys, after);
-        let Some(history) = self.applied.history else { return Ok(vec![rest]) };
+        let history = self.applied.history;
         let mut ranges = Vec::new();
         for empty in self.generation.key_counters.find_empty_ranges(&span_after(keys, after)) {
             // The counters may be newer than the snapshot, so check that the range was already empty then.
@@ -60,7 +60,8 @@ impl RevisionView<'_> {
     /// cannot help, or if a scan is faster.
     fn count_from_counters(&self, range: &Span) -> Result<Option<(Span, u64)>, ReadError> {
         let generation = &self.reader.generation;
-        let (Some(revision), Some(history)) = (self.revision(), self.reader.applied.history) else { return Ok(None) };
+        let Some(revision) = self.revision() else { return Ok(None) };
+        let history = self.reader.applied.history;
         let Some((counted, unchanged_since)) = generation.key_counters.sum_within(range) else { return Ok(None) };
         if unchanged_since <= revision {
             return Ok(Some((counted.span, counted.count as u64)));

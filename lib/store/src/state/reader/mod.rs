@@ -146,9 +146,7 @@ impl Reader {
         let applied = &self.applied;
         // Readers must not see a partially applied write. They can avoid it only by reading the previous revision from
         // the history, so fail if the history lacks that revision.
-        if applied.is_write_partially_applied()
-            && applied.history.is_none_or(|history| history.oldest_readable_revision() > applied.revision)
-        {
+        if applied.is_write_partially_applied() && applied.history.oldest_readable_revision() > applied.revision {
             return Err(ReadError::NotReady(MID_WRITE.to_owned()));
         }
         Ok(self)
@@ -180,7 +178,7 @@ impl Reader {
     }
 
     fn history(&self) -> History {
-        self.applied.history.unwrap_or_default()
+        self.applied.history
     }
 
     /// Returns `revision` if it is readable, or the latest revision if `revision` is `None`. Fails for a compacted or

@@ -58,8 +58,8 @@ const FRAMES_WAITING: usize = 2;
 pub struct SnapshotView {
     pub(crate) generation: Arc<Generation>,
     pub(crate) snapshot: Snapshot,
-    /// The oldest revision whose events are sent, and a view of the event log. `None` if the state has no history.
-    pub(crate) history: Option<(u64, EventLogView)>,
+    /// The oldest revision whose events are sent, and a view of the event log.
+    pub(crate) history: (u64, EventLogView),
     pub(crate) applied: AppliedState,
     pub(crate) membership: Option<Bytes>,
     pub(crate) version: ClusterVersion,
@@ -89,7 +89,7 @@ pub struct SnapshotReader {
     /// A row that did not fit into the last frame.
     leftover_row: Option<(Slice, Slice)>,
     /// A view of the event log, and the position of the first event that has not been sent yet.
-    history: Option<(EventLogView, EventLogPosition)>,
+    history: (EventLogView, EventLogPosition),
     /// The values that were not sent yet.
     values: Option<(LiveValues, SequentialReader)>,
     frames: u64,
@@ -166,7 +166,7 @@ impl SnapshotView {
             let (name, stored) = row?;
             state_bytes += (name.len() + full_row_len(&stored)) as u64;
         }
-        let Some((oldest, events)) = &self.history else { return Ok(SnapshotSize { state_bytes, history_bytes: 0 }) };
+        let (oldest, events) = &self.history;
         let last_segment = events.bytes_from_revision(u64::MAX);
         let history_bytes = events.bytes_from_revision(*oldest) - last_segment;
         Ok(SnapshotSize { state_bytes: state_bytes + last_segment, history_bytes })
@@ -174,9 +174,8 @@ impl SnapshotView {
 
     /// Leaves out the history, for a receiver that has no room for it. The receiver then serves no earlier revisions.
     pub fn omit_history(&mut self) -> Result<(), StateError> {
-        if let Some((oldest, _)) = &mut self.history {
-            *oldest = self.snapshot.hide_history(self.applied.clone())?.max(*oldest);
-        }
+        let (oldest, _) = &mut self.history;
+        *oldest = self.snapshot.hide_history(self.applied.clone())?.max(*oldest);
         Ok(())
     }
 
@@ -187,18 +186,16 @@ impl SnapshotView {
 
     /// Starts reading the snapshot from the beginning.
     pub fn start_reading(&self) -> Result<SnapshotReader, StateError> {
-        let start = |(oldest, events): &(u64, EventLogView)| Some((events.clone(), events.find_revision(*oldest)?));
-        let history =
-            self.history.as_ref().map(|history| start(history).ok_or(StateError::CorruptHistory)).transpose()?;
-        let history_bytes = history.as_ref().map_or(0, |(events, start)| events.end_address() - start.address);
-        let (events, first) = history.clone().unwrap_or_default();
+        let (oldest, events) = &self.history;
+        let first = events.find_revision(*oldest).ok_or(StateError::CorruptHistory)?;
+        let history_bytes = events.end_address() - first.address;
         let values = (
-            LiveValues::new(self.snapshot.clone(), events, first.address)?,
+            LiveValues::new(self.snapshot.clone(), events.clone(), first.address)?,
             self.snapshot.values.clone().into_sequential_reader(),
         );
         Ok(SnapshotReader {
             values: (self.snapshot.value_log_end()? > 0).then_some(values),
-            history,
+            history: (events.clone(), first),
             rows: self.snapshot.range(..),
             leftover_row: None,
             frames: 0,
@@ -281,10 +278,10 @@ impl SnapshotReader {
     }
 
     fn next_events_frame(&mut self) -> Result<Option<Vec<u8>>, StateError> {
-        let Some((events, next)) = self.history.as_mut().filter(|(events, next)| next.address < events.end_address())
-        else {
+        let (events, next) = &mut self.history;
+        if next.address >= events.end_address() {
             return Ok(None);
-        };
+        }
         let start = *next;
         let bytes = events.read(next.address, FRAME)?.ok_or(StateError::CorruptHistory)?;
         let last = parse_records(&bytes, start.address).last().flatten().ok_or(StateError::CorruptHistory)?;
@@ -366,7 +363,7 @@ impl SnapshotWriter {
         let applied = read_applied_state(&generation)?;
         self.events.sync().map_err(|error| invalid_snapshot_error(&error.to_string()))?;
         self.events
-            .open(applied.history.unwrap_or_default(), Access::ReadWrite)
+            .open(applied.history, Access::ReadWrite)
             .map_err(|error| invalid_snapshot_error(&error.to_string()))?;
         let engine = generation.engine()?;
         self.values

@@ -20,7 +20,7 @@ struct Replica {
 impl Replica {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let replica = Self { state: with_history(&dir), dir, now_ms: 0 };
+        let replica = Self { state: open_started(&dir), dir, now_ms: 0 };
         let mut changes = Vec::from([ROOT, "ann", "bob"].map(add_user));
         changes.extend([
             UserChange::AddRole("r".into()),

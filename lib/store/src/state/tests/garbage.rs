@@ -19,7 +19,6 @@ fn open_with(dir: &TempDir, thresholds: &'static Thresholds) -> State {
 
 /// Stores 2,000 keys below `jobs/` in the tables. Their names and values take 100 bytes each, and do not compress.
 fn fill(state: &State) {
-    apply(state, 0, 0, ClusterOperation::BeginHistory.into());
     let mut dice = StdRng::seed_from_u64(0);
     let mut text = || String::from_iter((0..100).map(|_| dice.random_range('!'..='~')));
     let writes = (0..2_000).map(|_| plain(put(&format!("jobs/{}", text()), &text()))).collect();

@@ -132,7 +132,7 @@ fn a_deleted_or_replaced_file_is_found_and_stays_readable_until_it_is_back() {
 #[test]
 fn values_that_went_into_a_replaced_file_stay_in_the_log() {
     let dir = tempfile::tempdir().unwrap();
-    let state = with_history(&dir);
+    let state = open_started(&dir);
     fill(&state, 0..1);
     let persisted = state.persist().unwrap();
     let (file, copy) = (first_file(&dir, "values"), dir.path().join("copy"));
@@ -235,7 +235,7 @@ fn the_digest_is_taken_at_its_entry_however_the_entries_are_batched() {
     let entries = Vec::from_iter((10..).zip(writes).map(|(index, write)| entry(index, index, vec![write])));
     let [alone, together] = [1, 3].map(|batch| {
         let dir = tempfile::tempdir().unwrap();
-        let state = with_history(&dir);
+        let state = open_started(&dir);
         for entries in entries.chunks(batch) {
             state.apply(entries).unwrap();
         }
@@ -269,7 +269,7 @@ fn a_difference_is_located() {
 #[test]
 fn the_digest_is_the_same_in_every_release() {
     let dir = tempfile::tempdir().unwrap();
-    let state = with_history(&dir);
+    let state = open_started(&dir);
     fill(&state, 0..100);
     write(&state, put("large", &"v".repeat(3_000)));
     write(&state, keyed(put("a", "1"), "retry", 1));
@@ -281,7 +281,7 @@ fn the_digest_is_the_same_in_every_release() {
 fn medium_rows_do_not_change_the_digest() {
     let run = |keys| {
         let dir = tempfile::tempdir().unwrap();
-        let state = with_history(&dir);
+        let state = open_started(&dir);
         let generation = state.current_generation();
         let values = generation.engine().unwrap().value_log();
         values.set_key_count(keys);

@@ -21,7 +21,7 @@ fn segments(dir: &TempDir) -> Vec<String> {
 fn readers_see_all_keys_of_a_prefix_delete_or_none() {
     const MANY: usize = 2_000;
     let dir = tempfile::tempdir().unwrap();
-    let state = with_history(&dir);
+    let state = open_started(&dir);
     fill(&state, 1, MANY, "v");
     let deletion = MANY as u64 + 2;
     let last = format!("p/{:06}", MANY - 1);
@@ -41,7 +41,7 @@ fn readers_see_all_keys_of_a_prefix_delete_or_none() {
 #[test]
 fn a_delete_beyond_the_size_limit_drops_its_own_first_events() {
     let dir = tempfile::tempdir().unwrap();
-    let state = with_history(&dir);
+    let state = open_started(&dir);
     fill(&state, 1, 40, &"v".repeat(20_000));
     state.set_history_size_limit(100_000);
     state.lock_applier().unwrap().crash_after = Some(4);
@@ -66,7 +66,7 @@ fn a_delete_beyond_the_size_limit_drops_its_own_first_events() {
 #[test]
 fn conditions_may_not_read_the_whole_store() {
     let dir = tempfile::tempdir().unwrap();
-    let state = with_history(&dir);
+    let state = open_started(&dir);
     fill(&state, 1, 3, &"v".repeat(1 << 20));
     let all = Compare { keys: Keys::ALL, relation: Relation::Greater, field: Field::Version(0) };
     let txn = |count| Operation::Txn(Txn { compares: vec![all.clone(); count], ..Txn::default() }.into());
@@ -77,7 +77,7 @@ fn conditions_may_not_read_the_whole_store() {
 #[test]
 fn a_transaction_that_only_reads_may_not_scan_the_store_again_and_again() {
     let dir = tempfile::tempdir().unwrap();
-    let state = with_history(&dir);
+    let state = open_started(&dir);
     fill(&state, 1, 8, &"v".repeat(1 << 20));
     let all = Compare { keys: Keys::ALL, relation: Relation::Greater, field: Field::Value(Bytes::new()) };
     let run = |count| {
@@ -90,7 +90,7 @@ fn a_transaction_that_only_reads_may_not_scan_the_store_again_and_again() {
 #[test]
 fn values_that_outgrow_the_limit_are_not_copied() {
     let dir = tempfile::tempdir().unwrap();
-    let state = with_history(&dir);
+    let state = open_started(&dir);
     let grow = |key: &str| plain(put(key, &"v".repeat(9 << 20)));
     let then = ["a", "b"].map(|key| Step::Put(Put { value: None, ..Put::new(key, "") })).into();
     let keep = plain(Operation::Txn(Txn { then, ..Txn::default() }.into()));
@@ -103,7 +103,7 @@ fn values_that_outgrow_the_limit_are_not_copied() {
 #[test]
 fn a_compaction_frees_files_and_deletions() {
     let dir = tempfile::tempdir().unwrap();
-    let state = with_history(&dir);
+    let state = open_started(&dir);
     fill(&state, 1, 500, &"v".repeat(200));
     apply(&state, 2, 0, plain(delete_prefix("p/")));
     fill(&state, 3, 1, &"v".repeat(20_000));
@@ -123,7 +123,7 @@ fn a_compaction_frees_files_and_deletions() {
 #[test]
 fn a_damaged_history_is_reported() {
     let dir = tempfile::tempdir().unwrap();
-    fill(&with_history(&dir), 1, 300, &"v".repeat(200));
+    fill(&open_started(&dir), 1, 300, &"v".repeat(200));
     for at in [0, 1, segments(&dir).len() - 1] {
         let missing = crashed_copy(&dir);
         let cut = crashed_copy(&dir);
@@ -149,7 +149,7 @@ fn a_damaged_history_is_reported() {
 #[tokio::test]
 async fn watches_of_the_same_keys_share_old_events() {
     let dir = tempfile::tempdir().unwrap();
-    let state = Arc::new(with_history(&dir));
+    let state = Arc::new(open_started(&dir));
     fill(&state, 1, 10, "v");
     let watches = Arc::new(Watches::new(state));
     let one = Keys::One("p/000000".into());

@@ -21,7 +21,7 @@ fn value(state: &State, key: &str) -> Option<Bytes> {
 
 /// Stores a filler in level 6, and the old versions of two keys in level 0.
 fn with_old_rows(dir: &TempDir) -> State {
-    let state = with_history(dir);
+    let state = open_started(dir);
     write(&state, [put("filler", "")]);
     assert!(state.current_generation().engine().unwrap().merge_all_levels(u64::MAX, 0).unwrap());
     write(&state, [put("balance", "old"), put("token", "valid")]);

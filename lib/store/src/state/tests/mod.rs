@@ -43,10 +43,10 @@ fn delete_prefix(prefix: &str) -> Operation {
     Operation::DeletePrefix(prefix.to_owned().into())
 }
 
-/// A state whose history has begun with the entry 0.
-fn with_history(dir: &TempDir) -> State {
+/// A state that has applied the entry 0, which is blank.
+fn open_started(dir: &TempDir) -> State {
     let state = open(dir);
-    apply(&state, 0, 0, ClusterOperation::BeginHistory.into());
+    state.apply(&[entry(0, 0, Vec::new())]).unwrap();
     state
 }
 

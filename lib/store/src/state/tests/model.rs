@@ -18,8 +18,7 @@ pub(super) type Store = imbl::OrdMap<Bytes, Versioned>;
 #[derive(Default)]
 pub(super) struct Model {
     pub(super) revision: u64,
-    /// `None` before the history has begun.
-    pub(super) floor: Option<u64>,
+    pub(super) floor: u64,
     /// The first revision from which all events exist.
     pub(super) complete_from: u64,
     pub(super) stores: BTreeMap<u64, Store>,
@@ -92,6 +91,10 @@ fn page_of(store: &Store, query: &PageQuery, revision: u64) -> Page {
 }
 
 impl Model {
+    pub(super) fn new() -> Self {
+        Self { revision: 1, floor: 1, complete_from: 1, ..Self::default() }
+    }
+
     /// The keys at a revision.
     pub(super) fn at(&self, revision: u64) -> Store {
         self.stores.range(..=revision).next_back().map(|(_, store)| store.clone()).unwrap_or_default()
@@ -128,7 +131,7 @@ impl Model {
 
     /// The oldest revision that the node can read.
     pub(super) fn oldest(&self) -> u64 {
-        self.floor.unwrap_or(0).max(self.complete_from.saturating_sub(1))
+        self.floor.max(self.complete_from.saturating_sub(1))
     }
 
     pub(super) fn events_of(&self, keys: &Keys, from: u64) -> Vec<Event> {
@@ -138,7 +141,7 @@ impl Model {
     fn check(&self, revision: u64) -> Result<(), Rejection> {
         match self.floor {
             _ if revision > self.revision => Err(Rejection::Future { latest: self.revision }),
-            Some(oldest) if revision < oldest => Err(Rejection::Compacted { oldest }),
+            oldest if revision < oldest => Err(Rejection::Compacted { oldest }),
             _ => Ok(()),
         }
     }
@@ -165,14 +168,9 @@ impl Model {
 
     fn administer(&mut self, operation: &ClusterOperation, position: Position) -> Result<(), Rejection> {
         match operation {
-            ClusterOperation::BeginHistory if self.floor.is_none() => {
-                self.complete_from = self.revision + 1;
-                self.revision = self.revision.max(1);
-                self.floor = Some(self.revision);
-            }
             ClusterOperation::SkipRevisions { count } => {
                 self.revision += count;
-                self.floor = self.floor.map(|_| self.revision);
+                self.floor = self.revision;
                 self.complete_from = self.revision + 1;
             }
             ClusterOperation::Expire { term, seen, leases } if *term == position.term => {
@@ -222,7 +220,7 @@ impl Model {
             Operation::Revoke(id) => Outcome::PrefixDeleted { deleted: self.revoke(*id)?, revision: self.revision },
             Operation::Compact(revision) => {
                 self.check(*revision)?;
-                if self.floor.replace(*revision) == Some(*revision) {
+                if std::mem::replace(&mut self.floor, *revision) == *revision {
                     return Err(Rejection::Compacted { oldest: *revision });
                 }
                 Outcome::Configured
@@ -325,7 +323,7 @@ impl Model {
             Lifetime::Unchanged => kept().lease,
         };
         let create_revision = old.as_ref().map_or(revision, |old| old.create_revision);
-        let version = if self.floor.is_some() { old.as_ref().map_or(0, |old| old.version) + 1 } else { 1 };
+        let version = old.as_ref().map_or(0, |old| old.version) + 1;
         self.change(
             &put.key,
             Some(Versioned { value, content_type, create_revision, modify_revision: revision, version, lease }),
@@ -365,7 +363,7 @@ impl Model {
     }
 
     fn finish(&mut self) -> u64 {
-        if !self.next.1.is_empty() || self.floor.is_none() {
+        if !self.next.1.is_empty() {
             self.revision += 1;
             self.stores.insert(self.revision, self.next.0.clone());
             self.events.append(&mut self.next.1);

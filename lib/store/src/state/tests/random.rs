@@ -189,7 +189,7 @@ impl<'a> Run<'a> {
             old_view: None,
             state,
             dir,
-            model: Model::default(),
+            model: Model::new(),
             log: Vec::new(),
             persisted: None,
             crash: None,
@@ -238,7 +238,7 @@ impl<'a> Run<'a> {
 
     /// Mostly one that can be read.
     fn revision(&mut self) -> u64 {
-        self.dice.random_range(self.model.floor.unwrap_or(0).saturating_sub(1)..self.model.revision + 2)
+        self.dice.random_range(self.model.floor.saturating_sub(1)..self.model.revision + 2)
     }
 
     fn value(&mut self) -> Bytes {
@@ -302,12 +302,9 @@ impl<'a> Run<'a> {
         let condition = conditions.get(self.dice.random_range(0..9)).cloned().unwrap_or_default();
         let index = self.log.len() as u64;
         let write: Write = match self.dice.random_range(0..100) {
-            _ if self.model.floor.is_none() && self.features.uses_everything && self.one_in(5) => {
-                ClusterOperation::BeginHistory.into()
-            }
             0..8 => Operation::Delete(self.key(), condition).into(),
             8..11 => Operation::DeletePrefix(self.key().slice(..1)).into(),
-            _ if self.model.floor.is_none() => Operation::Put(Put::new(self.key(), self.value()), condition).into(),
+            _ if !self.features.uses_everything => Operation::Put(Put::new(self.key(), self.value()), condition).into(),
             11..40 => Operation::Txn(self.txn(0).into()).into(),
             40..48 => Operation::Grant { id: Some(self.lease()), ttl_ms: 1_000 }.into(),
             48 | 49 => Operation::Revoke(self.lease()).into(),
@@ -346,7 +343,7 @@ impl<'a> Run<'a> {
 
     /// Keeps what the node has decided by itself: how much history it drops for its size limit.
     fn adopt_history_start(&mut self) {
-        let kept_from = self.state.subscribe_progress().borrow().history.unwrap_or_default().complete_from;
+        let kept_from = self.state.subscribe_progress().borrow().history.complete_from;
         if kept_from != self.model.complete_from {
             assert!(self.features.limits_history, "the history begins at {kept_from} for no reason");
             self.model.complete_from = kept_from;
@@ -483,7 +480,7 @@ impl<'a> Run<'a> {
     fn check_latest(&self, state: &State) {
         match state.reader() {
             // There is no history of the revision before a partially applied write.
-            Err(ReadError::NotReady(_)) if self.features.limits_history || self.model.floor.is_none() => {}
+            Err(ReadError::NotReady(_)) if self.features.limits_history => {}
             reader => self.check_reader(&reader.unwrap()),
         }
     }
@@ -512,9 +509,6 @@ impl<'a> Run<'a> {
         self.adopt_history_start();
         let reader = self.state.reader().unwrap();
         assert_eq!(reader.revision(), self.model.revision);
-        if self.model.floor.is_none() {
-            return;
-        }
         for _ in 0..4 {
             let query = self.query(true);
             let page = reader.read_page(&query).map(normal_page);
@@ -663,7 +657,7 @@ impl<'a> Run<'a> {
                 Ok(Err(error)) => {
                     self.adopt_history_start();
                     let ReadError::Rejected(Rejection::Compacted { oldest }) = error else { panic!("{error}") };
-                    let expected = self.model.complete_from.max(self.model.floor.unwrap());
+                    let expected = self.model.complete_from.max(self.model.floor);
                     assert!(oldest == expected || self.features.limits_history && oldest < expected, "{oldest}");
                     assert!(watch.watcher.delivered_revision() < expected - 1, "the history has its next events");
                     return self.note("watch behind the floor");
@@ -710,10 +704,10 @@ impl<'a> Run<'a> {
                 Some(reader) => self.check_reader(&reader),
                 None => self.old_reader = Some(self.state.reader().unwrap()),
             },
-            8..16 if self.model.floor.is_some() => {
+            8..16 if self.features.uses_everything => {
                 let keys = if self.one_in(3) { Keys::ALL } else { self.keys() };
                 let from = self.revision().max(self.model.complete_from);
-                self.watch(keys, from.max(self.model.floor.unwrap_or(0)));
+                self.watch(keys, from.max(self.model.floor));
             }
             16..30 if !self.watchers.is_empty() => self.check_watch().await,
             30 => drop(self.state.current_generation().recount_span(&self.key()).unwrap()),

@@ -34,7 +34,7 @@ fn pages_are_bounded_in_keys_and_bytes() {
 #[test]
 fn a_level_is_listed_without_reading_the_keys_below_it() {
     let dir = tempfile::tempdir().unwrap();
-    let state = with_history(&dir);
+    let state = open_started(&dir);
     let writes = (0..1_000).map(|number| plain(put(&format!("{}/{number}", number % 2), "value")));
     state.apply(&[entry(1, 0, writes.collect())]).unwrap();
     let reader = || state.reader().unwrap().with_budget(ScanBudget::new(10_000));
@@ -105,7 +105,7 @@ fn put_many(state: &State, prefix: &str) -> u64 {
 #[test]
 fn a_count_at_an_old_revision_does_not_read_the_later_versions() {
     let dir = tempfile::tempdir().unwrap();
-    let state = with_history(&dir);
+    let state = open_started(&dir);
     let [first, ..] = [(); 5].map(|()| put_many(&state, "a/"));
     // One version of all keys has 29 KB.
     let reader = state.reader().unwrap().with_budget(ScanBudget::new(40_000));
@@ -115,7 +115,7 @@ fn a_count_at_an_old_revision_does_not_read_the_later_versions() {
 #[test]
 fn a_listing_at_a_recent_revision_does_not_read_the_older_deletes() {
     let dir = tempfile::tempdir().unwrap();
-    let state = with_history(&dir);
+    let state = open_started(&dir);
     put_many(&state, "a/");
     values::write(&state, delete_prefix("a/"));
     values::write(&state, put("a/250", "again"));
@@ -135,7 +135,7 @@ fn a_listing_of_deleted_keys_reads_their_events_together() {
         io.lines().find_map(|line| line.strip_prefix("syscr: ")?.parse().ok()).unwrap()
     };
     let dir = tempfile::tempdir().unwrap();
-    let state = with_history(&dir);
+    let state = open_started(&dir);
     let revision = Some(put_many(&state, "a/"));
     values::write(&state, delete_prefix("a/"));
     let before = count_reads();

@@ -25,7 +25,7 @@ pub(super) fn fill(state: &State, keys: impl Iterator<Item = u64>) {
 
 pub(super) fn filled() -> (TempDir, State) {
     let dir = tempfile::tempdir().unwrap();
-    let state = with_history(&dir);
+    let state = open_started(&dir);
     fill(&state, 0..KEYS);
     (dir, state)
 }

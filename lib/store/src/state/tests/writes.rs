@@ -4,34 +4,6 @@ use super::*;
 use crate::model::retry::idempotency::RETRY_WINDOW_MS;
 
 #[test]
-fn before_the_history_writes_count_as_in_release_3_0() {
-    let dir = tempfile::tempdir().unwrap();
-    let state = open(&dir);
-    let absent = |key: &'static str| Operation::Put(Put::new(key, "x"), Condition::Absent);
-    let writes = vec![
-        plain(absent("a")),
-        plain(absent("a")),
-        plain(put("ab", "y")),
-        plain(delete_prefix("a")),
-        plain(absent("a")),
-        plain(Operation::Delete("b".into(), Condition::Always)),
-    ];
-    let outcomes = state.apply(&[entry(0, 0, writes)]).unwrap().remove(0);
-    let expected = [
-        Outcome::Put { revision: 1, created: true },
-        Outcome::ConditionFailed { current: Some(1) },
-        Outcome::Put { revision: 2, created: true },
-        Outcome::PrefixDeleted { revision: 3, deleted: 2 },
-        Outcome::Put { revision: 4, created: true },
-        Outcome::Deleted { revision: 5, existed: false },
-    ];
-    assert_eq!(outcomes, expected);
-    let (found, revision) = state.get(b"a").unwrap();
-    assert_eq!((found.unwrap().create_revision, revision), (4, 5));
-    assert_eq!(state.get(b"ab").unwrap(), (None, 5));
-}
-
-#[test]
 fn a_retry_is_recognised_for_ten_minutes() {
     let dir = tempfile::tempdir().unwrap();
     let first = Outcome::Put { revision: 1, created: true };
@@ -121,7 +93,7 @@ fn a_bulk_delete_keeps_earlier_deletes_and_leases_through_a_crash_at_any_batch()
     let last = [entry(4, 0, vec![plain(put("k/200", "")), plain(delete_prefix("k/"))])];
     for batches in 0.. {
         let dir = tempfile::tempdir().unwrap();
-        let mut state = with_history(&dir);
+        let mut state = open_started(&dir);
         let mut pages = Vec::new();
         for entry in log.chunks(1) {
             state.apply(entry).unwrap();

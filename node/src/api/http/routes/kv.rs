@@ -286,10 +286,6 @@ pub(super) async fn list_keys(app: &AppState, request: &HttpRequest) -> Result<H
     if let Some(time) = time {
         wanted.revision = Some(app.keyspace.find_revision_at_time(time, timeout).await?);
     }
-    // Get the history's bounds before reading the page. A client uses them to decide whether it can read later pages at
-    // the same revision. If the node started recording history only after the page was read, bounds fetched afterwards
-    // would wrongly suggest that it can.
-    let history = app.keyspace.history_range();
     let permit = acquire_revision_wait_permit(app, request, freshness)?;
     let reading = match delimiter.clone() {
         Some(delimiter) => app.keyspace.list_level(wanted, delimiter.into(), freshness, timeout).await?,
@@ -303,9 +299,8 @@ pub(super) async fn list_keys(app: &AppState, request: &HttpRequest) -> Result<H
     page.prefixes = delimiter.map(|_| reading.data.prefixes.iter().cloned().map(Key::from).collect());
     let mut response = response::ok_json(&page);
     response::set_freshness_headers(response.headers_mut(), &reading);
-    if let Some(history) = history {
-        response.headers_mut().insert(response::OLDEST_REVISION, history.oldest_readable_revision().into());
-    }
+    let oldest = app.keyspace.history_range().oldest_readable_revision();
+    response.headers_mut().insert(response::OLDEST_REVISION, oldest.into());
     Ok(response::charge_to_memory_budget(response, request, &app.response_budget)?)
 }
 

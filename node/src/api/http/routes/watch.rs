@@ -196,10 +196,9 @@ async fn reject_future_revision(
         latest if latest >= seen => Ok(()),
         // `Last-Event-ID` means that a browser is reconnecting. Report a `compacted` error, to which a web page reacts
         // by listing the keys again and starting a new watch.
-        _ if request.headers().contains_key(LAST_EVENT_ID) => Err(Rejection::Compacted {
-            oldest: app.keyspace.history_range().unwrap_or_default().oldest_watchable_revision(),
+        _ if request.headers().contains_key(LAST_EVENT_ID) => {
+            Err(Rejection::Compacted { oldest: app.keyspace.history_range().oldest_watchable_revision() }.into())
         }
-        .into()),
         latest => Err(ApiError::bad_request(format!(
             "the watch cannot start after revision {seen}: the store is at revision {latest}. If you have seen that \
              revision, you are connected to a different cluster"
@@ -220,7 +219,7 @@ async fn find_resumable_revision(
         let _permit = begin_long_wait(app, request)?;
         app.keyspace.catch_up_to_revision(seen, deadline).await?;
     }
-    let oldest = app.keyspace.history_range().unwrap_or_default().oldest_watchable_revision();
+    let oldest = app.keyspace.history_range().oldest_watchable_revision();
     Ok((oldest.saturating_sub(1)..=app.keyspace.revision()).contains(&seen).then_some(seen))
 }
 
