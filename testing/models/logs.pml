@@ -92,7 +92,7 @@ inline report(from, to) {
     fi
 }
 
-/* `compare_sample` and `Landmarks::find_fork`. They use no value, so `leader` may have purged any part of its log. */
+/* `compare_committed_entry` and `Landmarks::find_fork`. They use no value, so `leader` may have purged any part of its log. */
 inline compare(leader, follower) {
     contradicts = disks[leader].length < disks[follower].committed ||
         TERM_AT(leader, disks[follower].committed) != TERM_AT(follower, disks[follower].committed) ||

@@ -358,7 +358,7 @@ mod tests {
         let test = async {
             until(|it| it.lag_ms == Some(0)).await;
             assert!(set("archive_cursor", "").await.is_err(), "an intact record was cleared");
-            let names = ["archive_succession", "assembling", "rebuild/n1", "retention_paused", "term_jumps"];
+            let names = ["archive_succession", "assembling", "rebuild/n1", "retention_paused"];
             for name in names {
                 parts.keyspace.set_cluster_setting(name, "{", &Author::Node, DEADLINE).await.unwrap();
                 assert!(parts.admin.warnings().iter().any(|it| it.what.contains(name)));

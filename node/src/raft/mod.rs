@@ -124,7 +124,7 @@ pub struct Replication {
     stopping: Arc<AtomicBool>,
     /// Whether the state machine waits for disk space before it applies entries.
     waits_for_space: Arc<AtomicBool>,
-    tasks: [AbortOnDropHandle<()>; 13],
+    tasks: [AbortOnDropHandle<()>; 12],
 }
 
 impl std::fmt::Debug for Replication {
@@ -286,7 +286,6 @@ impl Replication {
             tasks::spawn(check_quorum::run_quorum_check(transfer.clone(), calls.clone())),
             tasks::spawn(guard.clone().run()),
             tasks::spawn(guard.clone().guard_ring()),
-            tasks::spawn(lineage.clone().record_term_jumps(proposer.clone())),
             tasks::spawn(leases.clone().run()),
         ];
         Ok(Arc::new(Self {

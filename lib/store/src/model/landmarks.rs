@@ -11,7 +11,7 @@
 //! landmarks also agree on the rest of the term, as far as both have it.
 //!
 //! - The landmarks are a function of the log, and are part of the replicated state.
-//! - They begin with the first run id in the log. Nothing is known about earlier entries.
+//! - They begin with the first entry of the log, and only the latest ones are kept.
 
 use serde::{Deserialize, Serialize};
 
@@ -34,11 +34,6 @@ enum Fingerprint {
 pub struct Landmarks(Vec<(Position, Fingerprint)>);
 
 impl Landmarks {
-    /// Whether the log has no run id yet.
-    pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-
     /// Whether `term` is the last term and has its run id, so that its remaining entries are no landmarks.
     pub fn has_identified(&self, term: u64) -> bool {
         matches!(self.0.last(), Some((last, Fingerprint::RunId(_))) if last.term == term)
@@ -46,7 +41,7 @@ impl Landmarks {
 
     /// Handles the next entry of the log. Returns whether it is a landmark.
     pub fn record_entry(&mut self, position: Position, run_id: Option<u64>, checksum: impl FnOnce() -> u64) -> bool {
-        if self.has_identified(position.term) || (self.is_empty() && run_id.is_none()) {
+        if self.has_identified(position.term) {
             return false;
         }
         if self.0.len() >= MAX_LANDMARKS {
@@ -107,7 +102,7 @@ mod tests {
             ("a follower that lags", "1A 1x", "1A 1x 1y 2- 2B", false),
             ("a follower that lacks the run id", "1A 2-", "1A 2- 2B 2B", false),
             ("entries that Raft replaces", "1A 1x 2- 2B", "1A 3- 3C", false),
-            ("entries of an older version", "1x 2- 2y", "1x 2- 2y 2B", false),
+            ("entries before the first run id", "1x 2- 2y", "1x 2- 2z 2B", true),
             ("another run id", "1A 2- 2B", "1A 2- 2C", true),
             ("a later term on one side", "1A 2- 2B", "1A 2- 2C 3- 3D", true),
             ("the same empty entry after the fork", "1A 2- 2B 3-", "1A 2- 2C 3-", true),

@@ -5,18 +5,17 @@
 //! - A malformed record pauses the action that depends on it. [`find_malformed`] lists such records for the operator.
 
 use std::borrow::Cow;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt::Display;
 
 use muster_api::events::Restoration;
+use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
-use uuid::Uuid;
 
+use super::ClusterOperation;
 use super::archive::{ArchiveCursor, Divergence, Succession};
 use super::backup::RestoreId;
 use super::rebuild::RebuildPermit;
-use super::{ClusterOperation, Position};
 
 type Configuration = BTreeMap<String, String>;
 
@@ -25,8 +24,6 @@ type Configuration = BTreeMap<String, String>;
 pub const COMPARISON_REQUESTED: Record<u64> = Record::json("comparison_requested", "scheduled comparisons");
 /// The last rebuild that the leader has permitted, for each node name.
 pub const REBUILD: Record<RebuildPermit> = Record::json("rebuild/", "rebuilds");
-/// Where the Raft term has jumped after a restart of all nodes.
-pub const TERM_JUMPS: Record<TermJumps> = Record::json("term_jumps", "a check for rolled-back disks");
 /// Where the leader uploads the log, and how far it has got.
 pub const ARCHIVE_CURSOR: Record<ArchiveCursor> = Record::json("archive_cursor", "archiving");
 /// During an outage, the time of the oldest write that is not archived, in seconds since 1970.
@@ -79,15 +76,6 @@ pub struct MalformedRecord {
     /// The name in the configuration.
     pub name: String,
     pauses: &'static str,
-}
-
-/// The value of [`TERM_JUMPS`].
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TermJumps {
-    /// A restored cluster may inherit the record, but has a log of its own.
-    pub cluster_id: Option<Uuid>,
-    /// The last entry before each jump, and the first entry after it.
-    pub entries: BTreeSet<Position>,
 }
 
 /// The value of [`REPLACED`].
@@ -162,7 +150,6 @@ pub fn find_malformed(configuration: &Configuration) -> Vec<MalformedRecord> {
     let numbers = [COMPARISON_REQUESTED, ARCHIVE_BEHIND_SINCE, ARCHIVE_SNAPSHOT_AFTER, RETENTION_PAUSED, CREATED];
     let others = [
         REBUILD.check(configuration),
-        TERM_JUMPS.check(configuration),
         ARCHIVE_CURSOR.check(configuration),
         ARCHIVE_SUCCESSION.check(configuration),
         DIVERGED.check(configuration),
@@ -176,6 +163,8 @@ pub fn find_malformed(configuration: &Configuration) -> Vec<MalformedRecord> {
 
 #[cfg(test)]
 mod tests {
+    use uuid::Uuid;
+
     use super::*;
     use crate::model::settings;
 
@@ -205,7 +194,6 @@ mod tests {
         check(&REMOVED.of(1), "removed/1", "n1");
         check(&REPLACED.of(1), "replaced/1", "17 5 9");
         check(&DIVERGED.of(1), "diverged/1", &with_id(r#"{"node":"ID","last_confirmed":1,"index":2}"#));
-        check(&TERM_JUMPS, "term_jumps", r#"{"cluster_id":null,"entries":[{"term":1,"index":2}]}"#);
         check(&RESTORED_FROM, "restored_from", r#"{"checksum":1,"has_ring":true,"time":2}"#);
         check(&RESTORATION, "restoration", r#"{"is_recovery":true,"time_ms":1,"kv_time_ms":2,"ring_time_ms":3}"#);
         let permit = r#"{"id":"ID","time":{"secs":1,"nanos":2},"keeps_slots":true,"is_rollback":false}"#;

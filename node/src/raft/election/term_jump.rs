@@ -22,7 +22,7 @@ use crate::raft::types::{LogId, NodeId, TypeConfig, Vote};
 use crate::raft::view::ClusterView;
 
 /// The smallest jump. It exceeds the number of elections that can take place within a few minutes.
-pub(in crate::raft) const MIN_TERM_JUMP: u64 = 1_000;
+const MIN_TERM_JUMP: u64 = 1_000;
 
 /// Raises this node's term above the terms that its disk may have forgotten. Returns false if the node has meanwhile
 /// heard from a leader or a better candidate, and must not campaign now.

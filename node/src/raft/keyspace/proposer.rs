@@ -566,7 +566,7 @@ async fn wait_until_applied(context: &Context, commit: Commit) -> Result<(), Ref
 fn advance_local_commit_index(view: &ClusterView, Commit { entry, vote, run_id }: Commit) {
     let own_vote = view.raft.server_metrics().borrow_watched().vote;
     let follows = vote == own_vote && vote.committed && vote.leader_id.voted_for.0 != view.me();
-    let is_checked = run_id.is_none() || run_id == view.contact.checked_leader().map(|leader| leader.run_id);
+    let is_checked = view.contact.checked_leader().is_some_and(|leader| leader.run_id == run_id);
     if follows && is_checked && view.may_vote() {
         let heartbeat =
             AppendEntriesRequest { vote, prev_log_id: None, leader_commit: Some(entry), entries: Vec::new() };

@@ -497,7 +497,7 @@ impl RollbackGuard {
 }
 
 impl LeaderGuard for RollbackGuard {
-    async fn check_append(&self, request: &AppendEntriesRequest<TypeConfig>, run_id: Option<u64>) -> io::Result<()> {
+    async fn check_append(&self, request: &AppendEntriesRequest<TypeConfig>, run_id: u64) -> io::Result<()> {
         let mut named = Vec::from_iter(request.prev_log_id.into_iter().chain(request.leader_commit));
         named.extend(request.entries.iter().map(|entry| entry.log_id));
         let checked = self.context.lineage.check_request(request.vote, run_id, &named).await;

@@ -11,8 +11,6 @@
 //! - Each request of a leader is checked against the last committed entry before openraft sees it.
 //! - Before it follows a new leader, and before a snapshot, the node also sends the leader a [`LogSample`]. Its
 //!   [`Landmarks`] tell two logs apart even if a term was used twice, and even if the leader has purged its log.
-//! - Entries from before cluster version 7 have no landmarks. For them, the sample has a few checksums, and leaders record
-//!   where the term has jumped (`election/term_jump.rs`).
 //! - A deposed leader may lack committed entries, which proves nothing about this node.
 //! - If two logs conflict and no quorum confirms either node as the leader, neither has diverged. But they stop voting
 //!   for each other, so that a node that can commit gets elected, or else the operator is told to recover the cluster.
@@ -24,14 +22,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use muster_store::model::records::TermJumps;
-use muster_store::model::{Landmarks, Position, records};
+use muster_store::model::{Landmarks, Position};
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
-use crate::raft::election::term_jump::{MIN_TERM_JUMP, end_term_with_two_leaders};
-use crate::raft::keyspace::proposer::Proposer;
+use crate::raft::election::term_jump::end_term_with_two_leaders;
 use crate::raft::keyspace::read_index::ReadIndex;
 use crate::raft::store::log_store::LogStore;
 use crate::raft::types::{LogId, Vote, to_log_position};
@@ -44,10 +39,6 @@ use crate::tasks::join_all;
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often the landmarks are read while the log keeps changing under the reader.
 const READ_ATTEMPTS: usize = 3;
-/// The pause after a failure to record the jumps of the term.
-const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// The most entries in [`TermJumps`]. A node must have missed half as many restarts of the cluster to need an older one.
-const MAX_RECORDED_ENTRIES: usize = 64;
 
 /// Why this node must not follow a leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -76,26 +67,22 @@ impl Lineage {
     }
 
     /// Checks a request of the leader with `vote`. `named` are the entries of the leader's log that the request names.
-    pub(super) async fn check_request(
-        &self,
-        vote: Vote,
-        run_id: Option<u64>,
-        named: &[LogId],
-    ) -> Result<(), LineageError> {
-        #[cfg(simulated)]
-        let run_id = muster_store::model::BrokenRule::TrustsNextTerm.pick_right_or_wrong(run_id, None);
+    pub(super) async fn check_request(&self, vote: Vote, run_id: u64, named: &[LogId]) -> Result<(), LineageError> {
         let term = vote.leader_id.term;
         self.check_named_entries(term, named)?;
         let checked_term = self.checked_term.load(Ordering::Relaxed);
-        let leader = run_id.map(|run_id| CheckedLeader { term, run_id });
         if term < checked_term {
             // A deposed leader must not change the log any more. openraft refuses it once it has the later term.
             return if term < self.log.saved_term() { Ok(()) } else { Err(LineageError::Unconfirmed) };
         }
-        if leader.is_none() && checked_term != 0 && term - checked_term <= 1 {
-            // A leader of release 4.2 has no run id, so only its term can tell.
+        let leader = CheckedLeader { term, run_id };
+        #[cfg(simulated)]
+        if muster_store::model::BrokenRule::TrustsNextTerm.is_active() && checked_term != 0 && term - checked_term <= 1
+        {
             self.checked_term.fetch_max(term, Ordering::Relaxed);
-        } else if leader.is_none() || leader != self.view.contact.checked_leader() {
+            self.view.contact.record_checked_leader(leader);
+        }
+        if self.view.contact.checked_leader() != Some(leader) {
             // The box keeps the future of each request small.
             Box::pin(self.check_new_leader(vote, leader)).await?;
         }
@@ -119,7 +106,7 @@ impl Lineage {
         Ok(())
     }
 
-    async fn check_new_leader(&self, vote: Vote, leader: Option<CheckedLeader>) -> Result<(), LineageError> {
+    async fn check_new_leader(&self, vote: Vote, leader: CheckedLeader) -> Result<(), LineageError> {
         loop {
             let (_, landmarks) = self.read_end_and_landmarks().await?;
             self.compare_with(vote.leader_id.voted_for.0).await?;
@@ -129,13 +116,11 @@ impl Lineage {
             // The previous leader is refused from now on, but may have appended landmarks during the comparison.
             let is_unchanged = self.read_end_and_landmarks().await?.1 == landmarks;
             // A leader has several streams, and another one may have passed the check first.
-            if is_unchanged || (leader.is_some() && leader == self.view.contact.checked_leader()) {
+            if is_unchanged || self.view.contact.checked_leader() == Some(leader) {
                 break;
             }
         }
-        if let Some(leader) = leader {
-            self.view.contact.record_checked_leader(leader);
-        }
+        self.view.contact.record_checked_leader(leader);
         self.conflicts.lock().clear();
         end_term_with_two_leaders(&self.view, vote).await.map_err(|_| LineageError::Unconfirmed)?;
         Ok(())
@@ -164,8 +149,7 @@ impl Lineage {
     pub(super) async fn compare_with(&self, peer: Uuid) -> Result<(), LineageError> {
         let Some(committed) = self.log.last_committed() else { return Ok(()) };
         let (last, landmarks) = self.read_end_and_landmarks().await?;
-        let checksums = self.log.read_checksums(committed.index).await;
-        let call = Call::CompareLog(LogSample { committed, checksums, last, landmarks });
+        let call = Call::CompareLog(LogSample { committed, last, landmarks });
         let timeout = CALL_TIMEOUT.max(self.view.expected_response_delay());
         let Ok(Response::CompareLog(comparison)) = self.calls.call(peer, call, timeout).await else {
             return Err(LineageError::Unconfirmed);
@@ -234,46 +218,8 @@ impl Lineage {
         if let Some(entry) = sample.landmarks.find_fork(&landmarks).or(sample.last.filter(is_ahead)) {
             return Some((LogComparison::Contradicts(entry), last));
         }
-        let mut known = self.recorded_jumps().entries;
-        known.extend(ids.into_iter().flatten().chain(landmarks.known_entries()));
-        Some((compare_sample(sample, &known, &self.log.read_checksums(index).await), last))
-    }
-
-    /// Records the jumps of the term while this node leads. Runs until Raft stops.
-    pub(in crate::raft) async fn record_term_jumps(self: Arc<Self>, proposer: Proposer) {
-        let mut leadership = self.view.subscribe_leadership();
-        let mut recorded_term = 0;
-        loop {
-            let elected = leadership.wait_for(|now| now.leader == Some(self.view.me()) && now.term > recorded_term);
-            let Ok(term) = elected.await.map(|now| now.term) else { return };
-            let Ok(ids) = self.view.raft.with_raft_state(|state| state.log_ids.clone()).await else { return };
-            let [first, last] = [ids.purged(), ids.last()].map(|id| id.map_or(0, |id| id.index));
-            let recorded = self.recorded_jumps();
-            let mut jumps = recorded.clone();
-            jumps.entries.extend(find_jumps(first, last, &|index| ids.get(index).map(to_log_position)));
-            while jumps.entries.len() > MAX_RECORDED_ENTRIES {
-                jumps.entries.pop_first();
-            }
-            let writes = vec![records::TERM_JUMPS.set(jumps.clone()).into()];
-            let is_malformed = records::TERM_JUMPS.check(&self.view.configuration()).is_err();
-            if is_malformed
-                || jumps == recorded
-                || proposer.propose_as_leader(writes, Instant::now() + CALL_TIMEOUT).await.is_ok()
-            {
-                recorded_term = term;
-            } else {
-                sleep(RETRY_DELAY).await;
-            }
-        }
-    }
-
-    fn recorded_jumps(&self) -> TermJumps {
-        let cluster_id = self.view.cluster_id();
-        let configuration = self.view.configuration.borrow();
-        match records::TERM_JUMPS.get_valid(&configuration) {
-            Some(jumps) if jumps.cluster_id == cluster_id => jumps,
-            Some(_) | None => TermJumps { cluster_id, entries: BTreeSet::new() },
-        }
+        let known = Vec::from_iter(ids.into_iter().flatten().chain(landmarks.known_entries()));
+        Some((compare_committed_entry(sample.committed, &known), last))
     }
 }
 
@@ -282,32 +228,14 @@ fn contradict(one: Position, other: Position) -> bool {
     (one.index <= other.index && one.term > other.term) || (one.index >= other.index && one.term < other.term)
 }
 
-/// Compares a sample with a log. `known` are entries that this log has or has purged, including its last entry.
-fn compare_sample(sample: &LogSample, known: &BTreeSet<Position>, checksums: &[(Position, u64)]) -> LogComparison {
-    let committed = sample.committed;
+/// Looks for another node's `committed` entry in a log. `known` are entries that this log has or has purged, including
+/// its last entry.
+fn compare_committed_entry(committed: Position, known: &[Position]) -> LogComparison {
     if known.iter().all(|own| own.index < committed.index) || known.iter().any(|own| contradict(*own, committed)) {
-        return LogComparison::Contradicts(committed);
+        LogComparison::Contradicts(committed)
+    } else {
+        LogComparison::Continues
     }
-    // Uncommitted entries count too, because Raft never replaces an entry that has the right term and index.
-    for (position, checksum) in checksums {
-        if sample.checksums.iter().any(|(at, theirs)| at == position && theirs != checksum) {
-            return LogComparison::Contradicts(*position);
-        }
-    }
-    LogComparison::Continues
-}
-
-/// Returns the entries on both sides of each jump of the term between two indexes of a log.
-fn find_jumps(first: u64, last: u64, entry_at: &impl Fn(u64) -> Option<Position>) -> Vec<Position> {
-    let (Some(before), Some(after)) = (entry_at(first), entry_at(last)) else { return Vec::new() };
-    if after.term.saturating_sub(before.term) < MIN_TERM_JUMP {
-        return Vec::new();
-    }
-    if last - first == 1 {
-        return vec![before, after];
-    }
-    let middle = first.midpoint(last);
-    [find_jumps(first, middle, entry_at), find_jumps(middle, last, entry_at)].concat()
 }
 
 #[cfg(test)]
@@ -320,7 +248,6 @@ mod tests {
 
     #[test]
     fn a_log_must_contain_the_committed_entry() {
-        let sample = LogSample { committed: at((4, 100)), ..LogSample::default() };
         for (case, known, continues) in [
             ("the same log", &[(4, 100)][..], true),
             ("a longer log", &[(4, 100), (6, 300)], true),
@@ -333,30 +260,8 @@ mod tests {
             ("purged, with a jump before the entry", &[(4, 99), (9_000, 100), (9_000, 300)], false),
             ("purged, with a jump over the entry's term", &[(3, 120), (9_000, 121), (9_000, 300)], false),
         ] {
-            let comparison = compare_sample(&sample, &known.iter().copied().map(at).collect(), &[]);
+            let comparison = compare_committed_entry(at((4, 100)), &Vec::from_iter(known.iter().copied().map(at)));
             assert_eq!(comparison == LogComparison::Continues, continues, "{case}");
         }
-    }
-
-    #[test]
-    fn equal_terms_and_indexes_do_not_prove_equal_entries() {
-        let [committed, next, replacement] = [(4, 100), (4, 101), (5, 101)].map(at);
-        let sample = LogSample { committed, checksums: vec![(committed, 1), (next, 2)], ..LogSample::default() };
-        for (checksums, expected) in [
-            ([(committed, 1), (next, 2)], LogComparison::Continues),
-            ([(committed, 1), (replacement, 9)], LogComparison::Continues),
-            ([(committed, 9), (next, 2)], LogComparison::Contradicts(committed)),
-            ([(committed, 1), (next, 9)], LogComparison::Contradicts(next)),
-        ] {
-            assert_eq!(compare_sample(&sample, &checksums.map(|(at, _)| at).into(), &checksums), expected);
-        }
-    }
-
-    #[test]
-    fn ordinary_elections_are_not_recorded() {
-        let terms = [0, 1, 1, 3, 5_000, 5_001, 5_001, 9_000];
-        let entry_at = |index| Some(at((terms[index as usize], index)));
-        assert_eq!(find_jumps(0, 7, &entry_at), [(3, 3), (5_000, 4), (5_001, 6), (9_000, 7)].map(at));
-        assert_eq!(find_jumps(4, 6, &entry_at), []);
     }
 }

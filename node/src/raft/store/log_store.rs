@@ -25,7 +25,6 @@ use openraft::storage::{
 };
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
-use xxhash_rust::xxh3::xxh3_64;
 
 use super::lease_ends::LeaseEnds;
 use super::state_machine::to_state_entry;
@@ -37,9 +36,6 @@ const ENTRY_CACHE_BYTES: u64 = if cfg!(test) { 1 << 20 } else { 4 << 20 };
 
 /// The most bytes that are read, or passed to a follower, at a time.
 const CHUNK_BYTES: u64 = 1 << 20;
-
-/// How many entries two nodes compare by checksum. One is not enough, because the first entry of every term is empty.
-const SAMPLED_ENTRIES: u64 = 16;
 
 /// The pause before replication tries again to read a corrupt entry.
 const CORRUPT_READ_DELAY: Duration = Duration::from_millis(250);
@@ -131,7 +127,7 @@ impl LogStore {
     pub(in crate::raft) fn last_applied_entry_and_vote(&self, run_id: u64) -> Option<Commit> {
         let entry = to_raft_log_id(self.state.as_ref()?.applied()?);
         let vote = self.saved_vote().ok()??;
-        Some(Commit { entry, vote, run_id: Some(run_id) })
+        Some(Commit { entry, vote, run_id })
     }
 
     /// Returns the last entry that this node has applied or knows to be committed.
@@ -154,18 +150,6 @@ impl LogStore {
         self.saved_vote().ok().flatten().map_or(0, |vote| vote.leader_id.term)
     }
 
-    /// Returns the checksums of a few entries from the index `from` on, without those that are purged or unreadable.
-    pub(in crate::raft) async fn read_checksums(&self, from: u64) -> Vec<(Position, u64)> {
-        let mut checksums = Vec::new();
-        for entry in self.read_chunk(from, from.saturating_add(SAMPLED_ENTRIES)).await.unwrap_or_default() {
-            // Encode the entry again, because an older release may have stored it in another form.
-            if let Ok(payload) = postcard::to_stdvec(&entry.payload) {
-                checksums.push((to_log_position(entry.log_id), xxh3_64(&payload)));
-            }
-        }
-        checksums
-    }
-
     /// Returns the landmarks of the log whose entries `entry_at` returns, or `None` if a read fails or the log has changed.
     /// Corruption only shortens the result, because a corrupt node needs a leader for its repair.
     pub(in crate::raft) async fn read_landmarks(
@@ -178,16 +162,12 @@ impl LogStore {
             Err(error) => return error.is_corruption().then(Landmarks::default),
         };
         // The state may have overtaken that log.
-        let Some(applied) = applied.filter(|applied| entry_at(applied.index) == Some(*applied)) else {
+        if applied.is_some_and(|applied| entry_at(applied.index) != Some(applied)) {
             return Some(landmarks);
-        };
-        for position in (applied.index + 1..).map_while(entry_at) {
+        }
+        for position in (applied.map_or(0, |applied| applied.index + 1)..).map_while(entry_at) {
             if landmarks.has_identified(position.term) {
                 continue;
-            }
-            // While the cluster version is held, the search for the first run id would read every entry in vain.
-            if landmarks.is_empty() && position.index > applied.index + SAMPLED_ENTRIES {
-                break;
             }
             let entry = self.read_chunk(position.index, position.index + 1).await.unwrap_or_default().pop();
             match entry.map(to_state_entry) {

@@ -31,8 +31,8 @@ const DISK_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Refuses the data of a leader whose log may contradict this node's committed entries.
 pub(crate) trait LeaderGuard {
-    /// Checks entries or a heartbeat. A leader of release 4.2 sends no `run_id`.
-    async fn check_append(&self, request: &AppendEntriesRequest<TypeConfig>, run_id: Option<u64>) -> io::Result<()>;
+    /// Checks entries or a heartbeat.
+    async fn check_append(&self, request: &AppendEntriesRequest<TypeConfig>, run_id: u64) -> io::Result<()>;
 
     /// Checks a snapshot that ends with the entry `last`.
     async fn check_snapshot(&self, vote: Vote, last: Option<LogId>) -> io::Result<()>;

@@ -99,7 +99,7 @@ struct Session<'s, S, R = PeerReader, W = PeerWriter> {
     /// The session's id, which forms the upper 32 bits of the frame number of each of its requests.
     number: u32,
     purpose: &'s StreamPurpose,
-    run_id: Option<u64>,
+    run_id: u64,
     /// A request that was already taken from `input`, but has not been sent yet.
     first: Option<AppendEntriesRequest<TypeConfig>>,
     input: Option<S>,
@@ -144,7 +144,7 @@ impl ReplicationStream {
         self.session = self.session.wrapping_add(1);
         let session = Session {
             first,
-            run_id: Some(self.run_id),
+            run_id: self.run_id,
             ..Session::new(&mut self.connection, self.session, &self.purpose, input)
         };
         Ok(Box::pin(stream::unfold(Some(session), |session| async move {
@@ -175,7 +175,7 @@ where
             connection,
             number,
             purpose,
-            run_id: None,
+            run_id: 0,
             first: None,
             input: Some(input),
             commit_delay,

@@ -127,8 +127,7 @@ impl From<openraft::raft::VoteRequest<TypeConfig>> for VoteRequest {
 pub(crate) struct AppendFrame<R> {
     pub(crate) request: R,
     /// The run id of the leader's process.
-    #[serde(deserialize_with = "trailing")]
-    pub(crate) run_id: Option<u64>,
+    pub(crate) run_id: u64,
 }
 
 /// A follower's response on an [`APPEND_STREAM`].
@@ -190,8 +189,7 @@ pub(crate) struct Commit {
     /// vote's term, and every later leader, has `entry` in its log.
     pub(crate) vote: Vote,
     /// The run id of the sender's process.
-    #[serde(deserialize_with = "trailing")]
-    pub(crate) run_id: Option<u64>,
+    pub(crate) run_id: u64,
 }
 
 /// A request to the leader about a lease.
@@ -283,9 +281,7 @@ pub(crate) struct PeerRecord {
 pub(crate) struct LogSample {
     /// The last entry that the node has applied or knows to be committed.
     pub(crate) committed: Position,
-    /// The checksums of a few entries from `committed` on, as far as the log has them.
-    pub(crate) checksums: Vec<(Position, u64)>,
-    /// The last entry of the log. Only release 4.2 omits it.
+    /// The last entry of the log.
     #[serde(deserialize_with = "trailing")]
     pub(crate) last: Option<Position>,
     /// The landmarks of the log, including those that are not committed.
@@ -302,7 +298,6 @@ pub(crate) enum LogComparison {
     /// The log may lack an entry, but its node is not a confirmed leader.
     Unknown,
     /// Like `Unknown`, but the log is at least as up to date as the sampled one. Neither node can then lead the other.
-    /// Never sent to release 4.2.
     Conflicts,
 }
 
