@@ -20,6 +20,7 @@ use super::StartError;
 use super::supervisor::ClientPort;
 use crate::flags::Flags;
 use crate::members::peer_keys::PeerKeys;
+use crate::peers::tagged::Tagged;
 use crate::peers::{Peers, ReportedCluster};
 use crate::service::healer::rebuild::{DECISION_TIMEOUT, RebuildCause, RebuildRefusal, RebuildRequest};
 use crate::service::healer::wire::{HEALER_STREAM, HealerCall, HealerResponse};
@@ -142,8 +143,8 @@ impl<'a> Applicant<'a> {
             free_bytes,
             Some(self.last_index),
         );
-        match peers.call_address(address, cluster_id, HEALER_STREAM, HealerCall::Rebuild(request)).await? {
-            HealerResponse::Rebuild(decision) => Some(decision),
+        match peers.call_address(address, cluster_id, HEALER_STREAM, Tagged(HealerCall::Rebuild(request))).await?.0 {
+            HealerResponse::Rebuild { decision } => Some(decision),
             _ => None,
         }
     }

@@ -28,6 +28,7 @@ use super::context::NodeContext;
 use super::discovery::Discovery;
 use crate::peers::frame::{self, FrameReader};
 use crate::peers::greeting::{self, Hello, Welcome};
+use crate::peers::tagged::Tagged;
 use crate::peers::{NO_PROTOCOL, PeerStream};
 use crate::tasks::join_all;
 
@@ -67,12 +68,12 @@ pub(crate) async fn request_report(mut stream: PeerStream) -> Result<Option<Addr
     let request = async {
         // Name no cluster, because a peer without a cluster would join it.
         let mut buffer = BytesMut::new();
-        frame::encode_frame(&mut buffer, 0, &Hello { cluster_id: None }).ok()?;
+        frame::encode_frame(&mut buffer, 0, &Tagged(Hello { cluster_id: None })).ok()?;
         stream.write_all(&buffer).await.ok()?;
         // Use one reader for both frames, because they may arrive together.
         let mut reader = FrameReader::for_handshake(stream);
-        let (_, Welcome::Granted) = reader.next_frame().await.ok()?? else { return None };
-        let (_, report) = reader.next_frame().await.ok()??;
+        let (_, Tagged(Welcome::Granted {})) = reader.next_frame().await.ok()?? else { return None };
+        let (_, Tagged(report)) = reader.next_frame().await.ok()??;
         Some(report)
     };
     timeout(REPORT_TIMEOUT, request).await
@@ -80,7 +81,7 @@ pub(crate) async fn request_report(mut stream: PeerStream) -> Result<Option<Addr
 
 /// Checks the address of the node that has opened `stream`, and sends it the report.
 pub(crate) async fn send_report(gossip: &Cluster, context: &NodeContext, mut stream: PeerStream) -> io::Result<()> {
-    greeting::send_welcome(&mut stream, &Welcome::Granted).await?;
+    greeting::send_welcome(&mut stream, &Welcome::Granted {}).await?;
     let id = stream.peer();
     let mut report = AddressReport { advertised: None, alternatives: Vec::new() };
     if let Some(advertised) = gossip.view().member(id).map(|member| member.address) {
@@ -91,7 +92,7 @@ pub(crate) async fn send_report(gossip: &Cluster, context: &NodeContext, mut str
         }
     }
     let mut buffer = BytesMut::new();
-    frame::encode_frame(&mut buffer, 0, &report)?;
+    frame::encode_frame(&mut buffer, 0, &Tagged(report))?;
     stream.write_all(&buffer).await
 }
 

@@ -8,6 +8,9 @@
 //! +----------------+----------------+----------------------+
 //! ```
 //!
+//! Bytes after the body's last field are ignored, so a later release can append a field. Control messages are
+//! [`Tagged`](super::tagged::Tagged) instead.
+//!
 //! Reading is cancel-safe: received bytes stay in the buffer, so `next_frame` may be used in a `select`.
 
 use std::io;
@@ -201,14 +204,6 @@ pub(crate) fn write_stalled_error(stall: Duration) -> io::Error {
     io::Error::new(io::ErrorKind::TimedOut, format!("the peer accepted no data for {stall:?}"))
 }
 
-/// Deserializes a field that was appended to a message, for `#[serde(deserialize_with)]`. An older release ignores the
-/// field and does not send it, in which case it gets its default. Only other such fields may follow it in the frame.
-pub(crate) fn trailing<'de, D: serde::Deserializer<'de>, T: serde::Deserialize<'de> + Default>(
-    deserializer: D,
-) -> Result<T, D::Error> {
-    Ok(T::deserialize(deserializer).unwrap_or_default())
-}
-
 #[cfg(test)]
 mod tests {
     use std::pin::Pin;
@@ -328,6 +323,17 @@ mod tests {
         let mut reader = FrameReader::new(AsyncReadExt::chain(&header[..], tokio::io::repeat(0).take(1000)));
         assert_eq!(reader.next_frame::<String>().await.unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
         assert!(reader.buffer.capacity() < 4 * FIRST_CHUNK, "{}", reader.buffer.capacity());
+    }
+
+    #[tokio::test]
+    async fn an_appended_field_is_skipped() {
+        let mut wire = BytesMut::new();
+        encode_frame(&mut wire, 1, &("first", 7_u64)).unwrap();
+        encode_frame(&mut wire, 2, &"second").unwrap();
+        let mut reader = FrameReader::new(&wire[..]);
+        for expected in [(1, "first".to_owned()), (2, "second".to_owned())] {
+            assert_eq!(reader.next_frame().await.unwrap(), Some(expected));
+        }
     }
 
     #[tokio::test]

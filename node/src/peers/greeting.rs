@@ -11,6 +11,7 @@ use uuid::Uuid;
 
 use super::PeerStream;
 use super::frame::{self, FrameReader};
+use super::tagged::Tagged;
 
 /// How long to wait for the [`Hello`] on an incoming connection. A real peer sends it immediately.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
@@ -26,11 +27,17 @@ pub(crate) struct Hello {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Welcome {
     /// The connection is accepted.
-    Granted,
+    Granted {},
     /// The responding node belongs to another cluster.
-    OtherCluster(Uuid),
-    /// The responding node cannot serve this connection yet. Contains a human-readable reason.
-    NotReady(String),
+    OtherCluster {
+        /// That cluster.
+        id: Uuid,
+    },
+    /// The responding node cannot serve this connection yet.
+    NotReady {
+        /// The reason, for people.
+        why: String,
+    },
     /// The responding node's cluster has replaced the caller's cluster in a recovery or a restore.
     Replaced {
         /// The responding node's cluster.
@@ -43,9 +50,9 @@ pub(crate) enum Welcome {
 /// Sends a [`Hello`] and waits for the response. Returns `None` if the peer closed the connection.
 pub(super) async fn perform_handshake(stream: &mut PeerStream, hello: &Hello) -> io::Result<Option<Welcome>> {
     let mut buffer = BytesMut::new();
-    frame::encode_frame(&mut buffer, 0, hello)?;
+    frame::encode_frame(&mut buffer, 0, &Tagged(hello))?;
     stream.write_all(&buffer).await?;
-    Ok(FrameReader::for_handshake(stream).next_frame::<Welcome>().await?.map(|(_, welcome)| welcome))
+    Ok(FrameReader::for_handshake(stream).next_frame().await?.map(|(_, Tagged(welcome))| welcome))
 }
 
 /// Waits for a peer's [`Hello`]. Returns `None` if the peer closed the connection.
@@ -54,12 +61,12 @@ pub(crate) async fn read_hello(stream: &mut PeerStream) -> io::Result<Option<Hel
     // It is safe to drop this reader and its buffer afterwards, because the peer sends nothing after its `Hello` until
     // it gets a response.
     let mut reader = FrameReader::for_handshake(stream);
-    Ok(timeout(HELLO_TIMEOUT, reader.next_frame()).await.map_err(silent)??.map(|(_, hello)| hello))
+    Ok(timeout(HELLO_TIMEOUT, reader.next_frame()).await.map_err(silent)??.map(|(_, Tagged(hello))| hello))
 }
 
 /// Responds to a [`Hello`].
 pub(crate) async fn send_welcome(stream: &mut PeerStream, welcome: &Welcome) -> io::Result<()> {
     let mut buffer = BytesMut::new();
-    frame::encode_frame(&mut buffer, 0, welcome)?;
+    frame::encode_frame(&mut buffer, 0, &Tagged(welcome))?;
     stream.write_all(&buffer).await
 }

@@ -18,6 +18,7 @@ mod links;
 pub mod port;
 pub(crate) mod rpc;
 mod status;
+pub(crate) mod tagged;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -106,7 +107,7 @@ impl Peers {
     ) -> Option<Q::Response> {
         let mut stream = self.gossip.open_stream(address, kind).await.ok()?;
         let hello = Hello { cluster_id: Some(cluster_id) };
-        let Ok(Some(Welcome::Granted)) = greeting::perform_handshake(&mut stream, &hello).await else { return None };
+        let Ok(Some(Welcome::Granted {})) = greeting::perform_handshake(&mut stream, &hello).await else { return None };
         let mut buffer = BytesMut::new();
         frame::encode_frame(&mut buffer, 0, &request).ok()?;
         stream.write_all(&buffer).await.ok()?;
@@ -126,7 +127,7 @@ impl Peers {
         let hello = Hello { cluster_id: None };
         let welcome = tokio::time::timeout(WELCOME_TIMEOUT, greeting::perform_handshake(&mut stream, &hello)).await;
         let cluster = match welcome {
-            Ok(Ok(Some(Welcome::OtherCluster(cluster)))) => ReportedCluster::Member(cluster),
+            Ok(Ok(Some(Welcome::OtherCluster { id: cluster }))) => ReportedCluster::Member(cluster),
             Ok(_) => ReportedCluster::NoCluster,
             Err(_) => ReportedCluster::TimedOut,
         };
@@ -178,11 +179,11 @@ impl Peers {
                 Err(_) => return Err(TransportError::GreetingTimeout(WELCOME_TIMEOUT).into()),
             };
         match welcome {
-            Some(Welcome::Granted) => Ok(stream),
-            Some(Welcome::OtherCluster(id) | Welcome::Replaced { by: id, .. }) => {
+            Some(Welcome::Granted {}) => Ok(stream),
+            Some(Welcome::OtherCluster { id } | Welcome::Replaced { by: id, .. }) => {
                 Err(DeclineReason::OtherCluster(id).into())
             }
-            Some(Welcome::NotReady(why)) => Err(DeclineReason::NotReady(why).into()),
+            Some(Welcome::NotReady { why }) => Err(DeclineReason::NotReady(why).into()),
             None => Err(TransportError::ClosedDuringGreeting.into()),
         }
     }

@@ -2,7 +2,7 @@
 
 use bytes::{Buf, BytesMut};
 use futures_util::FutureExt;
-use muster_store::model::{Operation, Write};
+use muster_store::model::{Author, Operation, Write};
 use openraft::raft::{AppendEntriesRequest, SnapshotResponse};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -11,15 +11,19 @@ use uuid::Uuid;
 use super::rollback;
 use super::transport::snapshot_stream;
 use super::types::{Batch, Payload, TypeConfig};
-use super::wire::{AdminCall, AppendResponse, Call, DiskReport, FollowerState, PeerRecord, Refusal, Response};
+use super::wire::{
+    AdminCall, AppendResponse, Call, ControlCall, ControlResponse, DiskReport, FollowerState, PeerRecord, Refusal,
+    Response,
+};
 use crate::fuzz::assert_encoding_round_trips;
 use crate::peers::frame::{self, FrameReader};
 use crate::peers::greeting::{Hello, Welcome};
+use crate::peers::tagged::Tagged;
 
 /// Reads the bytes as frames of every type that a connection may carry.
 pub(crate) fn fuzz_peer_frames(bytes: &[u8]) {
-    decode_frames_as::<Hello>(bytes);
-    decode_frames_as::<Welcome>(bytes);
+    decode_frames_as::<Tagged<Hello>>(bytes);
+    decode_frames_as::<Tagged<Welcome>>(bytes);
     decode_frames_as::<Call>(bytes);
     decode_frames_as::<Response>(bytes);
     decode_frames_as::<AppendEntriesRequest<TypeConfig>>(bytes);
@@ -45,20 +49,22 @@ pub(crate) fn frame_samples() -> Vec<Vec<u8>> {
         frame::encode_frame(&mut buffer, 7, message).unwrap();
         buffer.to_vec()
     }
+    let call = |call| Call::Control(Tagged(call));
+    let response = |response| Response::Control(Tagged(response));
     let id = Uuid::from_u128(5);
     let record = PeerRecord { voters: vec![id; 3], membership_index: Some(9), votes: true, ..PeerRecord::default() };
     let mut samples = vec![
-        to_frame_bytes(&Hello { cluster_id: Some(id) }),
-        to_frame_bytes(&Welcome::Granted),
-        to_frame_bytes(&Welcome::NotReady("starting".to_owned())),
+        to_frame_bytes(&Tagged(Hello { cluster_id: Some(id) })),
+        to_frame_bytes(&Tagged(Welcome::Granted {})),
+        to_frame_bytes(&Tagged(Welcome::NotReady { why: "starting".to_owned() })),
         to_frame_bytes(&Call::Ping),
-        to_frame_bytes(&Response::Probe(Box::default())),
+        to_frame_bytes(&response(ControlResponse::Probe(Box::default()))),
         to_frame_bytes(&Call::ReadIndex(Some(FollowerState { term: 3, applied: 300, leader_run_id: Some(7) }))),
-        to_frame_bytes(&Call::Election(vec![1, 2, 3])),
-        to_frame_bytes(&Call::Admin(AdminCall::Leave(id))),
-        to_frame_bytes(&Call::Report(DiskReport { mark: Default::default(), full: true })),
+        to_frame_bytes(&call(ControlCall::Election { message: "123".into() })),
+        to_frame_bytes(&call(ControlCall::Admin { call: AdminCall::Leave(id), author: Author::Node })),
+        to_frame_bytes(&call(ControlCall::Report(DiskReport { mark: Default::default(), full: true }))),
         to_frame_bytes(&Call::Write(sample_writes())),
-        to_frame_bytes(&Response::Recall(record)),
+        to_frame_bytes(&response(ControlResponse::Recall(record.into()))),
         to_frame_bytes(&Response::ReadIndex(Err(Refusal::NotLeader(Some(id))))),
         to_frame_bytes(&snapshot_stream::sample_message()),
     ];

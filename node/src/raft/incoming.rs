@@ -11,8 +11,11 @@ use super::election::leader_lease::handle_vote_request;
 use super::election::tally::VoteRound;
 use super::transport::intake::AppendHandler;
 use super::transport::{replication_stream, snapshot_stream};
-use super::wire::{APPEND_STREAM, AdminCall, AdminRefusal, CALL_STREAM, Call, Refusal, Response, SNAPSHOT_STREAM};
+use super::wire::{
+    APPEND_STREAM, AdminRefusal, CALL_STREAM, Call, ControlCall, ControlResponse, Refusal, Response, SNAPSHOT_STREAM,
+};
 use crate::peers::greeting::{Hello, Welcome};
+use crate::peers::tagged::Tagged;
 use crate::peers::{PeerStream, rpc};
 
 impl Replication {
@@ -20,7 +23,7 @@ impl Replication {
     /// accepted.
     pub(crate) fn handle_hello(&self, kind: u8, hello: &Hello) -> Welcome {
         let Some(own) = self.view.cluster_id() else {
-            return Welcome::NotReady("the peer has not joined a cluster yet".to_owned());
+            return Welcome::NotReady { why: "the peer has not joined a cluster yet".to_owned() };
         };
         if hello.cluster_id != Some(own) {
             if let Some(theirs) = hello.cluster_id
@@ -28,15 +31,15 @@ impl Replication {
             {
                 return Welcome::Replaced { by: own, ago: self.view.clock.now().as_secs().saturating_sub(replaced_at) };
             }
-            return Welcome::OtherCluster(own);
+            return Welcome::OtherCluster { id: own };
         }
         // Until the rollback guard has confirmed that this node's disk was not rolled back, the data might still be
         // quarantined. The node must not acknowledge entries before then, so it only accepts RPC connections.
         let eligibility = self.view.eligibility.borrow();
         if eligibility.may_vote || kind == CALL_STREAM {
-            Welcome::Granted
+            Welcome::Granted {}
         } else {
-            Welcome::NotReady(eligibility.not_voting_reason())
+            Welcome::NotReady { why: eligibility.not_voting_reason() }
         }
     }
 
@@ -74,57 +77,13 @@ impl Replication {
     }
 }
 
-fn stopped_response(error: impl std::fmt::Display) -> Response {
-    Response::Stopped(error.to_string())
-}
-
-/// Returns a refusal if this node may not vote.
-fn refuse_if_ineligible(this: &Replication) -> Option<Response> {
-    let eligibility = this.view.eligibility.borrow();
-    if eligibility.may_vote { None } else { Some(Response::Stopped(eligibility.not_voting_reason())) }
-}
-
 /// Dispatches an RPC from the peer `from`.
 async fn handle_call(this: &Replication, from: Uuid, call: Call) -> Response {
     match call {
-        // A node whose disk may be an old copy neither votes nor campaigns. The candidate treats the `Stopped` response
-        // as a missing vote, and does not change its term.
-        Call::Vote(_) | Call::PreVote(_) | Call::Transfer(_) if let Some(refused) = refuse_if_ineligible(this) => {
-            refused
-        }
-        Call::Vote(request) | Call::PreVote(request) if !this.lineage.may_vote_for(&request).await => {
-            stopped_response("the candidate has not confirmed that it has this node's committed entries")
-        }
-        Call::Vote(request) => handle_vote_request(&this.view, VoteRound::Vote, request)
-            .await
-            .map_or_else(stopped_response, Response::Vote),
-        Call::PreVote(request) => handle_vote_request(&this.view, VoteRound::PreVote, request)
-            .await
-            .map_or_else(stopped_response, Response::Vote),
-        Call::Transfer(request) => {
-            this.view.contact.record_handover(request.from_leader().leader_id.term);
-            this.view.contact.end_leader_lease(request.from_leader().leader_id.term);
-            this.view.raft.handle_transfer_leader(request).await.map_or_else(stopped_response, Response::Transfer)
-        }
         Call::Ping => Response::Pong,
-        Call::Retired => Response::Retired,
-        Call::Probe(wanted, scope) => Response::Probe(Box::new(this.health.handle_probe(wanted, scope).await)),
-        Call::CompareLog(sample) => Response::CompareLog(this.lineage.handle_sample(&sample).await),
-        Call::Recall => Response::Recall(this.guard.build_peer_record(from)),
-        Call::Report(report) => Response::Report { full: this.guard.handle_disk_report(from, report).await },
-        Call::RingProgress(progress) => {
-            this.guard.handle_ring_progress(from, progress);
-            Response::RingProgress
-        }
-        Call::Election(message) => {
-            // Drop the message if the mailbox is full. The election tolerates lost messages.
-            let _: Result<_, _> = this.election_messages.try_send((from, message));
-            Response::Election
-        }
         Call::ReadIndex(follower) => {
             Response::ReadIndex(this.reads.get_read_index_for_follower(&this.view, from, follower).await)
         }
-        Call::Lease(call) => Response::Lease(this.leases.handle_lease_call(ClientId::Node(from.as_u128()), call).await),
         Call::Write(writes) => {
             if this.stopping.load(Ordering::Relaxed) && !this.view.is_active_leader() {
                 return Response::Write(Err(Refusal::NotLeader(this.view.leader())), None);
@@ -132,18 +91,77 @@ async fn handle_call(this: &Replication, from: Uuid, call: Call) -> Response {
             let outcomes = this.proposer.propose_forwarded(from, writes).await;
             Response::Write(outcomes, this.log_store.last_applied_entry_and_vote(this.view.run_id))
         }
-        Call::Admin(AdminCall::YouHaveLeft) => {
-            this.guard.verify_removal_notice(from).await;
-            Response::Admin(Ok(()))
+        Call::Lease(call) => Response::Lease(this.leases.handle_lease_call(ClientId::Node(from.as_u128()), call).await),
+        // The box keeps the future of each read and write small.
+        Call::Control(Tagged(call)) => Response::Control(Tagged(Box::pin(handle_control_call(this, from, call)).await)),
+    }
+}
+
+async fn handle_control_call(this: &Replication, from: Uuid, call: ControlCall) -> ControlResponse {
+    match call {
+        // A node whose disk may be an old copy neither votes nor campaigns. The candidate treats the `Stopped` response
+        // as a missing vote, and does not change its term.
+        ControlCall::Vote(_) | ControlCall::PreVote(_) | ControlCall::Transfer(_)
+            if let Some(refused) = refuse_if_ineligible(this) =>
+        {
+            refused
         }
-        Call::Admin(_) => {
-            Response::Admin(Err(AdminRefusal::Conflict("the request does not identify its user".to_owned())))
+        ControlCall::Vote(request) | ControlCall::PreVote(request) if !this.lineage.may_vote_for(&request).await => {
+            stopped_response("the candidate has not confirmed that it has this node's committed entries")
+        }
+        ControlCall::Vote(request) => handle_vote_request(&this.view, VoteRound::Vote, request)
+            .await
+            .map_or_else(stopped_response, ControlResponse::Vote),
+        ControlCall::PreVote(request) => handle_vote_request(&this.view, VoteRound::PreVote, request)
+            .await
+            .map_or_else(stopped_response, ControlResponse::Vote),
+        ControlCall::Transfer(request) => {
+            this.view.contact.record_handover(request.from_leader().leader_id.term);
+            this.view.contact.end_leader_lease(request.from_leader().leader_id.term);
+            let handled = this.view.raft.handle_transfer_leader(request).await;
+            handled.map_or_else(stopped_response, |result| ControlResponse::Transfer { result })
+        }
+        ControlCall::Election { message } => {
+            // Drop the message if the mailbox is full. The election tolerates lost messages.
+            let _: Result<_, _> = this.election_messages.try_send((from, message.into()));
+            ControlResponse::Done {}
         }
         // Any node that knows the cluster id could send a membership request, so only accept these requests from voters
         // and learners.
-        Call::AuthoredAdmin(..) if !this.view.is_raft_member(from) => Response::Admin(Err(AdminRefusal::Conflict(
-            "only voters and learners may send membership requests".to_owned(),
-        ))),
-        Call::AuthoredAdmin(call, author) => Response::Admin(this.requests.execute_forwarded(call, &author).await),
+        ControlCall::Admin { .. } if !this.view.is_raft_member(from) => {
+            let why = "only voters and learners may send membership requests".to_owned();
+            ControlResponse::Admin { result: Err(AdminRefusal::Conflict(why)) }
+        }
+        ControlCall::Admin { call, author } => {
+            ControlResponse::Admin { result: this.requests.execute_forwarded(call, &author).await }
+        }
+        ControlCall::RemovalNotice {} => {
+            this.guard.verify_removal_notice(from).await;
+            ControlResponse::Done {}
+        }
+        ControlCall::Recall {} => ControlResponse::Recall(Box::new(this.guard.build_peer_record(from))),
+        ControlCall::Report(report) => {
+            ControlResponse::Report { full: this.guard.handle_disk_report(from, report).await }
+        }
+        ControlCall::RingProgress(progress) => {
+            this.guard.handle_ring_progress(from, progress);
+            ControlResponse::Done {}
+        }
+        ControlCall::CompareLog(sample) => {
+            ControlResponse::CompareLog { comparison: this.lineage.handle_sample(&sample).await }
+        }
+        ControlCall::Probe { wanted, scope } => {
+            ControlResponse::Probe(Box::new(this.health.handle_probe(wanted, scope).await))
+        }
     }
+}
+
+fn stopped_response(error: impl std::fmt::Display) -> ControlResponse {
+    ControlResponse::Stopped { why: error.to_string() }
+}
+
+/// Returns a refusal if this node may not vote.
+fn refuse_if_ineligible(this: &Replication) -> Option<ControlResponse> {
+    let eligibility = this.view.eligibility.borrow();
+    (!eligibility.may_vote).then(|| stopped_response(eligibility.not_voting_reason()))
 }

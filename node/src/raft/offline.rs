@@ -22,7 +22,8 @@ use uuid::Uuid;
 
 use super::store::state_machine::to_state_entry;
 use super::types::{Batch, Entry, Membership, Node, NodeId, Payload, StoredMembership, Vote, to_raft_log_id};
-use super::wire::{CALL_STREAM, Call, Response};
+use super::wire::{CALL_STREAM, Call, ControlCall, ControlResponse, Response};
+use crate::peers::tagged::Tagged;
 use crate::peers::{Peers, ReportedCluster};
 
 /// How many revisions a recovery skips: as many as a cluster assigns in eight hours at full speed. Lost writes may have
@@ -144,8 +145,9 @@ pub(crate) async fn is_voting(peers: &Peers, cluster: Uuid, id: Uuid, address: S
     if peers.query_node_identity(address).await != Some((id, ReportedCluster::Member(cluster))) {
         return false;
     }
-    let response = peers.call_address(address, cluster, CALL_STREAM, Call::Recall).await;
-    matches!(response, Some(Response::Recall(record)) if record.votes && record.confirmed)
+    let response =
+        peers.call_address(address, cluster, CALL_STREAM, Call::Control(Tagged(ControlCall::Recall {}))).await;
+    matches!(response, Some(Response::Control(Tagged(ControlResponse::Recall(record)))) if record.votes && record.confirmed)
 }
 
 /// Decodes a log entry, so that a state can apply it without Raft.

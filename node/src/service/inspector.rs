@@ -1,19 +1,20 @@
 //! Queries other nodes for their status, to build cluster-wide views.
 //!
-//! Queries use the peer port, because a node has no credentials for other nodes' client ports. Responses are JSON, so
-//! that later releases can add fields.
+//! Queries use the peer port, because a node has no credentials for other nodes' client ports. Requests are
+//! [tagged](crate::peers::tagged), and responses are the JSON of the HTTP API.
 
 use std::io;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, FutureExt};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 use uuid::Uuid;
 
 use crate::peers::rpc::{self, Request, RpcClient, RpcError};
+use crate::peers::tagged::Tagged;
 use crate::peers::{ConnectError, PeerStream};
 use crate::raft::{ClusterView, Replication};
 
@@ -23,16 +24,16 @@ pub(crate) const INSPECT_STREAM: u8 = 20;
 /// The timeout for one query. It is short because a healthy node responds from memory.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// An inspection request to a node. Add new variants at the end, to keep the wire format compatible.
+/// An inspection request to a node.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) enum InspectRequest {
     Ping,
     /// Asks for the node's status, member list, readiness and view of the ring.
-    View,
+    View {},
     /// Asks for statistics on the requests that the node has served recently.
-    Traffic,
+    Traffic {},
     /// Asks for the events that the node has recorded.
-    Events,
+    Events {},
 }
 
 /// The component that produces this node's responses.
@@ -66,7 +67,7 @@ pub(crate) enum InspectError {
 #[derive(Debug)]
 pub(crate) struct Inspector {
     view: Arc<ClusterView>,
-    calls: RpcClient<InspectRequest>,
+    calls: RpcClient<Tagged<InspectRequest>>,
     handler: OnceLock<Weak<dyn InspectHandler>>,
 }
 
@@ -100,7 +101,7 @@ impl Inspector {
 
     /// Handles a peer's requests until the connection closes.
     pub(crate) async fn serve_connection(&self, stream: PeerStream) -> io::Result<()> {
-        rpc::serve_requests(stream.into_split(), |question| self.handle_request(question)).await
+        rpc::serve_requests(stream.into_split(), |Tagged(question)| self.handle_request(question).map(Tagged)).await
     }
 
     async fn query_peer(&self, id: Uuid, question: InspectRequest) -> Result<Option<String>, InspectError> {
@@ -111,7 +112,7 @@ impl Inspector {
         if metadata.cluster_id.is_none() {
             return Err(InspectError::NoCluster);
         }
-        self.calls.start_call(id, question).await.map_err(|error| match error {
+        self.calls.start_call(id, Tagged(question)).await.map(|Tagged(json)| json).map_err(|error| match error {
             RpcError::Unsent(ConnectError::Refused(_)) => InspectError::Refused,
             RpcError::Unsent(why) => InspectError::Connect(why),
             error => InspectError::Rpc(error),

@@ -309,7 +309,7 @@ fn processor_time(process: &Process) -> Duration {
 fn peer_preface(kind: u8, cluster_id: Uuid, from: Uuid) -> Vec<u8> {
     let preface = Preface::new(StreamKind::from_byte(kind), ClusterHash::from_name("muster"), from, None);
     // `Hello { cluster_id: Some(..) }`, as described in docs/internals/wire.md.
-    let hello = [&[1, 16][..], cluster_id.as_bytes()].concat();
+    let hello = [&b"\x1e\x81\xaacluster_id\xc4\x10"[..], cluster_id.as_bytes()].concat();
     let mut said = preface.encode().to_vec();
     said.extend_from_slice(&(hello.len() as u32).to_le_bytes());
     said.extend_from_slice(&0_u64.to_le_bytes());

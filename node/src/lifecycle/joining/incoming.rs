@@ -68,17 +68,17 @@ async fn serve_peer_connection(services: PeerServices, from: Uuid, kind: u8, mut
     };
     let refusal = why_refused(&members.borrow());
     if let Some(why) = refusal {
-        return greeting::send_welcome(&mut stream, &Welcome::NotReady(why)).await;
+        return greeting::send_welcome(&mut stream, &Welcome::NotReady { why }).await;
     }
     // The leader of a cluster admits a new node by connecting to it.
     let joined = match (storage.cluster_id(), hello.cluster_id) {
         (None, Some(theirs)) if own_metadata.borrow().chosen_cluster() != Some(theirs) => {
             let why = "neither the node's registry nor its --join has led it to this cluster";
-            return greeting::send_welcome(&mut stream, &Welcome::NotReady(why.to_owned())).await;
+            return greeting::send_welcome(&mut stream, &Welcome::NotReady { why: why.to_owned() }).await;
         }
         (None, Some(theirs)) if is_restored && !members.borrow().may_join_cluster(replication.view.me(), theirs) => {
             let why = "the node was restored from a backup, and only joins a cluster from the same restore";
-            return greeting::send_welcome(&mut stream, &Welcome::NotReady(why.to_owned())).await;
+            return greeting::send_welcome(&mut stream, &Welcome::NotReady { why: why.to_owned() }).await;
         }
         (None, Some(theirs)) => storage.set_cluster_id(theirs),
         _ => Ok(()),
@@ -87,15 +87,15 @@ async fn serve_peer_connection(services: PeerServices, from: Uuid, kind: u8, mut
         // Inspection streams, through which other nodes fetch diagnostics, follow the rules for RPC streams: a node
         // accepts them even while it is not allowed to vote.
         Ok(()) => replication.handle_hello(if kind == INSPECT_STREAM { CALL_STREAM } else { kind }, &hello),
-        Err(error) => Welcome::NotReady(error.to_string()),
+        Err(error) => Welcome::NotReady { why: error.to_string() },
     };
     greeting::send_welcome(&mut stream, &welcome).await?;
     let serving = async {
         match welcome {
-            Welcome::Granted if kind == RING_STREAM => ring.serve_connection(from, stream).await,
-            Welcome::Granted if kind == INSPECT_STREAM => inspector.serve_connection(stream).await,
-            Welcome::Granted if kind == HEALER_STREAM => healer.serve_connection(from, stream).await,
-            Welcome::Granted => replication.serve_peer_connection(from, kind, stream).await,
+            Welcome::Granted {} if kind == RING_STREAM => ring.serve_connection(from, stream).await,
+            Welcome::Granted {} if kind == INSPECT_STREAM => inspector.serve_connection(stream).await,
+            Welcome::Granted {} if kind == HEALER_STREAM => healer.serve_connection(from, stream).await,
+            Welcome::Granted {} => replication.serve_peer_connection(from, kind, stream).await,
             _ => Ok(()),
         }
     };

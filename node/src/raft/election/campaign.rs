@@ -27,7 +27,7 @@ use crate::peers::rpc::RpcError;
 use crate::raft::health::Fitness;
 use crate::raft::view::ClusterView;
 use crate::raft::view::leadership::Leadership;
-use crate::raft::wire::{Call, RaftRpcClient};
+use crate::raft::wire::{Call, ControlCall, RaftRpcClient};
 use crate::tasks;
 
 /// The capacity of the queue of election messages from peers. When it is full, new messages are dropped.
@@ -326,7 +326,8 @@ fn handle_election_output(
             let results = results.clone();
             let limit = context.view.round_trips.extend_timeout_to_cover_round_trips(context.config.lease);
             tasks::spawn(async move {
-                if let Err(RpcError::Unsent(_)) = calls.call(to, Call::Election(message.encode()), limit).await {
+                let call = ControlCall::Election { message: message.encode().into() };
+                if let Err(RpcError::Unsent(_)) = calls.control(to, call, limit).await {
                     let _: Result<_, _> = results.send(ProbeResult::Reachability(to, false)).await;
                 }
             });

@@ -30,7 +30,7 @@ use crate::raft::keyspace::read_index::ReadIndex;
 use crate::raft::view::ClusterView;
 use crate::raft::wire::lag::Lag;
 use crate::raft::wire::node_report::{NodeReport, ProbeResponse, ProbeScope};
-use crate::raft::wire::{Call, RaftRpcClient, Response};
+use crate::raft::wire::{ControlCall, ControlResponse, RaftRpcClient};
 use crate::tasks::join_all;
 use crate::uptime::Uptime;
 
@@ -180,7 +180,7 @@ impl HealthMonitor {
         let fault = if leader == self.view.me() {
             self.fitness.borrow().leader_fault.clone()?
         } else {
-            self.responses.lock().get(&leader)?.leader_fault.clone()?
+            self.responses.lock().get(&leader)?.report.as_ref()?.leader_fault.clone()?
         };
         let fails_all_writes = fault.kind == LeaderFaultKind::CannotReplicate;
         fails_all_writes.then(|| format!("the leader {} {}", self.view.name(leader), fault.message))
@@ -215,7 +215,7 @@ impl HealthMonitor {
             let is_up = |id| responses.get(&id).is_none_or(|response| response.report.is_some());
             let suspects = responses.iter().filter(|(_, response)| {
                 !response.report.as_ref().is_some_and(is_fine)
-                    || response.broken_links.iter().any(|link| is_up(link.to))
+                    || response.broken_links().iter().any(|link| is_up(link.to))
             });
             response.suspects = suspects.map(|(id, _)| *id).collect();
         }
@@ -288,7 +288,7 @@ impl HealthMonitor {
                 self.links.peers.links.request_check(voter);
             }
         }
-        let peers_have_intact_links = self.responses.lock().values().all(|it| it.broken_links.is_empty());
+        let peers_have_intact_links = self.responses.lock().values().all(|it| it.broken_links().is_empty());
         let mut fitness = if peers_have_intact_links && self.links.broken().is_empty() {
             tracker.record_intact_links(view.leader_since().map_or(Duration::ZERO, |since| now - since));
             Fitness::default()
@@ -331,9 +331,9 @@ impl HealthMonitor {
             let halfway = Uptime::new(sent.since_boot() + sent.elapsed() / 2);
             self.clocks.lock().record_reading(id, wall_clock, halfway);
         }
-        let broken_links = response.broken_links.clone();
+        let broken_links = response.broken_links().to_vec();
         let previous = self.responses.lock().insert(id, response);
-        if previous.unwrap_or_default().broken_links != broken_links {
+        if previous.unwrap_or_default().broken_links() != broken_links {
             self.assess_fitness();
         }
         id
@@ -358,7 +358,7 @@ impl HealthMonitor {
             return None;
         }
         let mut relays = self.responses.lock().clone();
-        relays.retain(|_, response| response.report.is_some() && reaches(&response.broken_links));
+        relays.retain(|_, response| response.report.is_some() && reaches(response.broken_links()));
         relays.into_keys().find(|relay| self.links.can_check(*relay))
     }
 
@@ -388,8 +388,8 @@ impl HealthMonitor {
         if !self.view.member_list().members.contains_key(&id) {
             return ProbeResponse::default();
         }
-        match self.calls.call(id, Call::Probe(wanted, scope.clone()), limit).await {
-            Ok(Response::Probe(response)) => *response,
+        match self.calls.control(id, ControlCall::Probe { wanted, scope: scope.clone() }, limit).await {
+            Ok(ControlResponse::Probe(response)) => *response,
             Ok(_) | Err(_) => ProbeResponse::default(),
         }
     }
@@ -399,7 +399,11 @@ impl HealthMonitor {
             return self.build_probe_response(wanted);
         }
         let broken_links = self.links.verify(&scope.links_to).await;
-        ProbeResponse { broken_links, ..self.build_probe_response(wanted) }
+        let mut response = self.build_probe_response(wanted);
+        if let Some(report) = &mut response.report {
+            report.broken_links = broken_links;
+        }
+        response
     }
 
     /// Combines the responses with the roles of the nodes.
@@ -418,10 +422,6 @@ impl HealthMonitor {
             if let Some(lag) = lags.get(&id) {
                 report.lag = report.lag.max(*lag);
             }
-            report.ring_version = response.ring_version.unwrap_or(0);
-            report.broken_links = response.broken_links;
-            report.leader_fault = response.leader_fault;
-            report.is_checking_ring = response.is_checking_ring;
             if report.is_departing {
                 departing.insert(id);
             }
@@ -450,12 +450,6 @@ impl HealthMonitor {
         if self.view.may_vote() && !is_stalled && !self.stopping.load(Ordering::Relaxed) {
             response.report = Some(self.build_own_report(wanted));
         }
-        let layout = self.view.ring.borrow().clone();
-        response.is_checking_ring = self.is_checking_ring();
-        response.broken_links = self.links.broken();
-        let leader_fault = self.fitness.borrow().leader_fault.clone();
-        response.leader_fault = leader_fault.filter(|_| self.view.is_active_leader());
-        response.ring_version = Some(if layout.member(self.view.me()).is_some() { layout.version } else { 0 });
         for (id, matched) in self.view.match_indexes() {
             // A replica that needs a snapshot has no matching entry to measure from, so use the time since this leader
             // was elected as its lag.
@@ -484,6 +478,8 @@ impl HealthMonitor {
         let replace_after = settings::REPLACE_AFTER.get(&view.configuration.borrow()).0;
         let joined = self.joined.lock().filter(|(_, at)| at.elapsed() < replace_after);
         let is_full = view.disk.borrow().is_full();
+        let layout = view.ring.borrow().clone();
+        let leader_fault = self.fitness.borrow().leader_fault.clone();
         NodeReport {
             can_serve: is_in_sync
                 && !view.is_assembling()
@@ -500,7 +496,10 @@ impl HealthMonitor {
             ring_corruption: corruption(true),
             clock_offset_ms: self.clock_offset_ms(),
             joined_cluster_of: joined.map(|(size, _)| size),
-            ..NodeReport::default()
+            ring_version: if layout.member(view.me()).is_some() { layout.version } else { 0 },
+            is_checking_ring: self.is_checking_ring(),
+            broken_links: self.links.broken(),
+            leader_fault: leader_fault.filter(|_| view.is_active_leader()),
         }
     }
 

@@ -21,7 +21,7 @@ use crate::raft::keyspace::proposer::Proposer;
 use crate::raft::keyspace::read_index::ReadIndex;
 use crate::raft::types::{Node, NodeId};
 use crate::raft::view::ClusterView;
-use crate::raft::wire::{AdminCall, Call, RaftRpcClient};
+use crate::raft::wire::{ControlCall, RaftRpcClient};
 use crate::tasks;
 
 /// How often the leader re-evaluates the membership rules. Polling is needed because no event signals that a replica
@@ -350,7 +350,7 @@ fn notify_removed_nodes(cluster: &ClusterView, calls: &RaftRpcClient) {
             && cluster.is_removed_and_has_no_ring_data(id)
         {
             let calls = calls.clone();
-            tasks::spawn(async move { calls.call(id, Call::Admin(AdminCall::YouHaveLeft), CHANGE_TIMEOUT).await });
+            tasks::spawn(async move { calls.control(id, ControlCall::RemovalNotice {}, CHANGE_TIMEOUT).await });
         }
     }
 }

@@ -19,7 +19,7 @@ use crate::raft::health::HealthMonitor;
 use crate::raft::keyspace::proposer::Proposer;
 use crate::raft::types::NodeId;
 use crate::raft::view::ClusterView;
-use crate::raft::wire::{AdminCall, AdminRefusal, Call, RaftRpcClient, Refusal, Response};
+use crate::raft::wire::{AdminCall, AdminRefusal, ControlCall, ControlResponse, RaftRpcClient, Refusal};
 
 /// How long the leader works on a forwarded request.
 const LEADER_EXECUTION_TIMEOUT: Duration = Duration::from_secs(10);
@@ -107,9 +107,9 @@ impl MembershipRequests {
         deadline: Instant,
     ) -> Result<(), AdminRefusal> {
         let limit = FORWARD_TIMEOUT.min(deadline.saturating_duration_since(Instant::now()));
-        let call = Call::AuthoredAdmin(call, author.clone());
-        match self.calls.call(leader, call, limit).await {
-            Ok(Response::Admin(result)) => result,
+        let call = ControlCall::Admin { call, author: author.clone() };
+        match self.calls.control(leader, call, limit).await {
+            Ok(ControlResponse::Admin { result }) => result,
             Ok(_) | Err(RpcError::Unsent(_) | RpcError::Overloaded) => Err(AdminRefusal::NotLeader(None)),
             Err(RpcError::Lost(why)) => Err(AdminRefusal::Timeout(format!(
                 "the leader did not respond ({why}); check the member list to see whether the request took effect"
@@ -137,7 +137,6 @@ impl MembershipRequests {
             AdminCall::TransferLeader(to) => self.transfer.transfer_leadership(to, deadline).await,
             AdminCall::Leave(id) => self.propose_removal(id, true, author, deadline).await,
             AdminCall::Remove(id) => self.propose_removal(id, false, author, deadline).await,
-            AdminCall::YouHaveLeft => Ok(()),
         }
     }
 

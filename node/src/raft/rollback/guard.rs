@@ -28,7 +28,7 @@ use crate::raft::election::transfer::LeadershipTransfer;
 use crate::raft::transport::intake::LeaderGuard;
 use crate::raft::types::{LogId, TypeConfig, Vote, to_log_position};
 use crate::raft::view::{ClusterView, Disqualification, Eligibility};
-use crate::raft::wire::{Call, DiskReport, DurableState, PeerRecord, RaftRpcClient, Response};
+use crate::raft::wire::{ControlCall, ControlResponse, DiskReport, DurableState, PeerRecord, RaftRpcClient};
 use crate::tasks::join_all;
 use crate::uptime::Uptime;
 
@@ -327,8 +327,8 @@ impl RollbackGuard {
         let Some(mark) = self.fsync_and_get_durable_state().await else { return };
         let report = &DiskReport { mark, full: storage.subscribe_disk_state().borrow().is_full() };
         join_all(self.report_targets().into_iter().filter(|id| asked.contains(id)).map(|id| async move {
-            if let Ok(Response::Report { full }) =
-                calls.call(id, Call::Report(report.clone()), self.call_timeout()).await
+            if let Ok(ControlResponse::Report { full }) =
+                calls.control(id, ControlCall::Report(report.clone()), self.call_timeout()).await
             {
                 view.full_disks.record_report(id, full);
             }
@@ -430,8 +430,8 @@ impl RollbackGuard {
 
     pub(super) async fn fetch_peer_records(&self, ids: Vec<Uuid>) -> BTreeMap<Uuid, PeerRecord> {
         let ask = |id: Uuid| async move {
-            match self.context.calls.call(id, Call::Recall, self.call_timeout()).await {
-                Ok(Response::Recall(record)) => Some((id, record)),
+            match self.context.calls.control(id, ControlCall::Recall {}, self.call_timeout()).await {
+                Ok(ControlResponse::Recall(record)) => Some((id, *record)),
                 Ok(_) | Err(_) => None,
             }
         };

@@ -32,7 +32,7 @@ use crate::raft::store::log_store::LogStore;
 use crate::raft::types::{LogId, Vote, to_log_position};
 use crate::raft::view::ClusterView;
 use crate::raft::view::leadership::CheckedLeader;
-use crate::raft::wire::{Call, LogComparison, LogSample, RaftRpcClient, Response, VoteRequest};
+use crate::raft::wire::{ControlCall, ControlResponse, LogComparison, LogSample, RaftRpcClient, VoteRequest};
 use crate::tasks::join_all;
 
 /// The timeout for a comparison, for which the leader may have to confirm its leadership.
@@ -149,9 +149,9 @@ impl Lineage {
     pub(super) async fn compare_with(&self, peer: Uuid) -> Result<(), LineageError> {
         let Some(committed) = self.log.last_committed() else { return Ok(()) };
         let (last, landmarks) = self.read_end_and_landmarks().await?;
-        let call = Call::CompareLog(LogSample { committed, last, landmarks });
+        let call = ControlCall::CompareLog(LogSample { committed, last, landmarks });
         let timeout = CALL_TIMEOUT.max(self.view.expected_response_delay());
-        let Ok(Response::CompareLog(comparison)) = self.calls.call(peer, call, timeout).await else {
+        let Ok(ControlResponse::CompareLog { comparison }) = self.calls.control(peer, call, timeout).await else {
             return Err(LineageError::Unconfirmed);
         };
         if comparison == LogComparison::Conflicts {

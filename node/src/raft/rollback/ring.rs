@@ -21,7 +21,7 @@ use uuid::Uuid;
 
 use super::core::Input;
 use super::guard::{MAX_REPORT_TARGETS, RollbackGuard};
-use crate::raft::wire::{Call, PeerRecord, Response};
+use crate::raft::wire::{ControlCall, ControlResponse, PeerRecord};
 use crate::tasks::join_all;
 
 /// After a start, the other replicas get twice as long to respond as the first one has taken, within these limits.
@@ -134,10 +134,11 @@ impl RollbackGuard {
         peers.truncate(MAX_REPORT_TARGETS);
         peers.retain(|id| checked.get(id).is_some_and(|received| *received != Some(progress)));
         let timeout = self.call_timeout();
-        let reports = peers.iter().map(|id| self.context.calls.call(*id, Call::RingProgress(progress), timeout));
+        let reports =
+            peers.iter().map(|id| self.context.calls.control(*id, ControlCall::RingProgress(progress), timeout));
         let responses = join_all(reports).await;
         for (id, response) in peers.into_iter().zip(responses) {
-            if matches!(response, Ok(Response::RingProgress)) {
+            if matches!(response, Ok(ControlResponse::Done {})) {
                 checked.insert(id, Some(progress));
             }
         }

@@ -24,7 +24,7 @@ use crate::raft::store::Snapshot;
 use crate::raft::store::state_machine::SnapshotData;
 use crate::raft::types::{Node, NodeId, TypeConfig, Vote, vote_to_adopt};
 use crate::raft::view::round_trips::RoundTrips;
-use crate::raft::wire::{Call, RaftRpcClient, Response};
+use crate::raft::wire::{ControlCall, ControlResponse, RaftRpcClient};
 
 /// The bounds of the exponential backoff for an unreachable peer. A restarted voter is contacted within a heartbeat or
 /// two, and a dead voter costs little.
@@ -72,8 +72,8 @@ pub(crate) struct Connection {
 }
 
 impl Connection {
-    async fn call(&self, call: Call, timeout: Duration) -> Result<Response, RPCError<TypeConfig>> {
-        self.network.calls.call(self.target.0, call, timeout).await.map_err(|error| match error {
+    async fn call(&self, call: ControlCall, timeout: Duration) -> Result<ControlResponse, RPCError<TypeConfig>> {
+        self.network.calls.control(self.target.0, call, timeout).await.map_err(|error| match error {
             RpcError::Unsent(error) => to_unreachable_error(error),
             RpcError::Overloaded | RpcError::Lost(_) => RPCError::Network(NetworkError::new(&error)),
         })
@@ -82,12 +82,12 @@ impl Connection {
     async fn request_vote(
         &self,
         round: VoteRound,
-        call: Call,
+        call: ControlCall,
         timeout: Duration,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
         let asked = Instant::now();
         let response = match self.call(call, timeout).await {
-            Ok(Response::Vote(response)) => Ok(response),
+            Ok(ControlResponse::Vote(response)) => Ok(response),
             Ok(other) => Err(unexpected_response_error(&other)),
             Err(error) => Err(error),
         };
@@ -106,9 +106,9 @@ pub(in crate::raft) fn to_unreachable_error(error: ConnectError) -> RPCError<Typ
     RPCError::Unreachable(Unreachable::new(&error))
 }
 
-fn unexpected_response_error(response: &Response) -> RPCError<TypeConfig> {
+fn unexpected_response_error(response: &ControlResponse) -> RPCError<TypeConfig> {
     let why = match response {
-        Response::Stopped(why) => why.clone(),
+        ControlResponse::Stopped { why } => why.clone(),
         other => format!("unexpected response: {other:?}"),
     };
     RPCError::Network(NetworkError::new(&std::io::Error::other(why)))
@@ -143,7 +143,7 @@ impl NetVote<TypeConfig> for Connection {
         request: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.request_vote(VoteRound::Vote, Call::Vote(request.into()), option.soft_ttl()).await
+        self.request_vote(VoteRound::Vote, ControlCall::Vote(request.into()), option.soft_ttl()).await
     }
 
     async fn pre_vote(
@@ -153,7 +153,7 @@ impl NetVote<TypeConfig> for Connection {
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
         // A pre-vote needs no fsync, and a late response would say nothing about the voter's current lease.
         let timeout = self.network.round_trips.extend_timeout_to_cover_round_trips(self.network.election_timeout);
-        self.request_vote(VoteRound::PreVote, Call::PreVote(request.into()), timeout).await
+        self.request_vote(VoteRound::PreVote, ControlCall::PreVote(request.into()), timeout).await
     }
 }
 
@@ -163,8 +163,8 @@ impl NetTransferLeader<TypeConfig> for Connection {
         request: TransferLeaderRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
-        match self.call(Call::Transfer(request), option.soft_ttl()).await? {
-            Response::Transfer(response) => Ok(response),
+        match self.call(ControlCall::Transfer(request), option.soft_ttl()).await? {
+            ControlResponse::Transfer { result } => Ok(result),
             other => Err(unexpected_response_error(&other)),
         }
     }

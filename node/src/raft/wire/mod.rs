@@ -1,25 +1,28 @@
-//! The requests and responses between nodes, apart from log entries and snapshots.
+//! The requests and responses of replication, apart from snapshots.
 //!
-//! postcard encodes a variant by its position, so add new variants at the end. An older node cannot decode a variant
-//! that it does not know, so a new variant needs a new [cluster version](muster_store::model::ClusterVersion). Only send the
-//! variant once the cluster, or at least the receiver, supports that version.
+//! The messages in this file carry log entries, or the reads and writes of clients, so they are compact: postcard
+//! identifies a variant and a field by its position. All others are [`control`] messages, whose fields have names.
+//! `CONTRIBUTING.md` explains how to change either kind.
 
+pub(super) mod control;
 pub(super) mod lag;
 pub(super) mod node_report;
 
+use std::io;
 use std::time::Duration;
 
-use muster_store::model::{AccessError, Author, Landmarks, LeaseId, Outcome, Position, Write};
-use muster_store::ring::RingProgress;
-use openraft::raft::{
-    AppendError, AppendResult, ConflictHint, TransferLeaderRequest, TransferLeaderResponse, VoteResponse,
-};
+use muster_store::model::{LeaseId, Outcome, Write};
+use openraft::raft::{AppendError, AppendResult, ConflictHint};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use self::node_report::{ProbeResponse, ProbeScope};
-use crate::peers::frame::trailing;
-use crate::peers::rpc::{Request, RpcClient};
+pub use self::control::AdminRefusal;
+pub(crate) use self::control::{
+    AdminCall, ControlCall, ControlResponse, DiskReport, DurableState, LogComparison, LogSample, PeerRecord,
+    VoteRequest,
+};
+use crate::peers::rpc::{Request, RpcClient, RpcError};
+use crate::peers::tagged::Tagged;
 use crate::raft::types::{LogId, TypeConfig, Vote};
 
 /// The stream kind for log entries and heartbeats. The cluster library reserves the lower numbers.
@@ -32,44 +35,35 @@ pub(crate) const SNAPSHOT_STREAM: u8 = 18;
 /// A request on a [`CALL_STREAM`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) enum Call {
-    /// openraft asks for a vote.
-    Vote(VoteRequest),
-    /// openraft asks whether a node would vote for the candidate.
-    PreVote(VoteRequest),
-    /// The leader tells its successor to campaign.
-    Transfer(TransferLeaderRequest<TypeConfig>),
-    /// A message of the bully election, encoded by the cluster library.
-    Election(Vec<u8>),
+    /// Checks that the peer is alive.
+    Ping,
     /// Asks the leader for a read index.
     ReadIndex(Option<FollowerState>),
     /// Forwards writes to the leader. Each write carries an id that makes retries safe.
     Write(Vec<Write>),
-    /// Carries [`AdminCall::YouHaveLeft`], the only membership request without an author.
-    Admin(AdminCall),
-    /// Checks that the peer is alive.
-    Ping,
-    /// Asks for the highest incarnation, term and log index that the caller has reported to the peer. Used to detect a
-    /// disk rollback.
-    Recall,
-    /// Reports the incarnation, term and log index that the caller has fsynced.
-    Report(DiskReport),
-    /// Asks the leader to renew a lease, or to return the lease's remaining time. Only sent once the cluster has
-    /// started to record the key history.
+    /// Asks the leader to renew a lease, or to return the lease's remaining time.
     Lease(LeaseCall),
-    /// A membership request for the leader, with the user on whose behalf it is made.
-    AuthoredAdmin(AdminCall, Author),
-    /// No longer used. It keeps the numbers of the later variants.
-    Retired,
-    /// A health probe. If a log index is given, the peer also reports whether it has applied that index.
-    Probe(Option<u64>, #[serde(deserialize_with = "trailing")] ProbeScope),
-    /// Asks whether the peer's log continues the caller's committed entries.
-    CompareLog(LogSample),
-    /// Reports how much of the ring's log the caller has fsynced. Needs cluster version 7.
-    RingProgress(RingProgress),
+    /// Any other request.
+    Control(Tagged<ControlCall>),
 }
 
 /// Sends [`Call`]s to other nodes.
 pub(crate) type RaftRpcClient = RpcClient<Call>;
+
+impl RaftRpcClient {
+    /// Sends a control request, and waits up to `timeout` for the response.
+    pub(crate) async fn control(
+        &self,
+        peer: Uuid,
+        call: ControlCall,
+        timeout: Duration,
+    ) -> Result<ControlResponse, RpcError> {
+        match self.call(peer, Call::Control(Tagged(call)), timeout).await? {
+            Response::Control(Tagged(response)) => Ok(response),
+            _ => Err(RpcError::Lost(io::Error::other("the peer sent the wrong type of response").into())),
+        }
+    }
+}
 
 impl Request for Call {
     type Response = Response;
@@ -80,20 +74,11 @@ impl Request for Call {
 
     fn is_repeatable(&self) -> bool {
         match self {
-            Self::Vote(_)
-            | Self::PreVote(_)
-            | Self::Election(_)
-            | Self::ReadIndex(_)
-            | Self::Ping
-            | Self::Recall
-            | Self::Retired
-            | Self::Probe(..)
-            | Self::CompareLog(_)
-            | Self::RingProgress(_)
-            | Self::Lease(_) => true,
-            // Never send these calls twice. Forwarded writes would be safe to repeat, but they are the usual reason why
-            // a peer is slow to respond, so a repeat would add to its load.
-            Self::Write(_) | Self::Transfer(_) | Self::Admin(_) | Self::AuthoredAdmin(..) | Self::Report(_) => false,
+            Self::Ping | Self::ReadIndex(_) | Self::Lease(_) => true,
+            // Forwarded writes would be safe to repeat, but they are the usual reason why a peer is slow to respond, so
+            // a repeat would add to its load.
+            Self::Write(_) => false,
+            Self::Control(Tagged(call)) => call.is_repeatable(),
         }
     }
 
@@ -102,23 +87,6 @@ impl Request for Call {
             Self::Write(writes) => writes.iter().map(|write| write.command.size()).sum(),
             _ => 0,
         }
-    }
-}
-
-/// A candidate's request for a vote or a pre-vote. This type is sent instead of openraft's `VoteRequest`, whose
-/// encoding differs from the encoding that peers expect.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct VoteRequest {
-    pub(crate) vote: Vote,
-    pub(crate) last_log_id: Option<LogId>,
-    /// Whether the leader has named the candidate as its successor.
-    pub(crate) leadership_transfer: bool,
-}
-
-impl From<openraft::raft::VoteRequest<TypeConfig>> for VoteRequest {
-    fn from(request: openraft::raft::VoteRequest<TypeConfig>) -> Self {
-        let leadership_transfer = request.leadership_transfer_from.is_some();
-        Self { vote: request.vote, last_log_id: request.last_log_id, leadership_transfer }
     }
 }
 
@@ -175,7 +143,6 @@ pub(crate) struct FollowerState {
     /// The index of the last entry that the follower has applied.
     pub(crate) applied: u64,
     /// The run id of the last leader with which the follower has compared its log.
-    #[serde(deserialize_with = "trailing")]
     pub(crate) leader_run_id: Option<u64>,
 }
 
@@ -209,134 +176,19 @@ pub struct LeaseTime {
     pub remaining: Duration,
 }
 
-/// The highest incarnation, term and log index that a node has fsynced. On an intact disk, no field ever decreases.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct DurableState {
-    /// The node's gossip incarnation, or 0 if it has none.
-    pub(crate) incarnation: u64,
-    /// The term of the node's vote.
-    pub(crate) term: u64,
-    /// The index of the last entry in the node's log that is known to be committed.
-    pub(crate) index: u64,
-}
-
-impl DurableState {
-    /// Returns the maximum of each field.
-    pub(crate) fn max(self, other: Self) -> Self {
-        Self {
-            incarnation: self.incarnation.max(other.incarnation),
-            term: self.term.max(other.term),
-            index: self.index.max(other.index),
-        }
-    }
-}
-
-/// A voter's periodic report of what it has fsynced, and of whether its disk is full.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct DiskReport {
-    /// The incarnation, term and log index that the voter has fsynced.
-    pub(crate) mark: DurableState,
-    /// The disk is full.
-    pub(crate) full: bool,
-}
-
-/// The response to [`Call::Recall`]: what a member has recorded about the caller, and the member's view of the cluster.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct PeerRecord {
-    /// The highest incarnation, term and log index that the caller has reported to the member.
-    pub(crate) mark: DurableState,
-    /// The index of the last committed entry that the caller has acknowledged to the responding member, or 0 if that
-    /// member is not the leader. Unlike `mark`, this value may describe what the caller did after its latest restart.
-    pub(crate) acknowledged: u64,
-    /// Whether the member is a voter and is not disqualified.
-    pub(crate) votes: bool,
-    /// Whether other nodes have confirmed that the member's own disk was not rolled back, so that the member may vote.
-    pub(crate) confirmed: bool,
-    /// Whether the member is the leader and has a quorum.
-    pub(crate) leads: bool,
-    /// The log index of the latest membership entry that the member knows.
-    pub(crate) membership_index: Option<u64>,
-    /// The voters of the membership at `membership_index`.
-    pub(crate) voters: Vec<Uuid>,
-    /// Whether the caller was removed from the cluster.
-    pub(crate) removed: bool,
-    /// The member's term, unless that may come from an old copy of its disk.
-    pub(crate) current_term: Option<u64>,
-    /// The last entry of the member's log.
-    #[serde(deserialize_with = "trailing")]
-    pub(crate) last_entry: Option<Position>,
-    /// The nodes whose logs [conflict](LogComparison::Conflicts) with the member's log.
-    #[serde(deserialize_with = "trailing")]
-    pub(crate) conflicts: Vec<Uuid>,
-    /// The highest progress of the ring that the caller has reported to the member.
-    #[serde(deserialize_with = "trailing")]
-    pub(crate) ring: Option<RingProgress>,
-    /// How many seconds ago the member last knew its cluster to have a quorum.
-    #[serde(deserialize_with = "trailing")]
-    pub(crate) quorum_age: Option<u64>,
-}
-
-/// Identifies the history that a node's log belongs to.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub(crate) struct LogSample {
-    /// The last entry that the node has applied or knows to be committed.
-    pub(crate) committed: Position,
-    /// The last entry of the log.
-    #[serde(deserialize_with = "trailing")]
-    pub(crate) last: Option<Position>,
-    /// The landmarks of the log, including those that are not committed.
-    #[serde(deserialize_with = "trailing")]
-    pub(crate) landmarks: Landmarks,
-}
-
-/// How a log relates to a [`LogSample`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum LogComparison {
-    Continues,
-    /// The log lacks this entry of the sample, although a quorum has just confirmed its node as the leader.
-    Contradicts(Position),
-    /// The log may lack an entry, but its node is not a confirmed leader.
-    Unknown,
-    /// Like `Unknown`, but the log is at least as up to date as the sampled one. Neither node can then lead the other.
-    Conflicts,
-}
-
 /// The response to a [`Call`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) enum Response {
-    /// The response to `Vote` and `PreVote`.
-    Vote(VoteResponse<TypeConfig>),
-    /// The response to `Transfer`.
-    Transfer(TransferLeaderResponse<TypeConfig>),
-    /// The response to `Election`.
-    Election,
+    /// The response to `Ping`.
+    Pong,
     /// The response to `ReadIndex`.
     ReadIndex(Result<u64, Refusal>),
     /// The response to `Write`: one outcome for each write, in order, and a committed entry at or after the writes.
     Write(Result<Vec<Outcome>, Refusal>, Option<Commit>),
-    /// The response to `Admin`.
-    Admin(Result<(), AdminRefusal>),
-    /// Raft has stopped on the node, or the node may not vote yet. Contains a human-readable reason.
-    Stopped(String),
-    /// The response to `Ping`.
-    Pong,
-    /// The response to `Recall`.
-    Recall(PeerRecord),
-    /// The response to `Report`.
-    Report {
-        /// Whether the responding node's disk is full.
-        full: bool,
-    },
     /// The response to `Lease`. Contains `None` if the lease has expired or was revoked.
     Lease(Result<Option<LeaseTime>, Refusal>),
-    /// No longer used. It keeps the numbers of the later variants.
-    Retired,
-    /// The response to `Probe`.
-    Probe(Box<ProbeResponse>),
-    /// The response to `CompareLog`.
-    CompareLog(LogComparison),
-    /// The response to `RingProgress`.
-    RingProgress,
+    /// The response to `Control`.
+    Control(Tagged<ControlResponse>),
 }
 
 /// Why a write or a read index was refused.
@@ -354,43 +206,11 @@ pub(crate) enum Refusal {
     Unknown,
 }
 
-/// A membership request for the leader.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum AdminCall {
-    /// Transfer the leadership to this voter, or to the best successor.
-    TransferLeader(Option<Uuid>),
-    /// Remove a live member.
-    Leave(Uuid),
-    /// Remove a dead member.
-    Remove(Uuid),
-    /// Tells a node that it was removed. The node only believes this if a majority of the voters agrees.
-    YouHaveLeft,
-}
-
-/// Why a membership request was refused.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-pub enum AdminRefusal {
-    /// No leader accepted the request. Nothing was done.
-    #[error("no leader accepted the request")]
-    NotLeader(Option<Uuid>),
-    /// There is no such member. Nothing was done.
-    #[error("{0}")]
-    NotFound(String),
-    /// The request would leave the cluster without a quorum, or it conflicts with the current state. Nothing was done.
-    #[error("{0}")]
-    Conflict(String),
-    /// The request was started, but did not finish in time.
-    #[error("{0}")]
-    Timeout(String),
-    /// The requesting user lacks the permission.
-    #[error(transparent)]
-    Denied(AccessError),
-}
-
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
 
+    use muster_store::model::Position;
     use openraft::raft::{AppendEntriesRequest, SnapshotResponse};
 
     use super::*;
@@ -403,17 +223,9 @@ mod tests {
         format!("{name}: {hex}\n")
     }
 
+    /// If the transcript changes, a rolling upgrade breaks.
     #[test]
-    fn a_conflict_is_encoded_as_in_release_4_2() {
-        let hinted = AppendResponse::Conflict(Some(to_raft_log_id(Position { term: 3, index: 300 })));
-        let encoded = postcard::to_stdvec(&hinted).unwrap();
-        assert_eq!(encoded, [2, 1, 3, 0xac, 2]);
-        assert_eq!(postcard::from_bytes(&encoded), Ok(hinted));
-    }
-
-    /// The transcript was written by release 3.8. If it changes, a rolling upgrade breaks.
-    #[test]
-    fn raft_messages_and_records_are_encoded_as_in_release_3_8() {
+    fn raft_messages_and_records_keep_their_encoding() {
         let id = NodeId::from(7);
         let vote = Vote::new_committed(3, id);
         let last = Some(to_raft_log_id(Position { term: 3, index: 300 }));
@@ -423,17 +235,19 @@ mod tests {
         let entry = |index, payload| Entry { log_id: to_raft_log_id(Position { term: 3, index }), payload };
         let entries = vec![entry(301, Payload::Blank), entry(302, Payload::Membership(membership))];
         let append = AppendEntriesRequest::<TypeConfig> { vote, prev_log_id: last, entries, leader_commit: last };
-        let candidate = VoteRequest { vote: Vote::new(4, id), last_log_id: last, leadership_transfer: true };
         let lines = [
             line("stored vote", &vote),
             line("stored membership", &stored),
-            line("vote request", &Call::Vote(candidate)),
-            line("vote response", &Response::Vote(VoteResponse::new(vote, last, true))),
-            line("transfer request", &Call::Transfer(TransferLeaderRequest::new(vote, id, last))),
-            line("transfer response", &Response::Transfer(Ok(()))),
-            line("append request", &append),
+            line("read index", &Call::ReadIndex(Some(FollowerState { term: 3, applied: 300, leader_run_id: Some(9) }))),
+            line("forwarded writes", &Call::Write(Vec::new())),
+            line(
+                "their response",
+                &Response::Write(Ok(Vec::new()), last.map(|entry| Commit { entry, vote, run_id: 9 })),
+            ),
+            line("append request", &AppendFrame { request: append, run_id: 9 }),
             line("append success", &AppendResponse::Success),
             line("append partial success", &AppendResponse::PartialSuccess(last)),
+            line("append conflict", &AppendResponse::Conflict(last)),
             line("append higher vote", &AppendResponse::HigherVote(vote)),
             line("snapshot metadata", &SnapshotMeta { last_log_id: last, last_membership: stored.clone() }),
             line("snapshot response", &SnapshotResponse::<TypeConfig>::new(vote)),

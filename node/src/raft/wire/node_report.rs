@@ -34,21 +34,17 @@ pub(crate) struct NodeReport {
     /// The number of replicas that the cluster had before this node joined. Only set if the node has recently joined a
     /// cluster that already had data.
     pub(crate) joined_cluster_of: Option<usize>,
-    /// A copy of [`ProbeResponse::ring_version`].
-    #[serde(skip)]
+    /// The version of the node's ring layout, or 0 if the node is not a member in that layout.
     pub(crate) ring_version: u64,
-    /// A copy of [`ProbeResponse::broken_links`].
-    #[serde(skip)]
-    pub(crate) broken_links: Vec<BrokenLink>,
-    /// A copy of [`ProbeResponse::leader_fault`].
-    #[serde(skip)]
-    pub(crate) leader_fault: Option<LeaderFault>,
-    /// A copy of [`ProbeResponse::is_checking_ring`].
-    #[serde(skip)]
+    /// Whether the node has just started, and does not know yet whether its ring files are an old copy.
     pub(crate) is_checking_ring: bool,
+    /// The broken links from the node.
+    pub(crate) broken_links: Vec<BrokenLink>,
+    /// What keeps the node from its work, if it is the leader.
+    pub(crate) leader_fault: Option<LeaderFault>,
 }
 
-/// What a probe asks for besides a report. Release 4.2 ignores it.
+/// What a probe asks for besides a report.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct ProbeScope {
     /// The nodes to which the probed node checks its links before it responds.
@@ -69,18 +65,13 @@ pub(crate) struct ProbeResponse {
     /// The members that are down, unready or unhealthy. Only the leader fills this in, and the other nodes then probe
     /// these members too.
     pub(in crate::raft) suspects: BTreeSet<Uuid>,
-    /// The version of the node's ring layout, or 0 if the node is not a member in that layout. It is `None` only
-    /// if the node did not respond.
-    pub(in crate::raft) ring_version: Option<u64>,
-    /// The broken links from the node.
-    #[serde(deserialize_with = "crate::peers::frame::trailing")]
-    pub(in crate::raft) broken_links: Vec<BrokenLink>,
-    /// What keeps the node from its work, if it is the leader.
-    #[serde(deserialize_with = "crate::peers::frame::trailing")]
-    pub(in crate::raft) leader_fault: Option<LeaderFault>,
-    /// Whether the node has just started, and does not know yet whether its ring files are an old copy.
-    #[serde(deserialize_with = "crate::peers::frame::trailing")]
-    pub(in crate::raft) is_checking_ring: bool,
+}
+
+impl ProbeResponse {
+    /// Returns the broken links from the node. A node without a report counts as down, so its links do not matter.
+    pub(in crate::raft) fn broken_links(&self) -> &[BrokenLink] {
+        self.report.as_ref().map_or(&[], |report| &report.broken_links)
+    }
 }
 
 impl NodeReport {

@@ -76,9 +76,11 @@ impl Healer {
         let newest = self.wait_for_checkpoint(index).await;
         let status = &self.progress.lock().comparison;
         match &status.digest {
-            Some((at, digest)) if *at == index => HealerResponse::Digest(Some(Box::new(StateDigest::clone(digest)))),
-            _ if newest == index && status.ended_index < index => HealerResponse::Digest(None),
-            _ => HealerResponse::Failed(format!("the node has no digest for log entry {index}")),
+            Some((at, digest)) if *at == index => {
+                HealerResponse::Digest { digest: Some(Box::new(StateDigest::clone(digest))) }
+            }
+            _ if newest == index && status.ended_index < index => HealerResponse::Digest { digest: None },
+            _ => HealerResponse::Failed { why: format!("the node has no digest for log entry {index}") },
         }
     }
 
@@ -194,8 +196,8 @@ impl Healer {
                 && let Some((id, response)) = responses.next().await
             {
                 match response {
-                    HealerResponse::Digest(Some(digest)) => drop(digests.insert(id, *digest)),
-                    HealerResponse::Digest(None) => computing.push(id),
+                    HealerResponse::Digest { digest: Some(digest) } => drop(digests.insert(id, *digest)),
+                    HealerResponse::Digest { digest: None } => computing.push(id),
                     _ if began.elapsed() < retry_for => computing.push(id),
                     _ => {}
                 }

@@ -28,7 +28,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, FutureExt};
 use muster_cluster::world;
 use muster_store::error::StateError;
 use muster_store::model::settings;
@@ -46,6 +46,7 @@ use self::wire::{HEALER_STREAM, HealerCall, HealerResponse};
 use crate::members::context::NodeContext;
 use crate::peers::PeerStream;
 use crate::peers::rpc::{self, RpcClient};
+use crate::peers::tagged::Tagged;
 use crate::raft::{ClusterView, Replication};
 use crate::service::kv::Keyspace;
 use crate::service::ring::Ring;
@@ -70,7 +71,7 @@ pub(crate) struct Healer {
     keyspace: Arc<Keyspace>,
     ring: Arc<Ring>,
     storage: Arc<Storage>,
-    calls: RpcClient<HealerCall>,
+    calls: RpcClient<Tagged<HealerCall>>,
     started: Instant,
     journal: Arc<Journal>,
     /// The number of the last round that `muster cluster check` has requested, or 0.
@@ -143,18 +144,22 @@ impl Healer {
 
     /// Handles a peer's requests until the connection closes.
     pub(crate) async fn serve_connection(&self, from: Uuid, stream: PeerStream) -> io::Result<()> {
-        rpc::serve_requests(stream.into_split(), |call| self.handle_call(from, call)).await
+        rpc::serve_requests(stream.into_split(), |Tagged(call)| self.handle_call(from, call).map(Tagged)).await
     }
 
     async fn handle_call(&self, from: Uuid, call: HealerCall) -> HealerResponse {
         match call {
             HealerCall::Ping => HealerResponse::Pong,
             // A node that cannot open its data directory calls under a temporary id.
-            HealerCall::Rebuild(request) => HealerResponse::Rebuild(self.handle_rebuild_request(request).await),
-            _ if !self.view.is_raft_member(from) => HealerResponse::Failed("the caller is not a replica".to_owned()),
+            HealerCall::Rebuild(request) => {
+                HealerResponse::Rebuild { decision: self.handle_rebuild_request(request).await }
+            }
+            _ if !self.view.is_raft_member(from) => {
+                HealerResponse::Failed { why: "the caller is not a replica".to_owned() }
+            }
             HealerCall::ReadCopy(id) => match self.read_intact_copy(id).await {
-                Ok(copy) => HealerResponse::Copy(copy),
-                Err(error) => HealerResponse::Failed(error.to_string()),
+                Ok(value) => HealerResponse::Copy { value },
+                Err(error) => HealerResponse::Failed { why: error.to_string() },
             },
             HealerCall::Digest { index } => self.handle_digest_request(index).await,
             HealerCall::Report { start_round } => self.handle_report_request(start_round).await,
@@ -166,7 +171,10 @@ impl Healer {
         if id == self.view.me() {
             return self.handle_own_call(call).await;
         }
-        self.calls.call(id, call, timeout).await.unwrap_or_else(|error| HealerResponse::Failed(error.to_string()))
+        match self.calls.call(id, Tagged(call), timeout).await {
+            Ok(Tagged(response)) => response,
+            Err(error) => HealerResponse::Failed { why: error.to_string() },
+        }
     }
 
     /// The future is boxed, because handling one call can lead to another.

@@ -132,7 +132,6 @@ pub(crate) struct RebuildRequest {
     /// The last entry that the disk of a node that cannot start is known to have held.
     last_index: Option<u64>,
     /// The length of the ring's log on the disk of such a node.
-    #[serde(deserialize_with = "crate::peers::frame::trailing")]
     ring_entries: Option<u64>,
 }
 
@@ -177,7 +176,7 @@ impl RebuildRequest {
     }
 }
 
-/// Why a node may not rebuild itself now. Add new variants at the end.
+/// Why a node may not rebuild itself now.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub(crate) enum RebuildRefusal {
     #[error("no leader has responded")]
@@ -246,7 +245,7 @@ impl Healer {
         // The guard has already checked the incarnation, whose file may have been deleted since.
         request.incarnation = None;
         match self.call(leader, HealerCall::Rebuild(request), DECISION_TIMEOUT).await {
-            HealerResponse::Rebuild(decision) => decision,
+            HealerResponse::Rebuild { decision } => decision,
             _ => Err(RebuildRefusal::NoLeader),
         }
     }

@@ -263,10 +263,12 @@ impl Healer {
         let mut is_lost = self.view.leader().is_some();
         for replica in replicas {
             match self.call(replica, HealerCall::ReadCopy(id.clone()), CALL_TIMEOUT).await {
-                HealerResponse::Copy(Some(copy)) if let Some(row) = value.restore_row(KeyspaceKind::Kv, &copy) => {
+                HealerResponse::Copy { value: Some(copy) }
+                    if let Some(row) = value.restore_row(KeyspaceKind::Kv, &copy) =>
+                {
                     return self.rewrite_value(KeyspaceKind::Kv, value, row, copy.len()).await;
                 }
-                HealerResponse::Copy(_) => {}
+                HealerResponse::Copy { .. } => {}
                 // `Lost` only drops history, so don't wait for nodes that are down.
                 _ => is_lost &= !health.is_up(replica),
             }
@@ -292,11 +294,13 @@ impl Healer {
         let mut copies = Vec::new();
         for owner in std::iter::once(me).chain(others.iter().copied()) {
             match self.call(owner, HealerCall::ReadCopy(id.clone()), CALL_TIMEOUT).await {
-                HealerResponse::Copy(Some(copy)) if let Some(row) = value.restore_row(KeyspaceKind::Ring, &copy) => {
+                HealerResponse::Copy { value: Some(copy) }
+                    if let Some(row) = value.restore_row(KeyspaceKind::Ring, &copy) =>
+                {
                     store.set_lost(value, false);
                     return self.rewrite_value(KeyspaceKind::Ring, value, row, copy.len()).await;
                 }
-                HealerResponse::Copy(copy) if owner != me => copies.push(copy),
+                HealerResponse::Copy { value: copy } if owner != me => copies.push(copy),
                 _ => {}
             }
         }

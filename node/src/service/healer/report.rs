@@ -54,8 +54,8 @@ impl Healer {
 
     async fn fetch_report(&self, id: Uuid, start_round: Option<u64>) -> NodeCheck {
         let reason = match self.call(id, HealerCall::Report { start_round }, CALL_TIMEOUT).await {
-            HealerResponse::Report(json) if let Ok(report) = serde_json::from_str(&json) => return report,
-            HealerResponse::Failed(reason) => reason,
+            HealerResponse::Report(report) => return *report,
+            HealerResponse::Failed { why } => why,
             _ => "its response is invalid".to_owned(),
         };
         NodeCheck {
@@ -81,7 +81,7 @@ impl Healer {
             problems: self.list_problems(),
             integrity: Some(self.status()),
         };
-        HealerResponse::Report(serde_json::json!(report).to_string())
+        HealerResponse::Report(Box::new(report))
     }
 
     fn requested_round(&self) -> u64 {

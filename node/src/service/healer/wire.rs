@@ -1,6 +1,7 @@
-//! The requests that the healers of two nodes send each other. Add new variants at the end.
+//! The requests that the healers of two nodes send each other. They are [tagged](crate::peers::tagged).
 
 use bytes::Bytes;
+use muster_api::integrity::NodeCheck;
 use muster_store::state::StateDigest;
 use serde::{Deserialize, Serialize};
 
@@ -37,15 +38,22 @@ pub(crate) enum ValueId {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum HealerResponse {
     Pong,
-    /// The peer could not be asked or could not tell, for this reason.
-    Failed(String),
+    /// The peer could not be asked or could not tell.
+    Failed {
+        why: String,
+    },
     /// The copy, or `None` if the peer has no intact one.
-    Copy(Option<Bytes>),
+    Copy {
+        value: Option<Bytes>,
+    },
     /// The digest, or `None` while the peer is still computing it.
-    Digest(Option<Box<StateDigest>>),
-    /// A [`muster_api::integrity::NodeCheck`] as JSON, so that later releases can add fields.
-    Report(String),
-    Rebuild(Result<(), RebuildRefusal>),
+    Digest {
+        digest: Option<Box<StateDigest>>,
+    },
+    Report(Box<NodeCheck>),
+    Rebuild {
+        decision: Result<(), RebuildRefusal>,
+    },
 }
 
 impl Request for HealerCall {

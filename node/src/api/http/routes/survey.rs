@@ -118,7 +118,7 @@ async fn get_cached_or_refresh<T>(latest: &CachedReport<T>, survey: impl Future<
 async fn collect_cluster_health(app: &AppState) -> ClusterHealth {
     let mut evidence = Evidence { cluster: app.cluster_reports.cluster_name.clone(), ..Evidence::default() };
     let mut members = Vec::new();
-    for (member, result) in query_all_members(app, InspectRequest::View).await {
+    for (member, result) in query_all_members(app, InspectRequest::View {}).await {
         // Members without a known address are left out of the diagnosis, as in `muster doctor`.
         if !member.http.is_empty() {
             if result.is_err() && member.role.is_some() {
@@ -152,7 +152,7 @@ async fn collect_cluster_events(app: &AppState) -> ClusterEvents {
     let mut silent = Vec::new();
     // Right after a start, the list of members lacks those that are down.
     let mut unasked = app.admin.view.voters();
-    for (member, result) in query_all_members(app, InspectRequest::Events).await {
+    for (member, result) in query_all_members(app, InspectRequest::Events {}).await {
         unasked.remove(&member.id);
         match result {
             Ok(events) => recorded.push((member.name, events)),
@@ -169,7 +169,7 @@ async fn collect_cluster_events(app: &AppState) -> ClusterEvents {
 async fn collect_cluster_traffic(app: &AppState) -> (TrafficRows, Vec<String>) {
     let mut sum = TrafficCounter::default();
     let mut silent = Vec::new();
-    for (member, result) in query_all_members(app, InspectRequest::Traffic).await {
+    for (member, result) in query_all_members(app, InspectRequest::Traffic {}).await {
         match result {
             Ok(rows) => sum.add_scaled(&rows, 1.0),
             Err(_) => silent.push(member.name),
@@ -195,9 +195,9 @@ impl InspectHandler for AppState {
         Box::pin(async move {
             match question {
                 InspectRequest::Ping => None,
-                InspectRequest::View => serde_json::to_string(&build_local_node_view(self).await).ok(),
-                InspectRequest::Events => serde_json::to_string(&events::local_events()).ok(),
-                InspectRequest::Traffic => serde_json::to_string(&self.activity.mean_traffic()).ok(),
+                InspectRequest::View {} => serde_json::to_string(&build_local_node_view(self).await).ok(),
+                InspectRequest::Events {} => serde_json::to_string(&events::local_events()).ok(),
+                InspectRequest::Traffic {} => serde_json::to_string(&self.activity.mean_traffic()).ok(),
             }
         })
     }
