@@ -39,7 +39,7 @@ pub(crate) fn print_and_exit_if_requested(program: fn() -> Command) {
     }
 }
 
-/// Replaces clap's guess for an unknown command, if people know its name from earlier releases or from other stores.
+/// Replaces clap's guess for an unknown command, if people know its name from other stores.
 pub(crate) fn add_tips_for_unknown_command(mut error: clap::Error) -> clap::Error {
     let Some(ContextValue::String(name)) = error.get(ContextKind::InvalidSubcommand) else { return error };
     let is_top_level = error.get(ContextKind::Usage).is_some_and(|usage| usage.to_string().contains("muster ["));
@@ -154,8 +154,7 @@ mod tests {
     #[test]
     fn every_command_is_in_exactly_one_group() {
         let program = Cli::command();
-        let mut commands: Vec<&str> =
-            program.get_subcommands().filter(|command| !command.is_hide_set()).map(Command::get_name).collect();
+        let mut commands: Vec<&str> = program.get_subcommands().map(Command::get_name).collect();
         let mut grouped: Vec<&str> = GROUPS.iter().flat_map(|(_, names)| names.iter().copied()).collect();
         commands.sort_unstable();
         grouped.sort_unstable();

@@ -22,7 +22,6 @@ use std::process::ExitCode;
 
 use clap::builder::{OsStringValueParser, TypedValueParser};
 use clap::{CommandFactory, Parser, Subcommand};
-use commands::aliases::Alias;
 use commands::backups::{archive, backup, export, import};
 use commands::cluster::Cluster;
 use commands::configuration::{apply, env, render};
@@ -52,7 +51,6 @@ Each flag above can also be set in the environment (MUSTER_ENDPOINT and so on) o
 
 Exit status: 0 done, 1 failed, 2 usage, 3 not found, 4 condition not met,
 5 no node, no leader or too few owners, 6 outcome unknown (the write may have been applied).")]
-#[command(mut_subcommands = hide_alias)]
 struct Cli {
     #[command(flatten)]
     connect: ConnectOptions,
@@ -109,13 +107,6 @@ enum Command {
     /// Change settings, retire nodes, check the data, and other maintenance
     #[command(subcommand)]
     Cluster(Cluster),
-    #[command(flatten)]
-    Alias(Alias),
-}
-
-fn hide_alias(command: clap::Command) -> clap::Command {
-    let is_alias = Alias::has_subcommand(command.get_name());
-    command.hide(is_alias)
 }
 
 /// Parses a key or a prefix, which may be any bytes.
@@ -166,7 +157,6 @@ async fn run_command(cli: Cli) -> Result<(), Failure> {
         Command::Register(register) => register.run(&client()?).await,
         Command::Status(status) => status.run(&connect, output).await,
         Command::Cluster(cluster) => cluster.run(&connect, output).await,
-        Command::Alias(alias) => alias.run(&connect, output).await,
         Command::Doctor(doctor) => doctor.run(&connect, output).await,
         Command::Dashboard(dashboard) => dashboard.run(client()?).await,
         Command::Ring(ring) => ring.run(&client()?, output).await,

@@ -10,15 +10,6 @@ use crate::output::{Cell, TextStyle};
 /// Help for every argument that names a node.
 pub(crate) const HELP: &str = "A node's name, its id, or a prefix of its id";
 
-/// Which names a command prints for the states of nodes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum StateNames {
-    /// Up, suspect and down.
-    Current,
-    /// The names that scripts expect from the aliases `muster members` and `muster ring`.
-    Legacy,
-}
-
 /// A node that a command-line argument can refer to by name or id.
 pub(crate) trait NamedNode {
     fn id(&self) -> Uuid;

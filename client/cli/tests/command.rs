@@ -186,7 +186,7 @@ async fn the_wrong_kind_of_server_is_no_missing_key() {
         assert!(status == Some(5) && said.contains("this is a registry, not a node"), "{args:?}: {said}");
     }
     let node = StandIn::start(move |_| stand_in::answer(404, 1, body)).await;
-    let output = run(&["registry", "-r", &node.address]).await;
+    let output = run(&["status", "registry", "-r", &node.address]).await;
     let said = String::from_utf8(output.stderr).unwrap();
     assert!(output.status.code() == Some(5) && said.contains("this is a node, not a registry"), "{said}");
 }
@@ -295,10 +295,10 @@ async fn one_setting_can_be_shown() {
     let config = r#"{"voters":5,"replace_after":"7m","history_keep":"1h","history_size":"1GiB"}"#;
     let node = StandIn::start(move |_| stand_in::answer(200, 1, config)).await;
     for (name, value) in [("voters", "5\n"), ("replace-after", "7m\n")] {
-        let output = run(&["config", name, "--endpoint", &node.address]).await;
+        let output = run(&["cluster", "config", name, "--endpoint", &node.address]).await;
         assert_eq!(String::from_utf8(output.stdout).unwrap(), value, "{name}");
     }
-    let (status, said) = status_at(&node.address, &["config", "seats", "3"]).await;
+    let (status, said) = status_at(&node.address, &["cluster", "config", "seats", "3"]).await;
     assert!(status == Some(2) && said.contains("replace-after"), "{said}");
 }
 
@@ -363,9 +363,9 @@ async fn health_checks_ignore_the_servers_settings() {
         assert!(output.status.success(), "{output:?}");
     }
     // Without a URL, it asks the node of --endpoint.
-    assert!(run(&["ready", "--endpoint", &server.address]).await.status.success());
+    assert!(run(&["status", "ready", "--endpoint", &server.address]).await.status.success());
     // Without `--config /dev/null`, the command names the problem.
-    let output = muster(&["ready", &server.address]).env("MUSTER_CONFIG", &file).output().await.unwrap();
+    let output = muster(&["status", "ready", &server.address]).env("MUSTER_CONFIG", &file).output().await.unwrap();
     assert!(output.status.code() == Some(2) && String::from_utf8_lossy(&output.stderr).contains("--config /dev/null"));
 }
 
@@ -404,12 +404,10 @@ async fn a_missing_argument_destroys_nothing() {
         &["del", "--prefix", "--all"],
         &["del", "--all"],
         &["del", "k", "--all"],
-        &["config", "voters", ""],
-        &["leave"],
+        &["cluster", "config", "voters", ""],
         &["cluster", "retire"],
-        &["leave", ""],
-        &["remove", ""],
-        &["leader", "transfer", ""],
+        &["cluster", "retire", ""],
+        &["cluster", "transfer-leader", ""],
     ] {
         let node = StandIn::start(|request| members(request, "127.0.0.1:1", "")).await;
         let (status, said) = status_at(&node.address, args).await;
@@ -442,42 +440,12 @@ fn members(request: &stand_in::Request, http: &str, name: &str) -> Action {
                 "free_bytes": 1_u64 << 40, "sync_ms_p50": 1.0, "sync_ms_p99": 1.0, "full": false},
             "network": [{"id": two, "connected": true, "version": 1, "round_trip_ms": 1.0, "last_error": null}]}),
         "/cluster/leader" => serde_json::json!({"id": one, "name": "n1", "http": "127.0.0.1:2", "term": 1}),
+        "/cluster/ring" => serde_json::json!(muster_client::api::ring::Ring::default()),
         "/readyz" => serde_json::json!({"ok": true, "checks": {}}),
         "/kv" => serde_json::json!({"revision": 4, "deleted": 1}),
         _ => return stand_in::put(3),
     };
     stand_in::answer(200, 1, &answer.to_string())
-}
-
-#[tokio::test]
-async fn an_alias_sends_the_same_request_as_its_command() {
-    for (alias, command) in [
-        ("members", "status members"),
-        ("leader", "status leader"),
-        ("ring", "status ring"),
-        ("registry", "status registry"),
-        ("ready", "status ready"),
-        ("events", "status events"),
-        ("du a/", "status du a/"),
-        ("top", "status top"),
-        ("locks", "status locks"),
-        ("config min_voters 3", "cluster config min-voters 3"),
-        ("check", "cluster check"),
-        ("compact 7", "cluster compact 7"),
-        ("finalize-upgrade", "cluster finalize-upgrade"),
-        ("leader transfer", "cluster transfer-leader"),
-        ("registry --forget", "cluster release-name"),
-        ("login -u a:b", "user login -u a:b"),
-    ] {
-        let first_request = async |command: &str| {
-            let server = StandIn::start(|_| error(400, "bad_request", r#""not_applied""#)).await;
-            let flag = if alias.starts_with("registry") { "-r" } else { "-e" };
-            run(&Vec::from_iter(command.split(' ').chain([flag, &server.address, "--no-discovery"]))).await;
-            let request = server.all().into_iter().next().unwrap();
-            (request.path().to_owned(), request.method, request.body)
-        };
-        assert_eq!(first_request(alias).await, first_request(command).await, "{alias}");
-    }
 }
 
 /// As with Docker's port mappings: the given endpoint works, and the addresses that nodes know of each other do not.

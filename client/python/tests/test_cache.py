@@ -78,7 +78,7 @@ def test_a_cache_lists_again_after_a_compaction(
         client.delete(key + "old")
         client.put(key + "new", "a")
         last = client.put(key + "new", "b")
-        run_muster("-e", node.address, "compact", str(last.revision))
+        run_muster("-e", node.address, "cluster", "compact", str(last.revision))
         assert list(cache.snapshot()) == [key + "old"]
         proxy.cut_after = None
         assert list(cache.wait_for(last.revision, TIMEOUT)) == [key + "new"]

@@ -97,7 +97,7 @@ def test_passwords_and_tokens(servers: Servers, monkeypatch: pytest.MonkeyPatch)
     with Client(node.address, timeout=TIMEOUT) as client:
         client.put("k", "a")
 
-    token = run_muster("-e", node.address, "login")
+    token = run_muster("-e", node.address, "user", "login")
     with Client(node.address, token=token) as client, client.watch() as events, client.cache("") as cache:
         cache.ready(TIMEOUT)
         run_muster("-e", node.address, "user", "logout", "root")

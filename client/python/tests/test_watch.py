@@ -57,7 +57,7 @@ def test_closing_the_client_ends_the_iteration_in_another_thread(client: Client,
 
 def test_a_compacted_revision_is_an_error(client: Client, node: Server, key: str) -> None:
     first, _, last = [client.put(key, "a").revision for _ in range(3)]
-    run_muster("-e", node.address, "compact", str(last))
+    run_muster("-e", node.address, "cluster", "compact", str(last))
     with pytest.raises(CompactedError) as compacted:
         client.watch(key, start_revision=first)
     assert compacted.value.oldest_revision > first

@@ -24,7 +24,8 @@ async fn start_on(disk: &Path, nodes: usize) -> Cluster {
 }
 
 async fn wait_until_healed(cluster: &Cluster) {
-    eventually("the check passes", 3 * SOON, async || run(cluster, "check").await.status.filter(|it| *it == 0)).await;
+    eventually("the check passes", 3 * SOON, async || run(cluster, "cluster check").await.status.filter(|it| *it == 0))
+        .await;
     run(cluster, "wait safe-to-stop").await.exits(0);
     assert_has_all_data(cluster).await;
 }
@@ -35,11 +36,11 @@ async fn a_leader_repairs_a_value_and_its_copy_in_the_log() {
     let disk = Btrfs::mount();
     let mut cluster = start_on(&disk.path(), 3).await;
     run(&cluster, "wait safe-to-stop").await.exits(0);
-    run(&cluster, "leader transfer n1").await.exits(0);
+    run(&cluster, "cluster transfer-leader n1").await.exits(0);
     // This block holds the end of one value and the start of the next.
     disk.flip_bit(&file(&cluster, 0, VALUE_FILE), LARGE as u64);
     disk.flip_bit(&file(&cluster, 0, "log/0"), LARGE as u64 / 2);
-    let report = run(&cluster, "check").await.exits(0).out;
+    let report = run(&cluster, "cluster check").await.exits(0).out;
     assert!(report.contains(&format!("n1 repaired {VALUE_FILE} (2 values")), "{report}");
     assert!(report.contains("n1 repaired log/0"), "{report}");
 
@@ -57,11 +58,11 @@ async fn a_leader_repairs_a_value_and_its_copy_in_the_log() {
 async fn a_node_with_an_unreadable_table_is_faulty_until_it_is_rebuilt() {
     let disk = Btrfs::mount();
     let cluster = start_on(&disk.path(), 3).await;
-    run(&cluster, "config auto-rebuild off").await.exits(0);
+    run(&cluster, "cluster config auto-rebuild off").await.exits(0);
     run(&cluster, "wait safe-to-stop").await.exits(0);
-    run(&cluster, "leader transfer n1").await.exits(0);
+    run(&cluster, "cluster transfer-leader n1").await.exits(0);
     disk.flip_bit(&file(&cluster, 0, "state/1/tables/"), 0);
-    let report = run(&cluster, "check").await.exits(1).out;
+    let report = run(&cluster, "cluster check").await.exits(1).out;
     assert!(report.contains("n1 has corrupt data in state/1/tables/"), "{report}");
     eventually("n1 neither leads nor counts", SOON, async || {
         let status = cluster.status(0).await;
@@ -70,7 +71,7 @@ async fn a_node_with_an_unreadable_table_is_faulty_until_it_is_rebuilt() {
     .await;
     let findings = run(&cluster, "doctor").await.out;
     assert!(findings.contains("the disk cannot read a block"), "{findings}");
-    run(&cluster, "config auto-rebuild on").await.exits(0);
+    run(&cluster, "cluster config auto-rebuild on").await.exits(0);
     wait_until_healed(&cluster).await;
     assert!(has_quarantine(&cluster, 0));
 }
@@ -141,7 +142,7 @@ async fn a_disk_that_fails_everywhere_or_briefly_is_not_corrupt() {
     let mut cluster = start_on(disk.path(), 3).await;
     wait_until_healed(&cluster).await;
     disk.faults(|faults| faults.reads_fail = true);
-    let report = run(&cluster, "check").await.exits(1).out;
+    let report = run(&cluster, "cluster check").await.exits(1).out;
     assert!(!report.contains("corrupt"), "{report}");
     cluster.nodes[0].kill();
     cluster.nodes[0].spawn();

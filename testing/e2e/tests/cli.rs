@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use muster_api::ErrorCode;
 use muster_e2e::cli::{CommandOutput, muster, muster_reading};
 use muster_e2e::cluster::SOON;
 use muster_e2e::process::Process;
@@ -65,21 +66,21 @@ async fn the_cluster() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     let leader_name = cluster.nodes[leader].name().to_owned();
-    let members = at(&cluster, 0, &["members"]).await.exits(0);
+    let members = at(&cluster, 0, &["status", "members"]).await.exits(0);
     for name in ["n1", "n2", "n3"] {
         let line = members.out.lines().find(|line| line.starts_with(name)).unwrap_or_else(|| panic!("{}", members.out));
-        assert!(line.contains("alive"), "{line}");
+        assert!(line.contains("  up  "), "{line}");
         assert_eq!(line.contains("leader"), name == leader_name, "{line}");
     }
-    let said = at(&cluster, 1, &["leader"]).await.exits(0);
+    let said = at(&cluster, 1, &["status", "leader"]).await.exits(0);
     assert!(said.out.contains(&leader_name), "{}", said.out);
     let said = at(&cluster, 1, &["wait", &format!("leader={leader_name}")]).await.exits(0);
     assert_eq!(said.line(), format!("{leader_name} leads"));
     let other = cluster.nodes[(leader + 1) % 3].name().to_owned();
-    let moved = at(&cluster, 2, &["leader", "transfer", &other]).await.exits(0);
+    let moved = at(&cluster, 2, &["cluster", "transfer-leader", &other]).await.exits(0);
     assert!(moved.out.contains(&other), "{}", moved.out);
     assert_eq!(cluster.leader().await, (leader + 1) % 3);
-    at(&cluster, 2, &["leader", "transfer"]).await.exits(0);
+    at(&cluster, 2, &["cluster", "transfer-leader"]).await.exits(0);
     let said = at(&cluster, 0, &["wait", "voters=3"]).await.exits(0);
     assert!(said.line().ends_with("; 1 failure is tolerated"), "{}", said.out);
     // `status` shows the latest probes, which may be from the middle of the transfer.
@@ -92,7 +93,7 @@ async fn the_cluster() {
     let all = at(&cluster, 0, &["status", "-o", "json"]).await.exits(0).json();
     assert_eq!(all.as_array().unwrap().len(), 3);
 
-    let config = at(&cluster, 0, &["config", "-o", "json"]).await.exits(0).json();
+    let config = at(&cluster, 0, &["cluster", "config", "-o", "json"]).await.exits(0).json();
     assert_eq!(
         config,
         serde_json::json!({
@@ -100,16 +101,16 @@ async fn the_cluster() {
             "check_interval": "24h", "scrub_rate": "8MiB", "auto_rebuild": true
         })
     );
-    at(&cluster, 1, &["config", "replace-after", "7m"]).await.exits(0);
+    at(&cluster, 1, &["cluster", "config", "replace-after", "7m"]).await.exits(0);
     eventually("all nodes have the new configuration", SOON, async || {
-        let config = at(&cluster, 2, &["config", "-o", "json"]).await.exits(0).json();
+        let config = at(&cluster, 2, &["cluster", "config", "-o", "json"]).await.exits(0).json();
         (config["replace_after"] == "7m").then_some(())
     })
     .await;
-    at(&cluster, 1, &["config", "voters", "none"]).await.exits(1);
+    at(&cluster, 1, &["cluster", "config", "voters", "none"]).await.exits(1);
 
     let registry = cluster.registry.url();
-    let known = muster(&["registry", "--registry-address", &registry]).await.exits(0);
+    let known = muster(&["status", "registry", "--registry-address", &registry]).await.exits(0);
     assert!(["n1", "n2", "n3"].iter().all(|name| known.out.contains(name)), "{}", known.out);
     let wrong = muster(&["--endpoint", &registry, "get", "via/registry"]).await.exits(5);
     assert!(wrong.err.contains("this is a registry, not a node"), "{}", wrong.err);
@@ -128,7 +129,6 @@ async fn the_cluster() {
     let dead = (leader + 1) % 3;
     let asked = (leader + 2) % 3;
     let dead_name = cluster.nodes[dead].name().to_owned();
-    at(&cluster, asked, &["remove", &dead_name]).await.exits(1);
     let down = format!("down={dead_name}");
     at(&cluster, asked, &["wait", &down, "--timeout", "1s"]).await.exits(4);
     cluster.nodes[dead].kill();
@@ -140,7 +140,7 @@ async fn the_cluster() {
     .await;
     assert!(!ill.out.is_empty());
     eventually("the dead node is removed", SOON, async || {
-        (at(&cluster, asked, &["remove", &dead_name]).await.status == Some(0)).then_some(())
+        (at(&cluster, asked, &["cluster", "retire", &dead_name]).await.status == Some(0)).then_some(())
     })
     .await;
     let status = at(&cluster, asked, &["status"]).await.exits(0);
@@ -154,12 +154,8 @@ async fn the_cluster() {
     let late = cluster.add(&[]);
     cluster.nodes[late].start().await;
     cluster.settled().await;
-    at(&cluster, asked, &["leave", "n4"]).await.exits(0);
-    eventually("the node that left is known as such", SOON, async || {
-        at(&cluster, asked, &["leave", "n4"]).await.err.contains("n4 has already left").then_some(())
-    })
-    .await;
-    let gone = at(&cluster, asked, &["leave", "nobody"]).await;
+    at(&cluster, asked, &["cluster", "retire", "n4"]).await.exits(0);
+    let gone = at(&cluster, asked, &["cluster", "retire", "nobody"]).await;
     assert!(matches!(gone.status, Some(2 | 3)), "{gone:?}");
 
     // Another node dies, so there is no leader.
@@ -172,8 +168,8 @@ async fn the_cluster() {
     })
     .await;
     assert!(!lost.err.is_empty());
-    eventually("`muster leader` reports that there is no leader", SOON, async || {
-        let said = muster(&["--endpoint", &endpoint, "--timeout", "1s", "leader"]).await;
+    eventually("`muster status leader` reports that there is no leader", SOON, async || {
+        let said = muster(&["--endpoint", &endpoint, "--timeout", "1s", "status", "leader"]).await;
         (said.status == Some(5)).then_some(())
     })
     .await;
@@ -224,9 +220,9 @@ async fn one_command_retires_a_node_that_is_up_or_down() {
     let mut cluster = start_with_ring_data(4).await;
     let refused = run(&cluster, "cluster retire n4 --abandon-data").await.exits(1);
     assert!(refused.err.contains("n4 is still up"), "{refused:?}");
-    run(&cluster, "remove n4").await.exits(1);
-    let id = cluster.nodes[3].id(&cluster.http).await.to_string();
-    run(&cluster, &format!("cluster retire {}", &id[..3])).await.exits(2);
+    let id = cluster.nodes[3].id(&cluster.http).await;
+    assert_eq!(cluster.client().remove(id).await.unwrap_err().code(), Some(ErrorCode::Conflict));
+    run(&cluster, &format!("cluster retire {}", &id.to_string()[..3])).await.exits(2);
     run(&cluster, "cluster transfer-leader n4").await.exits(0);
     assert!(run(&cluster, "cluster retire n4").await.exits(0).out.contains("has left the cluster"));
     cluster.nodes[3].kill();
@@ -235,7 +231,6 @@ async fn one_command_retires_a_node_that_is_up_or_down() {
 
     // The command does not have to wait until gossip notices the failure.
     cluster.nodes[2].kill();
-    run(&cluster, "leave n3").await.exits(1);
     assert!(run(&cluster, "cluster retire n3").await.exits(0).out.contains("was removed"));
     run(&cluster, "wait voters=2").await.exits(0);
     assert_has_ring_data(&cluster).await;
@@ -267,8 +262,8 @@ async fn retiring_two_owners_of_a_slot_needs_the_flag() {
         assert!(row(&cluster, view, "n4").await.contains("  down  "), "{view}");
     }
     assert!(run(&cluster, "doctor").await.exits(1).out.contains("are down"));
-    assert!(row(&cluster, "members -o plain", "n4").await.contains("\tfailed\t"));
-    assert!(row(&cluster, "ring -o plain", "n4").await.contains("\taway\t"));
+    assert!(row(&cluster, "status members -o plain", "n4").await.contains("\tdown\t"));
+    assert!(row(&cluster, "status ring -o plain", "n4").await.contains("\tdown\t"));
 
     for name in ["n4", "n5"] {
         run(&cluster, &format!("wait down={name}")).await.exits(0);
@@ -293,9 +288,9 @@ async fn a_dead_voter_forgotten_by_gossip_can_be_removed() {
         cluster.nodes[node].start().await;
     }
     eventually("the dead voter is still a member", SOON, async || {
-        let members = at(&cluster, 0, &["members"]).await;
+        let members = at(&cluster, 0, &["status", "members"]).await;
         let line = members.out.lines().find(|line| line.starts_with("n3"))?;
-        (line.contains("failed") && line.contains("voter")).then_some(())
+        (line.contains("  down  ") && line.contains("voter")).then_some(())
     })
     .await;
     eventually("the doctor reports the dead voter", SOON, async || {
@@ -306,7 +301,7 @@ async fn a_dead_voter_forgotten_by_gossip_can_be_removed() {
             .then_some(())
     })
     .await;
-    at(&cluster, 0, &["remove", "n3"]).await.exits(0);
+    at(&cluster, 0, &["cluster", "retire", "n3"]).await.exits(0);
     let status = at(&cluster, 0, &["status"]).await.exits(0);
     assert!(status.out.contains("2 voters"), "{}", status.out);
 }
@@ -324,11 +319,11 @@ async fn usage_errors_and_unreachable_nodes() {
         assert!(!said.err.is_empty(), "{args:?}");
     }
     // An unused port on an address that no other program uses.
-    for args in [&["put", "k", "v"][..], &["get", "k"], &["members"], &["status"], &["leader"]] {
+    for args in [&["put", "k", "v"][..], &["get", "k"], &["status", "members"], &["status"], &["status", "leader"]] {
         let said = muster(&[&["--endpoint", "http://127.99.99.99:1", "--timeout", "2s"], args].concat()).await.exits(5);
         assert!(said.err.contains("127.99.99.99:1"), "{}", said.err);
     }
-    muster(&["registry", "--registry-address", "http://127.99.99.99:1"]).await.exits(5);
+    muster(&["status", "registry", "--registry-address", "http://127.99.99.99:1"]).await.exits(5);
     for shell in ["bash", "zsh", "fish"] {
         let script = muster(&["completions", shell]).await.exits(0);
         assert!(script.out.contains("transfer"), "{shell}");
@@ -391,7 +386,7 @@ async fn up_continues_without_a_node_that_left() {
     let (mut up, processes) = start_up(&dir).await;
     let endpoint = processes[1]["http"].as_str().unwrap();
     muster(&["--endpoint", endpoint, "wait", "voters=3"]).await.exits(0);
-    muster(&["--endpoint", endpoint, "leave", "n3"]).await.exits(0);
+    muster(&["--endpoint", endpoint, "cluster", "retire", "n3"]).await.exits(0);
     assert!(up.terminate(Duration::from_secs(20)).await.success());
     let (mut up, processes) = start_up(&dir).await;
     let names: Vec<&str> = processes.iter().map(|process| process["name"].as_str().unwrap()).collect();

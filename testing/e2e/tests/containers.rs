@@ -233,7 +233,7 @@ async fn three_nodes_scale_to_seven_and_back() {
     for options in [&leaves[..], &[], &leaves] {
         site.add(options).await;
     }
-    site.muster(&["config", "replace-after", "15s"]).await;
+    site.muster(&["cluster", "config", "replace-after", "15s"]).await;
     let load = Load::start(site.client());
     for _ in 0..4 {
         site.add(&[]).await;

@@ -65,7 +65,7 @@ async fn one_or_two_nodes_start_with_a_corrupt_entry_that_is_applied() {
             assert_lost_nothing(&mut cluster).await;
         }
         // The registry lists the old cluster until the lease of its node expires.
-        cli::muster(&["-e", &cluster.endpoint(0), "--timeout", "50s", "check"]).await.exits(0);
+        cli::muster(&["-e", &cluster.endpoint(0), "--timeout", "50s", "cluster", "check"]).await.exits(0);
     }
 }
 
@@ -78,7 +78,7 @@ async fn running_nodes_that_are_all_corrupt_need_no_peer() {
         for node in 0..nodes {
             LOGS.iter().for_each(|log| corrupt_entry(&cluster, node, log, KEYS - 1 - 5 * node));
         }
-        let report = run(&cluster, "check").await.exits(0).out;
+        let report = run(&cluster, "cluster check").await.exits(0).out;
         assert_eq!(report.matches("by purging the entries").count(), 2 * nodes, "{report}");
         run(&cluster, "put later value").await.exits(0);
         cluster.nodes.iter_mut().for_each(|node| node.kill());
@@ -162,6 +162,6 @@ async fn recover_salvages_an_only_voter_that_needs_a_corrupt_entry() {
         assert_has_keys(&cluster, "kv", |number| number < 30 || (number > 30 && !flags.is_empty())).await;
         assert_has_keys(&cluster, "d", |number| number != 30).await;
         // The registry names the old cluster until the lease of the killed process has expired.
-        cli::muster(&["-e", &cluster.endpoint(0), "--timeout", "50s", "check"]).await.exits(0);
+        cli::muster(&["-e", &cluster.endpoint(0), "--timeout", "50s", "cluster", "check"]).await.exits(0);
     }
 }

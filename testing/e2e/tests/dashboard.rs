@@ -274,7 +274,7 @@ async fn the_events_show_a_restore_a_repair_and_a_failover() {
     browser.shows(".finding", "the cluster was restored at");
 
     crate::healing::xor(&cluster.nodes[survivor].dir().join("identity.json"), 20, &[1]);
-    muster(&["-e", &cluster.endpoint(survivor), "check"]).await.exits(0);
+    muster(&["-e", &cluster.endpoint(survivor), "cluster", "check"]).await.exits(0);
     muster(&["-e", &cluster.endpoint(survivor), "wait", "safe-to-stop"]).await.exits(0);
     cluster.nodes[leader].kill();
     browser.shows("#verdict", "1 node down");

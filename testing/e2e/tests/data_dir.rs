@@ -192,10 +192,10 @@ async fn foreign_files_are_left_alone() {
         fs::create_dir_all(path.parent().unwrap()).and_then(|()| fs::write(path, "foreign")).unwrap();
     }
     stop_all(&mut cluster).await;
-    run(&cluster, 0, &format!("check --data-dir {}", dir.display())).await.exits(0);
+    run(&cluster, 0, &format!("cluster check --data-dir {}", dir.display())).await.exits(0);
     cluster.start_all().await;
     assert_has_all_keys(&cluster).await;
-    assert_eq!(run(&cluster, 0, "check").await.exits(0).out, "n1 is intact\n");
+    assert_eq!(run(&cluster, 0, "cluster check").await.exits(0).out, "n1 is intact\n");
     for path in &foreign {
         assert_eq!(fs::read_to_string(path).ok().as_deref(), Some("foreign"), "{path:?}");
     }
@@ -213,7 +213,7 @@ async fn a_single_node_rewrites_its_deleted_small_files() {
     cluster.nodes[0].kill();
     cluster.start_all().await;
     assert_has_all_keys(&cluster).await;
-    run(&cluster, 0, "check").await.exits(0);
+    run(&cluster, 0, "cluster check").await.exits(0);
 }
 
 /// Deletes a part of a node's directory. With `is_busy`, the next write needs a new value file, and so may stop Raft.

@@ -52,7 +52,7 @@ async fn a_removed_node_is_never_ready_on_its_old_volume() {
     let mut cluster = Cluster::start(4).await;
     cluster.nodes[3].stop().await;
     eventually("the removal", SOON, async || {
-        muster(&["-e", &cluster.endpoint(0), "remove", "n4"]).await.status.filter(|status| *status == 0)
+        muster(&["-e", &cluster.endpoint(0), "cluster", "retire", "n4"]).await.status.filter(|status| *status == 0)
     })
     .await;
     cluster.nodes[3].start().await;

@@ -280,7 +280,7 @@ async fn an_isolated_follower_names_no_leader() {
     cluster.http.get(cluster.nodes[left].url("/cluster/leader")).expect(503).await;
     let status = cluster.status(left).await;
     assert!(status.leader.is_none() && status.no_leader_reason.is_some_and(|why| !why.is_empty()));
-    muster(&["--endpoint", &cluster.endpoint(left), "--timeout", "1s", "leader"]).await.exits(5);
+    muster(&["--endpoint", &cluster.endpoint(left), "--timeout", "1s", "status", "leader"]).await.exits(5);
     cluster.nodes[left].kill();
     cluster.nodes[left].start().await;
     cluster.http.get(cluster.nodes[left].url("/readyz")).expect(503).await;

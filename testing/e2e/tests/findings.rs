@@ -51,7 +51,7 @@ async fn a_member_with_another_secret_is_reported_and_a_stranger_is_not() {
     let mut strangers = Plan::new(0).without_registry().lay();
     let stranger = strangers.add(&["--cluster", "other", "--join", &cluster.nodes[0].peer().to_string()]);
     strangers.nodes[stranger].start().await;
-    wait_for_output(&strangers.endpoint(stranger), "ready", "--cluster").await;
+    wait_for_output(&strangers.endpoint(stranger), "status ready", "--cluster").await;
     run(&cluster, "doctor").await.exits(0);
 
     let secret = cluster.directory("secret").display().to_string();
@@ -71,8 +71,8 @@ async fn a_cluster_with_an_unreachable_node_accepts_no_write_and_names_the_addre
     let hidden = cluster.add(&["--advertise", "127.255.255.254"]);
     cluster.spawn_all();
     cluster.ready_all().await;
-    wait_for_output(&cluster.endpoint(hidden), "ready", "127.255.255.254").await;
-    for command in ["ready", "doctor", "wait voters=3 --timeout 2s"] {
+    wait_for_output(&cluster.endpoint(hidden), "status ready", "127.255.255.254").await;
+    for command in ["status ready", "doctor", "wait voters=3 --timeout 2s"] {
         wait_for_output(&cluster.endpoint(hidden), command, "--advertise").await;
     }
     for node in &cluster.nodes {
@@ -125,13 +125,13 @@ async fn only_new_clients_refuse_a_registry_that_has_given_the_name_to_an_empty_
 #[ignore = "takes about twenty seconds"]
 async fn the_events_survive_restarts_and_need_no_quorum() {
     let mut cluster = Cluster::start(3).await;
-    run(&cluster, "config replace-after 7m").await.exits(0);
+    run(&cluster, "cluster config replace-after 7m").await.exits(0);
     let old = cluster.leader().await;
     let survivor = (old + 1) % 3;
     cluster.nodes[old].kill();
     let name = cluster.nodes[old].name().to_owned();
-    wait_for_output(&cluster.endpoint(survivor), "events --kind node", "failed").await;
-    let elections = wait_for_output(&cluster.endpoint(survivor), "events --kind election -o plain", &name).await;
+    wait_for_output(&cluster.endpoint(survivor), "status events --kind node", "failed").await;
+    let elections = wait_for_output(&cluster.endpoint(survivor), "status events --kind election -o plain", &name).await;
     let last = elections.lines().rfind(|line| line.contains("is the leader")).unwrap();
     assert!(
         last.contains(&name) && last.split('\t').nth(2).unwrap().contains(','),
@@ -141,6 +141,6 @@ async fn the_events_survive_restarts_and_need_no_quorum() {
     cluster.nodes[(old + 2) % 3].kill();
     cluster.nodes[survivor].stop().await;
     cluster.nodes[survivor].start().await;
-    let events = wait_for_output(&cluster.endpoint(survivor), "events", "replace-after is now 7m").await;
+    let events = wait_for_output(&cluster.endpoint(survivor), "status events", "replace-after is now 7m").await;
     assert!(events.contains("failed") && events.contains("did not respond"), "{events}");
 }

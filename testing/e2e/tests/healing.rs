@@ -126,14 +126,14 @@ async fn a_check_repairs_a_flipped_bit_on_each_node_by_transferring_only_those_v
     let cluster = filled(3).await;
     let intact = fs::read(cluster.nodes[0].dir().join(VALUE_FILE)).unwrap();
     flip_three_bits(&cluster);
-    let report = run(&cluster, "check").await.exits(0).out;
+    let report = run(&cluster, "cluster check").await.exits(0).out;
     for node in &cluster.nodes {
         let name = node.name();
         assert!(report.contains(&format!("{name} repaired {VALUE_FILE} (1 value, {LARGE} bytes)")), "{report}");
         assert!(report.contains(&format!("{name} repaired {RING_VALUE_FILE} (1 value, ")), "{report}");
         assert!(fs::read(node.dir().join(VALUE_FILE)).unwrap() == intact);
     }
-    assert_eq!(run(&cluster, "check").await.exits(0).out, "n1 is intact\nn2 is intact\nn3 is intact\n");
+    assert_eq!(run(&cluster, "cluster check").await.exits(0).out, "n1 is intact\nn2 is intact\nn3 is intact\n");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -146,7 +146,7 @@ async fn reads_backups_and_scheduled_scrubs_trigger_the_repair() {
     flip_three_bits(&cluster);
     run(&cluster, &format!("backup {}", cluster.directory("backup").display())).await.exits(0);
 
-    run(&cluster, "config check-interval 1s").await.exits(0);
+    run(&cluster, "cluster config check-interval 1s").await.exits(0);
     for node in 0..3 {
         eventually("a scheduled scrub and comparison", SOON, async || {
             let integrity = cluster.status(node).await.integrity?;
@@ -184,7 +184,7 @@ async fn a_corrupt_ring_record_that_has_missed_a_write_is_replaced() {
     xor(&cluster.nodes[2].dir().join(RING_VALUE_FILE), LARGE / 2, &[1]);
     run(&cluster, "ring put 0 newer").await.exits(0);
     cluster.start_all().await;
-    run(&cluster, "check").await.exits(0);
+    run(&cluster, "cluster check").await.exits(0);
     assert!(cluster.nodes[2].process.has_logged(&format!("repaired {RING_VALUE_FILE}")));
     assert_eq!(cluster.http.get(cluster.nodes[2].url("/d/0?r=all")).ok().await.text(), "newer");
 }
@@ -196,7 +196,7 @@ async fn small_writes_do_not_inflate_a_scrub() {
     for _ in 0..400 {
         cluster.http.put(cluster.nodes[0].url("/kv/small"), "value").ok().await;
     }
-    run(&cluster, "check").await.exits(0);
+    run(&cluster, "cluster check").await.exits(0);
     assert!((12..20).any(|mib| cluster.nodes[0].process.has_logged(&format!("scrubbed {mib} MiB"))));
 }
 
@@ -216,7 +216,7 @@ async fn keys_without_an_intact_copy_are_named_until_they_are_written_or_deleted
                 xor(&node.dir().join(file), LARGE + LARGE / 2, &[1]);
             }
         }
-        let report = run(&cluster, "check").await.exits(1).out;
+        let report = run(&cluster, "cluster check").await.exits(1).out;
         for key in ["/kv/0", "/kv/1", "/d/0", "/d/1"] {
             assert_eq!(report.matches(&format!("no intact copy of {key}\n")).count(), nodes, "{report}");
         }
@@ -224,7 +224,7 @@ async fn keys_without_an_intact_copy_are_named_until_they_are_written_or_deleted
         // Applying this transaction would stop the nodes.
         let txn = json!({"if": [{"key": "0", "text": "x".repeat(LARGE)}], "then": [{"delete": {"key": "2"}}]});
         cluster.http.post(cluster.nodes[0].url("/txn"), &txn).expect(500).await;
-        for command in ["get 2", "ring get 2", "put 0 new", "ring put 0 new", "del 1", "ring del 1", "check"] {
+        for command in ["get 2", "ring get 2", "put 0 new", "ring put 0 new", "del 1", "ring del 1", "cluster check"] {
             run(&cluster, command).await.exits(0);
         }
         assert!(!has_quarantine(&cluster, 0));
@@ -244,7 +244,7 @@ async fn a_single_node_names_the_keys_in_a_corrupt_table_and_serves_the_rest() {
     Fault::FlippedBit.strike(tables.iter().max_by_key(|table| table.metadata().unwrap().len()).unwrap());
     cluster.nodes[0].start().await;
 
-    let report = run(&cluster, "check").await.exits(1).out;
+    let report = run(&cluster, "cluster check").await.exits(1).out;
     let (_, range) = report.split_once("n1 cannot read the keys from /kv/").expect(&report);
     let (first, last) = range.lines().next().unwrap().split_once(" to /kv/").unwrap();
     let unreadable = first.parse::<u32>().unwrap() + 1..last.parse().unwrap();
@@ -277,18 +277,20 @@ async fn heals_after_a_fault_in(kinds: &[&str], is_stopped: bool) {
             }
             cluster.nodes[victim].start().await;
             if !is_stopped {
-                run(&cluster, "check").await.exits(0);
+                run(&cluster, "cluster check").await.exits(0);
                 fault.strike(&file(&cluster, victim, kind));
             }
             eventually("the check passes", 3 * SOON, async || {
-                run(&cluster, "check").await.status.filter(|it| *it == 0)
+                run(&cluster, "cluster check").await.status.filter(|it| *it == 0)
             })
             .await;
             run(&cluster, "wait safe-to-stop").await.exits(0);
             assert_has_all_data(&cluster).await;
 
             cluster.nodes[victim].stop().await;
-            run(&cluster, &format!("check --data-dir {}", cluster.nodes[victim].dir().display())).await.exits(0);
+            run(&cluster, &format!("cluster check --data-dir {}", cluster.nodes[victim].dir().display()))
+                .await
+                .exits(0);
             cluster.start_all().await;
         }
     }
@@ -365,16 +367,16 @@ async fn a_leader_with_a_wrong_row_is_rebuilt_once_a_majority_proves_it() {
     let expected = cluster.same_everywhere("b").await;
     alter_without_changing_checksum(&mut cluster, b"original").await;
     assert_ne!(cluster.everything(0, "b").await, expected);
-    run(&cluster, "leader transfer n1").await.exits(0);
+    run(&cluster, "cluster transfer-leader n1").await.exits(0);
 
     cluster.nodes[2].stop().await;
-    let report = run(&cluster, "check").await.exits(1).out;
+    let report = run(&cluster, "cluster check").await.exits(1).out;
     assert!(report.contains("n1 differs from n2 in the keys from `b` up to `c`"), "{report}");
     assert!(report.contains("no majority agrees") && !has_quarantine(&cluster, 0), "{report}");
 
     cluster.nodes[2].start().await;
     eventually("n3 is back", SOON, async || cluster.status(2).await.leader).await;
-    let report = run(&cluster, "check").await.exits(0).out;
+    let report = run(&cluster, "cluster check").await.exits(0).out;
     assert!(report.contains("n1 quarantined its data"), "{report}");
     assert_eq!([0, 1, 2].map(|node| has_quarantine(&cluster, node)), [true, false, false]);
     assert_eq!(cluster.same_everywhere("b").await, expected);
@@ -390,15 +392,17 @@ async fn a_rebuild_waits_for_each_of_its_conditions() {
     cluster.registry.start().await;
     cluster.start_all().await;
     let is_refused = async |cluster: &Cluster, reason: &str| {
-        eventually(reason, SOON, async || run(cluster, "check").await.exits(1).out.contains(reason).then_some(()))
-            .await;
+        eventually(reason, SOON, async || {
+            run(cluster, "cluster check").await.exits(1).out.contains(reason).then_some(())
+        })
+        .await;
     };
 
-    run(&cluster, "config auto-rebuild off").await.exits(0);
+    run(&cluster, "cluster config auto-rebuild off").await.exits(0);
     Fault::FlippedBit.strike(&table_list_pointer(&cluster, 0));
     is_refused(&cluster, "automatic rebuilds are off").await;
     cluster.nodes[2].stop().await;
-    run(&cluster, "config auto-rebuild on").await.exits(0);
+    run(&cluster, "cluster config auto-rebuild on").await.exits(0);
     is_refused(&cluster, "the cluster needs this node's data").await;
     assert!(run(&cluster, "doctor").await.out.contains("do not replace it"));
     disk.fill(110 << 20);
@@ -412,7 +416,7 @@ async fn a_rebuild_waits_for_each_of_its_conditions() {
 
     disk.fill(1 << 30);
     wait_for_log(&cluster, 0, "quarantined its data").await;
-    run(&cluster, "check").await.exits(0);
+    run(&cluster, "cluster check").await.exits(0);
     Fault::FlippedBit.strike(&table_list_pointer(&cluster, 0));
     is_refused(&cluster, "already rebuilt in the last 24 hours").await;
 }
@@ -474,7 +478,7 @@ async fn two_of_five_nodes_with_intact_ring_files_rebuild_and_lose_no_write() {
     let mut cluster = Cluster::start(5).await;
     write_ring_keys(&cluster, "&w=all", "old").await;
     // For some keys, only n4 and n5 have the new value. n3 must keep its vote meanwhile, however long that takes.
-    run(&cluster, "config min-voters 5").await.exits(0);
+    run(&cluster, "cluster config min-voters 5").await.exits(0);
     cluster.nodes[2].kill();
     write_ring_keys(&cluster, "", "new").await;
     for node in [3, 4] {
@@ -502,7 +506,7 @@ async fn owners_with_outdated_and_lost_ring_files_wait_until_the_advice_is_follo
     cluster.nodes[3].kill();
     assert!(Command::new("cp").arg("-a").args([&dir, &copy]).status().unwrap().success());
     cluster.start_all().await;
-    run(&cluster, "check").await.exits(0);
+    run(&cluster, "cluster check").await.exits(0);
     write_ring_keys(&cluster, "&w=all", "new").await;
 
     // n4 is too corrupt to notice that its disk is an old copy, and n5 has lost a file of the ring.
@@ -553,7 +557,7 @@ async fn errors_that_prove_no_corruption_cause_no_rebuild() {
 async fn an_offline_check_names_the_key_and_changes_nothing() {
     let mut cluster = filled(1).await;
     let dir = cluster.nodes[0].dir().to_owned();
-    let check = format!("check --data-dir {}", dir.display());
+    let check = format!("cluster check --data-dir {}", dir.display());
     assert!(run(&cluster, &check).await.exits(1).err.contains("another process uses"));
     // A start would clean up after this crash.
     cluster.nodes[0].stop().await;

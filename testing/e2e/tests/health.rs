@@ -62,7 +62,7 @@ async fn corrupt(cluster: &Cluster, nodes: &[usize]) {
         let control = cluster.nodes[*node].dir().join("log/control");
         std::fs::write(&control, vec![1; control.metadata().unwrap().len() as usize]).unwrap();
     }
-    ask(cluster, 0, &["check"]).await.exits(1);
+    ask(cluster, 0, &["cluster", "check"]).await.exits(1);
 }
 
 /// Runs the `muster wait` command that a piece of advice names.
@@ -78,7 +78,7 @@ async fn a_corrupt_leader_hands_over_and_is_replaced_as_advised() {
     let mut cluster = Cluster::start(3).await;
     write_large_value(&mut cluster).await;
     let corrupt_node = cluster.leader().await;
-    ask(&cluster, 0, &["config", "auto-rebuild", "off"]).await.exits(0);
+    ask(&cluster, 0, &["cluster", "config", "auto-rebuild", "off"]).await.exits(0);
     corrupt(&cluster, &[corrupt_node]).await;
 
     // Every signal shows it.
@@ -173,7 +173,7 @@ async fn a_voter_behind_a_slow_link_is_no_spare() {
 async fn saturating_writes_raise_no_false_alarm() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
-    ask(&cluster, leader, &["config", "history-size", "256MiB"]).await.exits(0);
+    ask(&cluster, leader, &["cluster", "config", "history-size", "256MiB"]).await.exits(0);
     for node in &cluster.nodes {
         let is_ready = async || cluster.http.get(node.url("/readyz")).send().await.ok().filter(|it| it.is_ok());
         eventually("the node has finished joining", SOON, is_ready).await;
@@ -201,9 +201,9 @@ async fn saturating_writes_raise_no_false_alarm() {
 #[tokio::test(flavor = "multi_thread")]
 async fn min_voters_is_never_above_voters() {
     let cluster = Cluster::start(1).await;
-    ask(&cluster, 0, &["config", "min-voters", "6"]).await.exits(1);
-    ask(&cluster, 0, &["config", "min-voters", "5"]).await.exits(0);
-    ask(&cluster, 0, &["config", "voters", "3"]).await.exits(1);
+    ask(&cluster, 0, &["cluster", "config", "min-voters", "6"]).await.exits(1);
+    ask(&cluster, 0, &["cluster", "config", "min-voters", "5"]).await.exits(0);
+    ask(&cluster, 0, &["cluster", "config", "voters", "3"]).await.exits(1);
 }
 
 #[tokio::test(flavor = "multi_thread")]

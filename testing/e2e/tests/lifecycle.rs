@@ -108,7 +108,7 @@ async fn rejoin_gives_up_the_only_copy_only_after_a_confirmation() {
 async fn the_last_node_of_a_shrunken_cluster_reports_corruption_and_exits() {
     let mut cluster = Cluster::start(3).await;
     for name in ["n3", "n2"] {
-        muster(&["-e", &cluster.endpoint(0), "leave", name]).await.exits(0);
+        muster(&["-e", &cluster.endpoint(0), "cluster", "retire", name]).await.exits(0);
     }
     eventually("one voter", SOON, async || (cluster.status(0).await.voters.len() == 1).then_some(())).await;
     cluster.nodes[0].stop().await;

@@ -130,7 +130,7 @@ async fn a_newer_disk_that_starts_late_is_quarantined_and_stays_readable() {
     let mut cluster = fork(&[0, 1, 3, 4], &[2]).await;
     write(&cluster, 0, "new").await;
     let endpoint = cluster.endpoint(0);
-    muster(&["-e", &endpoint, "config", "auto-rebuild", "off"]).await.exits(0);
+    muster(&["-e", &endpoint, "cluster", "config", "auto-rebuild", "off"]).await.exits(0);
     cluster.nodes[2].start().await;
     eventually("the node reports the divergence", SOON, async || {
         assert!(!serves(&cluster, 2, "new").await);
@@ -142,7 +142,7 @@ async fn a_newer_disk_that_starts_late_is_quarantined_and_stays_readable() {
         assert!(refusal.contains("the leader's log contradicts"), "{path}: {refusal}");
     }
     wait_until_doctor_says(&cluster, "automatic rebuilds are off").await;
-    muster(&["-e", &endpoint, "config", "auto-rebuild", "on"]).await.exits(0);
+    muster(&["-e", &endpoint, "cluster", "config", "auto-rebuild", "on"]).await.exits(0);
     let finding = wait_until_doctor_says(&cluster, "quarantined data that holds writes that the cluster lacks").await;
     assert_full_strength(&mut cluster, &["old", "new"]).await;
     assert!(cluster.everything(2, "lost/").await.is_empty());

@@ -38,7 +38,7 @@ async fn overviews_respect_permissions() {
         client.ring().put(key, vec![0; bytes]).await.unwrap();
     }
     add_reader(&cluster).await;
-    for du in ["du", "du --ring"] {
+    for du in ["status du", "status du --ring"] {
         assert_eq!(run_as(&cluster, "root", du).await, "20020\t3\ta/\n100\t1\thidden/\n");
         assert_eq!(run_as(&cluster, "ann", &format!("{du} -d 2")).await, "20010\t2\ta/x/\n10\t1\ta/y\n");
         assert_eq!(run_as(&cluster, "ann", &format!("{du} hidden")).await, "");
@@ -47,7 +47,7 @@ async fn overviews_respect_permissions() {
         let url = cluster.nodes[0].url(lock).replace("://", "://root:secret@");
         cluster.http.post(url, &json!({"ttl": "1h"})).ok().await;
     }
-    for list in ["locks", "lease list"] {
+    for list in ["status locks", "lease list"] {
         assert_eq!(run_as(&cluster, "root", list).await.lines().count(), 2);
         let shown = run_as(&cluster, "ann", list).await;
         assert!(shown.contains("_locks/a/") && !shown.contains("hidden"), "{shown}");
@@ -55,11 +55,11 @@ async fn overviews_respect_permissions() {
     let own = eventually("top has the requests", SOON, async || {
         run_as(&cluster, "root", "get hidden/1").await;
         run_as(&cluster, "ann", "get a/y").await;
-        Some(run_as(&cluster, "ann", "top").await).filter(|top| top.contains("kv\ta/\n"))
+        Some(run_as(&cluster, "ann", "status top").await).filter(|top| top.contains("kv\ta/\n"))
     })
     .await;
     assert!(own.contains("127.0.0.1\tann") && !own.contains("hidden") && !own.contains("root"), "{own}");
-    assert!(run_as(&cluster, "root", "top").await.contains("kv\thidden/"));
+    assert!(run_as(&cluster, "root", "status top").await.contains("kv\thidden/"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -106,7 +106,7 @@ async fn top_and_the_slow_log_cover_both_apis_on_all_nodes() {
     let other = etcd::connect(&cluster.endpoint(1)).await.unwrap();
     eventually("top has the requests of the other node", SOON, async || {
         etcd::put(&other, "/registry/pods/default/web", "", 0).await;
-        run_as(&cluster, "root", "top").await.contains("kv\t/registry/pods/\n").then_some(())
+        run_as(&cluster, "root", "status top").await.contains("kv\t/registry/pods/\n").then_some(())
     })
     .await;
 
@@ -234,8 +234,8 @@ async fn overviews_say_when_the_majority_is_gone() {
     cluster.nodes[1].kill();
     let url = cluster.endpoint(0);
     muster(&["-e", &url, "wait", "down=n2"]).await.exits(0);
-    assert!(muster(&["-e", &url, "du", "--ring"]).await.exits(5).err.contains("too few live owners"));
-    assert!(muster(&["-e", &url, "locks"]).await.exits(0).err.contains("may be outdated"));
+    assert!(muster(&["-e", &url, "status", "du", "--ring"]).await.exits(5).err.contains("too few live owners"));
+    assert!(muster(&["-e", &url, "status", "locks"]).await.exits(0).err.contains("may be outdated"));
 }
 
 #[tokio::test(flavor = "multi_thread")]

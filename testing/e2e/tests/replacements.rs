@@ -64,7 +64,7 @@ async fn a_node_cannot_leave_right_after_another_has_died() {
     let leader = cluster.leader().await;
     ask(&cluster, leader, &["wait", "safe-to-stop"]).await.exits(0);
     cluster.nodes[(leader + 1) % 3].kill();
-    let refused = ask(&cluster, leader, &["leave", cluster.nodes[(leader + 2) % 3].name()]).await.exits(1);
+    let refused = ask(&cluster, leader, &["cluster", "retire", cluster.nodes[(leader + 2) % 3].name()]).await.exits(1);
     assert!(refused.err.contains("Nothing was changed"), "{}", refused.err);
     assert!(!cluster.client().safe_to_stop().await.unwrap().ok);
     cluster.usable().await;

@@ -232,7 +232,8 @@ async fn a_node_that_was_down_gets_what_it_has_missed() {
     }
     assert_eq!(owners(&cluster, &keys[0]).await.silent, ["n3"]);
     let repairs = async |cluster: &Cluster| -> Vec<Repair> {
-        let shown = run("muster", &["ring", "-o", "json", "--endpoint", &cluster.endpoint(0)], b"").await.exits(0);
+        let shown =
+            run("muster", &["status", "ring", "-o", "json", "--endpoint", &cluster.endpoint(0)], b"").await.exits(0);
         serde_json::from_str::<Ring>(&shown.out).unwrap().nodes.iter().filter_map(|node| node.repair).collect()
     };
     eventually("the two others show a hint for each key", SOON, async || {
@@ -350,7 +351,7 @@ async fn no_zone_has_two_copies_of_a_key() {
     }
     // The third node is alone in its zone, so it has a copy of every key.
     assert_eq!(Vec::from_iter(in_three_zones(&cluster).await.into_values()), [512, 512, 1024, 512, 512]);
-    let shown = run("muster", &["ring", "--endpoint", &cluster.endpoint(0)], b"").await.exits(0);
+    let shown = run("muster", &["status", "ring", "--endpoint", &cluster.endpoint(0)], b"").await.exits(0);
     assert!(shown.out.contains("zones with few nodes: c."), "{}", shown.out);
     cluster.nodes[3].stop().await;
     *cluster.nodes[3].process.args_mut().last_mut().unwrap() = "c".to_owned();
@@ -489,7 +490,7 @@ async fn leave_names_the_dead_node_that_would_get_its_data() {
     settled(&cluster, 4).await;
     cluster.nodes[2].kill();
     cluster.usable().await;
-    let said = run("muster", &["--endpoint", &cluster.endpoint(0), "leave", "n4"], b"").await.exits(1).err;
+    let said = run("muster", &["--endpoint", &cluster.endpoint(0), "cluster", "retire", "n4"], b"").await.exits(1).err;
     assert!(said.contains("would go to nodes that are down: n3"), "{said}");
 }
 
@@ -542,11 +543,10 @@ async fn slots_continue_from_their_last_copy() {
     };
     [3, 4].into_iter().for_each(|node| cluster.nodes[node].kill());
     cluster.usable().await;
-    let refused = muster(&["remove", "n4"]).await.exits(1);
+    let refused = muster(&["cluster", "retire", "n4"]).await.exits(1);
     assert!(refused.err.contains("no quorum without the disks of n4") && refused.err.contains("n5"), "{}", refused.err);
     for lost in ["n4", "n5"] {
-        succeeds(&["ring", "forget", "--force", lost]).await;
-        succeeds(&["remove", lost]).await;
+        succeeds(&["cluster", "retire", lost, "--abandon-data"]).await;
     }
     settled(&cluster, 3).await;
     for key in keys() {

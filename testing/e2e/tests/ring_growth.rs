@@ -218,7 +218,7 @@ async fn a_growing_and_shrinking_ring_fails_no_request() {
         let endpoint = cluster.endpoint(present[0]);
         let name = cluster.nodes[victim].name().to_owned();
         eventually("the dead node is removed", SOON, async || {
-            (muster(&["--endpoint", &endpoint, "remove", &name]).await.status == Some(0)).then_some(())
+            (muster(&["--endpoint", &endpoint, "cluster", "retire", &name]).await.status == Some(0)).then_some(())
         })
         .await;
         settled(&cluster, &present).await;
@@ -242,7 +242,8 @@ async fn a_growing_and_shrinking_ring_fails_no_request() {
             load.close(&cluster.endpoint(*node)).await;
             let endpoint = cluster.endpoint(present[0]);
             let name = cluster.nodes[*node].name().to_owned();
-            commands.spawn(async move { muster(&["--endpoint", &endpoint, "leave", &name]).await.exits(0) });
+            commands
+                .spawn(async move { muster(&["--endpoint", &endpoint, "cluster", "retire", &name]).await.exits(0) });
         }
         commands.join_all().await;
         leaving.iter().for_each(|node| cluster.nodes[*node].kill());

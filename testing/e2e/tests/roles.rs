@@ -104,7 +104,8 @@ async fn as_root(endpoint: &str, command: &str) {
 }
 
 async fn token(endpoint: &str, user: &str) -> String {
-    muster(&["-e", endpoint, "--user", &format!("{user}:secret"), "login", "-o", "json"]).await.exits(0).json()["token"]
+    muster(&["-e", endpoint, "--user", &format!("{user}:secret"), "user", "login", "-o", "json"]).await.exits(0).json()
+        ["token"]
         .as_str()
         .unwrap()
         .to_owned()

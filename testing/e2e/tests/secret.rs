@@ -88,7 +88,7 @@ async fn a_secret_closes_nodes_and_the_registry_from_the_start() {
     anonymous.get(format!("{registry}/nodes")).expect(401).await;
     profile.get(format!("{registry}/nodes")).ok().await;
     profile.delete(format!("{registry}/clusters/muster")).expect(401).await;
-    let forget = async |id: &[&str]| site.as_root(&[&["registry", "-r", &registry, "--forget"], id].concat()).await;
+    let forget = async |id: &[&str]| site.as_root(&[&["cluster", "release-name", "-r", &registry], id].concat()).await;
     assert!(forget(&[&uuid::Uuid::max().to_string()]).await.exits(0).out.contains("no such record"));
     assert!(forget(&[]).await.exits(0).out.contains("has deleted"));
 
@@ -391,7 +391,7 @@ async fn a_node_stays_secured_through_a_rebuild() {
 
     node.start().await;
     eventually("the rebuild", SOON, async || node.process.has_logged("has finished joining").then_some(())).await;
-    site.as_root(&["check"]).await.exits(0);
+    site.as_root(&["cluster", "check"]).await.exits(0);
     site.cluster.nodes[2].kill();
     assert_needs_secret(&mut site.cluster.nodes[2].process).await;
 }

@@ -81,8 +81,8 @@ async fn certificates_guard_nodes_and_registry_and_can_be_renewed() {
     by("root", &["bench", "--duration", "200ms", "--keys", "10", "--connections", "2"]).await.exits(0);
 
     // Health checks need nothing. All other calls say what they lack.
-    muster(&["ready", &plain]).await.exits(0);
-    muster(&["ready", &cluster.registry.url()]).await.exits(0);
+    muster(&["status", "ready", &plain]).await.exits(0);
+    muster(&["status", "ready", &cluster.registry.url()]).await.exits(0);
     assert!(muster(&["-e", &plain, "get", "k"]).await.exits(1).err.contains("needs TLS"));
     assert!(muster(&["-e", &url, "--ca", &ca, "get", "k"]).await.exits(1).err.contains("needs a client certificate"));
     assert!(muster(&["-e", &url, "--ca", &file("other.pem"), "get", "k"]).await.exits(5).err.contains("certificate"));

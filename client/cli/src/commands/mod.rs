@@ -1,6 +1,5 @@
 //! The commands, with one module for each. The directories group them by topic.
 
-pub(crate) mod aliases;
 pub(crate) mod backups;
 pub(crate) mod cluster;
 pub(crate) mod configuration;

@@ -92,7 +92,8 @@ impl Healer {
                 {
                     log::warn!(event = "rebuild_refused", reason:%; "this node cannot rebuild itself yet: {reason}");
                 }
-                // A corrupt leader may be handing over right now, so let `muster check` wait for one more request.
+                // A corrupt leader may be handing over right now, so let `muster cluster check` wait for one more
+                // request.
                 let lacks_leader = |blocker: &Option<_>| *blocker == Some(RebuildRefusal::NoLeader);
                 status.is_running = lacks_leader(&rebuild_blocker) && !lacks_leader(&status.rebuild_blocker);
                 status.rebuild_blocker = rebuild_blocker;

@@ -28,9 +28,9 @@ pub(crate) async fn measure(options: &Options) -> Section {
 
 /// Starts a scrub at the default rate on all nodes, or lets the running scrubs finish quickly.
 async fn set_scrubbing(cluster: &Cluster, is_on: bool) {
-    run(cluster, if is_on { "config scrub-rate 8MiB" } else { "config scrub-rate 1GiB" }).await;
+    run(cluster, if is_on { "cluster config scrub-rate 8MiB" } else { "cluster config scrub-rate 1GiB" }).await;
     if is_on {
-        run(cluster, "config check-interval 1s").await;
+        run(cluster, "cluster config check-interval 1s").await;
     }
     for node in 0..3 {
         eventually("the scrub starts or ends", Duration::from_secs(60), async || {
@@ -38,5 +38,5 @@ async fn set_scrubbing(cluster: &Cluster, is_on: bool) {
         })
         .await;
     }
-    run(cluster, "config check-interval 24h").await;
+    run(cluster, "cluster config check-interval 24h").await;
 }

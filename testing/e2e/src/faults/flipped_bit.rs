@@ -63,7 +63,7 @@ pub(super) async fn wait_until_healed(world: &mut World, node: usize) -> Result<
     let other = world.cluster.endpoint(world.others(&[node])[0]);
     let mut report = String::new();
     let has_healed = until(3 * SOON, async || {
-        let check = muster(&["--endpoint", &other, "check"]).await;
+        let check = muster(&["--endpoint", &other, "cluster", "check"]).await;
         report = check.out + &check.err;
         let node = &world.cluster.nodes[node];
         if node.process.has_logged("already rebuilt in the last 24 hours") || report.contains("already rebuilt") {

@@ -155,7 +155,7 @@ async fn survives_a_failover_and_the_loss_of_all_disks(server: Option<&S3Server>
     let mut it = Archived::start(Plan::new(3), server).await;
     let first = it.put("color", "red").await;
     let time = next_second().await;
-    it.run("leader transfer").await.exits(0);
+    it.run("cluster transfer-leader").await.exits(0);
     it.put("color", "green").await;
     it.put("color", "blue").await;
     it.cluster.nodes.iter().for_each(|node| node.process.send_terminate());
@@ -383,7 +383,7 @@ async fn a_wrong_setting_is_reported_and_stops_only_empty_nodes() {
         it.cluster.start_all().await;
         it.wait_for_log(message).await;
         it.put("key", "value").await;
-        it.run("ready").await.exits(0);
+        it.run("status ready").await.exits(0);
         assert!(it.run("doctor").await.out.contains(message));
 
         it.lose_all_disks();
@@ -420,10 +420,10 @@ async fn a_hanging_bucket_neither_stops_writes_nor_fills_the_disk() {
     assert!(it.cluster.status(0).await.disk.log_bytes < 150 << 20);
     it.wait_for_status("a lag", |status| status.lag_ms > Some(11_000)).await;
     // The new leader knows how long the outage has lasted.
-    it.run("leader transfer").await.exits(0);
+    it.run("cluster transfer-leader").await.exits(0);
     let report = it.run("doctor").await.out;
     assert!(report.contains("not yet in the archive") && !report.contains("All is well"), "{report}");
-    it.run("ready").await.exits(0);
+    it.run("status ready").await.exits(0);
 
     server.process.resume();
     let revision = it.put("key", "value").await;

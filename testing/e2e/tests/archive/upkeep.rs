@@ -229,14 +229,14 @@ async fn an_idle_period_before_a_snapshot_is_not_a_jump_of_the_clock() {
 #[ignore = "waits for a rebuild"]
 async fn a_restore_avoids_the_snapshots_of_a_wrong_replica() {
     let mut it = Archived::start(Plan::new(3), None).await;
-    it.run("leader transfer n2").await.exits(0);
+    it.run("cluster transfer-leader n2").await.exits(0);
     it.run("archive snapshot").await.exits(0);
     it.put("key", "original").await;
     // A leader begins a new timeline if the last archived entry differs from its own.
     it.put("later", "value").await;
     it.wait_until_archived().await;
     alter_without_changing_checksum(&mut it.cluster, b"original").await;
-    it.run("leader transfer n1").await.exits(0);
+    it.run("cluster transfer-leader n1").await.exits(0);
     it.run("archive snapshot").await.exits(0);
     let revision = it.put("other", "value").await;
     it.put("other", "later").await;

@@ -1,11 +1,11 @@
 //! `muster cluster`: the commands that change the members, the leader or the settings, and those for maintenance.
 
-pub(crate) mod check;
-pub(crate) mod compact;
-pub(crate) mod config;
-pub(crate) mod finalize;
+mod check;
+mod compact;
+mod config;
+mod finalize;
 pub(crate) mod leader;
-pub(crate) mod retire;
+mod retire;
 
 use clap::Subcommand;
 

@@ -147,7 +147,7 @@ async fn responds_to_probe(client: &Client, id: Uuid) -> Result<bool, Error> {
 }
 
 /// Removes a member that is up, and waits until it has handed over its data.
-pub(crate) async fn leave(client: &Client, member: &Member, format: Format) -> Result<(), Failure> {
+async fn leave(client: &Client, member: &Member, format: Format) -> Result<(), Failure> {
     if (member.state, member.role) == (MemberState::Left, None) {
         let name = output::escape_bytes(member.name.as_bytes());
         return Err(Failure::new(Status::Failed, format!("{name} has already left the cluster")));
@@ -176,7 +176,7 @@ pub(crate) async fn leave(client: &Client, member: &Member, format: Format) -> R
 }
 
 /// Says that a node that is down was removed, and whether its disk is still needed.
-pub(crate) async fn report_removal(client: &Client, name: &str, id: Uuid, format: Format) -> Result<(), Failure> {
+async fn report_removal(client: &Client, name: &str, id: Uuid, format: Format) -> Result<(), Failure> {
     let ring = client.ring().layout().await.ok();
     // After a recovery, a former member has no slots, but may have the last copy of some ring keys.
     let next = if ring.is_none_or(|ring| ring.nodes.iter().any(|node| node.id == id)) {

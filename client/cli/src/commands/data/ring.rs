@@ -7,18 +7,17 @@ use std::time::Duration;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use clap::{Args, Subcommand};
+use muster_client::Client;
 use muster_client::api::quantity::Span;
 use muster_client::api::ring::{KeyOwners, Ring as Layout, RingNode};
 use muster_client::http::{Consistency, RingClient, RingContext, RingEntry, RingWrite};
-use muster_client::{Client, api};
 use muster_doctor::views;
 use muster_doctor::words::describe_tombstones;
 use serde::Serialize;
-use uuid::Uuid;
 
 use crate::commands::data::put;
 use crate::failure::{Failure, Status};
-use crate::node::{self, NamedNode, StateNames};
+use crate::node;
 use crate::output::{self, Cell, Format, TextStyle};
 use crate::survey::query_all_nodes;
 
@@ -34,7 +33,7 @@ use crate::survey::query_all_nodes;
   muster ring owners cart/7")]
 pub(crate) struct Ring {
     #[command(subcommand)]
-    action: Option<Action>,
+    action: Action,
 }
 
 #[derive(Debug, Subcommand)]
@@ -48,19 +47,6 @@ enum Action {
     Owners {
         key: String,
     },
-    #[command(hide = true)]
-    Forget(Forget),
-}
-
-/// Like `muster cluster retire --abandon-data`, but without removing the node from the cluster
-#[derive(Debug, Args)]
-struct Forget {
-    #[arg(help = node::HELP)]
-    node: String,
-
-    /// Forget the node even if it still owns slots. Writes that are stored only on forgotten nodes are lost
-    #[arg(long)]
-    force: bool,
 }
 
 /// Read a key of the ring
@@ -169,12 +155,10 @@ impl Ring {
     pub(crate) async fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
         let ring = client.ring();
         match self.action {
-            None => print_layout(client, StateNames::Legacy, format).await,
-            Some(Action::Owners { key }) => print_owners(&ring, key, format).await,
-            Some(Action::Forget(forget)) => forget.run(&ring, format).await,
-            Some(Action::Get(get)) => get.run(&ring, format).await,
-            Some(Action::List(List { prefix })) => print_keys(&ring, &prefix, format).await,
-            Some(Action::Put(Put { key, value, content_type, ttl, options })) => {
+            Action::Owners { key } => print_owners(&ring, key, format).await,
+            Action::Get(get) => get.run(&ring, format).await,
+            Action::List(List { prefix }) => print_keys(&ring, &prefix, format).await,
+            Action::Put(Put { key, value, content_type, ttl, options }) => {
                 let mut write = ring.put(&key, put::read_value_from_arg_or_stdin(value, "muster ring put")?);
                 if let Some(content_type) = content_type {
                     write = write.content_type(content_type);
@@ -184,14 +168,14 @@ impl Ring {
                 }
                 options.send_and_print(write, "stored", &key, format).await
             }
-            Some(Action::Del(Del { key, options })) => {
+            Action::Del(Del { key, options }) => {
                 options.send_and_print(ring.delete(&key), "deleted", &key, format).await
             }
         }
     }
 }
 
-pub(crate) async fn print_layout(client: &Client, names: StateNames, format: Format) -> Result<(), Failure> {
+pub(crate) async fn print_layout(client: &Client, format: Format) -> Result<(), Failure> {
     let known = client.ring().layout_with_repair().await?;
     let mut layout = views::merge_ring_reports(&query_all_nodes(client, []).await).unwrap_or_else(|| known.clone());
     for node in &mut layout.nodes {
@@ -207,7 +191,7 @@ pub(crate) async fn print_layout(client: &Client, names: StateNames, format: For
                 output::print_tab_separated([
                     node.name,
                     id,
-                    liveness_label(node.alive, names).to_owned(),
+                    liveness_label(node.alive).to_owned(),
                     slots,
                     target,
                     node.zone,
@@ -218,7 +202,7 @@ pub(crate) async fn print_layout(client: &Client, names: StateNames, format: For
         Format::Table => {
             output::print_line(&format_ring_summary(&layout))?;
             let all: usize = layout.nodes.iter().map(|node| node.slots).sum();
-            let rows: Vec<_> = layout.nodes.iter().map(|node| node_row(node, all, names)).collect();
+            let rows: Vec<_> = layout.nodes.iter().map(|node| node_row(node, all)).collect();
             let heading = [
                 "NAME",
                 "ID",
@@ -244,7 +228,7 @@ pub(crate) async fn print_layout(client: &Client, names: StateNames, format: For
     Ok(())
 }
 
-fn node_row(node: &RingNode, all: usize, names: StateNames) -> [Cell; 11] {
+fn node_row(node: &RingNode, all: usize) -> [Cell; 11] {
     let name = output::escape_bytes(node.name.as_bytes());
     let share = format!("{:.1} %", 100.0 * node.slots as f64 / all.max(1) as f64);
     let moves = match node.target.checked_sub(node.slots) {
@@ -253,7 +237,7 @@ fn node_row(node: &RingNode, all: usize, names: StateNames) -> [Cell; 11] {
         None => format!("gives away {}", node.slots - node.target),
     };
     let tone = if node.alive { TextStyle::Good } else { TextStyle::Bad };
-    let state = Cell::new(liveness_label(node.alive, names), tone);
+    let state = Cell::new(liveness_label(node.alive), tone);
     let id = node::format_short_id(node.id);
     let slots = node.slots.to_string();
     let zone = if node.zone.is_empty() { "-".to_owned() } else { output::escape_bytes(node.zone.as_bytes()) };
@@ -281,13 +265,8 @@ fn repair_columns(node: &RingNode) -> [String; 4] {
     [keys, repair.repaired.to_string(), repair.hints.to_string(), compared]
 }
 
-fn liveness_label(is_up: bool, names: StateNames) -> &'static str {
-    match (names, is_up) {
-        (StateNames::Current, true) => "up",
-        (StateNames::Current, false) => "down",
-        (StateNames::Legacy, true) => "alive",
-        (StateNames::Legacy, false) => "away",
-    }
+fn liveness_label(is_up: bool) -> &'static str {
+    if is_up { "up" } else { "down" }
 }
 
 /// Summarizes the ring in one line. The ring must already exist.
@@ -322,48 +301,6 @@ pub(crate) fn format_small_zones_warning(ring: &Layout) -> Option<String> {
     (!names.is_empty()).then(|| {
         format!("zones with few nodes: {names}. These nodes own more, because each key is in as many zones as possible")
     })
-}
-
-impl NamedNode for RingNode {
-    fn id(&self) -> Uuid {
-        self.id
-    }
-
-    fn name(&self) -> &str {
-        &self.name
-    }
-
-    /// Prefers the dead node for `ring forget`, since its replacement may have the same name.
-    fn rank(&self) -> impl Ord {
-        !self.alive
-    }
-}
-
-impl Forget {
-    async fn run(self, ring: &RingClient, format: Format) -> Result<(), Failure> {
-        let nodes = ring.layout().await?.nodes;
-        if nodes.is_empty() {
-            return Err(Failure::new(Status::NotFound, NO_RING));
-        }
-        let RingNode { id, name, slots, .. } = node::find_by_name_or_id(&self.node, &nodes)?;
-        ring.forget(*id, api::ring::ForgetRequest { force: self.force }).await?;
-        match format {
-            Format::Json => output::print_json(&serde_json::json!({ "id": id, "name": name }))?,
-            Format::Plain => output::print_line(&id.to_string())?,
-            Format::Table => {
-                let name = output::escape_bytes(name.as_bytes());
-                let id = node::format_short_id(*id);
-                output::print_line(&format!("forgot {name} ({id}); the ring continues without its data"))?;
-                if self.force && *slots > 0 {
-                    let slots = output::format_count(*slots, "slot", "slots");
-                    output::print_line(&format!(
-                        "it owned {slots}; writes to them are lost unless another owner has them"
-                    ))?;
-                }
-            }
-        }
-        Ok(())
-    }
 }
 
 const NO_RING: &str = "the ring has not been created yet; the first request for a ring key creates it";

@@ -7,7 +7,7 @@ use muster_client::Client;
 use muster_client::api::cluster::{Member, MemberState, Role};
 
 use crate::failure::Failure;
-use crate::node::{self, StateNames};
+use crate::node;
 use crate::output::{self, Cell, Format, TextStyle};
 
 /// List the members as one node sees them
@@ -23,13 +23,13 @@ use crate::output::{self, Cell, Format, TextStyle};
 pub(crate) struct Members {}
 
 impl Members {
-    pub(crate) async fn run(self, client: &Client, names: StateNames, format: Format) -> Result<(), Failure> {
+    pub(crate) async fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
         let members = client.members().await?;
         match format {
             Format::Json => output::print_json(&members)?,
             Format::Plain => {
                 for member in &members.members {
-                    let state = state_name(member.state, names).to_owned();
+                    let state = node::member_state_name(member.state).to_owned();
                     let role = node::member_role_name(member, member.role).to_owned();
                     let http = member.http.clone();
                     let peer = member.peer.clone();
@@ -65,7 +65,7 @@ impl Members {
                     let id = node::format_short_id(member.id);
                     let http = member.http.as_str();
                     let peer = member.peer.as_str();
-                    let state = state_cell(member, &members.members, names);
+                    let state = state_cell(member, &members.members);
                     [name.into(), id.into(), state, role, http.into(), peer.into(), trip.into(), seen.into()]
                 };
                 let rows: Vec<_> = members.members.iter().map(row).collect();
@@ -77,25 +77,8 @@ impl Members {
     }
 }
 
-fn state_name(state: MemberState, names: StateNames) -> &'static str {
-    match (names, state) {
-        (StateNames::Current, _) | (_, MemberState::Suspect) => node::member_state_name(state),
-        (StateNames::Legacy, MemberState::Alive) => "alive",
-        (StateNames::Legacy, MemberState::Failed) => "failed",
-        (StateNames::Legacy, MemberState::Left) => "left",
-    }
-}
-
 /// Formats a member's state. For a suspect member, it also names the members that suspect it.
-fn state_cell(member: &Member, all: &[Member], names: StateNames) -> Cell {
-    if names == StateNames::Legacy {
-        match member.state {
-            MemberState::Left if member.role.is_some() => return Cell::new("down (stopped)", TextStyle::Bad),
-            MemberState::Failed => return Cell::new("down (failed)", TextStyle::Bad),
-            MemberState::Alive | MemberState::Left => return state_name(member.state, names).into(),
-            MemberState::Suspect => {}
-        }
-    }
+fn state_cell(member: &Member, all: &[Member]) -> Cell {
     if member.state != MemberState::Suspect || member.suspected_by.is_empty() {
         return node::state_cell(member.state);
     }

@@ -2,12 +2,12 @@
 
 pub(crate) mod dashboard;
 pub(crate) mod doctor;
-pub(crate) mod du;
-pub(crate) mod events;
-pub(crate) mod locks;
-pub(crate) mod members;
-pub(crate) mod ready;
+mod du;
+mod events;
+mod locks;
+mod members;
+mod ready;
 pub(crate) mod registry;
 pub(crate) mod status;
-pub(crate) mod top;
+mod top;
 pub(crate) mod wait;

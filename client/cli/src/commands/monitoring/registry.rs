@@ -33,7 +33,7 @@ pub(crate) struct Registry {}
   muster cluster release-name --registry-address http://10.0.0.1:8080 --cluster prod")]
 pub(crate) struct ReleaseName {
     /// Delete the record only if it belongs to this cluster
-    pub(crate) cluster_id: Option<Uuid>,
+    cluster_id: Option<Uuid>,
 }
 
 impl Registry {

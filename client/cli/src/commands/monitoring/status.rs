@@ -12,7 +12,7 @@ use crate::commands::cluster::leader;
 use crate::commands::data::ring;
 use crate::connect::ConnectOptions;
 use crate::failure::{Failure, Status as Exit};
-use crate::node::{self, StateNames};
+use crate::node;
 use crate::output::{self, Cell, Format, TextStyle};
 use crate::survey::query_all_nodes;
 
@@ -61,9 +61,9 @@ impl View {
     async fn run(self, connect: &ConnectOptions, format: Format) -> Result<(), Failure> {
         let client = || connect.build_client();
         match self {
-            Self::Members(members) => members.run(&client()?, StateNames::Current, format).await,
+            Self::Members(members) => members.run(&client()?, format).await,
             Self::Leader => leader::print_leader(&client()?, format).await,
-            Self::Ring => ring::print_layout(&client()?, StateNames::Current, format).await,
+            Self::Ring => ring::print_layout(&client()?, format).await,
             Self::Events(events) => events.run(&client()?, format).await,
             Self::Du(du) => du.run(connect, format).await,
             Self::Top(top) => top.run(&client()?, format).await,

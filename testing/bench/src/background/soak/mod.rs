@@ -84,9 +84,9 @@ pub(crate) async fn measure(options: &Options) -> Section {
     resources.report(&mut section);
     clients.stop_and_report(&mut section);
     section.check(crashes == 0, "no node exits unexpectedly");
-    let checked = timeout(TIMEOUT, run_as_root(&cluster, &["check"])).await;
-    eprintln!("muster check: {checked:?}");
-    section.check(checked.is_ok_and(|output| output.status == Some(0)), "`muster check` passes at the end");
+    let checked = timeout(TIMEOUT, run_as_root(&cluster, &["cluster", "check"])).await;
+    eprintln!("muster cluster check: {checked:?}");
+    section.check(checked.is_ok_and(|output| output.status == Some(0)), "`muster cluster check` passes at the end");
     section
 }
 
@@ -105,7 +105,7 @@ async fn start_cluster() -> Cluster {
     cluster.ready_all().await;
 
     let commands = ["wait voters=3", "user add app", "user grant app root"].map(str::to_owned);
-    for command in commands.into_iter().chain(SETTINGS.map(|setting| format!("config {setting}"))) {
+    for command in commands.into_iter().chain(SETTINGS.map(|setting| format!("cluster config {setting}"))) {
         run_as_root(&cluster, &Vec::from_iter(command.split(' '))).await.exits(0);
     }
     run_as_root(&cluster, &["user", "profile", "app", &profile]).await.exits(0);
