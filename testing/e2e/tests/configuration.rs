@@ -35,7 +35,7 @@ scenarios! {
     diffs_and_errors_hide_nothing,
     env_passes_usable_values_and_no_credentials,
     render_shares_a_directory,
-    render_converts_the_layout_of_4_2,
+    render_refuses_a_link,
     #[ignore = "needs Linux and root"]
     render_distrusts_other_users,
     #[ignore = "waits for several checks"]

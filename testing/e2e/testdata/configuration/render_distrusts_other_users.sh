@@ -5,8 +5,8 @@ mkdir -m 700 victim; echo safe >victim/a
 install -d -o 4711 home home/conf
 muster put app/a 1
 
-attack 'ln -s ../victim home/link; ln -s .old.muster/1 home/old; ln -s ../victim home/.old.muster'
-for path in link link/ link/. link/conf old; do fails 1 'cannot use' muster render app/ home/$path --only a; done
+attack 'ln -s ../victim home/link'
+for path in link link/ link/. link/conf; do fails 1 'cannot use' muster render app/ home/$path --only a; done
 attack 'ln -s ../../victim home/conf/..muster'
 fails 1 ..muster muster render app/ home/conf
 attack 'cd -P home/conf; rm ..muster; mkdir ..muster; : >..muster/lock; ln -s ../../../victim/a ..muster/reloaded'

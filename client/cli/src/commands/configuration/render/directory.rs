@@ -30,7 +30,6 @@ use rustix::fs::{AtFlags, FileType, OFlags, Timespec, Timestamps, UTIME_NOW, ren
 use rustix::process::geteuid;
 
 use super::access::Access;
-use super::conversion::Conversion;
 use super::handle::Handle;
 
 const DATA: &str = "..data";
@@ -53,7 +52,6 @@ pub(super) struct Directory {
     access: Access,
     /// Whether the command line gives the top-level names. Otherwise, they come from the keys.
     has_fixed_names: bool,
-    conversion: Option<Conversion>,
 }
 
 impl Directory {
@@ -64,8 +62,9 @@ impl Directory {
             return Err(io::Error::other("the path must end with a name"));
         };
         let parent = Handle::resolve(parent)?;
-        let conversion = Conversion::begin(&parent, name)?;
-        let name = conversion.as_ref().map_or(name, |conversion| conversion.temporary_name.as_ref());
+        if parent.read_link(name).is_some() {
+            return Err(io::Error::other("this is a symbolic link; give the real path, or delete the link"));
+        }
         parent.create_directory(name, PUBLIC)?;
         let root = Handle(parent.open_file(name, OFlags::DIRECTORY)?);
         if !has_fixed_names && root.file_type(STATE).is_none() {
@@ -77,7 +76,7 @@ impl Directory {
         let state = root.open_own(STATE)?;
         let lock = state.lock()?;
         access.apply_to_directory(&state.0, PUBLIC)?;
-        Ok(Self { path, root, state, lock, access, has_fixed_names, conversion })
+        Ok(Self { path, root, state, lock, access, has_fixed_names })
     }
 
     /// Fails if a command with these names would delete another command's file from a shared directory.
@@ -95,13 +94,13 @@ impl Directory {
     }
 
     /// Returns the path for the user's commands. Nothing is written through it.
-    pub(super) fn path(&self) -> PathBuf {
-        self.conversion.as_ref().map_or(self.path.clone(), |it| self.path.with_file_name(&it.temporary_name))
+    pub(super) fn path(&self) -> &Path {
+        &self.path
     }
 
     /// Returns whether the path still leads to the directory that this process has locked.
     pub(super) fn is_in_place(&self) -> bool {
-        let [found, locked] = [self.path().join(STATE).join("lock").metadata(), self.lock.metadata()]
+        let [found, locked] = [self.path.join(STATE).join("lock").metadata(), self.lock.metadata()]
             .map(|file| file.ok().map(|file| (file.dev(), file.ino())));
         found == locked
     }
@@ -121,8 +120,7 @@ impl Directory {
             (&file).take(content.len() as u64 + 1).read_to_end(&mut found)?;
             Ok(found == *content && self.access.matches(&file.metadata()?))
         };
-        self.conversion.is_none()
-            && version.as_bytes().ends_with(self.fingerprint(files).as_bytes())
+        version.as_bytes().ends_with(self.fingerprint(files).as_bytes())
             && top_level_names(files).iter().all(|name| is_own_link(&self.root, name))
             && files.iter().all(|(path, content)| is_intact(path, content).unwrap_or(false))
     }
@@ -143,11 +141,11 @@ impl Directory {
         for path in directories {
             self.state.open_own(Path::new(STAGED).join(path))?.0.sync_all()?;
         }
-        Ok(self.path().join(STATE).join(STAGED))
+        Ok(self.path.join(STATE).join(STAGED))
     }
 
     /// Switches to the staged version, which has these files.
-    pub(super) fn publish(&mut self, revision: u64, files: &Files) -> io::Result<()> {
+    pub(super) fn publish(&self, revision: u64, files: &Files) -> io::Result<()> {
         // Other files may have appeared during the validation.
         self.check_names(files)?;
         let version = format!("..{revision}-{:08x}-{}", rand::random::<u32>(), self.fingerprint(files));
@@ -167,7 +165,7 @@ impl Directory {
         for name in names {
             let _: Result<_, _> = utimensat(&self.root.0, name, &times, AtFlags::SYMLINK_NOFOLLOW);
         }
-        self.conversion.take().map_or(Ok(()), Conversion::finish)
+        Ok(())
     }
 
     /// Returns the version for which the reload command last succeeded.

@@ -8,7 +8,6 @@
 
 mod access;
 mod content;
-mod conversion;
 mod directory;
 mod follower;
 mod handle;
