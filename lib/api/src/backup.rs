@@ -3,9 +3,9 @@
 //! ```text
 //! "MUSTRBAK", u16 format version
 //! frames of /kv         the head, then each item, then END
-//! frames of the ring    `Some(RingRecord)` for each key, then END       since format 2
+//! frames of the ring    `Some(RingRecord)` for each key, then END
 //! zeros                 up to a multiple of 512 bytes, which `etcdctl snapshot save` expects
-//! 512 bytes             the Summary in JSON, then spaces                since format 2
+//! 512 bytes             the Summary in JSON, then spaces
 //! SHA-256 of all that
 //! ```
 //!
@@ -20,7 +20,7 @@ use uuid::Uuid;
 
 /// The first bytes of a backup.
 pub const MAGIC: &[u8; 8] = b"MUSTRBAK";
-/// The format version that this release writes. Version 2 is the first that includes the ring keyspace.
+/// The format version that this release writes and reads.
 pub const FORMAT: u16 = 2;
 /// The payload of the frame that marks the end of a keyspace's data.
 pub const END: &[u8] = &[0];
@@ -97,18 +97,21 @@ impl std::fmt::Display for Summary {
     }
 }
 
-/// Reads the header of `file` and returns its format version, or `None` if the file is not a backup.
+/// Reads the header of `file`, and returns whether the file is a backup.
 ///
 /// # Errors
-/// When the file cannot be read, is empty or compressed, or has a newer format.
-pub fn read_format(file: &mut impl Read) -> io::Result<Option<u16>> {
+/// When the file cannot be read, is empty or compressed, or has another format than [`FORMAT`].
+pub fn read_header(file: &mut impl Read) -> io::Result<bool> {
     let mut first = Vec::new();
     file.take(10).read_to_end(&mut first)?;
     match first.strip_prefix(MAGIC).and_then(<[u8]>::as_array).copied().map(u16::from_le_bytes) {
-        Some(format) if format > FORMAT => Err(io::Error::other("the file is from a newer release; use that release")),
+        Some(FORMAT) => Ok(true),
+        Some(format) => Err(io::Error::other(format!(
+            "the backup has format {format}, but this release reads only format {FORMAT}; use the release that made it"
+        ))),
         None if first.is_empty() => Err(io::Error::other("the file is empty (to pipe it into Docker, pass -i)")),
         None if first.starts_with(b"\x1f\x8b") => Err(io::Error::other("the file is compressed; gunzip it first")),
-        format => Ok(format),
+        None => Ok(false),
     }
 }
 
@@ -124,4 +127,19 @@ pub fn read_frame(file: &mut impl Read) -> io::Result<Vec<u8>> {
     };
     let length = read(4)?.as_array().copied().map_or(0, u32::from_le_bytes);
     read(length as usize)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_backup_of_another_format_is_refused() {
+        let read = |format: u16| read_header(&mut &[&MAGIC[..], &format.to_le_bytes()].concat()[..]);
+        assert!(read(FORMAT).unwrap());
+        for format in [FORMAT - 1, FORMAT + 1] {
+            assert!(read(format).unwrap_err().to_string().contains(&format!("has format {format}")));
+        }
+        assert!(!read_header(&mut &b"another file"[..]).unwrap());
+    }
 }

@@ -48,7 +48,7 @@ impl BackupOptions {
     }
 
     /// Allows a backup without a quorum. It then contains the data that the responding node can reach, and
-    /// [`Summary::stale`] is set. Requires release 4.0.
+    /// [`Summary::stale`] is set.
     pub fn allow_stale(self, allow_stale: bool) -> Self {
         Self { allow_stale, ..self }
     }
@@ -57,8 +57,8 @@ impl BackupOptions {
 impl Client {
     /// Writes a backup of both keyspaces to `to`, verifies its checksum, and returns a summary of its contents.
     ///
-    /// This needs the role `root` and nodes of release 3.8 or later. The client's timeout limits only the wait for the
-    /// first byte. The backup contains all password hashes, so keep it secret. Writes to `to` block the calling thread.
+    /// This needs the role `root`. The client's timeout limits only the wait for the first byte. The backup contains
+    /// all password hashes, so keep it secret. Writes to `to` block the calling thread.
     ///
     /// # Errors
     /// - [`BackupError::Cluster`] if the backup did not start: with [`ErrorCode::Forbidden`] without the role `root`,
@@ -104,10 +104,6 @@ impl Client {
         }
         to.flush()?;
         let verified = verifier.finish().map_err(|error| incomplete(&error.to_string()))?;
-        serde_json::from_slice(&verified.last_block).map_err(|_| {
-            incomplete(
-                "the node is too old to back up the ring; upgrade it to 3.8, or use a client of the node's release",
-            )
-        })
+        serde_json::from_slice(&verified.last_block).map_err(|error| incomplete(&format!("invalid summary: {error}")))
     }
 }

@@ -2,7 +2,7 @@
 
 use std::io::Cursor;
 
-use muster_api::backup::{FORMAT, MAGIC, RingRecord, read_format};
+use muster_api::backup::{FORMAT, MAGIC, RingRecord, read_header};
 use muster_etcd_wire::messages::KeyValue;
 use muster_store::model::backup::Item;
 use prost::Message;
@@ -13,7 +13,7 @@ use crate::api::etcd::from_etcd_key_value;
 use crate::service::backup::{BackupHeader, append_frame, decode_next_frame};
 
 pub(crate) fn backup(mut bytes: &[u8]) {
-    if matches!(read_format(&mut bytes), Ok(Some(_))) && decode_next_frame::<BackupHeader>(&mut bytes).is_ok() {
+    if matches!(read_header(&mut bytes), Ok(true)) && decode_next_frame::<BackupHeader>(&mut bytes).is_ok() {
         while decode_next_frame::<Item>(&mut bytes).is_ok_and(|item| item != Item::End) {}
         while decode_next_frame::<Option<RingRecord>>(&mut bytes).is_ok() {}
     }

@@ -19,7 +19,7 @@ use std::fs::{self, File};
 use std::io::{self, BufReader, Read, Seek};
 use std::path::{Path, PathBuf};
 
-use muster_api::backup::{FORMAT, Summary, read_format};
+use muster_api::backup::{Summary, read_header};
 use muster_api::events::Restoration;
 use muster_api::key::MAX_STORED_KEY;
 use muster_cluster::keyring::Keyring;
@@ -120,7 +120,7 @@ impl RestoreError {
 }
 
 enum Source {
-    Backup { file: Box<BufReader<Verifier<Box<dyn Read>>>>, has_ring: bool },
+    Backup(Box<BufReader<Verifier<Box<dyn Read>>>>),
     Etcd(Bolt<File>, Verified),
     Archive(Box<ArchiveSource>),
 }
@@ -323,7 +323,7 @@ fn open_restore_source(how: &Restore) -> io::Result<(BackupHeader, Source)> {
 
 fn open_file(mut file: File) -> io::Result<(BackupHeader, Source)> {
     let size = Some(file.metadata()?.len());
-    let is_backup = read_format(&mut file)?.is_some();
+    let is_backup = read_header(&mut file)?;
     file.rewind()?;
     if is_backup {
         return open_backup_stream(file, size);
@@ -341,10 +341,11 @@ fn open_file(mut file: File) -> io::Result<(BackupHeader, Source)> {
 fn open_backup_stream(stream: impl Read + 'static, size: Option<u64>) -> io::Result<(BackupHeader, Source)> {
     let stream: Box<dyn Read> = Box::new(Progress::wrap_stream("restoring", size, stream));
     let mut file = Box::new(BufReader::with_capacity(CHUNK_BYTES, Verifier::new(stream)));
-    let other = || io::Error::other("it is not a Muster backup, and an etcd snapshot must be a regular file");
-    let has_ring = read_format(&mut file)?.ok_or_else(other)? == FORMAT;
+    if !read_header(&mut file)? {
+        return Err(io::Error::other("it is not a Muster backup, and an etcd snapshot must be a regular file"));
+    }
     match backup::decode_next_frame(&mut file) {
-        Ok(header) => Ok((header, Source::Backup { file, has_ring })),
+        Ok(header) => Ok((header, Source::Backup(file))),
         // A wrong checksum explains any other error.
         Err(error) => Err(file.into_inner().finish().err().unwrap_or(error)),
     }
@@ -471,7 +472,7 @@ impl Source {
         match self {
             Self::Archive(archive) => archive.for_each_item(visit),
             Self::Etcd(file, _) => etcd::for_each_item(file, visit),
-            Self::Backup { file, .. } => loop {
+            Self::Backup(file) => loop {
                 match backup::decode_next_frame(file)? {
                     Item::End => return Ok(()),
                     item => visit(item)?,
@@ -483,9 +484,9 @@ impl Source {
     /// Returns the frames of the ring. Call this after [`Self::for_each_item`].
     fn ring_records(&mut self) -> Option<Box<dyn Read + '_>> {
         match self {
-            Self::Backup { file, has_ring: true } => Some(Box::new(file)),
+            Self::Backup(file) => Some(Box::new(file)),
             Self::Archive(archive) => Some(Box::new(BufReader::new(&archive.replay.ring))),
-            Self::Backup { has_ring: false, .. } | Self::Etcd(..) => None,
+            Self::Etcd(..) => None,
         }
     }
 
@@ -495,11 +496,7 @@ impl Source {
         let (description, is_secured, verified) = match self {
             Self::Archive(archive) => return Ok(archive.summarize(without_ring)),
             Self::Etcd(_, verified) => (format!("revision {} of etcd", head.revision), false, verified),
-            Self::Backup { file, has_ring: false } => {
-                let description = format!("revision {}; releases before 3.8 LEFT OUT the ring", head.revision);
-                (description, false, file.into_inner().finish()?)
-            }
-            Self::Backup { file, has_ring: true } => {
+            Self::Backup(file) => {
                 let verified = file.into_inner().finish()?;
                 let mut summary: Summary = serde_json::from_slice(&verified.last_block)?;
                 if without_ring {

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use muster_client::Client;
 use muster_client::api::ErrorCode;
-use muster_client::api::backup::{FORMAT, Summary, read_format};
+use muster_client::api::backup::{Summary, read_header};
 use muster_client::api::time::Time;
 use muster_client::http::{BackupError, BackupOptions};
 use muster_common::archive::{AgeFlags, PointFlags, is_archive};
@@ -241,10 +241,9 @@ impl Verify {
             File::open(&self.file).and_then(verify_backup)
         };
         let summary = summary.map_err(|error| Failure::from_file_error(&self.file, &error))?;
-        Ok(match (format, summary) {
-            (Format::Json, summary) => output::print_json(&summary),
-            (_, None) => output::print_line("the backup is intact; a release before 3.8 made it, so it lacks the ring"),
-            (_, Some(summary)) => {
+        Ok(match format {
+            Format::Json => output::print_json(&summary),
+            Format::Table | Format::Plain => {
                 let cluster = summary.cluster.unwrap_or_default();
                 let made = Time::At(summary.made);
                 output::print_line(&format!("the backup is intact; cluster {cluster} made it at {made}\n{summary}"))
@@ -253,12 +252,13 @@ impl Verify {
     }
 }
 
-/// Verifies a whole backup and returns its summary, or `None` if it predates release 3.8.
-pub(crate) fn verify_backup(backup: impl Read) -> io::Result<Option<Summary>> {
+/// Verifies a whole backup and returns its summary.
+pub(crate) fn verify_backup(backup: impl Read) -> io::Result<Summary> {
     let mut verifier = Verifier::new(Progress::wrap_stream("verifying", None, backup));
-    let format = read_format(&mut verifier)?.ok_or_else(|| io::Error::other("not a Muster backup"))?;
-    let last_block = verifier.finish()?.last_block;
-    Ok((format == FORMAT).then(|| serde_json::from_slice(&last_block)).transpose()?)
+    if !read_header(&mut verifier)? {
+        return Err(io::Error::other("not a Muster backup"));
+    }
+    Ok(serde_json::from_slice(&verifier.finish()?.last_block)?)
 }
 
 impl Restore {

@@ -110,15 +110,13 @@ fn is_at_least_as_complete(newer: &Summary, older: &Summary) -> bool {
     }
 }
 
-/// Returns whether `name` is a backup file name that this or an earlier release generates. Only such files are deleted,
-/// so a renamed backup is safe.
+/// Returns whether `name` comes from [`backup_file_name`]. Only such files are deleted, so a renamed backup is safe.
 fn is_generated_backup_name(name: &str) -> bool {
     let Some(name) = name.strip_prefix("muster-").and_then(|rest| rest.strip_suffix(".backup")) else { return false };
     let name = name.strip_suffix("-stale").unwrap_or(name);
     let name = name.strip_suffix("-without-ring").unwrap_or(name);
     let is_number = |text: &str| text.parse::<u64>().is_ok();
     match name.split('-').collect::<Vec<_>>()[..] {
-        [revision, time] => is_number(revision) && is_number(time),
         [revision, time, cluster] => is_number(revision) && is_number(time) && u32::from_str_radix(cluster, 16).is_ok(),
         _ => false,
     }
@@ -180,9 +178,9 @@ mod tests {
         for name in [".muster-x.partial", "muster-1-1.backup", "muster-1-1-keep.backup", &backup_file_name(&full(1))] {
             fs::write(dir.path().join(name), &backup).unwrap();
         }
-        fs::write(dir.path().join("muster-2-2.backup"), "of release 3.7, without a summary").unwrap();
+        fs::write(dir.path().join("muster-2-2-00000000.backup"), "no summary").unwrap();
         let deleted = delete_old_backups(dir.path(), Path::new("new"), &full(5), NonZeroUsize::new(1)).unwrap();
-        assert_eq!(deleted.len(), 3, "{deleted:?}");
-        assert!(running.path().exists() && dir.path().join("muster-2-2.backup").exists());
+        assert_eq!(deleted.len(), 2, "{deleted:?}");
+        assert!(running.path().exists() && dir.path().join("muster-2-2-00000000.backup").exists());
     }
 }

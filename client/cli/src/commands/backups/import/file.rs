@@ -12,7 +12,7 @@ use std::path::Path;
 use futures_util::TryStreamExt;
 use futures_util::stream::FuturesUnordered;
 use muster_client::api::Key;
-use muster_client::api::backup::{END, RingRecord, RingSibling, read_format, read_frame};
+use muster_client::api::backup::{END, RingRecord, RingSibling, read_frame, read_header};
 use muster_client::api::kv::{Value, checked_content_type};
 use muster_client::api::quantity::Span;
 use muster_client::api::txn::Put;
@@ -97,7 +97,7 @@ fn open_import_file(path: &Path, to_ring: bool) -> io::Result<ImportFile> {
     if !file.metadata()?.is_file() {
         file = copy_to_temp_file(file)?;
     }
-    let is_backup = read_format(&mut file)?.is_some();
+    let is_backup = read_header(&mut file)?;
     file.rewind()?;
     let keyspace = match (is_backup, to_ring) {
         (false, false) => LineReader::new(BufReader::new(&file))?.keyspace.unwrap_or_default(),
@@ -107,7 +107,7 @@ fn open_import_file(path: &Path, to_ring: bool) -> io::Result<ImportFile> {
                 "the file is a backup, not an export; use `muster restore`, or add --ring to import only its ring",
             ));
         }
-        (true, true) => match backup::verify_backup(&file)?.and_then(|summary| summary.ring_keys) {
+        (true, true) => match backup::verify_backup(&file)?.ring_keys {
             Some(_) => KeyspaceKind::Ring,
             None => {
                 return Err(io::Error::other("the backup contains no ring data; to restore /kv, use `muster restore`"));
@@ -162,7 +162,7 @@ impl ImportFile {
             let mut reader = LineReader::new(file)?;
             return Ok(Box::new(std::iter::from_fn(move || reader.next_key().transpose())));
         }
-        read_format(&mut file)?;
+        read_header(&mut file)?;
         while read_frame(&mut file)? != END {}
         let mut next = move || {
             let record: Option<RingRecord> = postcard::from_bytes(&read_frame(&mut file)?).map_err(io::Error::other)?;
