@@ -620,5 +620,5 @@ async fn an_update_with_an_unknown_outcome_is_not_started_over() {
     let client = builder().endpoint(&node.address).timeout(Duration::from_secs(1)).build().unwrap();
     let (updated, incremented) = tokio::join!(client.update("k", |_| Ok("v")), client.increment("n", 1));
     assert_eq!([updated.unwrap_err().outcome(), incremented.unwrap_err().outcome()], [Outcome::Unknown; 2]);
-    assert_eq!(node.all().iter().filter(|request| request.path() == "/txn").count(), 2, "one read and one probe");
+    assert_eq!(node.all().iter().filter(|request| request.path() == "/txn").count(), 1, "only one read");
 }

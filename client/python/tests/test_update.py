@@ -28,16 +28,11 @@ def test_concurrent_increments_are_all_counted(client: Client, node: Server, key
     assert [(entry.text, entry.content_type) for entry in client.list(key)] == [("-5", None)]
 
 
-@pytest.mark.parametrize("value", ["", "1.5", "1_0", str(2**63 - 1)])
+@pytest.mark.parametrize("value", ["", "1.5", "1_0", str(2**63 - 1), "7" + " " * 128])
 def test_increment_leaves_other_values_alone(client: Client, key: str, value: str) -> None:
     client.put(key, value)
     with pytest.raises(ConflictError, match="64-bit integer"):
         client.increment(key)
-
-
-def test_increment_accepts_any_padding(client: Client, key: str) -> None:
-    client.put(key, "+07" + " " * 1000)
-    assert client.increment(key) == 8
 
 
 def test_an_increment_is_a_step_of_a_transaction(client: Client, key: str) -> None:

@@ -63,8 +63,6 @@ pub(crate) struct Shared {
     pub(crate) session: WriteSession,
     pub(crate) pin: ClusterPin,
     pub(crate) update_gates: UpdateGates,
-    /// Whether the cluster is known to increment keys itself.
-    pub(crate) has_server_increments: AtomicBool,
 }
 
 #[derive(Debug, Clone)]
@@ -109,7 +107,6 @@ impl Client {
             session: WriteSession::default(),
             pin: ClusterPin::default(),
             update_gates: UpdateGates::default(),
-            has_server_increments: AtomicBool::new(false),
         };
         Self { shared: Arc::new(shared), is_background: false }
     }

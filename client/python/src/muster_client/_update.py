@@ -1,7 +1,6 @@
 """Increments and the compare-and-swap loop. They run in the caller's thread, and so does the application's function."""
 
 import asyncio
-import re
 from collections.abc import Callable
 from dataclasses import replace
 from typing import TypeVar, cast
@@ -15,7 +14,7 @@ from ._engine.engine import Engine
 from ._engine.resource import Resource
 from ._engine.tasks import acquire_permit, now
 from ._steps import Job, Steps, call, start
-from .errors import ConditionFailedError, ConflictError, RefusedError, UnavailableError
+from .errors import ConditionFailedError, UnavailableError
 from .types import Duration, Entry, Key, PutResult, Value
 
 T = TypeVar("T")
@@ -102,57 +101,23 @@ def increment(
 
     An absent key counts as 0, and is created with `ttl`. An existing key keeps its expiry and its content type.
 
-    The cluster does the addition, so concurrent increments do not conflict. Until its upgrade to release 4.3 is
-    finalized, this uses `update` instead. For an idempotency key of your own, use `Operation.increment`.
+    The cluster does the addition, so concurrent increments do not conflict. For an idempotency key of your own, use
+    `Operation.increment`.
 
     Raises:
         ConflictError: The value or the sum is not a signed 64-bit integer.
     """
     arguments.check_integer("by", by, minimum=-(2**63))
-    engine = client._engine
-    deadline = now() + (kv.optional_timeout(timeout) or engine.cluster.settings.timeout)
-    if (result := (yield from _add_on_server(engine, key, by, ttl, deadline))) is not None:
-        return result
-    total = 0
-
-    def add(entry: Entry | None) -> str:
-        nonlocal total
-        value = entry.value.strip() if entry else b"0"
-        is_number = re.fullmatch(rb"[-+]?[0-9]{1,19}", value)
-        if not is_number or not all(-(2**63) <= it < 2**63 for it in (int(value), int(value) + by)):
-            raise ConflictError(f"cannot increment {key!r}: {value[:40]!r} plus {by} is not a 64-bit integer")
-        total = int(value) + by
-        return str(total)
-
-    yield from update(client, key, add, ttl=ttl, timeout=_time_until(deadline, key))
-    return total
-
-
-def _add_on_server(engine: Engine, key: Key, by: int, ttl: Duration | None, deadline: float) -> Steps[int | None]:
-    """Returns the sum, or `None` if nothing was written and the caller should use a compare-and-swap."""
     request = Request(
         method="POST",
         path=f"/increment/{arguments.quote_key(key)}",
         query={"by": by, **arguments.format_expiry(ttl, None)},
         kind=Kind.WRITE,
         to_leader=True,
+        timeout=kv.optional_timeout(timeout),
         decode=lambda response: int(response.json()["sum"]),
     )
-    try:
-        if not engine.has_server_increments:
-            # Probe with a branch that never runs. If a real increment were refused after an attempt with an unknown
-            # outcome, as happens in a rolling upgrade, falling back could count twice.
-            probe = txn(otherwise=[Operation.increment(key)])
-            yield from call(engine, replace(probe, kind=Kind.READ, timeout=_time_until(deadline, key)))
-            engine.has_server_increments = True
-        return (yield from call(engine, replace(request, timeout=_time_until(deadline, key))))
-    except RefusedError as error:
-        if error.code in ("bad_request", "not_found", "upgrade_pending") and not error.maybe_applied:
-            engine.has_server_increments = False
-        # Unlike a node, the loop accepts a number with any amount of white space.
-        elif error.code != "invalid_value":
-            raise
-        return None
+    return (yield from call(client._engine, request))
 
 
 def _time_until(deadline: float, key: Key) -> float:

@@ -1,7 +1,6 @@
 //! Atomic updates: increments, and the compare-and-swap loop.
 
 use std::collections::HashMap;
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
@@ -9,15 +8,14 @@ use bytes::Bytes;
 use reqwest::Method;
 use tokio::sync::Mutex as AsyncMutex;
 use tokio::time::{Instant, sleep, timeout_at};
-use uuid::Uuid;
 
 use super::list::entry_from_item;
 use super::read::{Entry, ReadInfo};
-use super::write::{IDEMPOTENCY_KEY, Put, WriteBuilder};
+use super::write::{Put, WriteBuilder};
 use crate::api::kv::{IncrementResponse, PutResponse};
 use crate::api::quantity::Span;
 use crate::api::txn::{Operation, OperationResult};
-use crate::api::{ErrorCode, FailureKind, Key, Outcome};
+use crate::api::{FailureKind, Key, Outcome};
 use crate::http::client::{Client, FOREVER};
 use crate::http::error::{Error, FailedAttempt};
 use crate::http::routing::retry::backoff_delay;
@@ -66,7 +64,7 @@ impl Client {
         key: impl Into<Key>,
         function: impl FnMut(Option<&Entry>) -> Result<V, Error>,
     ) -> Result<PutResponse, Error> {
-        self.compare_and_swap(key.into(), None, Instant::now(), function).await
+        self.compare_and_swap(key.into(), None, function).await
     }
 
     /// Like [`Self::update`], but creates the key with `ttl` if it is absent or expires during the call.
@@ -79,17 +77,17 @@ impl Client {
         ttl: Duration,
         function: impl FnMut(Option<&Entry>) -> Result<V, Error>,
     ) -> Result<PutResponse, Error> {
-        self.compare_and_swap(key.into(), Some(ttl), Instant::now(), function).await
+        self.compare_and_swap(key.into(), Some(ttl), function).await
     }
 
     /// Adds `by` to the decimal integer in a key, and returns the sum. An absent key counts as 0, and an existing key
     /// keeps its expiry and its content type.
     ///
-    /// The cluster does the addition, so concurrent increments do not conflict. Until its upgrade to release 4.3 is
-    /// finalized, this uses [`Self::update`] instead. For an idempotency key of your own, use [`Operation::increment`].
+    /// The cluster does the addition, so concurrent increments do not conflict. For an idempotency key of your own,
+    /// use [`Operation::increment`].
     ///
     /// # Errors
-    /// As for [`Self::update`], and [`Error::InvalidValue`] if the value or the sum is not a signed 64-bit integer.
+    /// As for [`Self::put`], and [`Error::InvalidValue`] if the value or the sum is not a signed 64-bit integer.
     pub async fn increment(&self, key: impl Into<Key>, by: i64) -> Result<i64, Error> {
         self.add(key.into(), by, None).await
     }
@@ -104,77 +102,23 @@ impl Client {
     }
 
     async fn add(&self, key: Key, by: i64, ttl: Option<Duration>) -> Result<i64, Error> {
-        let key = Key::new(key)?;
-        let started = Instant::now();
-        let deadline = started + self.shared.settings.timeout.min(FOREVER);
-        if let Some(sum) = self.add_on_server(&key, by, ttl, deadline).await? {
-            return Ok(sum);
-        }
-        let mut sum = 0;
-        let add = |entry: Option<&Entry>| {
-            let current = entry.map_or(Some(0), |entry| entry.text().ok()?.trim().parse::<i64>().ok());
-            let invalid = || Error::InvalidValue(format!("the value of `{key}` plus {by} is not a 64-bit integer"));
-            sum = current.and_then(|current| current.checked_add(by)).ok_or_else(invalid)?;
-            Ok(sum.to_string())
-        };
-        self.compare_and_swap(key.clone(), ttl, started, add).await?;
-        Ok(sum)
-    }
-
-    /// Returns the sum, or `None` if nothing was written and the caller should use a compare-and-swap.
-    async fn add_on_server(
-        &self,
-        key: &Key,
-        by: i64,
-        ttl: Option<Duration>,
-        deadline: Instant,
-    ) -> Result<Option<i64>, Error> {
-        let mut write = WriteBuilder::for_key(self, Method::POST, "increment", key.clone(), Bytes::new());
-        let is_supported = &self.shared.has_server_increments;
-        if !is_supported.load(Ordering::Relaxed) {
-            // Probe with a branch that never runs. If a real increment were refused after an attempt with an unknown
-            // outcome, as happens in a rolling upgrade, falling back could count twice.
-            let probe = self.txn().otherwise(Operation::increment(key, 0)).timeout(time_until(deadline));
-            match probe.send_as_read().await {
-                Ok(_) => is_supported.store(true, Ordering::Relaxed),
-                Err(Error::Refused { code: ErrorCode::BadRequest | ErrorCode::UpgradePending, .. }) => return Ok(None),
-                Err(error) => return Err(error),
-            }
-            // Many programs count only once, which is not worth a session.
-            write.set_header(IDEMPOTENCY_KEY, Uuid::new_v4().to_string());
-        }
+        let mut write = WriteBuilder::for_key(self, Method::POST, "increment", key, Bytes::new());
         write.add_query_param("by", by);
         if let Some(ttl) = ttl {
             write.add_query_param("ttl", Span(ttl));
         }
-        write.timeout = Some(time_until(deadline));
-        match write.send().await {
-            Ok(response) => response.parse_json(true).map(|IncrementResponse { sum, .. }| Some(sum)),
-            // Unlike a node, the loop accepts a number with any amount of padding.
-            Err(Error::InvalidValue(_)) => Ok(None),
-            // An older cluster has replaced the one that was probed.
-            Err(Error::Refused {
-                code: ErrorCode::NotFound | ErrorCode::UpgradePending,
-                outcome: Outcome::NotApplied,
-                ..
-            }) => {
-                is_supported.store(false, Ordering::Relaxed);
-                Ok(None)
-            }
-            Err(error) => Err(error),
-        }
+        write.send().await?.parse_json(true).map(|IncrementResponse { sum, .. }| sum)
     }
 
     async fn compare_and_swap<V: Into<Vec<u8>>>(
         &self,
         key: Key,
         ttl: Option<Duration>,
-        started: Instant,
         mut function: impl FnMut(Option<&Entry>) -> Result<V, Error>,
     ) -> Result<PutResponse, Error> {
         let key = Key::new(key)?;
         let timeout = self.shared.settings.timeout.min(FOREVER);
-        let deadline = started + timeout;
+        let deadline = Instant::now() + timeout;
         // A round with too little time would turn a clean failure into an unknown outcome.
         let last_start = deadline - (timeout / 4).min(Duration::from_secs(1));
         let gate = self.shared.update_gates.gate(&key);

@@ -28,7 +28,7 @@ use crate::http::routing::routes::Destination;
 use crate::http::transport::target::{RequestTarget, append_query_param};
 use crate::http::transport::{Request, Response};
 
-pub(super) const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static(header::IDEMPOTENCY_KEY);
+const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static(header::IDEMPOTENCY_KEY);
 
 /// The boxed future that awaiting a request builder runs.
 pub(crate) type CallFuture<T> = Pin<Box<dyn Future<Output = Result<T, Error>> + Send>>;
@@ -284,7 +284,6 @@ impl Client {
     /// - [`ErrorCode::TooLarge`] if a key, a value, the request or the response exceeds its limit.
     /// - [`ErrorCode::NotFound`] if the lease of a put has ended.
     /// - [`Error::InvalidValue`] if the value or the sum of an increment is not a signed 64-bit integer.
-    /// - [`ErrorCode::UpgradePending`] for an increment before the upgrade to release 4.3 is finalized.
     /// - [`Error::Invalid`] or [`ErrorCode::IdempotencyMismatch`] for a malformed or reused idempotency key.
     /// - The [common errors](Error#common-errors).
     pub fn txn(&self) -> Txn {
@@ -340,7 +339,7 @@ impl Txn {
     }
 
     /// Sends a transaction that changes nothing, and so needs no deduplication.
-    pub(super) async fn send_as_read(self) -> Result<TxnResponse, Error> {
+    async fn send_as_read(self) -> Result<TxnResponse, Error> {
         let write = WriteBuilder { body: encode_json_body(&self.txn)?, ..self.write };
         let client = write.client.clone();
         let timeout = write.timeout;

@@ -52,7 +52,6 @@ class Engine:
         self.transport = Transport(settings, credentials)
         self.discovery = Discovery(self.cluster, self.transport)
         self.resources: set[Resource] = set()
-        self.has_server_increments = False
         self.update_gates: weakref.WeakValueDictionary[str, asyncio.Semaphore] = weakref.WeakValueDictionary()
         self.is_closed = False
         self._credentials = credentials
