@@ -317,8 +317,8 @@ async fn reads_ask_for_the_revision_that_was_seen() {
 }
 
 #[tokio::test]
-async fn a_new_cluster_resets_the_revision_that_was_seen() {
-    // The cluster is bootstrapped again after the put, and has reached revision 12 since.
+async fn a_rollback_resets_the_revision_that_was_seen() {
+    // After the put, all disks are rolled back to revision 12.
     let node = StandIn::start(|request| match request.method.as_str() {
         "PUT" => put(5000),
         _ if request.target.contains("min_revision=5000") => error(503, "too_stale", "null"),

@@ -113,7 +113,7 @@ def test_a_cache_does_not_go_back_in_time() -> None:
         state.with_listing(Snapshot({}, 8, "cluster"), 1)
 
 
-@pytest.mark.parametrize(("age", "expected"), [("5", True), ("3600", False), ("unknown", False), (None, True)])
+@pytest.mark.parametrize(("age", "expected"), [("5", True), ("3600", False), ("unknown", False), (None, False)])
 def test_a_cluster_that_ran_next_to_the_clients_is_no_successor(age: str | None, expected: bool) -> None:
     cluster = Cluster(Settings(endpoints=("a",)), Random(0))
     cluster.record_response(Response("a", 200, {"muster-cluster": "ours"}, b""), 100, to_leader=False)

@@ -89,8 +89,7 @@ impl Client {
     /// Like [`Self::safe_to_stop`], but only for the member `id`, which may be unhealthy itself.
     ///
     /// # Errors
-    /// [`ErrorCode::NotFound`] if there is no such member, [`ErrorCode::BadRequest`] from a node before release 4.0,
-    /// and the [common errors](Error#common-errors).
+    /// [`ErrorCode::NotFound`] if there is no such member, and the [common errors](Error#common-errors).
     pub async fn safe_to_stop_node(&self, id: Uuid) -> Result<Check, Error> {
         let request =
             Request { ignores_attempt_timeout: true, ..Request::get(format!("/cluster/safe-to-stop?node={id}")) };
@@ -111,7 +110,7 @@ impl Client {
     /// them is unresponsive.
     ///
     /// # Errors
-    /// [`ErrorCode::NotFound`] from a node before release 4.2, and the [common errors](Error#common-errors).
+    /// Only the [common errors](Error#common-errors).
     pub async fn events(&self) -> Result<ClusterEvents, Error> {
         let request = Request { ignores_attempt_timeout: true, ..Request::get("/cluster/events".to_owned()) };
         self.send_with_retries(&request, Destination::Any, None).await?.into_json()
@@ -183,7 +182,7 @@ impl Client {
     /// open the data.
     ///
     /// # Errors
-    /// - [`ErrorCode::Conflict`] while a member runs an older release.
+    /// - [`ErrorCode::Conflict`] while a member has not been upgraded.
     /// - [`ErrorCode::Forbidden`] without the role `root`, and the [common errors](Error#common-errors).
     pub async fn finalize_upgrade(&self) -> Result<(), Error> {
         self.post_admin_request("/cluster/upgrade/finalize".to_owned(), &serde_json::Map::new()).await

@@ -83,8 +83,7 @@ impl ListBuilder {
     }
 
     /// Lists one level, like a directory. Keys that contain `delimiter` after the prefix are replaced by one entry for
-    /// their common prefix, which ends with the delimiter and has [`Entry::is_prefix`] set. Nodes before release 4.3
-    /// refuse this with [`ErrorCode::BadRequest`].
+    /// their common prefix, which ends with the delimiter and has [`Entry::is_prefix`] set.
     pub fn delimiter(mut self, delimiter: impl Into<Key>) -> Self {
         self.delimiter = Some(delimiter.into());
         self

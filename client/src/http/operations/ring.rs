@@ -370,11 +370,7 @@ impl RingGet {
             change = change.ttl(ttl);
         }
         let stored = change.context(&context).consistency(consistency).await?;
-        // If another client wrote concurrently, return the context from the read instead of the context from the write.
-        // On release 3.5, the write's context also covers the other client's values, so the caller's next write would
-        // overwrite values that it has never seen.
-        let context = if stored.siblings == 1 { stored.context } else { context };
-        Ok(RingEntry { key, value, content_type, ttl, siblings: stored.siblings, context })
+        Ok(RingEntry { key, value, content_type, ttl, siblings: stored.siblings, context: stored.context })
     }
 
     /// Sends the read, and returns the latest value together with the raw response.

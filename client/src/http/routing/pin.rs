@@ -14,8 +14,6 @@
 //!
 //! A registry that has lost its data may list two clusters without knowing which is right. A pinned client then stays
 //! with its cluster, and a new client takes no nodes from that registry.
-//!
-//! Nodes before release 4.0 neither send nor check the id.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -77,8 +75,7 @@ impl ClusterPin {
 }
 
 impl Client {
-    /// The id of the cluster that this client uses; `None` before the first response, and with nodes before release
-    /// 4.0.
+    /// The id of the cluster that this client uses; `None` before the first response.
     pub fn cluster_id(&self) -> Option<Uuid> {
         self.shared.pin.lock_state().id
     }
@@ -151,8 +148,7 @@ impl Client {
     /// Handles the response of a node that belongs to the other cluster `theirs`.
     pub(crate) async fn handle_foreign_node(&self, node: &Endpoint, theirs: Uuid, response: Response) {
         let is_the_only_one = self.lock_routes().record_foreign_cluster(node, theirs);
-        // Releases before 4.3 do not send their age.
-        let age = response.header_text(header::CLUSTER_AGE).map_or(Some(0), |age| age.parse::<u64>().ok());
+        let age = response.header_text(header::CLUSTER_AGE).and_then(|age| age.parse::<u64>().ok());
         let silence = self.shared.pin.lock_state().last_response.map_or(Duration::ZERO, ClockReading::elapsed);
         let is_new = age.is_some_and(|age| age <= silence.as_secs() + header::AGE_TOLERANCE_SECS);
         // No node can refute a drill's claim while all of them restart. But a successor may have been restored in advance.

@@ -1,8 +1,8 @@
 //! The highest revision that a client has seen. Later reads must show at least this state.
 //!
-//! A newly bootstrapped cluster restarts its revisions at 1, so reads that require the old cluster's revision would
-//! keep failing. So if a node does not reach a revision in time, the client checks the latest revision with a
-//! linearizable read.
+//! If all disks of a cluster are rolled back, its revision falls, and reads that require the lost revision would keep
+//! failing. So if a node does not reach a revision in time, the client checks the latest revision with a linearizable
+//! read.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -39,7 +39,7 @@ impl SeenRevision {
 }
 
 impl Client {
-    /// Checks in the background whether the cluster was bootstrapped again, after `node` failed to catch up to the
+    /// Checks in the background whether the cluster was rolled back, after `node` failed to catch up to the
     /// highest revision that this client has seen. If the cluster's latest revision is lower, the client continues from
     /// that revision.
     pub(crate) fn spawn_revision_reset_check(&self, node: &Endpoint) {
@@ -59,7 +59,7 @@ impl Client {
             let last = response.and_then(|response| response.header_number(header::REVISION));
             let mine = &client.shared.seen;
             if let Some(last) = last.filter(|last| *last < seen) {
-                log::info!("the cluster was bootstrapped again: it is at revision {last}, but this client saw {seen}");
+                log::info!("the cluster was rolled back: it is at revision {last}, but this client saw {seen}");
                 // Lower the client's highest seen revision only if no other call has changed it during this check.
                 // Otherwise a later read starts another check.
                 let _: Result<_, _> = mine.revision.compare_exchange(seen, last, Ordering::Relaxed, Ordering::Relaxed);

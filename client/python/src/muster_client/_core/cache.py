@@ -153,10 +153,7 @@ def changed_keys(earlier: Snapshot, later: Snapshot) -> tuple[str, ...]:
 
 
 def _is_from_replacement(later: Snapshot, earlier: Snapshot) -> bool:
-    if later.cluster_id and earlier.cluster_id:
-        return later.cluster_id != earlier.cluster_id
-    # Nodes before release 4.0 send no id, so a lower revision is the only sign.
-    return later.revision < earlier.revision
+    return bool(later.cluster_id and earlier.cluster_id) and later.cluster_id != earlier.cluster_id
 
 
 def _in_byte_order(keys: Iterable[str]) -> list[str]:

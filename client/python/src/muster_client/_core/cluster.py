@@ -39,7 +39,7 @@ class Cluster:
     """The state that all calls of one client share.
 
     Attributes:
-        id: The cluster that the client is pinned to. Nodes before release 4.0 send no id.
+        id: The cluster that the client is pinned to.
         revision: The highest revision that the client has seen. Later reads show at least this state.
         has_responded: Whether any node has ever responded. If none has, the addresses are probably wrong.
         leader_seen_at: When a response or a watch last showed that the cluster has a leader.
@@ -95,8 +95,7 @@ class Cluster:
     def may_be_successor(self, response: Response, now: float) -> bool:
         """Records the response of a foreign node, and returns whether its cluster may have replaced this one."""
         is_the_only_cluster = self.routes.record_foreign_cluster(response.endpoint, response.headers["muster-cluster"])
-        # Releases before 4.3 do not send their age.
-        age = response.header_number("muster-cluster-age") if "muster-cluster-age" in response.headers else 0
+        age = response.header_number("muster-cluster-age")
         if response.to_error(writes=False).code == "cluster_replaced":
             # No node can refute a drill's claim while all restart. But a successor may have been restored in advance.
             has_worked_since = now - self.leader_seen_at + AGE_TOLERANCE < (age or 0)

@@ -2,19 +2,17 @@
 
 import asyncio
 import contextlib
-import logging
 import weakref
 from collections.abc import Callable
 from dataclasses import replace
 from random import SystemRandom
 from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
 
-from .._core import paging
 from .._core.call import Attempt, Call
 from .._core.cluster import Cluster
 from .._core.messages import Kind, NoResponseError, Request, Response
 from .._core.settings import Settings
-from ..errors import ClosedError, MusterError, UnavailableError
+from ..errors import ClosedError, UnavailableError
 from .connection import PIECE, Connection
 from .credentials import Credentials
 from .discovery import Discovery
@@ -28,8 +26,6 @@ if TYPE_CHECKING:
     from .resource import Resource
 
 T = TypeVar("T")
-
-logger = logging.getLogger("muster_client")
 
 MAX_CONCURRENT_CALLS = 64
 """How many of the application's calls are in flight. Others wait, within their timeout. Renewals never wait."""
@@ -56,7 +52,6 @@ class Engine:
         self.is_closed = False
         self._credentials = credentials
         self._permits = asyncio.Semaphore(MAX_CONCURRENT_CALLS)
-        self._revision_check: asyncio.Task[None] | None = None
         self._closing: asyncio.Task[None] | None = None
         self._is_disconnected = False
         self._successors: dict[object, Engine] = {}
@@ -202,23 +197,7 @@ class Engine:
         if self.cluster.is_foreign(response) and response.headers["muster-cluster"] != attempt.request.cluster_id:
             with contextlib.suppress(TimeLimitError):
                 await race(self.discovery.handle_foreign_node(response), timeout=deadline - now())
-        elif self.cluster.id is None and response.status == 503:
-            self._start_revision_check(response)
         return response, connection
-
-    def _start_revision_check(self, response: Response) -> None:
-        is_idle = self._revision_check is None or self._revision_check.done()
-        if is_idle and response.to_error(writes=False).code == "too_stale":
-            self._revision_check = spawn(self._check_seen_revision())
-
-    async def _check_seen_revision(self) -> None:
-        """Notices a new bootstrap of nodes before release 4.0, which send no cluster id and count from 1 again."""
-        seen = self.cluster.revision
-        with contextlib.suppress(MusterError):
-            latest = await self.call_in_background(paging.list_prefix(keys_only=True, page_size=1, linearizable=True))
-            if latest.revision < seen == self.cluster.revision:
-                logger.warning("the cluster was bootstrapped again: revision %d follows %d", latest.revision, seen)
-                self.cluster.revision = latest.revision
 
 
 def _close_unused_stream(task: asyncio.Task[tuple[Response, Connection | None]]) -> None:

@@ -192,8 +192,8 @@ mod tests {
     use super::*;
     use crate::api::kv::Item;
 
-    fn snapshot(cluster: Option<u128>, revision: u64, keys: &[&str]) -> Snapshot {
-        let mut snapshot = Snapshot::new(cluster.map(Uuid::from_u128), revision);
+    fn snapshot(cluster: u128, revision: u64, keys: &[&str]) -> Snapshot {
+        let mut snapshot = Snapshot::new(Some(Uuid::from_u128(cluster)), revision);
         for key in keys {
             snapshot.insert(Item { key: (*key).into(), ..Item::default() });
         }
@@ -202,29 +202,18 @@ mod tests {
 
     #[test]
     fn the_revision_of_one_cluster_never_falls() {
-        let cached = snapshot(Some(1), 7, &["a"]);
-        assert_eq!(check_listing_may_replace_cache(&cached, &snapshot(Some(1), 8, &[])), Ok(()));
+        let cached = snapshot(1, 7, &["a"]);
+        assert_eq!(check_listing_may_replace_cache(&cached, &snapshot(1, 8, &[])), Ok(()));
         let rolled_back = CacheError::RolledBack { cached: 7, found: 6 };
-        assert_eq!(check_listing_may_replace_cache(&cached, &snapshot(Some(1), 6, &["a"])), Err(rolled_back));
-        assert_eq!(check_listing_may_replace_cache(&cached, &snapshot(Some(2), 6, &["a"])), Ok(()));
+        assert_eq!(check_listing_may_replace_cache(&cached, &snapshot(1, 6, &["a"])), Err(rolled_back));
+        assert_eq!(check_listing_may_replace_cache(&cached, &snapshot(2, 6, &["a"])), Ok(()));
     }
 
     #[test]
     fn an_empty_replacement_does_not_erase_keys() {
-        let empty = snapshot(Some(2), 9, &[]);
+        let empty = snapshot(2, 9, &[]);
         let refused = CacheError::EmptyCluster { id: empty.cluster_id };
-        assert_eq!(check_listing_may_replace_cache(&snapshot(Some(1), 7, &["a"]), &empty), Err(refused));
-        assert_eq!(check_listing_may_replace_cache(&snapshot(Some(1), 7, &[]), &empty), Ok(()));
-    }
-
-    #[test]
-    fn without_ids_a_lower_revision_means_a_replacement() {
-        let cached = snapshot(None, 7, &["a"]);
-        assert_eq!(
-            check_listing_may_replace_cache(&cached, &snapshot(None, 1, &[])),
-            Err(CacheError::EmptyCluster { id: None })
-        );
-        // The nodes were upgraded, and the key was deleted.
-        assert_eq!(check_listing_may_replace_cache(&cached, &snapshot(Some(1), 8, &[])), Ok(()));
+        assert_eq!(check_listing_may_replace_cache(&snapshot(1, 7, &["a"]), &empty), Err(refused));
+        assert_eq!(check_listing_may_replace_cache(&snapshot(1, 7, &[]), &empty), Ok(()));
     }
 }

@@ -52,7 +52,7 @@ impl Snapshot {
         self.revision
     }
 
-    /// Returns the id of the cluster that the revision belongs to. It is `None` with nodes before release 4.0.
+    /// Returns the id of the cluster that the revision belongs to. It is `None` if no response has named the cluster.
     pub fn cluster_id(&self) -> Option<Uuid> {
         self.cluster_id
     }
@@ -93,12 +93,7 @@ impl Snapshot {
 
     /// Returns whether this snapshot comes from a cluster that has replaced the cluster of `earlier`.
     pub(super) fn is_from_newer_cluster_than(&self, earlier: &Self) -> bool {
-        match (earlier.cluster_id, self.cluster_id) {
-            (Some(old), Some(new)) => old != new,
-            // Nodes before release 4.0 send no cluster id, so only a lower revision shows that the cluster was
-            // replaced.
-            (None, _) | (_, None) => self.revision < earlier.revision,
-        }
+        earlier.cluster_id.zip(self.cluster_id).is_some_and(|(old, new)| old != new)
     }
 }
 
