@@ -506,7 +506,7 @@ async fn writes_go_to_the_leader_once_it_is_discovered() {
         let members = |id: String, http: &str| {
             format!(
                 r#"{{"id":"{id}","name":"n","http":"{http}","peer":"","state":"alive","incarnation":1,
-                    "role":null,"priority":0,"last_seen_ms":null,"suspected_by":[]}}"#
+                    "role":null,"replica":false,"priority":0,"zone":"","last_seen_ms":null,"suspected_by":[]}}"#
             )
         };
         let body = match request.path() {

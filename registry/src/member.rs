@@ -34,7 +34,7 @@ pub struct Member {
     /// Whether the node is a read replica.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub replica: bool,
-    /// When the node's cluster was bootstrapped or restored, in seconds since 1970. Release 4.1 does not say.
+    /// When the node's cluster was bootstrapped or restored, in seconds since 1970, once the node knows that.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub created: Option<u64>,
     /// The source IP of the node's last request.
@@ -126,7 +126,7 @@ impl From<&Member> for Seed {
             id: member.id,
             http: member.http.to_string(),
             peer: member.peer.to_string(),
-            observed_ip: Some(member.observed_ip),
+            observed_ip: member.observed_ip,
             cluster_id: member.cluster_id,
         }
     }

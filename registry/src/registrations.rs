@@ -241,7 +241,7 @@ impl Registrations {
             return false;
         }
         let Some(record) = cluster.bootstrap_record() else { return true };
-        // Prefer a member that knows when its cluster was created. Release 4.1 does not say, and counts as older.
+        // Prefer a member that knows when its cluster was created. If none does, the cluster counts as older.
         let best_informed_member = |cluster_id: Uuid| {
             let members = cluster.registered_node_ids().iter().map(|id| &self.nodes[id].member);
             members.filter(|member| member.cluster_id == Some(cluster_id)).max_by_key(|member| member.created)

@@ -8,6 +8,8 @@ use std::path::Path;
 use std::process::{Output, Stdio};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use muster_client::api::cluster::{Conditions, Disk, Security};
+use muster_client::api::integrity::Integrity;
 use muster_test_support::stand_in::{self, Action, StandIn, error, nobody, value};
 use tokio::io::AsyncWriteExt;
 
@@ -292,7 +294,8 @@ async fn a_long_key_does_not_widen_the_other_rows() {
 
 #[tokio::test]
 async fn one_setting_can_be_shown() {
-    let config = r#"{"voters":5,"replace_after":"7m","history_keep":"1h","history_size":"1GiB"}"#;
+    let config = r#"{"voters":5,"min_voters":3,"replace_after":"7m","history_keep":"1h","history_size":"1GiB",
+        "check_interval":"24h","scrub_rate":"8MiB","auto_rebuild":true}"#;
     let node = StandIn::start(move |_| stand_in::answer(200, 1, config)).await;
     for (name, value) in [("voters", "5\n"), ("replace-after", "7m\n")] {
         let output = run(&["cluster", "config", name, "--endpoint", &node.address]).await;
@@ -421,7 +424,7 @@ fn members(request: &stand_in::Request, http: &str, name: &str) -> Action {
     let member = |n: u128, http: &str, name: &str, role: &str| {
         let id = stand_in::id(n);
         serde_json::json!({"id": id, "name": name, "http": http, "peer": "p:1", "state": "alive", "incarnation": 1,
-            "role": role, "priority": 0, "last_seen_ms": null, "suspected_by": []})
+            "role": role, "replica": false, "priority": 0, "zone": "", "last_seen_ms": null, "suspected_by": []})
     };
     let replica = |n: u128| {
         let name = format!("n{n}");
@@ -432,13 +435,15 @@ fn members(request: &stand_in::Request, http: &str, name: &str) -> Action {
     let answer = match request.path() {
         "/cluster/members" => serde_json::json!({"cluster_id": one, "local": one, "leader": one,
             "members": [member(1, "127.0.0.1:2", "n1", "leader"), member(2, http, name, "voter")]}),
-        "/cluster/status" => serde_json::json!({"id": one, "name": "n1", "version": "2.5.0", "cluster_id": one,
+        "/cluster/status" => serde_json::json!({"id": one, "name": "n1", "version": "1.0.0", "cluster_id": one,
             "role": "leader", "term": 1, "leader": one, "leader_since_ms": 1, "no_leader_reason": null,
             "last_log_index": 1, "committed_index": 1, "applied_index": 1, "revision": 1,
             "voters": [replica(1), replica(2)], "learners": [], "failures_tolerated": 0,
-            "disk": {"log_bytes": 1, "state_bytes": 1, "history_bytes": 1, "written_bytes": 1, "applied_bytes": 1,
-                "free_bytes": 1_u64 << 40, "sync_ms_p50": 1.0, "sync_ms_p99": 1.0, "full": false},
-            "network": [{"id": two, "connected": true, "version": 1, "round_trip_ms": 1.0, "last_error": null}]}),
+            "voter_failures_tolerated": 0, "health": [], "warnings": [], "time_ms": 1, "cluster_version": 1,
+            "holds_upgrade": false, "debug_build": false, "conditions": Conditions::default(),
+            "integrity": Integrity::default(), "security": Security::default(),
+            "disk": Disk { free_bytes: 1 << 40, ..Disk::default() },
+            "network": [{"id": two, "connected": true, "version": 1, "round_trip_ms": 1.0, "declined": false}]}),
         "/cluster/leader" => serde_json::json!({"id": one, "name": "n1", "http": "127.0.0.1:2", "term": 1}),
         "/cluster/ring" => serde_json::json!(muster_client::api::ring::Ring::default()),
         "/readyz" => serde_json::json!({"ok": true, "checks": {}}),

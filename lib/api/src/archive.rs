@@ -15,17 +15,13 @@ pub struct ArchiveStatus {
     /// The age in milliseconds of the newest snapshot, which has the ring; `null` on a follower, or if there is none.
     pub snapshot_age_ms: Option<u64>,
     /// The last log entry in the newest snapshot that this leader has taken and checked; `null` if there is none.
-    #[serde(default)]
     pub snapshot_index: Option<u64>,
     /// Whether the newest snapshot may lack keys of the ring, because some slots had no quorum.
-    #[serde(default)]
     pub is_ring_incomplete: bool,
-    /// The node's `--archive-upload-interval` in milliseconds; `null` before release 4.2.
-    #[serde(default)]
+    /// The node's `--archive-upload-interval` in milliseconds; `null` if the node runs without `--archive`.
     pub upload_interval_ms: Option<u64>,
     /// The timelines that anyone with access to the store can read, although the cluster has a secret; empty on a
     /// follower.
-    #[serde(default)]
     pub plain_timelines: Vec<String>,
     /// The names of the secrets that open the archive; empty on a follower.
     pub secrets: Vec<String>,

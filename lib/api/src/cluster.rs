@@ -52,12 +52,10 @@ pub struct Member {
     #[cfg_attr(feature = "openapi", schema(required))]
     pub role: Option<Role>,
     /// Whether the member is a read replica (`--replica`). Clients should not pick it by themselves.
-    #[serde(default)]
     pub replica: bool,
     /// The member's election priority. The healthy node with the highest priority becomes the leader.
     pub priority: i32,
     /// The member's zone; empty if it has none.
-    #[serde(default)]
     pub zone: String,
     /// Milliseconds since the member's last direct message; `null` if there was none.
     #[cfg_attr(feature = "openapi", schema(required))]
@@ -188,10 +186,10 @@ pub struct Status {
     /// A human-readable explanation of why there is no leader.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub no_leader_reason: Option<String>,
-    /// For how many milliseconds this node has had no leader; `null` if it has one, and from nodes before release 4.3.
+    /// For how many milliseconds this node has had no leader; `null` if it has one.
     pub no_leader_ms: Option<u64>,
-    /// Causes that the messages of this node describe, for programs; absent before release 4.2.
-    pub conditions: Option<Conditions>,
+    /// Causes that the messages of this node describe, for programs.
+    pub conditions: Conditions,
     /// Index of the last entry in the log.
     pub last_log_index: u64,
     /// Index of the last entry that is known to be committed.
@@ -202,11 +200,10 @@ pub struct Status {
     pub revision: u64,
     /// The oldest revision that can be read; `null` until a new or restored cluster has started to record its history.
     pub oldest_revision: Option<u64>,
-    /// The number of keys in `/kv`; `null` while the node is still counting the keys after a start, and from nodes
-    /// before release 3.8.
+    /// The number of keys in `/kv`; `null` while the node is still counting the keys after a start.
     pub keys: Option<u64>,
-    /// The node's checks and repairs of its data; `null` from nodes before release 4.0.
-    pub integrity: Option<Integrity>,
+    /// The node's checks and repairs of its data.
+    pub integrity: Integrity,
     /// The continuous backup; absent if the node runs without `--archive`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub archive: Option<ArchiveStatus>,
@@ -216,28 +213,25 @@ pub struct Status {
     pub learners: Vec<Replica>,
     /// How many more nodes may fail before writes to either keyspace stop.
     pub failures_tolerated: u32,
-    /// How many more voters may fail before writes to `/kv` stop. Releases before 3.6 leave it out.
-    pub voter_failures_tolerated: Option<u32>,
-    /// The health of each replica and of each node that owns ring slots. Releases before 4.0 leave it out.
-    #[serde(default)]
+    /// How many more voters may fail before writes to `/kv` stop.
+    pub voter_failures_tolerated: u32,
+    /// The health of each replica and of each node that owns ring slots.
     pub health: Vec<MemberHealth>,
-    /// The lasting conditions that this node has noticed. Releases before 4.2 leave them out.
-    #[serde(default)]
+    /// The lasting conditions that this node has noticed.
     pub warnings: Vec<Warning>,
     /// Disk metrics.
     pub disk: Disk,
     /// The state of the connection to each peer.
     pub network: Vec<Link>,
-    /// How the node is secured. Releases before 3.8 leave it out.
-    pub security: Option<Security>,
-    /// The cluster's wall-clock time, in milliseconds since 1970. Releases before 4.0 leave it out.
-    pub time_ms: Option<u64>,
-    /// The milliseconds since the cluster was bootstrapped or restored; `null` if the cluster was created by a release
-    /// before 4.0.
+    /// How the node is secured.
+    pub security: Security,
+    /// The cluster's wall-clock time, in milliseconds since 1970.
+    pub time_ms: u64,
+    /// The milliseconds since the cluster was bootstrapped or restored; `null` until the node has received that time
+    /// from its cluster.
     pub cluster_age_ms: Option<u64>,
-    /// The cluster version, which determines which releases can read the data. Version 4 is the format of release 3.8,
-    /// and version 5 is the format of release 4.0. Nodes before release 4.0 report `null`.
-    pub cluster_version: Option<u16>,
+    /// The cluster version, which determines which releases can read the data.
+    pub cluster_version: u16,
     /// The restore or the recovery that has created the cluster; absent once it is more than a week ago.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(nullable = false))]
@@ -247,10 +241,8 @@ pub struct Status {
     #[cfg_attr(feature = "openapi", schema(nullable = false))]
     pub assembling: Option<String>,
     /// Whether this node runs with `--hold-version`, and the upgrade has not been finalized.
-    #[serde(default)]
     pub holds_upgrade: bool,
     /// Whether the node was built in Cargo's dev profile, which is several times slower than an optimized build.
-    #[serde(default)]
     pub debug_build: bool,
 }
 
@@ -282,12 +274,6 @@ impl Status {
     /// The health of a member, as this node sees it.
     pub fn health_of(&self, id: Uuid) -> Option<&MemberHealth> {
         self.health.iter().find(|member| member.id == id)
-    }
-
-    /// Returns how many more voters may fail before writes to `/kv` stop. For a node before release 3.6, this falls
-    /// back to `failures_tolerated`.
-    pub fn spare_voters(&self) -> usize {
-        self.voter_failures_tolerated.unwrap_or(self.failures_tolerated) as usize
     }
 }
 
@@ -327,7 +313,6 @@ pub struct Disk {
     /// Size of the history in bytes.
     pub history_bytes: u64,
     /// Size of the log and the records of the ring in bytes.
-    #[serde(default)]
     pub ring_bytes: u64,
     /// Free bytes on the file system.
     pub free_bytes: u64,
@@ -341,8 +326,8 @@ pub struct Disk {
     pub sync_ms_p99: f64,
     /// Whether the node refuses writes because the disk is full.
     pub full: bool,
-    /// Whether the disk is so full that the node refuses deletes too; absent before release 4.3.
-    pub refuses_deletes: Option<bool>,
+    /// Whether the disk is so full that the node refuses deletes too.
+    pub refuses_deletes: bool,
     /// How long the disk has been stalled, in milliseconds; `null` if it responds. During a stall, the other disk
     /// metrics date from before the stall.
     pub stalled_ms: Option<u64>,
@@ -360,7 +345,6 @@ pub struct Conditions {
     /// The node sees too few voters for a quorum.
     pub too_few_voters: bool,
     /// A rollback has left no quorum of eligible voters that share one history.
-    #[serde(default)]
     pub needs_recovery: bool,
     /// Another cluster has the same name.
     pub name_conflict: bool,
@@ -385,8 +369,8 @@ pub struct Link {
     /// cluster with the same name.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub last_error: Option<String>,
-    /// Whether the peer responded, but one of the two nodes declined the connection; absent before release 4.2.
-    pub declined: Option<bool>,
+    /// Whether the peer responded, but one of the two nodes declined the connection.
+    pub declined: bool,
 }
 
 /// Response to `GET /cluster/config`: the replicated configuration.
@@ -397,10 +381,9 @@ pub struct Config {
     /// How many members vote.
     #[cfg_attr(feature = "openapi", schema(minimum = 1))]
     pub voters: u32,
-    /// The minimum number of voters. A voter that is down is not demoted if fewer would remain. Releases before 4.0
-    /// leave this field out.
+    /// The minimum number of voters. A voter that is down is not demoted if fewer would remain.
     #[cfg_attr(feature = "openapi", schema(minimum = 1))]
-    pub min_voters: Option<u32>,
+    pub min_voters: u32,
     /// How long a node must be dead before its ring data moves to the others, such as `5m`.
     pub replace_after: String,
     /// How long the history keeps a revision, such as `1h`. `auto` keeps an hour, and up to 30 days within 64 MiB.
@@ -408,13 +391,12 @@ pub struct Config {
     /// The size limit of the history, such as `1GiB`. Above it, the oldest revisions are dropped even before
     /// `history_keep` has passed.
     pub history_size: String,
-    /// How often each node scrubs and compares its data, such as `24h`. Releases before 4.0 leave out this field and the
-    /// next two.
-    pub check_interval: Option<String>,
+    /// How often each node scrubs and compares its data, such as `24h`.
+    pub check_interval: String,
     /// How much a scrub reads per second, such as `8MiB`.
-    pub scrub_rate: Option<String>,
+    pub scrub_rate: String,
     /// Whether a node with corruption that it cannot repair quarantines its data and rejoins as a new node.
-    pub auto_rebuild: Option<bool>,
+    pub auto_rebuild: bool,
 }
 
 /// Body of `PUT /cluster/config/{name}`.
@@ -469,7 +451,6 @@ pub struct ActivitySample {
     pub lag: u64,
     /// The replication lag in milliseconds, ignoring replicas that are down. It is an upper bound, because it includes
     /// the time since the last heartbeat.
-    #[serde(default)]
     pub lag_ms: u64,
 }
 

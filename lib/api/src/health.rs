@@ -81,7 +81,7 @@ pub struct MemberHealth {
     /// Whether both keyspaces have a healthy quorum without the member. Confirm with `/cluster/safe-to-stop` before you
     /// stop the member.
     pub may_stop: bool,
-    /// The broken links from this member to others. Links from and to nodes before release 4.3 are not checked.
+    /// The broken links from this member to others.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub broken_links: Vec<BrokenLink>,
     /// What keeps this member from doing its work as the leader; absent on all other members.
@@ -317,7 +317,6 @@ pub struct Finding {
     /// What the operator should do; empty if there is no advice.
     pub advice: String,
     /// Whether something could not be checked, so that it may work or fail. The level is then `warning`.
-    #[serde(default)]
     pub unchecked: bool,
 }
 
@@ -345,19 +344,14 @@ pub struct HealthSummary {
 pub struct ClusterHealth {
     /// The id of the responding node, which queried the other nodes.
     pub local: uuid::Uuid,
-    /// The cluster's name. Releases before 4.2 leave it out.
-    #[serde(default)]
+    /// The cluster's name.
     pub cluster: String,
     /// The findings of `muster doctor`, the worst first.
     pub findings: Vec<Finding>,
-    /// The state on which the findings are based. Releases before 4.3 leave it out.
-    #[serde(default)]
+    /// The state on which the findings are based.
     pub summary: HealthSummary,
     /// The current members of the cluster.
     pub members: Vec<Member>,
     /// The status of each member that has responded.
     pub statuses: Vec<Status>,
-    /// The live members that the responding node did not query because they run an older release. Only release 3.8
-    /// fills in this list; since release 4.0, it is always empty.
-    pub unasked: Vec<uuid::Uuid>,
 }

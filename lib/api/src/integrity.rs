@@ -29,15 +29,12 @@ pub struct Integrity {
     /// Whether the rebuild is left to an operator, because of a setting or the state of the disk.
     pub needs_replacement: bool,
     /// The nodes whose rebuild this node has refused in the last 15 seconds. Only the leader lists any.
-    #[serde(default)]
     pub waiting_rebuilds: Vec<WaitingRebuild>,
     /// The size of the quarantined data in the node's data directory.
     pub quarantined_bytes: u64,
     /// Whether the node serves data from files that were deleted, which is lost when the node stops.
-    #[serde(default)]
     pub has_deleted_files: bool,
     /// The names of the quarantined directories that hold committed writes that the cluster lacks.
-    #[serde(default)]
     pub diverged_quarantines: Vec<String>,
 }
 
@@ -50,7 +47,7 @@ pub struct WaitingRebuild {
     pub id: Uuid,
     /// The node's name.
     pub name: String,
-    /// Why the node needs a rebuild; empty if it runs release 4.1.
+    /// Why the node needs a rebuild.
     pub cause: String,
     /// Why the leader does not permit the rebuild.
     pub blocker: String,

@@ -141,8 +141,7 @@ pub struct Item {
     pub create_revision: u64,
     /// The revision that last modified the key. `If-Match` is compared with this revision.
     pub modify_revision: u64,
-    /// The number of writes since the key was created, starting at 1. Writes made by releases up to 3.0 are not
-    /// counted.
+    /// The number of writes since the key was created, starting at 1.
     pub version: u64,
     /// The lease that the key is attached to.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -142,10 +142,9 @@ pub struct Seed {
     pub http: String,
     /// The node's peer address, `host:port`.
     pub peer: String,
-    /// The source address of the node's last request. Registries before release 4.2 leave it out.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
-    pub observed_ip: Option<IpAddr>,
+    /// The source address of the node's last request.
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
+    pub observed_ip: IpAddr,
     /// The id of the node's cluster. Nodes without a cluster come last.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster_id: Option<Uuid>,

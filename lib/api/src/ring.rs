@@ -85,7 +85,6 @@ pub struct Ring {
     /// How many more nodes may fail, whichever they are, before a slot becomes unavailable.
     pub failures_tolerated: usize,
     /// The zones whose failure would leave some slot without a quorum of live owners.
-    #[serde(default)]
     pub needed_zones: Vec<String>,
     /// The tombstones that this node still stores; `null` if it has none.
     #[cfg_attr(feature = "openapi", schema(required))]

@@ -62,8 +62,7 @@ pub struct Setting<T> {
 }
 
 impl<T: FromStr<Err: Display> + Display + Ord + Copy> Setting<T> {
-    /// Returns the value in a stored configuration. A lower value than the minimum, as in a forged backup, counts as the
-    /// minimum.
+    /// Returns the value in a stored configuration. A value below the minimum, as a backup may have, is raised to it.
     pub fn get(&self, configuration: &BTreeMap<String, String>) -> T {
         configuration.get(self.name).and_then(|text| text.parse().ok()).unwrap_or(self.default).max(self.min)
     }
@@ -146,7 +145,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn settings_keep_the_encoding_of_release_4_1() {
+    fn settings_keep_their_encoding() {
         for (name, input, stored, invalid) in [
             ("voters", "07", "7", "0"),
             ("min_voters", "1", "1", "-1"),
@@ -166,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn the_configuration_of_an_old_cluster_is_understood() {
+    fn a_stored_value_is_at_least_the_minimum() {
         let stored = BTreeMap::from([("replace_after".to_owned(), "0s".to_owned())]);
         assert_eq!(REPLACE_AFTER.get(&stored), seconds(1));
         assert_eq!(HISTORY_KEEP.get(&stored), Retention::Auto);

@@ -101,6 +101,5 @@ pub struct Requests {
     /// Puts, deletes and other transactions.
     pub writes: f64,
     /// The mean number of these requests that were waiting in fair queues. It is high for a client that is held back.
-    #[serde(default)]
     pub queued: f64,
 }

@@ -36,7 +36,6 @@ pub struct User {
     pub has_password: bool,
     /// The version of the user's credentials, which is embedded in the client certificates from `muster user profile`.
     /// It changes with the password, and when the user is logged out.
-    #[serde(default)]
     pub generation: String,
 }
 

@@ -31,7 +31,7 @@ pub struct Event {
     #[cfg_attr(feature = "openapi", schema(nullable = false))]
     pub time: Option<String>,
     /// Who made the change: a user's name, `(anonymous)`, `(lease expired)` or `(muster)`. A name that begins with `(`
-    /// or `"` is quoted. Only `/history` includes it, and only for changes since release 4.2.
+    /// or `"` is quoted. Only `/history` includes it, and only if it is known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(nullable = false))]
     pub author: Option<String>,
@@ -70,8 +70,8 @@ pub struct Progress {
     /// The leader that the node follows. A node without a leader may not see new writes until it finds a leader again.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub leader: Option<Uuid>,
-    /// The id of the cluster. Revisions of different clusters are unrelated. Releases before 4.0 leave it out.
-    #[serde(default)]
+    /// The id of the cluster. Revisions of different clusters are unrelated.
+    #[cfg_attr(feature = "openapi", schema(required))]
     pub cluster_id: Option<Uuid>,
 }
 

@@ -10,7 +10,7 @@ mod security;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use muster_api::cluster::{Conditions, Member, Members, Role, Status};
+use muster_api::cluster::{Member, Members, Role, Status};
 use muster_api::health::{Check, FaultKind, Finding, HealthSummary, Level, Warning, WarningKind};
 use muster_api::ring::{Ring, RingNode};
 use uuid::Uuid;
@@ -115,7 +115,7 @@ impl<'a> Report<'a> {
         for member in lists.into_iter().flat_map(|list| &list.members) {
             members.entry(member.id).or_insert_with(|| member.clone());
         }
-        let is_old = |status: &&Status| status.leader.is_none() && conditions(status).outdated_disk;
+        let is_old = |status: &&Status| status.leader.is_none() && status.conditions.outdated_disk;
         let mut report = Self {
             findings: Vec::new(),
             best,
@@ -187,7 +187,7 @@ impl<'a> Report<'a> {
     /// doctor may have seen a failure that this node has not noticed yet.
     fn tolerated_voter_failures(&self, best: &Status) -> usize {
         let up = best.voters.iter().filter(|voter| self.is_up(voter.id)).count();
-        up.saturating_sub(best.voters.len() / 2 + 1).min(best.spare_voters())
+        up.saturating_sub(best.voters.len() / 2 + 1).min(best.voter_failures_tolerated as usize)
     }
 
     /// Formats a member's name and short id. The id is needed because names and addresses can be reused.
@@ -276,7 +276,7 @@ impl<'a> Report<'a> {
             let Ok(status) = &node.status else { continue };
             let Some(health) = &node.health else { continue };
             let check = health.checks.get("cluster").filter(|check| check.ok);
-            if let Some(check) = check.filter(|_| conditions(status).name_conflict) {
+            if let Some(check) = check.filter(|_| status.conditions.name_conflict) {
                 reporters.entry(&check.message).or_default().push(&status.name);
             }
         }
@@ -686,10 +686,6 @@ fn describe_owners(owners: &[&RingNode], state: &str) -> Option<String> {
         [one] => Some(format!("{one} is {state}")),
         _ => Some(format!("{} are {state}", labels.join(", "))),
     }
-}
-
-fn conditions(status: &Status) -> Conditions {
-    status.conditions.unwrap_or_default()
 }
 
 fn node_statuses(evidence: &Evidence) -> impl Iterator<Item = &Status> {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use muster_api::cluster::{
-    Conditions, Config, Disk, Leader, Link, Member, MemberState, Members, Replica, Role, State, Status,
+    Conditions, Config, Disk, Leader, Link, Member, MemberState, Members, Replica, Role, Security, State, Status,
 };
 use muster_api::health::MemberHealth;
 use muster_cluster::runtime::Cluster;
@@ -221,7 +221,7 @@ impl Admin {
             debug_build: cfg!(debug_assertions),
             cluster_id: self.view.cluster_id(),
             cluster_age_ms: created.map(|created| to_whole_millis(now.saturating_sub(created))),
-            cluster_version: Some(self.view.cluster_version().0),
+            cluster_version: self.view.cluster_version().0,
             restoration: restoration
                 .filter(|it| now.saturating_sub(Duration::from_millis(it.time_ms)) < RESTORATION_NOTICE),
             assembling: self.view.is_assembling().then(|| self.view.assembly_message()),
@@ -238,12 +238,12 @@ impl Admin {
                 .map(|since| to_whole_millis(since.elapsed())),
             no_leader_reason: leader.is_none().then(|| self.no_leader_reason()),
             no_leader_ms: leader.is_none().then(|| to_whole_millis(self.view.time_without_leader())),
-            conditions: Some(Conditions {
+            conditions: Conditions {
                 outdated_disk: self.wait_kind() == Some(WaitKind::Rebuild),
                 too_few_voters: self.view.sees_too_few_voters(),
                 needs_recovery: self.view.needs_recovery(),
                 name_conflict: self.registry_conflict().is_some(),
-            }),
+            },
             last_log_index: raft.last_log_index,
             committed_index: raft.committed_index,
             applied_index: raft.applied_index,
@@ -252,15 +252,15 @@ impl Admin {
             voters: self.view.voters().into_iter().map(replica).collect(),
             learners: self.view.learners().into_iter().map(replica).collect(),
             failures_tolerated: health.failures_tolerated().try_into().unwrap_or(u32::MAX),
-            voter_failures_tolerated: health.kv_failures_tolerated().try_into().ok(),
+            voter_failures_tolerated: health.kv_failures_tolerated().try_into().unwrap_or(u32::MAX),
             health: health.members().into_iter().map(|id| self.member_health(&health, id)).collect(),
             warnings: self.warnings(),
             disk: self.disk_status(),
             network: self.peer_links(&member_list),
-            security: None,
-            integrity: Some(self.healer.status()),
+            security: Security::default(),
+            integrity: self.healer.status(),
             archive: self.archive_status(),
-            time_ms: Some(now.as_millis() as u64),
+            time_ms: now.as_millis() as u64,
             keys: self.storage.state().key_count(),
         }
     }
@@ -299,7 +299,7 @@ impl Admin {
             sync_ms_p50: ms(sync_p50),
             sync_ms_p99: ms(sync_p99),
             full: disk.is_full(),
-            refuses_deletes: Some(self.view.is_disk_too_full_to_apply()),
+            refuses_deletes: self.view.is_disk_too_full_to_apply(),
             stalled_ms: disk.stall_duration().map(to_whole_millis),
             snapshot_needs_bytes: self.view.snapshot_shortage().map(|shortage| shortage.needed_bytes),
         }
@@ -318,7 +318,7 @@ impl Admin {
                 connected: reached.is_some_and(|reach| reach.connected),
                 version: reached.and_then(|reach| reach.version),
                 round_trip_ms: entry.round_trip.map(to_fractional_millis),
-                declined: Some(reached.is_some_and(|reach| reach.declined)),
+                declined: reached.is_some_and(|reach| reach.declined),
                 last_error: outdated.or_else(|| reached.and_then(|reach| reach.last_error.clone())),
             }
         };
@@ -330,13 +330,13 @@ impl Admin {
         let stored = self.storage.state().subscribe_configuration().borrow().clone();
         Config {
             voters: settings::VOTERS.get(&stored),
-            min_voters: Some(settings::min_voters(&stored)),
+            min_voters: settings::min_voters(&stored),
             replace_after: settings::REPLACE_AFTER.get(&stored).to_string(),
             history_keep: settings::HISTORY_KEEP.get(&stored).to_string(),
             history_size: settings::HISTORY_SIZE.get(&stored).to_string(),
-            check_interval: Some(settings::CHECK_INTERVAL.get(&stored).to_string()),
-            scrub_rate: Some(settings::SCRUB_RATE.get(&stored).to_string()),
-            auto_rebuild: Some(settings::AUTO_REBUILD.get(&stored).0),
+            check_interval: settings::CHECK_INTERVAL.get(&stored).to_string(),
+            scrub_rate: settings::SCRUB_RATE.get(&stored).to_string(),
+            auto_rebuild: settings::AUTO_REBUILD.get(&stored).0,
         }
     }
 

@@ -110,13 +110,13 @@ fn the_configuration_is_read_and_set() {
         config(&node.get("/cluster/config").body),
         Config {
             voters: 3,
-            min_voters: Some(3),
+            min_voters: 3,
             replace_after: "5m".to_owned(),
             history_keep: "auto".into(),
             history_size: "8GiB".into(),
-            check_interval: Some("24h".into()),
-            scrub_rate: Some("8MiB".into()),
-            auto_rebuild: Some(true),
+            check_interval: "24h".into(),
+            scrub_rate: "8MiB".into(),
+            auto_rebuild: true,
         }
     );
     let set = node.put("/cluster/config/voters", r#"{"value":"7"}"#);
@@ -126,13 +126,13 @@ fn the_configuration_is_read_and_set() {
         config(&node.get("/cluster/config").body),
         Config {
             voters: 7,
-            min_voters: Some(3),
+            min_voters: 3,
             replace_after: "90s".to_owned(),
             history_keep: "auto".into(),
             history_size: "8GiB".into(),
-            check_interval: Some("24h".into()),
-            scrub_rate: Some("8MiB".into()),
-            auto_rebuild: Some(true),
+            check_interval: "24h".into(),
+            scrub_rate: "8MiB".into(),
+            auto_rebuild: true,
         }
     );
     for (name, body, status) in [

@@ -280,7 +280,7 @@ impl Cluster {
                 members.members.iter().filter(|m| m.state == MemberState::Alive).map(|m| m.id).collect();
             let voters: BTreeSet<Uuid> = status.voters.iter().map(|voter| voter.id).collect();
             views.insert((members.cluster_id, members.leader, alive, voters));
-            tolerated = tolerated.min(status.spare_voters());
+            tolerated = tolerated.min(status.voter_failures_tolerated as usize);
         }
         let mut views = views.into_iter();
         let (Some((cluster_id, leader, alive, voters)), None) = (views.next(), views.next()) else {

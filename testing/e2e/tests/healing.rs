@@ -149,7 +149,7 @@ async fn reads_backups_and_scheduled_scrubs_trigger_the_repair() {
     run(&cluster, "cluster config check-interval 1s").await.exits(0);
     for node in 0..3 {
         eventually("a scheduled scrub and comparison", SOON, async || {
-            let integrity = cluster.status(node).await.integrity?;
+            let integrity = cluster.status(node).await.integrity;
             let repaired: u64 = integrity.repairs.iter().map(|repair| repair.values).sum();
             if repaired == 4 { integrity.scrub_age_ms.and(integrity.comparison_age_ms) } else { None }
         })

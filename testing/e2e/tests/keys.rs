@@ -35,7 +35,7 @@ fn key_names(lines: &[&str]) -> Vec<String> {
 }
 
 async fn security(cluster: &Cluster, node: usize) -> Security {
-    cluster.status(node).await.security.unwrap()
+    cluster.status(node).await.security
 }
 
 /// Replaces the keys file of one node after the other, and waits until each node reports the new keys.

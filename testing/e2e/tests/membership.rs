@@ -340,13 +340,13 @@ async fn the_configuration_is_replicated() {
         config(1).await,
         Config {
             voters: 3,
-            min_voters: Some(3),
+            min_voters: 3,
             replace_after: "1m".to_owned(),
             history_keep: "auto".into(),
             history_size: "8GiB".into(),
-            check_interval: Some("24h".into()),
-            scrub_rate: Some("8MiB".into()),
-            auto_rebuild: Some(true),
+            check_interval: "24h".into(),
+            scrub_rate: "8MiB".into(),
+            auto_rebuild: true,
         }
     );
     let put = |node: usize, name: &str, value: &str| {

@@ -84,7 +84,7 @@ async fn five_nodes_scale_down_to_three_that_tolerate_a_failure() {
     write_keys(&cluster, 0, 1).await;
     cluster.start_all().await;
     let status = cluster.status(0).await;
-    assert_eq!((status.spare_voters(), status.failures_tolerated), (2, 1));
+    assert_eq!((status.voter_failures_tolerated, status.failures_tolerated), (2, 1));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -533,7 +533,7 @@ impl Run {
                     .iter()
                     .flat_map(|member| &member.faults)
                     .any(|fault| fault.kind.name() == "corruption");
-                let integrity = status.integrity.unwrap_or_default();
+                let integrity = status.integrity;
                 let is_recent = [integrity.scrub_age_ms, integrity.comparison_age_ms]
                     .iter()
                     .all(|age| age.is_some_and(|ms| ms < 15_000));

@@ -31,7 +31,7 @@ fn a_value_in_a_bad_block_is_fetched_into_a_new_file() {
 }
 
 fn count_repairs(cluster: &Cluster) -> usize {
-    cluster.inspect_parts(0, |parts| parts.status().integrity).flatten().map_or(0, |it| it.repairs.len())
+    cluster.inspect_parts(0, |parts| parts.status().integrity).map_or(0, |it| it.repairs.len())
 }
 
 fn break_log(cluster: &mut Cluster, offset: u64) {

@@ -341,7 +341,7 @@ mod tests {
             let id = Uuid::from_u128(*n);
             format!(
                 r#"{{"id":"{id}","name":"","http":"{http}","peer":"","state":"{state}","incarnation":1,
-                    "role":null,"priority":0,"last_seen_ms":null,"suspected_by":[]}}"#
+                    "role":null,"replica":false,"priority":0,"zone":"","last_seen_ms":null,"suspected_by":[]}}"#
             )
         };
         let leader = leader.map_or("null".to_owned(), |n| format!(r#""{}""#, Uuid::from_u128(n)));

@@ -73,7 +73,7 @@ impl Report<'_> {
             Some(age) => what += &format!("; its last snapshot{ring} is {} old", format_age(age)),
             None => what += "; the leader knows of no complete snapshot",
         }
-        if lag_ms > archive.upload_interval_ms.unwrap_or(1_000) + MAX_EXTRA_LAG_MS {
+        if lag_ms > archive.upload_interval_ms.unwrap_or_default() + MAX_EXTRA_LAG_MS {
             self.add_finding(Level::Warning, what, ADVICE);
         } else {
             self.add_finding(Level::Note, what, "");

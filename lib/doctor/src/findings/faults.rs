@@ -36,10 +36,10 @@ impl Report<'_> {
                 );
                 self.add_member_finding(status.id, Level::Critical, what, self.advice_for_snapshot_space(status.id));
             } else if status.disk.full {
-                let (deletes, alternative) = match status.disk.refuses_deletes {
-                    Some(true) => (", even deletes", ""),
-                    Some(false) => ("", " Deleting keys also frees space."),
-                    None => ("", ""),
+                let (deletes, alternative) = if status.disk.refuses_deletes {
+                    (", even deletes", "")
+                } else {
+                    ("", " Deleting keys also frees space.")
                 };
                 let what = format!("the disk of {node} is full: it refuses writes{deletes}");
                 self.add_member_finding(status.id, Level::Critical, what, format!("{DISK_FULL_ADVICE}{alternative}"));

@@ -23,8 +23,7 @@ impl Report<'_> {
             if views::member_faults(&evidence.nodes, *id).iter().any(|fault| fault.kind == FaultKind::Corruption) {
                 continue;
             }
-            let cause = if cause.is_empty() { String::new() } else { format!(" ({cause})") };
-            let what = format!("{name} ({}) is waiting for a rebuild{cause}", format_short_id(*id));
+            let what = format!("{name} ({}) is waiting for a rebuild ({cause})", format_short_id(*id));
             let advice = if *needs_replacement {
                 format!("The node cannot rebuild itself: {blocker}. {}", self.advice_for_replacing_node(*id))
             } else {
@@ -40,7 +39,7 @@ impl Report<'_> {
     /// Returns the level and the advice for a node with corrupt data, depending on what the node can do by itself.
     pub(super) fn assess_corruption(&self, evidence: &Evidence, id: Uuid) -> (Level, String) {
         let status = node_statuses(evidence).find(|status| status.id == id);
-        let Some(integrity) = status.and_then(|status| status.integrity.as_ref()) else {
+        let Some(integrity) = status.map(|status| &status.integrity) else {
             return (Level::Warning, self.advice_for_replacing_node(id));
         };
         if integrity.has_deleted_files {
@@ -81,7 +80,7 @@ impl Report<'_> {
     /// Reports checks that fail or have stopped, recent repairs, and quarantined data.
     pub(super) fn check_scrubs_and_repairs(&mut self, evidence: &Evidence) {
         for status in node_statuses(evidence) {
-            let Some(integrity) = &status.integrity else { continue };
+            let integrity = &status.integrity;
             let node = self.name_and_id(status.id);
             if let Some(error) = &integrity.scrub_error {
                 let what = format!("the last scrub of {node} could not read all data: {error}");
@@ -103,9 +102,9 @@ impl Report<'_> {
                 self.add_finding(Level::Warning, what, advice);
             }
             for repair in integrity.repairs.iter().rev() {
-                let age_ms = status.time_ms.map(|now| now.saturating_sub(repair.time_ms));
-                if age_ms.is_some_and(|age_ms| age_ms < MAX_REPAIR_AGE_MS) {
-                    self.add_finding(Level::Note, format!("{}, {node} {repair}", format_last_time(age_ms)), "");
+                let age_ms = status.time_ms.saturating_sub(repair.time_ms);
+                if age_ms < MAX_REPAIR_AGE_MS {
+                    self.add_finding(Level::Note, format!("{}, {node} {repair}", format_last_time(Some(age_ms))), "");
                 }
             }
             for name in &integrity.diverged_quarantines {
@@ -130,8 +129,8 @@ impl Report<'_> {
     fn note_last_checks(&mut self, evidence: &Evidence) {
         let mut oldest = [None, None];
         for status in node_statuses(evidence) {
-            let ages = status.integrity.as_ref().map(|integrity| [integrity.scrub_age_ms, integrity.comparison_age_ms]);
-            let Some([scrub @ Some(_), comparison @ Some(_)]) = ages else { return };
+            let ages = [status.integrity.scrub_age_ms, status.integrity.comparison_age_ms];
+            let [scrub @ Some(_), comparison @ Some(_)] = ages else { return };
             oldest = [oldest[0].max(scrub), oldest[1].max(comparison)];
         }
         if let [Some(scrub), Some(comparison)] = oldest {
@@ -147,7 +146,7 @@ impl Report<'_> {
 /// Returns the nodes that wait for a rebuild, according to the leader.
 pub(super) fn waiting_rebuilds(evidence: &Evidence) -> impl Iterator<Item = &WaitingRebuild> {
     let leaders = node_statuses(evidence).filter(|status| status.leader == Some(status.id));
-    leaders.filter_map(|status| status.integrity.as_ref()).flat_map(|integrity| &integrity.waiting_rebuilds)
+    leaders.flat_map(|status| &status.integrity.waiting_rebuilds)
 }
 
 fn format_last_time(age_ms: Option<u64>) -> String {

@@ -7,7 +7,7 @@ use muster_api::health::LeaderFaultKind;
 use uuid::Uuid;
 
 use super::faults::DISK_FULL_ADVICE;
-use super::{Evidence, Level, OUTAGE_MS, Report, conditions, node_statuses};
+use super::{Evidence, Level, OUTAGE_MS, Report, node_statuses};
 use crate::RESTORED_DISKS_ADVICE;
 
 const NOTHING_LOST: &str =
@@ -31,7 +31,7 @@ impl Report<'_> {
             return;
         }
         self.leadership = self.assess_leadership(&all);
-        let needs_recovery = |status: &&Status| conditions(status).needs_recovery;
+        let needs_recovery = |status: &&Status| status.conditions.needs_recovery;
         if all.iter().any(|status| status.leader == Some(status.id) && needs_recovery(status)) {
             let what = "the leader's disk is an old copy, and too few voters are left to elect another leader";
             return self.add_finding(Level::Critical, what, format!("{RESTORED_DISKS_ADVICE}."));
@@ -52,7 +52,7 @@ impl Report<'_> {
         };
         let advice = if all.iter().any(needs_recovery) {
             format!("{RESTORED_DISKS_ADVICE}.")
-        } else if all.iter().any(|status| status.disk.refuses_deletes == Some(true)) {
+        } else if all.iter().any(|status| status.disk.refuses_deletes) {
             format!("A node with a full disk may look down, so check the disks of all voters. {DISK_FULL_ADVICE}")
         } else {
             format!("{first_step}{}", self.advice_for_no_leader())
@@ -98,7 +98,7 @@ impl Report<'_> {
         let is_quorum = |count: usize| count * 2 > voters.len();
         let is_stopped = |id: &Uuid| self.standing_by.contains(id) || (self.refused.contains(id) && !self.is_up(*id));
         let candidates = Vec::from_iter(voters.iter().filter(|id| !is_stopped(id) && !self.old_disks.contains(*id)));
-        if (!voters.is_empty() && !is_quorum(candidates.len())) || all.iter().any(|it| conditions(it).needs_recovery) {
+        if (!voters.is_empty() && !is_quorum(candidates.len())) || all.iter().any(|it| it.conditions.needs_recovery) {
             return Leadership::Lost;
         }
 
@@ -152,7 +152,7 @@ impl Report<'_> {
         }
         // Our count of live voters may be based on an outdated voter set, because a node that is down may have a newer
         // one. So also check whether the most up-to-date node itself reports missing voters.
-        let lacks_quorum = self.best.is_some_and(|best| conditions(best).too_few_voters);
+        let lacks_quorum = self.best.is_some_and(|best| best.conditions.too_few_voters);
         if voters.is_empty() || voters.len() - missing.len() - old >= needed {
             if lacks_quorum {
                 return format!(
@@ -176,7 +176,7 @@ impl Report<'_> {
     }
 }
 
-/// Whether a node has had no leader for longer than an election takes. Release 4.2 does not say for how long.
+/// Whether a node has had no leader for longer than an election takes.
 pub(super) fn has_lost_leader(status: &Status) -> bool {
-    status.leader.is_none() && status.no_leader_ms.is_none_or(|ms| ms >= OUTAGE_MS)
+    status.leader.is_none() && status.no_leader_ms.is_some_and(|ms| ms >= OUTAGE_MS)
 }

@@ -13,8 +13,6 @@ use crate::words::member_state_name;
 
 /// The only check in `/readyz` of a node that has not opened its data.
 pub(super) const STARTUP_CHECK: &str = "startup";
-/// From this cluster version on, all nodes check their links regularly.
-const LINK_CHECK_VERSION: u16 = 7;
 
 impl Report<'_> {
     /// Sorts the nodes without a status by what else is known about them.
@@ -207,16 +205,13 @@ impl Report<'_> {
                 // tried.
                 let Some(to) = here.get(&link.id) else { continue };
                 let Some(why) = &link.last_error else { continue };
-                let is_declined = link.declined == Some(true);
+                let is_declined = link.declined;
                 // Ignore two kinds of connection failure. Nodes of different clusters never connect to each other. And
                 // a peer without a leader may decline the connection, but another finding already reports the missing
                 // leader.
                 let is_explained = is_declined && to.leader.is_none();
                 // The error may be old if neither node has needed the other since, so prefer the checks.
-                let is_checked = !is_declined
-                    && [from, to]
-                        .iter()
-                        .all(|end| end.leader.is_some() && end.cluster_version >= Some(LINK_CHECK_VERSION));
+                let is_checked = !is_declined && from.leader.is_some() && to.leader.is_some();
                 if from.cluster_id == to.cluster_id && !is_explained && !is_checked {
                     cut.insert((from.id, to.id), (why, is_declined));
                 }

@@ -16,7 +16,7 @@ const ADVICE: &str = "One secret secures all ports: see docs/operations/secret.m
 impl Report<'_> {
     pub(super) fn check_security(&mut self, evidence: &Evidence) {
         let nodes: Vec<(&str, &Security)> =
-            node_statuses(evidence).filter_map(|status| Some((&*status.name, status.security.as_ref()?))).collect();
+            node_statuses(evidence).map(|status| (&*status.name, &status.security)).collect();
         let has_begun = |node: &Security| {
             let has_keys = !node.secrets.is_empty() || !node.peer_keys.is_empty();
             node.authenticates || node.encrypts_clients || node.encrypts_peers || has_keys

@@ -1,7 +1,7 @@
 //! For each finding, the answers that lead to it.
 
 use muster_api::FailureKind;
-use muster_api::cluster::{Disk, Link, MemberState, Replica, Security};
+use muster_api::cluster::{Conditions, Disk, Link, MemberState, Replica, Security};
 use muster_api::health::{BrokenLink, Fault, FaultKind, Health, LeaderFault, LeaderFaultKind, LinkFault, MemberHealth};
 use muster_api::integrity::{Integrity, WaitingRebuild};
 use muster_api::registry::Cluster;
@@ -31,7 +31,7 @@ fn status(n: u128, leader: Option<u128>) -> Status {
         version: Some(1),
         round_trip_ms: None,
         last_error: None,
-        declined: None,
+        declined: false,
     };
     Status {
         id: id(n),
@@ -43,24 +43,24 @@ fn status(n: u128, leader: Option<u128>) -> Status {
         leader: leader.map(id),
         leader_since_ms: None,
         no_leader_reason: leader.is_none().then(|| "no majority".to_owned()),
-        no_leader_ms: None,
-        conditions: None,
+        no_leader_ms: leader.is_none().then_some(OUTAGE_MS),
+        conditions: Conditions::default(),
         last_log_index: 1,
         committed_index: 1,
         applied_index: 1,
         oldest_revision: None,
-        integrity: None,
+        integrity: Integrity::default(),
         archive: None,
         revision: 1,
         voters: vec![replica(1), replica(2), replica(3)],
         learners: Vec::new(),
         failures_tolerated: 1,
-        voter_failures_tolerated: None,
+        voter_failures_tolerated: 1,
         health: Vec::new(),
-        security: None,
-        time_ms: None,
+        security: Security { authenticates: true, encrypts_clients: true, encrypts_peers: true, ..Security::default() },
+        time_ms: 0,
         cluster_age_ms: None,
-        cluster_version: None,
+        cluster_version: 1,
         restoration: None,
         assembling: None,
         holds_upgrade: false,
@@ -111,8 +111,13 @@ fn well() -> Evidence {
     Evidence { cluster: "muster".to_owned(), nodes: (1..=3).map(node).collect(), ..Evidence::default() }
 }
 
+/// Changes a node's status. A node that loses its leader has been without one for long enough to count as an outage.
 fn change(evidence: &mut Evidence, n: usize, change: impl FnOnce(&mut Status)) {
-    change(evidence.nodes[n - 1].status.as_mut().unwrap());
+    let status = evidence.nodes[n - 1].status.as_mut().unwrap();
+    change(status);
+    if status.leader.is_none() {
+        status.no_leader_ms.get_or_insert(OUTAGE_MS);
+    }
 }
 
 fn silence(evidence: &mut Evidence, n: usize) {
@@ -174,7 +179,7 @@ fn it_says_which_zones_may_fail() {
 #[test]
 fn a_ring_without_a_spare_is_not_well() {
     let mut evidence = well();
-    change(&mut evidence, 1, |status| (status.failures_tolerated, status.voter_failures_tolerated) = (0, Some(1)));
+    change(&mut evidence, 1, |status| (status.failures_tolerated, status.voter_failures_tolerated) = (0, 1));
     assert_eq!(found(&evidence)[0].0, Level::Warning);
 }
 
@@ -276,11 +281,15 @@ fn a_fault_gives_one_finding_and_its_advice_never_costs_the_quorum() {
         let faults = vec![Fault { kind, message: "has a fault".to_owned() }];
         for n in 1..=3 {
             change(&mut evidence, n, |status| {
-                status.failures_tolerated = 0;
+                (status.failures_tolerated, status.voter_failures_tolerated) = (0, 0);
                 status.health =
                     vec![MemberHealth { id: id(3), faults: faults.clone(), may_stop, ..MemberHealth::default() }];
             });
         }
+        change(&mut evidence, 3, |status| {
+            status.integrity.rebuild_blocker = Some("auto-rebuild is off".to_owned());
+            status.integrity.needs_replacement = true;
+        });
         evidence.nodes[2].health = Some(Health::new(BTreeMap::from([("lag".to_owned(), Check::failed("a fault"))])));
         let findings = diagnose(&evidence);
         let [finding] = &findings[..] else { panic!("{findings:?}") };
@@ -362,7 +371,7 @@ fn the_advice_is_never_to_start_an_owner_that_runs() {
     kill(&mut corrupt, 3);
     let [name, cause, blocker] = ["n3", "log/control is missing", "n2 is being rebuilt"].map(str::to_owned);
     let waiting_rebuilds = vec![WaitingRebuild { id: id(3), name, cause, blocker, needs_replacement: false }];
-    change(&mut corrupt, 1, |status| status.integrity = Some(Integrity { waiting_rebuilds, ..Integrity::default() }));
+    change(&mut corrupt, 1, |status| status.integrity.waiting_rebuilds = waiting_rebuilds);
 
     for (mut evidence, expected) in [(restarted, "there is no leader"), (corrupt, "n2 is being rebuilt")] {
         evidence.nodes[0].ring = Some(ring.clone());
@@ -487,10 +496,15 @@ fn a_stream_may_be_cut_in_one_direction() {
         status.network[1].last_error = Some("refused".to_owned());
     };
     change(&mut evidence, 2, cut);
-    assert_eq!(found(&evidence)[0].1, "n2 cannot reach the peer port of n3, though n3 reaches n2: refused");
+    assert_eq!(found(&evidence).len(), 1, "nodes with a leader check their links, and have found no fault");
+
+    (1..=3).for_each(|n| change(&mut evidence, n, |status| status.leader = None));
+    let cuts = |evidence: &Evidence| {
+        Vec::from_iter(found(evidence).into_iter().map(|(_, what)| what).filter(|what| what.contains("reach")))
+    };
+    assert_eq!(cuts(&evidence), ["n2 cannot reach the peer port of n3, though n3 reaches n2: refused"]);
     change(&mut evidence, 3, cut);
-    assert_eq!(found(&evidence)[0].1, "n2 and n3 cannot reach each other over their peer ports: refused");
-    assert_eq!(found(&evidence).iter().filter(|(_, what)| what.contains("reach")).count(), 1);
+    assert_eq!(cuts(&evidence), ["n2 and n3 cannot reach each other over their peer ports: refused"]);
 }
 
 #[test]
@@ -560,7 +574,7 @@ fn another_cluster_that_a_node_has_met_is_critical() {
     assert_eq!(found(&evidence).len(), 1);
     evidence.nodes[1].health = health("n9 at h:9 is part of another cluster of this name, 7; the two never merge");
     let conditions = Conditions { name_conflict: true, ..Conditions::default() };
-    change(&mut evidence, 2, |status| status.conditions = Some(conditions));
+    change(&mut evidence, 2, |status| status.conditions = conditions);
     let first = &found(&evidence)[0];
     assert_eq!(first.0, Level::Critical);
     assert!(first.1.starts_with("two clusters have the same name, according to n2: n9 at h:9"), "{first:?}");
@@ -572,7 +586,7 @@ fn a_peer_that_declines_has_answered() {
     let decline = |status: &mut Status| {
         status.network[1].connected = false;
         status.network[1].last_error = Some("declined: no member".to_owned());
-        status.network[1].declined = Some(true);
+        status.network[1].declined = true;
     };
     change(&mut evidence, 2, decline);
     let first = &diagnose(&evidence)[0];
@@ -589,14 +603,14 @@ fn old_disks_of_a_majority_need_a_decision() {
         let why = if n == 3 { "no majority" } else { old };
         change(&mut evidence, n, |status| (status.leader, status.no_leader_reason) = (None, Some(why.to_owned())));
         let conditions = Conditions { outdated_disk: n != 3, ..Conditions::default() };
-        change(&mut evidence, n, |status| status.conditions = Some(conditions));
+        change(&mut evidence, n, |status| status.conditions = conditions);
         let check = Check { ok: false, message: why.to_owned() };
         evidence.nodes[n - 1].health = Some(Health::new(BTreeMap::from([("leader".to_owned(), check)])));
     }
     change(&mut evidence, 3, |status| {
         status.network[0].connected = false;
         status.network[0].last_error = Some(format!("declined: {old}"));
-        status.network[0].declined = Some(true);
+        status.network[0].declined = true;
     });
     let all = diagnose(&evidence);
     let what = "there is no leader, so writes fail (no majority; nodes with outdated disks must not vote: n1, n2)";
@@ -614,7 +628,7 @@ fn conditions_decide_and_not_the_wording() {
             change(&mut evidence, n, |status| {
                 status.leader = None;
                 status.no_leader_reason = Some(reason.to_owned());
-                status.conditions = Some(conditions);
+                status.conditions = conditions;
             });
         }
         diagnose(&evidence).remove(0).advice
@@ -663,13 +677,13 @@ fn each_step_of_a_key_rotation_is_reported() {
     let warnings = |keys_of_nodes: [&[&str]; 3]| {
         let mut evidence = well();
         for (node, keys) in evidence.nodes.iter_mut().zip(keys_of_nodes) {
-            node.status.as_mut().unwrap().security = Some(Security {
+            node.status.as_mut().unwrap().security = Security {
                 authenticates: true,
                 encrypts_clients: true,
                 encrypts_peers: true,
                 peer_keys: keys.iter().map(ToString::to_string).collect(),
                 ..Security::default()
-            });
+            };
         }
         let findings = diagnose(&evidence).into_iter().filter(|finding| finding.level > Level::Note);
         findings.map(|finding| finding.what).collect::<Vec<_>>()
@@ -680,19 +694,20 @@ fn each_step_of_a_key_rotation_is_reported() {
     );
     assert_eq!(warnings([&["b", "a"]; 3]), ["the rotation of the peer keys is not finished: [b, a] at n1, n2, n3"]);
     assert!(warnings([&["b"]; 3]).is_empty());
-    assert!(warnings([&["b"], &["b"], &[]]).is_empty(), "release 3.8 does not report its keys");
 }
 
 #[test]
 fn half_secured_clusters_and_old_certificates_are_reported() {
     let warnings = |security: Security| {
         let mut evidence = well();
-        evidence.nodes[0].status.as_mut().unwrap().security = Some(security);
+        evidence.nodes[0].status.as_mut().unwrap().security = security;
         let findings = diagnose(&evidence).into_iter().filter(|finding| finding.level > Level::Note);
         findings.map(|finding| finding.what).collect::<Vec<_>>().join("; ")
     };
     let closed = Security { authenticates: true, encrypts_clients: true, encrypts_peers: true, ..Security::default() };
-    assert_eq!(warnings(Security::default()), "");
+    let mut open = well();
+    (1..=3).for_each(|n| change(&mut open, n, |status| status.security = Security::default()));
+    assert!(found(&open).iter().all(|(level, _)| *level == Level::Note));
     assert_eq!(warnings(closed.clone()), "");
     assert!(warnings(Security { encrypts_peers: false, ..closed.clone() }).contains("any host can join"));
     let expiring = Security { certificate_seconds_left: Some(100_000), ..closed };

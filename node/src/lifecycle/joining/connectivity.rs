@@ -167,7 +167,7 @@ impl ClusterJoiner {
             let is_joining = seed.cluster_id.is_none() || view.cluster_id().is_none();
             if is_joining || !live.iter().any(|member| member.id == Some(seed.id)) {
                 let label = format!("the registered node {}", format_short_id(seed.id));
-                let observed_ip = seed.observed_ip;
+                let observed_ip = Some(seed.observed_ip);
                 missing.push(Contact { observed_ip, is_joining, ..contact(label, Some(seed.id), seed.peer) });
             }
         }

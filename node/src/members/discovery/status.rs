@@ -151,8 +151,13 @@ mod tests {
     }
 
     fn lists(n: u128) -> LastResponse {
-        let seed =
-            Seed { id: id(1), http: "h:1".into(), peer: "h:2".into(), observed_ip: None, cluster_id: Some(id(n)) };
+        let seed = Seed {
+            id: id(1),
+            http: "h:1".into(),
+            peer: "h:2".into(),
+            observed_ip: [10, 0, 0, 1].into(),
+            cluster_id: Some(id(n)),
+        };
         LastResponse::Received(RegistrationResponse { seeds: vec![seed], ..response() })
     }
 

@@ -34,7 +34,7 @@ async fn set_scrubbing(cluster: &Cluster, is_on: bool) {
     }
     for node in 0..3 {
         eventually("the scrub starts or ends", Duration::from_secs(60), async || {
-            cluster.status(node).await.integrity.filter(|it| it.scrub_percent.is_some() == is_on)
+            Some(cluster.status(node).await.integrity).filter(|it| it.scrub_percent.is_some() == is_on)
         })
         .await;
     }

@@ -80,6 +80,6 @@ pub(super) async fn wait_until_healed(world: &mut World, node: usize) -> Result<
     world.cluster.nodes[node].ready().await;
     world.found_at(node);
     world.show(node).await?;
-    let repairs = world.cluster.status(node).await.integrity.unwrap_or_default().repairs;
+    let repairs = world.cluster.status(node).await.integrity.repairs;
     Ok(repairs.last().map_or("the node needed no repair".to_owned(), |last| format!("the node last {last}")))
 }

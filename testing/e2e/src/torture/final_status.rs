@@ -42,7 +42,7 @@ pub(super) async fn final_statuses(world: &mut World) -> Result<Vec<FinalStatus>
 
 async fn of_cluster(world: &World, node: usize) -> Option<FinalStatus> {
     let status = world.cluster.nodes[node].status(&world.http).await?;
-    let failures_tolerated = status.spare_voters();
+    let failures_tolerated = status.voter_failures_tolerated as usize;
     let Status { cluster_id, term, leader, voters, learners, applied_index, .. } = status;
     let config = world.http.get(world.cluster.nodes[node].url("/cluster/config")).send().await.ok()?;
     let Config { voters: seats, replace_after, .. } = config.parsed()?;

@@ -178,7 +178,7 @@ impl Operator {
         for (node, fault) in faults {
             let status = self.cluster.inspect_parts(*node, |parts| parts.status()).ok_or("the node has stopped")?;
             let is_known = status.health_of(status.id).is_some_and(|health| !health.faults.is_empty());
-            let has_healed = *fault == Fault::CorruptFile && status.integrity.is_some_and(|it| !it.repairs.is_empty());
+            let has_healed = *fault == Fault::CorruptFile && !status.integrity.repairs.is_empty();
             require(
                 is_known || has_healed || *fault == Fault::SlowLink,
                 format!("n{node} does not report its fault: {fault:?}"),

@@ -209,7 +209,7 @@ impl Rollback {
         }
         self.wait_until(|cluster| cluster.is_complete().and_then(|()| are_equal(&copies(cluster)?)))?;
         let statuses = (0..self.cluster.count()).filter_map(|node| self.cluster.inspect_parts(node, |it| it.status()));
-        let diverged: usize = statuses.filter_map(|it| it.integrity).map(|it| it.diverged_quarantines.len()).sum();
+        let diverged: usize = statuses.map(|it| it.integrity.diverged_quarantines.len()).sum();
         Ok(format!("healed itself, {diverged} diverged"))
     }
 
@@ -355,7 +355,7 @@ fn worker(cluster: &Cluster, number: usize) -> Worker {
 /// Why the nodes have no leader, or cannot rebuild themselves.
 fn reported_problems(cluster: &Cluster) -> Vec<String> {
     let statuses = (0..cluster.count()).filter_map(|node| cluster.inspect_parts(node, |parts| parts.status()));
-    statuses.flat_map(|it| [it.no_leader_reason, it.integrity.and_then(|it| it.rebuild_blocker)]).flatten().collect()
+    statuses.flat_map(|it| [it.no_leader_reason, it.integrity.rebuild_blocker]).flatten().collect()
 }
 
 fn advises_recovery(cluster: &Cluster) -> bool {

@@ -53,7 +53,6 @@ impl Config {
         }
         let config = serde_json::json!(config);
         let value = |name: &str| match &config[name] {
-            Value::Null => "-".to_owned(),
             Value::Bool(is_on) => Switch(*is_on).to_string(),
             Value::String(text) => text.clone(),
             number => number.to_string(),

@@ -168,7 +168,7 @@ impl Condition {
                 let tolerated = output::format_count(spare, "failure is tolerated", "failures are tolerated");
                 // Require that the cluster tolerates as many failures as `number` voters should. It tolerates fewer
                 // while a voter is down, or until the membership change is committed.
-                let all_count = status.spare_voters() == (number - 1) / 2;
+                let all_count = status.voter_failures_tolerated as usize == (number - 1) / 2;
                 // A voter with a fault, such as a full disk, also lowers the fault tolerance. Accept that case, because
                 // this condition only requires the voters to be alive.
                 let voters = || status.voters.iter().filter_map(|voter| status.health_of(voter.id));

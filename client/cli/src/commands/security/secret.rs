@@ -151,7 +151,7 @@ async fn wait_until_nodes_have_secret(client: &Client, secrets: &Secrets, timeou
             // Ignore the status of a node that has no leader. Without a leader, the member list may be incomplete, so
             // the check could miss a node that lacks the secret.
             let status = status.filter(|status| status.leader.is_some());
-            status.and_then(|status| status.security.as_ref()).is_some_and(|it| it.secrets == secrets.secret_names())
+            status.is_some_and(|status| status.security.secrets == secrets.secret_names())
         };
         let behind: Vec<&str> = members.iter().filter(|node| !has_file(node.id)).map(|node| &*node.name).collect();
         let leaders = statuses.iter().filter(|status| status.leader == Some(status.id));

@@ -29,8 +29,6 @@ const ROUTES = {
   "#/deleted": { view: deletedView, tab: "#/keys" },
   "#/watch": { view: watchView, tab: "#/watch" },
   "#/events": { view: eventsView, tab: "#/events" },
-  // Bookmarks from release 4.2.
-  "#/timeline": { view: eventsView, tab: "#/events" },
   "#/usage": { view: usageView, tab: "#/usage" },
   "#/leases": { view: leasesView, tab: "#/leases" },
   "#/ring": { view: ringView, tab: "#/ring" },

@@ -87,7 +87,7 @@ pub(super) async fn get_node_status(app: &AppState, request: &HttpRequest) -> Re
 }
 
 pub(super) fn local_node_status(app: &AppState) -> Status {
-    Status { security: Some(security::security_status(app)), ..app.admin.status() }
+    Status { security: security::security_status(app), ..app.admin.status() }
 }
 
 /// Check whether a node can be stopped safely.
@@ -212,7 +212,7 @@ pub(super) async fn raise_revision(
 /// Finalize an upgrade that `--hold-version` has delayed.
 ///
 /// Raises the cluster version even though nodes run with `--hold-version`. Afterwards, the previous release can no
-/// longer open the data. Fails with 409 while a member runs an older release.
+/// longer open the data. Fails with 409 while a member has not been upgraded.
 #[cfg_attr(test, utoipa::path(
     post, path = "/cluster/upgrade/finalize", tag = "cluster", operation_id = "finalizeUpgrade",
     params(params::Timeout),

@@ -136,15 +136,7 @@ async fn collect_cluster_health(app: &AppState) -> ClusterHealth {
     }
     let (findings, summary) = examine(&evidence);
     let statuses = evidence.nodes.into_iter().filter_map(|node| node.status.ok()).collect();
-    ClusterHealth {
-        local: app.admin.view.me(),
-        cluster: evidence.cluster,
-        findings,
-        summary,
-        members,
-        statuses,
-        unasked: Vec::new(),
-    }
+    ClusterHealth { local: app.admin.view.me(), cluster: evidence.cluster, findings, summary, members, statuses }
 }
 
 async fn collect_cluster_events(app: &AppState) -> ClusterEvents {

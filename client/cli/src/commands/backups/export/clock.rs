@@ -1,6 +1,6 @@
 //! The cluster's wall-clock time, by which exports and imports convert between TTLs and expiry times.
 
-use std::time::{Duration, Instant, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use muster_client::{Client, Error};
 
@@ -13,11 +13,9 @@ pub(crate) struct ClusterClock {
 }
 
 impl ClusterClock {
-    /// Asks a node for the current time. Falls back to this machine's clock for nodes before release 4.0, which do not
-    /// report the time.
+    /// Asks a node for the current time.
     pub(crate) async fn fetch(client: &Client) -> Result<Self, Error> {
-        let reported = client.status().await?.time_ms;
-        let time_ms = reported.unwrap_or_else(|| UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64);
+        let time_ms = client.status().await?.time_ms;
         Ok(Self { time_ms, read_at: Instant::now() })
     }
 

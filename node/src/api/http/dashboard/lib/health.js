@@ -15,8 +15,7 @@ export async function pollHealth() {
   let failure = null;
   try {
     const health = await requestJson("/cluster/health", { signal: AbortSignal.timeout(TIMEOUT_MS) });
-    // During an upgrade, a load balancer may pick a node of release 4.2, which sends no summary.
-    latestHealth = { summary: { down: [] }, ...health, receivedAt: new Date() };
+    latestHealth = { ...health, receivedAt: new Date() };
   } catch (error) {
     failure = error;
   }

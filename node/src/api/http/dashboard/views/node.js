@@ -40,15 +40,14 @@ function stateOf(health, member) {
   if (status.disk.full) {
     return { tone: "critical", text: "disk full" };
   }
-  // A node of release 4.2 sends no summary.
-  if (!status.leader || (health.summary.source && status.leader !== health.summary.leader)) {
+  if (!status.leader || status.leader !== health.summary.leader) {
     return { tone: "warning", text: "no leader" };
   }
   const [fault] = faultsOf(health, member.id);
   if (fault) {
     return { tone: "warning", text: FAULT_LABELS[fault.kind] ?? "unhealthy" };
   }
-  if (status.health?.some((observed) => observed.id === status.id && !observed.ready)) {
+  if (status.health.some((observed) => observed.id === status.id && !observed.ready)) {
     return { tone: "warning", text: "not ready" };
   }
   if (member.replica && status.role === "learner") {
@@ -87,7 +86,7 @@ function renderNode(health, id) {
     identity,
     replicationSection(status),
     diskSection(status.disk),
-    status.integrity && integritySection(status),
+    integritySection(status),
     status.leader === status.id && replicasSection(health, status),
     connectionsSection(health, status),
   ];

@@ -43,7 +43,7 @@ function archiveStat({ lag_ms: lag, upload_interval_ms: interval, error }) {
   if (lag === null) {
     return null;
   }
-  const level = error || lag > (interval ?? 1_000) + 9_000 ? "warning" : "";
+  const level = error || lag > interval + 9_000 ? "warning" : "";
   if (lag === 0 && error) {
     return stat("Check", "the archive", level);
   }
