@@ -52,14 +52,8 @@ pub struct Flags {
     #[command(flatten)]
     pub tls: TlsFlags,
 
-    /// A file with a token that nodes and clients must present: one word of at least 16 characters.
-    ///
-    /// Without it, any host that can reach the registry can register and remove nodes.
-    #[arg(long, value_name = "FILE", env = "MUSTER_REGISTRY_TOKEN")]
-    pub registry_token: Option<PathBuf>,
-
-    /// Allow starting without --secret, --registry-token or --tls-client-ca, even if the data directory was previously
-    /// used with one of them.
+    /// Allow starting without --secret or --tls-client-ca, even if the data directory was previously used with one of
+    /// them.
     ///
     /// Off by default, so that a forgotten flag cannot open a secured registry.
     #[arg(long, env = "MUSTER_ALLOW_INSECURE")]
@@ -81,7 +75,7 @@ pub struct Flags {
 impl Flags {
     /// Whether a node needs credentials to register.
     pub fn is_secured(&self) -> bool {
-        self.registry_token.is_some() || self.tls.secret.is_some() || self.tls.tls_client_ca.is_some()
+        self.tls.secret.is_some() || self.tls.tls_client_ca.is_some()
     }
 }
 

@@ -10,7 +10,6 @@ use actix_web::dev::Server;
 use actix_web::web::{self, ServiceConfig};
 use muster_api::quantity::Span;
 use muster_common::data_dir::DirDisplaced;
-use muster_common::tls::{self, FileError, Reloading};
 use muster_listener::{Limits, ResponseBudget, SecurityError, SiteConfig};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -55,9 +54,6 @@ pub enum StartError {
     /// The path of the data directory has come to lead elsewhere.
     #[error(transparent)]
     Displaced(#[from] DirDisplaced),
-    /// The token file cannot be loaded.
-    #[error(transparent)]
-    File(#[from] FileError),
     /// The security flags, or the files that they name, cannot be used.
     #[error(transparent)]
     Security(#[from] SecurityError),
@@ -106,9 +102,6 @@ pub async fn run(flags: Flags) -> Result<(), StartError> {
         signal(SignalKind::interrupt()).map_err(wrap_system_error("failed to install the SIGINT handler"))?;
     let serving = RunningRegistry::start(&flags)?;
     muster_listener::warn_unless_private("--data-dir", &flags.data_dir);
-    if let Some(token) = &flags.registry_token {
-        muster_listener::warn_unless_private("--registry-token", token);
-    }
     if !flags.is_secured() && !serving.address.ip().is_loopback() {
         log::warn!(
             event = "insecure", address:% = serving.address;
@@ -146,24 +139,19 @@ pub struct RunningRegistry {
 impl RunningRegistry {
     /// Opens the data directory and starts serving. Must be called from a tokio runtime.
     pub fn start(flags: &Flags) -> Result<Self, StartError> {
-        let token = flags.registry_token.clone().map(|path| {
-            Reloading::new(vec![path.clone()], move || tls::load_registry_token(&tls::Source::file(&path)))
-        });
         let metrics_socket = flags.metrics_http.map(muster_listener::bind_metrics_socket).transpose();
         let site = SiteConfig {
             metrics_socket: metrics_socket.map_err(wrap_system_error("failed to listen on --metrics-http"))?,
             allowed_hosts: flags.allowed_hosts.clone(),
             tls: flags.tls.load_tls(&flags.allowed_hosts)?,
-            token: token.transpose()?.map(Arc::new),
             ..SiteConfig::default()
         };
         let registry = Arc::new(Registry::open(&flags.data_dir, flags.lease)?);
-        let securing = "--secret, --registry-token or --tls-client-ca";
         muster_listener::prevent_security_downgrade(
             registry.store().dir().path(),
             flags.is_secured(),
             flags.allow_insecure,
-            securing,
+            "--secret or --tls-client-ca",
         )?;
         // Once the store knows the marker, it restores the marker along with its other files.
         registry.store().read_file(muster_common::data_dir::SECURED_MARKER)?;

@@ -80,10 +80,6 @@ pub(crate) struct ConnectOptions {
     #[arg(long = "key", global = true, value_name = "FILE", env = "MUSTER_KEY")]
     cert_key: Option<PathBuf>,
 
-    /// A file with the token that the registries require
-    #[arg(long, global = true, value_name = "FILE", env = "MUSTER_REGISTRY_TOKEN")]
-    registry_token: Option<PathBuf>,
-
     /// Caches the login, so that the command prompts for a password only once.
     #[arg(skip)]
     login: OnceLock<Login>,
@@ -115,7 +111,7 @@ pub(crate) fn pair_cert_and_key(
 }
 
 impl ConnectOptions {
-    /// Returns the TLS credentials and the registry token, without a login.
+    /// Returns the TLS credentials, without a login.
     pub(crate) fn credentials_without_login(&self) -> Result<Credentials, Error> {
         let mut credentials = Credentials::default();
         if let Some(directory) = &self.profile {
@@ -125,7 +121,6 @@ impl ConnectOptions {
             credentials.identity = pair_cert_and_key(&self.cert, &self.cert_key)?;
             credentials.issuer = self.open_secret_file()?.map(SecretFile::into_issuer);
         }
-        credentials.registry_token = self.registry_token.clone().map(Source::File);
         Ok(credentials)
     }
 
@@ -218,7 +213,6 @@ impl ConnectOptions {
             ("ca", &self.ca),
             ("cert", &self.cert),
             ("key", &self.cert_key),
-            ("registry-token", &self.registry_token),
         ];
         for (flag, path) in files {
             if let Some(Ok(path)) = path.as_ref().map(std::path::absolute) {

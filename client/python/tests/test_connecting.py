@@ -60,18 +60,15 @@ def test_web_proxies_are_ignored(node: Server, monkeypatch: pytest.MonkeyPatch) 
 
 
 @pytest.mark.slow
-def test_nodes_are_found_through_a_registry(servers: Servers, tmp_path: Path) -> None:
-    token = tmp_path / "token"
-    token.write_text("0123456789abcdef0123456789abcdef\n")
-    registry = servers.start_registry("--registry-token", token)
-    node = servers.start_node("-r", f"http://{registry.address}", "--registry-token", token, "--cluster", "shop")
-    with Client(registries=[free_address(), registry.address], cluster="shop", registry_token=token) as client:
+def test_nodes_are_found_through_a_registry(servers: Servers) -> None:
+    registry = servers.start_registry()
+    node = servers.start_node("-r", f"http://{registry.address}", "--cluster", "shop")
+    with Client(registries=[free_address(), registry.address], cluster="shop") as client:
         client.put("k", "a")
         assert client.endpoints == (f"http://{node.address}",)
 
     mistakes: dict[str, dict[str, Any]] = {
-        "knows no node": {"registries": registry.address, "registry_token": token},
-        "token": {"registries": registry.address, "cluster": "shop"},
+        "knows no node": {"registries": registry.address},
         "a node, not a registry": {"registries": node.address},
     }
     for message, settings in mistakes.items():

@@ -38,8 +38,6 @@ pub struct Credentials {
     pub identity: Option<(Source, Source)>,
     /// The user's password or token, which is sent only to nodes.
     pub login: Option<Login>,
-    /// The registry token, which is sent only to registries.
-    pub registry_token: Option<Source>,
     /// The cluster's secret, which only Muster's own programs have. If it is set, all connections use TLS.
     pub issuer: Option<Arc<dyn Issuer>>,
 }
@@ -77,12 +75,6 @@ impl Credentials {
     #[must_use]
     pub fn with_login(self, login: Login) -> Self {
         Self { login: Some(login), ..self }
-    }
-
-    /// Sets the registry token.
-    #[must_use]
-    pub fn with_registry_token(self, token: Source) -> Self {
-        Self { registry_token: Some(token), ..self }
     }
 
     /// Builds the TLS configuration.

@@ -16,7 +16,7 @@ impl Builder {
     /// | addresses | `MUSTER_ENDPOINT`, `MUSTER_REGISTRY_ADDRESS`, `MUSTER_CLUSTER` |
     /// | calls | `MUSTER_TIMEOUT`, `MUSTER_NO_DISCOVERY` |
     /// | TLS | `MUSTER_PROFILE_DIR`, or `MUSTER_CA`, `MUSTER_CERT` and `MUSTER_KEY` |
-    /// | logins | `MUSTER_USER` and `MUSTER_PASSWORD`, or `MUSTER_TOKEN`; `MUSTER_REGISTRY_TOKEN` |
+    /// | logins | `MUSTER_USER` and `MUSTER_PASSWORD`, or `MUSTER_TOKEN` |
     ///
     /// If the builder ends up without any address, it uses `127.0.0.1:8050`. A later call of [`Self::credentials`]
     /// replaces the TLS settings as well as the login.
@@ -69,7 +69,6 @@ fn read_credentials(variable: Variables<'_>) -> Result<Credentials, Error> {
             (cert, key) => Credentials { ca: file("CA")?, identity: cert.zip(key), ..Credentials::default() },
         },
     };
-    credentials.registry_token = file("REGISTRY_TOKEN")?;
     credentials.login = match variable("USER")? {
         Some(user) => Some(match (user.split_once(':'), variable("PASSWORD")?) {
             (Some((name, password)), _) => Login::Password(name.to_owned(), password.to_owned()),

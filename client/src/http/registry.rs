@@ -28,7 +28,7 @@ use crate::api::registry::{
 /// Every call can fail with [`Error::NoResponse`] or [`Error::InvalidResponse`], or with [`Error::Refused`] and one of
 /// these codes:
 ///
-/// - [`ErrorCode::Unauthenticated`] if the registry token or the client certificate is missing or wrong.
+/// - [`ErrorCode::Unauthenticated`] if the client certificate is missing or wrong.
 /// - [`ErrorCode::Forbidden`] if the registry does not accept the host name in its address.
 /// - [`ErrorCode::Overloaded`] or [`ErrorCode::Internal`].
 #[derive(Debug, Clone)]
@@ -61,7 +61,7 @@ impl Registry {
         Self::with_credentials(url, &Credentials::default())
     }
 
-    /// A client for a registry that needs TLS or a token.
+    /// A client for a registry that needs TLS.
     ///
     /// # Errors
     /// [`Error::Invalid`] if the address is malformed, or the credentials cannot be used.
@@ -200,7 +200,7 @@ impl Registry {
     }
 
     async fn send_once(&self, request: &Request) -> Result<Response, Error> {
-        let sent = self.transport.with_registry_token().send_to_registry(&self.endpoint, request, self.timeout).await;
+        let sent = self.transport.without_login().send_to_registry(&self.endpoint, request, self.timeout).await;
         sent.map_err(|lost| lost.into_error(&self.endpoint, request.is_write))
     }
 }

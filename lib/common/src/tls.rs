@@ -296,20 +296,6 @@ pub fn load_ca_certificates(source: &Source) -> Result<Arc<RootCertStore>, FileE
     Ok(Arc::new(roots))
 }
 
-/// Reads the token of a registry: one word of at least 16 visible ASCII characters.
-///
-/// # Errors
-/// When the file cannot be read or does not contain a valid token.
-pub fn load_registry_token(source: &Source) -> Result<String, FileError> {
-    match source.read()?.trim_ascii() {
-        word if word.len() >= 16 && word.iter().all(u8::is_ascii_graphic) => Ok(String::from_utf8_lossy(word).into()),
-        _ => {
-            Err(source
-                .file_error("invalid token: expected one word of at least 16 characters; try `openssl rand -hex 16`"))
-        }
-    }
-}
-
 fn read_certificates(source: &Source) -> Result<Vec<CertificateDer<'static>>, FileError> {
     match CertificateDer::pem_slice_iter(&source.read()?).collect::<Result<Vec<_>, _>>() {
         Ok(all) if !all.is_empty() => Ok(all),

@@ -14,10 +14,9 @@
 use std::net::{IpAddr, SocketAddr};
 
 use actix_web::http::Method;
-use actix_web::http::header::{AUTHORIZATION, HOST, HeaderMap, HeaderName, ORIGIN};
+use actix_web::http::header::{HOST, HeaderMap, HeaderName, ORIGIN};
 use actix_web::{HttpRequest, HttpResponse};
 use muster_api::{ErrorBody, ErrorCode, ErrorDetail, Outcome};
-use subtle::ConstantTimeEq;
 
 use crate::{SiteConfig, Tls, cors};
 
@@ -103,21 +102,8 @@ pub fn parse_host_name(text: &str) -> Result<String, &'static str> {
 
 /// Returns an error message if the request lacks a credential that the server requires.
 fn missing_credential_message(request: &HttpRequest, site: &SiteConfig) -> Option<&'static str> {
-    if let Some(reason) = crate::request_peer(request).and_then(|peer| peer.missing_credential) {
-        return Some(reason);
-    }
-    if let Some(reason) = missing_cluster_certificate_message(request, site) {
-        return Some(reason);
-    }
-    if is_public_path(request.path()) {
-        return None;
-    }
-    let token = site.token.as_ref()?.current();
-    let given = request.headers().get(AUTHORIZATION).and_then(|given| given.as_bytes().strip_prefix(b"Bearer "));
-    if bool::from(given.unwrap_or_default().ct_eq(token.as_bytes())) {
-        return None;
-    }
-    Some("missing or invalid registry token; pass the token file with --registry-token")
+    let missing = crate::request_peer(request).and_then(|peer| peer.missing_credential);
+    missing.or_else(|| missing_cluster_certificate_message(request, site))
 }
 
 /// Returns an error message if the request lacks a certificate derived from the cluster secret. The check applies only

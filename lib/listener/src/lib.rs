@@ -49,7 +49,6 @@ use guard::RequestGuard;
 pub use guard::parse_host_name;
 pub use http2::{GrpcHandler, await_unless_stream_reset, send_with_backpressure};
 use muster_common::fair::{Account, ClientId};
-use muster_common::tls::Reloading;
 pub use outgoing::{MessageParts, ResponseBudget, TooMuchUnread};
 use socket2::{SockRef, TcpKeepalive};
 pub use system::files::{check_file_limit, raise_file_limit};
@@ -84,8 +83,6 @@ pub struct SiteConfig {
     pub add_headers: Option<AddHeaders>,
     /// If this is set, the port serves TLS. Clients must use it, except while the cluster migrates to a secret.
     pub tls: Option<Tls>,
-    /// The bearer token that all requests need, except health checks and `/metrics`.
-    pub token: Option<Arc<Reloading<String>>>,
     /// Whether the service authenticates clients and calls [`Peer::mark_trusted`] itself.
     pub has_users: bool,
     /// The handler for gRPC. If it is `None`, gRPC calls go to the HTTP routes.

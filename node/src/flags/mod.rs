@@ -174,16 +174,10 @@ pub struct Flags {
     #[arg(help_heading = "Security")]
     pub allow_insecure: bool,
 
-    /// File with the token that the registries require.
-    ///
-    /// None by default.
-    #[arg(long, env = "MUSTER_REGISTRY_TOKEN", value_name = "FILE")]
-    #[arg(help_heading = "Security")]
-    pub registry_token: Option<PathBuf>,
-
     /// CA certificates for verifying registries, in PEM.
     ///
-    /// The system's CAs by default. If a registry asks for a client certificate, the node presents --tls-cert.
+    /// Only needed for a registry with its own --tls-cert. By default, the node trusts the CA of --secret, or else the
+    /// system's CAs. A node without a secret presents its --tls-cert if the registry asks for a client certificate.
     #[arg(long, env = "MUSTER_REGISTRY_CA", value_name = "FILE")]
     #[arg(help_heading = "Security")]
     pub registry_ca: Option<PathBuf>,

@@ -65,9 +65,6 @@ pub fn run_node(flags: Flags) -> Result<(), StartError> {
 
     warn_about_etcd_variables();
     log_memory_limit(&flags);
-    if let Some(token) = &flags.registry_token {
-        warn_unless_private("--registry-token", token);
-    }
     // Load the credentials only once, because the secret may come from a pipe.
     let tls = flags.tls.load_tls(&[flags.client_host_names(), flags.allowed_hosts.clone()].concat())?;
     let peer_keys = open_peer_keys(&flags, tls.as_ref())?;

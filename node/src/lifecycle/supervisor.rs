@@ -415,10 +415,9 @@ impl<P: ClientPort> Supervisor<P> {
     }
 
     fn registry_credentials(&self) -> Credentials {
-        let Flags { registry_ca, registry_token, tls, .. } = &self.flags;
+        let Flags { registry_ca, tls, .. } = &self.flags;
         let mut credentials = Credentials::default();
         credentials.ca = registry_ca.clone().map(Source::File);
-        credentials.registry_token = registry_token.clone().map(Source::File);
         if let Some(PeerKeys::Secret(secret)) = &self.peer_keys {
             credentials.issuer = Some(secret.clone().into_issuer());
         } else if let (Some(cert), Some(key)) = (&tls.tls_cert, &tls.tls_key) {

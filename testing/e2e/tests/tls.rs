@@ -34,13 +34,11 @@ async fn certificates_guard_nodes_and_registry_and_can_be_renewed() {
     let dir = TestDir::new("files");
     let file = |name: &str| dir.path().join(name).display().to_string();
     let ca = file("ca.pem");
-    let token = file("token");
     let cert = file("server.pem");
     let key = file("server.key");
-    let tls = ["--tls-cert", &cert, "--tls-key", &key, "--tls-client-ca", &ca, "--registry-token", &token];
+    let tls = ["--tls-cert", &cert, "--tls-key", &key, "--tls-client-ca", &ca];
     let mut cluster = Plan::new(0).without_registry().registry_args(&tls).args(&tls).lay();
     let ip = cluster.ip.to_string();
-    fs::write(&token, "0123456789abcdef\n").unwrap();
     for (name, signer) in [
         ("ca", None),
         ("other", None),
@@ -70,7 +68,7 @@ async fn certificates_guard_nodes_and_registry_and_can_be_renewed() {
     let by = async |user: &str, command: &[&str]| {
         let cert = file(&format!("{user}.pem"));
         let key = file(&format!("{user}.key"));
-        let flags = ["-r", &registry, "--registry-token", &token, "--ca", &ca, "--cert", &cert, "--key", &key];
+        let flags = ["-r", &registry, "--ca", &ca, "--cert", &cert, "--key", &key];
         muster_reading(&[&flags, command].concat(), b"").await
     };
     eventually("a write over TLS", SOON, async || {
@@ -91,7 +89,9 @@ async fn certificates_guard_nodes_and_registry_and_can_be_renewed() {
     let ann = Credentials::default()
         .with_ca(Source::file(&ca))
         .with_identity(Source::file(file("ann.pem")), Source::file(file("ann.key")));
-    assert!(Http::with(&ann).get(format!("{registry}/nodes")).expect(401).await.text().contains("--registry-token"));
+    let anonymous = Http::with(&Credentials::default().with_ca(Source::file(&ca)));
+    let refused = anonymous.get(format!("{registry}/nodes")).expect(401).await.text();
+    assert!(refused.contains("needs a client certificate"), "{refused}");
     let mut socket = std::net::TcpStream::connect(cluster.nodes[0].http()).unwrap();
     socket.set_read_timeout(Some(SOON)).unwrap();
     socket.write_all(b"\x16\x03\x01\0\x05hello").unwrap();
@@ -111,7 +111,7 @@ async fn certificates_guard_nodes_and_registry_and_can_be_renewed() {
         (&[&format!("{url}/watch?key=h2&from=2")], 200, "event: put"),
         (&["-d", r#"{"create_request":{"key":"aDI="}}"#, &format!("{url}/v3/watch")], 200, "\"created\":true"),
         (&["-HHost: evil.example", &key_url], 403, "add it to --allowed-hosts"),
-        (&[&format!("{registry}/nodes")], 401, "--registry-token"),
+        (&[&format!("{registry}/nodes")], 200, "\"n1\""),
     ];
     for (args, status, text) in cases {
         let mut process = curl(args);

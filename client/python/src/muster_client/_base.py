@@ -52,7 +52,6 @@ class BaseClient(EngineUser):
         ca: FilePath | None = None,
         cert: FilePath | None = None,
         key: FilePath | None = None,
-        registry_token: FilePath | None = None,
         trust_env: bool = True,
     ) -> None:
         """Checks the settings, without connecting to anything.
@@ -78,7 +77,6 @@ class BaseClient(EngineUser):
                 `profile`, `ca` or `cert`, every connection to a node uses TLS, even to an `http://` address.
             cert: A PEM file with a client certificate (`MUSTER_CERT`).
             key: A PEM file with the private key of `cert` (`MUSTER_KEY`).
-            registry_token: A file with the token that the registries require (`MUSTER_REGISTRY_TOKEN`).
             trust_env: Whether to read the `MUSTER_*` variables. Proxy variables are never used.
 
         Raises:
@@ -108,7 +106,6 @@ class BaseClient(EngineUser):
             ca=_config.to_path(ca),
             cert=_config.to_path(cert),
             key=_config.to_path(key),
-            registry_token=_config.to_path(registry_token or environment.get("registry_token")),
         )
         super().__init__(Engine(settings, Credentials(settings)))
 

@@ -17,7 +17,6 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use muster_common::tls::{self, Reloading};
 use reqwest::header::{AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderValue};
 use reqwest::{Method, StatusCode};
 use rustls::ClientConfig;
@@ -59,7 +58,6 @@ pub(crate) struct Transport {
     registries_need_tls: bool,
     /// The value of the `Authorization` header.
     authorization: Option<HeaderValue>,
-    registry_token: Option<Arc<Reloading<String>>>,
 }
 
 /// A request, without the address of a node.
@@ -203,8 +201,6 @@ impl Transport {
         credentials: &Credentials,
         first: Option<&str>,
     ) -> Result<Self, Error> {
-        let token = credentials.registry_token.clone();
-        let token = token.map(|source| Reloading::new(source.paths(), move || tls::load_registry_token(&source)));
         Ok(Self {
             pools: Arc::default(),
             tls: Arc::new(credentials.tls()?),
@@ -215,15 +211,12 @@ impl Transport {
             nodes_need_tls: credentials.requires_tls(),
             registries_need_tls: credentials.issuer.is_some(),
             authorization: credentials.login.as_ref().map(Login::to_header_value).transpose()?,
-            registry_token: token.transpose().map_err(Error::from_file_error)?.map(Arc::new),
         })
     }
 
-    /// Returns a transport that shares these connections, but authenticates with the registry token instead of the
-    /// user's login.
-    pub(crate) fn with_registry_token(&self) -> Self {
-        let token = self.registry_token.as_ref().map(|token| Login::Token(token.current().to_string()));
-        Self { authorization: token.and_then(|token| token.to_header_value().ok()), ..self.clone() }
+    /// Returns a transport that shares these connections, but does not send the user's password or token.
+    pub(crate) fn without_login(&self) -> Self {
+        Self { authorization: None, ..self.clone() }
     }
 
     /// Parses a node's address that the user has configured.

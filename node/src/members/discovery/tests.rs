@@ -36,7 +36,6 @@ impl Running {
             data_dir: dir.to_owned(),
             lease: Duration::from_secs(2),
             tls: Default::default(),
-            registry_token: None,
             config: None,
             log_format: Default::default(),
             metrics_http: None,

@@ -16,7 +16,7 @@ use crate::failure::{Failure, Status};
 use crate::output;
 
 /// The variables that hold credentials, or name a file that may hold them.
-const CREDENTIALS: [&str; 9] = [
+const CREDENTIALS: [&str; 8] = [
     "MUSTER_USER",
     "MUSTER_PASSWORD",
     "MUSTER_TOKEN",
@@ -24,7 +24,6 @@ const CREDENTIALS: [&str; 9] = [
     "MUSTER_PROFILE_DIR",
     "MUSTER_CERT",
     "MUSTER_KEY",
-    "MUSTER_REGISTRY_TOKEN",
     "MUSTER_CONFIG",
 ];
 /// Linux starts no program with a longer `NAME=VALUE`.

@@ -31,7 +31,6 @@ class Settings:
     ca: Path | None = None
     cert: Path | None = None
     key: Path | None = None
-    registry_token: Path | None = None
 
 
 def parse_discovered_endpoint(address: str, scheme: str) -> str:

@@ -1,4 +1,4 @@
-"""The TLS settings and the registry token. Their files are read again when they change."""
+"""The TLS settings. Their files are read again when they change."""
 
 import logging
 import ssl
@@ -7,7 +7,6 @@ from functools import cache
 from pathlib import Path
 from typing import Generic, TypeVar
 
-from .._core.arguments import check_header
 from .._core.settings import Settings
 from ..errors import InvalidArgumentError
 from .tasks import now
@@ -32,7 +31,6 @@ class Credentials:
     def __init__(self, settings: Settings) -> None:
         self._settings = settings
         self._contexts = _Reloading([settings.ca, settings.cert, settings.key], self._load_contexts)
-        self._registry_token = _Reloading([settings.registry_token], self._load_registry_token)
 
     @property
     def context(self) -> ssl.SSLContext:
@@ -43,11 +41,6 @@ class Credentials:
     def any_server_context(self) -> ssl.SSLContext | None:
         """Verifies `ANY_SERVER`. It trusts only CAs from a cluster secret, as others may sign that name too."""
         return self._contexts.current()[1]
-
-    @property
-    def registry_authorization(self) -> str | None:
-        """The `Authorization` header for registries."""
-        return self._registry_token.current()
 
     def _load_contexts(self) -> tuple[ssl.SSLContext | None, ssl.SSLContext | None]:
         if self._settings.ca is None and self._settings.cert is None:
@@ -71,10 +64,6 @@ class Credentials:
             # Without a password, OpenSSL would prompt for one if the key is encrypted.
             context.load_cert_chain(self._settings.cert, self._settings.key, password="")
         return context
-
-    def _load_registry_token(self) -> str | None:
-        path = self._settings.registry_token
-        return None if path is None else f"Bearer {check_header('the token', path.read_text().strip(), 4096)}"
 
 
 class _Reloading(Generic[T]):

@@ -87,9 +87,8 @@ class Transport:
     async def send_to_registry(self, attempt: Attempt, delay: float) -> Response:
         """Like `send`, but also asks the next address of the name after `delay` seconds."""
         deadline = now() + attempt.timeout
-        token = self._credentials.registry_authorization
         addresses = await self.look_up(attempt.endpoint, attempt.timeout)
-        response, _ = await first_success(lambda it: self._exchange(attempt, [it], token, deadline), addresses, delay)
+        response, _ = await first_success(lambda it: self._exchange(attempt, [it], None, deadline), addresses, delay)
         return response
 
     async def probe(self, endpoint: str, address: str) -> float:
