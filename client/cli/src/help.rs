@@ -44,11 +44,9 @@ pub(crate) fn add_tips_for_unknown_command(mut error: clap::Error) -> clap::Erro
     let Some(ContextValue::String(name)) = error.get(ContextKind::InvalidSubcommand) else { return error };
     let is_top_level = error.get(ContextKind::Usage).is_some_and(|usage| usage.to_string().contains("muster ["));
     let tips: &[&str] = match name.as_str() {
-        "keys" => &[
-            "to list the keys in the store, run `muster list`",
-            "to create a peer key, run `openssl rand -base64 32`",
-            "to rotate peer keys, edit the --keys-file of each node; see docs/operations/peer-keys.md",
-        ],
+        "keys" => {
+            &["to list the keys in the store, run `muster list`", "to manage the encryption keys, see `muster secret`"]
+        }
         "member" | "members" | "retire" | "leave" => {
             &["to list the nodes, run `muster status members`", "to remove a node, run `muster cluster retire NODE`"]
         }

@@ -13,7 +13,7 @@ pub(crate) fn node_command(connect: &ConnectOptions) -> Result<Command, Failure>
     // `MUSTER_CONFIG` names a file with flags for `muster`, which do not apply to `muster-node`.
     command.env_remove("MUSTER_CONFIG");
     if let Some(secret) = &connect.secret {
-        command.env_remove("MUSTER_KEYS_FILE").arg("--secret").arg(secret);
+        command.arg("--secret").arg(secret);
     }
     Ok(command)
 }

@@ -127,12 +127,12 @@ async fn short_help_of_a_command_shows_only_its_own_options() {
 }
 
 #[tokio::test]
-async fn the_removed_keys_command_names_its_replacements() {
+async fn the_unknown_command_keys_gets_tips() {
     for args in [&["keys"][..], &["keys", "generate"], &["-o", "json", "keys", "list"], &["keys", "--help"]] {
         let output = run(args).await;
         let error = String::from_utf8(output.stderr).unwrap();
         assert_eq!(output.status.code(), Some(2), "{args:?}");
-        assert!(error.contains("openssl rand") && error.contains("--keys-file"), "{error}");
+        assert!(error.contains("muster list") && error.contains("muster secret"), "{error}");
     }
 }
 

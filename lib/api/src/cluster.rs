@@ -259,10 +259,6 @@ pub struct Security {
     pub encrypts_peers: bool,
     /// The names of the secrets in the file of `--secret`. There are two during a rotation.
     pub secrets: Vec<String>,
-    /// The names of the keys in the file of `--keys-file`. The first key is used for encryption. Releases before 4.0
-    /// leave it out.
-    #[serde(default)]
-    pub peer_keys: Vec<String>,
     /// Why the file of a secret, a key or a certificate cannot be reloaded. The node still uses its earlier content.
     pub reload_error: Option<String>,
     /// The time until `--tls-cert` expires. The value is negative once the certificate has expired, and `null` if the

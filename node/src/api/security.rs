@@ -63,13 +63,9 @@ pub(super) fn security_status(app: &AppState) -> Security {
     let keys = app.admin.gossip.keys();
     let expiry = tls.and_then(Tls::certificate_expiry).and_then(|expiry| expiry.duration_since(UNIX_EPOCH).ok());
     let file = app.admin.peer_keys.as_ref();
-    // Report the encryption keys that gossip is actually using. The key file may have been reloaded with new keys that
-    // are not in use yet.
-    let (secrets, peer_keys) = match file {
-        Some(PeerKeys::Secret(_)) => (keys.entry_names(), Vec::new()),
-        Some(PeerKeys::KeysFile(_)) => (Vec::new(), keys.entry_names()),
-        None => (Vec::new(), Vec::new()),
-    };
+    // Report the keys that gossip is actually using. The secret file may have been reloaded with new keys that are not
+    // in use yet.
+    let secrets = if file.is_some() { keys.entry_names() } else { Vec::new() };
     let key_error = file.and_then(PeerKeys::reload_error).map(|error| error.to_string());
     Security {
         authenticates: app.gate.is_auth_enabled()
@@ -78,7 +74,6 @@ pub(super) fn security_status(app: &AppState) -> Security {
         encrypts_clients: tls.is_some_and(Tls::is_required),
         encrypts_peers: !keys.accepts_plaintext(),
         secrets,
-        peer_keys,
         reload_error: key_error.or_else(|| tls?.reload_error().map(|error| error.to_string())),
         certificate_seconds_left: expiry
             .map(|expiry| expiry.as_secs() as i64 - app.keyspace.clock().now().as_secs() as i64),

@@ -158,15 +158,7 @@ pub struct Flags {
     #[command(flatten, next_help_heading = "Security")]
     pub tls: TlsFlags,
 
-    /// File with the keys that encrypt and authenticate peer traffic.
-    ///
-    /// It holds one key per line; `openssl rand -base64 32` creates a key. None by default, which is fine for trying
-    /// Muster out on a private network. The node reloads the file when it changes. See docs/operations/peer-keys.md.
-    #[arg(long, env = "MUSTER_KEYS_FILE", value_name = "FILE")]
-    #[arg(help_heading = "Security")]
-    pub keys_file: Option<PathBuf>,
-
-    /// Start a previously secured node without --secret or --keys-file.
+    /// Start a previously secured node without --secret.
     ///
     /// Any host that can reach --peer can then copy all data. Off by default, so that a forgotten flag cannot expose a
     /// secured cluster.
@@ -428,9 +420,6 @@ impl Flags {
             peer,
             ..
         } = self;
-        if self.keys_file.is_some() && self.tls.secret.is_some() {
-            return Some("--secret already provides the peer keys; leave out --keys-file".to_owned());
-        }
         if self.archive.restore_if_empty && self.archive.location.is_none() {
             return Some("--restore-if-empty needs --archive".to_owned());
         }

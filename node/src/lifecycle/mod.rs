@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use log::{info, warn};
 use muster_common::warnings::{self, Severity};
-use muster_listener::{Tls, warn_unless_private};
+use muster_listener::Tls;
 use muster_store::datadir::identity::Identity;
 use muster_store::memory;
 use muster_store::options::StorageOptions;
@@ -67,7 +67,7 @@ pub fn run_node(flags: Flags) -> Result<(), StartError> {
     log_memory_limit(&flags);
     // Load the credentials only once, because the secret may come from a pipe.
     let tls = flags.tls.load_tls(&[flags.client_host_names(), flags.allowed_hosts.clone()].concat())?;
-    let peer_keys = open_peer_keys(&flags, tls.as_ref())?;
+    let peer_keys = tls.as_ref().and_then(Tls::secret).cloned().map(PeerKeys);
     let port = HttpPort::new(&flags, tls, background.handle().clone(), has_node)?;
     let options = StorageOptions { cache_bytes: flags.cache_size.0, ..StorageOptions::default() };
     let mut supervisor = Supervisor::new(flags, options, peer_keys, port, stop_requests);
@@ -164,14 +164,4 @@ fn refuse_etcd_data_dir(dir: &Path) -> Result<(), StartError> {
         format!("{} also holds etcd data, which this node does not serve. {}", dir.display(), restore::ETCD_ADVICE);
     warn!(path:% = dir.display(); "{}", warnings::keep("etcd's data", Severity::Note, message));
     Ok(())
-}
-
-/// Opens the file that provides the peer keys, if there is one.
-fn open_peer_keys(flags: &Flags, tls: Option<&Tls>) -> Result<Option<PeerKeys>, StartError> {
-    if let Some(secret) = tls.and_then(Tls::secret) {
-        return Ok(Some(PeerKeys::Secret(secret.clone())));
-    }
-    let Some(path) = &flags.keys_file else { return Ok(None) };
-    warn_unless_private("--keys-file", path);
-    Ok(Some(PeerKeys::open_keys_file(path)?))
 }

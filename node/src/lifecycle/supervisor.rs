@@ -371,15 +371,14 @@ impl<P: ClientPort> Supervisor<P> {
         }
     }
 
-    /// Fails if the data directory was previously served with `--secret` or `--keys-file`, but the node now has neither.
+    /// Fails if the data directory was previously served with `--secret`, but the node now has no secret.
     fn refuse_security_downgrade(&self) -> Result<(), StartError> {
         let Flags { data_dir, allow_insecure, .. } = &self.flags;
-        let is_secured = self.peer_keys.as_ref().is_some_and(|keys| !keys.current().has_no_keys());
         Ok(muster_listener::prevent_security_downgrade(
             data_dir,
-            is_secured,
+            self.peer_keys.is_some(),
             *allow_insecure,
-            "--secret or --keys-file",
+            "--secret",
         )?)
     }
 
@@ -418,7 +417,7 @@ impl<P: ClientPort> Supervisor<P> {
         let Flags { registry_ca, tls, .. } = &self.flags;
         let mut credentials = Credentials::default();
         credentials.ca = registry_ca.clone().map(Source::File);
-        if let Some(PeerKeys::Secret(secret)) = &self.peer_keys {
+        if let Some(PeerKeys(secret)) = &self.peer_keys {
             credentials.issuer = Some(secret.clone().into_issuer());
         } else if let (Some(cert), Some(key)) = (&tls.tls_cert, &tls.tls_key) {
             credentials.identity = Some((Source::file(cert), Source::file(key)));
@@ -435,12 +434,12 @@ impl<P: ClientPort> Supervisor<P> {
             warn!(
                 event = "insecure", address:% = peer_at;
                 "peer traffic is not encrypted or authenticated: any host that can reach {peer_at} can read and write \
-                 all data"
+                 all data; --secret prevents that"
             );
         } else if keys.accepts_plaintext() && !keys.has_no_keys() {
             info!(
                 event = "insecure", address:% = peer_at;
-                "peers without a key are accepted at {peer_at} until `plain` is removed from the keyring"
+                "peers without a key are accepted at {peer_at} until `muster secret rotate` has secured the cluster"
             );
         }
         let has_cluster = parts.replication.view.cluster_id().is_some();

@@ -19,7 +19,7 @@ pub struct NodeContext {
     pub(crate) flags: Arc<Flags>,
     pub(crate) identity: Arc<Mutex<Identity>>,
     pub(crate) discovery: Option<Discovery>,
-    /// The source of the keys that encrypt peer traffic: the file given by `--secret` or `--keys-file`.
+    /// The source of the keys that encrypt peer traffic: the file given by `--secret`.
     pub(crate) peer_keys: Option<PeerKeys>,
     pub(crate) mode: Mode,
 }
@@ -46,7 +46,7 @@ impl NodeContext {
         if let Mode::Restored(restored) = &self.mode { Some(restored) } else { None }
     }
 
-    /// Returns the current keys from `--secret` or `--keys-file`.
+    /// Returns the current keys from `--secret`.
     pub(crate) fn secrets(&self) -> Keyring {
         self.peer_keys.as_ref().map(PeerKeys::current).unwrap_or_default()
     }

@@ -42,9 +42,9 @@ pub enum RejoinError {
     /// The other voters could never admit the node again.
     #[error(
         "the other voters may have no quorum without the node in {0}, so all writes could stop for good; nothing was \
-         changed. Start the nodes that are down, or add a third node. In a secured cluster, put --secret or \
-         --keys-file before `rejoin`, so that it can ask the voters. If `recover` has replaced the cluster from \
-         another disk, or if the others accept writes now, add --even-if-no-quorum"
+         changed. Start the nodes that are down, or add a third node. In a secured cluster, put --secret before \
+         `rejoin`, so that it can ask the voters. If `recover` has replaced the cluster from another disk, or if the \
+         others accept writes now, add --even-if-no-quorum"
     )]
     NoQuorum(PathBuf),
     /// The keys cannot be read, or the system refuses a resource.

@@ -56,7 +56,7 @@ pub(crate) struct Admin {
     pub(crate) storage: Arc<Storage>,
     pub(crate) member_list: watch::Receiver<Arc<MemberList>>,
     pub(crate) gossip: Cluster,
-    /// The source of the keys that encrypt peer traffic: the file given by `--secret` or `--keys-file`.
+    /// The source of the keys that encrypt peer traffic: the file given by `--secret`.
     pub(crate) peer_keys: Option<PeerKeys>,
     pub(crate) registries: Option<watch::Receiver<DiscoveryState>>,
     /// A human-readable reason why this node has not joined a cluster yet.

@@ -10,14 +10,15 @@ use muster_api::ErrorCode;
 use muster_api::cluster::{MemberState, Status};
 use muster_api::kv::Page;
 use muster_client::Client;
+use muster_client::http::Credentials;
 use uuid::Uuid;
 
-use crate::TestDir;
 use crate::http::Http;
 use crate::node::Node;
 use crate::registry::RegistryServer;
 use crate::tap::Tap;
 use crate::wait::{eventually, until};
+use crate::{TestDir, certificates};
 
 /// 20 s for operations that take a second on an idle machine: the tests run in parallel on two cores.
 pub const SOON: Duration = Duration::from_secs(20);
@@ -44,6 +45,8 @@ pub struct Cluster {
     /// The loopback address of the registry and all nodes.
     pub ip: Ipv4Addr,
     args: Vec<String>,
+    /// The client's certificates, if the nodes use TLS.
+    credentials: Option<Credentials>,
     // Dropped last, so that the processes end before their directories are removed.
     dir: TestDir,
 }
@@ -92,7 +95,8 @@ impl Plan {
             args.extend(["--bootstrap-expect".to_owned(), expect.to_string()]);
         }
         args.extend(self.args);
-        let mut cluster = Cluster { registry, nodes: Vec::new(), http: Http::default(), ip, args, dir };
+        let mut cluster =
+            Cluster { registry, nodes: Vec::new(), http: Http::default(), ip, args, credentials: None, dir };
         for _ in 0..self.nodes {
             cluster.add(&[]);
         }
@@ -163,8 +167,29 @@ impl Cluster {
         let mut args = vec!["--http".to_owned(), at.clone(), "--peer".to_owned(), at];
         args.extend(self.args.iter().cloned());
         args.extend(more.iter().map(ToString::to_string));
-        self.nodes.push(Node::new(&name, &self.dir.path().join(&name), args));
+        self.push_node(&name, args)
+    }
+
+    fn push_node(&mut self, name: &str, args: Vec<String>) -> usize {
+        let mut node = Node::new(name, &self.directory(name), args);
+        node.uses_tls = self.credentials.is_some();
+        self.nodes.push(node);
         self.nodes.len() - 1
+    }
+
+    /// Gives the nodes that are added from now on a certificate of their own, and makes this cluster's clients connect
+    /// as `root`. These clients work with any secret, and through its rotations. Their profile is
+    /// `self.directory("profile")`.
+    ///
+    /// # Panics
+    /// When the files cannot be written.
+    pub fn use_own_certificates(&mut self) {
+        let dir = self.directory("profile");
+        certificates::write(&dir, self.ip).expect("write the certificates");
+        for (flag, file) in [("--tls-cert", "cert.pem"), ("--tls-key", "key.pem"), ("--tls-client-ca", "ca.pem")] {
+            self.args.extend([flag.to_owned(), dir.join(file).display().to_string()]);
+        }
+        self.http = Http::with(self.credentials.insert(Credentials::from_profile(dir)));
     }
 
     /// Replaces the programs of the registry and all nodes from their next start. `program` maps a name to a path.
@@ -184,7 +209,7 @@ impl Cluster {
         let here = [format!("{}:0", self.ip), peer.to_string(), at.to_string()];
         let here = ["--http", "--peer", "--advertise"].iter().zip(here).flat_map(|(flag, at)| [flag.to_string(), at]);
         let args = here.chain(self.args.clone()).chain(more.iter().map(ToString::to_string));
-        self.nodes.push(Node::new(&name, &self.directory(&name), args));
+        self.push_node(&name, args.collect());
         tap
     }
 
@@ -347,7 +372,8 @@ impl Cluster {
 
     /// A client of the client library that knows every node.
     pub fn client(&self) -> Client {
-        Client::builder().endpoints(self.endpoints()).build().expect("a client")
+        let credentials = self.credentials.clone().unwrap_or_default();
+        Client::builder().endpoints(self.endpoints()).credentials(credentials).build().expect("a client")
     }
 
     /// Reads every key under a prefix through a node, with linearizable reads.

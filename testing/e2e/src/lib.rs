@@ -18,6 +18,7 @@
 pub mod binaries;
 pub mod browser;
 pub mod btrfs;
+mod certificates;
 pub mod cli;
 pub mod clock;
 pub mod cluster;

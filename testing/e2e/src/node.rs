@@ -28,6 +28,7 @@ pub struct Node {
     http: Option<SocketAddr>,
     peer: Option<SocketAddr>,
     host: Option<IpAddr>,
+    pub(crate) uses_tls: bool,
 }
 
 impl Node {
@@ -37,7 +38,15 @@ impl Node {
         args.extend(["--data-dir".to_owned(), dir.display().to_string()]);
         args.extend(more);
         let process = Process::new(name, binaries::program("muster-node"), args);
-        Self { process, name: name.to_owned(), dir: dir.to_owned(), http: None, peer: None, host: None }
+        Self {
+            process,
+            name: name.to_owned(),
+            dir: dir.to_owned(),
+            http: None,
+            peer: None,
+            host: None,
+            uses_tls: false,
+        }
     }
 
     /// Places the node on a simulated machine (see [`Net`](crate::netns::Net)). The ports of its `ready` line are
@@ -120,9 +129,9 @@ impl Node {
         self.peer.unwrap_or_else(|| panic!("{} has not reported its peer address", self.name))
     }
 
-    /// Client endpoint, `http://host:port`.
+    /// Client endpoint, `http://host:port` or `https://host:port`.
     pub fn endpoint(&self) -> String {
-        format!("http://{}", self.http())
+        format!("{}://{}", if self.uses_tls { "https" } else { "http" }, self.http())
     }
 
     /// URL on the client port; `path` begins with `/`.

@@ -1,4 +1,5 @@
-//! Encryption keys, with real processes. Outsiders must learn nothing, and keys must be replaceable under load.
+//! The encryption of peer traffic, with real processes. Outsiders must learn nothing, and the secret must be replaceable
+//! under load. Each node has its own secret file, so that the nodes can be in different stages of a rotation.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a panic is the verdict of a test")]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,8 +14,7 @@ use muster_cluster::keyring::Keyring;
 use muster_cluster::swim::wire::{ClusterHash, Preface, StreamKind};
 use muster_e2e::cli::{muster, system};
 use muster_e2e::cluster::SOON;
-use muster_e2e::history::WriteOutcome;
-use muster_e2e::keys::{new_key, write_keys_file};
+use muster_e2e::keys::{new_key, write_secret_file};
 use muster_e2e::load::Load;
 use muster_e2e::{Cluster, Plan, Tap, eventually};
 use uuid::Uuid;
@@ -24,26 +24,34 @@ const OTHER_KEYS: &str = "dropped datagrams and connections without a valid key"
 /// Number of consecutive key changes under load.
 const CHANGES: usize = 4;
 const ALL: &[usize] = &[0, 1, 2];
+const ADDED: &str = "stage = added";
+const SWITCHED: &str = "stage = switched";
 
-fn keys_file(cluster: &Cluster, node: usize) -> PathBuf {
-    cluster.directory(&format!("keys-{node}"))
+fn secret_file(cluster: &Cluster, node: usize) -> PathBuf {
+    cluster.directory(&format!("secret-{node}"))
 }
 
-/// The names under which a node reports these lines of a keys file.
+/// The names under which a node reports these lines of a secret file.
 fn key_names(lines: &[&str]) -> Vec<String> {
-    Keyring::parse(&lines.join("\n")).unwrap().entry_names()
+    let keys = lines.iter().filter(|line| ![ADDED, SWITCHED].contains(line));
+    Keyring::parse(&Vec::from_iter(keys.copied()).join("\n")).unwrap().entry_names()
+}
+
+/// The lines of the secret file after each step of a rotation.
+fn rotation<'a>(old: &'a str, new: &'a str) -> [Vec<&'a str>; 3] {
+    [vec![old, new, ADDED], vec![new, old, SWITCHED], vec![new]]
 }
 
 async fn security(cluster: &Cluster, node: usize) -> Security {
     cluster.status(node).await.security
 }
 
-/// Replaces the keys file of one node after the other, and waits until each node reports the new keys.
+/// Replaces the secret file of one node after the other, and waits until each node reports the new keys.
 async fn change_keys(cluster: &Cluster, nodes: &[usize], lines: &[&str]) {
     for &node in nodes {
-        write_keys_file(&keys_file(cluster, node), lines);
+        write_secret_file(&secret_file(cluster, node), lines);
         eventually("the node uses the new keys", SOON, async || {
-            (security(cluster, node).await.peer_keys == key_names(lines)).then_some(())
+            (security(cluster, node).await.secrets == key_names(lines)).then_some(())
         })
         .await;
     }
@@ -52,20 +60,31 @@ async fn change_keys(cluster: &Cluster, nodes: &[usize], lines: &[&str]) {
 /// Waits until the output of `muster doctor` contains `finding`.
 async fn doctor_reports(cluster: &Cluster, finding: &str) {
     eventually(finding, SOON, async || {
-        let output = muster(&["doctor", "-o", "json", "--endpoint", &cluster.nodes[0].endpoint()]).await;
+        let profile = format!("--profile={}", cluster.directory("profile").display());
+        let output = muster(&["doctor", "-o", "json", "--endpoint", &cluster.endpoint(0), &profile]).await;
         output.json().to_string().contains(finding).then_some(())
     })
     .await;
 }
 
-/// Starts three nodes. Each has its own key file with these lines, and its peers reach it only through a tap.
-async fn cluster(lines: &[&str]) -> (Cluster, Vec<Tap>) {
-    let mut cluster = Plan::new(0).expect(3).lay();
+/// Writes a secret file with these lines for each node, and starts the registry, which shares the first node's file.
+/// Returns the cluster, still without nodes, and the flag for each node.
+async fn prepare(nodes: usize, lines: &[&str]) -> (Cluster, Vec<String>) {
+    let mut cluster = Plan::new(0).expect(nodes).lay();
+    cluster.use_own_certificates();
+    let files = (0..nodes).map(|node| write_secret_file(&secret_file(&cluster, node), lines));
+    let flags = Vec::from_iter(files.map(|file| format!("--secret={}", file.display())));
+    cluster.registry.process.args_mut().push(flags[0].clone());
     cluster.registry.start().await;
+    (cluster, flags)
+}
+
+/// Starts three nodes whose secret files have these lines. The peers of each node reach it only through a tap.
+async fn cluster(lines: &[&str]) -> (Cluster, Vec<Tap>) {
+    let (mut cluster, flags) = prepare(3, lines).await;
     let mut taps = Vec::new();
-    for node in 0..3 {
-        let file = write_keys_file(&keys_file(&cluster, node), lines);
-        taps.push(cluster.add_behind_tap(Duration::ZERO, &["--keys-file", file.to_str().unwrap()]).await);
+    for flag in &flags {
+        taps.push(cluster.add_behind_tap(Duration::ZERO, &[flag]).await);
     }
     cluster.start_all().await;
     let members = cluster.nodes[0].members(&cluster.http).await.unwrap().members;
@@ -126,9 +145,9 @@ async fn an_outsider_without_the_key_learns_nothing() {
     assert_eq!(probe(&cluster, &[0; 200]), b"");
 
     let peer = cluster.nodes[0].peer().to_string();
-    let other = write_keys_file(&cluster.directory("keys-other"), &[&new_key()]);
+    let other = write_secret_file(&cluster.directory("secret-other"), &[&new_key()]);
     let without = cluster.add(&["--join", &peer]);
-    let wrong = cluster.add(&["--join", &peer, "--keys-file", other.to_str().unwrap()]);
+    let wrong = cluster.add(&["--join", &peer, "--secret", other.to_str().unwrap()]);
     for outsider in [without, wrong] {
         cluster.nodes[outsider].start().await;
     }
@@ -179,19 +198,6 @@ impl Writers {
         self.plain.more_acks(100, SOON).await;
     }
 
-    /// Stops the writers. The client library must have lost no write. Plain requests may only have failed at nodes that
-    /// were stopping or stopped.
-    async fn lost_no_more_than_restarts_cost(self) {
-        let program = self.program.stop().await;
-        let plain = self.plain.stop().await;
-        assert_eq!(program.not_acked().count(), 0, "{:#?}", program.not_acked().collect::<Vec<_>>());
-        for write in plain.not_acked() {
-            let (WriteOutcome::Failed(why) | WriteOutcome::Unknown(why)) = &write.outcome else { continue };
-            let gone = write.outcome == WriteOutcome::Failed(why.clone()) || !why.starts_with("5");
-            assert!(gone, "an avoidable failure: {write:#?}");
-        }
-    }
-
     /// Stops the writers. All writes must have been acknowledged.
     async fn all_were_acked(self) {
         for history in [self.program.stop().await, self.plain.stop().await] {
@@ -224,8 +230,8 @@ async fn encryption_is_enabled_and_keys_change_under_load() {
     // Each key change closes all connections between the members, while writes are in flight.
     for _ in 0..CHANGES {
         let new = new_key();
-        for lines in [&[old.as_str(), &new][..], &[&new, &old], &[&new]] {
-            change_keys(&cluster, ALL, lines).await;
+        for lines in rotation(&old, &new) {
+            change_keys(&cluster, ALL, &lines).await;
             load.go_on().await;
         }
         old = new;
@@ -239,53 +245,22 @@ async fn encryption_is_enabled_and_keys_change_under_load() {
     assert_eq!(probe(&cluster, &open_preface()), b"");
 }
 
-/// The rolling change from an unencrypted to an encrypted cluster, and back (`docs/operations/peer-keys.md`).
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow in a debug build"]
-async fn encryption_is_enabled_by_a_rolling_restart() {
-    let key = new_key();
-    let mut cluster = Cluster::start(3).await;
-    let load = Writers::start(&cluster);
-    load.go_on().await;
-    for node in 0..3 {
-        let file = write_keys_file(&keys_file(&cluster, node), &["plain", &key]);
-        assert!(cluster.nodes[node].stop().await.success());
-        let file = ["--keys-file", file.to_str().unwrap()].map(str::to_owned);
-        cluster.nodes[node].process.args_mut().extend(file);
-        cluster.nodes[node].start().await;
-        cluster.settled().await;
-        load.go_on().await;
-    }
-    load.lost_no_more_than_restarts_cost().await;
-
-    // From here on, no step may cause a failed write.
-    let load = Writers::start(&cluster);
-    load.go_on().await;
-    for lines in [&[&key, "plain"][..], &[&key], &[&key, "plain"], &["plain", &key], &[&key, "plain"], &[&key]] {
-        change_keys(&cluster, ALL, lines).await;
-        load.go_on().await;
-    }
-    assert_eq!(probe(&cluster, &open_preface()), b"");
-    load.all_were_acked().await;
-}
-
 /// Writes are being forwarded to the leader when the connection closes. The follower must forward them again, and the
 /// leader must apply them only once.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow in a debug build"]
 async fn forwarded_writes_survive_the_removal_of_a_key() {
-    let texts = [new_key(), new_key()];
-    let mut cluster = Plan::new(0).expect(3).lay();
-    cluster.registry.start().await;
-    for node in 0..3 {
-        let file = write_keys_file(&keys_file(&cluster, node), &[&texts[0], &texts[1]]);
+    let (old, new) = (new_key(), new_key());
+    let [added, switched, settled] = rotation(&old, &new);
+    let (mut cluster, flags) = prepare(3, &added).await;
+    for flag in &flags {
         // A long election timeout, so that the short pause of the leader causes no election.
-        cluster.add(&["--keys-file", file.to_str().unwrap(), "--election-timeout", "10s"]);
+        cluster.add(&[flag, "--election-timeout", "10s"]);
     }
     let leader = cluster.start_all().await;
     let term = cluster.status(leader).await.term;
     // The open connections still use the first key.
-    change_keys(&cluster, ALL, &[&texts[1], &texts[0]]).await;
+    change_keys(&cluster, ALL, &switched).await;
 
     let followers: Vec<usize> = (0..3).filter(|node| *node != leader).collect();
     cluster.nodes[leader].process.pause();
@@ -303,7 +278,7 @@ async fn forwarded_writes_survive_the_removal_of_a_key() {
         .await;
     }
     // The followers close their connections to the leader.
-    change_keys(&cluster, &followers, &[&texts[1]]).await;
+    change_keys(&cluster, &followers, &settled).await;
     cluster.nodes[leader].process.resume();
     let mut revisions = BTreeSet::new();
     for written in pending {
@@ -331,8 +306,8 @@ async fn a_member_that_missed_a_key_change_needs_the_new_key() {
     })
     .await;
     let new = new_key();
-    for lines in [&[old.as_str(), &new][..], &[&new, &old], &[&new]] {
-        change_keys(&cluster, &[0, 1], lines).await;
+    for lines in rotation(&old, &new) {
+        change_keys(&cluster, &[0, 1], &lines).await;
     }
 
     cluster.nodes[2].spawn();
@@ -351,36 +326,34 @@ async fn a_member_that_missed_a_key_change_needs_the_new_key() {
     assert_eq!(members.iter().filter(|member| member.state == MemberState::Alive).count(), 2);
 
     // The member needs no restart.
-    write_keys_file(&keys_file(&cluster, 2), &[&new]);
+    write_secret_file(&secret_file(&cluster, 2), &[&new]);
     cluster.nodes[2].ready().await;
     cluster.settled().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn doctor_shows_which_nodes_have_loaded_the_keys_file() {
+async fn doctor_shows_which_nodes_have_loaded_the_secret_file() {
     let (old, new) = (new_key(), new_key());
-    let mut cluster = Plan::new(0).expect(3).lay();
-    cluster.registry.start().await;
-    for node in 0..3 {
-        let file = write_keys_file(&keys_file(&cluster, node), &[&old]);
-        cluster.add(&["--keys-file", file.to_str().unwrap()]);
+    let [added, ..] = rotation(&old, &new);
+    let (mut cluster, flags) = prepare(3, &[&old]).await;
+    for flag in &flags {
+        cluster.add(&[flag]);
     }
     cluster.start_all().await;
-    let both = key_names(&[&old, &new]).join(", ");
+    let both = key_names(&added).join(", ");
 
-    change_keys(&cluster, &[0, 1], &[&old, &new]).await;
-    doctor_reports(&cluster, &format!("the same peer keys: [{}] at n3; [{both}] at ", key_names(&[&old])[0])).await;
-    change_keys(&cluster, &[2], &[&old, &new]).await;
-    doctor_reports(&cluster, &format!("the rotation of the peer keys is not finished: [{both}] at ")).await;
+    change_keys(&cluster, &[0, 1], &added).await;
+    doctor_reports(&cluster, &format!("the same secret file: [{}] at n3; [{both}] at ", key_names(&[&old])[0])).await;
+    change_keys(&cluster, &[2], &added).await;
+    doctor_reports(&cluster, "the rotation of the secret is not finished").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_unusable_keys_file_leaves_the_keys_unchanged() {
+async fn an_unusable_secret_file_leaves_the_keys_unchanged() {
     let key = new_key();
-    let mut cluster = Plan::new(0).expect(1).lay();
-    cluster.registry.start().await;
-    let file = write_keys_file(&keys_file(&cluster, 0), &[&key]);
-    cluster.add(&["--keys-file", file.to_str().unwrap()]);
+    let (mut cluster, flags) = prepare(1, &[&key]).await;
+    let file = secret_file(&cluster, 0);
+    cluster.add(&[&flags[0]]);
     cluster.start_all().await;
     let is_rejected = async |reason: &str| {
         eventually(reason, SOON, async || {
@@ -388,11 +361,13 @@ async fn an_unusable_keys_file_leaves_the_keys_unchanged() {
             (error.contains(reason) && cluster.nodes[0].process.has_logged(&error)).then_some(())
         })
         .await;
-        assert_eq!(security(&cluster, 0).await.peer_keys, key_names(&[&key]));
+        assert_eq!(security(&cluster, 0).await.secrets, key_names(&[&key]));
     };
 
-    for (content, reason) in [("", "contains no key"), (&key[1..], "line 1 is neither"), ("plain", "only `plain`")] {
-        write_keys_file(&file, &[content]);
+    for (content, reason) in
+        [("", "contains no key"), (&key[1..], "line 1 is neither"), ("plain", "expected one secret")]
+    {
+        write_secret_file(&file, &[content]);
         is_rejected(reason).await;
     }
     fs::remove_file(&file).unwrap();
@@ -402,6 +377,6 @@ async fn an_unusable_keys_file_leaves_the_keys_unchanged() {
     doctor_reports(&cluster, "n1 cannot reload its keys").await;
     assert_eq!(probe(&cluster, &open_preface()), b"");
 
-    change_keys(&cluster, &[0], &[&key, &new_key()]).await;
+    change_keys(&cluster, &[0], &[&key, &new_key(), ADDED]).await;
     assert_eq!(security(&cluster, 0).await.reload_error, None);
 }

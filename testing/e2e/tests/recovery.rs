@@ -12,7 +12,7 @@ use muster_client::Error;
 use muster_e2e::cli::{CommandOutput, run};
 use muster_e2e::cluster::SOON;
 use muster_e2e::directory::{copy, edit};
-use muster_e2e::keys::{new_key, write_keys_file};
+use muster_e2e::keys::{new_key, write_secret_file};
 use muster_e2e::{Cluster, Load, Plan, eventually};
 use tokio::time::timeout;
 use uuid::Uuid;
@@ -283,10 +283,12 @@ async fn the_survivor_with_the_newer_log_can_be_identified() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_encrypted_cluster_continues_with_the_same_keys() {
     let mut cluster = Plan::new(0).expect(3).lay();
+    cluster.use_own_certificates();
+    let [file, outsider] = ["secret", "other"].map(|name| write_secret_file(&cluster.directory(name), &[&new_key()]));
+    cluster.registry.process.args_mut().push(format!("--secret={}", file.display()));
     cluster.registry.start().await;
-    let [file, outsider] = ["keys", "other-keys"].map(|name| write_keys_file(&cluster.directory(name), &[&new_key()]));
     for _ in 0..3 {
-        cluster.add(&["--keys-file", file.to_str().unwrap()]);
+        cluster.add(&["--secret", file.to_str().unwrap()]);
     }
     let leader = cluster.start_all().await;
     for n in 0..20 {
@@ -313,7 +315,8 @@ async fn an_encrypted_cluster_continues_with_the_same_keys() {
     cluster.settled().await;
     assert_eq!(cluster.same_everywhere("sealed/").await.len(), 20);
     // A node with other keys must not join the recovered cluster either.
-    let other = cluster.add(&["--keys-file", outsider.to_str().unwrap()]);
+    let peer = cluster.nodes[survivor].peer().to_string();
+    let other = cluster.add(&["--secret", outsider.to_str().unwrap(), "--join", &peer]);
     cluster.nodes[other].spawn();
     eventually("its packets are dropped and counted", SOON, async || {
         let dropped = cluster.nodes[survivor].dropped(&cluster.http, "unknown_key").await?;

@@ -214,7 +214,7 @@ impl Cluster {
             reserve_bytes: 0,
             ..StorageOptions::default()
         };
-        let keys = flags.keys_file.as_deref().map(|file| PeerKeys::open_keys_file(file).expect("valid keys"));
+        let keys = flags.tls.secret.as_deref().map(|file| PeerKeys::open(file).expect("a valid secret"));
         self.run_on_new_runtime(node, Supervisor::new(flags, options, keys, port, stop_requests), Event::Started);
     }
 

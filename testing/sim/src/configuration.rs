@@ -21,7 +21,7 @@ pub struct Configuration {
     pub ring: bool,
     /// Whether the nodes upload to an unreliable archive, which is then checked too.
     pub archive: bool,
-    /// Whether peer traffic is encrypted.
+    /// Whether peer traffic is encrypted. The simulated client port has no TLS, so the secret does not affect clients.
     pub peer_keys: bool,
     /// Whether the nodes run with `--hold-version`.
     pub held_version: bool,
@@ -63,9 +63,9 @@ impl Configuration {
         let mut cluster = Cluster::new(seed, self.nodes + self.replicas);
         cluster.replicas = self.replicas;
         if self.peer_keys {
-            let path = cluster.directory().join("keys");
+            let path = cluster.directory().join("secret");
             std::fs::write(&path, PEER_KEY).expect("the key is written");
-            cluster.more_flags.push(format!("--keys-file={}", path.display()));
+            cluster.more_flags.push(format!("--secret={}", path.display()));
         }
         if self.held_version {
             cluster.more_flags.push("--hold-version".to_owned());

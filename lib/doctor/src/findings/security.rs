@@ -1,6 +1,6 @@
 //! Findings about half-secured clusters, unfinished key rotations, and certificates that expire.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use muster_api::cluster::Security;
 
@@ -18,29 +18,14 @@ impl Report<'_> {
         let nodes: Vec<(&str, &Security)> =
             node_statuses(evidence).map(|status| (&*status.name, &status.security)).collect();
         let has_begun = |node: &Security| {
-            let has_keys = !node.secrets.is_empty() || !node.peer_keys.is_empty();
-            node.authenticates || node.encrypts_clients || node.encrypts_peers || has_keys
+            node.authenticates || node.encrypts_clients || node.encrypts_peers || !node.secrets.is_empty()
         };
         if nodes.iter().any(|(_, node)| has_begun(node)) {
             self.check_security_gaps(&nodes, evidence);
         } else if !nodes.is_empty() {
             self.add_finding(Level::Note, "the cluster is open: any host that can reach it can read and write", ADVICE);
         }
-        let files: BTreeSet<&Vec<String>> = nodes.iter().map(|(_, node)| &node.secrets).collect();
-        if files.len() > 1 {
-            self.add_finding(
-                Level::Warning,
-                "the nodes do not all have the same secret file",
-                "Copy the newest secret file to all nodes.",
-            );
-        } else if files.iter().any(|secrets| secrets.len() > 1) {
-            self.add_finding(
-                Level::Warning,
-                "the rotation of the secret is not finished",
-                "Continue with `muster secret rotate`.",
-            );
-        }
-        self.check_peer_keys(&nodes);
+        self.check_rotation(&nodes);
         for (name, node) in nodes {
             if let Some(error) = &node.reload_error {
                 self.add_finding(
@@ -65,31 +50,27 @@ impl Report<'_> {
         }
     }
 
-    /// Reports how far each node is in a rotation of the keys in `--keys-file`.
-    fn check_peer_keys(&mut self, nodes: &[(&str, &Security)]) {
-        let mut nodes_by_keys: BTreeMap<&[String], Vec<&str>> = BTreeMap::new();
+    /// Reports how far each node is in a rotation of the secret.
+    fn check_rotation(&mut self, nodes: &[(&str, &Security)]) {
+        let mut nodes_by_secrets: BTreeMap<&[String], Vec<&str>> = BTreeMap::new();
         for (name, node) in nodes {
-            if !node.peer_keys.is_empty() {
-                nodes_by_keys.entry(&node.peer_keys).or_default().push(name);
-            }
+            nodes_by_secrets.entry(&node.secrets).or_default().push(name);
         }
-        let groups: Vec<String> = nodes_by_keys
-            .iter()
-            .map(|(keys, names)| format!("[{}] at {}", keys.join(", "), names.join(", ")))
-            .collect();
-        let groups = groups.join("; ");
-        if nodes_by_keys.len() > 1 {
+        if nodes_by_secrets.len() > 1 {
+            let groups: Vec<String> = nodes_by_secrets
+                .iter()
+                .map(|(secrets, names)| format!("[{}] at {}", secrets.join(", "), names.join(", ")))
+                .collect();
             self.add_finding(
                 Level::Warning,
-                format!("the nodes do not all have the same peer keys: {groups}"),
-                "Copy the newest keys file to all nodes before you change it again.",
+                format!("the nodes do not all have the same secret file: {}", groups.join("; ")),
+                "Copy the newest secret file to all nodes.",
             );
-        } else if nodes_by_keys.keys().any(|keys| keys.len() > 1) {
+        } else if nodes_by_secrets.keys().any(|secrets| secrets.len() > 1) {
             self.add_finding(
                 Level::Warning,
-                format!("the rotation of the peer keys is not finished: {groups}"),
-                "If every node is listed here, do the next step on all of them: move the new key to the first line \
-                 of the keys file or, if it is already there, remove the old key.",
+                "the rotation of the secret is not finished",
+                "Continue with `muster secret rotate`.",
             );
         }
     }

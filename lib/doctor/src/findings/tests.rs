@@ -681,7 +681,7 @@ fn each_step_of_a_key_rotation_is_reported() {
                 authenticates: true,
                 encrypts_clients: true,
                 encrypts_peers: true,
-                peer_keys: keys.iter().map(ToString::to_string).collect(),
+                secrets: keys.iter().map(ToString::to_string).collect(),
                 ..Security::default()
             };
         }
@@ -690,9 +690,9 @@ fn each_step_of_a_key_rotation_is_reported() {
     };
     assert_eq!(
         warnings([&["b", "a"], &["a", "b"], &["b", "a"]]),
-        ["the nodes do not all have the same peer keys: [a, b] at n2; [b, a] at n1, n3"]
+        ["the nodes do not all have the same secret file: [a, b] at n2; [b, a] at n1, n3"]
     );
-    assert_eq!(warnings([&["b", "a"]; 3]), ["the rotation of the peer keys is not finished: [b, a] at n1, n2, n3"]);
+    assert_eq!(warnings([&["b", "a"]; 3]), ["the rotation of the secret is not finished"]);
     assert!(warnings([&["b"]; 3]).is_empty());
 }
 

@@ -175,7 +175,7 @@ impl WaitReason {
     pub(super) fn describe(&self, flags: &Flags, registry_flags: &str, seeds: &[String]) -> Waiting {
         use WaitKind::{Admission, Archive, Bootstrap, Conflict};
         let archive = flags.archive.location.as_ref().map(ToString::to_string).unwrap_or_default();
-        let secret = flags.tls.secret.as_ref().or(flags.keys_file.as_ref());
+        let secret = flags.tls.secret.as_ref();
         match self {
             Self::Registry(why) | Self::Election(why) => Bootstrap.because(why),
             Self::Admission(cluster) => Admission.because(format!("waiting for cluster {cluster} to admit this node")),

@@ -132,7 +132,7 @@ struct BackupSummary {
     checksum: u64,
     /// The moment of the ring's data in seconds since 1970, or `None` if the source has no ring.
     ring_time: Option<u64>,
-    /// Whether the cluster that made the backup used `--secret` or peer keys.
+    /// Whether the cluster that made the backup used `--secret`.
     is_secured: bool,
 }
 

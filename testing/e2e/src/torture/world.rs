@@ -18,7 +18,7 @@ use super::client::{Addresses, Way, Worker, found_on};
 use crate::clock::Clock;
 use crate::cluster::SOON;
 use crate::disk::{Disk, Faults, Lost};
-use crate::keys::{new_key, write_keys_file};
+use crate::keys::{new_key, write_secret_file};
 use crate::netns::Net;
 use crate::{Cluster, Http, Node, Plan, RegistryServer, until};
 
@@ -47,8 +47,8 @@ pub struct World {
     clocks: Vec<Clock>,
     /// Whether the nodes use a registry. Otherwise they get each other's addresses.
     has_registry: bool,
-    /// Path of the key file, if the traffic is encrypted.
-    keys: Option<String>,
+    /// Path of the secret file, if the traffic is encrypted.
+    secret: Option<String>,
     /// Nodes that still run an earlier release.
     pub earlier: BTreeSet<usize>,
     /// Random generator of the current fault.
@@ -75,7 +75,12 @@ impl World {
         let net = Net::new(nodes + 1)?;
         let mut cluster = Plan::new(0).expect(nodes).without_registry().lay();
         let registry_at = SocketAddr::from((net.host(), 8080));
-        cluster.registry = RegistryServer::new(&cluster.directory("registry"), registry_at, &[]);
+        // This is the last stage before an open cluster is secured. The nodes encrypt everything that they send to each
+        // other, but still serve the torture's clients, which have neither TLS nor users.
+        let secret = keys.then(|| write_secret_file(&cluster.directory("secret"), &[&new_key(), "plain"]));
+        let secret = secret.map(|file| file.display().to_string());
+        let registry_args = Vec::from_iter(secret.iter().flat_map(|file| ["--secret", file]));
+        cluster.registry = RegistryServer::new(&cluster.directory("registry"), registry_at, &registry_args);
         if has_registry {
             cluster.registry.start().await;
         }
@@ -85,7 +90,7 @@ impl World {
             disks: Vec::new(),
             clocks: Vec::new(),
             has_registry,
-            keys: None,
+            secret,
             earlier: BTreeSet::new(),
             rng: StdRng::seed_from_u64(seed),
             http: Http::default(),
@@ -94,10 +99,6 @@ impl World {
             gone: Vec::new(),
             probes: 0,
         };
-        if keys {
-            let file = write_keys_file(&world.cluster.directory("keys"), &[&new_key()]);
-            world.keys = Some(file.display().to_string());
-        }
         for machine in 0..nodes {
             if disks {
                 let disk = Disk::mount().map_err(|error| format!("cannot mount a simulated disk: {error}"))?;
@@ -124,9 +125,9 @@ impl World {
         let bootstrap_flags =
             if self.has_registry { &["-ra", &registry, "--bootstrap-expect", &expect][..] } else { &[] };
         let args = ["--replace-after", REPLACE_AFTER];
-        let keys = self.keys.iter().flat_map(|file| ["--keys-file", file]);
+        let secret = self.secret.iter().flat_map(|file| ["--secret", file]);
         let least = ["--snapshot-every", MIN_SIZE, "--log-keep", MIN_SIZE, "--cache-size", MIN_SIZE];
-        let args = bootstrap_flags.iter().copied().chain(args).chain(least).chain(keys);
+        let args = bootstrap_flags.iter().copied().chain(args).chain(least).chain(secret);
         let host = IpAddr::V4(self.net.address(machine));
         // The data directory is a subdirectory of the disk, so that it can be removed.
         let directory =
