@@ -13,29 +13,64 @@ use std::str::FromStr;
 use clap::builder::Resettable;
 use clap::error::ErrorKind;
 use clap::parser::ValueSource;
-use clap::{Arg, Command, CommandFactory, FromArgMatches};
+use clap::{Arg, ArgAction, ArgMatches, Command, CommandFactory, FromArgMatches};
 
-/// Parses this process's command line, its environment, and the file that `--config` (or `MUSTER_CONFIG`) names.
+/// The removed flags that secured a server, with their variables. A server that ignored such a variable would run open.
+const REMOVED_FLAGS: [(&str, &str); 2] =
+    [("keys-file", "MUSTER_KEYS_FILE"), ("registry-token", "MUSTER_REGISTRY_TOKEN")];
+
+/// Parses the arguments (starting with the program's name), this process's environment, and the file that `--config`
+/// (or `MUSTER_CONFIG`) names.
 ///
 /// `T` must have an argument with the id `config` that holds a path. Keys of the file are the long names of the flags;
-/// `_` may stand for `-`, and a list repeats a repeatable flag. After a usage error, such as an unknown key in the
-/// file, the message goes to standard error and the process exits with status 2. `--help` and `--version` exit with 0.
-pub fn parse<T: CommandFactory + FromArgMatches>() -> T {
-    try_parse(std::env::args_os()).unwrap_or_else(|error| error.exit())
-}
-
-/// Like [`parse`], but takes the arguments (starting with the program's name) and returns the error instead of exiting.
+/// `_` may stand for `-`, and a list repeats a repeatable flag.
+///
+/// # Errors
+/// After a usage error, such as an unknown key in the file, and for `--help` and `--version`. [`clap::Error::exit`]
+/// prints the message and exits with the right status.
 pub fn try_parse<T: CommandFactory + FromArgMatches>(
     args: impl IntoIterator<Item = OsString>,
 ) -> Result<T, clap::Error> {
-    let mut command = ignore_empty_env_vars(T::command());
+    let matches = match_all_sources(T::command(), args)?;
+    T::from_arg_matches(&matches).map_err(|error| error.format(&mut T::command()))
+}
+
+/// Like [`try_parse`], for a node or a registry.
+///
+/// # Errors
+/// Also if the arguments, the environment or the file still set a removed security flag.
+pub fn try_parse_for_server<T: CommandFactory + FromArgMatches>(
+    args: impl IntoIterator<Item = OsString>,
+) -> Result<T, clap::Error> {
+    // Declaring the removed flags lets clap find them in every spelling, also after a subcommand.
+    let removed = REMOVED_FLAGS.map(|(long, variable)| {
+        Arg::new(long).long(long).env(variable).action(ArgAction::Append).num_args(0..=1).global(true).hide(true)
+    });
+    let matches = match_all_sources(T::command().args(removed), args)?;
+    for (long, variable) in REMOVED_FLAGS {
+        let setting = match matches.value_source(long) {
+            None => continue,
+            Some(ValueSource::EnvVariable) => variable.to_owned(),
+            Some(ValueSource::DefaultValue) => format!("`{long}` in the configuration file"),
+            Some(_) => format!("--{long}"),
+        };
+        let why = format!(
+            "{setting} is no longer supported, and nothing was started. Replace it with --secret on every node and \
+             registry. `muster secret new` creates the file. With a secret, each client needs TLS and a user; see \
+             docs/operations/secret.md"
+        );
+        return Err(T::command().error(ErrorKind::UnknownArgument, why));
+    }
+    T::from_arg_matches(&matches).map_err(|error| error.format(&mut T::command()))
+}
+
+fn match_all_sources(command: Command, args: impl IntoIterator<Item = OsString>) -> Result<ArgMatches, clap::Error> {
+    let mut command = ignore_empty_env_vars(command);
     let args = normalize_list_flags(&mut command, args)?;
     if let Some((path, source)) = find_config_path(&command, &args) {
         command = with_defaults_from_file(command, &path, source)?;
     }
-    command = with_list_defaults_from_env(command);
-    let matches = command.clone().try_get_matches_from(args)?;
-    T::from_arg_matches(&matches).map_err(|error| error.format(&mut command))
+    with_list_defaults_from_env(command).try_get_matches_from(args)
 }
 
 /// Parses a nonzero count, with a clearer error message than the standard library's.

@@ -362,7 +362,7 @@ pub fn parse() -> Flags {
 
 /// Parses the given arguments.
 pub fn try_parse(args: impl IntoIterator<Item = OsString>) -> Result<Flags, clap::Error> {
-    let flags: Flags = muster_common::flags::try_parse(args.into_iter().map(expand_registry_alias))?;
+    let flags: Flags = muster_common::flags::try_parse_for_server(args.into_iter().map(expand_registry_alias))?;
     if matches!(&flags.command, Some(NodeCommand::Archive { command, .. }) if command.url().is_empty()) {
         let why = "name the archive: s3://BUCKET/PATH or a directory";
         return Err(Flags::command().error(ErrorKind::MissingRequiredArgument, why));

@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a panic is the verdict of a test")]
 
 use std::io::{Read, Write};
+use std::path::Path;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -187,6 +188,52 @@ async fn a_server_that_was_secured_does_not_start_open() {
         assert_eq!(server.wait(SOON).await.code(), Some(1));
         assert!(server.has_logged("belongs to a secured cluster"), "{}", server.run_log());
         server.args_mut().push("--allow-insecure".to_owned());
+        server.spawn();
+        server.ready().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_server_refuses_the_removed_flags_in_every_spelling() {
+    let files = TestDir::new("files");
+    let [data, config] = ["data", "config.toml"].map(|name| files.path().join(name).display().to_string());
+    let commands: [(&str, &[&str]); 4] = [
+        ("muster-registry", &["--http=127.0.0.1:0"]),
+        ("muster-node", &["--http=127.0.0.1:0", "--peer=127.0.0.1:0"]),
+        ("muster-node", &["restore", "backup"]),
+        ("muster-node", &["rejoin"]),
+    ];
+    for (program, command) in commands {
+        let assert_refused = async |args: &[&str], (variable, value): (&str, &str), setting: &str| {
+            let args = [command, &["--data-dir", &data], args].concat().into_iter().map(str::to_owned);
+            let mut server = Process::new(program, binaries::program(program), args).with_env(variable, value);
+            server.spawn();
+            assert_eq!(server.wait(SOON).await.code(), Some(2), "{}", server.run_log());
+            let log = server.run_log();
+            assert!(log.contains(&format!("{setting} is no longer supported")) && log.contains("--secret"), "{log}");
+            assert!(!Path::new(&data).exists());
+        };
+        let unset = ("MUSTER_CONFIG", "");
+        for (name, variable) in [("keys-file", "MUSTER_KEYS_FILE"), ("registry-token", "MUSTER_REGISTRY_TOKEN")] {
+            let flag = format!("--{name}");
+            assert_refused(&[&flag, "file"], unset, &flag).await;
+            assert_refused(&[&format!("{flag}=file")], unset, &flag).await;
+            assert_refused(&[], (variable, "file"), variable).await;
+            for key in [name, &name.replace('-', "_")] {
+                std::fs::write(&config, format!("{key} = 'file'")).unwrap();
+                let setting = format!("`{name}` in the configuration file");
+                assert_refused(&["--config", &config], unset, &setting).await;
+                assert_refused(&[], ("MUSTER_CONFIG", &config), &setting).await;
+            }
+        }
+    }
+
+    // Compose sets empty variables, and a client in the same container may have a login token.
+    let mut cluster = Plan::new(1).lay();
+    for server in [&mut cluster.registry.process, &mut cluster.nodes[0].process] {
+        for (variable, value) in [("MUSTER_KEYS_FILE", ""), ("MUSTER_REGISTRY_TOKEN", ""), ("MUSTER_TOKEN", "login")] {
+            server.set_env(variable, value);
+        }
         server.spawn();
         server.ready().await;
     }
