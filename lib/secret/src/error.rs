@@ -19,8 +19,8 @@ pub enum SecretError {
     SecretCount,
     /// The file has two secrets, but no line that says which one is new.
     #[error(
-        "the file has two secrets, but does not say which is new. If the first is new, as after step 2 with release \
-         3.8, delete the second to finish the rotation. Otherwise add the line `stage = added`"
+        "the file has two secrets, but does not say which is new; add the line `stage = added` if the second is new, \
+         or `stage = switched` if the first is new"
     )]
     UnknownStage,
     /// The operating system's random number generator failed.

@@ -27,9 +27,6 @@ use rustls::sign::CertifiedKey;
 /// The line that records each rotation stage in the file. A file with two secrets needs such a line, because the order
 /// of the secrets does not show which one is new.
 const STAGE_LINES: [(Stage, &str); 2] = [(Stage::Added, "stage = added"), (Stage::Switched, "stage = switched")];
-/// The comment by which release 3.8 marked a secret file as being in the rotation stage `Added`. That release wrote no
-/// `stage` line, and did not mark the stage `Switched` at all.
-const OLD_ADDED_COMMENT: &str = "# The second secret is new. The next step of the rotation begins to use it.";
 
 /// The contents of a secret file.
 #[derive(Debug)]
@@ -50,8 +47,6 @@ pub enum Stage {
     Added,
     /// Servers use the new secret, and accept the old one.
     Switched,
-    /// There are two secrets, but the file does not say which is the new one. Servers use the first, and accept both.
-    Unknown,
 }
 
 /// A secret file that is reloaded when it changes on disk. Cheap to clone.
@@ -68,7 +63,7 @@ impl Secrets {
         if is_cluster_running {
             Self::with_new_secret_added(&Keyring::default())
         } else {
-            Self::new(Keyring::from_key(generate_random_key()?), Stage::Settled)
+            Self::new(Keyring::from_key(generate_random_key()?), None)
         }
     }
 
@@ -77,11 +72,11 @@ impl Secrets {
     /// # Errors
     /// When the text is invalid. The error never contains a secret.
     pub fn parse(text: &str) -> Result<Self, SecretError> {
-        let mut stage = if text.contains(OLD_ADDED_COMMENT) { Stage::Added } else { Stage::Unknown };
+        let mut stage = None;
         let mut keys = String::new();
         for line in text.lines() {
             match STAGE_LINES.iter().find(|(_, known)| *known == line.trim()) {
-                Some((named, _)) => stage = *named,
+                Some((named, _)) => stage = Some(*named),
                 None => keys += line,
             }
             keys += "\n";
@@ -90,17 +85,17 @@ impl Secrets {
     }
 
     fn with_new_secret_added(keyring: &Keyring) -> Result<Self, SecretError> {
-        Self::new(keyring.with_change(&Change::Add(Entry::Key(generate_random_key()?)))?, Stage::Added)
+        Self::new(keyring.with_change(&Change::Add(Entry::Key(generate_random_key()?)))?, Some(Stage::Added))
     }
 
     /// Derives a CA from each key in `keyring`. `stage` is used only if there are two keys; otherwise the keyring
     /// itself shows the stage.
-    fn new(keyring: Keyring, stage: Stage) -> Result<Self, SecretError> {
+    fn new(keyring: Keyring, stage: Option<Stage>) -> Result<Self, SecretError> {
         let stage = match keyring.entries() {
             [Entry::Key(_)] => Stage::Settled,
             [Entry::Plain, Entry::Key(_)] => Stage::Added,
             [Entry::Key(_), Entry::Plain] => Stage::Switched,
-            [Entry::Key(_), Entry::Key(_)] => stage,
+            [Entry::Key(_), Entry::Key(_)] => stage.ok_or(SecretError::UnknownStage)?,
             _ => return Err(SecretError::SecretCount),
         };
         let authorities = keyring.keys().map(CertificateAuthority::derive_from_secret).collect::<Result<_, _>>()?;
@@ -111,15 +106,14 @@ impl Secrets {
     /// a new secret.
     ///
     /// # Errors
-    /// When the stage is unknown, or the system's random number generator fails.
+    /// When the system's random number generator fails.
     pub fn next_rotation_stage(&self) -> Result<Self, SecretError> {
         let change = match (self.stage, self.keyring.entries()) {
             (Stage::Added, [_, new]) => Change::Use(new.name()),
             (Stage::Switched, [_, old]) => Change::Remove(old.name()),
-            (Stage::Unknown, _) => return Err(SecretError::UnknownStage),
             _ => return Self::with_new_secret_added(&self.keyring),
         };
-        Self::new(self.keyring.with_change(&change)?, Stage::Switched)
+        Self::new(self.keyring.with_change(&change)?, Some(Stage::Switched))
     }
 
     /// Formats the secrets as the contents of a secret file.
@@ -250,5 +244,12 @@ mod tests {
         }
         assert!(secrets.is_enforced() && secrets.signing_ca().name() != first);
         assert!(["", "plain", "short"].iter().all(|text| Secrets::parse(text).is_err()));
+    }
+
+    /// A guess could finish the rotation by removing the new secret instead of the old secret.
+    #[test]
+    fn two_secrets_without_a_stage_are_refused() {
+        let added = Secrets::generate(false).unwrap().next_rotation_stage().unwrap();
+        assert!(matches!(Secrets::parse(&added.keyring().to_text()), Err(SecretError::UnknownStage)));
     }
 }

@@ -109,7 +109,7 @@ async fn rotate_secret(file: &Path, force: bool, connect: &ConnectOptions) -> Re
     let (done, then) = match next.stage() {
         Stage::Added => ("1 of 3: servers accept the new secret", " Then recreate all profiles, and run this again."),
         Stage::Switched => ("2 of 3: servers use the new secret", " Then run this again."),
-        Stage::Settled | Stage::Unknown => (
+        Stage::Settled => (
             "3 of 3: servers accept only the new secret",
             " Also replace the copy that you keep outside the cluster: the leader revokes the old secret in the \
              archive, and `muster doctor` warns while that fails.",
