@@ -16,11 +16,12 @@ stopped: false
 # Keeps the cluster compatible with the previous release, so that `helm rollback` can undo an upgrade.
 holdVersion: false
 
-# Required: a Secret with the file `keys`, which encrypts the peer traffic and the archive.
+# Required unless auth.enabled is false: a Secret with the file `secret`, from `muster secret new secret`.
 existingSecret: ""
 auth:
-  # Also requires TLS and credentials from clients.
-  enabled: false
+  # Encrypts all traffic and the archive, and requires credentials from clients. If this is false, the cluster is
+  # fully open: nothing is encrypted, and every pod that can reach it has full access.
+  enabled: true
   # More names for the nodes' certificates, such as that of a load balancer.
   extraHosts: []
 

@@ -3,10 +3,14 @@
 client.py write FILE             writes until SIGTERM, and appends the time and the path of each acknowledged write
 client.py check FILE             fails unless all of those writes are there
 client.py check FILE SECONDS     checks only /kv, and tolerates the loss of the last seconds
+
+It uses TLS if the current directory has a profile named `root`.
 """
 
 import http.client
+import os
 import signal
+import ssl
 import sys
 import threading
 import time
@@ -14,7 +18,11 @@ import uuid
 
 
 def connect():
-    return http.client.HTTPConnection("muster.muster.svc", 8050, timeout=10)
+    if not os.path.isdir("root"):
+        return http.client.HTTPConnection("muster.muster.svc", 8050, timeout=10)
+    context = ssl.create_default_context(cafile="root/ca.pem")
+    context.load_cert_chain("root/cert.pem", "root/key.pem")
+    return http.client.HTTPSConnection("muster.muster.svc", 8050, timeout=10, context=context)
 
 
 def request(connection, method, path, body=None):

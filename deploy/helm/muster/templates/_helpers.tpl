@@ -5,7 +5,6 @@
 {{- .Values.fullnameOverride | default $qualified | trunc 52 | trimSuffix "-" }}
 {{- end }}
 
-{{/* These labels also match the pods of the manifests from before the chart, so those can be adopted while they serve. */}}
 {{- define "muster.selectorLabels" -}}
 app.kubernetes.io/name: {{ include "muster.fullname" . }}
 app.kubernetes.io/component: node
@@ -53,10 +52,10 @@ securityContext:
   capabilities: {drop: [ALL]}
 {{- end }}
 
-{{- define "muster.keysVolume" -}}
-- name: keys
+{{- define "muster.secretVolume" -}}
+- name: secret
   secret:
     secretName: {{ .Values.existingSecret | quote }}
-    items: [{key: keys, path: keys}]
+    items: [{key: secret, path: secret}]
     defaultMode: 0440
 {{- end }}

@@ -4,9 +4,11 @@
 {{- $selector := dict "matchLabels" (include "muster.selectorLabels" . | fromYaml) }}
 {{- $archive := .Values.archive }}
 
-{{- /* These flags are variables, so that `kubectl exec` sees them and an older image ignores those that it lacks. */}}
+{{- /* These flags are variables, so that `kubectl exec` sees them. */}}
 {{- $env := dict "MUSTER_METRICS_HTTP" "0.0.0.0:8052" "MUSTER_SHUTDOWN_DELAY" "3s" }}
-{{- $_ := set $env (.Values.auth.enabled | ternary "MUSTER_SECRET" "MUSTER_KEYS_FILE") "/keys/keys" }}
+{{- if .Values.auth.enabled }}
+  {{- $_ := set $env "MUSTER_SECRET" "/secret/secret" }}
+{{- end }}
 {{- if or $archive.url $archive.existingClaim }}
   {{- $_ := set $env "MUSTER_ARCHIVE" ($archive.url | default "/archive") }}
   {{- $_ := set $env "MUSTER_RESTORE_IF_EMPTY" (toString $archive.restoreIfEmpty) }}
@@ -74,10 +76,6 @@ spec:
             # The last name resolves to all pods, so that empty pods find any survivor before they bootstrap a cluster.
             - --join={{ range until 3 }}{{ $name }}-{{ . }}.{{ $peers }}:8051,{{ end }}{{ $peers }}:8051
             {{- end }}
-            {{- if $env.MUSTER_ARCHIVE }}
-            # An image that cannot archive must fail, and not ignore the variable.
-            - --archive=$(MUSTER_ARCHIVE)
-            {{- end }}
             {{- if .Values.holdVersion }}
             - --hold-version
             {{- end }}
@@ -114,7 +112,7 @@ spec:
             - {name: peer, containerPort: 8051}
             - {name: gossip, containerPort: 8051, protocol: UDP}
             - {name: metrics, containerPort: 8052}
-          # /livez responds while the node is still opening its data. After a rollback to 4.1, it does not.
+          # /livez responds while the node is still opening its data.
           startupProbe:
             httpGet: {path: /livez, port: client}
             periodSeconds: 2
@@ -138,7 +136,9 @@ spec:
           resources: {{ toJson .Values.resources }}
           volumeMounts:
             - {name: data, mountPath: /data}
-            - {name: keys, mountPath: /keys, readOnly: true}
+            {{- if .Values.auth.enabled }}
+            - {name: secret, mountPath: /secret, readOnly: true}
+            {{- end }}
             {{- if $archive.existingCaSecret }}
             - {name: archive-ca, mountPath: /archive-ca, readOnly: true}
             {{- end }}
@@ -146,7 +146,9 @@ spec:
             - {name: archive, mountPath: /archive}
             {{- end }}
       volumes:
-        {{- include "muster.keysVolume" . | nindent 8 }}
+        {{- if .Values.auth.enabled }}
+        {{- include "muster.secretVolume" . | nindent 8 }}
+        {{- end }}
         {{- with $archive.existingCaSecret }}
         - name: archive-ca
           secret: {secretName: {{ quote . }}, items: [{key: ca.crt, path: ca.crt}]}

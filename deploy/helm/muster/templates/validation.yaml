@@ -3,8 +3,11 @@
 {{- $replicas := int .Values.replicaCount }}
 {{- $archive := .Values.archive }}
 
-{{- if not .Values.existingSecret }}
-  {{- fail "existingSecret is required. Create it with `openssl rand -base64 32 > keys && kubectl create secret generic muster-keys --from-file=keys`, and keep a copy of the file" }}
+{{- if and .Values.auth.enabled (not .Values.existingSecret) }}
+  {{- fail "existingSecret is required. Create it with `muster secret new secret && kubectl create secret generic muster-secret --from-file=secret`, and keep a copy of the file. For a fully open cluster, set auth.enabled=false" }}
+{{- end }}
+{{- if and .Values.existingSecret (not .Values.auth.enabled) }}
+  {{- fail "with auth.enabled=false, the cluster is fully open, and existingSecret would protect nothing; set auth.enabled=true, or remove existingSecret" }}
 {{- end }}
 {{- if not (and (regexMatch "^[a-z]([a-z0-9-]*[a-z0-9])?$" $name) (eq (toYaml $name) $name)) }}
   {{- fail (printf "%q is not a valid name for a Service; set fullnameOverride" $name) }}
@@ -31,7 +34,7 @@
   {{- fail "metrics.prometheusRule needs metrics.serviceMonitor, which labels the series that the rules select" }}
 {{- end }}
 {{- range .Values.extraEnv }}
-  {{- if regexMatch "^MUSTER_(NAME|DATA_DIR|HTTP|PEER|JOIN|ADVERTISE|BOOTSTRAP_EXPECT|LEAVE_ON_STOP|SECRET|KEYS_FILE|ARCHIVE)$" .name }}
+  {{- if regexMatch "^MUSTER_(NAME|DATA_DIR|HTTP|PEER|JOIN|ADVERTISE|BOOTSTRAP_EXPECT|LEAVE_ON_STOP|SECRET|ARCHIVE)$" .name }}
     {{- fail (printf "extraEnv must not set %s, because the chart depends on that flag" .name) }}
   {{- end }}
 {{- end }}
@@ -40,7 +43,7 @@
 {{- $live := lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
 {{- $size := dig "metadata" "annotations" "muster/replica-count" 0 $live | max (dig "spec" "replicas" 0 $live) }}
 {{- $isServing := ge (dig "status" "readyReplicas" 0 $live | int) $replicas }}
-{{- /* Always check the first surplus pod, because pods that await their adoption have no StatefulSet. */}}
+{{- /* Always check the first surplus pod, because its volume outlives the StatefulSet of an uninstalled release. */}}
 {{- range $ordinal := untilStep $replicas (add1 $replicas | max $size | int) 1 }}
   {{- $pod := printf "%s-%d" $name $ordinal }}
   {{- $container := lookup "v1" "Pod" $.Release.Namespace $pod | dig "status" "containerStatuses" (list dict) | first }}

@@ -25,10 +25,12 @@ spec:
         - name: POD_UID
           valueFrom: {fieldRef: {fieldPath: metadata.uid}}
       {{- if $.Values.auth.enabled }}
-        - {name: MUSTER_SECRET, value: /keys/keys}
+        - {name: MUSTER_SECRET, value: /secret/secret}
       volumeMounts:
-        - {name: keys, mountPath: /keys, readOnly: true}
+        - {name: secret, mountPath: /secret, readOnly: true}
       {{- end }}
   {{- end }}
+  {{- if .Values.auth.enabled }}
   volumes:
-    {{- include "muster.keysVolume" . | nindent 4 }}
+    {{- include "muster.secretVolume" . | nindent 4 }}
+  {{- end }}
