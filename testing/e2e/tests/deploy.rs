@@ -3,9 +3,9 @@
 
 use std::collections::BTreeSet;
 
-use muster_e2e::cli::muster;
-use muster_e2e::cluster::SOON;
-use muster_e2e::{Cluster, Plan, TestDir, eventually};
+use muster_e2e::cli::{muster, system};
+use muster_e2e::cluster::{SOON, own_loopback};
+use muster_e2e::{Cluster, Http, Node, Plan, TestDir, binaries, eventually};
 use serde_json::json;
 
 const FILES: [&str; 2] =
@@ -29,6 +29,56 @@ async fn every_metric_in_the_dashboard_and_the_alerts_exists() {
         assert!(used.len() > 5, "{used:?}");
         assert_eq!(used.difference(&sampled).collect::<Vec<_>>(), Vec::<&&str>::new());
     }
+}
+
+/// Follows `deploy/README.md`, without systemd. Each node has a loopback address in place of its machine.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Linux"]
+async fn the_systemd_recipe_passes_doctor_and_can_be_scraped_and_backed_up() {
+    let files = TestDir::new("files");
+    let file = |name: &str| files.path().join(name).display().to_string();
+    let hosts = [(); 3].map(|()| own_loopback().to_string());
+    let localize = |text: &str| {
+        let text = text.replace("/etc/muster/", &file(""));
+        (0..3).fold(text, |text, node| text.replace(&format!("n{}.example.com", node + 1), &hosts[node]))
+    };
+    muster(&["secret", "new", &file("secret")]).await.exits(0);
+    let mut nodes = Vec::new();
+    for host in &hosts {
+        let config = localize(include_str!("../../../deploy/systemd/node.toml"))
+            .replace(&format!("advertise = \"{}\"", hosts[0]), &format!("advertise = \"{host}\""))
+            .replace("0.0.0.0", host);
+        let path = file(&format!("{host}.toml"));
+        std::fs::write(&path, config).unwrap();
+        let args = [format!("--config={path}"), format!("--http={host}:8050"), format!("--peer={host}:8051")];
+        let mut node = Node::new(host, &files.path().join(host), args);
+        node.start().await;
+        nodes.push(node);
+    }
+    let as_root = async |args: &[&str]| {
+        muster(&[&["-e", &nodes[0].endpoint(), "--secret", &file("secret")], args].concat()).await
+    };
+    as_root(&["wait", "safe-to-stop"]).await.exits(0);
+    let doctor = as_root(&["doctor"]).await;
+    // Other tests may slow down the disk, but no other finding is acceptable.
+    let mut faults = doctor.out.lines().filter(|line| line.starts_with("warning") || line.starts_with("critical"));
+    assert!(faults.all(|line| line.contains("slow")), "{}", doctor.out);
+    assert!(doctor.status == Some(0) || doctor.out.contains("slow"), "{}{}", doctor.out, doctor.err);
+
+    let job = localize(include_str!("../../../deploy/prometheus/prometheus.yaml"));
+    let targets = job.lines().find_map(|line| line.trim().strip_prefix("- targets: ")).unwrap();
+    for target in serde_json::from_str::<[String; 3]>(targets).unwrap() {
+        let page = Http::default().get(format!("http://{target}/metrics")).ok().await.text();
+        assert!(page.contains("muster_has_leader 1"), "{page}");
+    }
+
+    as_root(&["user", "add", "backup", "--no-password"]).await.exits(0);
+    as_root(&["user", "grant", "backup", "root"]).await.exits(0);
+    as_root(&["user", "profile", "backup", &file("backup")]).await.exits(0);
+    let cron = localize(include_str!("../../../deploy/cron/muster-backup"));
+    let program = binaries::program("muster").display().to_string();
+    let variables = Vec::from_iter(cron.lines().filter(|line| line.starts_with("MUSTER_")));
+    system("env", &[&variables[..], &[&program, "backup", &file("today.backup")]].concat()).await.exits(0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
