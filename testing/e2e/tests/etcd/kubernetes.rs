@@ -1,8 +1,10 @@
 //! The calls of Kubernetes' API server, sent to a follower. The same scenario runs against the real etcd.
 
 use bytes::Bytes;
+use muster_e2e::Plan;
+use muster_e2e::cli::muster;
 use muster_e2e::cluster::SOON;
-use muster_e2e::etcd::{Etcd, connect, prefix, range, revision};
+use muster_e2e::etcd::{Etcd, connect, etcdctl, prefix, range, revision};
 use muster_etcd_wire::messages::*;
 use muster_etcd_wire::{Method, Status};
 
@@ -21,6 +23,32 @@ async fn the_calls_of_kubernetes_work_on_muster() {
 #[ignore = "needs etcd"]
 async fn the_calls_of_kubernetes_work_on_etcd() {
     scenario(Etcd::single().await.endpoint()).await;
+}
+
+/// Follows `docs/guide/kubeadm.md`. etcdctl has the same client library as the API server, and gets the same files.
+#[tokio::test]
+#[ignore = "needs etcd"]
+async fn the_profile_of_the_api_server_may_write_and_compact() {
+    let mut cluster = Plan::new(0).without_registry().lay();
+    let [secret, profile] = ["secret", "profile"].map(|name| cluster.directory(name).display().to_string());
+    muster(&["secret", "new", &secret]).await.exits(0);
+    cluster.add(&["--secret", &secret]);
+    cluster.nodes[0].start().await;
+    let url = cluster.endpoint(0).replace("http:", "https:");
+    for command in [
+        &["wait", "voters=1"][..],
+        &["user", "add", "kube-apiserver", "--no-password"],
+        &["user", "grant", "kube-apiserver", "root"],
+        &["user", "profile", "kube-apiserver", &profile],
+    ] {
+        muster(&[&["-e", &url, "--secret", &secret], command].concat()).await.exits(0);
+    }
+
+    let [ca, cert, key] = ["ca", "cert", "key"].map(|name| format!("{profile}/{name}.pem"));
+    etcdctl(&url, &["--cacert", &ca, "get", PODS]).await.exits(1);
+    for command in [&["put", PODS, "pending"][..], &["endpoint", "status"], &["compact", "2"]] {
+        etcdctl(&url, &[&["--cacert", &ca, "--cert", &cert, "--key", &key], command].concat()).await.exits(0);
+    }
 }
 
 fn pod(number: usize) -> Bytes {
