@@ -52,7 +52,7 @@ pub struct Summary {
     /// is set.
     #[serde(default)]
     pub missing_slots: u64,
-    /// Whether the cluster had a secret or peer keys. If so, nodes that are restored from the backup need them too.
+    /// Whether the cluster had a secret. If so, nodes that are restored from the backup need a secret too.
     #[serde(default)]
     pub secured: bool,
 }

@@ -84,7 +84,7 @@ pub enum StartError {
     /// Gossip cannot be started.
     #[error("failed to start gossip: {0}")]
     Gossip(#[from] muster_cluster::runtime::StartError),
-    /// A file with a certificate, a secret or keys cannot be used.
+    /// A file with a certificate, its key or the secret cannot be used.
     #[error(transparent)]
     Credentials(#[from] FileError),
     /// The security flags, or the files that they name, cannot be used.
