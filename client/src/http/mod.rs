@@ -65,7 +65,7 @@
 //! [`Client::election`]. [`Client::cache`] keeps a prefix in memory, and [`Client::register`] keeps a service's address
 //! in the store.
 //!
-//! **Users and TLS.** [`Builder::credentials`] takes a password or a token, certificates, and the registry token.
+//! **Users and TLS.** [`Builder::credentials`] takes a password or a token, and certificates.
 //! Certificates and keys can come from files or from memory ([`Source`]).
 //!
 //! **The ring.** Everything above applies to the log keyspace, `/kv`. [`Client::ring`] gives access to the ring

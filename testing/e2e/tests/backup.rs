@@ -202,7 +202,7 @@ async fn the_data_dir_of_etcd_is_refused_with_working_advice() {
     let file = cluster.directory("etcd.db").display().to_string();
     etcdctl(&etcd.endpoint(), &["snapshot", "save", &file]).await.exits(0);
     muster(&["restore", &file, "--data-dir", &new]).await.exits(0);
-    // An earlier release may have put its data beside etcd's. Such a node still starts.
+    // A node still starts if someone has put etcd's data beside its own.
     fs::create_dir(format!("{new}/member")).unwrap();
     cluster.nodes[0].start().await;
     assert!(cluster.nodes[0].process.has_logged("also holds etcd data"));

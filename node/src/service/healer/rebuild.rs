@@ -398,8 +398,18 @@ mod tests {
 
     #[test]
     fn a_request_reveals_an_old_disk() {
-        let of_4_2 = (Some(Uuid::max()), "n1", true, false, 7_u64, "reason", false, Some(4_u64), Some(8_u64));
-        let request: RebuildRequest = postcard::from_bytes(&postcard::to_stdvec(&of_4_2).unwrap()).unwrap();
+        let request = RebuildRequest {
+            id: Some(Uuid::max()),
+            name: "n1".into(),
+            knows_cluster: true,
+            is_ring_lost: false,
+            free_bytes: 7,
+            reason: String::new(),
+            is_outdated: false,
+            incarnation: Some(4),
+            last_index: Some(8),
+            ring_entries: None,
+        };
         let with_ring = RebuildRequest { ring_entries: Some(3), ..request.clone() };
         assert_eq!(
             [3, 4].map(|entries| with_ring.ring_files((4, 8, entries))),

@@ -93,7 +93,7 @@ pub enum UserChange {
     Allow(String, Permission),
     /// Revokes a role's permission for exactly these keys.
     Disallow(String, KeyspaceKind, Keys),
-    /// Replaces only a user's signing key, which invalidates the user's tokens and profiles. Since release 3.8.
+    /// Replaces only a user's signing key, which invalidates the user's tokens and profiles.
     LogOut(String, Secrets),
 }
 
