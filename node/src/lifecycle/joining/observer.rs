@@ -1,6 +1,7 @@
 //! Collects the [`Observations`] on which a node without a cluster decides.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::num::NonZeroU32;
 use std::time::Duration;
 
@@ -18,6 +19,7 @@ use crate::lifecycle::StartError;
 use crate::members::context::Mode;
 use crate::members::discovery::{Advice, DiscoveryState};
 use crate::members::member_list::{BootstrapVote, MemberList};
+use crate::peers::ReportedCluster;
 use crate::tasks::join_all;
 
 /// How long a node waits for gossip to find a member of an existing cluster before it relies on the registries, which
@@ -32,6 +34,8 @@ pub(super) struct Observer<'a> {
     started: Instant,
     /// The node at each address in `--join`.
     join_node_ids: Vec<Option<Uuid>>,
+    /// An address in `--join` whose node runs an incompatible release, and so never takes part in the election.
+    incompatible_node: Option<SocketAddr>,
     /// The cluster that the registries named last.
     recorded_cluster: Option<Uuid>,
     /// The running predecessor of this node's restored data, once it has been seen.
@@ -51,6 +55,7 @@ impl<'a> Observer<'a> {
             choice,
             started: Instant::now(),
             join_node_ids,
+            incompatible_node: None,
             recorded_cluster: None,
             predecessor: None,
         }
@@ -98,6 +103,7 @@ impl<'a> Observer<'a> {
         let archived = self.archive.and_then(ArchiveWatcher::cluster);
         let contacts = if may_act { self.joiner.probe_seeds(archived).await } else { Vec::new() };
         let mut obstacle = self.predecessor.clone().or_else(|| self.joiner.find_obstacle(&contacts));
+        obstacle = obstacle.or(self.incompatible_node.take().map(Obstacle::IncompatibleRelease));
         if registries.is_some() && (was_member || names_peers) && self.started.elapsed() < SEARCH_TIME {
             obstacle.get_or_insert(Obstacle::Searching);
         }
@@ -190,6 +196,8 @@ impl<'a> Observer<'a> {
         let lives = |id: Uuid| id == me || member_list.members.get(&id).is_some_and(|member| member.state.is_live());
         let found =
             join_all(self.joiner.context.flags.join.iter().map(|address| self.joiner.probe_nodes_at(address))).await;
+        let incompatible = found.iter().flatten().find(|node| node.cluster == ReportedCluster::IncompatibleRelease);
+        self.incompatible_node = incompatible.map(|node| node.address);
         let alone = found.iter().filter(|contacts| contacts.len() == 1);
         let named_alone: BTreeSet<Uuid> = alone.map(|contacts| contacts[0].id).collect();
         for (id, contacts) in self.join_node_ids.iter_mut().zip(&found) {
