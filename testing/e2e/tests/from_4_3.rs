@@ -67,7 +67,7 @@ async fn the_backup_the_exports_the_secret_and_the_profile_work() {
     };
     let secret = format!("--secret {}", fixture("secret"));
     let root = async |command: &str| run_as(&secret, command).await;
-    root("wait ready").await.exits(0);
+    root("wait leader").await.exits(0);
 
     // Both keyspaces.
     for (command, value) in [
@@ -201,5 +201,4 @@ async fn a_running_node_prevents_a_bootstrap_and_gets_no_stream() {
     assert_eq!(PrefaceResponse::decode(&response).unwrap().result, Err(Refusal::Version));
 
     old_node.abort();
-    cluster.usable().await;
 }

@@ -335,9 +335,9 @@ mod tests {
     #[test]
     fn an_answer_with_a_wrong_version_is_refused() {
         let response = preface().build_response(ClusterHash::from_name("muster"), Uuid::from_u128(2));
-        // The agreed version and the low bits of the acceptor's versions. A flip in a higher bit does not change the
-        // agreed version.
-        for (byte, bits) in [(4, 0..8), (7, 0..2)] {
+        // The agreed version, and the bit that lowers the acceptor's newest version. A higher newest version does not
+        // change the agreed version.
+        for (byte, bits) in [(4, 0..8), (7, 2..3)] {
             for bit in bits {
                 let mut bytes = response.encode();
                 bytes[byte] ^= 1 << bit;

@@ -485,7 +485,7 @@ mod tests {
     fn corruption_and_newer_formats_are_refused_and_left_alone() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join(IDENTITY);
-        for (text, why) in [("{", "corrupt"), ("{\"version\":2}", "format 2"), ("{\"version\":1}", "corrupt")] {
+        for (text, why) in [("{", "corrupt"), ("{\"version\":3}", "format 3"), ("{\"version\":2}", "corrupt")] {
             std::fs::write(&path, text).unwrap();
             let error = Identity::open(dir.path(), false).unwrap_err().to_string();
             assert!(error.contains(why), "{error}");

@@ -268,7 +268,7 @@ mod tests {
         }
 
         let line = |head: String, cells: [String; 6]| {
-            format!("{head:30}{}", cells.map(|cell| format!("{cell:25}")).concat()).trim_end().to_owned() + "\n"
+            format!("{head:33}{}", cells.map(|cell| format!("{cell:25}")).concat()).trim_end().to_owned() + "\n"
         };
         let mut table = String::new();
         for origin in [Origin::New, Origin::FormerMember, Origin::Abandoned, Origin::Restored] {

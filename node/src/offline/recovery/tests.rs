@@ -120,7 +120,7 @@ fn a_look_shows_what_survived_and_changes_nothing() {
         format!("n {me} (this node)"),
         "entry 12 of term 3".to_owned(),
         "applied up to entry 8".to_owned(),
-        "7 is applied, and 4 further writes".to_owned(),
+        "8 is applied, and 4 further writes".to_owned(),
         format!("--confirm {OLD}"),
         "PERMANENTLY LOST".to_owned(),
         "2 of the 3 voters".to_owned(),

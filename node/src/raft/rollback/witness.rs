@@ -278,8 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn only_reports_on_the_ring_need_the_new_format() {
-        assert_eq!([2, 3].map(|rows| sample_file(rows)[8]), [1, 2]);
+    fn a_report_on_the_ring_is_optional() {
         let entries = Vec::from_iter(some().values().map(|mark| mark.ring.map(|ring| ring.entries)));
         assert_eq!(entries, [None, None, Some(2)]);
     }

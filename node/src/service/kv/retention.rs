@@ -194,13 +194,13 @@ mod tests {
         [0, 10, 20].into_iter().for_each(|number| write_on(number, 1));
         assert_eq!([target(29).await, target(31).await, target(41).await, target(99).await], [0, 2, 3, 4]);
 
-        (0..50).for_each(|_| write_on(21, 1 << 20));
-        assert!((15..30).contains(&target(22).await), "{}", target(22).await);
+        (0..100).for_each(|_| write_on(21, 1 << 20));
+        assert!((30..50).contains(&target(22).await), "{}", target(22).await);
 
         state.set_history_size_limit(16 << 20);
         let progress = *state.subscribe_progress().borrow();
         state.delete_old_history(&progress).unwrap();
-        assert!(QuietHistory::default().find_compaction_target(&state, day(22), 16 << 20).await > 40);
+        assert!(QuietHistory::default().find_compaction_target(&state, day(22), 16 << 20).await > 80);
     }
 
     #[test]

@@ -261,7 +261,7 @@ mod tests {
         }
         other.install_snapshot(writer.finish().unwrap()).unwrap();
         assert_eq!(other.apply(&[entry(1, 0, writes)]).unwrap(), outcomes);
-        assert_eq!(other.subscribe_progress().borrow().revision, 100);
+        assert_eq!(other.subscribe_progress().borrow().revision, 101);
     }
 
     #[derive(Debug, Clone)]
@@ -335,7 +335,7 @@ mod tests {
                             }
                             proposed.push(id);
                         }
-                        prop_assert_eq!(state.subscribe_progress().borrow().revision, applied.len() as u64);
+                        prop_assert_eq!(state.subscribe_progress().borrow().revision, 1 + applied.len() as u64);
                     }
                 }
             }

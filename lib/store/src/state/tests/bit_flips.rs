@@ -84,7 +84,9 @@ fn ask(state: &State) -> Result<Said, StateError> {
     let mut rows = Vec::new();
     let mut reader: SnapshotReader = state.snapshot_view()?.start_reading()?;
     while let Some(frame) = reader.next_frame()? {
-        rows.extend_from_slice(&frame);
+        // Leave out the framing. Each flush begins a new file of the history, and so a new frame of events.
+        let is_events = frame[16] == 3;
+        rows.extend_from_slice(&frame[if is_events { 33 } else { 16 }..]);
     }
     let configuration = (**state.subscribe_configuration().borrow()).clone();
     Ok(Said { progress, page: page.items, revision, configuration, membership: state.read_membership()?, rows })

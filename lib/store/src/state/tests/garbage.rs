@@ -11,7 +11,13 @@ use crate::options::Thresholds;
 use crate::threads::Builder;
 use crate::threads::tests::scheduler::Scheduler;
 
-const WITHOUT_DELAY: Thresholds = Thresholds { garbage_delay: Duration::ZERO, ..Thresholds::SMALL };
+/// These tests are about the tables, so their rows stay out of the value log.
+const WITHOUT_DELAY: Thresholds = Thresholds {
+    garbage_delay: Duration::ZERO,
+    large_row_bytes: 2 << 10,
+    medium_row_bytes: 2 << 10,
+    ..Thresholds::SMALL
+};
 
 fn open_with(dir: &TempDir, thresholds: &'static Thresholds) -> State {
     State::open(dir.path(), &StorageOptions { thresholds, ..StorageOptions::small() }).unwrap()

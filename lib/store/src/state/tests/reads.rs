@@ -21,7 +21,7 @@ fn pages_are_bounded_in_keys_and_bytes() {
     assert_eq!(keys(&state, &query("b/", Some("b/1"), 10)), ["b/2", "b/3"]);
     assert_eq!(keys(&state, &query("b/", Some("c"), 10)), Vec::<String>::new());
     let two = page(&state, &query("b/", None, 2));
-    assert!(two.more && two.items.len() == 2 && two.items[0].1.value.is_empty() && two.revision == 5);
+    assert!(two.more && two.items.len() == 2 && two.items[0].1.value.is_empty() && two.revision == 6);
     assert!(!page(&state, &query("b/", None, 3)).more);
     let large = "x".repeat(3 << 20);
     for (index, key) in (5..).zip(["l/1", "l/2", "l/3"]) {
@@ -49,17 +49,17 @@ fn a_deleted_key_is_absent_at_the_revision_of_the_delete() {
     let state = open(&dir);
     std::thread::scope(|scope| {
         let writer = scope.spawn(|| {
-            for revision in 1..=TIMES {
+            for revision in 2..=TIMES {
                 let write = match revision % 2 {
-                    1 => plain(put("key", "value")),
+                    0 => plain(put("key", "value")),
                     _ => plain(Operation::Delete("key".into(), Condition::Always)),
                 };
-                state.apply(&[entry(revision - 1, 0, vec![write])]).unwrap();
+                state.apply(&[entry(revision - 2, 0, vec![write])]).unwrap();
             }
         });
         while !writer.is_finished() {
             let (found, revision) = state.get(b"key").unwrap();
-            assert_eq!(found.is_some(), revision % 2 == 1, "{found:?} at {revision}");
+            assert_eq!(found.is_some(), revision % 2 == 0, "{found:?} at {revision}");
         }
     });
 }

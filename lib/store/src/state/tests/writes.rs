@@ -6,7 +6,7 @@ use crate::model::retry::idempotency::RETRY_WINDOW_MS;
 #[test]
 fn a_retry_is_recognised_for_ten_minutes() {
     let dir = tempfile::tempdir().unwrap();
-    let first = Outcome::Put { revision: 1, created: true };
+    let first = Outcome::Put { revision: 2, created: true };
     {
         let state = open(&dir);
         assert_eq!(apply(&state, 0, 1_000, keyed(put("k", "v"), "retry", 7)), first);
@@ -14,12 +14,12 @@ fn a_retry_is_recognised_for_ten_minutes() {
     }
     let state = open(&dir);
     assert_eq!(apply(&state, 2, 2_000, keyed(put("k", "other"), "retry", 8)), Outcome::IdempotencyMismatch);
-    assert_eq!(state.subscribe_progress().borrow().revision, 1, "neither took a revision");
+    assert_eq!(state.subscribe_progress().borrow().revision, 2, "neither took a revision");
     // A leader with a slow clock does not turn time back.
     assert_eq!(apply(&state, 3, 0, keyed(put("k", "v"), "retry", 7)), first);
     assert_eq!(apply(&state, 4, 1_000 + RETRY_WINDOW_MS - 1, keyed(put("k", "v"), "retry", 7)), first);
     let again = apply(&state, 5, 1_000 + RETRY_WINDOW_MS, keyed(put("k", "v"), "retry", 7));
-    assert_eq!(again, Outcome::Put { revision: 2, created: false });
+    assert_eq!(again, Outcome::Put { revision: 3, created: false });
 }
 
 #[test]
@@ -45,9 +45,9 @@ fn no_write_gets_a_skipped_revision() {
     let put = || put("k", "v");
     {
         let state = open(&dir);
-        assert_eq!(apply(&state, 0, 0, plain(put())), Outcome::Put { revision: 1, created: true });
+        assert_eq!(apply(&state, 0, 0, plain(put())), Outcome::Put { revision: 2, created: true });
         assert_eq!(apply(&state, 1, 0, plain(ClusterOperation::SkipRevisions { count: 1_000 })), Outcome::Configured);
-        assert_eq!(state.subscribe_progress().borrow().revision, 1_001);
+        assert_eq!(state.subscribe_progress().borrow().revision, 1_002);
     }
     // The log replays lost entries with the same outcomes.
     let state = open(&dir);
@@ -56,7 +56,7 @@ fn no_write_gets_a_skipped_revision() {
         let write = if index == 0 { plain(put()) } else { plain(ClusterOperation::SkipRevisions { count: 1_000 }) };
         apply(&state, index, 0, write);
     }
-    assert_eq!(apply(&state, 2, 0, plain(put())), Outcome::Put { revision: 1_002, created: false });
+    assert_eq!(apply(&state, 2, 0, plain(put())), Outcome::Put { revision: 1_003, created: false });
 }
 
 #[test]
@@ -74,8 +74,8 @@ fn configuration_and_membership_are_kept() {
     let state = open(&dir);
     assert_eq!(state.subscribe_configuration().borrow().get("voters").map(String::as_str), Some("3"));
     assert_eq!(state.read_membership().unwrap().unwrap(), "who");
-    let progress = ApplyProgress { applied: Some(Position { term: 1, index: 1 }), ..ApplyProgress::default() };
-    assert_eq!(*state.subscribe_progress().borrow(), progress);
+    let progress = *state.subscribe_progress().borrow();
+    assert_eq!((progress.applied, progress.revision), (Some(Position { term: 1, index: 1 }), 1));
 }
 
 #[test]
