@@ -23,7 +23,7 @@ pub struct Configuration {
     pub archive: bool,
     /// Whether peer traffic is encrypted. The simulated client port has no TLS, so the secret does not affect clients.
     pub peer_keys: bool,
-    /// Whether the nodes run with `--hold-version`.
+    /// Whether the nodes run the next release, which only the simulation knows, with `--hold-version`.
     pub held_version: bool,
 }
 
@@ -36,15 +36,14 @@ impl Configuration {
             hasher.finish() as usize % choices
         };
         let nodes = NODE_COUNTS[draw("nodes", NODE_COUNTS.len())];
-        let held_version = draw("held version", 3) == 0;
         Self {
             nodes,
-            // Larger runs would be slow. Replicas need the newest cluster version.
-            replicas: if nodes <= 3 && !held_version { [0, 1, 2][draw("replicas", 3)] } else { 0 },
+            // Larger runs would be slow.
+            replicas: if nodes <= 3 { [0, 1, 2][draw("replicas", 3)] } else { 0 },
             ring: draw("ring", 4) > 0,
             archive: draw("archive", 2) == 0,
             peer_keys: draw("peer keys", 2) == 0,
-            held_version,
+            held_version: draw("held version", 3) == 0,
         }
     }
 
@@ -69,6 +68,7 @@ impl Configuration {
         }
         if self.held_version {
             cluster.more_flags.push("--hold-version".to_owned());
+            (0..self.nodes + self.replicas).for_each(|node| cluster.sim.install_release(node, true));
         }
         cluster
     }

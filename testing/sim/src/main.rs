@@ -46,7 +46,7 @@ mod simulated {
         /// With --operator: destroy the nodes that the health signals allow, while other nodes have faults
         #[arg(long, requires = "operator")]
         believing: bool,
-        /// With --believing: use the signals of release 3.8, which must fail
+        /// With --believing: use naive signals, which must fail
         #[arg(long, requires = "believing")]
         old_signals: bool,
         /// With --operator: restore backups on one node, on all nodes, and next to the live cluster
@@ -58,13 +58,13 @@ mod simulated {
         /// With --operator: combine an old disk with partitions, long pauses and leader transfers
         #[arg(long, requires = "operator", conflicts_with_all = ["believing", "restoring", "rolling_back"])]
         failing_over: bool,
-        /// With --failing-over: compare logs as release 4.2 does, with which some seeds must diverge
+        /// With --failing-over: compare logs without landmarks, with which some seeds must diverge
         #[arg(long, requires = "failing_over")]
         old_comparison: bool,
         /// With --operator: compare the health signals with the results of writes, while the network fails in part
         #[arg(long, requires = "operator", conflicts_with_all = ["believing", "restoring", "rolling_back", "failing_over"])]
         partial_failures: bool,
-        /// With --partial-failures: check no links, as in release 4.2, with which some seeds must fail
+        /// With --partial-failures: check no links, with which some seeds must fail
         #[arg(long, requires = "partial_failures")]
         no_link_checks: bool,
         /// Give every seed an archive, instead of half of them

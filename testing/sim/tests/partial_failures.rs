@@ -14,7 +14,7 @@ use muster_test_support::history::operation::Seen;
 use tokio::time::Instant;
 
 /// Checks the signals under a fault of the paths for which `is_chosen(from the leader, to the leader)` holds. The
-/// checker must report `violation` with the rules of release 4.2.
+/// checker must report `violation` if the nodes check no links.
 fn check_signals(fault: Fault, is_chosen: fn(bool, bool) -> bool, violation: &str) {
     let run = || {
         let cluster = &mut signals::start(1, 3);

@@ -41,9 +41,9 @@ const PACE: Duration = Duration::from_millis(50);
 pub enum Signals {
     /// Those of this release.
     Current,
-    /// Those of release 3.8: any node may stop while all nodes answer and no disk is full. Runs under faults must fail.
+    /// Any node may stop while all nodes answer and no disk is full. Runs under faults must fail.
     ResponsesOnly,
-    /// Those of release 3.3: a new node is ready once it has caught up. Runs with them must fail.
+    /// A new node is ready once it has caught up. Runs with them must fail.
     CatchUpOnly,
 }
 

@@ -51,7 +51,7 @@ pub fn run_with_restores(seed: u64) -> Result<String, String> {
     run_with(seed, Signals::Current, |operator| Drill::run(operator, false))
 }
 
-/// Like [`run_with_restores`], but each restored node starts a cluster of its own, as in release 3.8.
+/// Like [`run_with_restores`], but each restored node starts a cluster of its own.
 ///
 /// # Errors
 /// For nearly every seed.
