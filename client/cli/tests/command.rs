@@ -438,6 +438,7 @@ fn members(request: &stand_in::Request, http: &str, name: &str) -> Action {
         "/cluster/status" => serde_json::json!({"id": one, "name": "n1", "version": "1.0.0", "cluster_id": one,
             "role": "leader", "term": 1, "leader": one, "leader_since_ms": 1, "no_leader_reason": null,
             "last_log_index": 1, "committed_index": 1, "applied_index": 1, "revision": 1,
+            "oldest_revision": 1,
             "voters": [replica(1), replica(2)], "learners": [], "failures_tolerated": 0,
             "voter_failures_tolerated": 0, "health": [], "warnings": [], "time_ms": 1, "cluster_version": 1,
             "holds_upgrade": false, "debug_build": false, "conditions": Conditions::default(),

@@ -198,8 +198,8 @@ pub struct Status {
     pub applied_index: u64,
     /// The latest revision that this node has applied.
     pub revision: u64,
-    /// The oldest revision that can be read; `null` until a new or restored cluster has started to record its history.
-    pub oldest_revision: Option<u64>,
+    /// The oldest revision that can be read.
+    pub oldest_revision: u64,
     /// The number of keys in `/kv`; `null` while the node is still counting the keys after a start.
     pub keys: Option<u64>,
     /// The node's checks and repairs of its data.

@@ -248,7 +248,7 @@ impl Admin {
             committed_index: raft.committed_index,
             applied_index: raft.applied_index,
             revision: self.keyspace.revision(),
-            oldest_revision: Some(self.keyspace.history_range().oldest_readable_revision()),
+            oldest_revision: self.keyspace.history_range().oldest_readable_revision(),
             voters: self.view.voters().into_iter().map(replica).collect(),
             learners: self.view.learners().into_iter().map(replica).collect(),
             failures_tolerated: health.failures_tolerated().try_into().unwrap_or(u32::MAX),

@@ -48,7 +48,7 @@ fn status(n: u128, leader: Option<u128>) -> Status {
         last_log_index: 1,
         committed_index: 1,
         applied_index: 1,
-        oldest_revision: None,
+        oldest_revision: 1,
         integrity: Integrity::default(),
         archive: None,
         revision: 1,

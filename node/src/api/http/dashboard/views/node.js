@@ -97,7 +97,7 @@ function replicationSection(status) {
     stat(status.version, "release"),
     stat(formatNumber(status.term), "term"),
     stat(formatNumber(status.revision), "revision"),
-    stat(formatNumber(status.oldest_revision ?? 0), "oldest revision"),
+    stat(formatNumber(status.oldest_revision), "oldest revision"),
     stat(formatNumber(status.applied_index), "applied log entries"),
   ];
   return section("Replication", div("stats", stats));
