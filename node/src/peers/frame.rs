@@ -336,6 +336,26 @@ mod tests {
         }
     }
 
+    /// `CONTRIBUTING.md` refers to this recipe.
+    #[tokio::test]
+    async fn an_appended_field_may_be_missing() {
+        fn or_default<'de, D: serde::Deserializer<'de>, T: serde::Deserialize<'de> + Default>(
+            deserializer: D,
+        ) -> Result<T, D::Error> {
+            Ok(T::deserialize(deserializer).unwrap_or_default())
+        }
+        #[derive(Debug, PartialEq, serde::Deserialize)]
+        struct Next(String, #[serde(deserialize_with = "or_default")] u64);
+
+        let mut wire = BytesMut::new();
+        encode_frame(&mut wire, 1, &"old").unwrap();
+        encode_frame(&mut wire, 2, &("new", 7_u64)).unwrap();
+        let mut reader = FrameReader::new(&wire[..]);
+        for expected in [(1, Next("old".to_owned(), 0)), (2, Next("new".to_owned(), 7))] {
+            assert_eq!(reader.next_frame().await.unwrap(), Some(expected));
+        }
+    }
+
     #[tokio::test]
     async fn malformed_frames_are_errors() {
         let mut wire = BytesMut::new();
