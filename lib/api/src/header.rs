@@ -24,8 +24,7 @@ pub const CREATE_REVISION: &str = "muster-create-revision";
 pub const KEY_VERSION: &str = "muster-key-version";
 /// The lease of the key, if it has one.
 pub const LEASE: &str = "muster-lease";
-/// The oldest revision that can be read. Listings include this header once the cluster has started to record its
-/// history.
+/// The oldest revision that can be read. Listings include this header.
 pub const OLDEST_REVISION: &str = "muster-oldest-revision";
 /// The revision at which a key was read, if the request has `revision` or `time`.
 pub const READ_REVISION: &str = "muster-read-revision";

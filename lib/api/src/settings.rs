@@ -32,7 +32,7 @@ settings! {
     MIN_VOTERS: u32 = "min_voters", default 3, min 1;
     /// How long a node must be down before its ring data moves to other nodes. It should outlast a reboot
     REPLACE_AFTER: Span = "replace_after", default seconds(300), min seconds(1);
-    /// How long the history keeps a revision. New clusters set it to `auto`: an hour, and up to 30 days within 64MiB
+    /// How long the history keeps a revision. `auto` keeps an hour, and up to 30 days within 64MiB
     HISTORY_KEEP: Retention = "history_keep", default Retention::Auto, min Retention::For(seconds(1));
     /// The size limit of the history. Above it, the oldest revisions are dropped before history-keep has passed
     HISTORY_SIZE: Size = "history_size", default Size(8 << 30), min Size(1 << 20);

@@ -78,7 +78,9 @@ fn identity_samples() -> Vec<Vec<u8>> {
     identity.set_bootstrap_claim(Some(Uuid::from_u128(7))).unwrap();
     identity.set_peer_addresses(vec!["10.0.0.1:8051".into(), "[::1]:8051".into()]).unwrap();
     identity.set_hosts([10, 0, 0, 1].into(), None).unwrap();
-    vec![first, read(), br#"{"version":2,"id":"00000000-0000-0000-0000-000000000001"}"#.to_vec()]
+    let second = read();
+    identity.mark_as_left_cluster().unwrap();
+    vec![first, second, read()]
 }
 
 fn format_samples() -> Vec<Vec<u8>> {

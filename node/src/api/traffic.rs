@@ -26,7 +26,6 @@ pub(super) struct TrafficCounter {
 /// The rows of a counter, busiest first. Nodes exchange them as JSON.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct TrafficRows {
-    #[serde(rename = "folders")]
     prefix_counts: Vec<(Prefix, Requests)>,
     sources: Vec<(Source, Requests)>,
 }

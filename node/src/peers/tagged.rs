@@ -48,6 +48,10 @@ impl<Q: Request> Request for Tagged<Q> {
     fn is_repeatable(&self) -> bool {
         self.0.is_repeatable()
     }
+
+    fn size_hint(&self) -> usize {
+        self.0.size_hint()
+    }
 }
 
 /// Describes a message for a transcript, with the names that are on the wire. Also checks that the message can be

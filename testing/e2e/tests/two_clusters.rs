@@ -7,7 +7,7 @@ use std::time::Duration;
 use muster_client::Client;
 use muster_e2e::cli::muster;
 use muster_e2e::cluster::SOON;
-use muster_e2e::{Cluster, Plan, binaries, eventually};
+use muster_e2e::{Cluster, Plan, eventually};
 
 /// Gossip contacts a forgotten address only every 15 s.
 const LATER: Duration = Duration::from_secs(60);
@@ -165,33 +165,16 @@ async fn a_cluster_from_a_backup_neither_stops_its_source_nor_takes_its_clients(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs the previous release"]
-async fn clusters_that_the_previous_release_has_mixed_come_apart() {
-    let [mut production, mut staging] = [three_nodes().lay(), three_nodes().lay()];
-    for cluster in [&mut staging, &mut production] {
-        cluster.run_as(|name| binaries::old_program(name).expect("MUSTER_OLD_BIN_DIR is set"));
-        cluster.registry.start().await;
-        cluster.start_all().await;
-    }
-    let addresses = [vacate(&mut production, 2), vacate(&mut staging, 2)];
-    start_at(&mut production, 2, addresses[1]).await;
-    start_at(&mut staging, 2, addresses[0]).await;
-    eventually("mixed gossip", LATER, async || knows_any(&mut production, &mut staging).await.then_some(())).await;
-
+#[ignore = "slow in a debug build"]
+async fn a_node_in_the_wrong_cluster_can_be_moved() {
+    let mut staging = three_nodes().start().await;
+    let mut production = three_nodes().start().await;
     // One of production's voters was meant for staging.
+    let misplaced = production.nodes[1].id(&production.http).await;
+    production.nodes[1].stop().await;
     let args = production.nodes[1].process.args_mut();
     *args.iter_mut().find(|arg| **arg == production.registry.url()).unwrap() = staging.registry.url();
-    let misplaced = production.nodes[1].id(&production.http).await;
-
-    for cluster in [&mut production, &mut staging] {
-        cluster.run_as(binaries::program);
-        cluster.registry.process.terminate(SOON).await;
-        cluster.registry.start().await;
-        for node in 0..3 {
-            cluster.nodes[node].stop().await;
-            cluster.start_all().await;
-        }
-    }
+    production.start_all().await;
     grow_and_stay_apart(&mut production, &mut staging).await;
     assert_eq!(production.nodes[1].id(&production.http).await, misplaced);
     let doctor = muster(&["-r", &staging.registry.url(), "doctor"]).await.exits(1).out;

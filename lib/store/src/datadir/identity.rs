@@ -23,31 +23,23 @@ struct IdentityFile {
     version: u32,
     id: Uuid,
     /// The name of the cluster that the data belongs to.
-    #[serde(default)]
     cluster: Option<String>,
     /// The ports that the OS assigned when the flags asked for port 0. The next start reuses them.
-    #[serde(default)]
     http_port: Option<u16>,
-    #[serde(default)]
     peer_port: Option<u16>,
     /// The last advertised address, for a restart without a registry.
-    #[serde(default)]
     advertised: Option<String>,
     /// The address at which peers have found this node, if they could not reach it at `advertised`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     external: Option<IpAddr>,
     /// The id of the cluster that this node has started to bootstrap, until the bootstrap is complete.
-    #[serde(default)]
     bootstrap_claim: Option<Uuid>,
     /// The candidate that this node has voted for in the election of the bootstrap node.
-    #[serde(default)]
     supports: Option<Uuid>,
     /// Whether this node was removed from its cluster.
-    #[serde(default)]
     left: bool,
     /// Whether this node's previous data was quarantined while its cluster kept running. Such a node rejoins and never
     /// bootstraps.
-    #[serde(default)]
     joins: bool,
     /// The cluster that the quarantined data belonged to, if its id could be read.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -63,19 +55,15 @@ struct IdentityFile {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     restored_from: Option<RestoreId>,
     /// Whether this node has never been ready.
-    #[serde(default)]
     is_new: bool,
     /// Whether this node has stored ring records. If so, a missing `ring` directory means that data was lost.
-    #[serde(default)]
     has_ring: bool,
     /// Whether this node was the only voter when it last ran. This copy survives the corruption of the log.
-    #[serde(default)]
     is_only_voter: bool,
     /// The last known peer addresses of the other voters.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     voters: BTreeMap<Uuid, SocketAddr>,
     /// The addresses of members that were recently alive.
-    #[serde(default)]
     peers: Vec<String>,
 }
 

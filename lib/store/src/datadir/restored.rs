@@ -160,7 +160,7 @@ fn move_restored_files_into_place(dir: &Path) -> io::Result<()> {
 }
 
 fn check_work_dirs_are_ours(dir: &Path) -> io::Result<()> {
-    // Staged data outlives the first marker.
+    // A finished restore deletes `restore-work`, but keeps `restored/` and `restoring`.
     let is_claimed = dir.join(WORK_MARKER).try_exists()? || dir.join(RESTORE_MARKER).try_exists()?;
     for name in [REPLAY, LOADING, STAGED] {
         if !is_claimed && dir.join(name).try_exists()? {

@@ -37,7 +37,7 @@ pub const ARCHIVE_SNAPSHOT_AFTER: Record<u64> = Record::json("archive_snapshot_a
 pub const DIVERGED: Record<Divergence> = Record::json("diverged/", "deletions from the archive");
 /// The log time until which `history_keep` is ignored and `history_size` is quadrupled.
 pub const RETENTION_PAUSED: Record<u64> = Record::json("retention_paused", "automatic compaction");
-/// When the cluster was bootstrapped, in seconds since 1970. Restored clusters lack it.
+/// When the cluster was bootstrapped, in seconds since 1970. Only an isolated copy lacks it.
 pub const CREATED: Record<u64> = Record::json("created", "reports of the cluster's age");
 /// Whether a new cluster is still waiting for the nodes of `--bootstrap-expect`.
 pub const ASSEMBLING: Record<bool> = Record::json("assembling", "the wait for --bootstrap-expect");

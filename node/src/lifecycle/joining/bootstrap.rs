@@ -199,16 +199,18 @@ impl ClusterJoiner {
 
     /// Initializes the new cluster's configuration from this node's flags.
     async fn write_initial_configuration(&self) {
-        // This comes first, because the other settings are what marks a cluster that has served before.
-        let is_new = !self.replication.view.has_setting(settings::VOTERS.name);
-        let must_wait = is_new && self.context.flags.expected_nodes() > 1;
         let (assembling, created) = (records::ASSEMBLING.name, records::CREATED.name);
-        let values = [
+        let mut values = Vec::new();
+        // This comes first. If a crash interrupts the bootstrap, the setting `voters` then shows that it is done.
+        if self.context.flags.expected_nodes() > 1 && !self.replication.view.has_setting(settings::VOTERS.name) {
+            values.push((&*assembling, true.to_string()));
+        }
+        values.extend([
             (settings::VOTERS.name, self.context.flags.voters.to_string()),
             (settings::REPLACE_AFTER.name, self.context.flags.replace_after.to_string()),
             (&*created, self.replication.view.clock.now().as_secs().to_string()),
-        ];
-        for (name, value) in must_wait.then(|| (&*assembling, true.to_string())).into_iter().chain(values) {
+        ]);
+        for (name, value) in values {
             // Don't overwrite an existing setting. A bootstrap that was interrupted by a crash wrote it, and an
             // operator may have changed it since.
             if self.replication.view.has_setting(name) {

@@ -12,8 +12,7 @@
 //! - A leader discards the time that it counted in an earlier term. The leaders in between may have lost time, and
 //!   resuming the old count could expire their records immediately.
 //!
-//! The wall clock is read only once in the life of a cluster, for the first log time, because releases up to 2.2 used
-//! wall-clock time throughout.
+//! The wall clock is read only once in the life of a cluster, for the first log time.
 
 use std::time::Duration;
 

@@ -142,11 +142,8 @@ impl ReplicationStream {
             self.connection = Some(Connection::new(opened.into_split()));
         }
         self.session = self.session.wrapping_add(1);
-        let session = Session {
-            first,
-            run_id: self.run_id,
-            ..Session::new(&mut self.connection, self.session, &self.purpose, input)
-        };
+        let session =
+            Session { first, ..Session::new(&mut self.connection, self.session, self.run_id, &self.purpose, input) };
         Ok(Box::pin(stream::unfold(Some(session), |session| async move {
             let mut session = session?;
             match session.next_response().await {
@@ -168,14 +165,20 @@ where
     R: AsyncRead + Unpin,
     W: AsyncWrite + Unpin,
 {
-    fn new(connection: &'s mut Option<Connection<R, W>>, number: u32, purpose: &'s StreamPurpose, input: S) -> Self {
+    fn new(
+        connection: &'s mut Option<Connection<R, W>>,
+        number: u32,
+        run_id: u64,
+        purpose: &'s StreamPurpose,
+        input: S,
+    ) -> Self {
         let commit_delay = CommitDelay::default();
         let pending = VecDeque::new();
         Self {
             connection,
             number,
             purpose,
-            run_id: 0,
+            run_id,
             first: None,
             input: Some(input),
             commit_delay,
@@ -403,7 +406,7 @@ mod tests {
             let (near, far) = duplex(1024);
             let mut connection = Some(Connection::new(split(near)));
             let input = stream::iter([request(1, 10), request(2, 100_000)]).chain(stream::pending());
-            let mut session = Session::new(&mut connection, 0, &StreamPurpose::Heartbeats, input);
+            let mut session = Session::new(&mut connection, 0, 7, &StreamPurpose::Heartbeats, input);
             let began = Instant::now();
             let peer = async {
                 let (mut reader, mut writer) = split(far);
@@ -430,7 +433,8 @@ mod tests {
     async fn keepalives_postpone_the_timeout_but_acknowledge_nothing() {
         let (near, mut far) = duplex(1024);
         let mut connection = Some(Connection::new(split(near)));
-        let mut session = Session::new(&mut connection, 0, &StreamPurpose::Heartbeats, stream::iter([request(1, 10)]));
+        let mut session =
+            Session::new(&mut connection, 0, 7, &StreamPurpose::Heartbeats, stream::iter([request(1, 10)]));
         let began = Instant::now();
         let peer = async {
             let mut keepalive = BytesMut::new();
@@ -452,7 +456,7 @@ mod tests {
         let (near, far) = duplex(memory::REPLICATION.bytes() * 2);
         let mut connection = Some(Connection::new(split(near)));
         let input = stream::iter((1..).map(|index| request(index, memory::REPLICATION.bytes() / 4)));
-        let mut session = Session::new(&mut connection, 0, &StreamPurpose::Heartbeats, input);
+        let mut session = Session::new(&mut connection, 0, 7, &StreamPurpose::Heartbeats, input);
         timeout(RESPONSE_TIMEOUT / 2, session.next_response()).await.unwrap_err();
         assert_eq!(session.pending.len(), 4, "each is a little longer than a quarter");
         drop(far);

@@ -47,7 +47,7 @@ pub enum WriteOutcome {
 }
 
 impl Write<'_> {
-    /// Whether it is a delete that found nothing. It reports the store's revision; up to release 3.0 it took one.
+    /// Whether it is a delete that found nothing. It reports the store's revision.
     pub fn changed_nothing(&self) -> bool {
         self.value.is_none() && matches!(self.outcome, WriteOutcome::Applied { existed: Some(false), .. })
     }
