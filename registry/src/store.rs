@@ -40,8 +40,8 @@ pub enum StoreError {
     Locked(PathBuf),
     /// The directory is too old for this release.
     #[error(
-        "{}: {REFUSED_RELEASES} wrote this data directory, and this release cannot open it; nothing was changed. Give \
-         this registry an empty --data-dir, and upgrade the nodes with it. {UPGRADE_ADVICE}",
+        "{}: {REFUSED_RELEASES} wrote this data directory, and this release cannot open it; nothing was changed. Once \
+         all old nodes have stopped, give this registry an empty --data-dir. {UPGRADE_ADVICE}",
         .0.display()
     )]
     Older(PathBuf),

@@ -185,10 +185,12 @@ pub fn run_restore_command(how: &Restore, flags: &Flags) -> Result<String, Resto
         true => {
             format!("Start a node with --data-dir {} and a free --http port. It opens no peer port.", dir.display())
         }
-        false => "Start all nodes with their usual flags, after the old cluster has stopped. On each node, either \
-                  run the same restore first or use an empty data directory. Keep the old directories, which may \
-                  have later writes."
-            .to_owned(),
+        false => {
+            "Once the old cluster has stopped, start this node and then the others, with their usual flags. On each \
+                  other node, either run the same restore first or use an empty data directory. Keep the old \
+                  directories, which may have later writes."
+                .to_owned()
+        }
     };
     Ok(format!("Restored {}: {description}.\nThe store continues at revision {revision}.\n{next}\n", file.display()))
 }
