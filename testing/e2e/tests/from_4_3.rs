@@ -175,9 +175,8 @@ async fn an_archive_is_left_untouched_and_is_not_empty() {
     assert!(read_tree(dir.path()) == before, "the archive has changed");
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_running_node_prevents_a_bootstrap_and_gets_no_stream() {
-    // Play the old node, which refuses every stream of this release.
+/// Plays a node of 4.3, which refuses every stream of this release. Returns its peer address.
+async fn play_old_node() -> (String, tokio::task::JoinHandle<()>) {
     let listener = TcpListener::bind((own_loopback(), 0)).await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let old_node = tokio::spawn(async move {
@@ -188,6 +187,12 @@ async fn a_running_node_prevents_a_bootstrap_and_gets_no_stream() {
             }
         }
     });
+    (address, old_node)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_running_node_prevents_a_bootstrap_and_gets_no_stream() {
+    let (address, old_node) = play_old_node().await;
     let mut cluster = Plan::new(1).without_registry().args(&["--join", &address, "--bootstrap-expect", "1"]).lay();
     cluster.nodes[0].start().await;
     wait_for_log(&cluster.nodes[0], "not bootstrapping").await;
@@ -201,4 +206,34 @@ async fn a_running_node_prevents_a_bootstrap_and_gets_no_stream() {
     assert_eq!(PrefaceResponse::decode(&response).unwrap().result, Err(Refusal::Version));
 
     old_node.abort();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rolling_upgrade_ends_in_a_restore_and_never_in_an_empty_cluster() {
+    let (address, old_node) = play_old_node().await;
+    let mut cluster = Plan::new(2).without_registry().lay();
+    let first = std::net::TcpListener::bind((own_loopback(), 0)).unwrap().local_addr().unwrap().to_string();
+    for (node, own) in cluster.nodes.iter_mut().zip([&first, &address]) {
+        let args = node.process.args_mut();
+        let peer = args.iter().position(|arg| arg == "--peer").unwrap();
+        args[peer + 1].clone_from(own);
+        args.truncate(peer + 2);
+        args.extend(["--join", &first, "--join", &address, "--allow-insecure"].map(String::from));
+    }
+    cluster.nodes[0].start().await;
+    wait_for_log(&cluster.nodes[0], "not bootstrapping").await;
+
+    // An empty node replaces the last old node.
+    old_node.abort();
+    old_node.await.unwrap_err();
+    cluster.nodes[1].start().await;
+    wait_for_log(&cluster.nodes[1], "2 of 2 expected nodes are up").await;
+    let status = cluster.status(0).await;
+    assert!(status.no_leader_reason.is_some_and(|reason| reason.contains(ADVICE)));
+
+    cluster.nodes[1].stop().await;
+    cluster.nodes[1].wipe();
+    muster(&["restore", &fixture("backup"), "--data-dir", cluster.nodes[1].dir().to_str().unwrap()]).await.exits(0);
+    cluster.nodes[1].start().await;
+    wait_for_log(&cluster.nodes[0], "finished joining").await;
 }

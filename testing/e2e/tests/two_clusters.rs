@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use muster_client::Client;
 use muster_e2e::cli::muster;
-use muster_e2e::cluster::SOON;
 use muster_e2e::{Cluster, Plan, eventually};
 
 /// Gossip contacts a forgotten address only every 15 s.

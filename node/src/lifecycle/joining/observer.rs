@@ -34,7 +34,8 @@ pub(super) struct Observer<'a> {
     started: Instant,
     /// The node at each address in `--join`.
     join_node_ids: Vec<Option<Uuid>>,
-    /// An address in `--join` whose node runs an incompatible release, and so never takes part in the election.
+    /// Where a node of an incompatible release was last seen. Its data still exists after it has stopped, so an empty
+    /// node must not bootstrap at the end of an attempted rolling upgrade.
     incompatible_node: Option<SocketAddr>,
     /// The cluster that the registries named last.
     recorded_cluster: Option<Uuid>,
@@ -103,7 +104,12 @@ impl<'a> Observer<'a> {
         let archived = self.archive.and_then(ArchiveWatcher::cluster);
         let contacts = if may_act { self.joiner.probe_seeds(archived).await } else { Vec::new() };
         let mut obstacle = self.predecessor.clone().or_else(|| self.joiner.find_obstacle(&contacts));
-        obstacle = obstacle.or(self.incompatible_node.take().map(Obstacle::IncompatibleRelease));
+        if let Some(Obstacle::IncompatibleRelease(address)) = obstacle {
+            self.incompatible_node = Some(address);
+        }
+        obstacle = obstacle.or(self.incompatible_node.map(Obstacle::IncompatibleRelease));
+        // A restore is the way to upgrade, so a restored node waits only while the old node runs.
+        self.incompatible_node.take_if(|_| origin == Origin::Restored);
         if registries.is_some() && (was_member || names_peers) && self.started.elapsed() < SEARCH_TIME {
             obstacle.get_or_insert(Obstacle::Searching);
         }
@@ -197,7 +203,7 @@ impl<'a> Observer<'a> {
         let found =
             join_all(self.joiner.context.flags.join.iter().map(|address| self.joiner.probe_nodes_at(address))).await;
         let incompatible = found.iter().flatten().find(|node| node.cluster == ReportedCluster::IncompatibleRelease);
-        self.incompatible_node = incompatible.map(|node| node.address);
+        self.incompatible_node = incompatible.map(|node| node.address).or(self.incompatible_node);
         let alone = found.iter().filter(|contacts| contacts.len() == 1);
         let named_alone: BTreeSet<Uuid> = alone.map(|contacts| contacts[0].id).collect();
         for (id, contacts) in self.join_node_ids.iter_mut().zip(&found) {

@@ -47,8 +47,8 @@ pub(super) enum Obstacle {
     )]
     Survivor { cluster: Uuid, address: SocketAddr },
     #[error(
-        "not bootstrapping, because the node at {0} may have this cluster's data, but runs a release that cannot talk to \
-         this one. {UPGRADE_ADVICE}"
+        "not bootstrapping, because the node at {0} may have this cluster's data, but was last seen with a release that \
+         cannot talk to this one. {UPGRADE_ADVICE}. For a new, empty cluster, stop that node and restart this one"
     )]
     IncompatibleRelease(SocketAddr),
     #[error("waiting for a response from the node at {0}")]
