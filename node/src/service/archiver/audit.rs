@@ -17,7 +17,7 @@ use muster_common::archive::PointFlags;
 use tokio::sync::MutexGuard;
 use tokio::time::Instant;
 
-use super::core::State;
+use super::core::Finding;
 use super::status::Problem;
 use super::uploader::Uploader;
 use crate::archive::{ArchiveError, Branch, Catalog, LogEnd, Target, Timeline, Verdict};
@@ -96,7 +96,7 @@ impl Uploader<'_> {
     pub(super) async fn check_new_snapshot(&self) -> Result<(), ArchiveError> {
         let mut audit = self.inspect_archive(Scope::Own).await?;
         self.check_log(&mut audit).await?;
-        let snapshot = self.archiver.core.lock().usable_snapshot;
+        let snapshot = self.archiver.core.lock().usable_snapshot();
         let lost = || ArchiveError::Missing("an object that was just uploaded".to_owned());
         self.archiver.details.lock().snapshot_index = Some(snapshot.ok_or_else(lost)?.index);
         Ok(())
@@ -189,7 +189,7 @@ impl Uploader<'_> {
 
     async fn abandon_timeline<T>(&self, reason: &str) -> T {
         self.archiver.report_loss(reason);
-        self.archiver.end_timeline(State::Ended, reason).await
+        self.archiver.end_timeline(Finding::TimelineEnded, reason).await
     }
 
     async fn check_chunks(&self, own: &Branch) -> Result<(), ArchiveError> {
@@ -198,7 +198,7 @@ impl Uploader<'_> {
         {
             // Until the next snapshot is complete, a restore can start from the previous one.
             self.manifest.lock().await.remove_snapshots(&[newest.id]);
-            self.archiver.core.lock().usable_snapshot = None;
+            self.archiver.report_finding(Finding::BrokenSnapshot);
             self.archiver.report_loss("a part of the newest snapshot is missing");
         }
         Ok(())
@@ -218,7 +218,7 @@ impl Uploader<'_> {
     fn replace_snapshot(&self, own: &Branch, reason: &str) {
         let newest = own.manifest.snapshots.last();
         // The catalog may be older than the snapshot that has already closed the gap.
-        if newest.map(|it| it.id) == self.archiver.core.lock().stored_snapshot.map(|it| it.id) {
+        if newest.map(|it| it.id) == self.archiver.core.lock().stored_snapshot().map(|it| it.id) {
             self.request_snapshot_after(newest);
             self.archiver.report_loss(reason);
         }

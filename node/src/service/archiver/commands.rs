@@ -32,7 +32,7 @@ impl Admin {
         let Some(archiver) = &self.archiver else {
             return Err(AdminError::Conflict("this node runs without --archive".to_owned()));
         };
-        if archiver.core.lock().state == State::Waiting {
+        if archiver.core.lock().state() == State::Waiting {
             return Err(AdminError::Conflict(format!("this cluster {}", archiver.status().error.unwrap_or_default())));
         }
         let index = archiver.applied().0;

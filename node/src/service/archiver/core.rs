@@ -7,6 +7,7 @@
 //!                           └──────────── Ended <────────────┴─────────────┘
 //! ```
 //!
+//! - The core changes only through [`Facts`], [`Finding`]s and the results of jobs.
 //! - Each job runs at most once at a time. After a failure, it is repeated until it has succeeded.
 //! - A change of the leader and the end of a timeline cancel all jobs.
 
@@ -17,7 +18,7 @@ use muster_store::model::ClusterVersion;
 use muster_store::model::archive::{Succession, TimelineId};
 use tokio::time::Instant;
 
-use crate::archive::{ArchiveError, HEARTBEAT_INTERVAL, LogEnd, Manifest, REQUIRED_SILENCE, SnapshotInfo};
+use crate::archive::{ArchiveError, HEARTBEAT_INTERVAL, LogEnd, REQUIRED_SILENCE, SnapshotInfo, UploadId};
 use crate::flags::ArchiveFlags;
 
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -89,20 +90,50 @@ pub(super) struct Facts {
     pub(super) snapshot_wanted_after: Option<u64>,
 }
 
-/// Everything that decides what the archiver does next. The jobs record their findings in the public fields.
+/// What a job has learned about the archive, or has done to it.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Finding {
+    /// The cluster that this one has replaced may still write to the archive.
+    PredecessorMayRun,
+    /// This leader has claimed an epoch. `newest` is the last snapshot of the timeline, and `has_ended` says whether its
+    /// previous writer has stopped cleanly.
+    TookOver { newest: Option<SnapshotInfo>, has_ended: bool },
+    /// An upload that `began` then has stored a segment.
+    StoredSegment { began: Instant },
+    /// The archive has the log up to the entry `index`, which was the newest entry at the wall-clock time `time`.
+    StoredLog { index: u64, time: Duration },
+    /// The store has acknowledged a manifest, whose last snapshot is `newest`.
+    StoredManifest { newest: Option<SnapshotInfo> },
+    /// All chunks of a new snapshot are stored.
+    StoredChunks(SnapshotInfo),
+    /// A stored manifest lists the new snapshot.
+    PublishedSnapshot,
+    /// This snapshot needs a successor, unless it already has one.
+    OutdatedSnapshot(UploadId),
+    /// The newest snapshot lacks a chunk.
+    BrokenSnapshot,
+    /// The newest writes cannot be restored.
+    LostData,
+    /// The log was compacted before it could be uploaded.
+    LogCompacted,
+    /// The timeline cannot be continued.
+    TimelineEnded,
+}
+
+/// Everything that decides what the archiver does next.
 #[derive(Debug, Default)]
 pub(super) struct Core {
-    pub(super) state: State,
+    state: State,
     /// The newest snapshot, unless it is known to need a successor.
-    pub(super) usable_snapshot: Option<SnapshotInfo>,
+    usable_snapshot: Option<SnapshotInfo>,
     /// The newest snapshot that a stored manifest lists.
-    pub(super) stored_snapshot: Option<SnapshotInfo>,
+    stored_snapshot: Option<SnapshotInfo>,
     /// Whether the archive has lost data, for which only a new snapshot makes up.
-    pub(super) has_lost_data: bool,
+    has_lost_data: bool,
     /// When this leader first read the timelines of the cluster that it has replaced.
-    pub(super) predecessor_read_at: Option<Instant>,
+    predecessor_read_at: Option<Instant>,
     /// The last log index that is known to be restorable, and the last wall-clock time at which it was the newest.
-    pub(super) archived: Option<(u64, Duration)>,
+    archived: Option<(u64, Duration)>,
     /// The wall-clock time at which the takeover began.
     leading_since: Duration,
     taken_over_at: Option<Instant>,
@@ -200,20 +231,39 @@ impl Core {
         self.schedule(&[job], now + pause);
     }
 
-    /// Records that this leader has claimed an epoch, and continues from `manifest`.
-    pub(super) fn handle_takeover(&mut self, now: Instant, manifest: &Manifest) {
-        self.state = State::Announcing;
-        self.taken_over_at = Some(now);
-        self.stored_snapshot = manifest.snapshots.last().copied();
-        self.usable_snapshot = self.stored_snapshot;
-        self.may_have_rival = self.stored_snapshot.is_some() && !manifest.details.has_ended;
-        self.schedule(&[Job::Announce, Job::Retention], now);
+    pub(super) fn handle_finding(&mut self, now: Instant, finding: Finding) {
+        match finding {
+            Finding::PredecessorMayRun => self.state = State::Waiting,
+            Finding::TookOver { newest, has_ended } => {
+                self.state = State::Announcing;
+                self.taken_over_at = Some(now);
+                (self.stored_snapshot, self.usable_snapshot) = (newest, newest);
+                self.may_have_rival = newest.is_some() && !has_ended;
+                self.schedule(&[Job::Announce, Job::Retention], now);
+            }
+            Finding::StoredSegment { began } => {
+                self.last_segment = Some(began);
+                // The next segment may already be full.
+                self.schedule(&[Job::Log], began);
+            }
+            // Without a snapshot and all segments after it, the log restores nothing.
+            Finding::StoredLog { .. } if self.stored_snapshot.is_none() || self.has_lost_data => {}
+            Finding::StoredLog { index, time } => self.archived = Some((index, time)),
+            Finding::StoredManifest { newest } => self.stored_snapshot = newest,
+            Finding::StoredChunks(snapshot) => self.usable_snapshot = Some(snapshot),
+            Finding::PublishedSnapshot => self.has_lost_data = false,
+            Finding::OutdatedSnapshot(id) => self.usable_snapshot = self.usable_snapshot.filter(|it| it.id != id),
+            Finding::BrokenSnapshot => self.usable_snapshot = None,
+            Finding::LostData => self.has_lost_data = true,
+            Finding::LogCompacted if self.state == State::Ended => {}
+            Finding::LogCompacted => self.state = State::Draining,
+            Finding::TimelineEnded => self.state = State::Ended,
+        }
     }
 
-    /// Records that an upload which `began` then has stored a segment. The next one may already be full.
-    pub(super) fn handle_segment(&mut self, began: Instant) {
-        self.last_segment = Some(began);
-        self.schedule(&[Job::Log], began);
+    /// Records a successful read of the predecessor's timelines, and returns when this leader first read them.
+    pub(super) fn handle_predecessor_read(&mut self, now: Instant) -> Instant {
+        *self.predecessor_read_at.get_or_insert(now)
     }
 
     /// Asks for a heartbeat, and returns whether it is worth waiting for.
@@ -221,6 +271,27 @@ impl Core {
         let is_working = self.stored_snapshot.is_some() && !self.is_failing(&[Job::Announce, Job::Log, Job::Heartbeat]);
         self.schedule(&[Job::Heartbeat], now);
         is_working
+    }
+
+    pub(super) fn state(&self) -> State {
+        self.state
+    }
+
+    pub(super) fn usable_snapshot(&self) -> Option<SnapshotInfo> {
+        self.usable_snapshot
+    }
+
+    pub(super) fn stored_snapshot(&self) -> Option<SnapshotInfo> {
+        self.stored_snapshot
+    }
+
+    pub(super) fn has_lost_data(&self) -> bool {
+        self.has_lost_data
+    }
+
+    /// Returns the last log index that is known to be restorable.
+    pub(super) fn archived_index(&self) -> Option<u64> {
+        self.archived.map(|(index, _)| index)
     }
 
     pub(super) fn is_heartbeat_pending(&self, now: Instant) -> bool {

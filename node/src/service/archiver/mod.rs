@@ -38,7 +38,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
-use self::core::{Core, Facts, Job, POLL_INTERVAL, State};
+use self::core::{Core, Facts, Finding, Job, POLL_INTERVAL};
 use self::status::Problem;
 pub(crate) use self::status::collect_metrics;
 use self::uploader::{SEGMENT_BYTES, Uploader};
@@ -57,6 +57,14 @@ const RAFT_TIMEOUT: Duration = Duration::from_secs(5);
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a stopping leader waits for its last heartbeat.
 const LAST_HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// What a successful job returns.
+#[derive(Default)]
+struct Outcome<'a> {
+    finding: Option<Finding>,
+    /// After a takeover, the uploader for the later jobs.
+    uploader: Option<Uploader<'a>>,
+}
 
 /// Uploads this cluster's data to its archive.
 #[derive(Debug)]
@@ -128,9 +136,12 @@ impl Archiver {
                 Ok(()) = leadership.changed() => {}
                 () = self.core_changed.notified() => {}
                 Some((job, result)) = jobs.next() => {
+                    if let Ok(Outcome { finding: Some(finding), .. }) = result {
+                        self.report_finding(finding);
+                    }
                     self.core.lock().handle_result(Instant::now(), job, result.as_ref().err());
                     self.report(job, result.as_ref().err());
-                    uploader = result.ok().flatten().map(Arc::new).or(uploader);
+                    uploader = result.ok().and_then(|outcome| outcome.uploader).map(Arc::new).or(uploader);
                 }
                 () = sleep(if leads { POLL_INTERVAL } else { FOLLOWER_POLL_INTERVAL }) => {}
             }
@@ -166,7 +177,7 @@ impl Archiver {
     fn observe(&self, uploader: Option<&Uploader<'_>>) -> Facts {
         let leadership = *self.view.subscribe_leadership().borrow();
         let end = uploader.map(|uploader| *uploader.end.borrow());
-        let lacks_ring = self.core.lock().usable_snapshot.is_some_and(|snapshot| snapshot.is_ring_stale);
+        let lacks_ring = self.core.lock().usable_snapshot().is_some_and(|snapshot| snapshot.is_ring_stale);
         let requested = records::ARCHIVE_SNAPSHOT_AFTER.get_valid(&self.view.configuration());
         Facts {
             leading_term: (leadership.leader == Some(self.view.me())).then_some(leadership.term),
@@ -184,8 +195,8 @@ impl Archiver {
         }
     }
 
-    /// Makes one attempt at a job. A successful takeover returns the uploader for the later jobs.
-    async fn run_job(&self, job: Job, uploader: Option<&Uploader<'_>>) -> Result<Option<Uploader<'_>>, ArchiveError> {
+    /// Makes one attempt at a job.
+    async fn run_job(&self, job: Job, uploader: Option<&Uploader<'_>>) -> Result<Outcome<'_>, ArchiveError> {
         if job != Job::RecordOutage {
             self.check_records()?;
         }
@@ -196,7 +207,7 @@ impl Archiver {
                 uploader?.announce().await?;
                 self.finish_succession().await?;
             }
-            Job::Log => uploader?.upload_log().await?,
+            Job::Log => return Ok(Outcome { finding: uploader?.upload_log().await?, uploader: None }),
             Job::Snapshot => uploader?.upload_snapshot().await?,
             Job::Heartbeat => uploader?.write_heartbeat().await?,
             Job::Secrets => uploader?.update_secrets().await?,
@@ -204,15 +215,18 @@ impl Archiver {
             Job::RecordOutage => self.record_outage().await,
             Job::CheckAccess => self.open_leaders_timeline().await?,
         }
-        Ok(None)
+        Ok(Outcome::default())
+    }
+
+    /// Passes a finding to the core. A job calls this itself only if the other jobs must not wait for its result.
+    fn report_finding(&self, finding: Finding) {
+        self.core.lock().handle_finding(Instant::now(), finding);
     }
 
     /// Gives up the timeline, and waits until the driver cancels the calling job.
-    async fn end_timeline<T>(&self, state: State, reason: &str) -> T {
+    async fn end_timeline<T>(&self, finding: Finding, reason: &str) -> T {
         log::warn!(event = "archive_timeline", reason; "cannot continue the archive's timeline: {reason}");
-        if self.core.lock().state != State::Ended {
-            self.core.lock().state = state;
-        }
+        self.report_finding(finding);
         self.core_changed.notify_one();
         std::future::pending().await
     }

@@ -9,7 +9,7 @@ use muster_store::state::snapshot::SnapshotReader;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::audit::Scope;
-use super::core::{Job, MAX_RETRY_DELAY, MIN_SEGMENT_INTERVAL, POLL_INTERVAL};
+use super::core::{Finding, Job, MAX_RETRY_DELAY, MIN_SEGMENT_INTERVAL, POLL_INTERVAL};
 use super::run_blocking;
 use super::status::Problem;
 use super::uploader::Uploader;
@@ -23,7 +23,9 @@ const OUTAGE_TIMEOUT: Duration = Duration::from_secs(120);
 impl Uploader<'_> {
     /// Makes a snapshot due, unless one has already followed `outdated`.
     pub(super) fn request_snapshot_after(&self, outdated: Option<&SnapshotInfo>) {
-        self.archiver.core.lock().usable_snapshot.take_if(|newest| outdated.is_some_and(|it| it.id == newest.id));
+        if let Some(outdated) = outdated {
+            self.archiver.report_finding(Finding::OutdatedSnapshot(outdated.id));
+        }
     }
 
     pub(super) async fn upload_snapshot(&self) -> Result<(), ArchiveError> {
@@ -53,7 +55,7 @@ impl Uploader<'_> {
         {
             let mut manifest = self.manifest.lock().await;
             manifest.snapshots.push(snapshot);
-            self.archiver.core.lock().usable_snapshot = Some(snapshot);
+            self.archiver.report_finding(Finding::StoredChunks(snapshot));
             manifest.details.snapshot_authors.insert(snapshot.id, self.archiver.view.me());
         }
         self.publish_snapshot().await?;
@@ -67,7 +69,7 @@ impl Uploader<'_> {
     /// Lists the newest snapshot in a manifest, and checks that a restore finds all that it needs.
     async fn publish_snapshot(&self) -> Result<(), ArchiveError> {
         self.retry_through_outage(|| self.write_manifest(|_| {})).await?;
-        self.archiver.core.lock().has_lost_data = false;
+        self.archiver.report_finding(Finding::PublishedSnapshot);
         self.archiver.report_message(Problem::LostData, None);
         self.retry_through_outage(|| self.check_new_snapshot()).await
     }

@@ -7,7 +7,7 @@ use muster_common::metrics::MetricsPage;
 use muster_store::model::records;
 
 use super::Archiver;
-use super::core::Job;
+use super::core::{Finding, Job};
 use crate::archive::ArchiveError;
 
 /// A lag that exceeds the upload interval by this much is recorded in the replicated configuration, so that a failover or
@@ -28,7 +28,7 @@ pub(super) enum Problem {
 impl Archiver {
     pub(crate) fn status(&self) -> ArchiveStatus {
         let now = self.view.clock.now().as_secs();
-        let snapshot = self.core.lock().stored_snapshot;
+        let snapshot = self.core.lock().stored_snapshot();
         ArchiveStatus {
             location: self.bucket.location.to_string(),
             lag_ms: self.lag().map(|lag| lag.as_millis() as u64),
@@ -42,7 +42,7 @@ impl Archiver {
 
     /// Forgets the timeline that has ended, but not that it has lost data.
     pub(super) fn reset_status(&self) {
-        let has_lost_data = self.core.lock().has_lost_data;
+        let has_lost_data = self.core.lock().has_lost_data();
         self.problems.lock().retain(|problem, _| *problem == Problem::LostData && has_lost_data);
         *self.details.lock() = ArchiveStatus::default();
     }
@@ -63,7 +63,7 @@ impl Archiver {
 
     /// Records that the newest writes cannot be restored until the next snapshot is complete.
     pub(super) fn report_loss(&self, reason: &str) {
-        self.core.lock().has_lost_data = true;
+        self.report_finding(Finding::LostData);
         let location = &self.bucket.location;
         let message = format!("has found that the archive {location} lacks data, and takes a new snapshot: {reason}");
         self.report_message(Problem::LostData, Some(message));

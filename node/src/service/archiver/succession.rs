@@ -107,7 +107,7 @@ impl Archiver {
         });
         record.location = Some(self.bucket.location.to_string());
         // Only the time between two successful reads counts. Neither an outage nor a jump of the clock is silence.
-        let first_read = *self.core.lock().predecessor_read_at.get_or_insert_with(Instant::now);
+        let first_read = self.core.lock().handle_predecessor_read(Instant::now());
         let silence = if record.was_silent { Duration::MAX } else { began.duration_since(first_read) };
         let decision = decide(&record.seen, &positions, catalog.has_ended(), silence);
         if decision == Refused {

@@ -9,12 +9,11 @@ use muster_cluster::world;
 use muster_store::log::Record;
 use muster_store::model::archive::{ArchiveCursor, SuccessionState, TimelineId};
 use muster_store::model::records;
-use tokio::time::Instant;
 
-use super::core::State;
+use super::core::Finding;
 use super::status::Problem;
 use super::uploader::Uploader;
-use super::{Archiver, has_matching_encryption, run_blocking};
+use super::{Archiver, Outcome, has_matching_encryption, run_blocking};
 use crate::archive::{
     ArchiveError, Branch, Catalog, LogEnd, Manifest, ManifestDetails, Timeline, UploadId, entry_checksum,
 };
@@ -32,16 +31,15 @@ enum LogMatch {
 }
 
 impl Archiver {
-    /// Claims a new epoch. Returns `None` if this cluster must not write to the archive yet.
-    pub(super) async fn take_over(&self) -> Result<Option<Uploader<'_>>, ArchiveError> {
+    /// Claims a new epoch, unless this cluster must not write to the archive yet.
+    pub(super) async fn take_over(&self) -> Result<Outcome<'_>, ArchiveError> {
         // Catch up first, so that this node has applied everything that earlier leaders can have uploaded.
         self.confirm_leadership().await?;
         self.check_records()?;
         if !self.may_write().await? {
-            self.core.lock().state = State::Waiting;
             // This cluster has written nothing that a rotation of the secret could lock away.
             self.details.lock().secrets = self.context.secrets().entry_names();
-            return Ok(None);
+            return Ok(Outcome { finding: Some(Finding::PredecessorMayRun), uploader: None });
         }
         let cursor = self.cursor();
         let epoch = cursor.map_or(0, |cursor| cursor.epoch) + 1 + world::random() % MAX_EPOCH_STEP;
@@ -57,10 +55,12 @@ impl Archiver {
             }
             None => self.begin_timeline(&catalog, epoch).await?,
         };
-        self.core.lock().handle_takeover(Instant::now(), &manifest);
+        let finding =
+            Finding::TookOver { newest: manifest.snapshots.last().copied(), has_ended: manifest.details.has_ended };
         self.report_message(Problem::Succession, None);
         manifest.details.has_ended = false;
-        Ok(Some(Uploader::new(self, timeline, Manifest { id: UploadId { epoch, serial: 0 }, ..manifest })))
+        let uploader = Uploader::new(self, timeline, Manifest { id: UploadId { epoch, serial: 0 }, ..manifest });
+        Ok(Outcome { finding: Some(finding), uploader: Some(uploader) })
     }
 
     /// Uploads the entries that this node has applied and the archive lacks, under the epoch of the last leader.

@@ -6,7 +6,7 @@ use muster_store::model::archive::{Succession, SuccessionState, TimelineId};
 
 use super::core::Job::*;
 use super::*;
-use crate::archive::{Manifest, SnapshotInfo};
+use crate::archive::SnapshotInfo;
 
 struct Script {
     core: Core,
@@ -34,9 +34,9 @@ impl Script {
 
     /// Begins with a leader that has just taken over a timeline with one snapshot.
     fn announcing(title: &str) -> Self {
-        let manifest = Manifest { snapshots: vec![SnapshotInfo::default()], ..Manifest::default() };
+        let claimed = Finding::TookOver { newest: Some(SnapshotInfo::default()), has_ended: false };
         let this = Self::new(title).step("elected", |it| it.facts.leading_term = Some(1));
-        this.step("an epoch is claimed", |it| it.core.handle_takeover(it.now, &manifest)).succeed(TakeOver)
+        this.find("an epoch is claimed", claimed).succeed(TakeOver)
     }
 
     fn uploading(title: &str) -> Self {
@@ -53,9 +53,18 @@ impl Script {
             self.running.push(job);
             write!(effects, " {job:?}").unwrap();
         }
-        let line = format!("{what:32}{:11}{effects}", format!("{:?}", self.core.state));
+        let line = format!("{what:32}{:11}{effects}", format!("{:?}", self.core.state()));
         writeln!(self.text, "{}", line.trim_end()).unwrap();
         self
+    }
+
+    fn find(self, what: &str, finding: Finding) -> Self {
+        self.step(what, |it| it.core.handle_finding(it.now, finding))
+    }
+
+    fn store_segment(self) -> Self {
+        let began = self.now;
+        self.find("a segment is stored", Finding::StoredSegment { began })
     }
 
     fn wait(mut self, ms: u64) -> Self {
@@ -110,7 +119,7 @@ fn the_core_makes_the_reviewed_decisions() {
             .wait(1_000),
         Script::new("a restored cluster waits for its predecessor")
             .step("elected", |it| it.facts.leading_term = Some(1))
-            .step("the predecessor may be alive", |it| it.core.state = State::Waiting)
+            .find("the predecessor may be alive", Finding::PredecessorMayRun)
             .succeed(TakeOver)
             .wait(15_000)
             .succeed(TakeOver)
@@ -129,11 +138,11 @@ fn the_core_makes_the_reviewed_decisions() {
             .succeed(Secrets)
             .wait(60_000),
         Script::uploading("a segment waits for the interval, unless it is full")
-            .step("a segment is stored", |it| it.core.handle_segment(it.now))
+            .store_segment()
             .succeed(Log)
             .wait(900)
             .wait(100)
-            .step("a segment is stored", |it| it.core.handle_segment(it.now))
+            .store_segment()
             .succeed(Log)
             .step("the next one is full", |it| it.facts.has_full_segment = true),
         Script::uploading("snapshots and retention take turns")
@@ -151,12 +160,12 @@ fn the_core_makes_the_reviewed_decisions() {
             .step("a write is uploaded", |it| it.facts.end.point.revision += 1),
         Script::uploading("a snapshot outlasts a gap in the log")
             .step("muster archive snapshot", request)
-            .step("the log was compacted", |it| it.core.state = State::Draining)
+            .find("the log was compacted", Finding::LogCompacted)
             .succeed(Snapshot)
             .wait(100),
         Script::uploading("a rival ends the timeline at once")
-            .step("a segment is missing", |it| it.core.has_lost_data = true)
-            .step("another cluster has written", |it| it.core.state = State::Ended)
+            .find("a segment is missing", Finding::LostData)
+            .find("another cluster has written", Finding::TimelineEnded)
             .wait(100),
         Script::uploading("a stopping leader needs a heartbeat that begins after the signal")
             .step("SIGTERM", |it| assert!(it.core.request_heartbeat(it.now)))
@@ -165,4 +174,33 @@ fn the_core_makes_the_reviewed_decisions() {
     ];
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/archiver.txt");
     muster_test_support::transcript::assert_matches(path, &scripts.map(|script| script.text).join("\n"));
+}
+
+#[test]
+fn only_a_complete_archive_counts_as_restorable() {
+    use Finding::*;
+    let snapshot = |serial| SnapshotInfo { id: UploadId { epoch: 1, serial }, ..SnapshotInfo::default() };
+    let (first, second) = (snapshot(1), snapshot(2));
+    let log = StoredLog { index: 7, time: Duration::ZERO };
+    let listed = |snapshot| StoredManifest { newest: Some(snapshot) };
+    let outdated = OutdatedSnapshot(first.id);
+    // After a takeover of a timeline that has the first snapshot: the restorable index, and whether a snapshot is due.
+    for (case, findings, expected) in [
+        ("intact", &[log][..], (Some(7), false)),
+        ("no snapshot is listed", &[BrokenSnapshot, StoredManifest { newest: None }, log], (None, true)),
+        ("a segment is missing", &[outdated, LostData, log], (None, true)),
+        ("the next snapshot is not published", &[outdated, LostData, StoredChunks(second), log], (None, true)),
+        (
+            "it is published",
+            &[LostData, StoredChunks(second), listed(second), PublishedSnapshot, log],
+            (Some(7), false),
+        ),
+        ("another writer may have deleted objects", &[outdated, log], (Some(7), true)),
+        ("a late finding about an older snapshot", &[StoredChunks(second), outdated, log], (Some(7), false)),
+    ] {
+        let Script { mut core, flags, now, .. } = Script::new(case);
+        core.handle_finding(now, TookOver { newest: Some(first), has_ended: false });
+        findings.iter().for_each(|finding| core.handle_finding(now, *finding));
+        assert_eq!((core.archived_index(), core.is_snapshot_due(&flags)), expected, "{case}");
+    }
 }

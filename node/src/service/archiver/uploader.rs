@@ -12,7 +12,7 @@ use tokio::sync::{Mutex, watch};
 use tokio::time::Instant;
 
 use super::audit::Audit;
-use super::core::State;
+use super::core::Finding;
 use super::{Archiver, has_matching_encryption};
 use crate::archive::{ArchiveError, Catalog, LogEnd, Manifest, RestorePoint, Timeline, UploadId, last_index_in_shard};
 use crate::raft::offline;
@@ -73,7 +73,7 @@ impl<'a> Uploader<'a> {
         manifest.details.divergences.extend(divergences);
         self.timeline.write_manifest(manifest.clone()).await?;
         *self.stored_manifest.lock() = Some(manifest.id);
-        archiver.core.lock().stored_snapshot = manifest.snapshots.last().copied();
+        archiver.report_finding(Finding::StoredManifest { newest: manifest.snapshots.last().copied() });
         Ok(manifest.clone())
     }
 
@@ -105,7 +105,7 @@ impl<'a> Uploader<'a> {
     async fn defer_lease_timekeeping(&self) -> bool {
         let began = self.archiver.view.clock.now();
         let (applied, point) = self.archiver.applied();
-        let Some((archived, _)) = self.archiver.core.lock().archived else { return false };
+        let Some(archived) = self.archiver.core.lock().archived_index() else { return false };
         if archived < applied {
             let records = self.archiver.read_log(archived + 1, applied, SEGMENT_BYTES).await.unwrap_or_default();
             if records.len() as u64 != applied - archived || !records.iter().all(is_lease_timekeeping) {
@@ -119,41 +119,41 @@ impl<'a> Uploader<'a> {
     /// Records that the archive restores the data as of the entry `index`, which was the newest entry at `time`.
     fn record_archived(&self, index: u64, point: RestorePoint, time: Duration) {
         self.end.send_modify(|end| end.point = point);
-        // Without a snapshot, the log restores nothing.
-        let mut core = self.archiver.core.lock();
-        if core.stored_snapshot.is_some() && !core.has_lost_data {
-            core.archived = Some((index, time));
-        }
+        self.archiver.report_finding(Finding::StoredLog { index, time });
     }
 
-    pub(super) async fn upload_log(&self) -> Result<(), ArchiveError> {
+    pub(super) async fn upload_log(&self) -> Result<Option<Finding>, ArchiveError> {
         let archiver = self.archiver;
         let (began, before) = (Instant::now(), self.last_index());
         let own_cursor = |index| ArchiveCursor { timeline: self.timeline.id, epoch: self.epoch, index };
         // Undo `muster archive forget`, which was sent to a node without an archive.
-        let Some(cursor) = archiver.cursor() else { return archiver.save_cursor(own_cursor(before)).await };
+        let Some(cursor) = archiver.cursor() else {
+            return archiver.save_cursor(own_cursor(before)).await.map(|()| None);
+        };
         let is_idle = archiver.core.lock().is_idle(began, archiver.flags());
         if is_idle && self.defer_lease_timekeeping().await {
-            return Ok(());
+            return Ok(None);
         }
         if self.upload_applied_entries().await?.is_break() {
-            return archiver.end_timeline(State::Draining, "the log was compacted before it could be uploaded").await;
+            return archiver
+                .end_timeline(Finding::LogCompacted, "the log was compacted before it could be uploaded")
+                .await;
         }
-        if self.last_index() > before {
-            archiver.core.lock().handle_segment(began);
-            // Let all nodes compact the uploaded log, once that is worth a write. After a failure, they only keep more.
-            if archiver.storage.log().bytes_after_index(cursor.index) > archiver.context.flags.snapshot_every.0 / 8 {
-                let _: Result<_, _> = archiver.save_cursor(own_cursor(self.last_index())).await;
-            }
+        if self.last_index() == before {
+            return Ok(None);
         }
-        Ok(())
+        // Let all nodes compact the uploaded log, once that is worth a write. After a failure, they only keep more.
+        if archiver.storage.log().bytes_after_index(cursor.index) > archiver.context.flags.snapshot_every.0 / 8 {
+            let _: Result<_, _> = archiver.save_cursor(own_cursor(self.last_index())).await;
+        }
+        Ok(Some(Finding::StoredSegment { began }))
     }
 
     /// Lets the current secrets open the archive, and then revokes all others.
     pub(super) async fn update_secrets(&self) -> Result<(), ArchiveError> {
         let secrets = &self.archiver.context.secrets();
         if !has_matching_encryption(&self.timeline, secrets) {
-            return self.archiver.end_timeline(State::Ended, "encryption was turned on or off").await;
+            return self.archiver.end_timeline(Finding::TimelineEnded, "encryption was turned on or off").await;
         }
         if !self.timeline.is_encrypted {
             self.archiver.details.lock().secrets = secrets.entry_names();
