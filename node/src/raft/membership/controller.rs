@@ -13,7 +13,7 @@ use tokio::time::{Instant, timeout};
 use uuid::Uuid;
 
 use super::probation::Probations;
-use super::rules::{self, LeaderView, Liveness, MembershipChange};
+use super::rules::{self, Applicant, ChosenCluster, LeaderView, Liveness, MembershipChange, Role};
 use crate::members::member_list::MemberList;
 use crate::raft::election::transfer::LeadershipTransfer;
 use crate::raft::health::{HealthMonitor, NodeReport};
@@ -198,25 +198,31 @@ impl MembershipController {
             let stays = !cluster.is_departing(id) && metadata.version >= cluster.cluster_version();
             let keeps_up = responds && self.health.replica_lag(id).is_some_and(|lag| lag.is_caught_up()) && stays;
 
-            // Decide whether the node may be a replica at all. A removed node that is still alive stays a member until
-            // it has handed off its ring data.
-            let removed = if id == cluster.me() || state.is_live() {
+            // A removed node that is still alive stays a member until it has handed off its ring data.
+            let is_removed = if id == cluster.me() || state.is_live() {
                 cluster.is_removed_and_has_no_ring_data(id)
             } else {
                 cluster.is_removed(id)
             };
-            let wants_to_join = metadata.chosen_cluster() == cluster.cluster_id();
-            // Don't add a node if it has not chosen this cluster, shares its id with another running node, or
-            // would lose restored data by joining.
-            // These checks only apply to new members, so they never remove an existing learner or demote a voter.
-            let may_join = entry.is_none_or(|entry| wants_to_join && !entry.duplicate)
-                && (metadata.restore_id_if_not_joined().is_none()
-                    || cluster.cluster_id().is_some_and(|own| cluster.member_list().may_join_cluster(id, own)));
-            let may_learn = !metadata.is_in_other_cluster(cluster.cluster_id()) && (learners.contains(&id) || may_join);
+            let own = cluster.cluster_id();
+            let applicant = Applicant {
+                role: voters.contains(&id).then_some(Role::Voter).or(learners.contains(&id).then_some(Role::Learner)),
+                is_removed,
+                cluster: if metadata.is_in_other_cluster(own) {
+                    ChosenCluster::Other
+                } else if metadata.chosen_cluster() == own {
+                    ChosenCluster::This
+                } else {
+                    ChosenCluster::Undecided
+                },
+                is_duplicate: entry.is_some_and(|entry| entry.duplicate),
+                would_lose_restored_data: metadata.restore_id_if_not_joined().is_some()
+                    && !own.is_some_and(|own| member_list.may_join_cluster(id, own)),
+            };
             let is_faulty = !health.node_report(id).is_some_and(NodeReport::is_healthy) || health.is_cut_off(id);
             let node = rules::Node {
                 liveness,
-                eligible: !removed && (voters.contains(&id) || may_learn),
+                eligible: applicant.is_eligible(),
                 is_read_replica: metadata.is_read_replica,
                 caught_up_for: self.caught_up.update_and_get_time_true(id, keeps_up),
                 probation: self.probations.probation_period(id, now),

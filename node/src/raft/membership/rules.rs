@@ -64,7 +64,7 @@ pub(super) struct LeaderView {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Node {
     pub(super) liveness: Liveness,
-    /// Whether the node may be a replica: it was not removed, and does not belong to another cluster.
+    /// Whether the node may be a replica, see [`Applicant::is_eligible`].
     pub(super) eligible: bool,
     /// Whether the node runs with `--replica`.
     pub(super) is_read_replica: bool,
@@ -79,6 +79,49 @@ pub(super) struct Node {
     /// The node's zone. If it is empty, the node counts as a zone of its own.
     pub(super) zone: String,
     pub(super) priority: i32,
+}
+
+/// What decides whether a node may be a replica.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Applicant {
+    /// The node's current role, if it is a member.
+    pub(super) role: Option<Role>,
+    pub(super) is_removed: bool,
+    pub(super) cluster: ChosenCluster,
+    /// Whether another running node has the same id.
+    pub(super) is_duplicate: bool,
+    /// Whether the node has restored data that this cluster lacks, and that joining would discard.
+    pub(super) would_lose_restored_data: bool,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Role {
+    Voter,
+    Learner,
+}
+
+/// The cluster that a node names in gossip.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ChosenCluster {
+    /// The node belongs to this cluster, or waits to join it.
+    This,
+    /// The node has no cluster and has not chosen this one, or gossip has forgotten it.
+    Undecided,
+    /// The node belongs to another cluster.
+    Other,
+}
+
+impl Applicant {
+    /// Whether the node may become or stay a replica. A member has passed the checks for joining once, so they never
+    /// remove a learner or demote a voter.
+    pub(super) fn is_eligible(self) -> bool {
+        match self.role {
+            _ if self.is_removed => false,
+            Some(Role::Voter) => true,
+            Some(Role::Learner) => self.cluster != ChosenCluster::Other,
+            None => self.cluster == ChosenCluster::This && !self.is_duplicate && !self.would_lose_restored_data,
+        }
+    }
 }
 
 /// Whether a node is up.

@@ -100,6 +100,29 @@ impl LeaderView {
 }
 
 #[test]
+fn only_a_new_node_must_pass_the_checks_for_joining() {
+    let ours = Applicant {
+        role: None,
+        is_removed: false,
+        cluster: ChosenCluster::This,
+        is_duplicate: false,
+        would_lose_restored_data: false,
+    };
+    // Whether it may join, stay a learner, and stay a voter.
+    for (applicant, expected) in [
+        (ours, [true, true, true]),
+        (Applicant { cluster: ChosenCluster::Undecided, ..ours }, [false, true, true]),
+        (Applicant { is_duplicate: true, ..ours }, [false, true, true]),
+        (Applicant { would_lose_restored_data: true, ..ours }, [false, true, true]),
+        (Applicant { cluster: ChosenCluster::Other, ..ours }, [false, false, true]),
+        (Applicant { is_removed: true, ..ours }, [false, false, false]),
+    ] {
+        let roles = [None, Some(Role::Learner), Some(Role::Voter)];
+        assert_eq!(roles.map(|role| Applicant { role, ..applicant }.is_eligible()), expected, "{applicant:?}");
+    }
+}
+
+#[test]
 fn a_new_cluster_assembles_once_the_expected_nodes_have_joined_and_vote() {
     let expecting = |nodes, view| LeaderView { awaited_nodes: Some(nodes), ..view };
     let voters_at_assembly = |view: LeaderView| {
