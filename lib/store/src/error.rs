@@ -1,22 +1,23 @@
 //! The errors of the state, and of the ring's store, which uses the same engine.
 
 use std::fmt::Display;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use muster_common::paths::{shown, with_given_paths};
 
-use crate::files::OpenError;
+use crate::files::{CorruptData, OpenError};
 use crate::model::{ClusterVersion, ReadError};
 
 /// The advice to the operator in errors about corrupt data that a running node has found.
 pub(crate) const ASK_DOCTOR: &str =
     "keep this node's data directory, and run `muster doctor` to see whether the node can repair itself";
+const INCONSISTENT_HISTORY: &str = "the history of this node is inconsistent";
 
 /// Why stored data could not be read or written. Each error is displayed as a single line.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum StateError {
     /// A file is missing, truncated or does not match its checksum. Retrying does not help.
-    #[error("{} is corrupt: {reason}; {ASK_DOCTOR}", shown(path))]
+    #[error("{}; {ASK_DOCTOR}", describe_corrupt_file(path, reason))]
     CorruptFile {
         /// The file, or its directory if the exact file is not known.
         path: PathBuf,
@@ -24,7 +25,7 @@ pub enum StateError {
         reason: String,
     },
     /// A row was read from disk, but cannot be decoded.
-    #[error("{}: failed to decode the row `{}`; {ASK_DOCTOR}", shown(dir), row.escape_ascii())]
+    #[error("{}; {ASK_DOCTOR}", describe_corrupt_row(dir, row))]
     CorruptRow {
         /// The directory of the engine.
         dir: PathBuf,
@@ -32,7 +33,7 @@ pub enum StateError {
         row: Vec<u8>,
     },
     /// The history is inconsistent, either in itself or with the current state of the keys.
-    #[error("the history of this node is inconsistent; {ASK_DOCTOR}")]
+    #[error("{INCONSISTENT_HISTORY}; {ASK_DOCTOR}")]
     CorruptHistory,
     /// A file or directory has content that cannot be used.
     #[error("{}: {reason}", shown(path))]
@@ -43,7 +44,7 @@ pub enum StateError {
         reason: String,
     },
     /// The value of a key could not be read from the value log.
-    #[error("failed to read the value of the key {}: {cause}", key.escape_ascii())]
+    #[error("{}", describe_value_error(key, cause))]
     Value {
         /// The key.
         key: Vec<u8>,
@@ -83,7 +84,7 @@ pub enum StateError {
     /// The cluster version is newer than this release supports. Nothing was changed.
     #[error("the cluster version {} needs a newer release; upgrade this node", (.0).0)]
     UnsupportedVersion(ClusterVersion),
-    /// The state cannot serve a read, for example because it was dropped to make room for a snapshot.
+    /// The state cannot serve a read.
     #[error(transparent)]
     Read(ReadError),
 
@@ -130,15 +131,24 @@ impl StateError {
     /// Whether the error proves that stored data is corrupt, truncated or missing. Errors such as wrong permissions or
     /// a full disk say nothing about the data.
     pub fn is_corruption(&self) -> bool {
-        match self {
-            Self::CorruptFile { .. }
-            | Self::CorruptRow { .. }
-            | Self::CorruptHistory
-            | Self::InvalidData { .. }
-            | Self::Open(OpenError::Corrupt(_)) => true,
-            Self::Value { cause, .. } => cause.is_corruption(),
-            _ => false,
-        }
+        self.corrupt_data().is_some()
+    }
+
+    /// Returns what is corrupt, if the error [proves that](Self::is_corruption).
+    pub fn corrupt_data(&self) -> Option<CorruptData> {
+        let ask_doctor = |problem| CorruptData { problem, advice: format!("; {ASK_DOCTOR}") };
+        Some(match self {
+            Self::CorruptFile { path, reason } => ask_doctor(describe_corrupt_file(path, reason)),
+            Self::CorruptRow { dir, row } => ask_doctor(describe_corrupt_row(dir, row)),
+            Self::CorruptHistory => ask_doctor(INCONSISTENT_HISTORY.to_owned()),
+            Self::InvalidData { .. } => CorruptData { problem: self.to_string(), advice: String::new() },
+            Self::Open(OpenError::Corrupt(data)) => data.clone(),
+            Self::Value { key, cause } => {
+                let data = cause.corrupt_data()?;
+                CorruptData { problem: describe_value_error(key, &data.problem), ..data }
+            }
+            _ => return None,
+        })
     }
 
     /// Wraps an error that has no variant of its own in [`Self::Io`].
@@ -155,6 +165,18 @@ impl From<StateError> for ReadError {
 
 impl From<StateError> for OpenError {
     fn from(error: StateError) -> Self {
-        if error.is_corruption() { Self::Corrupt(error.to_string()) } else { Self::Io(error.to_string()) }
+        error.corrupt_data().map_or_else(|| Self::Io(error.to_string()), Self::Corrupt)
     }
+}
+
+fn describe_corrupt_file(path: &Path, reason: &str) -> String {
+    format!("{} is corrupt: {reason}", shown(path))
+}
+
+fn describe_corrupt_row(dir: &Path, row: &[u8]) -> String {
+    format!("{}: failed to decode the row `{}`", shown(dir), row.escape_ascii())
+}
+
+fn describe_value_error(key: &[u8], cause: &dyn Display) -> String {
+    format!("failed to read the value of the key {}: {cause}", key.escape_ascii())
 }

@@ -199,19 +199,20 @@ impl StartError {
     /// Returns the cause for a rebuild if this error proves that a file is corrupt, truncated or missing. No other
     /// error may lead to a rebuild.
     pub(super) fn rebuild_cause(&self) -> Option<RebuildCause> {
-        let (message, is_ring_lost) = match self {
+        let (reason, is_ring_lost) = match self {
             Self::Corrupt(_, cause) => return Some(cause.clone()),
-            Self::Data(OpenError::Corrupt(_))
-            | Self::Identity(IdentityError::Corrupt { .. } | IdentityError::Missing { .. }) => {
-                (self.to_string(), false)
+            Self::Data(OpenError::Corrupt(data)) => (data.problem.clone(), false),
+            Self::Identity(IdentityError::Corrupt { path, cause }) => {
+                (format!("{} is corrupt ({cause})", path.display()), false)
             }
-            Self::Incarnation(error) if error.cause.kind() == io::ErrorKind::InvalidData => (self.to_string(), false),
-            Self::RingData(OpenError::Corrupt(message)) => (message.clone(), true),
-            Self::RingFailed(error) if error.is_corruption() => (error.to_string(), true),
+            Self::Identity(IdentityError::Missing { path }) => {
+                (format!("{} is missing, although the directory holds cluster data", path.display()), false)
+            }
+            Self::Incarnation(error) => (error.corruption()?, false),
+            Self::RingData(OpenError::Corrupt(data)) => (data.problem.clone(), true),
+            Self::RingFailed(error) => (error.corrupt_data()?.problem, true),
             _ => return None,
         };
-        // In all these messages, the advice for the operator follows the first semicolon.
-        let reason = message.split("; ").next().unwrap_or_default().to_owned();
         Some(RebuildCause { fault: DiskFault::Corrupt, reason, is_ring_lost })
     }
 }
@@ -222,6 +223,37 @@ impl From<GossipError> for StartError {
             GossipError::Advertise(cause) => Self::Advertise(cause),
             GossipError::Socket(cause) => Self::System(cause),
             GossipError::Protocol(cause) => Self::Gossip(cause),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_proven_corruption_leads_to_a_rebuild() {
+        use StartError::{Data, Identity, RingData, RingFailed};
+        // The advice in a message follows a semicolon too.
+        let path = || PathBuf::from("a; b");
+        let file = || OpenError::corrupt(&path(), 7, "bad checksum");
+        let table = || StateError::CorruptFile { path: path(), reason: "bad checksum".to_owned() };
+        let missing = "a; b is missing, although the directory holds cluster data";
+        // The reason for the rebuild, and whether the ring is lost.
+        for (error, expected) in [
+            (Data(file()), Some(("a; b: corrupt at byte 7: bad checksum", false))),
+            (Data(table().into()), Some(("a; b is corrupt: bad checksum", false))),
+            (RingData(file()), Some(("a; b: corrupt at byte 7: bad checksum", true))),
+            (RingFailed(table()), Some(("a; b is corrupt: bad checksum", true))),
+            (Identity(IdentityError::Missing { path: path() }), Some((missing, false))),
+            (Identity(IdentityError::Older(path())), None),
+            (Data(OpenError::Older(path())), None),
+            (Data(OpenError::newer_format(&path(), 99)), None),
+            (Data(OpenError::io("read", &path(), io::ErrorKind::PermissionDenied.into())), None),
+            (RingFailed(StateError::io("no space left on device")), None),
+        ] {
+            let cause = error.rebuild_cause();
+            assert_eq!(cause.as_ref().map(|cause| (&*cause.reason, cause.is_ring_lost)), expected, "{error}");
         }
     }
 }

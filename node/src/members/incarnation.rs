@@ -13,7 +13,15 @@ use muster_store::files::layout::INCARNATION;
 #[error("failed to read {path}: {cause}; {}", advice_for_incarnation_error(.cause))]
 pub struct IncarnationError {
     path: PathBuf,
-    pub(crate) cause: io::Error,
+    cause: io::Error,
+}
+
+impl IncarnationError {
+    /// Describes the problem without any advice, if the file is corrupt.
+    pub(crate) fn corruption(&self) -> Option<String> {
+        let is_corrupt = self.cause.kind() == io::ErrorKind::InvalidData;
+        is_corrupt.then(|| format!("failed to read {}: {}", self.path.display(), self.cause))
+    }
 }
 
 /// Reads this node's last gossip incarnation, or 0 if there is none.

@@ -32,11 +32,29 @@ pub enum OpenError {
     #[error("{0}")]
     OtherCluster(String),
     /// A file is corrupt. Nothing was repaired.
-    #[error("{0}")]
-    Corrupt(String),
+    #[error(transparent)]
+    Corrupt(CorruptData),
     /// An I/O error occurred. The data is not affected.
     #[error("{0}")]
     Io(String),
+}
+
+/// Proof that stored data is corrupt, truncated or missing.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{problem}{advice}")]
+pub struct CorruptData {
+    /// What is wrong, and with which file.
+    pub problem: String,
+    /// What the operator should do. It continues `problem`, so it begins with punctuation unless it is empty.
+    pub(crate) advice: String,
+}
+
+impl CorruptData {
+    /// Describes a file that is corrupt at the byte `offset`.
+    pub(crate) fn at(path: &Path, offset: u64, what: &str) -> Self {
+        let problem = format!("{}: corrupt at byte {offset}: {what}", shown(path));
+        Self { problem, advice: format!("; check the disk, and {KEEP_DATA_DIR}") }
+    }
 }
 
 impl OpenError {
@@ -65,6 +83,6 @@ impl OpenError {
 
     /// Returns the error for a file that is corrupt at the byte `offset`.
     pub fn corrupt(path: &Path, offset: u64, what: &str) -> Self {
-        Self::Corrupt(format!("{}: corrupt at byte {offset}: {what}; check the disk, and {KEEP_DATA_DIR}", shown(path)))
+        Self::Corrupt(CorruptData::at(path, offset, what))
     }
 }

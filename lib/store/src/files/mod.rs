@@ -13,7 +13,7 @@ use std::fs::{self, File, TryLockError};
 use std::io::{self, ErrorKind, Write};
 use std::path::Path;
 
-pub use self::error::{KEEP_DATA_DIR, OpenError};
+pub use self::error::{CorruptData, KEEP_DATA_DIR, OpenError};
 use self::layout::LOCK;
 
 /// Whether opening a file may clean up after a crash.

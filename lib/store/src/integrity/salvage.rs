@@ -18,7 +18,7 @@ use muster_api::users::KeyspaceKind;
 use super::offline::verify_state_offline;
 use crate::files::layout::{LOG, RING, STATE};
 use crate::files::pin::is_missing;
-use crate::files::{OpenError, create_dir_durably, media, path_exists, sync_dir};
+use crate::files::{CorruptData, OpenError, create_dir_durably, media, path_exists, sync_dir};
 use crate::log::{Callback, Log, LogError, LogOptions, LogRepair, Record, Survey};
 use crate::model::Position;
 use crate::options::StorageOptions;
@@ -51,10 +51,9 @@ pub(crate) fn open_log(
     open(&path)
 }
 
-pub(crate) fn with_salvage_advice(problem: impl std::fmt::Display) -> OpenError {
-    OpenError::Corrupt(format!(
-        "{problem}. If no other node has the data, `muster-node recover` shows what can be salvaged"
-    ))
+pub(crate) fn with_salvage_advice(mut data: CorruptData) -> OpenError {
+    data.advice += ". If no other node has the data, `muster-node recover` shows what can be salvaged";
+    OpenError::Corrupt(data)
 }
 
 /// Returns whether the ring of a stopped node that has used it is proven too corrupt to open. Blocks.

@@ -15,7 +15,7 @@ use tokio::sync::{Mutex as AsyncMutex, SetOnce, mpsc, watch};
 use uuid::Uuid;
 
 use crate::disk::{DiskSpace, DiskState};
-use crate::files::{OpenError, create_dir_durably, path_exists, sync_dir};
+use crate::files::{CorruptData, OpenError, create_dir_durably, path_exists, sync_dir};
 use crate::integrity::offline::check_state_covers_purged_entries;
 use crate::integrity::salvage;
 use crate::options::{Reservation, StorageOptions};
@@ -118,7 +118,7 @@ impl Storage {
         // and the entries that it has acknowledged.
         let control = dir.join(LOG).join("control");
         if cluster_id.is_some() && !path_exists(&control)? {
-            let missing = OpenError::corrupt(&control, 0, "the file is missing, but the data is part of a cluster");
+            let missing = CorruptData::at(&control, 0, "the file is missing, but the data is part of a cluster");
             return Err(salvage::with_salvage_advice(missing));
         }
 

@@ -65,7 +65,7 @@ pub fn verify_offline(dir: &Path, has_ring: bool) -> Result<Vec<String>, OpenErr
     match read_format(dir) {
         Ok(Some(_)) => {}
         Ok(None) => problems.push(format!("{}: the file is missing", dir.join(FORMAT).display())),
-        Err(OpenError::Corrupt(problem)) => problems.push(problem),
+        Err(OpenError::Corrupt(data)) => problems.push(data.to_string()),
         Err(error) => return Err(error),
     }
     verify_keyspace_offline(dir, KeyspaceKind::Kv, &mut problems);

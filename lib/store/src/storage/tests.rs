@@ -60,7 +60,7 @@ fn a_newer_format_and_a_damaged_format_are_refused() {
     std::fs::write(dir.path().join("format"), "nonsense").unwrap();
     assert!(matches!(refusal(dir.path()), OpenError::Corrupt(_)));
     std::fs::remove_file(dir.path().join("format")).unwrap();
-    assert!(matches!(refusal(dir.path()), OpenError::Corrupt(line) if line.contains("missing")));
+    assert!(matches!(refusal(dir.path()), OpenError::Corrupt(data) if data.problem.contains("missing")));
 }
 
 /// Purges an entry from the log that the state has not applied.
@@ -77,7 +77,7 @@ fn purge_unapplied(dir: &Path) {
 fn a_state_behind_the_purged_log_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     purge_unapplied(dir.path());
-    assert!(matches!(refusal(dir.path()), OpenError::Corrupt(line) if line.contains("begins after entry 0")));
+    assert!(matches!(refusal(dir.path()), OpenError::Corrupt(data) if data.problem.contains("begins after entry 0")));
 }
 
 #[test]

@@ -58,7 +58,8 @@ fn every_flipped_bit_below_the_last_sync_is_refused() {
         flipped[at] ^= 1 << (at % 8);
         fs::write(&path, flipped).unwrap();
         match Log::open(dir.path(), &options()) {
-            Err(OpenError::Corrupt(line)) => {
+            Err(OpenError::Corrupt(data)) => {
+                let line = data.to_string();
                 assert!(line.contains(".seg") || line.contains("missing"), "{line}");
                 assert!(line.contains("never delete it") && !line.contains('\n'), "{line}");
             }
