@@ -9,6 +9,7 @@
 //! - [`members`]: registries and gossip.
 //! - [`peers`]: connections between nodes, for every protocol between them.
 //! - [`flags`]: command-line flags and configuration.
+//! - `timeouts`: the timeouts that depend on each other.
 //! - `clock`: the cluster's wall-clock time, which tolerates a wrong clock on one node.
 //! - `uptime`: a clock that also runs while the machine is suspended.
 //! - `signals`: SIGTERM and SIGINT.
@@ -34,4 +35,5 @@ pub mod raft;
 pub mod service;
 mod signals;
 mod tasks;
+mod timeouts;
 mod uptime;

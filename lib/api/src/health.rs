@@ -6,6 +6,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::cluster::{Member, Status};
 
+/// The longest that a node with the default flags takes to respond to `/cluster/safe-to-stop`. It probes all other nodes
+/// and their links.
+pub const MAX_SAFE_TO_STOP_TIME: std::time::Duration = std::time::Duration::from_secs(15);
+
 /// The response of a health call, with status 200 if `ok` and 503 otherwise.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]

@@ -32,6 +32,7 @@ use crate::service::kv::Keyspace;
 pub use crate::service::ring::SimulatedRing;
 use crate::service::ring::{Ring, RunningRing};
 use crate::tasks;
+use crate::timeouts::Timeouts;
 
 /// What ends one run of the node, and begins the next. [`muster_store::datadir::state`] decides what follows.
 #[derive(Debug)]
@@ -87,8 +88,7 @@ impl NodeParts {
             name: flags.name.clone(),
             priority: flags.priority,
             expected_nodes: flags.expected_nodes() as usize,
-            heartbeat: flags.heartbeat.0,
-            election_timeout: flags.election_timeout.0,
+            timeouts: Timeouts { heartbeat: flags.heartbeat.0, election: flags.election_timeout.0 },
             compaction: Compaction::new(flags.snapshot_every.0, flags.log_keep.map(|size| size.0)),
             data_dir: flags.data_dir.clone(),
             // Read the last incarnation before gossip starts and overwrites the file.

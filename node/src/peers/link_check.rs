@@ -23,17 +23,14 @@ use tokio::time::{Instant, sleep_until, timeout};
 use uuid::Uuid;
 
 use super::{PeerStream, Peers};
+use crate::timeouts::{MAX_LINK_ATTEMPT_INTERVAL, MIN_LINK_ATTEMPT_INTERVAL, MIN_LINK_ATTEMPTS};
 
 /// The stream kind of link checks.
 pub(crate) const LINK_STREAM: u8 = 23;
 
 /// More than a jumbo frame, and less than TCP's initial congestion window.
 const PAYLOAD_BYTES: usize = 10 * 1024;
-/// The time between two attempts, which is longer for a distant peer.
-const MIN_PAUSE: Duration = Duration::from_millis(500);
-const MAX_PAUSE: Duration = Duration::from_secs(2);
-/// A check fails after 2.5 s at the earliest, which allows for three retransmissions.
-const MIN_ATTEMPTS: u32 = 5;
+/// After this many attempts, the link is too slow to tell.
 const MAX_ATTEMPTS: u32 = 8;
 
 /// How far the attempts of one check have got.
@@ -50,7 +47,7 @@ impl Peers {
     /// # Errors
     /// Returns the link's fault, or [`LinkFault::Other`] if the peer or the link is too slow to tell.
     pub(crate) async fn check_link(&self, peer: Uuid, round_trip: Duration) -> Result<(), LinkFault> {
-        let pause = (round_trip * 4).clamp(MIN_PAUSE, MAX_PAUSE);
+        let pause = (round_trip * 4).clamp(MIN_LINK_ATTEMPT_INTERVAL, MAX_LINK_ATTEMPT_INTERVAL);
         let attempts = Attempts::default();
         let mut running = FuturesUnordered::new();
         // Count attempts instead of time, so that a pause of this process is no evidence.
@@ -64,12 +61,12 @@ impl Peers {
                     () = sleep_until(next_attempt) => break,
                 }
             }
-            if attempts.stuck_after_prompt_start.load(Ordering::Relaxed) >= MIN_ATTEMPTS {
+            if attempts.stuck_after_prompt_start.load(Ordering::Relaxed) >= MIN_LINK_ATTEMPTS {
                 return Err(LinkFault::LargePackets);
             }
-            if started >= MIN_ATTEMPTS
+            if started >= MIN_LINK_ATTEMPTS
                 && attempts.connected.load(Ordering::Relaxed) == 0
-                && attempts.failed_to_connect.load(Ordering::Relaxed) > MIN_ATTEMPTS / 2
+                && attempts.failed_to_connect.load(Ordering::Relaxed) > MIN_LINK_ATTEMPTS / 2
             {
                 return Err(LinkFault::NewConnections);
             }
@@ -102,6 +99,6 @@ impl Peers {
 pub(crate) async fn serve_link_check(mut stream: PeerStream) -> io::Result<()> {
     stream.write_all(&[0]).await?;
     let mut payload = vec![0; PAYLOAD_BYTES];
-    timeout(MAX_PAUSE * MAX_ATTEMPTS, stream.read_exact(&mut payload)).await??;
+    timeout(MAX_LINK_ATTEMPT_INTERVAL * MAX_ATTEMPTS, stream.read_exact(&mut payload)).await??;
     stream.write_all(&[0]).await
 }

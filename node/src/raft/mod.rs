@@ -88,6 +88,7 @@ use crate::members::member_list::MemberList;
 use crate::peers::Peers;
 use crate::peers::rpc::RpcClient;
 use crate::tasks;
+use crate::timeouts::Timeouts;
 
 /// How long a leader that is shutting down waits for its successor. A transfer takes a few milliseconds, and some hosts
 /// give a container only a second to stop.
@@ -147,8 +148,7 @@ impl Replication {
         member_list: watch::Receiver<Arc<MemberList>>,
     ) -> Result<Arc<Self>, StartError> {
         let started = Instant::now();
-        let heartbeat = options.heartbeat;
-        let lease = options.election_timeout;
+        let Timeouts { heartbeat, election: lease } = options.timeouts;
         let timing = Config { heartbeat, lease, seed: world::random() };
         let election = Election::new(options.id, timing.clone())?;
         let witness = rollback::Witness::open(&options.data_dir)?;
@@ -169,7 +169,7 @@ impl Replication {
             snapshots: snapshots.clone(),
             min_log_index: min_log_index.clone(),
             refusals,
-            election_timeout: options.election_timeout,
+            election_timeout: options.timeouts.election,
         };
         let log_store = log_store::LogStore::new(storage.log().clone(), storage.state().clone());
         let waits_for_space = Arc::new(AtomicBool::new(false));
@@ -208,9 +208,7 @@ impl Replication {
             round_trips,
             slow_commits: Default::default(),
             expected_nodes: options.expected_nodes,
-            election_timeout: options.election_timeout,
-            quorum_timeout: options.quorum_timeout(),
-            liveness_window: options.liveness_window(),
+            timeouts: options.timeouts,
         });
         let stopping = Arc::new(AtomicBool::new(false));
         let reads = ReadIndex::start(view.clone(), calls.clone(), log_store.clone());
@@ -270,7 +268,7 @@ impl Replication {
         };
         let tasks = [
             tasks::spawn(campaign::run_election_driver(election, campaigning)),
-            tasks::spawn(options::run_heartbeat_timer(view.clone(), options.clone())),
+            tasks::spawn(options::run_heartbeat_timer(view.clone())),
             tasks::spawn(reads.clone().run_freshness_checks(progress)),
             tasks::spawn(compaction::run_log_compaction(
                 view.clone(),

@@ -10,13 +10,7 @@ use uuid::Uuid;
 
 use super::view::ClusterView;
 use super::{Compaction, RaftError, StartError};
-
-/// The upper limit for the heartbeat interval while all followers respond. A longer interval would save little, and
-/// other parts of the node treat half a second of silence as a fault.
-const MAX_IDLE_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
-/// The timeout for a vote request. Before it responds, a voter fsyncs its pending entries once and its vote twice, and
-/// this timeout allows a second for each fsync.
-const VOTE_TIMEOUT: Duration = Duration::from_secs(5);
+use crate::timeouts::Timeouts;
 
 /// Replication options.
 #[derive(Debug, Clone)]
@@ -29,10 +23,8 @@ pub struct Options {
     pub priority: i32,
     /// The number of nodes that a new cluster waits for, at least 1.
     pub expected_nodes: usize,
-    /// The heartbeat interval while a follower is not responding.
-    pub heartbeat: Duration,
-    /// How long the leader may be silent before the voters start an election.
-    pub election_timeout: Duration,
+    /// The heartbeat interval and the election timeout.
+    pub timeouts: Timeouts,
     /// When the log is compacted.
     pub compaction: Compaction,
     /// The data directory, which holds the `witness` file.
@@ -41,32 +33,12 @@ pub struct Options {
     pub incarnation: u64,
 }
 
-impl Options {
-    /// How long a leader keeps accepting writes without a response from a quorum. This is twice the election timeout,
-    /// so that the followers time out before the leader does.
-    pub(super) fn quorum_timeout(&self) -> Duration {
-        self.election_timeout * 2
-    }
-
-    /// Returns the heartbeat interval while all followers respond. It is longer than `heartbeat`, because heartbeats
-    /// are most of an idle node's work.
-    fn idle_heartbeat_interval(&self) -> Duration {
-        (self.heartbeat * 2).min(self.election_timeout / 3).min(MAX_IDLE_HEARTBEAT_INTERVAL).max(self.heartbeat)
-    }
-
-    /// A replica counts as alive if it acknowledged a heartbeat within this window: one second, or five heartbeats if
-    /// that is longer.
-    pub(super) fn liveness_window(&self) -> Duration {
-        Duration::from_secs(1).max(self.heartbeat * 5)
-    }
-}
-
 pub(super) fn build_openraft_config(options: &Options) -> Result<Config, StartError> {
     let ms = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
-    let vote_timeout = ms(VOTE_TIMEOUT.max(options.election_timeout));
+    let vote_timeout = ms(options.timeouts.vote());
     let config = Config {
         cluster_name: "muster".to_owned(),
-        heartbeat_interval: ms(options.heartbeat),
+        heartbeat_interval: ms(options.timeouts.heartbeat),
         // openraft uses `election_timeout_min` as the timeout of a vote request, and `election_timeout_max` as the
         // length of its leader lease, which `election/leader_lease.rs` ends early. openraft's own election timer is
         // disabled.
@@ -97,7 +69,7 @@ pub(super) fn build_openraft_config(options: &Options) -> Result<Config, StartEr
 }
 
 /// Triggers heartbeats while this node is the leader. Runs until Raft stops.
-pub(super) async fn run_heartbeat_timer(view: Arc<ClusterView>, options: Options) {
+pub(super) async fn run_heartbeat_timer(view: Arc<ClusterView>) {
     let mut leadership = view.subscribe_leadership();
     let mut sent = Instant::now();
     while leadership.wait_for(|now| now.leader == Some(view.me())).await.is_ok() {
@@ -107,6 +79,6 @@ pub(super) async fn run_heartbeat_timer(view: Arc<ClusterView>, options: Options
         if view.raft.trigger().heartbeat().await.is_err() {
             return;
         }
-        sleep(if all_responded { options.idle_heartbeat_interval() } else { options.heartbeat }).await;
+        sleep(if all_responded { view.timeouts.idle_heartbeat() } else { view.timeouts.heartbeat }).await;
     }
 }

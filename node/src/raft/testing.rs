@@ -19,6 +19,7 @@ use super::types::{Node, NodeId, Vote};
 use super::{Compaction, Options, Replication};
 use crate::members::member_list::{MemberEntry, MemberList, NodeMetadata};
 use crate::peers;
+use crate::timeouts::Timeouts;
 
 /// Far longer than any test takes, so that only a hang runs into it.
 pub(super) const DEADLINE: Duration = Duration::from_secs(20);
@@ -106,8 +107,7 @@ pub(super) async fn start(
         name: "n1".to_owned(),
         priority: 0,
         expected_nodes: 1,
-        heartbeat: Duration::from_millis(50),
-        election_timeout,
+        timeouts: Timeouts { heartbeat: Duration::from_millis(50), election: election_timeout },
         compaction: Compaction::new(64 << 20, Some(64 << 20)),
         data_dir: dir.path().to_owned(),
         incarnation: 0,

@@ -26,13 +26,12 @@ use crate::members::member_list::{NodeMetadata, Phase};
 use crate::raft::health::{Blocker, ClusterHealth};
 use crate::raft::{AdminRefusal, Replication};
 use crate::service::kv::Keyspace;
+use crate::timeouts::CATCH_UP_TIMEOUT;
 
 /// The initial pause between two rounds of health probes. It is short because most waits are short, and doubles up to
 /// [`MAX_PAUSE`].
 const MIN_PAUSE: Duration = Duration::from_millis(20);
 const MAX_PAUSE: Duration = Duration::from_millis(500);
-/// How long this node may take to catch up with the leader before it probes the other nodes.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a stopping node retries if its request to leave the cluster fails. Docker kills a container after 10 s by
 /// default.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(3);

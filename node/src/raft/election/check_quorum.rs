@@ -20,12 +20,10 @@ use tokio::time::{Instant, sleep};
 use super::transfer::LeadershipTransfer;
 use crate::raft::view::ClusterView;
 use crate::raft::wire::{Call, RaftRpcClient};
+use crate::timeouts::MAX_TIME_WITHOUT_HEARTBEAT_ACKS;
 
 /// How often the leader checks its quorum.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// How long a leader waits before it steps down if a quorum responds to pings, but not to heartbeats. This happens when
-/// the voters' disks are slow. After this time, the leader assumes that their disks have stalled.
-const MAX_TIME_WITHOUT_HEARTBEAT_ACKS: Duration = Duration::from_secs(3);
 
 /// Makes this node step down whenever it is the leader and loses its quorum. Runs until the future is dropped.
 pub(in crate::raft) async fn run_quorum_check(transfer: LeadershipTransfer, calls: RaftRpcClient) {
@@ -61,7 +59,8 @@ async fn wait_for_quorum_loss(view: &ClusterView, calls: &RaftRpcClient) {
 }
 
 async fn quorum_responds_to_pings(view: &ClusterView, calls: &RaftRpcClient) -> bool {
-    let ping = |voter| async move { calls.call(voter, Call::Ping, view.liveness_window).await.ok().map(|_| voter) };
+    let ping =
+        |voter| async move { calls.call(voter, Call::Ping, view.timeouts.liveness_window()).await.ok().map(|_| voter) };
     let others = view.voters().into_iter().filter(|voter| *voter != view.me());
     let mut responses: FuturesUnordered<_> = others.map(ping).collect();
     let mut reachable = BTreeSet::from([view.me()]);

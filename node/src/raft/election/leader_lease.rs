@@ -85,7 +85,7 @@ async fn end_lease_if_expired(
         let is_recent = view
             .contact
             .time_since_vote_request(vote)
-            .is_some_and(|age| view.is_silence_tolerable(age, view.quorum_timeout));
+            .is_some_and(|age| view.is_silence_tolerable(age, view.timeouts.quorum()));
         return Ok(if is_rival && is_recent { holds } else { LeaseStatus::Expired });
     }
     if let Some(since_response) = view.contact.time_since_last_contact()
@@ -94,7 +94,7 @@ async fn end_lease_if_expired(
         // Measure the leader's silence from the arrival of its last heartbeat or from this node's last response,
         // whichever is later. On a slow disk, the response is sent long after the heartbeat arrived.
         let silence = received.map_or(since_response, |received| received.elapsed().min(since_response));
-        if view.is_silence_tolerable(silence, view.election_timeout) {
+        if view.is_silence_tolerable(silence, view.timeouts.election) {
             return Ok(holds);
         }
     }

@@ -9,14 +9,13 @@ use tokio::time::Instant;
 
 use super::transfer::LeadershipTransfer;
 use crate::raft::health::NodeReport;
+use crate::timeouts::LINK_RECOVERY_TIME;
 
 /// How often a removed node, or a node with a bad disk, checks whether it is the leader.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The minimum time between two transfer attempts. Without it, the leadership would move constantly when every disk is
 /// bad, and each transfer pauses writes for a few milliseconds.
 const MIN_TRANSFER_INTERVAL: Duration = Duration::from_secs(15);
-/// How long a fault of the links must last. After a partition has healed, the links take this long to pass a check.
-const LINK_RECOVERY_TIME: Duration = Duration::from_millis(600);
 
 /// Transfers the leadership away whenever this node is the leader and is unfit for it. Runs until the task is aborted.
 pub(in crate::raft) async fn transfer_leadership_when_unfit(transfer: LeadershipTransfer) {

@@ -159,7 +159,7 @@ impl LeadershipTransfer {
     fn expected_election_time(&self) -> Duration {
         let needed =
             self.view.fsync_latency() * SYNCS_PER_VOTE + self.view.round_trips.longest() * ROUND_TRIPS_PER_VOTE;
-        needed.max(self.view.election_timeout / 2)
+        needed.max(self.view.timeouts.election / 2)
     }
 
     /// Returns the term and the last log entry if this node is the leader.

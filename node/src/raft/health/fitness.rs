@@ -16,15 +16,8 @@ use tokio::time::Instant;
 use uuid::Uuid;
 
 use super::model::ClusterHealth;
+use crate::timeouts::{COMMIT_STALL, LONG_COMMIT_STALL, MAX_ABSTENTION};
 
-/// Commits are stalled if entries are waiting, and none has committed for this long.
-const STALL: Duration = Duration::from_secs(1);
-/// A stall without a broken link is reported after this time, which is the default timeout of a write. After twice
-/// that time, it counts as an outage.
-const LONG_STALL: Duration = Duration::from_secs(5);
-/// A node that is cut off campaigns after all once no voter has served for this long, because the others may be unable
-/// to elect a leader for a reason that their reports do not show.
-const MAX_OUTAGE: Duration = Duration::from_secs(15);
 /// After this many handovers, each further one needs a pause, which doubles. This ends the series if the fault follows
 /// the leadership.
 const HANDOVERS_WITHOUT_PAUSE: u32 = 3;
@@ -60,7 +53,7 @@ impl FitnessTracker {
         if waiting_at != self.waiting.map(|(index, _)| index) {
             self.waiting = waiting_at.map(|index| (index, now));
         }
-        self.stall(now) >= STALL
+        self.stall(now) >= COMMIT_STALL
     }
 
     pub(super) fn record_handover(&mut self, now: Instant) {
@@ -79,9 +72,9 @@ impl FitnessTracker {
         let can_serve = |id: &Uuid| health.node_report(*id).is_some_and(|report| report.can_serve);
         let is_outage = is_cut_off && !health.voters().iter().any(can_serve);
         self.outage = is_outage.then(|| self.outage.unwrap_or(now));
-        let abstains = is_cut_off && self.outage.is_none_or(|since| now - since < MAX_OUTAGE);
+        let abstains = is_cut_off && self.outage.is_none_or(|since| now - since < MAX_ABSTENTION);
 
-        let fault = health.find_leader_fault(me, self.stall(now) >= STALL).filter(|_| health.leader == Some(me));
+        let fault = health.find_leader_fault(me, self.stall(now) >= COMMIT_STALL).filter(|_| health.leader == Some(me));
         let Some(kind) = fault else { return Fitness { abstains, ..Fitness::default() } };
         let message = if kind == LeaderFaultKind::CannotReplicate {
             "cannot get its log entries to a quorum of the voters"
@@ -101,12 +94,12 @@ impl FitnessTracker {
     /// Returns the fault of a leader that has stalled, or whose recent commits have taken `slow_commit`.
     pub(super) fn find_slowness(&self, slow_commit: Option<Duration>, now: Instant) -> Option<LeaderFault> {
         let stall = self.stall(now);
-        let message = if stall >= LONG_STALL {
+        let message = if stall >= LONG_COMMIT_STALL {
             format!("has committed nothing for {} s", stall.as_secs())
         } else {
             format!("takes {} ms to commit a write", slow_commit?.as_millis())
         };
-        let kind = if stall >= 2 * LONG_STALL { LeaderFaultKind::Stalled } else { LeaderFaultKind::Slow };
+        let kind = if stall >= 2 * LONG_COMMIT_STALL { LeaderFaultKind::Stalled } else { LeaderFaultKind::Slow };
         Some(LeaderFault { kind, message, stays_because: None })
     }
 

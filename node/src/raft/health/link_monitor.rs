@@ -17,16 +17,11 @@ use crate::peers::Peers;
 use crate::raft::view::ClusterView;
 use crate::raft::wire::{APPEND_STREAM, CALL_STREAM, Call, RaftRpcClient};
 use crate::tasks::join_all;
+use crate::timeouts::{LINK_PING_DELAY, LINK_PING_TIMEOUT, LINK_VERIFICATION_TIMEOUT};
 
 /// The bounds of the pause after a check of a link that is not broken.
 const MIN_PAUSE: Duration = Duration::from_millis(500);
 const MAX_PAUSE: Duration = Duration::from_secs(4);
-/// How long a check runs before the open connection is pinged.
-const PING_DELAY: Duration = Duration::from_millis(250);
-/// How long the open connection may take for a ping while new connections fail.
-const PING_TIMEOUT: Duration = Duration::from_secs(2);
-/// The longest that [`LinkMonitor::verify`] takes, once it is its turn.
-pub(super) const VERIFY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Finds the broken links from this node.
 #[derive(Debug)]
@@ -66,7 +61,7 @@ impl LinkMonitor {
         // The check of a node whose address is not known fails, as it should.
         let has_address = |id| self.view.member_list().members.contains_key(&id);
         unknown.retain(|id| (self.can_check(*id) || !has_address(*id)) && broken.iter().all(|link| link.to != *id));
-        let results = join_all(unknown.iter().map(|id| timeout(VERIFY_TIMEOUT, self.check(*id)))).await;
+        let results = join_all(unknown.iter().map(|id| timeout(LINK_VERIFICATION_TIMEOUT, self.check(*id)))).await;
         for (to, result) in unknown.into_iter().zip(results) {
             if let Err(fault) = result.unwrap_or(Err(LinkFault::Other)) {
                 self.peers.links.request_check(to);
@@ -145,8 +140,8 @@ impl LinkMonitor {
         let mut checking = Box::pin(self.peers.check_link(id, round_trip));
         // If the check does not pass at once, find out meanwhile whether the open connection still works.
         let ping = async {
-            sleep(PING_DELAY).await;
-            self.calls.call(id, Call::Ping, PING_TIMEOUT).await
+            sleep(LINK_PING_DELAY).await;
+            self.calls.call(id, Call::Ping, LINK_PING_TIMEOUT).await
         };
         let result = tokio::select! {
             result = &mut checking => result,

@@ -22,7 +22,7 @@ use uuid::Uuid;
 use super::MIN_VOTERS;
 use super::clocks::VoterClocks;
 use super::fitness::{Fitness, FitnessTracker};
-use super::link_monitor::{LinkMonitor, VERIFY_TIMEOUT};
+use super::link_monitor::LinkMonitor;
 use super::model::ClusterHealth;
 use crate::members::member_list::Phase;
 use crate::peers::Peers;
@@ -32,16 +32,11 @@ use crate::raft::wire::lag::Lag;
 use crate::raft::wire::node_report::{NodeReport, ProbeResponse, ProbeScope};
 use crate::raft::wire::{ControlCall, ControlResponse, RaftRpcClient};
 use crate::tasks::join_all;
+use crate::timeouts::{MAX_PROBE_INTERVAL, PROBE_APPLY_TIMEOUT};
 use crate::uptime::Uptime;
 
-/// The time between two rounds of probes. It starts at the minimum after each change of the cluster, and doubles.
+/// The time between two rounds of probes after each change of the cluster. It then doubles.
 const MIN_INTERVAL: Duration = Duration::from_millis(50);
-const MAX_INTERVAL: Duration = Duration::from_secs(1);
-/// A node that does not respond within this time is down. The timeout allows for a new connection to a distant node.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
-/// A probe may name a log index that the probed node should have applied. This is how long the node waits to reach that
-/// index before it responds.
-const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
 /// If a lagging node's fsyncs take at least this long, its disk is reported as the cause of the lag.
 const SLOW_SYNC: Duration = Duration::from_millis(100);
 
@@ -151,7 +146,8 @@ impl HealthMonitor {
         let mut others = self.view.voters();
         others.retain(|id| *id != me && cached.is_up(*id));
         let scope = ProbeScope { links_to: others.clone(), relay_to: None };
-        let responses = self.probe_nodes(&others, None, &scope, self.probe_timeout(&scope)).await;
+        let responses =
+            self.probe_nodes(&others, None, &scope, self.view.timeouts.probe(!scope.links_to.is_empty())).await;
         self.responses.lock().extend(responses);
         self.assess_fitness();
         let is_confirmed = self.fitness.borrow().should_hand_over;
@@ -189,7 +185,8 @@ impl HealthMonitor {
     /// Probes these nodes now, and returns those that are up. The probes time out after the liveness window (about a
     /// second), or after `limit` if that is shorter.
     pub(crate) async fn find_responsive_nodes(&self, ids: &BTreeSet<Uuid>, limit: Duration) -> BTreeSet<Uuid> {
-        let responses = self.probe_nodes(ids, None, &ProbeScope::default(), limit.min(self.view.liveness_window)).await;
+        let responses =
+            self.probe_nodes(ids, None, &ProbeScope::default(), limit.min(self.view.timeouts.liveness_window())).await;
         responses.into_iter().filter(|(_, response)| response.report.is_some()).map(|(id, _)| id).collect()
     }
 
@@ -202,11 +199,12 @@ impl HealthMonitor {
     pub(in crate::raft) async fn handle_probe(&self, wanted: Option<u64>, mut scope: ProbeScope) -> ProbeResponse {
         if let Some(id) = scope.relay_to.take() {
             // Box this rare path, so that it doesn't enlarge the future of every call.
-            return Box::pin(self.probe_node(id, wanted, &scope, self.probe_timeout(&scope))).await;
+            return Box::pin(self.probe_node(id, wanted, &scope, self.view.timeouts.probe(!scope.links_to.is_empty())))
+                .await;
         }
         let mut progress = self.storage.state().subscribe_progress();
         let reached = progress.wait_for(|now| now.applied.map(|applied| applied.index) >= wanted);
-        let _: Result<_, _> = timeout(APPLY_TIMEOUT, reached).await.map(drop);
+        let _: Result<_, _> = timeout(PROBE_APPLY_TIMEOUT, reached).await.map(drop);
         let mut response = self.check_links_and_respond(wanted, &scope).await;
         if self.view.is_active_leader() {
             let is_fine =
@@ -245,7 +243,7 @@ impl HealthMonitor {
                 () = self.view.wait_for_membership_change() => interval = MIN_INTERVAL,
                 () = sleep_until(last_round + interval) => {
                     last_round = Instant::now();
-                    interval = MAX_INTERVAL.min(interval * 2);
+                    interval = MAX_PROBE_INTERVAL.min(interval * 2);
                     self.assess_fitness();
                     for id in self.select_probe_targets() {
                         if in_flight.insert(id) {
@@ -325,8 +323,7 @@ impl HealthMonitor {
     /// Probes a node, stores the result, and returns the node's id.
     async fn probe_and_record(&self, id: Uuid) -> Uuid {
         let sent = Uptime::now();
-        let response =
-            self.probe_node(id, None, &ProbeScope::default(), PROBE_TIMEOUT.max(self.view.liveness_window)).await;
+        let response = self.probe_node(id, None, &ProbeScope::default(), self.view.timeouts.periodic_probe()).await;
         if let Some(wall_clock) = response.wall_clock {
             let halfway = Uptime::new(sent.since_boot() + sent.elapsed() / 2);
             self.clocks.lock().record_reading(id, wall_clock, halfway);
@@ -345,7 +342,16 @@ impl HealthMonitor {
         let probes = ids.iter().map(async |id| {
             let relay = self.choose_relay(*id);
             let scope = ProbeScope { links_to: links_to.clone(), relay_to: relay.map(|_| *id) };
-            (*id, self.probe_node(relay.unwrap_or(*id), applied, &scope, self.probe_timeout(&scope)).await)
+            (
+                *id,
+                self.probe_node(
+                    relay.unwrap_or(*id),
+                    applied,
+                    &scope,
+                    self.view.timeouts.probe(!scope.links_to.is_empty()),
+                )
+                .await,
+            )
         });
         self.build_cluster_health(join_all(probes).await.into_iter().collect())
     }
@@ -360,11 +366,6 @@ impl HealthMonitor {
         let mut relays = self.responses.lock().clone();
         relays.retain(|_, response| response.report.is_some() && reaches(response.broken_links()));
         relays.into_keys().find(|relay| self.links.can_check(*relay))
-    }
-
-    fn probe_timeout(&self, scope: &ProbeScope) -> Duration {
-        let for_links = if scope.links_to.is_empty() { Duration::ZERO } else { VERIFY_TIMEOUT };
-        self.view.liveness_window + APPLY_TIMEOUT + for_links
     }
 
     async fn probe_nodes(

@@ -442,7 +442,7 @@ async fn append_or_forward<P: Permit>(
                     }
                     // Without a quorum, openraft never responds. Release the permit, so that the next writes are
                     // refused instead of waiting in the queue.
-                    () = sleep(context.view.quorum_timeout), if permit.is_some() => {
+                    () = sleep(context.view.timeouts.quorum()), if permit.is_some() => {
                         if !context.view.has_quorum() {
                             drop(permit.take());
                         }

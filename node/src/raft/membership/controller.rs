@@ -179,7 +179,8 @@ impl MembershipController {
             // Decide whether the node is alive.
             let silent_for = last_response(id).map_or(Duration::MAX, |at| at.elapsed());
             let has_stopped = state == MemberState::Left;
-            let responds = silent_for < if has_stopped { cluster.liveness_window / 2 } else { cluster.liveness_window };
+            let responds = silent_for
+                < if has_stopped { cluster.timeouts.liveness_window() / 2 } else { cluster.timeouts.liveness_window() };
             // For a voter, only Raft acknowledgements count, because a node with a stalled disk still responds to
             // gossip.
             let is_alive = id == cluster.me() || responds || !voters.contains(&id) && state == MemberState::Alive;

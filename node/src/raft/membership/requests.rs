@@ -20,15 +20,8 @@ use crate::raft::keyspace::proposer::Proposer;
 use crate::raft::types::NodeId;
 use crate::raft::view::ClusterView;
 use crate::raft::wire::{AdminCall, AdminRefusal, ControlCall, ControlResponse, RaftRpcClient, Refusal};
+use crate::timeouts::{ADMIN_EXECUTION_TIMEOUT, ADMIN_FORWARD_TIMEOUT, ADMIN_LEADER_TIMEOUT, FIRST_ENTRY_TIMEOUT};
 
-/// How long the leader works on a forwarded request.
-const LEADER_EXECUTION_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long the forwarding node waits for the response.
-const FORWARD_TIMEOUT: Duration = Duration::from_secs(13);
-/// How long a request waits for a leader. This is longer than an election takes.
-const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a removal waits for a new leader to apply its first entry.
-const FIRST_ENTRY_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Executes membership requests, or forwards them to the leader.
@@ -89,7 +82,7 @@ impl MembershipRequests {
             if matches!(result, Err(AdminRefusal::NotLeader(Some(successor))) if Some(successor) != leader) {
                 waiting_since = Instant::now();
             }
-            let last_try = deadline.min(waiting_since + LEADER_TIMEOUT);
+            let last_try = deadline.min(waiting_since + ADMIN_LEADER_TIMEOUT);
             match result {
                 Err(AdminRefusal::NotLeader(_)) if Instant::now() < last_try => {
                     sleep_until(last_try.min(Instant::now() + RETRY_DELAY)).await;
@@ -106,7 +99,7 @@ impl MembershipRequests {
         author: &Author,
         deadline: Instant,
     ) -> Result<(), AdminRefusal> {
-        let limit = FORWARD_TIMEOUT.min(deadline.saturating_duration_since(Instant::now()));
+        let limit = ADMIN_FORWARD_TIMEOUT.min(deadline.saturating_duration_since(Instant::now()));
         let call = ControlCall::Admin { call, author: author.clone() };
         match self.calls.control(leader, call, limit).await {
             Ok(ControlResponse::Admin { result }) => result,
@@ -123,7 +116,7 @@ impl MembershipRequests {
         call: AdminCall,
         author: &Author,
     ) -> Result<(), AdminRefusal> {
-        self.execute_as_leader(call, author, Instant::now() + LEADER_EXECUTION_TIMEOUT).await
+        self.execute_as_leader(call, author, Instant::now() + ADMIN_EXECUTION_TIMEOUT).await
     }
 
     async fn execute_as_leader(&self, call: AdminCall, author: &Author, deadline: Instant) -> Result<(), AdminRefusal> {

@@ -26,13 +26,12 @@ use std::time::Duration;
 use uuid::Uuid;
 
 use crate::raft::health::MIN_VOTERS;
+use crate::timeouts::VOTER_GRACE_PERIOD;
 
 /// How long the promotion of a single learner is delayed if it would make the number of voters even. An even number of
 /// voters tolerates no more failures than one voter fewer, so the leader waits for a second learner and promotes both
 /// together.
 pub(super) const PAIR_WAIT: Duration = Duration::from_secs(2);
-/// How long a voter that is down or faulty keeps its vote. This is longer than a process restart.
-pub(super) const VOTER_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// How long a voter with a higher priority must stay caught up with the log before the leadership is transferred to it.
 pub(super) const MIN_CAUGHT_UP_TIME_TO_LEAD: Duration = Duration::from_secs(10);
 

@@ -8,6 +8,7 @@ use uuid::Uuid;
 
 use super::rules::*;
 use crate::raft::health::MIN_VOTERS;
+use crate::timeouts::VOTER_GRACE_PERIOD;
 
 const LONG: Duration = Duration::from_secs(60);
 const NOW: Duration = Duration::ZERO;

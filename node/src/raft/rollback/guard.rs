@@ -152,7 +152,8 @@ impl RollbackGuard {
     fn record_quorum(&self) {
         let view = &self.context.view;
         // A node gives up on its leader after this much silence, not counting a suspension.
-        let leader_timeout = view.quorum_timeout.max(view.liveness_window).max(view.expected_response_delay());
+        let leader_timeout =
+            view.timeouts.quorum().max(view.timeouts.liveness_window()).max(view.expected_response_delay());
         let mut last = self.last_quorum.lock();
         let has_just_woken = last.is_some_and(|(instant, uptime)| {
             let awake = instant.elapsed();

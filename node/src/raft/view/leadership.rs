@@ -17,6 +17,7 @@ use crate::members::member_list::MemberList;
 use crate::raft::store::Raft;
 use crate::raft::types::{NodeId, StoredMembership, TypeConfig, Vote};
 use crate::tasks;
+use crate::timeouts::MAX_CONTACT_GAP;
 
 /// The leader that Raft knows. It may be down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -107,9 +108,6 @@ pub(crate) struct CheckedLeader {
     pub(crate) term: u64,
     pub(crate) run_id: u64,
 }
-
-/// After this long without contact to a leader, a node may have missed changes. A normal election takes less.
-const MAX_CONTACT_GAP: Duration = Duration::from_secs(1);
 
 /// Records when this node last heard from the leader, and which peers' connections broke.
 #[derive(Debug)]

@@ -25,7 +25,7 @@ impl ClusterView {
         } else {
             self.contact
                 .time_since_last_contact()
-                .is_some_and(|age| self.is_silence_tolerable(age, self.liveness_window))
+                .is_some_and(|age| self.is_silence_tolerable(age, self.timeouts.liveness_window()))
         };
         if is_current { Some(leader) } else { None }
     }
@@ -49,8 +49,8 @@ impl ClusterView {
         let since = self.leadership.borrow().since;
         let acked = self.raft.data_metrics().borrow_watched().last_quorum_acked;
         // openraft only counts the acknowledgements of other nodes, but a single voter is a quorum by itself.
-        self.is_silence_tolerable(since.elapsed(), self.quorum_timeout)
-            || acked.is_some_and(|acked| self.is_silence_tolerable(acked.elapsed(), self.quorum_timeout))
+        self.is_silence_tolerable(since.elapsed(), self.timeouts.quorum())
+            || acked.is_some_and(|acked| self.is_silence_tolerable(acked.elapsed(), self.timeouts.quorum()))
             || self.voters().len() == 1
     }
 
@@ -74,7 +74,7 @@ impl ClusterView {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let heartbeat = metrics.heartbeat.as_ref().and_then(|all| all.get(&NodeId(id)).copied().flatten());
-        heartbeat.is_some_and(|at| at.elapsed() < self.liveness_window)
+        heartbeat.is_some_and(|at| at.elapsed() < self.timeouts.liveness_window())
     }
 
     /// Whether every other replica has acknowledged a heartbeat after `since`. Only meaningful on the leader.

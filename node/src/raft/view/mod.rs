@@ -20,7 +20,6 @@ mod versions;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
 
 use muster_cluster::election::Activity;
 use muster_ring_core::Layout;
@@ -43,6 +42,7 @@ use self::slow_commits::SlowCommits;
 use crate::clock::ClusterClock;
 use crate::members::member_list::MemberList;
 use crate::raft::store::Raft;
+use crate::timeouts::Timeouts;
 
 /// The settings of the replicated configuration, as a map from name to value.
 pub(crate) type Configuration = Arc<BTreeMap<String, String>>;
@@ -75,13 +75,7 @@ pub struct ClusterView {
     pub(in crate::raft) slow_commits: SlowCommits,
     /// The number of nodes that a new cluster waits for.
     pub(in crate::raft) expected_nodes: usize,
-    /// How long a voter waits for a silent leader.
-    pub(in crate::raft) election_timeout: Duration,
-    /// How long a leader may go without acknowledgements from a quorum before it stops reporting itself as the leader
-    /// and rejects writes.
-    pub(in crate::raft) quorum_timeout: Duration,
-    /// How long a replica counts as alive after it has acknowledged a heartbeat.
-    pub(in crate::raft) liveness_window: Duration,
+    pub(in crate::raft) timeouts: Timeouts,
 }
 
 impl std::fmt::Debug for ClusterView {

@@ -27,8 +27,8 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 const SAFE_TO_STOP_TIMEOUT: Duration = Duration::from_secs(900);
 /// The timeout of one check of the condition. It is short so that the state reported on timeout is recent.
 const POLL_TIMEOUT: Duration = Duration::from_secs(2);
-/// The timeout of one `safe-to-stop` check. The node probes all other nodes and their links, which can take 15 s.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(20);
+/// The timeout of one `safe-to-stop` check.
+const PROBE_TIMEOUT: Duration = muster_api::health::MAX_SAFE_TO_STOP_TIME.saturating_add(Duration::from_secs(5));
 /// How often a long wait prints what it is waiting for.
 const REPORT_INTERVAL: Duration = Duration::from_secs(15);
 /// The pause between checks.
