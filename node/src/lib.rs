@@ -4,6 +4,7 @@
 //! - [`offline`]: the commands for a stopped node, such as `restore` and `recover`.
 //! - `api`: the client port: HTTP, etcd's API, authentication and admission.
 //! - [`service`]: what clients can ask for: keys, watches, locks, the ring, backups and administration.
+//! - `health`: which nodes the cluster can afford to lose, in both keyspaces.
 //! - [`archive`]: the format of the continuous backup, and its replay.
 //! - [`raft`]: openraft over the storage, and the rules around it: elections, voters, rollback protection.
 //! - [`members`]: registries and gossip.
@@ -27,6 +28,7 @@ mod clock;
 pub mod flags;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzz;
+mod health;
 pub mod lifecycle;
 pub mod members;
 pub mod offline;

@@ -12,6 +12,7 @@ use muster_store::storage::Storage;
 use tokio::sync::{Semaphore, watch};
 use uuid::Uuid;
 
+use crate::health;
 use crate::lifecycle::StartError;
 use crate::lifecycle::joining::ClusterJoiner;
 use crate::members::context::{Mode, NodeContext};
@@ -90,6 +91,7 @@ impl NodeParts {
             expected_nodes: flags.expected_nodes() as usize,
             timeouts: Timeouts { heartbeat: flags.heartbeat.0, election: flags.election_timeout.0 },
             compaction: Compaction::new(flags.snapshot_every.0, flags.log_keep.map(|size| size.0)),
+            removal_rule: health::object_to_removal,
             data_dir: flags.data_dir.clone(),
             // Read the last incarnation before gossip starts and overwrites the file.
             incarnation: read_last_incarnation(&flags.data_dir)?,
@@ -175,6 +177,12 @@ impl NodeParts {
     #[cfg(simulated)]
     pub fn status(&self) -> muster_api::cluster::Status {
         self.admin.status()
+    }
+
+    /// Returns the number of ring slots that `/readyz/ring` reports as unavailable.
+    #[cfg(simulated)]
+    pub fn unavailable_slot_count(&self) -> usize {
+        health::ClusterHealth::cached(&self.replication).unavailable_slot_count()
     }
 
     /// Returns the response to `/cluster/members`, for simulations that bypass HTTP.

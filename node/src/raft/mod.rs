@@ -14,7 +14,7 @@
 //! - `rollback`: whether this node may vote and follow a leader, given that any disk might be an old copy.
 //! - `transport`: sending entries and snapshots to followers, and log compaction.
 //! - `election`: when this node campaigns, votes, transfers the leadership or steps down.
-//! - `health`: which nodes are ready, and which nodes the cluster can afford to lose.
+//! - `health`: which nodes are ready, and whether `/kv` has a working quorum.
 //! - `keyspace`: writes, linearizable reads and leases.
 //! - `view`: what this node knows about the cluster.
 //! - `store`: openraft's log storage and state machine.
@@ -58,7 +58,7 @@ pub(crate) use keyspace::leases::Leases;
 pub(crate) use keyspace::proposer::Proposer;
 pub(crate) use keyspace::read_index::{ConfirmedIndex, ReadIndex};
 use membership::controller::MembershipController;
-pub use membership::requests::MembershipRequests;
+pub use membership::requests::{MembershipRequests, RemovalRule};
 use muster_cluster::election::{Activity, Config, Election};
 use muster_cluster::world;
 use muster_store::storage::Storage;
@@ -245,6 +245,7 @@ impl Replication {
         let snapshot_space = SnapshotSpace::new(view.clone(), storage.clone());
         let requests = MembershipRequests {
             view: view.clone(),
+            removal_rule: options.removal_rule,
             users: storage.state().subscribe_users(),
             health: health.clone(),
             calls: calls.clone(),

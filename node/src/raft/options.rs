@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
 use super::view::ClusterView;
-use super::{Compaction, RaftError, StartError};
+use super::{Compaction, RaftError, RemovalRule, StartError};
 use crate::timeouts::Timeouts;
 
 /// Replication options.
@@ -27,6 +27,8 @@ pub struct Options {
     pub timeouts: Timeouts,
     /// When the log is compacted.
     pub compaction: Compaction,
+    /// Decides whether a member may be removed.
+    pub removal_rule: RemovalRule,
     /// The data directory, which holds the `witness` file.
     pub data_dir: PathBuf,
     /// This node's last gossip incarnation, as stored on its disk.

@@ -19,13 +19,6 @@ use super::wire::{APPEND_STREAM, AppendResponse, CALL_STREAM, Call, Response};
 
 type TokioRuntime = openraft::impls::TokioRuntime;
 
-impl super::Replication {
-    /// Returns the number of ring slots that `/readyz/ring` reports as unavailable.
-    pub fn unavailable_slot_count(&self) -> usize {
-        self.health.cached_health().unavailable_slot_count()
-    }
-}
-
 /// openraft's tokio runtime, but with random numbers from the simulation, so that runs are reproducible.
 #[derive(Debug)]
 pub(crate) struct Runtime(TokioRuntime);

@@ -22,10 +22,11 @@ use uuid::Uuid;
 use super::readiness::{WaitKind, Waiting};
 use super::warnings::Connectivity;
 use crate::flags::Flags;
+use crate::health::ClusterHealth;
 use crate::members::discovery::DiscoveryState;
 use crate::members::member_list::MemberList;
 use crate::members::peer_keys::PeerKeys;
-use crate::raft::health::{ClusterHealth, NodeReport};
+use crate::raft::health::NodeReport;
 use crate::raft::{AdminRefusal, ClusterView, RaftRole, Replication};
 use crate::service::archiver::Archiver;
 use crate::service::handover::Handover;
@@ -187,7 +188,7 @@ impl Admin {
     /// Returns this node's status, except for the fields that describe its client port.
     pub(crate) fn status(&self) -> Status {
         let raft = self.view.raft_metrics();
-        let health = self.replication.health.cached_health();
+        let health = self.cluster_health();
         let member_list = self.member_list.borrow().clone();
         let leader = self.view.leader();
         let matched = self.view.match_indexes();
@@ -252,7 +253,7 @@ impl Admin {
             voters: self.view.voters().into_iter().map(replica).collect(),
             learners: self.view.learners().into_iter().map(replica).collect(),
             failures_tolerated: health.failures_tolerated().try_into().unwrap_or(u32::MAX),
-            voter_failures_tolerated: health.kv_failures_tolerated().try_into().unwrap_or(u32::MAX),
+            voter_failures_tolerated: health.replicas.kv_failures_tolerated().try_into().unwrap_or(u32::MAX),
             health: health.members().into_iter().map(|id| self.member_health(&health, id)).collect(),
             warnings: self.warnings(),
             disk: self.disk_status(),
@@ -266,14 +267,14 @@ impl Admin {
     }
 
     fn member_health(&self, health: &ClusterHealth, id: Uuid) -> MemberHealth {
-        let report = health.node_report(id);
+        let report = health.replicas.node_report(id);
         let lag = report.map(|report| report.lag).unwrap_or_default();
         let mut broken_links = report.map(|report| report.broken_links.clone()).unwrap_or_default();
         broken_links.retain(|link| self.view.is_alive_in_gossip(link.to));
         MemberHealth {
             id,
             up: report.is_some(),
-            ready: health.is_ready(id),
+            ready: health.replicas.is_ready(id),
             lag_ms: to_whole_millis(lag.time),
             lag_bytes: lag.bytes,
             clock_offset_ms: report.and_then(|report| report.clock_offset_ms),
@@ -515,18 +516,23 @@ impl Admin {
     /// Returns the replication lag in milliseconds. The leader reports the lag of its slowest live replica, and any
     /// other node reports its own lag.
     pub(crate) fn replication_lag_ms(&self) -> u64 {
-        let health = self.replication.health.cached_health();
+        let health = self.cluster_health();
         let replicas = self.view.match_indexes().into_keys().chain([self.view.me()]);
         replicas
-            .filter_map(|id| health.node_report(id))
+            .filter_map(|id| health.replicas.node_report(id))
             .map(|report| to_whole_millis(report.lag.time))
             .max()
             .unwrap_or(0)
     }
 
+    /// Returns the health of both keyspaces according to the latest probes.
+    pub(crate) fn cluster_health(&self) -> ClusterHealth {
+        ClusterHealth::cached(&self.replication)
+    }
+
     /// Returns how many more nodes may fail before writes to either keyspace stop.
     pub(crate) fn failures_tolerated(&self) -> u32 {
-        self.replication.health.cached_health().failures_tolerated().try_into().unwrap_or(u32::MAX)
+        self.cluster_health().failures_tolerated().try_into().unwrap_or(u32::MAX)
     }
 }
 

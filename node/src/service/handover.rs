@@ -21,9 +21,10 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
+use crate::health::{Blocker, ClusterHealth};
 use crate::members::context::NodeContext;
 use crate::members::member_list::{NodeMetadata, Phase};
-use crate::raft::health::{Blocker, ClusterHealth};
+use crate::raft::health::ReplicaHealth;
 use crate::raft::{AdminRefusal, Replication};
 use crate::service::kv::Keyspace;
 use crate::timeouts::CATCH_UP_TIMEOUT;
@@ -91,9 +92,9 @@ impl Handover {
         if let Err(why) = self.catch_up_with_leader().await {
             return Check::failed(why.to_string());
         }
-        let find_blockers = |health: &ClusterHealth| match node {
-            Some(id) => Vec::from_iter(health.find_stop_blocker(id)),
-            None => health.fault_tolerance_blockers(),
+        let find_blockers = |replicas: &ReplicaHealth| match node {
+            Some(id) => Vec::from_iter(self.with_ring(replicas).find_stop_blocker(id)),
+            None => self.with_ring(replicas).fault_tolerance_blockers(),
         };
         let monitor = &self.replication.health;
         let mut health = monitor.probe_members_and_links(|health| find_blockers(health).is_empty()).await;
@@ -110,6 +111,7 @@ impl Handover {
         }
         let who = node.map_or("any one node".to_owned(), |id| self.replication.view.name(id));
         let mut message = format!("{who} may stop{}", self.describe_lost_registries());
+        let health = self.with_ring(&health);
         if let Some(links) = health.broken_links_blocker(&[health.members()]) {
             message += &format!("; warning: {}", self.describe_blockers(&[links]));
         }
@@ -131,8 +133,8 @@ impl Handover {
                 let monitor = &self.replication.health;
                 monitor.record_joining();
                 let me = self.replication.view.me();
-                let health = monitor.probe_members_and_links(|it| it.new_node_readiness_blockers(me).is_empty()).await;
-                let blockers = health.new_node_readiness_blockers(me);
+                let find_blockers = |replicas: &ReplicaHealth| self.with_ring(replicas).new_node_readiness_blockers(me);
+                let blockers = find_blockers(&monitor.probe_members_and_links(|it| find_blockers(it).is_empty()).await);
                 if blockers.is_empty() {
                     break;
                 }
@@ -204,6 +206,10 @@ impl Handover {
 
     async fn catch_up_with_leader(&self) -> Result<(), ReadError> {
         self.keyspace.ensure_linearizable(Instant::now() + CATCH_UP_TIMEOUT).await
+    }
+
+    fn with_ring(&self, replicas: &ReplicaHealth) -> ClusterHealth {
+        ClusterHealth::new(&self.replication.view, replicas.clone())
     }
 
     fn describe_blockers(&self, blockers: &[Blocker]) -> String {

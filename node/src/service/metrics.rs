@@ -63,8 +63,9 @@ impl Admin {
 
     fn collect_health_metrics(&self, into: &mut MetricsPage) {
         let monitor = &self.replication.health;
-        let health = monitor.cached_health();
-        let own = health.node_report(self.view.me()).cloned().unwrap_or_else(|| monitor.build_own_report(None));
+        let health = self.cluster_health();
+        let own =
+            health.replicas.node_report(self.view.me()).cloned().unwrap_or_else(|| monitor.build_own_report(None));
         let tolerated = health.failures_tolerated();
         into.add_gauge("muster_failures_tolerated", "Nodes that may still fail in both keyspaces.", tolerated);
         let faults = own.faults();

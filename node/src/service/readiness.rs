@@ -155,7 +155,7 @@ impl Admin {
         if !self.view.may_vote() {
             return Check::failed(self.public_no_leader_reason());
         }
-        match self.replication.health.cached_health().unavailable_slot_count() {
+        match self.cluster_health().unavailable_slot_count() {
             0 => Check::passed("each slot has a live majority"),
             unavailable => Check::failed(format!("{unavailable} of {slots} slots have too few live owners")),
         }

@@ -15,7 +15,7 @@ use muster_api::health::{LeaderFault, LeaderFaultKind};
 use tokio::time::Instant;
 use uuid::Uuid;
 
-use super::model::ClusterHealth;
+use super::model::ReplicaHealth;
 use crate::timeouts::{COMMIT_STALL, LONG_COMMIT_STALL, MAX_ABSTENTION};
 
 /// After this many handovers, each further one needs a pause, which doubles. This ends the series if the fault follows
@@ -67,7 +67,7 @@ impl FitnessTracker {
     }
 
     /// Assesses the node `me` while links are broken.
-    pub(super) fn assess(&mut self, health: &ClusterHealth, me: Uuid, now: Instant) -> Fitness {
+    pub(super) fn assess(&mut self, health: &ReplicaHealth, me: Uuid, now: Instant) -> Fitness {
         let is_cut_off = health.is_cut_off(me);
         let can_serve = |id: &Uuid| health.node_report(*id).is_some_and(|report| report.can_serve);
         let is_outage = is_cut_off && !health.voters().iter().any(can_serve);

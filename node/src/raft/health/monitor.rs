@@ -23,7 +23,7 @@ use super::MIN_VOTERS;
 use super::clocks::VoterClocks;
 use super::fitness::{Fitness, FitnessTracker};
 use super::link_monitor::LinkMonitor;
-use super::model::ClusterHealth;
+use super::model::ReplicaHealth;
 use crate::members::member_list::Phase;
 use crate::peers::Peers;
 use crate::raft::keyspace::read_index::ReadIndex;
@@ -92,7 +92,7 @@ impl HealthMonitor {
     }
 
     /// Returns the health according to the latest probes. Does not wait for any other node.
-    pub(crate) fn cached_health(&self) -> ClusterHealth {
+    pub(crate) fn cached_health(&self) -> ReplicaHealth {
         let mut responses = self.responses.lock().clone();
         responses.insert(self.view.me(), self.build_probe_response(None));
         let voters = self.view.voters();
@@ -107,13 +107,13 @@ impl HealthMonitor {
         responses.retain(|id, _| {
             if voters.contains(id) { self.view.appears_alive(*id) } else { self.view.is_alive_in_gossip(*id) }
         });
-        self.build_cluster_health(responses)
+        self.build_replica_health(responses)
     }
 
     /// Probes all members now, and returns the cluster's health. In the result, a node counts toward the quorum of
     /// `/kv` only if it has every write that this node has applied. An unresponsive node delays the result by about two
     /// seconds.
-    pub(crate) async fn probe_all_members(&self) -> ClusterHealth {
+    pub(crate) async fn probe_all_members(&self) -> ReplicaHealth {
         self.probe_members(&self.replicas_and_live_members(), &BTreeSet::new()).await
     }
 
@@ -121,8 +121,8 @@ impl HealthMonitor {
     /// and the health after that check is returned. A link that has just broken delays it by about three seconds.
     pub(crate) async fn probe_members_and_links(
         &self,
-        is_acceptable: impl Fn(&ClusterHealth) -> bool,
-    ) -> ClusterHealth {
+        is_acceptable: impl Fn(&ReplicaHealth) -> bool,
+    ) -> ReplicaHealth {
         let health = self.probe_all_members().await;
         if !is_acceptable(&health) {
             return health;
@@ -134,7 +134,7 @@ impl HealthMonitor {
     /// Probes the nodes that are up in `checked`, the result of [`Self::probe_members_and_links`], once more. The result
     /// has their current reports. It also keeps the broken links from `checked`, because a node does not remember the
     /// links whose check has merely timed out.
-    pub(crate) async fn refresh_reports(&self, checked: ClusterHealth) -> ClusterHealth {
+    pub(crate) async fn refresh_reports(&self, checked: ReplicaHealth) -> ReplicaHealth {
         let up = BTreeSet::from_iter(checked.reports.keys().copied());
         self.probe_members(&up, &BTreeSet::new()).await.with_broken_links_from(checked)
     }
@@ -337,7 +337,7 @@ impl HealthMonitor {
     }
 
     /// Probes the nodes `ids`, which first check their links to the nodes `links_to`.
-    async fn probe_members(&self, ids: &BTreeSet<Uuid>, links_to: &BTreeSet<Uuid>) -> ClusterHealth {
+    async fn probe_members(&self, ids: &BTreeSet<Uuid>, links_to: &BTreeSet<Uuid>) -> ReplicaHealth {
         let applied = self.applied_index();
         let probes = ids.iter().map(async |id| {
             let relay = self.choose_relay(*id);
@@ -353,7 +353,7 @@ impl HealthMonitor {
                 .await,
             )
         });
-        self.build_cluster_health(join_all(probes).await.into_iter().collect())
+        self.build_replica_health(join_all(probes).await.into_iter().collect())
     }
 
     /// Returns a node that can pass a probe on to node `id`, if this node cannot reach `id` itself.
@@ -408,7 +408,7 @@ impl HealthMonitor {
     }
 
     /// Combines the responses with the roles of the nodes.
-    fn build_cluster_health(&self, responses: Responses) -> ClusterHealth {
+    fn build_replica_health(&self, responses: Responses) -> ReplicaHealth {
         let view = &self.view;
         // Also use the lag that the leader has measured. Only the leader knows how many bytes a replica lacks, and it
         // notices the lag of a replica that has just resumed from a pause.
@@ -429,8 +429,7 @@ impl HealthMonitor {
             reports.insert(id, report);
         }
         let configuration = view.configuration.borrow().clone();
-        let layout = view.ring.borrow().clone();
-        ClusterHealth {
+        ReplicaHealth {
             voter_sets: view.all_voter_sets(),
             learners: view.learners(),
             read_replicas: view.read_replicas(),
@@ -438,7 +437,6 @@ impl HealthMonitor {
             is_membership_changing: view.is_membership_changing(),
             wanted_voters: settings::VOTERS.get(&configuration) as usize,
             min_voters: settings::min_voters(&configuration) as usize,
-            layout,
             alive: self.live_members(),
             departing,
             reports,
@@ -479,7 +477,7 @@ impl HealthMonitor {
         let replace_after = settings::REPLACE_AFTER.get(&view.configuration.borrow()).0;
         let joined = self.joined.lock().filter(|(_, at)| at.elapsed() < replace_after);
         let is_full = view.disk.borrow().is_full();
-        let layout = view.ring.borrow().clone();
+        let layout = view.ring_layout();
         let leader_fault = self.fitness.borrow().leader_fault.clone();
         NodeReport {
             can_serve: is_in_sync

@@ -14,10 +14,9 @@ use std::collections::BTreeSet;
 use muster_api::health::{BrokenLink, LeaderFaultKind, LinkFault};
 use uuid::Uuid;
 
-use super::blocker::Blocker;
-use super::model::ClusterHealth;
+use super::model::ReplicaHealth;
 
-impl ClusterHealth {
+impl ReplicaHealth {
     /// Adds the broken links that only `earlier` lists.
     pub(super) fn with_broken_links_from(mut self, earlier: Self) -> Self {
         for (id, mut old) in earlier.reports {
@@ -67,8 +66,9 @@ impl ClusterHealth {
         }
     }
 
-    /// Returns a blocker that names the broken links within each of these groups, between nodes that are up.
-    pub(crate) fn broken_links_blocker(&self, groups: &[BTreeSet<Uuid>]) -> Option<Blocker> {
+    /// Returns the broken links within each of these groups, between nodes that are up. Each comes with the node at which
+    /// it begins.
+    pub(crate) fn broken_links_within(&self, groups: &[BTreeSet<Uuid>]) -> Vec<(Uuid, BrokenLink)> {
         let mut links = Vec::new();
         for (from, report) in &self.reports {
             for link in report.broken_links.iter().filter(|link| self.is_up(link.to)) {
@@ -77,14 +77,14 @@ impl ClusterHealth {
                 }
             }
         }
-        if links.is_empty() { None } else { Some(Blocker::BrokenLinks(links)) }
+        links
     }
 
     /// Returns the size of the largest subset of `nodes` in which every two nodes are linked.
     ///
     /// If that subset is a majority, its surplus over a quorum is exactly the number of failures that a working quorum
     /// survives, because all largest subsets then have more nodes than that in common (Hajnal's clique lemma).
-    pub(super) fn count_linked(&self, nodes: &[Uuid]) -> usize {
+    pub(crate) fn count_linked(&self, nodes: &[Uuid]) -> usize {
         let Some((first, rest)) = nodes.split_first() else { return 0 };
         if rest.iter().all(|other| self.are_linked(*first, *other)) {
             return 1 + self.count_linked(rest);
@@ -94,7 +94,7 @@ impl ClusterHealth {
     }
 
     /// Whether a link between two nodes that are up is broken.
-    pub(super) fn has_broken_links(&self) -> bool {
+    pub(crate) fn has_broken_links(&self) -> bool {
         self.reports.values().flat_map(|report| &report.broken_links).any(|link| self.is_up(link.to))
     }
 

@@ -15,7 +15,7 @@ use uuid::Uuid;
 
 use crate::peers::rpc::RpcError;
 use crate::raft::election::transfer::LeadershipTransfer;
-use crate::raft::health::HealthMonitor;
+use crate::raft::health::{HealthMonitor, ReplicaHealth};
 use crate::raft::keyspace::proposer::Proposer;
 use crate::raft::types::NodeId;
 use crate::raft::view::ClusterView;
@@ -24,6 +24,10 @@ use crate::timeouts::{ADMIN_EXECUTION_TIMEOUT, ADMIN_FORWARD_TIMEOUT, ADMIN_LEAD
 
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
+/// Explains why the cluster needs a member, or returns `None` if the member may be removed. The server provides this
+/// rule, because the ring may need a member too.
+pub type RemovalRule = fn(&ClusterView, &ReplicaHealth, Uuid) -> Option<String>;
+
 /// Executes membership requests, or forwards them to the leader.
 pub struct MembershipRequests {
     pub(in crate::raft) view: Arc<ClusterView>,
@@ -31,6 +35,7 @@ pub struct MembershipRequests {
     pub(in crate::raft) proposer: Proposer,
     pub(in crate::raft) transfer: LeadershipTransfer,
     pub(in crate::raft) health: Arc<HealthMonitor>,
+    pub(in crate::raft) removal_rule: RemovalRule,
     pub(in crate::raft) users: watch::Receiver<Arc<Users>>,
 }
 
@@ -181,17 +186,16 @@ impl MembershipRequests {
             return Err(AdminRefusal::NotFound(format!("member {id} not found")));
         }
         let name = self.view.name(id);
-        let mut health = self.health.probe_members_and_links(|health| health.find_removal_blocker(id).is_none()).await;
-        if health.find_removal_blocker(id).is_none() {
+        let objection = |health: &ReplicaHealth| (self.removal_rule)(&self.view, health, id);
+        let mut health = self.health.probe_members_and_links(|health| objection(health).is_none()).await;
+        if objection(&health).is_none() {
             // The check of a slow link takes seconds, in which a node may have fallen behind.
             health = self.health.refresh_reports(health).await;
         }
-        let why = match (health.is_up(id), wants_live, health.find_removal_blocker(id)) {
+        let why = match (health.is_up(id), wants_live, objection(&health)) {
             (true, false, _) => format!("{name} is up; `muster cluster retire` lets it hand over its data"),
             (false, true, _) => format!("{name} is down; `muster cluster retire` removes it without a handover"),
-            (_, _, Some(blocker)) => {
-                format!("the cluster needs {name}: {}", blocker.describe(|id| self.view.name_with_short_id(id)))
-            }
+            (_, _, Some(objection)) => format!("the cluster needs {name}: {objection}"),
             (_, _, None) => return Ok(()),
         };
         Err(AdminRefusal::Conflict(format!("{why}. Nothing was changed")))

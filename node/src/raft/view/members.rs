@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use muster_ring_core::Layout;
 use muster_store::model::records;
 use openraft::async_runtime::WatchReceiver;
 use uuid::Uuid;
@@ -17,6 +18,11 @@ use crate::raft::types::{Membership, Node, NodeId, StoredMembership};
 const GOSSIP_WARM_UP: Duration = Duration::from_secs(5);
 
 impl ClusterView {
+    /// Returns the layout of the ring, according to the applied state.
+    pub(crate) fn ring_layout(&self) -> Arc<Layout> {
+        self.ring.borrow().clone()
+    }
+
     /// Whether this node stores slots of the ring.
     pub(crate) fn holds_slots(&self) -> bool {
         let layout = self.ring.borrow();

@@ -110,7 +110,7 @@ impl NodeReport {
     }
 
     /// Whether a quorum of the ring may rely on the node.
-    pub(in crate::raft) fn counts_toward_ring_quorum(&self) -> bool {
+    pub(crate) fn counts_toward_ring_quorum(&self) -> bool {
         self.can_count_toward_quorum() && self.ring_corruption.is_none() && !self.is_checking_ring
     }
 

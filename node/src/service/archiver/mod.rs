@@ -44,6 +44,7 @@ pub(crate) use self::status::collect_metrics;
 use self::uploader::{SEGMENT_BYTES, Uploader};
 use crate::archive::{ArchiveError, Bucket, RestorePoint, Timeline, UploadId};
 use crate::flags::ArchiveFlags;
+use crate::health::ClusterHealth;
 use crate::members::context::{Mode, NodeContext};
 use crate::raft::{ClusterView, Replication};
 use crate::service::kv::Keyspace;
@@ -190,7 +191,7 @@ impl Archiver {
             end: end.unwrap_or_default(),
             has_full_segment: end.is_some_and(|end| self.storage.log().bytes_after_index(end.index) >= SEGMENT_BYTES),
             has_ring: !self.ring.layout().slots.is_empty(),
-            has_ring_recovered: lacks_ring && self.replication.health.cached_health().unavailable_slot_count() == 0,
+            has_ring_recovered: lacks_ring && ClusterHealth::cached(&self.replication).unavailable_slot_count() == 0,
             snapshot_wanted_after: self.divergences().iter().map(|it| it.index).chain(requested).max(),
         }
     }

@@ -17,8 +17,9 @@ use muster_store::model::rebuild::RebuildPermit;
 use uuid::Uuid;
 
 use super::rebuild::{RebuildRefusal, RingFiles};
+use crate::health::{Blocker, ClusterHealth, RingDependence};
 use crate::members::member_list::Phase;
-use crate::raft::health::{Blocker, ClusterHealth, NodeReport, RingDependence};
+use crate::raft::health::NodeReport;
 
 /// The least time between two rebuilds of a corrupt node. A bad disk or a bug would otherwise fill the disk with
 /// quarantined copies.
@@ -166,13 +167,13 @@ fn is_rebuilding(name: &str, permit: &RebuildPermit, ring_needs_applicant: bool,
     let successor = seen.live_nodes.iter().find(|(id, (other, _))| **id != permit.id && other == name);
     match successor {
         None => {
-            let has_recovered = health.node_report(permit.id).is_some_and(NodeReport::is_healthy);
+            let has_recovered = health.replicas.node_report(permit.id).is_some_and(NodeReport::is_healthy);
             health.members().contains(&permit.id) && !has_recovered
         }
         // A new node stays in this phase until all slots have a quorum. If that takes the applicant, the two nodes
         // would wait for each other, so it is enough that the new node has the data of `/kv`.
         Some((id, (_, Phase::Joining))) => {
-            !(ring_needs_applicant && health.node_report(*id).is_some_and(NodeReport::counts_toward_kv_quorum))
+            !(ring_needs_applicant && health.replicas.node_report(*id).is_some_and(NodeReport::counts_toward_kv_quorum))
         }
         Some((_, (_, Phase::Serving | Phase::Leaving))) => false,
     }
@@ -185,7 +186,7 @@ mod tests {
     use RingFiles::{Intact, Lost, Outdated};
 
     use super::*;
-    use crate::raft::health::tests::{cluster, id};
+    use crate::health::tests::{cluster, id};
 
     const FIVE: &[u32] = &[1, 2, 3, 4, 5];
 

@@ -117,7 +117,7 @@ fn replace_slowly() -> (Vec<String>, bool) {
     for key in 0..100 {
         begin(cluster, key % 2, &key.to_string(), put("value"));
         run_for(cluster, 100);
-        is_reported |= cluster.inspect_parts(0, |parts| parts.replication.unavailable_slot_count()) > Some(0);
+        is_reported |= cluster.inspect_parts(0, |parts| parts.unavailable_slot_count()) > Some(0);
     }
     assert_eq!(cluster.inspect_parts(3, |parts| parts.status().applied_index), Some(0), "n3 has caught up");
     let violations = cluster.recorder.with(|record| unserved(record, &cluster.layouts));

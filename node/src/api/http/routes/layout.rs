@@ -156,7 +156,7 @@ pub(super) async fn build_ring_overview(app: &AppState) -> Result<Ring, RingErro
         return Ok(Ring::default());
     }
     let mut zones: BTreeSet<&str> = layout.members.values().map(|member| member.zone.as_str()).collect();
-    let health = app.admin.replication.health.cached_health();
+    let health = app.admin.cluster_health();
     zones.retain(|zone| !zone.is_empty() && !health.has_ring_quorum_without_zone(zone));
     let target = layout.compute_target_owners();
     let will_move = |(slot, target): &(&muster_ring_core::Slot, &Vec<NodeNumber>)| {
@@ -171,7 +171,7 @@ pub(super) async fn build_ring_overview(app: &AppState) -> Result<Ring, RingErro
         id: member.id,
         name: member.name.clone(),
         zone: member.zone.clone(),
-        alive: health.is_up(member.id),
+        alive: health.replicas.is_up(member.id),
         slots: of(&owned, number),
         target: of(&wanted, number),
         filling: of(&copying, number),

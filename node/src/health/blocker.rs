@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use muster_api::health::BrokenLink;
 use uuid::Uuid;
 
-use super::MIN_VOTERS;
+use crate::raft::health::MIN_VOTERS;
 
 /// The most broken links that a description names.
 const MAX_NAMED_LINKS: usize = 6;
