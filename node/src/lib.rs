@@ -3,7 +3,10 @@
 //! - [`lifecycle`]: supervises the parts of a running node, and joins a cluster. Start reading here.
 //! - [`offline`]: the commands for a stopped node, such as `restore` and `recover`.
 //! - `api`: the client port: HTTP, etcd's API, authentication and admission.
-//! - [`service`]: what clients can ask for: keys, watches, locks, the ring, backups and administration.
+//! - `services`: the handles that the client port gets.
+//! - [`admin`]: what operators can ask for: the status, readiness, metrics, and changes of the cluster.
+//! - `maintenance`: the healer and the archiver.
+//! - [`service`]: what clients can ask for: keys, watches, locks, the ring and backups.
 //! - `health`: which nodes the cluster can afford to lose, in both keyspaces.
 //! - [`archive`]: the format of the continuous backup, and its replay.
 //! - [`raft`]: openraft over the storage, and the rules around it: elections, voters, rollback protection.
@@ -22,6 +25,7 @@
     allow(clippy::unwrap_used, clippy::expect_used, reason = "clippy does not take the fuzz targets for tests")
 )]
 
+pub mod admin;
 mod api;
 pub mod archive;
 mod clock;
@@ -30,11 +34,13 @@ pub mod flags;
 pub mod fuzz;
 mod health;
 pub mod lifecycle;
+mod maintenance;
 pub mod members;
 pub mod offline;
 pub mod peers;
 pub mod raft;
 pub mod service;
+mod services;
 mod signals;
 mod tasks;
 mod timeouts;

@@ -41,7 +41,7 @@ fn main() -> ExitCode {
     muster_listener::make_new_files_private();
     logging::set_node_name(&flags.name);
     logging::init_logger(log::LevelFilter::Info, flags.log_format);
-    logging::observe_lines(muster_node::service::events::record_log_line);
+    logging::observe_lines(muster_node::admin::events::record_log_line);
     if let Err(error) = restarted {
         warn!(
             error:%;

@@ -153,8 +153,8 @@ pub(super) async fn sample_periodically(app: Weak<AppState>) {
             app.activity.take_sample(
                 (now - then).as_secs_f64(),
                 writes,
-                app.admin.replication_lag_entries(),
-                app.admin.replication_lag_ms(),
+                app.reporter.replication_lag_entries(),
+                app.reporter.replication_lag_ms(),
             );
         }
         drop(app);

@@ -129,7 +129,7 @@ pub(super) async fn admit_call(
     let data = match has_data {
         Ok(()) if app.keyspace.is_auth_data_current() => DataState::Current,
         Ok(()) => DataState::Outdated,
-        Err(_) if app.admin.view.member_list().any_member_has_auth_enabled() => DataState::MissingWithUsers,
+        Err(_) if app.keyspace.any_member_has_auth_enabled() => DataState::MissingWithUsers,
         Err(_) => DataState::Missing,
     };
 

@@ -1,18 +1,15 @@
 //! Reports this node's security settings, and enables authentication when the node has a secret.
 
-use std::sync::{Arc, Weak};
+use std::sync::Weak;
 use std::time::{Duration, UNIX_EPOCH};
 
 use muster_api::cluster::Security;
 use muster_api::users::ROOT;
 use muster_listener::Tls;
 use muster_store::model::Author;
-use muster_store::model::auth::users::{Secrets, UserChange, Users};
-use tokio::sync::watch;
+use muster_store::model::auth::users::{Secrets, UserChange};
 
 use super::AppState;
-use crate::members::member_list::NodeMetadata;
-use crate::members::peer_keys::PeerKeys;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const TIMEOUT: Duration = Duration::from_secs(1);
@@ -26,15 +23,6 @@ pub(super) async fn keep_auth_enabled(app: Weak<AppState>) {
         }
         drop(app);
         tokio::time::sleep(POLL_INTERVAL).await;
-    }
-}
-
-/// Tells joining nodes through gossip whether the cluster has users. Runs until the node has stopped.
-pub(super) async fn gossip_auth_status(mut users: watch::Receiver<Arc<Users>>, metadata: watch::Sender<NodeMetadata>) {
-    users.mark_changed();
-    while users.changed().await.is_ok() {
-        let has_users = users.borrow().enabled;
-        metadata.send_if_modified(|metadata| std::mem::replace(&mut metadata.has_users, has_users) != has_users);
     }
 }
 
@@ -59,22 +47,17 @@ pub(super) async fn enable_auth_if_required(app: &AppState) {
 
 /// Returns the `security` section of `/cluster/status`.
 pub(super) fn security_status(app: &AppState) -> Security {
+    let peers = app.reporter.peer_security();
     let tls = app.gate.tls.as_ref();
-    let keys = app.admin.gossip.keys();
     let expiry = tls.and_then(Tls::certificate_expiry).and_then(|expiry| expiry.duration_since(UNIX_EPOCH).ok());
-    let file = app.admin.peer_keys.as_ref();
-    // Report the keys that gossip is actually using. The secret file may have been reloaded with new keys that are not
-    // in use yet.
-    let secrets = if file.is_some() { keys.entry_names() } else { Vec::new() };
-    let key_error = file.and_then(PeerKeys::reload_error).map(|error| error.to_string());
     Security {
         authenticates: app.gate.is_auth_enabled()
             || app.gate.is_waiting_to_enable_auth()
             || tls.is_some_and(Tls::requires_client_certificate),
         encrypts_clients: tls.is_some_and(Tls::is_required),
-        encrypts_peers: !keys.accepts_plaintext(),
-        secrets,
-        reload_error: key_error.or_else(|| tls?.reload_error().map(|error| error.to_string())),
+        encrypts_peers: peers.encrypts_peers,
+        secrets: peers.secrets,
+        reload_error: peers.reload_error.or_else(|| tls?.reload_error().map(|error| error.to_string())),
         certificate_seconds_left: expiry
             .map(|expiry| expiry.as_secs() as i64 - app.keyspace.clock().now().as_secs() as i64),
     }

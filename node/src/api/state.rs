@@ -15,10 +15,16 @@ use super::gate::AuthGate;
 use super::http::{ClusterReportCache, Metrics};
 use super::limits::LoadLimits;
 use super::ring_queue::RingQueue;
+use crate::admin::handover::Handover;
+use crate::admin::inspector::Inspector;
+use crate::admin::{Admin, Reporter};
 use crate::flags::{DEFAULT_MAX_VALUE_SIZE, Flags};
-use crate::service::admin::Admin;
+use crate::maintenance::healer::Healer;
+use crate::service::backup::Backups;
+use crate::service::identity::NodeIdentity;
 use crate::service::kv::Keyspace;
 use crate::service::ring::Ring;
+use crate::services::Services;
 
 /// How many summary scans (`/usage`, `/leases`, `/locks`) may run concurrently on each keyspace. Further requests wait
 /// for a permit.
@@ -53,7 +59,13 @@ pub(crate) struct AppState {
     pub(super) keyspace: Arc<Keyspace>,
     pub(super) ring: Arc<Ring>,
     pub(super) ring_queue: RingQueue,
+    pub(super) identity: Arc<NodeIdentity>,
+    pub(super) backups: Arc<Backups>,
+    pub(super) reporter: Arc<Reporter>,
     pub(super) admin: Arc<Admin>,
+    pub(super) handover: Arc<Handover>,
+    pub(super) healer: Arc<Healer>,
+    pub(super) inspector: Arc<Inspector>,
     pub(super) limits: WriteLimits,
     /// The write limits for etcd's API and for `/txn`, which may allow larger values than `limits`.
     pub(super) etcd_limits: WriteLimits,
@@ -87,12 +99,13 @@ impl AppState {
         self.limits.value_size + (512 << 10)
     }
 
-    pub(crate) fn new(admin: Arc<Admin>, tls: Option<Tls>, flags: &Flags) -> Self {
-        let keyspace = admin.keyspace.clone();
+    pub(crate) fn new(services: &Services, tls: Option<Tls>, flags: &Flags) -> Self {
+        let Services { identity, keyspace, ring, backups, reporter, admin, handover, healer, inspector, external_host } =
+            services.clone();
         if let Some(tls) = &tls {
             let clock = keyspace.clock().clone();
             tls.set_clock(move || UNIX_EPOCH + clock.now());
-            tls.set_external_address(admin.external_host.clone());
+            tls.set_external_address(external_host);
         }
         let max_value_size =
             usize::try_from(flags.max_value_size.unwrap_or(DEFAULT_MAX_VALUE_SIZE).0).unwrap_or(usize::MAX);
@@ -105,9 +118,15 @@ impl AppState {
         };
         Self {
             keyspace: keyspace.clone(),
-            ring: admin.ring.clone(),
+            ring,
             ring_queue: RingQueue::new(),
+            identity,
+            backups,
+            reporter,
             admin,
+            handover,
+            healer,
+            inspector,
             limits,
             etcd_limits,
             gate: AuthGate::new(keyspace, tls.clone()),

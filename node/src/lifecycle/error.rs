@@ -15,13 +15,13 @@ use muster_store::error::StateError;
 use muster_store::files::OpenError;
 use muster_store::storage::Storage;
 
+use crate::maintenance::healer::rebuild::{DiskFault, RebuildCause};
 use crate::members::address::ResolveError;
 use crate::members::gossip::GossipError;
 use crate::members::incarnation::IncarnationError;
 use crate::offline::recovery::RecoveryError;
 use crate::offline::restore;
 use crate::raft;
-use crate::service::healer::rebuild::{DiskFault, RebuildCause};
 
 /// The advice that the operator gets after a fatal error in Raft or in the ring's storage.
 const CHECK_DISK_ADVICE: &str =

@@ -12,10 +12,10 @@ use tokio::sync::watch;
 use super::StartError;
 use super::parts::NodeParts;
 use super::supervisor::{ClientPort, with_saved_port};
+use crate::admin::readiness::Waiting;
 use crate::api::AppState;
 use crate::api::http::server::{self, BoundSocket, RunningServer, StandbyServer};
 use crate::flags::Flags;
-use crate::service::readiness::Waiting;
 
 /// Serves `--http` and `--metrics-http`.
 pub(super) struct HttpPort {
@@ -93,7 +93,7 @@ impl ClientPort for HttpPort {
         self.replace_server(None).await;
         let socket = self.socket()?;
         let (address, tls) = (socket.address, &self.site.tls);
-        let app = AppState::new(parts.admin.clone(), tls.clone(), &self.flags);
+        let app = AppState::new(&parts.services, tls.clone(), &self.flags);
         self.server = Some(Server::Node(socket.serve(self.site.clone(), app)?));
         self.has_node.send_replace(true);
 

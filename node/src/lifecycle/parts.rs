@@ -8,30 +8,35 @@ use muster_cluster::runtime::Cluster;
 use muster_cluster::world::net::{TcpListener, UdpSocket};
 #[cfg(simulated)]
 pub use muster_store::model::BrokenRule;
+use muster_store::model::auth::users::Users;
 use muster_store::storage::Storage;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use uuid::Uuid;
 
+use crate::admin::events;
+use crate::admin::handover::Handover;
+use crate::admin::inspector::Inspector;
+use crate::admin::{Admin, Reporter};
 use crate::health;
 use crate::lifecycle::StartError;
 use crate::lifecycle::joining::ClusterJoiner;
+use crate::maintenance::archiver::Archiver;
+use crate::maintenance::healer::Healer;
+pub use crate::maintenance::healer::rebuild::RebuildCause;
 use crate::members::context::{Mode, NodeContext};
 use crate::members::discovery::Discovery;
 use crate::members::gossip::Gossip;
 use crate::members::incarnation::read_last_incarnation;
+use crate::members::member_list::NodeMetadata;
 use crate::peers::Peers;
 use crate::raft::{self, Compaction, Eligibility, MemberHints, RegistryListing, Replication};
-use crate::service::admin::Admin;
-use crate::service::archiver::Archiver;
-use crate::service::events;
-use crate::service::handover::Handover;
-use crate::service::healer::Healer;
-pub use crate::service::healer::rebuild::RebuildCause;
-use crate::service::inspector::Inspector;
+use crate::service::backup::Backups;
+use crate::service::identity::NodeIdentity;
 use crate::service::kv::Keyspace;
 #[cfg(simulated)]
 pub use crate::service::ring::SimulatedRing;
 use crate::service::ring::{Ring, RunningRing};
+use crate::services::Services;
 use crate::tasks;
 use crate::timeouts::Timeouts;
 
@@ -63,8 +68,10 @@ pub struct NodeParts {
     pub replication: Arc<Replication>,
     /// Handles the last steps of joining the cluster, and leaves the cluster on request.
     pub handover: Arc<Handover>,
-    /// The service behind `/cluster`.
-    pub(crate) admin: Arc<Admin>,
+    /// What the client port serves.
+    pub(crate) services: Services,
+    pub(super) archiver: Option<Arc<Archiver>>,
+    storage: Arc<Storage>,
     /// The handle to the gossip protocol.
     pub gossip: Cluster,
     pub(super) context: NodeContext,
@@ -114,12 +121,11 @@ impl NodeParts {
             Healer::new(context.clone(), replication.clone(), keyspace.clone(), ring.ring.clone(), storage.clone());
         let healer = Arc::new(healer);
         let has_peers = context.mode != Mode::Isolated;
-        let admin = Admin {
+        let archiver = Archiver::new(&context, &replication, &keyspace, &ring.ring, &storage).map(Arc::new);
+        let reporter = Reporter {
             healer: healer.clone(),
-            archiver: Archiver::new(&context, &replication, &keyspace, &ring.ring, &storage),
-            inspector: inspector.clone(),
+            archiver: archiver.clone(),
             flags,
-            is_isolated: !has_peers,
             keyspace: keyspace.clone(),
             ring: ring.ring.clone(),
             handover: handover.clone(),
@@ -132,15 +138,42 @@ impl NodeParts {
             registries: context.discovery.as_ref().map(Discovery::subscribe_state),
             join_wait_reason: waiting,
             connectivity: connectivity.subscribe(),
-            external_host: gossip.external_host.subscribe(),
-            backup_permits: Arc::new(Semaphore::new(2)),
+        };
+        let admin = Admin {
+            keyspace: keyspace.clone(),
+            ring: ring.ring.clone(),
+            archiver: archiver.clone(),
+            requests: replication.requests.clone(),
+            view: replication.view.clone(),
+            storage: storage.clone(),
         };
         let cluster = gossip.cluster.clone();
+        let identity = Arc::new(NodeIdentity::new(&replication, storage.subscribe_cluster_id(), !has_peers));
+        let backups = Backups::new(
+            identity.clone(),
+            keyspace.clone(),
+            ring.ring.clone(),
+            storage.state().clone(),
+            cluster.clone(),
+        );
+        let services = Services {
+            identity,
+            keyspace: keyspace.clone(),
+            ring: ring.ring.clone(),
+            backups: Arc::new(backups),
+            reporter: Arc::new(reporter),
+            admin: Arc::new(admin),
+            handover: handover.clone(),
+            healer: healer.clone(),
+            inspector: inspector.clone(),
+            external_host: gossip.external_host.subscribe(),
+        };
+        tasks::spawn(gossip_auth_status(keyspace.subscribe_users(), gossip.own_metadata.clone()));
         let joining = if has_peers {
             let joining = ClusterJoiner {
                 context: context.clone(),
                 gossip,
-                storage,
+                storage: storage.clone(),
                 replication: replication.clone(),
                 keyspace: keyspace.clone(),
                 ring: ring.ring.clone(),
@@ -156,8 +189,19 @@ impl NodeParts {
             tasks::spawn(async move { gossip.publish_metadata_changes().await });
             None
         };
-        let admin = Arc::new(admin);
-        Ok(Self { id: cluster.id(), keyspace, ring, replication, handover, admin, gossip: cluster, context, joining })
+        Ok(Self {
+            id: cluster.id(),
+            keyspace,
+            ring,
+            replication,
+            handover,
+            services,
+            archiver,
+            storage,
+            gossip: cluster,
+            context,
+            joining,
+        })
     }
 
     /// Returns the ring keyspace, for simulations that bypass HTTP.
@@ -169,14 +213,14 @@ impl NodeParts {
     /// Returns the names and messages of the failed `/readyz` checks, for simulations that bypass HTTP.
     #[cfg(simulated)]
     pub fn why_not_ready(&self) -> Vec<(String, String)> {
-        let failed = self.admin.run_readiness_checks().into_iter().filter(|(_, check)| !check.ok);
+        let failed = self.services.reporter.run_readiness_checks().into_iter().filter(|(_, check)| !check.ok);
         failed.map(|(name, check)| (name, check.message)).collect()
     }
 
     /// Returns the response to `/cluster/status`, for simulations that bypass HTTP.
     #[cfg(simulated)]
     pub fn status(&self) -> muster_api::cluster::Status {
-        self.admin.status()
+        self.services.reporter.status()
     }
 
     /// Returns the number of ring slots that `/readyz/ring` reports as unavailable.
@@ -188,32 +232,32 @@ impl NodeParts {
     /// Returns the response to `/cluster/members`, for simulations that bypass HTTP.
     #[cfg(simulated)]
     pub fn members(&self) -> muster_api::cluster::Members {
-        self.admin.members()
+        self.services.reporter.members()
     }
 
     /// Returns the applied index, and the digest of the state at that index.
     #[cfg(simulated)]
     pub fn state_digest(&self) -> Option<(u64, String)> {
-        self.admin.storage.state().current_digest().ok()
+        self.storage.state().current_digest().ok()
     }
 
     /// Returns the term and the index of the last log entry.
     #[cfg(simulated)]
     pub fn end_of_log(&self) -> (u64, u64) {
-        self.admin.storage.log().bounds().last.map_or((0, 0), |last| (last.term, last.index))
+        self.storage.log().bounds().last.map_or((0, 0), |last| (last.term, last.index))
     }
 
     /// Sets whether this node treats its disk as full.
     #[cfg(simulated)]
     pub fn simulate_full_disk(&self, is_full: bool) {
-        self.admin.storage.simulate_full_disk(is_full);
+        self.storage.simulate_full_disk(is_full);
     }
 
     /// Does what `muster cluster finalize-upgrade` does, without HTTP.
     #[cfg(simulated)]
     pub async fn simulate_finalize_upgrade(&self) -> Result<(), String> {
         let finalizing =
-            self.admin.finalize_upgrade(&muster_store::model::Author::Node, std::time::Duration::from_secs(5));
+            self.services.admin.finalize_upgrade(&muster_store::model::Author::Node, std::time::Duration::from_secs(5));
         finalizing.await.map_err(|error| error.to_string())
     }
 
@@ -223,7 +267,7 @@ impl NodeParts {
         use futures_util::TryStreamExt;
         let options =
             crate::service::backup::BackupOptions { with_ring: false, allow_partial_ring: false, allow_stale: false };
-        let (_, pieces) = self.admin.start_backup(options, std::time::Duration::from_secs(5)).await?;
+        let (_, pieces) = self.services.backups.start(options, std::time::Duration::from_secs(5)).await?;
         pieces.map_ok(Vec::from).try_concat().await
     }
 
@@ -258,18 +302,18 @@ impl NodeParts {
         let until =
             async |is: fn(&Eligibility) -> bool| self.replication.guard.eligibility().wait_for(is).await.map(drop);
         let background = async {
-            let archiving = OptionFuture::from(self.admin.archiver.as_ref().map(Archiver::run));
-            let saving_events = events::keep_saved(&self.admin.flags.data_dir);
+            let archiving = OptionFuture::from(self.archiver.as_deref().map(Archiver::run));
+            let saving_events = events::keep_saved(&self.context.flags.data_dir);
             tokio::join!(
                 self.handover.finish_joining(),
                 archiving,
                 saving_events,
-                self.admin.log_setting_changes(),
-                self.admin.log_membership_changes()
+                self.services.reporter.log_setting_changes(),
+                self.services.reporter.log_membership_changes()
             );
             std::future::pending().await
         };
-        let healer = &self.admin.healer;
+        let healer = &self.services.healer;
         let ring_failure = healer.withhold_while_files_deleted(self.ring.ring.wait_for_storage_failure());
         let raft_failure = healer.withhold_while_files_deleted(self.replication.wait_for_failure());
         let joining = self.joining.as_ref().map(|joining| healer.withhold_while_files_deleted(joining.run()));
@@ -283,11 +327,20 @@ impl NodeParts {
                 true => Ok(Event::DiskRecovered),
                 false => Err(StartError::RingFailed(failure.error.clone())),
             },
-            error = raft_failure => match self.admin.storage.state().ran_out_of_space() {
+            error = raft_failure => match self.storage.state().ran_out_of_space() {
                 true => Ok(Event::DiskRecovered),
-                false => Err(StartError::RaftFailed(error).with_known_corruption(&self.admin.storage)),
+                false => Err(StartError::RaftFailed(error).with_known_corruption(&self.storage)),
             },
         }
+    }
+}
+
+/// Tells joining nodes through gossip whether the cluster has users. Runs until the node has stopped.
+async fn gossip_auth_status(mut users: watch::Receiver<Arc<Users>>, metadata: watch::Sender<NodeMetadata>) {
+    users.mark_changed();
+    while users.changed().await.is_ok() {
+        let has_users = users.borrow().enabled;
+        metadata.send_if_modified(|metadata| std::mem::replace(&mut metadata.has_users, has_users) != has_users);
     }
 }
 
@@ -338,10 +391,10 @@ mod tests {
         let dir = TempDir::new().unwrap();
         let parts = alone(&dir).await;
         let get = || parts.keyspace.get(b"k", None, Freshness::default(), DEADLINE);
-        let has_caught_up = || parts.admin.run_readiness_checks()["replica"].ok;
+        let has_caught_up = || parts.services.reporter.run_readiness_checks()["replica"].ok;
         assert!(matches!(get().await, Err(ReadError::NotReady(_))));
         assert!(!has_caught_up());
-        parts.admin.storage.set_cluster_id(Uuid::from_u128(7)).unwrap();
+        parts.storage.set_cluster_id(Uuid::from_u128(7)).unwrap();
         parts.replication.bootstrap_cluster().await.unwrap();
         let caught_up = async {
             while !has_caught_up() {
@@ -357,9 +410,9 @@ mod tests {
     async fn a_malformed_record_is_reported_and_pauses_only_its_action() {
         let [dir, archive] = [(); 2].map(|()| TempDir::new().unwrap());
         let parts = alone_with(&dir, &["--archive", archive.path().to_str().unwrap()]).await;
-        let set = async |name, value| parts.admin.set_config(name, value, &Author::Node, DEADLINE).await;
+        let set = async |name, value| parts.services.admin.set_config(name, value, &Author::Node, DEADLINE).await;
         let until = async |holds: fn(muster_api::archive::ArchiveStatus) -> bool| {
-            while !parts.admin.archive_status().is_some_and(holds) {
+            while !parts.services.reporter.archive_status().is_some_and(holds) {
                 sleep(RETRY).await;
             }
         };
@@ -369,7 +422,7 @@ mod tests {
             let names = ["archive_succession", "assembling", "rebuild/n1", "retention_paused"];
             for name in names {
                 parts.keyspace.set_cluster_setting(name, "{", &Author::Node, DEADLINE).await.unwrap();
-                assert!(parts.admin.warnings().iter().any(|it| it.what.contains(name)));
+                assert!(parts.services.reporter.warnings().iter().any(|it| it.what.contains(name)));
             }
             until(|it| it.error.is_some_and(|error| error.contains("malformed"))).await;
             set("history_keep", "2h").await.unwrap();
@@ -389,7 +442,7 @@ mod tests {
         let dir = TempDir::new().unwrap();
         let parts = alone(&dir).await;
         let users = Arc::strong_count(&parts.keyspace);
-        let app = AppState::new(parts.admin.clone(), None, &flags::try_parse(["muster-node".into()]).unwrap());
+        let app = AppState::new(&parts.services, None, &flags::try_parse(["muster-node".into()]).unwrap());
         let http = server::bind("127.0.0.1:0".parse().unwrap()).unwrap().serve(Default::default(), app).unwrap();
         assert!(Arc::strong_count(&parts.keyspace) > users);
         http.stop().await;

@@ -1,4 +1,4 @@
-//! [Rebuilds](crate::service::healer::rebuild) a node whose data is too corrupt for it to run.
+//! [Rebuilds](crate::maintenance::healer::rebuild) a node whose data is too corrupt for it to run.
 //!
 //! Such a node cannot join gossip, so it dials the addresses that it knows under a temporary id, and asks each node for
 //! the permission until the leader grants it. It changes nothing before that.
@@ -18,13 +18,13 @@ use uuid::Uuid;
 
 use super::StartError;
 use super::supervisor::ClientPort;
+use crate::admin::readiness::WaitKind;
 use crate::flags::Flags;
+use crate::maintenance::healer::rebuild::{DECISION_TIMEOUT, RebuildCause, RebuildRefusal, RebuildRequest};
+use crate::maintenance::healer::wire::{HEALER_STREAM, HealerCall, HealerResponse};
 use crate::members::peer_keys::PeerKeys;
 use crate::peers::tagged::Tagged;
 use crate::peers::{Peers, ReportedCluster};
-use crate::service::healer::rebuild::{DECISION_TIMEOUT, RebuildCause, RebuildRefusal, RebuildRequest};
-use crate::service::healer::wire::{HEALER_STREAM, HealerCall, HealerResponse};
-use crate::service::readiness::WaitKind;
 use crate::tasks::join_all;
 
 /// The pause after a refusal.

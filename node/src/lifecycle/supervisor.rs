@@ -34,15 +34,15 @@ use tokio::sync::mpsc;
 use super::StartError;
 use super::parts::{Event, NodeParts, RebuildCause};
 use super::rebuild::Applicant;
+use crate::admin::events;
+use crate::admin::readiness::{WaitKind, Waiting};
 use crate::flags::Flags;
+use crate::maintenance::archiver::Archiver;
 use crate::members::context::{Mode, NodeContext};
 use crate::members::discovery::Discovery;
 use crate::members::peer_keys::PeerKeys;
 use crate::offline::recovery;
 use crate::peers::port;
-use crate::service::archiver::Archiver;
-use crate::service::events;
-use crate::service::readiness::{WaitKind, Waiting};
 
 /// How long a stopping node waits for gossip to spread its leave message. Containers get one second to stop.
 const LEAVE_TIMEOUT: Duration = Duration::from_millis(400);
@@ -274,7 +274,7 @@ impl<P: ClientPort> Supervisor<P> {
         }
         if !leaves_cluster {
             info!(event = "shutdown"; "received {signal}, shutting down (send it again to exit immediately)");
-            OptionFuture::from(parts.admin.archiver.as_ref().map(Archiver::check_before_stop)).await;
+            OptionFuture::from(parts.archiver.as_deref().map(Archiver::check_before_stop)).await;
             return Ok(Event::Stopped);
         }
         info!(
@@ -313,11 +313,11 @@ impl<P: ClientPort> Supervisor<P> {
             }
             parts.replication.shutdown().await;
             if matches!(end, Ok(Event::Stopped)) {
-                parts.admin.healer.report_deleted_files_at_exit().await;
+                parts.services.healer.report_deleted_files_at_exit().await;
             }
             // After any other end, this node's data may be wrong or outdated.
             if matches!(end, Ok(Event::Stopped | Event::Removed)) {
-                OptionFuture::from(parts.admin.archiver.as_ref().map(Archiver::flush)).await;
+                OptionFuture::from(parts.archiver.as_deref().map(Archiver::flush)).await;
                 events::flush().await;
             }
         };
@@ -502,7 +502,7 @@ pub(super) fn with_saved_port(mut address: SocketAddr, saved: impl FnOnce() -> O
 mod tests {
     use super::*;
     use crate::flags;
-    use crate::service::healer::rebuild::DiskFault;
+    use crate::maintenance::healer::rebuild::DiskFault;
 
     /// Ends the run once the data is open.
     struct NoPort;

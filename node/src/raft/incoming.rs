@@ -27,7 +27,7 @@ impl Replication {
         };
         if hello.cluster_id != Some(own) {
             if let Some(theirs) = hello.cluster_id
-                && let Some(replaced_at) = self.view.unix_time_when_cluster_was_replaced(theirs)
+                && let Some(replaced_at) = self.ancestry.unix_time_when_cluster_was_replaced(theirs)
             {
                 return Welcome::Replaced { by: own, ago: self.view.clock.now().as_secs().saturating_sub(replaced_at) };
             }

@@ -76,7 +76,9 @@ use transport::snapshot_space::SnapshotSpace;
 use transport::{compaction, network, snapshot_stream};
 use types::{Node, NodeId};
 use uuid::Uuid;
+pub(crate) use view::Ancestry;
 use view::full_disks::FullDisks;
+pub(crate) use view::leadership::Leadership;
 use view::leadership::{self, LeaderContact};
 use view::round_trips::RoundTrips;
 pub use view::{ClusterView, Disqualification, Eligibility, RaftMetrics, RaftRole, SnapshotShortage};
@@ -98,6 +100,8 @@ const SHUTDOWN_TRANSFER_TIMEOUT: Duration = Duration::from_millis(300);
 pub struct Replication {
     /// The cluster as this node sees it.
     pub view: Arc<ClusterView>,
+    /// The clusters that this cluster has replaced.
+    pub(crate) ancestry: Arc<Ancestry>,
     /// Executes requests to transfer the leadership or to remove a member.
     pub requests: MembershipRequests,
     /// Decides whether this node may vote.
@@ -186,6 +190,12 @@ impl Replication {
         let (eligibility, eligible) = watch::channel(Eligibility::default());
         let (activity, activity_seen) = watch::channel(Activity::Idle);
         let contact = Arc::new(LeaderContact::new());
+        let ancestry = Arc::new(Ancestry {
+            cluster_id: cluster_id.clone(),
+            member_list: member_list.clone(),
+            configuration: storage.state().subscribe_configuration(),
+            pending_settings: offline::read_pending_settings(&storage).unwrap_or_default(),
+        });
         let view = Arc::new(ClusterView {
             me: options.id,
             run_id,
@@ -196,7 +206,6 @@ impl Replication {
             contact,
             member_list,
             configuration: storage.state().subscribe_configuration(),
-            pending_settings: offline::read_pending_settings(&storage).unwrap_or_default(),
             ring: storage.state().subscribe_layout(),
             eligibility: eligible,
             activity: activity_seen,
@@ -289,6 +298,7 @@ impl Replication {
         ];
         Ok(Arc::new(Self {
             view,
+            ancestry,
             requests,
             guard,
             peers,

@@ -5,27 +5,30 @@
 
 use std::io::{self, Read};
 use std::ops::ControlFlow::{Break, Continue};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{Stream, stream};
 use muster_api::backup::{FORMAT, MAGIC, MAX_FRAME, RingRecord, RingSibling, Summary, read_frame};
+use muster_cluster::runtime::Cluster;
 use muster_cluster::world;
 use muster_common::checksum::BLOCK;
 use muster_ring_core::record::timestamp_to_millis;
 use muster_ring_core::{Record, Version};
 use muster_store::model::ReadError;
 use muster_store::model::backup::Item;
-use muster_store::state::Reader;
+use muster_store::state::{Reader, State};
 use ring::digest::{Context, SHA256};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use tokio::sync::mpsc;
+use tokio::sync::{Semaphore, mpsc};
 use tokio::time::Instant;
 use uuid::Uuid;
 
-use crate::service::admin::Admin;
-use crate::service::ring::{RingError, RingScan};
+use crate::service::identity::NodeIdentity;
+use crate::service::kv::Keyspace;
+use crate::service::ring::{Ring, RingError, RingScan};
 use crate::tasks;
 
 /// The size of one chunk of the backup stream. It must stay below the 4 MiB message limit of gRPC clients.
@@ -74,15 +77,38 @@ struct BackupWriter {
     chunks: ChunkSender,
 }
 
-impl Admin {
+/// Makes backups.
+#[derive(Debug)]
+pub(crate) struct Backups {
+    identity: Arc<NodeIdentity>,
+    keyspace: Arc<Keyspace>,
+    ring: Arc<Ring>,
+    state: Arc<State>,
+    /// Has the peer keys, which show whether the cluster is secured.
+    gossip: Cluster,
+    /// Limits concurrent backups, because each backup pins the tables and memtables of its snapshot.
+    permits: Arc<Semaphore>,
+}
+
+impl Backups {
+    pub(crate) fn new(
+        identity: Arc<NodeIdentity>,
+        keyspace: Arc<Keyspace>,
+        ring: Arc<Ring>,
+        state: Arc<State>,
+        gossip: Cluster,
+    ) -> Self {
+        Self { identity, keyspace, ring, state, gossip, permits: Arc::new(Semaphore::new(2)) }
+    }
+
     /// Starts a backup, and returns its revision and its byte stream. Unless it is marked as stale, the backup includes
     /// every earlier write.
-    pub(crate) async fn start_backup(
+    pub(crate) async fn start(
         &self,
         BackupOptions { with_ring, allow_partial_ring, allow_stale }: BackupOptions,
         timeout: Duration,
     ) -> Result<(u64, impl Stream<Item = Result<Bytes, ReadError>> + use<>), ReadError> {
-        let Ok(permit) = self.backup_permits.clone().try_acquire_owned() else {
+        let Ok(permit) = self.permits.clone().try_acquire_owned() else {
             return Err(ReadError::NotReady(
                 "too many concurrent backups on this node (limit 2); retry later".to_owned(),
             ));
@@ -102,13 +128,13 @@ impl Admin {
         } else {
             None
         };
-        let state = self.storage.state().clone();
+        let state = self.state.clone();
         let reader = world::spawn_blocking(move || state.reader()).await;
         let reader = reader.map_err(|error| ReadError::Storage(error.to_string()))??;
         let revision = reader.revision();
         let summary = Summary {
-            cluster: self.view.cluster_id(),
-            made: self.view.clock.now().as_secs(),
+            cluster: self.identity.cluster_id(),
+            made: self.keyspace.clock().now().as_secs(),
             revision,
             stale,
             secured: !self.gossip.keys().has_no_keys(),

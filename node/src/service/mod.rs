@@ -1,16 +1,8 @@
-//! The node's client-facing services, independent of the wire protocol.
+//! What clients can ask for, independent of the wire protocol: keys, watches, locks, the ring and backups.
 
-pub(crate) mod admin;
-pub(crate) mod archiver;
 pub(crate) mod backup;
-pub mod events;
-pub mod handover;
-pub(crate) mod healer;
-pub(crate) mod inspector;
+pub(crate) mod identity;
 pub(crate) mod inventory;
 pub mod kv;
 pub mod lock;
-mod metrics;
-pub mod readiness;
 pub(crate) mod ring;
-pub(crate) mod warnings;

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
+use muster_node::admin::readiness::Waiting;
 use muster_node::flags::{self, Flags, Recover, Rejoin, Restore};
 use muster_node::lifecycle::StartError;
 use muster_node::lifecycle::parts::{Event, NodeParts};
@@ -14,7 +15,6 @@ use muster_node::lifecycle::supervisor::{ClientPort, StopRequest, Supervisor};
 use muster_node::members::peer_keys::PeerKeys;
 use muster_node::offline::{recovery, restore};
 use muster_node::raft::{RaftRole, Replication};
-use muster_node::service::readiness::Waiting;
 use muster_ring_core::Layout;
 use muster_sim_runtime::{Simulation, disk};
 use muster_store::datadir::identity::Identity;

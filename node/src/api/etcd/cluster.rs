@@ -82,7 +82,7 @@ pub(super) async fn move_leader(call: &Call, request: MoveLeaderRequest) -> Resu
 }
 
 fn raft_members(call: &Call) -> impl Iterator<Item = cluster::Member> {
-    call.app.admin.members().members.into_iter().filter(|member| member.role.is_some())
+    call.app.reporter.members().members.into_iter().filter(|member| member.role.is_some())
 }
 
 fn find_raft_member(call: &Call, id: u64) -> Option<cluster::Member> {
@@ -97,7 +97,7 @@ pub(super) async fn handle_alarm(call: &Call, request: AlarmRequest) -> Result<A
         return Err(Status::new(Code::FailedPrecondition, "not supported: Muster manages alarms automatically"));
     }
     let mut alarms =
-        if request.action == AlarmAction::GET { active_alarms(&call.app.admin.status()) } else { Vec::new() };
+        if request.action == AlarmAction::GET { active_alarms(&call.app.reporter.status()) } else { Vec::new() };
     alarms.retain(|alarm| request.alarm == AlarmType::NONE || request.alarm == alarm.alarm);
     Ok(AlarmResponse { header: call.current_header(), alarms })
 }
@@ -121,13 +121,13 @@ fn active_alarms(status: &cluster::Status) -> Vec<Alarm> {
 /// client's deadline. etcd's own tools defragment one member after the other, and stop at a failure.
 pub(super) async fn defragment(call: &Call, _: Empty) -> Result<Done, Status> {
     let wait = call.client_timeout.unwrap_or(call.timeout) / 4 * 3;
-    let _: Result<_, _> = tokio::time::timeout(wait, call.app.admin.storage.defragment()).await;
+    let _: Result<_, _> = tokio::time::timeout(wait, call.app.admin.defragment()).await;
     Ok(call.header_only_response())
 }
 
 /// Handles `Status`.
 pub(super) async fn handle_status(call: &Call, _: Empty) -> Result<StatusResponse, Status> {
-    let status = call.app.admin.status();
+    let status = call.app.reporter.status();
     let size = (status.disk.state_bytes + status.disk.history_bytes).max(1) as i64;
     let mut errors = Vec::new();
     if status.leader.is_none() {
@@ -148,7 +148,7 @@ pub(super) async fn handle_status(call: &Call, _: Empty) -> Result<StatusRespons
         raft_term: status.term,
         raft_applied_index: status.applied_index,
         errors,
-        db_size_in_use: size.saturating_sub_unsigned(call.app.admin.storage.state().garbage_bytes()).max(1),
+        db_size_in_use: size.saturating_sub_unsigned(call.app.reporter.garbage_bytes()).max(1),
         is_learner: status.role == Some(Role::Learner),
         storage_version: VERSION.to_owned(),
         db_size_quota: size.saturating_add_unsigned(status.disk.free_bytes),
@@ -182,7 +182,7 @@ pub(super) async fn hash_keys(call: &Call, request: HashRequest) -> Result<HashR
 /// then marked as stale.
 pub(super) async fn handle_snapshot(call: &Call, _: Empty) -> Result<Reply, Status> {
     let options = BackupOptions { with_ring: true, allow_partial_ring: false, allow_stale: true };
-    let backup = call.caller.audit(Action::Backup, call.app.admin.start_backup(options, call.timeout)).await;
+    let backup = call.caller.audit(Action::Backup, call.app.backups.start(options, call.timeout)).await;
     let (revision, pieces) = backup.map_err(|error| match error {
         // Send the actual reason instead of one of etcd's fixed error messages, because the operator needs to know why
         // the backup failed (for example, too many concurrent backups).
@@ -234,7 +234,7 @@ pub(super) async fn handle_health_watch(call: &Call, request: HealthRequest) -> 
 fn grpc_serving_status(call: &Call, request: &HealthRequest) -> i32 {
     if !request.service.is_empty() {
         ServingStatus::SERVICE_UNKNOWN
-    } else if call.app.admin.run_readiness_checks().values().all(|check| check.ok) {
+    } else if call.app.reporter.run_readiness_checks().values().all(|check| check.ok) {
         ServingStatus::SERVING
     } else {
         ServingStatus::NOT_SERVING

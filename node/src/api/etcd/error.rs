@@ -3,10 +3,10 @@
 use muster_etcd_wire::{Code, Status};
 use muster_store::model::ReadError;
 
+use crate::admin::AdminError;
 use crate::api::admission::Refusal;
 use crate::api::gate::Denial;
 use crate::api::limits::Overloaded;
-use crate::service::admin::AdminError;
 
 pub(in crate::api) fn unknown_method_status(path: &str) -> Status {
     Status::new(Code::Unimplemented, format!("unknown etcd API method {path:.100}"))

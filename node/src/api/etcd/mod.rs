@@ -52,7 +52,7 @@ use super::admission::{self, CallClass};
 use super::gate::{Caller, PrivilegeLevel};
 use super::limits::Priority;
 use super::observer::RequestObserver;
-use crate::raft::ClusterView;
+use crate::service::identity::NodeIdentity;
 
 /// The etcd version that this API emulates. Clients parse it as three numbers and use it to detect features.
 pub(super) const VERSION: &str = "3.6.0";
@@ -392,10 +392,10 @@ fn uuid_to_etcd_id(id: Uuid) -> u64 {
     id.as_u64_pair().0
 }
 
-fn response_header(view: &ClusterView, revision: u64) -> Option<Header> {
-    let cluster_id = view.cluster_id().map_or(0, uuid_to_etcd_id);
-    let member_id = uuid_to_etcd_id(view.me());
-    Some(Header { cluster_id, member_id, revision: revision as i64, raft_term: view.term() })
+fn response_header(identity: &NodeIdentity, revision: u64) -> Option<Header> {
+    let cluster_id = identity.cluster_id().map_or(0, uuid_to_etcd_id);
+    let member_id = uuid_to_etcd_id(identity.node_id());
+    Some(Header { cluster_id, member_id, revision: revision as i64, raft_term: identity.term() })
 }
 
 impl Call {
@@ -416,7 +416,7 @@ impl Call {
     }
 
     fn response_header(&self, revision: u64) -> Option<Header> {
-        response_header(&self.app.admin.view, revision)
+        response_header(&self.app.identity, revision)
     }
 
     /// Returns a header with this node's current revision.

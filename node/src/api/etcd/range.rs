@@ -184,10 +184,10 @@ async fn read_first_piece<T: Send + 'static>(
     call.app.gate.check_read_access(&call.caller, &query.keys)?;
     let own = query.clone();
     let counts = call.app.etcd.key_counts.clone();
-    let view = call.app.admin.view.clone();
+    let identity = call.app.identity.clone();
     let read = move |reader: &Reader| {
         let (response, rest) = own.read_range(&reader.view_at_revision(own.revision())?, Some(&counts), PIECE_BYTES)?;
-        let header = super::response_header(&view, reader.revision());
+        let header = super::response_header(&identity, reader.revision());
         Ok((encode(RangeResponse { header, ..response }, &rest), rest))
     };
     let freshness = call.freshness_for_read(query.request.serializable);

@@ -16,10 +16,10 @@ use muster_store::model::auth::users::UserError;
 use muster_store::model::{AccessError, ReadError, Rejection, WriteError};
 
 use super::response;
+use crate::admin::AdminError;
 use crate::api::admission::Refusal;
 use crate::api::gate::Denial;
 use crate::api::limits::Overloaded;
-use crate::service::admin::AdminError;
 use crate::service::ring::RingError;
 
 /// The `Retry-After` value in seconds. One second is enough for an election to finish or a full queue to drain.

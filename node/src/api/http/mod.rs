@@ -1,7 +1,7 @@
 //! Muster's HTTP API.
 //!
 //! ```text
-//! raw path -> Route (the table in routes/mod.rs) -> handler -> keyspace, admin
+//! raw path -> Route (the table in routes/mod.rs) -> handler -> a service
 //! ```
 //!
 //! Requests are routed by their raw path. actix would decode it first, but here `a%2Fb`, `a//b` and `a/../b` are three
@@ -87,10 +87,9 @@ fn check_cluster_id_header(app: &AppState, request: &HttpRequest) -> Result<(), 
     let Ok(wanted) = Uuid::try_parse_ascii(value.as_bytes()) else {
         return Err(ApiError::bad_request("`Muster-Cluster` must be the id of a cluster, which is a UUID"));
     };
-    let view = &app.admin.view;
-    match view.cluster_id() {
+    match app.identity.cluster_id() {
         Some(own) if own == wanted => Ok(()),
-        Some(own) if !app.admin.is_isolated && view.replaced_clusters().contains(&wanted) => {
+        Some(own) if app.identity.has_replaced(wanted) => {
             Err(ApiError::new(ErrorCode::ClusterReplaced, format!("cluster {wanted} was replaced by cluster {own}")))
         }
         Some(own) => Err(ApiError::new(
@@ -99,7 +98,7 @@ fn check_cluster_id_header(app: &AppState, request: &HttpRequest) -> Result<(), 
         )),
         None => Err(ReadError::NotReady(format!(
             "this node has not joined a cluster yet: {}",
-            app.admin.public_no_leader_reason()
+            app.reporter.public_no_leader_reason()
         ))
         .into()),
     }
@@ -107,13 +106,7 @@ fn check_cluster_id_header(app: &AppState, request: &HttpRequest) -> Result<(), 
 
 /// Returns `Muster-Cluster-Age`, from which a client of another cluster tells whether this cluster may be its successor.
 fn cluster_age_header(app: &AppState) -> HeaderValue {
-    let view = &app.admin.view;
-    let replacements =
-        view.replaced_clusters().into_iter().filter_map(|id| view.unix_time_when_cluster_was_replaced(id));
-    match replacements.chain(view.unix_time_of_creation()).max().filter(|_| !app.admin.is_isolated) {
-        Some(created) => view.clock.now().as_secs().saturating_sub(created).into(),
-        None => HeaderValue::from_static(muster_api::header::UNKNOWN),
-    }
+    app.identity.cluster_age().map_or(HeaderValue::from_static(muster_api::header::UNKNOWN), HeaderValue::from)
 }
 
 /// Refuses a request whose path differs from `Muster-Path` in more than its escaping. The path would name another key,
@@ -160,9 +153,8 @@ async fn admit_and_handle(
     let level = at.route.required_privilege(request.method());
     check_cluster_id_header(app, request)?;
     // A diverged node has the users, and must be able to report its status.
-    let lacked_users = level != PrivilegeLevel::Anyone
-        && app.keyspace.check_has_data().is_err()
-        && app.admin.view.check_not_diverged().is_ok();
+    let lacked_users =
+        level != PrivilegeLevel::Anyone && app.keyspace.check_has_data().is_err() && !app.keyspace.has_diverged();
     let class = at.route.class(request.method());
     let peer = muster_listener::request_peer(request);
     admission::admit_call(app, class, peer.as_deref(), authorization_header(request), || Query::peek_timeout(request))

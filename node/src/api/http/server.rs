@@ -19,8 +19,8 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 
 use super::response;
+use crate::admin::readiness::Waiting;
 use crate::api::{AppState, activity, etcd, security};
-use crate::service::readiness::Waiting;
 use crate::tasks;
 
 /// The listen backlog. It is large because all clients may reconnect at once, for example after the leader failed.
@@ -95,14 +95,13 @@ impl BoundSocket {
 
     /// Serves on one thread for each core. Must be called within a tokio runtime.
     pub(crate) fn serve(self, site: SiteConfig, app: AppState) -> io::Result<RunningServer> {
-        let node = response::id_header_value(app.admin.view.me());
+        let node = response::id_header_value(app.identity.node_id());
         let (in_use, released) = mpsc::channel(1);
         let app = Arc::new(AppState { _in_use: Some(in_use), ..app });
-        app.admin.inspector.set_handler(Arc::<AppState>::downgrade(&app));
+        app.inspector.set_handler(Arc::<AppState>::downgrade(&app));
         tasks::spawn(refresh_staleness(Arc::downgrade(&app)));
         tasks::spawn(activity::sample_periodically(Arc::downgrade(&app)));
         tasks::spawn(security::keep_auth_enabled(Arc::downgrade(&app)));
-        tasks::spawn(security::gossip_auth_status(app.keyspace.subscribe_users(), app.admin.handover.metadata.clone()));
         let shared = Arc::clone(&app);
         let routes = move |routes: &mut ServiceConfig| {
             let app = Arc::clone(&shared);
@@ -113,7 +112,7 @@ impl BoundSocket {
                     if response.status() == StatusCode::MISDIRECTED_REQUEST {
                         response.headers_mut().insert(response::CLUSTER_AGE, super::cluster_age_header(&app));
                     } else if response.status() == StatusCode::SERVICE_UNAVAILABLE
-                        && let Some(age) = app.admin.replication.guard.quorum_age()
+                        && let Some(age) = app.reporter.quorum_age()
                     {
                         response.headers_mut().insert(response::QUORUM_AGE, age.into());
                     }
@@ -133,13 +132,13 @@ impl BoundSocket {
             reserved_files: LIMITS.reserved_files + muster_store::files::pin::max_pinned_files(),
             ..LIMITS
         };
-        let cluster_id = app.admin.storage.subscribe_cluster_id();
+        let identity = app.identity.clone();
         let cluster = OnceLock::new();
         let add_headers = move |headers: &mut HeaderMap| {
             headers.insert(response::NODE, node.clone());
             // The cluster id never changes once the node has one.
             if cluster.get().is_none()
-                && let Some(id) = *cluster_id.borrow()
+                && let Some(id) = identity.cluster_id()
             {
                 cluster.get_or_init(|| response::id_header_value(id));
             }

@@ -22,10 +22,10 @@ use uuid::Uuid;
 
 use super::ClusterJoiner;
 use super::decision::{ArchiveState, AutoRestore};
+use crate::admin::readiness::WaitKind;
 use crate::archive::{ArchiveError, Bucket, Catalog, HEARTBEAT_INTERVAL, REQUIRED_SILENCE, Target, UploadId};
 use crate::members::context::Mode;
 use crate::offline::restore::{self, ArchivePlan, RestoreError};
-use crate::service::readiness::WaitKind;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
 /// The pause after a failed restore. It is long, because each attempt may download all data.

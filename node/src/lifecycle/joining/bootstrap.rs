@@ -21,9 +21,9 @@ use super::archive::ArchiveWatcher;
 use super::choice::Choice;
 use super::decision::{Decision, WaitReason, decide};
 use super::observer::Observer;
+use crate::admin::readiness::{WaitKind, Waiting};
 use crate::lifecycle::StartError;
 use crate::members::discovery::{BootstrapRefusal, Discovery};
-use crate::service::readiness::{WaitKind, Waiting};
 
 /// The timeout for writing one initial setting to the new cluster's configuration.
 const CONFIGURE_TIMEOUT: Duration = Duration::from_secs(5);

@@ -17,8 +17,8 @@ use std::net::SocketAddr;
 use uuid::Uuid;
 
 use super::obstacles::Obstacle;
+use crate::admin::readiness::{WaitKind, Waiting};
 use crate::flags::Flags;
-use crate::service::readiness::{WaitKind, Waiting};
 
 /// What the data directory of a node without a cluster holds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -9,6 +9,9 @@ use muster_store::storage::Storage;
 use tokio::sync::{mpsc, watch};
 use uuid::Uuid;
 
+use crate::admin::inspector::{INSPECT_STREAM, Inspector};
+use crate::maintenance::healer::Healer;
+use crate::maintenance::healer::wire::HEALER_STREAM;
 use crate::members::address_check::{self, ADDRESS_STREAM};
 use crate::members::context::NodeContext;
 use crate::members::member_list::{MemberList, NodeMetadata};
@@ -17,9 +20,6 @@ use crate::peers::greeting::{self, Welcome};
 use crate::peers::limits::ConnectionLimits;
 use crate::peers::link_check::{LINK_STREAM, serve_link_check};
 use crate::raft::{CALL_STREAM, Replication};
-use crate::service::healer::Healer;
-use crate::service::healer::wire::HEALER_STREAM;
-use crate::service::inspector::{INSPECT_STREAM, Inspector};
 use crate::service::ring::{RING_STREAM, Ring};
 use crate::tasks;
 

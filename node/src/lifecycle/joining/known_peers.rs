@@ -106,7 +106,8 @@ impl ClusterJoiner {
         let mut configuration = self.replication.view.subscribe_configuration();
         let mut told = Default::default();
         loop {
-            let origin = (self.replication.view.replaced_clusters(), self.replication.view.unix_time_of_creation());
+            let origin =
+                (self.replication.ancestry.replaced_clusters(), self.replication.ancestry.unix_time_of_creation());
             if origin != told {
                 discovery.update_registration(|it| (it.replaces, it.created) = origin.clone());
                 told = origin;

@@ -31,16 +31,16 @@ use muster_store::model::records;
 use muster_store::storage::Storage;
 use tokio::sync::{mpsc, watch};
 
+use crate::admin::inspector::Inspector;
+use crate::admin::readiness::Waiting;
+use crate::admin::warnings::Connectivity;
 use crate::lifecycle::StartError;
+use crate::maintenance::healer::Healer;
 use crate::members::context::NodeContext;
 use crate::members::gossip::Gossip;
 use crate::raft::Replication;
-use crate::service::healer::Healer;
-use crate::service::inspector::Inspector;
 use crate::service::kv::Keyspace;
-use crate::service::readiness::Waiting;
 use crate::service::ring::Ring;
-use crate::service::warnings::Connectivity;
 use crate::tasks;
 
 /// Bootstraps or joins the cluster, and publishes this node's state to gossip and the registries.

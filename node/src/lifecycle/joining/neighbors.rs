@@ -141,7 +141,7 @@ impl ClusterJoiner {
                 "See \"If a lost disk turns up again\" in docs/operations/recovery.md.",
             ),
             Some(_) => (Level::Warning, ", which says that it has replaced this node's cluster", CLAIM_ADVICE),
-            None if self.replication.view.replaced_clusters().contains(&theirs) => {
+            None if self.replication.ancestry.replaced_clusters().contains(&theirs) => {
                 (Level::Warning, ", from which this cluster was restored or recovered", SURVIVOR_ADVICE)
             }
             None if is_in_join => (Level::Warning, ", although --join names it", JOIN_ADVICE),

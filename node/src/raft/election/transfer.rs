@@ -33,7 +33,7 @@ const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Transfers this node's leadership. Cheap to clone.
-#[derive(Clone)]
+#[derive(Debug, Clone)]
 pub(crate) struct LeadershipTransfer {
     pub(in crate::raft) view: Arc<ClusterView>,
     pub(in crate::raft) health: Arc<HealthMonitor>,

@@ -13,7 +13,7 @@ use crate::raft::wire::node_report::{FaultSeverity, NodeReport};
 
 /// The roles of the nodes, and their state.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct ReplicaHealth {
+pub struct ReplicaHealth {
     /// The sets of voters that each need a quorum. There is one set, or several during a membership change.
     pub(crate) voter_sets: Vec<BTreeSet<Uuid>>,
     /// The replicas that do not vote.

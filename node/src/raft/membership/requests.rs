@@ -29,6 +29,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 pub type RemovalRule = fn(&ClusterView, &ReplicaHealth, Uuid) -> Option<String>;
 
 /// Executes membership requests, or forwards them to the leader.
+#[derive(Debug, Clone)]
 pub struct MembershipRequests {
     pub(in crate::raft) view: Arc<ClusterView>,
     pub(in crate::raft) calls: RaftRpcClient,

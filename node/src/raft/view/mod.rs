@@ -3,6 +3,7 @@
 //! The view is read-only. It combines information from Raft and from gossip. The methods of [`ClusterView`] are grouped
 //! by subject in `members`, `assembly`, `liveness`, `metrics`, `versions`, `disk_space` and `no_leader`.
 
+mod ancestry;
 mod assembly;
 mod commit_times;
 mod disk_space;
@@ -18,19 +19,20 @@ pub(super) mod round_trips;
 mod slow_commits;
 mod versions;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use muster_cluster::election::Activity;
 use muster_ring_core::Layout;
 use muster_store::disk::DiskState;
-use muster_store::model::{Position, ReadError, records, settings};
+use muster_store::model::{Position, ReadError};
 use muster_store::state::ApplyProgress;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use uuid::Uuid;
 
+pub(crate) use self::ancestry::Ancestry;
 pub use self::disk_space::SnapshotShortage;
 pub use self::disqualification::Disqualification;
 pub use self::eligibility::Eligibility;
@@ -59,8 +61,6 @@ pub struct ClusterView {
     pub(in crate::raft) contact: Arc<LeaderContact>,
     pub(in crate::raft) member_list: watch::Receiver<Arc<MemberList>>,
     pub(in crate::raft) configuration: watch::Receiver<Configuration>,
-    /// The settings that were not yet applied at the start. A recovered node may wait 20 s before it applies them.
-    pub(in crate::raft) pending_settings: BTreeMap<String, String>,
     pub(in crate::raft) ring: watch::Receiver<Arc<Layout>>,
     pub(in crate::raft) eligibility: watch::Receiver<Eligibility>,
     pub(in crate::raft) activity: watch::Receiver<Activity>,
@@ -108,34 +108,6 @@ impl ClusterView {
     /// Returns the replicated configuration, according to the applied state.
     pub(crate) fn configuration(&self) -> Arc<BTreeMap<String, String>> {
         self.configuration.borrow().clone()
-    }
-
-    /// Returns the clusters that this cluster has replaced in a recovery or a restore.
-    pub fn replaced_clusters(&self) -> Vec<Uuid> {
-        let applied = settings::replaced_clusters(&self.configuration.borrow());
-        let all = applied.into_iter().chain(settings::replaced_clusters(&self.pending_settings));
-        BTreeSet::from_iter(all).into_iter().collect()
-    }
-
-    /// Returns when this cluster was bootstrapped or restored, in seconds since the Unix epoch.
-    pub(crate) fn unix_time_of_creation(&self) -> Option<u64> {
-        let configuration = self.configuration.borrow();
-        let restored = records::RESTORED_FROM.get_valid(&configuration).map(|restore| restore.time);
-        restored.max(records::CREATED.get_valid(&configuration))
-    }
-
-    /// Returns when this cluster replaced `other`, in seconds since the Unix epoch, or `None` if it did not.
-    pub(crate) fn unix_time_when_cluster_was_replaced(&self, other: Uuid) -> Option<u64> {
-        let configuration = self.configuration.borrow().clone();
-        let pending = settings::cluster_replacement_time(&self.pending_settings, other);
-        if let Some(time) = settings::cluster_replacement_time(&configuration, other).or(pending) {
-            return Some(time);
-        }
-        // If the same backup is restored twice, neither cluster has a record of the other. So of two restored clusters,
-        // the one that was restored later counts as having replaced the other.
-        let own = records::RESTORED_FROM.get_valid(&configuration)?;
-        let theirs = self.member_list().restore_id_of_cluster(other)?;
-        ((theirs.time, other) < (own.time, self.cluster_id()?)).then_some(own.time)
     }
 
     /// Subscribes to changes of the leader and the term. The reported leader may be down.

@@ -157,6 +157,17 @@ impl Keyspace {
         Err(ReadError::NotReady("this node has not received the cluster's data yet; use another node".to_owned()))
     }
 
+    /// Returns whether the leader's log contradicts this node's copy of `/kv`.
+    pub(crate) fn has_diverged(&self) -> bool {
+        self.view.check_not_diverged().is_err()
+    }
+
+    /// Returns whether any member says in gossip that authentication is enabled. A node without data cannot tell
+    /// otherwise.
+    pub(crate) fn any_member_has_auth_enabled(&self) -> bool {
+        self.view.member_list().any_member_has_auth_enabled()
+    }
+
     /// Returns whether this node's copy of the users and roles is up to date. It may be outdated if the node was down
     /// or partitioned, or if its disk is completely full.
     ///

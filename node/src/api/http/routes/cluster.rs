@@ -14,6 +14,7 @@ use muster_api::health::Check;
 use serde::de::DeserializeOwned;
 use uuid::Uuid;
 
+use crate::admin::AdminError;
 use crate::api::audit::Action;
 use crate::api::gate::{Denial, PrivilegeLevel};
 use crate::api::http::error::ApiError;
@@ -22,7 +23,6 @@ use crate::api::http::openapi::{params, responses::*};
 use crate::api::http::query::Query;
 use crate::api::http::{begin_long_wait, body, caller, response};
 use crate::api::{AppState, security};
-use crate::service::admin::AdminError;
 use crate::service::backup::{self, BackupOptions};
 
 /// The highest revision that `POST /cluster/revision` accepts. JavaScript and Lua clients store revisions as floats,
@@ -46,7 +46,7 @@ pub(super) struct Nothing {}
 ))]
 pub(super) async fn list_members(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     Query::require_empty(request)?;
-    Ok(response::ok_json(&app.admin.members()))
+    Ok(response::ok_json(&app.reporter.members()))
 }
 
 /// Show gossip's membership state: the last-writer-wins sets of added and removed nodes.
@@ -59,7 +59,7 @@ pub(super) async fn list_members(app: &AppState, request: &HttpRequest) -> Resul
 ))]
 pub(super) async fn get_gossip_state(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     Query::require_empty(request)?;
-    Ok(response::ok_json(&app.admin.gossip_state().await?))
+    Ok(response::ok_json(&app.reporter.gossip_state().await?))
 }
 
 /// Show the leader.
@@ -72,7 +72,7 @@ pub(super) async fn get_gossip_state(app: &AppState, request: &HttpRequest) -> R
 ))]
 pub(super) async fn get_leader(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     Query::require_empty(request)?;
-    let leader = app.admin.leader().ok_or_else(|| ApiError::no_leader(&app.admin.no_leader_reason()))?;
+    let leader = app.reporter.leader().ok_or_else(|| ApiError::no_leader(&app.reporter.no_leader_reason()))?;
     Ok(response::ok_json(&leader))
 }
 
@@ -87,7 +87,7 @@ pub(super) async fn get_node_status(app: &AppState, request: &HttpRequest) -> Re
 }
 
 pub(super) fn local_node_status(app: &AppState) -> Status {
-    Status { security: security::security_status(app), ..app.admin.status() }
+    Status { security: security::security_status(app), ..app.reporter.status() }
 }
 
 /// Check whether a node can be stopped safely.
@@ -107,12 +107,12 @@ pub(super) async fn check_safe_to_stop(app: &AppState, request: &HttpRequest) ->
     let node = query.take_node_id("node")?;
     query.reject_unknown_parameters()?;
     if let Some(id) = node
-        && app.admin.members().members.iter().all(|member| member.id != id)
+        && app.reporter.members().members.iter().all(|member| member.id != id)
     {
         return Err(AdminError::NotFound(format!("member {id} not found")).into());
     }
     let _permit = begin_long_wait(app, request)?;
-    Ok(response::ok_json(&app.admin.handover.check_safe_to_stop(node).await))
+    Ok(response::ok_json(&app.handover.check_safe_to_stop(node).await))
 }
 
 /// Show this node's activity in the last ten minutes.
@@ -138,7 +138,7 @@ pub(super) async fn get_recent_activity(app: &AppState, request: &HttpRequest) -
 ))]
 pub(super) async fn get_config(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     Query::require_empty(request)?;
-    Ok(response::ok_json(&app.admin.config()))
+    Ok(response::ok_json(&app.reporter.config()))
 }
 
 /// Set a value of the replicated configuration.
@@ -230,7 +230,7 @@ pub(super) async fn finalize_upgrade(
     let (timeout, Nothing {}) = parse_timeout_and_body(app, request, payload, &[]).await?;
     let caller = caller(request);
     caller.audit(Action::FinalizeUpgrade, app.admin.finalize_upgrade(&caller.author, timeout)).await?;
-    Ok(response::ok_json(&app.admin.members()))
+    Ok(response::ok_json(&app.reporter.members()))
 }
 
 /// Start a check of all data.
@@ -254,7 +254,7 @@ pub(super) async fn start_check(
     let (timeout, Nothing {}) = parse_timeout_and_body(app, request, payload, &[]).await?;
     let _permit = begin_long_wait(app, request)?;
     let caller = caller(request);
-    let report = caller.audit(Action::StartCheck, app.admin.healer.start_check(&caller.author, timeout)).await?;
+    let report = caller.audit(Action::StartCheck, app.healer.start_check(&caller.author, timeout)).await?;
     Ok(response::ok_json(&report))
 }
 
@@ -269,7 +269,7 @@ pub(super) async fn start_check(
 pub(super) async fn get_check_report(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     Query::require_empty(request)?;
     let _permit = begin_long_wait(app, request)?;
-    Ok(response::ok_json(&app.admin.healer.collect_reports(None).await))
+    Ok(response::ok_json(&app.healer.collect_reports(None).await))
 }
 
 /// Download a backup of both keyspaces.
@@ -298,7 +298,7 @@ pub(super) async fn download_backup(app: &Arc<AppState>, request: &HttpRequest) 
         BackupOptions { with_ring: !query.take_bool("without_ring")?, allow_partial_ring: allow_stale, allow_stale };
     let timeout = query.take_timeout()?;
     query.reject_unknown_parameters()?;
-    let begun = app.admin.start_backup(options, timeout);
+    let begun = app.backups.start(options, timeout);
     let (revision, pieces) = caller.audit(Action::Backup, begun).await?;
     app.gate.check_privilege(&caller, PrivilegeLevel::Root)?;
     let app = app.clone();
@@ -373,7 +373,7 @@ async fn remove_member(
     let caller = caller(request);
     let removed = app.admin.remove_member(id, is_live, &caller.author, timeout);
     caller.audit(Action::RemoveMember(id), removed).await?;
-    Ok(response::ok_json(&app.admin.members()))
+    Ok(response::ok_json(&app.reporter.members()))
 }
 
 /// Parses the `timeout` parameter and the JSON body of an administrative call. `known` lists the fields that the body

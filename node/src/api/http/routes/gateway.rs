@@ -69,10 +69,10 @@ pub(super) async fn get_etcd_health(app: &AppState, request: &HttpRequest) -> Re
     let has = |parameter| request.query_string().split('&').any(|given| given == parameter);
     let fails = |(name, check): &(String, Check)| match name.as_str() {
         // As in etcd, a full disk fails `/health`, but not `/readyz`.
-        "disk" => (!check.ok || app.admin.is_disk_full()) && !has("exclude=NOSPACE"),
+        "disk" => (!check.ok || app.reporter.is_disk_full()) && !has("exclude=NOSPACE"),
         _ => !check.ok && !has("serializable=true"),
     };
-    match app.admin.run_readiness_checks().into_iter().find(fails) {
+    match app.reporter.run_readiness_checks().into_iter().find(fails) {
         None => Ok(response::ok_json(&EtcdHealth { health: "true", reason: String::new() })),
         Some((_, check)) => {
             Ok(response::json(StatusCode::SERVICE_UNAVAILABLE, &EtcdHealth { health: "false", reason: check.message }))

@@ -15,14 +15,14 @@ use actix_web::{HttpRequest, HttpResponse};
 use muster_api::health::{Check, Health};
 
 use super::Route;
+use crate::admin::AdminError;
+use crate::admin::readiness::{WaitKind, Waiting};
 use crate::api::AppState;
 use crate::api::http::error::ApiError;
 #[cfg(test)]
 use crate::api::http::openapi::{params, responses::*};
 use crate::api::http::query::Query;
 use crate::api::http::{response, unwrap_response};
-use crate::service::admin::AdminError;
-use crate::service::readiness::{WaitKind, Waiting};
 
 /// Checks by name.
 type Checks = BTreeMap<String, Check>;
@@ -74,10 +74,10 @@ pub(super) async fn handle_single_livez_check(request: &HttpRequest) -> Result<H
     ),
 ))]
 pub(super) async fn handle_readyz(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
-    let mut checks = app.admin.run_readiness_checks();
+    let mut checks = app.reporter.run_readiness_checks();
     let http = check_accepting_requests(app);
     checks.insert("http".to_owned(), http.clone());
-    let health = Health { failures_tolerated: Some(app.admin.failures_tolerated()), ..Health::new(checks) };
+    let health = Health { failures_tolerated: Some(app.reporter.failures_tolerated()), ..Health::new(checks) };
     let local_reads = app.keyspace.check_has_data().map_or_else(Check::failed, |()| http);
     readiness_response(request, &health, &local_reads)
 }
@@ -105,7 +105,7 @@ pub(super) async fn handle_single_readyz_check(
     // Handle `/readyz/ring` separately. The ring works without a leader, so its check is not part of `/readyz`.
     if let Some(probe) = EtcdProbe::parse(request)?.filter(|probe| probe.only == Some("ring")) {
         let http = check_accepting_requests(app);
-        let check = if http.ok { app.admin.check_ring_readiness() } else { http };
+        let check = if http.ok { app.reporter.check_ring_readiness() } else { http };
         return probe.respond(vec![("ring", Some(&check))]);
     }
     handle_readyz(app, request).await

@@ -156,7 +156,7 @@ pub(super) async fn build_ring_overview(app: &AppState) -> Result<Ring, RingErro
         return Ok(Ring::default());
     }
     let mut zones: BTreeSet<&str> = layout.members.values().map(|member| member.zone.as_str()).collect();
-    let health = app.admin.cluster_health();
+    let health = app.reporter.cluster_health();
     zones.retain(|zone| !zone.is_empty() && !health.has_ring_quorum_without_zone(zone));
     let target = layout.compute_target_owners();
     let will_move = |(slot, target): &(&muster_ring_core::Slot, &Vec<NodeNumber>)| {
@@ -229,7 +229,7 @@ fn tombstone_retention_reason(layout: &Layout, ring: &Ring) -> String {
 pub(super) async fn collect_metrics(app: &AppState, into: &mut MetricsPage) {
     app.ring.collect_metrics(into);
     let Ok(Ok(ring)) = timeout(METRICS_TIMEOUT, build_ring_overview(app)).await else { return };
-    let own = ring.nodes.iter().find(|node| node.id == app.admin.view.me());
+    let own = ring.nodes.iter().find(|node| node.id == app.identity.node_id());
     let owned = own.map_or(0, |node| node.slots);
     into.add_gauge("muster_ring_owned_slots", "Slots of the ring that this node owns.", owned);
     into.add_gauge(

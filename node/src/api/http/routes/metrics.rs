@@ -12,12 +12,12 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use super::{Route, layout};
+use crate::admin::readiness::WaitKind;
 use crate::api::AppState;
 use crate::api::http::error::ApiError;
 #[cfg(test)]
 use crate::api::http::openapi::responses::*;
 use crate::api::http::query::Query;
-use crate::service::readiness::WaitKind;
 
 const METHODS: [&str; 6] = ["GET", "HEAD", "PUT", "POST", "DELETE", "other"];
 const CLASSES: [&str; 5] = ["1xx", "2xx", "3xx", "4xx", "5xx"];
@@ -181,7 +181,7 @@ async fn render_metrics_page(app: &AppState) -> Bytes {
             left,
         );
     }
-    app.admin.collect_metrics(&mut page).await;
+    app.reporter.collect_metrics(&mut page).await;
     layout::collect_metrics(app, &mut page).await;
     page.encode().into()
 }

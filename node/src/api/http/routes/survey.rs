@@ -17,6 +17,8 @@ use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 
 use super::{cluster, layout};
+use crate::admin::events;
+use crate::admin::inspector::{InspectError, InspectHandler, InspectRequest};
 use crate::api::AppState;
 use crate::api::http::error::ApiError;
 #[cfg(test)]
@@ -24,8 +26,6 @@ use crate::api::http::openapi::responses::*;
 use crate::api::http::query::Query;
 use crate::api::http::{begin_long_wait, caller, recheck_privilege, response};
 use crate::api::traffic::{TrafficCounter, TrafficRows};
-use crate::service::events;
-use crate::service::inspector::{InspectError, InspectHandler, InspectRequest};
 use crate::tasks::join_all;
 
 /// How long a result is cached, so that clients cannot make a node flood its peers.
@@ -136,14 +136,14 @@ async fn collect_cluster_health(app: &AppState) -> ClusterHealth {
     }
     let (findings, summary) = examine(&evidence);
     let statuses = evidence.nodes.into_iter().filter_map(|node| node.status.ok()).collect();
-    ClusterHealth { local: app.admin.view.me(), cluster: evidence.cluster, findings, summary, members, statuses }
+    ClusterHealth { local: app.identity.node_id(), cluster: evidence.cluster, findings, summary, members, statuses }
 }
 
 async fn collect_cluster_events(app: &AppState) -> ClusterEvents {
     let mut recorded = Vec::new();
     let mut silent = Vec::new();
     // Right after a start, the list of members lacks those that are down.
-    let mut unasked = app.admin.view.voters();
+    let mut unasked = app.reporter.voter_names();
     for (member, result) in query_all_members(app, InspectRequest::Events {}).await {
         unasked.remove(&member.id);
         match result {
@@ -151,9 +151,9 @@ async fn collect_cluster_events(app: &AppState) -> ClusterEvents {
             Err(_) => silent.push(member.name),
         }
     }
-    silent.extend(unasked.into_iter().map(|id| app.admin.view.name(id)));
+    silent.extend(unasked.into_values());
     let mut events = events::merge(recorded);
-    events.extend(app.admin.restoration_event());
+    events.extend(app.reporter.restoration_event());
     events.sort_by_key(|event| event.time_ms);
     ClusterEvents { events, silent }
 }
@@ -174,10 +174,10 @@ async fn query_all_members<T: DeserializeOwned + Send>(
     app: &AppState,
     question: InspectRequest,
 ) -> Vec<(Member, Result<T, InspectError>)> {
-    let members = app.admin.members().members;
+    let members = app.reporter.members().members;
     join_all(
         current_members(&members)
-            .map(async |member| (member.clone(), app.admin.inspector.query_node(member.id, question).await)),
+            .map(async |member| (member.clone(), app.inspector.query_node(member.id, question).await)),
     )
     .await
 }
@@ -204,8 +204,8 @@ async fn build_local_node_view(app: &AppState) -> NodeView {
         address: String::new(),
         status: Ok(cluster::local_node_status(app)),
         failure: FailureKind::default(),
-        members: Ok(app.admin.members()),
-        health: Some(Health::new(app.admin.run_readiness_checks())),
+        members: Ok(app.reporter.members()),
+        health: Some(Health::new(app.reporter.run_readiness_checks())),
         ring: ring.ok().and_then(Result::ok).filter(|ring| ring.version > 0),
     }
 }

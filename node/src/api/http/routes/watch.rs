@@ -213,7 +213,7 @@ async fn find_resumable_revision(
     deadline: Instant,
 ) -> Result<Option<u64>, ApiError> {
     let id = request.headers().get(LAST_EVENT_ID).and_then(|id| id.to_str().ok()?.split_once('@'));
-    let own_id = id.filter(|(_, cluster)| cluster.parse().ok() == app.admin.view.cluster_id());
+    let own_id = id.filter(|(_, cluster)| cluster.parse().ok() == app.identity.cluster_id());
     let Some(seen) = own_id.and_then(|(revision, _)| revision.parse::<u64>().ok()) else { return Ok(None) };
     if seen > app.keyspace.revision() {
         let _permit = begin_long_wait(app, request)?;
@@ -423,7 +423,7 @@ impl SseStream {
     }
 
     fn encode_progress(&self, name: &str, revision: u64) -> Bytes {
-        let (leader, cluster_id) = (self.app.keyspace.leader(), self.app.admin.view.cluster_id());
+        let (leader, cluster_id) = (self.app.keyspace.leader(), self.app.identity.cluster_id());
         encode_sse_lines(name, &Progress { revision, leader, cluster_id }).into()
     }
 
@@ -432,7 +432,7 @@ impl SseStream {
         match completed {
             None => Bytes::from_static(b"\n"),
             Some(revision) if self.is_mirror => {
-                format!("id: {revision}@{}\n\n", self.app.admin.view.cluster_id().unwrap_or_default()).into()
+                format!("id: {revision}@{}\n\n", self.app.identity.cluster_id().unwrap_or_default()).into()
             }
             Some(revision) => format!("id: {revision}\n\n").into(),
         }

@@ -1,8 +1,6 @@
-//! The service behind `/cluster`. It combines gossip's member list with Raft's membership, and forwards changes to the
-//! leader.
+//! The status of this node, and the list of members, which combines gossip's member list with Raft's membership.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,45 +10,38 @@ use muster_api::cluster::{
 use muster_api::health::MemberHealth;
 use muster_cluster::runtime::Cluster;
 use muster_cluster::swim;
-use muster_ring_core::plan::{self, ForgetError};
-use muster_store::model::{Author, ClusterVersion, Rejection, WriteError, records, settings};
+use muster_store::model::{ClusterVersion, records, settings};
 use muster_store::storage::{Storage, StorageStatus};
-use tokio::sync::{Semaphore, watch};
-use tokio::time::Instant;
+use tokio::sync::watch;
 use uuid::Uuid;
 
+use super::AdminError;
+use super::handover::Handover;
 use super::readiness::{WaitKind, Waiting};
 use super::warnings::Connectivity;
 use crate::flags::Flags;
 use crate::health::ClusterHealth;
+use crate::maintenance::archiver::Archiver;
+use crate::maintenance::healer::Healer;
 use crate::members::discovery::DiscoveryState;
 use crate::members::member_list::MemberList;
 use crate::members::peer_keys::PeerKeys;
 use crate::raft::health::NodeReport;
-use crate::raft::{AdminRefusal, ClusterView, RaftRole, Replication};
-use crate::service::archiver::Archiver;
-use crate::service::handover::Handover;
-use crate::service::healer::Healer;
-use crate::service::inspector::Inspector;
+use crate::raft::{ClusterView, RaftRole, Replication};
 use crate::service::kv::Keyspace;
 use crate::service::ring::Ring;
 
-/// How often to poll while waiting for a new leader or a new ring layout to reach this node.
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How long the status mentions a restore or a recovery.
 const RESTORATION_NOTICE: Duration = Duration::from_secs(7 * 24 * 3_600);
 
-/// Reports this node's view of the cluster, and performs administrative changes.
+/// Reports this node's view of the cluster.
 #[derive(Debug)]
-pub(crate) struct Admin {
+pub(crate) struct Reporter {
     pub(crate) flags: Arc<Flags>,
-    /// Whether this node serves an isolated copy, which is no cluster's successor.
-    pub(crate) is_isolated: bool,
     pub(crate) keyspace: Arc<Keyspace>,
     pub(crate) ring: Arc<Ring>,
     pub(crate) healer: Arc<Healer>,
-    pub(crate) archiver: Option<Archiver>,
-    pub(crate) inspector: Arc<Inspector>,
+    pub(crate) archiver: Option<Arc<Archiver>>,
     pub(crate) handover: Arc<Handover>,
     pub(crate) replication: Arc<Replication>,
     pub(crate) view: Arc<ClusterView>,
@@ -63,39 +54,9 @@ pub(crate) struct Admin {
     /// A human-readable reason why this node has not joined a cluster yet.
     pub(crate) join_wait_reason: watch::Receiver<Option<Waiting>>,
     pub(crate) connectivity: watch::Receiver<Connectivity>,
-    /// This node's address outside of its NAT, if it has found one.
-    pub(crate) external_host: watch::Receiver<Option<IpAddr>>,
-    /// Limits concurrent backups, because each backup pins the tables and memtables of its snapshot.
-    pub(crate) backup_permits: Arc<Semaphore>,
 }
 
-/// Why a request failed. Unless a variant says otherwise, nothing was changed.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum AdminError {
-    /// The member or the setting does not exist.
-    #[error("{0}")]
-    NotFound(String),
-    /// The value is invalid.
-    #[error("{0}")]
-    Invalid(String),
-    /// The cluster's current state does not allow the change. The message says what to do first.
-    #[error("{0}")]
-    Conflict(String),
-    /// The cluster has no leader, or the request did not reach the leader in time.
-    #[error("{0}; nothing was changed")]
-    NoLeader(String),
-    /// The change was started, but did not finish in time. It may still take effect.
-    #[error("{0}")]
-    Timeout(String),
-    /// This node cannot serve the request right now, but another node may be able to.
-    #[error("{0}")]
-    NotReady(String),
-    /// Writing the change to the Raft log failed or has an unknown outcome.
-    #[error(transparent)]
-    Write(#[from] WriteError),
-}
-
-impl Admin {
+impl Reporter {
     /// Lists the members of this node's cluster.
     pub(crate) fn members(&self) -> Members {
         let member_list = self.member_list.borrow().clone();
@@ -165,10 +126,7 @@ impl Admin {
 
     /// Returns the leader, if this node knows one.
     pub(crate) fn leader(&self) -> Option<Leader> {
-        let id = self.view.leader()?;
-        let member_list = self.member_list.borrow().clone();
-        let metadata = member_list.members.get(&id).map(|entry| entry.metadata.clone()).unwrap_or_default();
-        Some(Leader { id, name: metadata.name, http: metadata.http, term: self.view.raft_metrics().term })
+        describe_leader(&self.view)
     }
 
     /// Returns a human-readable reason why this node has no leader.
@@ -328,179 +286,36 @@ impl Admin {
 
     /// Returns the replicated configuration.
     pub(crate) fn config(&self) -> Config {
-        let stored = self.storage.state().subscribe_configuration().borrow().clone();
-        Config {
-            voters: settings::VOTERS.get(&stored),
-            min_voters: settings::min_voters(&stored),
-            replace_after: settings::REPLACE_AFTER.get(&stored).to_string(),
-            history_keep: settings::HISTORY_KEEP.get(&stored).to_string(),
-            history_size: settings::HISTORY_SIZE.get(&stored).to_string(),
-            check_interval: settings::CHECK_INTERVAL.get(&stored).to_string(),
-            scrub_rate: settings::SCRUB_RATE.get(&stored).to_string(),
-            auto_rebuild: settings::AUTO_REBUILD.get(&stored).0,
+        describe_config(&self.view)
+    }
+
+    /// Returns the names of the voters, including those that gossip does not know yet.
+    pub(crate) fn voter_names(&self) -> BTreeMap<Uuid, String> {
+        self.view.voters().into_iter().map(|id| (id, self.view.name(id))).collect()
+    }
+
+    /// Returns the security of the traffic between nodes. The fields about the client port have their defaults.
+    pub(crate) fn peer_security(&self) -> Security {
+        // Report the keys that gossip is actually using. The secret file may have been reloaded with new keys that are
+        // not in use yet.
+        let keys = self.gossip.keys();
+        let file = self.peer_keys.as_ref();
+        Security {
+            encrypts_peers: !keys.accepts_plaintext(),
+            secrets: if file.is_some() { keys.entry_names() } else { Vec::new() },
+            reload_error: file.and_then(PeerKeys::reload_error).map(|error| error.to_string()),
+            ..Security::default()
         }
     }
 
-    /// Changes a setting of the replicated configuration, and returns the new configuration.
-    pub(crate) async fn set_config(
-        &self,
-        name: &str,
-        value: &str,
-        author: &Author,
-        timeout: Duration,
-    ) -> Result<Config, AdminError> {
-        let malformed = records::find_malformed(&self.view.configuration());
-        if let Some(record) = malformed.iter().find(|record| record.kind() == name && value.is_empty()) {
-            self.keyspace.set_cluster_setting(&record.name, value, author, timeout).await?;
-            return Ok(self.config());
-        }
-        let Some(setting) = settings::ALL.iter().find(|setting| setting.name == name) else {
-            let names = Vec::from_iter(settings::ALL.iter().map(|setting| setting.name)).join(", ");
-            return Err(AdminError::NotFound(format!("unknown setting `{name}`; valid settings are {names}")));
-        };
-        let invalid = |reason| AdminError::Invalid(format!("cannot set {name} to `{value}`: {reason}"));
-        let value = (setting.normalize)(value).map_err(invalid)?;
-        self.check_voter_counts(name, &value).map_err(invalid)?;
-        self.keyspace.set_cluster_setting(name, &value, author, timeout).await?;
-        Ok(self.config())
+    /// Estimates how many bytes [`Admin::defragment`](super::Admin::defragment) would free.
+    pub(crate) fn garbage_bytes(&self) -> u64 {
+        self.storage.state().garbage_bytes()
     }
 
-    /// Checks that a new value keeps an explicit `min_voters` at or below `voters`.
-    fn check_voter_counts(&self, name: &str, value: &str) -> Result<(), String> {
-        let mut stored = BTreeMap::clone(&self.storage.state().subscribe_configuration().borrow());
-        stored.insert(name.to_owned(), value.to_owned());
-        let (voters, min) = (settings::VOTERS.get(&stored), settings::MIN_VOTERS.get(&stored));
-        let is_count = name == settings::VOTERS.name || name == settings::MIN_VOTERS.name;
-        if is_count && min > voters && stored.contains_key(settings::MIN_VOTERS.name) {
-            return Err(format!("min-voters ({min}) would be above voters ({voters}); change the other setting first"));
-        }
-        Ok(())
-    }
-
-    /// Completes an upgrade that `--hold-version` has delayed, by raising the cluster version. After that, the previous
-    /// release refuses to open the data.
-    pub(crate) async fn finalize_upgrade(&self, author: &Author, timeout: Duration) -> Result<(), AdminError> {
-        self.keyspace.ensure_linearizable(Instant::now() + timeout).await.map_err(WriteError::from)?;
-        if self.view.cluster_version() >= ClusterVersion::newest() {
-            return Ok(());
-        }
-        if !self.view.all_nodes_support_version(ClusterVersion::newest()) {
-            let why = "not all members run this release; upgrade or remove the others first. Nothing was changed";
-            return Err(AdminError::Conflict(why.to_owned()));
-        }
-        Ok(self.keyspace.finalize_upgrade(author, timeout).await?)
-    }
-
-    /// Transfers the leadership to a voter (`None`: the best successor), and returns the new leader.
-    pub(crate) async fn transfer_leadership(
-        &self,
-        to: Option<Uuid>,
-        author: &Author,
-        timeout: Duration,
-    ) -> Result<Leader, AdminError> {
-        let deadline = Instant::now() + timeout;
-        let before = self.view.subscribe_leadership().borrow().leader;
-        self.replication
-            .requests
-            .transfer_leadership(to, author, deadline)
-            .await
-            .map_err(|refusal| self.refusal_to_error(refusal))?;
-        // It can take up to one heartbeat interval for this node to hear from the new leader.
-        let is_new = |leader| to.map_or(before != Some(leader), |to| to == leader);
-        let known = async {
-            while !self.view.leader().is_some_and(is_new) {
-                tokio::time::sleep(POLL_INTERVAL).await;
-            }
-        };
-        let _: Result<_, _> = tokio::time::timeout_at(deadline, known).await;
-        self.leader().filter(|leader| to.is_none_or(|to| to == leader.id)).ok_or_else(|| {
-            AdminError::Timeout(
-                "the leadership was transferred, but this node has not heard from the new leader yet".to_owned(),
-            )
-        })
-    }
-
-    /// Removes member `id`. With `is_live`, the member leaves gracefully; otherwise it is removed as a dead member.
-    pub(crate) async fn remove_member(
-        &self,
-        id: Uuid,
-        is_live: bool,
-        author: &Author,
-        timeout: Duration,
-    ) -> Result<(), AdminError> {
-        let requests = &self.replication.requests;
-        let deadline = Instant::now() + timeout;
-        let removed = if is_live {
-            requests.remove_live_member(id, author, deadline).await
-        } else {
-            requests.remove_dead_member(id, author, deadline).await
-        };
-        removed.map_err(|refusal| self.refusal_to_error(refusal))
-    }
-
-    /// Declares a member's ring data permanently lost, so that the ring stops waiting for that member. See
-    /// [`plan::plan_forget_member`].
-    pub(crate) async fn forget_ring_member(
-        &self,
-        id: Uuid,
-        force: bool,
-        author: &Author,
-        timeout: Duration,
-    ) -> Result<(), AdminError> {
-        let deadline = Instant::now() + timeout;
-        let ring = &self.ring;
-        let name = ring.layout().member(id).map_or_else(|| id.to_string(), |member| member.name.clone());
-        let refuse = |why: String| Err(AdminError::Conflict(format!("{why}. Nothing was changed")));
-        loop {
-            let change = match plan::plan_forget_member(&ring.layout(), id, force) {
-                Ok(None) => return Ok(()),
-                Err(ForgetError::Unknown) => {
-                    return Err(AdminError::NotFound(format!("member {id} not found in the ring")));
-                }
-                Ok(Some(_)) | Err(_) if ring.is_node_alive(id) => {
-                    return refuse(format!(
-                        "{name} is still up according to gossip; wait until it is down, or let `muster cluster retire` \
-                         move its data to other nodes"
-                    ));
-                }
-                Err(ForgetError::Member) => {
-                    return refuse(format!(
-                        "{name} is still a member of the cluster; run `muster cluster retire` first"
-                    ));
-                }
-                Err(ForgetError::Owner(slots)) => {
-                    return refuse(format!(
-                        "{name} still owns {slots} slots; wait until `muster status ring` shows that they have moved. \
-                         If they cannot move because a second disk is lost, see `muster cluster retire --help`"
-                    ));
-                }
-                Ok(Some(change)) => change,
-            };
-            let version = change.version;
-            self.keyspace
-                .change_ring_layout(change, author, deadline.saturating_duration_since(Instant::now()))
-                .await?;
-            // Wait for the new layout. A concurrent change may have been applied instead of ours, so the outer loop
-            // then checks again whether the member is forgotten.
-            while ring.layout().version < version {
-                if Instant::now() >= deadline {
-                    let why =
-                        "the change was committed, but this node has not applied it yet; check `muster status ring`";
-                    return Err(AdminError::Timeout(why.to_owned()));
-                }
-                tokio::time::sleep(POLL_INTERVAL).await;
-            }
-        }
-    }
-
-    fn refusal_to_error(&self, refusal: AdminRefusal) -> AdminError {
-        match refusal {
-            AdminRefusal::NotLeader(_) => AdminError::NoLeader(self.view.leader_unavailable_reason()),
-            AdminRefusal::NotFound(reason) => AdminError::NotFound(reason),
-            AdminRefusal::Conflict(reason) => AdminError::Conflict(reason),
-            AdminRefusal::Timeout(reason) => AdminError::Timeout(reason),
-            AdminRefusal::Denied(error) => WriteError::Rejected(Rejection::Denied(error)).into(),
-        }
+    /// Returns how many seconds ago this node last knew its cluster to have a quorum, or `None` if it cannot tell.
+    pub(crate) fn quorum_age(&self) -> Option<u64> {
+        self.replication.guard.quorum_age()
     }
 
     /// Returns the replication lag in log entries. On the leader, this is the lag of the slowest replica. On other
@@ -533,6 +348,27 @@ impl Admin {
     /// Returns how many more nodes may fail before writes to either keyspace stop.
     pub(crate) fn failures_tolerated(&self) -> u32 {
         self.cluster_health().failures_tolerated().try_into().unwrap_or(u32::MAX)
+    }
+}
+
+pub(super) fn describe_leader(view: &ClusterView) -> Option<Leader> {
+    let id = view.leader()?;
+    let member_list = view.member_list();
+    let metadata = member_list.members.get(&id).map(|entry| entry.metadata.clone()).unwrap_or_default();
+    Some(Leader { id, name: metadata.name, http: metadata.http, term: view.raft_metrics().term })
+}
+
+pub(super) fn describe_config(view: &ClusterView) -> Config {
+    let stored = view.configuration();
+    Config {
+        voters: settings::VOTERS.get(&stored),
+        min_voters: settings::min_voters(&stored),
+        replace_after: settings::REPLACE_AFTER.get(&stored).to_string(),
+        history_keep: settings::HISTORY_KEEP.get(&stored).to_string(),
+        history_size: settings::HISTORY_SIZE.get(&stored).to_string(),
+        check_interval: settings::CHECK_INTERVAL.get(&stored).to_string(),
+        scrub_rate: settings::SCRUB_RATE.get(&stored).to_string(),
+        auto_rebuild: settings::AUTO_REBUILD.get(&stored).0,
     }
 }
 

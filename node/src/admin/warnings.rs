@@ -9,7 +9,7 @@ use muster_common::warnings::{self, Severity};
 use muster_store::model::records;
 use uuid::Uuid;
 
-use super::admin::Admin;
+use super::Reporter;
 
 /// What this node's checks of its connections have found.
 #[derive(Debug, Clone, Default)]
@@ -24,7 +24,7 @@ pub(crate) struct Connectivity {
     pub(crate) is_address_confirmed: bool,
 }
 
-impl Admin {
+impl Reporter {
     /// Appends the first problem with this node's connections, if there is one, to the reason why it cannot serve.
     pub(super) fn with_connection_problem(&self, reason: String) -> String {
         let connectivity = self.connectivity.borrow();

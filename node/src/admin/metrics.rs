@@ -5,12 +5,13 @@ use muster_cluster::swim::MemberState;
 use muster_common::metrics::MetricsPage;
 use muster_store::storage::StorageStatus;
 
-use super::admin::Admin;
+use super::Reporter;
 use super::readiness::WaitKind;
+use crate::maintenance::archiver;
 use crate::members::gossip;
 use crate::raft::RaftRole;
 
-impl Admin {
+impl Reporter {
     /// Adds the replication, health, keyspace, disk and gossip metrics to the `/metrics` page.
     pub(crate) async fn collect_metrics(&self, into: &mut MetricsPage) {
         WaitKind::collect_metrics(self.wait_kind(), into);
@@ -19,7 +20,7 @@ impl Admin {
         self.collect_warning_metrics(into);
         self.healer.collect_metrics(into);
         if let Some(status) = self.archive_status() {
-            super::archiver::collect_metrics(&status, into);
+            archiver::collect_metrics(&status, into);
         }
         self.collect_keyspace_metrics(into);
         self.collect_disk_metrics(into);

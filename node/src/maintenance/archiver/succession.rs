@@ -25,7 +25,7 @@ impl Archiver {
     pub(super) async fn may_write(&self) -> Result<bool, ArchiveError> {
         let ids = Timeline::list(&self.bucket).await?;
         Timeline::check_releases(&self.bucket, &ids).await?;
-        let predecessors = self.view.replaced_clusters();
+        let predecessors = self.replication.ancestry.replaced_clusters();
         let own = ids.iter().rfind(|id| Some(id.cluster) == self.view.cluster_id());
         let inherited = ids.iter().rfind(|id| predecessors.contains(&id.cluster));
         if let (None, None, Some(newest)) = (own, inherited, ids.last()) {

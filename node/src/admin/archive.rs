@@ -1,4 +1,4 @@
-//! The operator's commands for the archive. Any node accepts them, and the leader acts on the replicated result.
+//! The status of the archive, and the operator's commands for it. Any node accepts them, and the leader acts on the replicated result.
 
 use std::time::Duration;
 
@@ -7,32 +7,33 @@ use muster_store::model::archive::{Succession, SuccessionState};
 use muster_store::model::{Author, WriteError, records};
 use tokio::time::{Instant, sleep};
 
-use super::core::State;
-use crate::service::admin::{Admin, AdminError};
+use super::{Admin, AdminError, Reporter};
+use crate::raft::ClusterView;
 
 /// How long `forget` gives the leader to show that it still archives.
 const OBJECTION_TIME: Duration = Duration::from_millis(500);
 
-impl Admin {
+impl Reporter {
     /// Returns `None` if neither this node nor its cluster has an archive.
     pub(crate) fn archive_status(&self) -> Option<ArchiveStatus> {
         if let Some(archiver) = &self.archiver {
             return Some(archiver.status());
         }
-        let cursor = records::ARCHIVE_CURSOR.get_valid(&self.view.configuration())?;
         let error = "runs without --archive, so nothing is archived while it is the leader. Add the flag, or run \
             `muster archive forget` if the cluster no longer needs its archive";
         let status = ArchiveStatus { error: Some(error.to_owned()), ..ArchiveStatus::default() };
-        (Some(cursor.timeline.cluster) == self.view.cluster_id()).then_some(status)
+        has_own_archive(&self.view).then_some(status)
     }
+}
 
+impl Admin {
     /// Asks the leader for a snapshot. Returns a log index: any later snapshot has all writes from before this call.
     pub(crate) async fn request_archive_snapshot(&self, author: &Author, timeout: Duration) -> Result<u64, AdminError> {
         self.catch_up(timeout).await?;
         let Some(archiver) = &self.archiver else {
             return Err(AdminError::Conflict("this node runs without --archive".to_owned()));
         };
-        if archiver.core.lock().state() == State::Waiting {
+        if archiver.waits_for_predecessor() {
             return Err(AdminError::Conflict(format!("this cluster {}", archiver.status().error.unwrap_or_default())));
         }
         let index = archiver.applied().0;
@@ -61,10 +62,17 @@ impl Admin {
         // A leader that still archives writes its cursor again at once.
         sleep(OBJECTION_TIME).await;
         self.catch_up(timeout).await?;
-        if self.archive_status().is_some() { Err(still_archiving()) } else { Ok(()) }
+        if has_own_archive(&self.view) { Err(still_archiving()) } else { Ok(()) }
     }
 
     async fn catch_up(&self, timeout: Duration) -> Result<(), WriteError> {
         self.keyspace.ensure_linearizable(Instant::now() + timeout).await.map(drop).map_err(WriteError::from)
     }
+}
+
+/// Whether some leader of this cluster has written to an archive that nobody has told it to forget.
+fn has_own_archive(view: &ClusterView) -> bool {
+    records::ARCHIVE_CURSOR
+        .get_valid(&view.configuration())
+        .is_some_and(|it| Some(it.timeline.cluster) == view.cluster_id())
 }

@@ -29,7 +29,7 @@ use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 use uuid::Uuid;
 
-use super::admin::Admin;
+use super::Reporter;
 
 /// The kind of each logged event that belongs in the list. Every user may read these lines, so none may name a key.
 const KINDS: [(&str, &[&str]); 9] = [
@@ -233,7 +233,7 @@ fn find_same_event<'a>(merged: &'a mut [(Event, BTreeSet<String>)], event: &Even
     found.map(|(_, seen_by)| seen_by)
 }
 
-impl Admin {
+impl Reporter {
     /// Returns the restore that has created the cluster. It comes from the replicated state, because the nodes that saw
     /// it may be gone.
     pub(crate) fn restoration_event(&self) -> Option<ClusterEvent> {

@@ -10,7 +10,6 @@
 //! - It buffers nothing, but reads from the Raft log. If an outage outlasts that log, a new timeline begins.
 
 mod audit;
-mod commands;
 mod core;
 mod retention;
 mod snapshots;
@@ -38,7 +37,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
-use self::core::{Core, Facts, Finding, Job, POLL_INTERVAL};
+use self::core::{Core, Facts, Finding, Job, POLL_INTERVAL, State};
 use self::status::Problem;
 pub(crate) use self::status::collect_metrics;
 use self::uploader::{SEGMENT_BYTES, Uploader};
@@ -175,6 +174,11 @@ impl Archiver {
         log::warn!(event = "archive_failed", error; "the archive may lack the last writes, so keep this disk: {error}");
     }
 
+    /// Whether this leader waits because the archive may belong to another live cluster.
+    pub(crate) fn waits_for_predecessor(&self) -> bool {
+        self.core.lock().state() == State::Waiting
+    }
+
     fn observe(&self, uploader: Option<&Uploader<'_>>) -> Facts {
         let leadership = *self.view.subscribe_leadership().borrow();
         let end = uploader.map(|uploader| *uploader.end.borrow());
@@ -272,7 +276,7 @@ impl Archiver {
     }
 
     /// Returns the index of the last applied entry, and the store's current revision and time.
-    fn applied(&self) -> (u64, RestorePoint) {
+    pub(crate) fn applied(&self) -> (u64, RestorePoint) {
         let time = self.view.clock.now().as_secs();
         let progress = *self.storage.state().subscribe_progress().borrow();
         (progress.applied.unwrap_or_default().index, RestorePoint { revision: progress.revision, time })

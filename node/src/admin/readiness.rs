@@ -8,7 +8,7 @@ use muster_common::paths::with_given_paths;
 use muster_store::disk::DiskSpace;
 use muster_store::storage::StorageStatus;
 
-use super::admin::Admin;
+use super::Reporter;
 use crate::raft::Disqualification;
 
 const CHECKING_RING: &str = "this node has not yet confirmed that its ring files are current";
@@ -65,7 +65,7 @@ impl WaitKind {
     }
 }
 
-impl Admin {
+impl Reporter {
     /// Returns the checks of `/readyz`.
     pub(crate) fn run_readiness_checks(&self) -> BTreeMap<String, Check> {
         let leader = match self.leader() {
