@@ -29,7 +29,7 @@ use tokio::sync::{Notify, Semaphore};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::model::{Cursor, Event, Keys, ReadError};
+use crate::model::{Cursor, KeyEvent, Keys, ReadError};
 use crate::state::{EventBatch, HistoryPosition, State};
 use crate::threads::spawn_blocking;
 
@@ -110,7 +110,7 @@ pub struct Watcher {
     history_end_at_start: Cursor,
     /// An event that is held back until the next batch, because it is not yet known whether it is the last event of its
     /// revision.
-    held_back_event: Option<Arc<Event>>,
+    held_back_event: Option<Arc<KeyEvent>>,
     group: Option<WatchGroup>,
     /// The client that is charged for reading old events.
     client: ClientId,
@@ -396,7 +396,7 @@ impl Watcher {
     ///
     /// # Errors
     /// Fails if the next events have been compacted. The watch cannot continue after that.
-    pub async fn next_events(&mut self) -> Result<Vec<Arc<Event>>, ReadError> {
+    pub async fn next_events(&mut self) -> Result<Vec<Arc<KeyEvent>>, ReadError> {
         loop {
             let events = self.next_batch_or_empty().await?;
             if !events.is_empty() {
@@ -407,7 +407,7 @@ impl Watcher {
 
     /// Like [`Self::next_events`], but returns an empty batch after reading a part of the history that has no events
     /// for this watch.
-    pub async fn next_batch_or_empty(&mut self) -> Result<Vec<Arc<Event>>, ReadError> {
+    pub async fn next_batch_or_empty(&mut self) -> Result<Vec<Arc<KeyEvent>>, ReadError> {
         tokio::task::coop::consume_budget().await;
         // Wait until the dispatcher wakes this watch, and take the recent batches at its cursor.
         let (mut next, mut pieces) = poll_fn(|cx| {

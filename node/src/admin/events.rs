@@ -71,7 +71,7 @@ static RECORDER: LazyLock<Recorder> = LazyLock::new(Recorder::default);
 
 /// An event as one node has recorded it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Event {
+pub(crate) struct LoggedEvent {
     time_ms: u64,
     kind: String,
     message: String,
@@ -85,7 +85,7 @@ pub(crate) struct Event {
 struct EventFile {
     /// The release that wrote the file.
     release: String,
-    events: Vec<Event>,
+    events: Vec<LoggedEvent>,
 }
 
 #[derive(Debug, Default)]
@@ -99,7 +99,7 @@ struct Recorder {
 
 #[derive(Debug, Default)]
 struct Memory {
-    events: Vec<Event>,
+    events: Vec<LoggedEvent>,
     is_unsaved: bool,
 }
 
@@ -113,7 +113,7 @@ pub fn record_log_line(line: &Record<'_>) {
     if is_election && field("reason").is_none() {
         return;
     }
-    let event = Event {
+    let event = LoggedEvent {
         time_ms: world::wall_clock().as_millis() as u64,
         kind: (*kind).to_owned(),
         message: with_given_paths(&line.args().to_string()).chars().take(MAX_MESSAGE_CHARS).collect(),
@@ -126,7 +126,7 @@ pub fn record_log_line(line: &Record<'_>) {
 }
 
 /// Adds an event, and drops the oldest one of its kind if there are too many.
-fn append(events: &mut Vec<Event>, new: Event) {
+fn append(events: &mut Vec<LoggedEvent>, new: LoggedEvent) {
     let same_kind = Vec::from_iter((0..events.len()).filter(|at| events[*at].kind == new.kind));
     if same_kind.len() >= MAX_EVENTS_PER_KIND {
         events.remove(same_kind[0]);
@@ -135,7 +135,7 @@ fn append(events: &mut Vec<Event>, new: Event) {
 }
 
 /// Returns the events that this node has recorded, oldest first.
-pub(crate) fn local_events() -> Vec<Event> {
+pub(crate) fn local_events() -> Vec<LoggedEvent> {
     RECORDER.memory.lock().events.clone()
 }
 
@@ -194,34 +194,34 @@ fn save() {
 }
 
 /// Merges the events of the named nodes into one list, oldest first.
-pub(crate) fn merge(nodes: Vec<(String, Vec<Event>)>) -> Vec<ClusterEvent> {
+pub(crate) fn merge(nodes: Vec<(String, Vec<LoggedEvent>)>) -> Vec<ClusterEvent> {
     let mut all = Vec::new();
     for (name, events) in &nodes {
         for event in events {
-            all.push((Event { message: event.message.replace("this node", name), ..event.clone() }, name));
+            all.push((LoggedEvent { message: event.message.replace("this node", name), ..event.clone() }, name));
         }
     }
     all.sort_by_key(|(event, _)| event.time_ms);
 
-    let mut merged: Vec<(Event, BTreeSet<String>)> = Vec::new();
+    let mut merged: Vec<(LoggedEvent, BTreeSet<String>)> = Vec::new();
     for (event, name) in all {
         match find_same_event(&mut merged, &event).filter(|seen_by| !seen_by.contains(name)) {
             Some(seen_by) => drop(seen_by.insert(name.clone())),
             None => merged.push((event, [name.clone()].into())),
         }
     }
-    let to_api = |(Event { time_ms, kind, message, .. }, seen_by): (Event, BTreeSet<String>)| ClusterEvent {
-        time_ms,
-        kind,
-        message,
-        seen_by: seen_by.into_iter().collect(),
+    let to_api = |(LoggedEvent { time_ms, kind, message, .. }, seen_by): (LoggedEvent, BTreeSet<String>)| {
+        ClusterEvent { time_ms, kind, message, seen_by: seen_by.into_iter().collect() }
     };
     merged.into_iter().map(to_api).collect()
 }
 
 /// Returns who has seen the latest event that matches `event`. A node that is among them has seen it happen again, which
 /// is possible even for a term, because a restored cluster counts its terms anew.
-fn find_same_event<'a>(merged: &'a mut [(Event, BTreeSet<String>)], event: &Event) -> Option<&'a mut BTreeSet<String>> {
+fn find_same_event<'a>(
+    merged: &'a mut [(LoggedEvent, BTreeSet<String>)],
+    event: &LoggedEvent,
+) -> Option<&'a mut BTreeSet<String>> {
     let found = match event.term {
         Some(_) => merged.iter_mut().rfind(|(known, _)| known.term == event.term),
         None => {
@@ -301,8 +301,8 @@ impl Reporter {
 mod tests {
     use super::*;
 
-    fn event(seconds: u64, kind: &str, message: &str) -> Event {
-        Event { time_ms: seconds * 1_000, kind: kind.to_owned(), message: message.to_owned(), term: None }
+    fn event(seconds: u64, kind: &str, message: &str) -> LoggedEvent {
+        LoggedEvent { time_ms: seconds * 1_000, kind: kind.to_owned(), message: message.to_owned(), term: None }
     }
 
     #[test]
@@ -315,7 +315,7 @@ mod tests {
 
     #[test]
     fn what_several_nodes_saw_is_one_event() {
-        let election = |seconds, message| Event { term: Some(7), ..event(seconds, "election", message) };
+        let election = |seconds, message| LoggedEvent { term: Some(7), ..event(seconds, "election", message) };
         let failure = |seconds| event(seconds, "node", "n3 failed");
         let start = event(1, "node", "this node started");
         let merged = merge(vec![

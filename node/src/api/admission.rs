@@ -80,7 +80,7 @@ enum RefusalReason {
 
 /// Why a call was not admitted. Nothing was done.
 #[derive(Debug)]
-pub(super) enum Refusal {
+pub(super) enum AdmissionRefusal {
     /// The connection lacks TLS or a required certificate. The string is the error message for the client.
     Unauthenticated(&'static str),
     /// This node cannot serve the call now, but another node may.
@@ -117,7 +117,7 @@ pub(super) async fn admit_call(
     peer: Option<&Peer>,
     credentials: Option<&[u8]>,
     timeout: impl FnOnce() -> Duration,
-) -> Result<(), Refusal> {
+) -> Result<(), AdmissionRefusal> {
     let missing_credential = peer.and_then(|peer| peer.missing_credential);
     let connection = match peer {
         _ if missing_credential.is_some() => ConnectionSecurity::Insecure,
@@ -145,16 +145,19 @@ pub(super) async fn admit_call(
     match decision {
         Decision::Serve => Ok(()),
         Decision::Wait => {
-            let _permit = app.load_limits.acquire_unauthenticated_wait_permit(peer).map_err(Refusal::Overloaded)?;
-            Box::pin(app.keyspace.wait_for_current_auth_data(timeout())).await.map_err(Refusal::Unavailable)
+            let _permit =
+                app.load_limits.acquire_unauthenticated_wait_permit(peer).map_err(AdmissionRefusal::Overloaded)?;
+            Box::pin(app.keyspace.wait_for_current_auth_data(timeout())).await.map_err(AdmissionRefusal::Unavailable)
         }
         Decision::Refuse(RefusalReason::Insecure) => {
-            Err(Refusal::Unauthenticated(missing_credential.unwrap_or_default()))
+            Err(AdmissionRefusal::Unauthenticated(missing_credential.unwrap_or_default()))
         }
-        Decision::Refuse(RefusalReason::NoUsers) => Err(Refusal::Unavailable(WriteError::NotReady(
+        Decision::Refuse(RefusalReason::NoUsers) => Err(AdmissionRefusal::Unavailable(WriteError::NotReady(
             "this node has not replicated the cluster's users and roles yet; try again".to_owned(),
         ))),
-        Decision::Refuse(RefusalReason::NoData) => has_data.map_err(|error| Refusal::Unavailable(error.into())),
+        Decision::Refuse(RefusalReason::NoData) => {
+            has_data.map_err(|error| AdmissionRefusal::Unavailable(error.into()))
+        }
     }
 }
 

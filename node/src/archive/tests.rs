@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use muster_cluster::keyring::{Key, Keyring};
 use muster_common::archive::PointFlags;
-use muster_store::log::Record;
+use muster_store::log::LogRecord;
 use muster_store::model::Position;
 use muster_store::model::archive::{Divergence, TimelineId};
 use uuid::Uuid;
@@ -266,7 +266,7 @@ async fn only_different_entries_fork_a_timeline() {
         writer.write_manifest(manifest).await.unwrap();
         for (epoch, letters) in [(1, first), (2, second)] {
             let record =
-                |(index, letter)| Record { position: Position { term: 1, index }, payload: vec![letter].into() };
+                |(index, letter)| LogRecord { position: Position { term: 1, index }, payload: vec![letter].into() };
             let records = (11..).zip(letters.bytes()).map(record).collect();
             writer.append_segment(epoch, end(10), records, end(11).point).await.unwrap();
         }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use muster_cluster::keyring::{Key, Keyring};
 use muster_cluster::world;
-use muster_store::log::Record;
+use muster_store::log::LogRecord;
 use muster_store::model::archive::TimelineId;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -165,7 +165,7 @@ impl Timeline {
         &self,
         epoch: u64,
         end: LogEnd,
-        records: Vec<Record>,
+        records: Vec<LogRecord>,
         point: RestorePoint,
     ) -> Result<LogEnd, ArchiveError> {
         let Some(last) = records.last() else { return Ok(end) };

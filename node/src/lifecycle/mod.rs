@@ -30,7 +30,7 @@ use tokio::sync::{mpsc, watch};
 
 pub use self::error::StartError;
 use self::http_port::HttpPort;
-use self::parts::Event;
+use self::parts::LifecycleEvent;
 use self::supervisor::{StopRequest, Supervisor};
 use crate::flags::Flags;
 use crate::members::peer_keys::PeerKeys;
@@ -71,11 +71,11 @@ pub fn run_node(flags: Flags) -> Result<(), StartError> {
     let port = HttpPort::new(&flags, tls, background.handle().clone(), has_node)?;
     let options = StorageOptions { cache_bytes: flags.cache_size.0, ..StorageOptions::default() };
     let mut supervisor = Supervisor::new(flags, options, peer_keys, port, stop_requests);
-    let mut event = Event::Started;
+    let mut event = LifecycleEvent::Started;
     loop {
         let runtime = build_runtime(worker_thread_count())?;
         let end = runtime.block_on(supervisor.run_once(event));
-        if let Ok(Event::Stopped) | Err(_) = end {
+        if let Ok(LifecycleEvent::Stopped) | Err(_) = end {
             runtime.shutdown_timeout(STOP_TIMEOUT);
             return end.map(drop);
         }

@@ -43,7 +43,7 @@ use crate::timeouts::Timeouts;
 /// What ends one run of the node, and begins the next. [`muster_store::datadir::state`] decides what follows.
 #[derive(Debug)]
 #[allow(missing_docs, reason = "that module describes the events")]
-pub enum Event {
+pub enum LifecycleEvent {
     Started,
     /// The node has received a stop signal, so no run follows.
     Stopped,
@@ -276,27 +276,27 @@ impl NodeParts {
     ///
     /// # Errors
     /// Fails if the node has left but cannot record that on disk.
-    pub async fn leave_cluster(&self) -> Result<Event, StartError> {
+    pub async fn leave_cluster(&self) -> Result<LifecycleEvent, StartError> {
         if let Err(why) = self.handover.leave_cluster().await {
             log::warn!(
                 error:% = why;
                 "failed to leave the cluster: {why}; this node is still a member, so keep its data"
             );
-            return Ok(Event::Stopped);
+            return Ok(LifecycleEvent::Stopped);
         }
         self.record_cluster_departure().await
     }
 
-    async fn record_cluster_departure(&self) -> Result<Event, StartError> {
+    async fn record_cluster_departure(&self) -> Result<LifecycleEvent, StartError> {
         self.context.with_identity(|identity| identity.mark_as_left_cluster()).await?;
-        Ok(Event::Removed)
+        Ok(LifecycleEvent::Removed)
     }
 
     /// Bootstraps or joins a cluster, and runs until the node must stop. Call this only once.
     ///
     /// # Errors
     /// Fails after a fatal error, such as a disk failure.
-    pub async fn run(&self) -> Result<Event, StartError> {
+    pub async fn run(&self) -> Result<LifecycleEvent, StartError> {
         // Drop the guard that `wait_for` returns. Holding the guard while the identity file is written would block
         // other users of the watch channel.
         let until =
@@ -318,17 +318,17 @@ impl NodeParts {
         let raft_failure = healer.withhold_while_files_deleted(self.replication.wait_for_failure());
         let joining = self.joining.as_ref().map(|joining| healer.withhold_while_files_deleted(joining.run()));
         tokio::select! {
-            Some(joined) = OptionFuture::from(joining) => joined.map(|()| Event::Restored),
+            Some(joined) = OptionFuture::from(joining) => joined.map(|()| LifecycleEvent::Restored),
             never = background => never,
             error = healer.watch_for_deleted_files() => Err(error.into()),
-            cause = healer.run() => Ok(Event::RebuildPermitted(cause)),
+            cause = healer.run() => Ok(LifecycleEvent::RebuildPermitted(cause)),
             Ok(()) = until(|now| now.removed) => self.record_cluster_departure().await,
             failure = ring_failure => match failure.is_full {
-                true => Ok(Event::DiskRecovered),
+                true => Ok(LifecycleEvent::DiskRecovered),
                 false => Err(StartError::RingFailed(failure.error.clone())),
             },
             error = raft_failure => match self.storage.state().ran_out_of_space() {
-                true => Ok(Event::DiskRecovered),
+                true => Ok(LifecycleEvent::DiskRecovered),
                 false => Err(StartError::RaftFailed(error).with_known_corruption(&self.storage)),
             },
         }

@@ -25,14 +25,14 @@ use muster_common::logging;
 use muster_store::datadir::identity::Identity;
 use muster_store::datadir::quarantine;
 use muster_store::datadir::restored::RestoredData;
-use muster_store::datadir::state::{Action, Command, DirError, DirState, Refusal};
+use muster_store::datadir::state::{Action, Command, DirError, DirRefusal, DirState};
 use muster_store::model::settings;
 use muster_store::options::StorageOptions;
 use muster_store::storage::Storage;
 use tokio::sync::mpsc;
 
 use super::StartError;
-use super::parts::{Event, NodeParts, RebuildCause};
+use super::parts::{LifecycleEvent, NodeParts, RebuildCause};
 use super::rebuild::Applicant;
 use crate::admin::events;
 use crate::admin::readiness::{WaitKind, Waiting};
@@ -107,22 +107,22 @@ impl<P: ClientPort> Supervisor<P> {
         Self { flags, options, peer_keys, port, stop_requests, dir: None, state: DirState::Empty }
     }
 
-    /// Runs the node from `event` until the next event. Unless the result is [`Event::Stopped`], the caller must drop the tokio
+    /// Runs the node from `event` until the next event. Unless the result is [`LifecycleEvent::Stopped`], the caller must drop the tokio
     /// runtime, which ends all tasks of the node, and pass the result to another call on a new runtime.
     ///
     /// # Errors
     /// If the node cannot go on without an operator. The process must exit.
-    pub async fn run_once(&mut self, event: Event) -> Result<Event, StartError> {
+    pub async fn run_once(&mut self, event: LifecycleEvent) -> Result<LifecycleEvent, StartError> {
         let command = match event {
-            Event::Stopped => return Ok(event),
-            Event::Started => {
+            LifecycleEvent::Stopped => return Ok(event),
+            LifecycleEvent::Started => {
                 Command::Start { requires_data: self.flags.require_data, leaves_on_stop: self.flags.leave_on_stop }
             }
-            Event::Removed => Command::Removed,
-            Event::CorruptionFound(..) => Command::CorruptionFound,
-            Event::RebuildPermitted(_) => Command::RebuildPermitted,
-            Event::Restored => Command::Restored,
-            Event::DiskRecovered => {
+            LifecycleEvent::Removed => Command::Removed,
+            LifecycleEvent::CorruptionFound(..) => Command::CorruptionFound,
+            LifecycleEvent::RebuildPermitted(_) => Command::RebuildPermitted,
+            LifecycleEvent::Restored => Command::Restored,
+            LifecycleEvent::DiskRecovered => {
                 info!(event = "disk_recovered"; "the disk has space again, reopening the data directory");
                 Command::DiskRecovered
             }
@@ -135,7 +135,7 @@ impl<P: ClientPort> Supervisor<P> {
             end = Box::pin(self.handle_event(&dir, event, command)) => end?,
             displaced = dir.wait_until_displaced() => return Err(displaced.into()),
         };
-        Ok(if self.stop_requests.has_received_one { Event::Stopped } else { end })
+        Ok(if self.stop_requests.has_received_one { LifecycleEvent::Stopped } else { end })
     }
 
     fn lock_data_dir(&mut self, start: Command) -> Result<LockedDir, StartError> {
@@ -149,23 +149,34 @@ impl<P: ClientPort> Supervisor<P> {
         Ok(self.dir.insert(dir).clone())
     }
 
-    async fn handle_event(&mut self, dir: &LockedDir, event: Event, command: Command) -> Result<Event, StartError> {
+    async fn handle_event(
+        &mut self,
+        dir: &LockedDir,
+        event: LifecycleEvent,
+        command: Command,
+    ) -> Result<LifecycleEvent, StartError> {
         let failed = |cause| StartError::Quarantine { dir: dir.path().to_owned(), cause };
         // A node that was removed never opens its files again.
         if command != Command::Removed {
             let closed = tokio::time::timeout(CLOSE_TIMEOUT, dir.wait_until_unreserved());
-            let Some(closed) = self.stop_requests.unless_stopped(closed).await else { return Ok(Event::Stopped) };
+            let Some(closed) = self.stop_requests.unless_stopped(closed).await else {
+                return Ok(LifecycleEvent::Stopped);
+            };
             closed.map_err(|_| StartError::StillOpen(dir.path().to_owned()))?;
         }
         let (_, action) = command.admit(dir.path())?;
         match (action, event) {
             (Action::Proceed, _) => {}
-            (Action::AskForRebuild, Event::CorruptionFound(cause, error)) if self.state != DirState::Isolated => {
+            (Action::AskForRebuild, LifecycleEvent::CorruptionFound(cause, error))
+                if self.state != DirState::Isolated =>
+            {
                 return self.wait_for_rebuild(cause, *error).await;
             }
-            (Action::Report | Action::AskForRebuild, Event::CorruptionFound(_, error)) => return Err(*error),
+            (Action::Report | Action::AskForRebuild, LifecycleEvent::CorruptionFound(_, error)) => return Err(*error),
             (Action::Report | Action::AskForRebuild, _) => return self.wait_after_leaving().await,
-            (Action::Quarantine, Event::RebuildPermitted(cause)) => cause.quarantine(dir.path()).map_err(failed)?,
+            (Action::Quarantine, LifecycleEvent::RebuildPermitted(cause)) => {
+                cause.quarantine(dir.path()).map_err(failed)?
+            }
             (Action::Quarantine, _) => {
                 info!("this node has left its cluster; rejoining as a new node");
                 quarantine::quarantine_data_dir(dir.path()).map_err(failed)?;
@@ -174,13 +185,13 @@ impl<P: ClientPort> Supervisor<P> {
             (Action::FinishRecovery, _) => recovery::finish_interrupted_recovery(dir)?,
         }
         self.open_and_serve(dir).await.or_else(|error| match error.rebuild_cause() {
-            Some(cause) => Ok(Event::CorruptionFound(cause, error.into())),
+            Some(cause) => Ok(LifecycleEvent::CorruptionFound(cause, error.into())),
             None => Err(error),
         })
     }
 
     /// Opens the data and the peer port, starts the node's parts, and serves clients until the node stops.
-    async fn open_and_serve(&mut self, dir: &LockedDir) -> Result<Event, StartError> {
+    async fn open_and_serve(&mut self, dir: &LockedDir) -> Result<LifecycleEvent, StartError> {
         let (mut identity, storage, mode) = self.open_data(dir)?;
         logging::set_node_id(identity.id());
         logging::set_cluster_id(storage.cluster_id());
@@ -208,7 +219,7 @@ impl<P: ClientPort> Supervisor<P> {
         let context = NodeContext { flags, identity: Arc::new(identity.into()), discovery, peer_keys, mode };
         let starting = NodeParts::start(context, storage.clone(), sockets, http_at);
         let parts = match self.stop_requests.unless_stopped(starting).await {
-            None => return Ok(Event::Stopped),
+            None => return Ok(LifecycleEvent::Stopped),
             Some(Err(_)) if storage.state().ran_out_of_space() => return self.wait_for_disk_space(&storage).await,
             Some(parts) => Arc::new(parts?),
         };
@@ -219,7 +230,7 @@ impl<P: ClientPort> Supervisor<P> {
             end = parts.run() => end,
             end = self.handle_stop_request(&parts) => end,
         };
-        if matches!(end, Ok(Event::Removed)) {
+        if matches!(end, Ok(LifecycleEvent::Removed)) {
             info!(event = "removed"; "this node was removed from its cluster");
         }
         self.shut_down(&parts, &end).await;
@@ -256,7 +267,7 @@ impl<P: ClientPort> Supervisor<P> {
             (_, DirState::Staged, Some(restored)) => Mode::Restored(restored),
             (_, DirState::Member, None) => Mode::Member,
             (_, DirState::Isolated, None) => Mode::Isolated,
-            _ => return Err(DirError::Refused(path(), Refusal::Changed).into()),
+            _ => return Err(DirError::Refused(path(), DirRefusal::Changed).into()),
         };
         check_flags(&self.flags, &mode, &identity)?;
         identity.set_cluster_name(&self.flags.cluster)?;
@@ -264,7 +275,7 @@ impl<P: ClientPort> Supervisor<P> {
     }
 
     /// Waits for a stop request, and then drains the connections and leaves the cluster if the node should.
-    async fn handle_stop_request(&mut self, parts: &NodeParts) -> Result<Event, StartError> {
+    async fn handle_stop_request(&mut self, parts: &NodeParts) -> Result<LifecycleEvent, StartError> {
         let StopRequest { signal, leaves_cluster } = self.stop_requests.next().await;
         let delay = self.flags.shutdown_delay;
         if !delay.0.is_zero() {
@@ -275,17 +286,17 @@ impl<P: ClientPort> Supervisor<P> {
         if !leaves_cluster {
             info!(event = "shutdown"; "received {signal}, shutting down (send it again to exit immediately)");
             OptionFuture::from(parts.archiver.as_deref().map(Archiver::check_before_stop)).await;
-            return Ok(Event::Stopped);
+            return Ok(LifecycleEvent::Stopped);
         }
         info!(
             event = "shutdown";
             "received {signal}, leaving the cluster (send it again to shut down and remain a member)"
         );
-        self.stop_requests.unless_stopped(parts.leave_cluster()).await.unwrap_or(Ok(Event::Stopped))
+        self.stop_requests.unless_stopped(parts.leave_cluster()).await.unwrap_or(Ok(LifecycleEvent::Stopped))
     }
 
     /// Shuts the node's parts down gracefully, unless a stop request arrives first.
-    async fn shut_down(&mut self, parts: &NodeParts, end: &Result<Event, StartError>) {
+    async fn shut_down(&mut self, parts: &NodeParts, end: &Result<LifecycleEvent, StartError>) {
         let exits = self.stop_requests.has_received_one || end.as_ref().is_err_and(|it| it.rebuild_cause().is_none());
         let stopping = async {
             if end.is_ok() {
@@ -300,23 +311,23 @@ impl<P: ClientPort> Supervisor<P> {
             }
             parts.keyspace.wait_for_lock_cleanups().await;
             match (&parts.context.discovery, end) {
-                (Some(discovery), Ok(Event::Removed)) => discovery.stop_and_deregister().await,
+                (Some(discovery), Ok(LifecycleEvent::Removed)) => discovery.stop_and_deregister().await,
                 (Some(discovery), _) => discovery.stop().await,
                 (None, _) => {}
             }
             // If this node is only restarting to open its restored data, stop gossip without a leave message. The other
             // nodes would otherwise conclude that their bootstrap node is gone.
-            if matches!(end, Ok(Event::Restored)) {
+            if matches!(end, Ok(LifecycleEvent::Restored)) {
                 parts.gossip.stop().await;
             } else {
                 let _: Result<_, _> = parts.gossip.leave(LEAVE_TIMEOUT).await;
             }
             parts.replication.shutdown().await;
-            if matches!(end, Ok(Event::Stopped)) {
+            if matches!(end, Ok(LifecycleEvent::Stopped)) {
                 parts.services.healer.report_deleted_files_at_exit().await;
             }
             // After any other end, this node's data may be wrong or outdated.
-            if matches!(end, Ok(Event::Stopped | Event::Removed)) {
+            if matches!(end, Ok(LifecycleEvent::Stopped | LifecycleEvent::Removed)) {
                 OptionFuture::from(parts.archiver.as_deref().map(Archiver::flush)).await;
                 events::flush().await;
             }
@@ -327,7 +338,7 @@ impl<P: ClientPort> Supervisor<P> {
         }
     }
 
-    async fn wait_for_disk_space(&mut self, storage: &Storage) -> Result<Event, StartError> {
+    async fn wait_for_disk_space(&mut self, storage: &Storage) -> Result<LifecycleEvent, StartError> {
         let disk = *storage.subscribe_disk_state().borrow();
         let why = format!(
             "the disk is full: {} MiB are free, {} MiB are needed to apply the log. This node serves no requests until \
@@ -338,12 +349,12 @@ impl<P: ClientPort> Supervisor<P> {
         error!(event = "disk_full", free_bytes = disk.free_bytes, needed_bytes = disk.needed_bytes; "{why}");
         self.port.stand_by(WaitKind::DiskSpace.because(why)).await?;
         let has_space = self.stop_requests.unless_stopped(storage.wait_for_space()).await;
-        Ok(has_space.map_or(Event::Stopped, |()| Event::DiskRecovered))
+        Ok(has_space.map_or(LifecycleEvent::Stopped, |()| LifecycleEvent::DiskRecovered))
     }
 
     /// Tells clients that this node has left its cluster. If the process exited instead, a restart policy would restart
     /// it in a loop.
-    async fn wait_after_leaving(&mut self) -> Result<Event, StartError> {
+    async fn wait_after_leaving(&mut self) -> Result<LifecycleEvent, StartError> {
         self.refuse_security_downgrade()?;
         let dir = self.flags.data_dir.display();
         let why = format!(
@@ -353,11 +364,15 @@ impl<P: ClientPort> Supervisor<P> {
         self.port.stand_by(WaitKind::Left.because(&why)).await?;
         warn!(event = "removed", path:% = dir; "{why}");
         self.stop_requests.unless_stopped(std::future::pending::<()>()).await;
-        Ok(Event::Stopped)
+        Ok(LifecycleEvent::Stopped)
     }
 
     /// Waits until the leader permits a rebuild. Fails with `error` if no leader ever can.
-    async fn wait_for_rebuild(&mut self, mut cause: RebuildCause, error: StartError) -> Result<Event, StartError> {
+    async fn wait_for_rebuild(
+        &mut self,
+        mut cause: RebuildCause,
+        error: StartError,
+    ) -> Result<LifecycleEvent, StartError> {
         let credentials = self.registry_credentials();
         let reason = cause.reason.clone();
         let applicant = Applicant::new(&self.flags, self.peer_keys.as_ref(), &credentials, &mut cause)?;
@@ -365,9 +380,9 @@ impl<P: ClientPort> Supervisor<P> {
         self.refuse_security_downgrade()?;
         error!(event = "corruption", error = reason; "this node cannot run, and asks to be rebuilt: {reason}");
         match self.stop_requests.unless_stopped(applicant.wait_for_permission(&mut self.port)).await.transpose()? {
-            Some(true) => Ok(Event::RebuildPermitted(cause)),
+            Some(true) => Ok(LifecycleEvent::RebuildPermitted(cause)),
             Some(false) => Err(error),
-            None => Ok(Event::Stopped),
+            None => Ok(LifecycleEvent::Stopped),
         }
     }
 
@@ -531,7 +546,7 @@ mod tests {
         let read = Storage::open_locked(&dir, &options).unwrap().state().reader().unwrap();
         let cause = RebuildCause { fault: DiskFault::Corrupt, reason: String::new(), is_ring_lost: false };
 
-        let end = supervisor.run_once(Event::RebuildPermitted(cause.clone())).await;
+        let end = supervisor.run_once(LifecycleEvent::RebuildPermitted(cause.clone())).await;
         assert!(matches!(end, Err(StartError::StillOpen(_))), "{end:?}");
         assert_eq!(DirState::inspect(root.path()).unwrap(), DirState::Unjoined);
 
@@ -539,13 +554,13 @@ mod tests {
             tokio::time::sleep(CLOSE_TIMEOUT / 2).await;
             drop(read);
         };
-        let (end, ()) = tokio::join!(supervisor.run_once(Event::RebuildPermitted(cause)), finish_read);
+        let (end, ()) = tokio::join!(supervisor.run_once(LifecycleEvent::RebuildPermitted(cause)), finish_read);
         assert!(matches!(end, Err(StartError::System(_))), "{end:?}");
         assert_eq!(DirState::inspect(root.path()).unwrap(), DirState::Rejoining);
 
         // Without its identity, the directory looks as if it had never had a cluster.
         std::fs::remove_file(root.path().join("identity.json")).unwrap();
-        let error = supervisor.run_once(Event::DiskRecovered).await.unwrap_err().to_string();
+        let error = supervisor.run_once(LifecycleEvent::DiskRecovered).await.unwrap_err().to_string();
         assert!(error.contains("another program has changed its files"), "{error}");
     }
 }

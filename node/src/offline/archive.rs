@@ -9,7 +9,7 @@ use muster_api::time::Time;
 use muster_cluster::world;
 use muster_common::archive::{AgeFlags, ArchiveCommand, LogFlags, PointFlags};
 use muster_doctor::words::{format_age, format_size};
-use muster_store::model::{Cursor, Event, Keys, Write};
+use muster_store::model::{Cursor, KeyEvent, Keys, Write};
 use muster_store::state::HistoryPosition;
 use serde_json::json;
 use tokio::runtime::{Builder, Runtime};
@@ -317,7 +317,7 @@ impl ChangePrinter {
         Ok(())
     }
 
-    fn print_event(&self, event: &Event, time: Time, author: &str) -> io::Result<()> {
+    fn print_event(&self, event: &KeyEvent, time: Time, author: &str) -> io::Result<()> {
         let action = if event.current.is_some() { "put" } else { "delete" };
         let (revision, key) = (event.at.revision, Key::from(event.key.to_vec()));
         if self.as_json {

@@ -12,8 +12,8 @@ use super::rollback;
 use super::transport::snapshot_stream;
 use super::types::{Batch, Payload, TypeConfig};
 use super::wire::{
-    AdminCall, AppendResponse, Call, ControlCall, ControlResponse, DiskReport, FollowerState, PeerRecord, Refusal,
-    Response,
+    AdminCall, AppendResponse, Call, ControlCall, ControlResponse, DiskReport, FollowerState, LeaderRefusal,
+    PeerRecord, Response,
 };
 use crate::fuzz::assert_encoding_round_trips;
 use crate::peers::frame::{self, FrameReader};
@@ -65,7 +65,7 @@ pub(crate) fn frame_samples() -> Vec<Vec<u8>> {
         to_frame_bytes(&call(ControlCall::Report(DiskReport { mark: Default::default(), full: true }))),
         to_frame_bytes(&Call::Write(sample_writes())),
         to_frame_bytes(&response(ControlResponse::Recall(record.into()))),
-        to_frame_bytes(&Response::ReadIndex(Err(Refusal::NotLeader(Some(id))))),
+        to_frame_bytes(&Response::ReadIndex(Err(LeaderRefusal::NotLeader(Some(id))))),
         to_frame_bytes(&snapshot_stream::sample_message()),
     ];
     // Several frames in a row.

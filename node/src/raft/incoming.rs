@@ -12,7 +12,8 @@ use super::election::tally::VoteRound;
 use super::transport::intake::AppendHandler;
 use super::transport::{replication_stream, snapshot_stream};
 use super::wire::{
-    APPEND_STREAM, AdminRefusal, CALL_STREAM, Call, ControlCall, ControlResponse, Refusal, Response, SNAPSHOT_STREAM,
+    APPEND_STREAM, AdminRefusal, CALL_STREAM, Call, ControlCall, ControlResponse, LeaderRefusal, Response,
+    SNAPSHOT_STREAM,
 };
 use crate::peers::greeting::{Hello, Welcome};
 use crate::peers::tagged::Tagged;
@@ -86,7 +87,7 @@ async fn handle_call(this: &Replication, from: Uuid, call: Call) -> Response {
         }
         Call::Write(writes) => {
             if this.stopping.load(Ordering::Relaxed) && !this.view.is_active_leader() {
-                return Response::Write(Err(Refusal::NotLeader(this.view.leader())), None);
+                return Response::Write(Err(LeaderRefusal::NotLeader(this.view.leader())), None);
             }
             let outcomes = this.proposer.propose_forwarded(from, writes).await;
             Response::Write(outcomes, this.log_store.last_applied_entry_and_vote(this.view.run_id))

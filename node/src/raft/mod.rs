@@ -84,7 +84,7 @@ use view::round_trips::RoundTrips;
 pub use view::{ClusterView, Disqualification, Eligibility, RaftMetrics, RaftRole, SnapshotShortage};
 use wire::RaftRpcClient;
 pub use wire::{AdminRefusal, LeaseTime};
-pub(crate) use wire::{CALL_STREAM, LeaseCall, Refusal};
+pub(crate) use wire::{CALL_STREAM, LeaderRefusal, LeaseCall};
 
 use crate::members::member_list::MemberList;
 use crate::peers::Peers;

@@ -14,7 +14,7 @@ use std::io;
 use std::net::SocketAddr;
 
 use muster_store::integrity::salvage::wait_until_durable;
-use muster_store::log::Record;
+use muster_store::log::LogRecord;
 use muster_store::model::{ClusterOperation, Command, Operation, Position, Write, settings};
 use muster_store::state::{StateEntry, StateSummary};
 use muster_store::storage::{StoppedReplica, Storage};
@@ -193,7 +193,7 @@ pub fn force_single_voter(storage: &Storage, how: &RecoveryEntries) -> io::Resul
     let mut records = Vec::new();
     for (index, payload) in (how.at.index..).zip(&payloads) {
         let payload = postcard::to_stdvec(payload).map_err(encode_error)?.into();
-        records.push(Record { position: Position { index, ..how.at }, payload });
+        records.push(LogRecord { position: Position { index, ..how.at }, payload });
     }
     let mut accepted = Ok(());
     let written = wait_until_durable(|done| accepted = log.append(records, done));

@@ -10,7 +10,7 @@ use std::time::Duration;
 use muster_node::admin::readiness::Waiting;
 use muster_node::flags::{self, Flags, Recover, Rejoin, Restore};
 use muster_node::lifecycle::StartError;
-use muster_node::lifecycle::parts::{Event, NodeParts};
+use muster_node::lifecycle::parts::{LifecycleEvent, NodeParts};
 use muster_node::lifecycle::supervisor::{ClientPort, StopRequest, Supervisor};
 use muster_node::members::peer_keys::PeerKeys;
 use muster_node::offline::{recovery, restore};
@@ -98,7 +98,7 @@ struct Process {
     /// The id of the node, and the layout that it uses.
     layout: Option<(Uuid, watch::Receiver<Arc<Layout>>)>,
     /// The node has stopped, and its supervisor waits for a new runtime.
-    ended: Option<(Supervisor<Port>, Result<Event, StartError>)>,
+    ended: Option<(Supervisor<Port>, Result<LifecycleEvent, StartError>)>,
 }
 
 /// The client port of a node, which is a request queue instead of a socket.
@@ -215,10 +215,14 @@ impl Cluster {
             ..StorageOptions::default()
         };
         let keys = flags.tls.secret.as_deref().map(|file| PeerKeys::open(file).expect("a valid secret"));
-        self.run_on_new_runtime(node, Supervisor::new(flags, options, keys, port, stop_requests), Event::Started);
+        self.run_on_new_runtime(
+            node,
+            Supervisor::new(flags, options, keys, port, stop_requests),
+            LifecycleEvent::Started,
+        );
     }
 
-    fn run_on_new_runtime(&mut self, node: usize, mut supervisor: Supervisor<Port>, event: Event) {
+    fn run_on_new_runtime(&mut self, node: usize, mut supervisor: Supervisor<Port>, event: LifecycleEvent) {
         self.nodes[node].starts += 1;
         let process = self.nodes[node].process.clone();
         self.sim.start(node, || async move {
@@ -491,15 +495,17 @@ impl Cluster {
             let Some((supervisor, end)) = process.ended.take() else { continue };
             drop(process);
             match end.map_err(|why| format!("n{node} stopped: {why}"))? {
-                Event::Stopped => self.stop(node, false),
-                Event::Removed => return Err(format!("n{node} was removed without a request")),
+                LifecycleEvent::Stopped => self.stop(node, false),
+                LifecycleEvent::Removed => return Err(format!("n{node} was removed without a request")),
                 // Writes to a simulated disk never fail for lack of space.
-                Event::DiskRecovered => return Err(format!("n{node} reports that its disk was full")),
-                Event::RebuildPermitted(cause) if !cause.is_rollback() && !self.nodes[node].is_corrupt => {
+                LifecycleEvent::DiskRecovered => return Err(format!("n{node} reports that its disk was full")),
+                LifecycleEvent::RebuildPermitted(cause) if !cause.is_rollback() && !self.nodes[node].is_corrupt => {
                     return Err(format!("n{node} raised a false alarm: {cause:?}"));
                 }
-                event
-                @ (Event::Started | Event::RebuildPermitted(_) | Event::CorruptionFound(..) | Event::Restored) => {
+                event @ (LifecycleEvent::Started
+                | LifecycleEvent::RebuildPermitted(_)
+                | LifecycleEvent::CorruptionFound(..)
+                | LifecycleEvent::Restored) => {
                     // The process lives on, and only the node's tasks end.
                     let process = self.nodes[node].process.clone();
                     self.stop(node, false);

@@ -93,7 +93,7 @@ pub enum Action {
 
 /// Why a command must not use a data directory. Each message follows the path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
+pub enum DirRefusal {
     /// No node has used the directory.
     #[error("it holds no node data; pass a node's data directory to --data-dir")]
     NoData,
@@ -131,7 +131,7 @@ pub enum Refusal {
 pub enum DirError {
     /// The state of the directory does not allow the command.
     #[error("cannot use {0}: {1}")]
-    Refused(PathBuf, Refusal),
+    Refused(PathBuf, DirRefusal),
     /// The directory is locked or unreadable, or has the format of another release.
     #[error(transparent)]
     Open(#[from] OpenError),
@@ -140,12 +140,12 @@ pub enum DirError {
     Identity(#[from] IdentityError),
 }
 
-fn decide(state: DirState, command: Command) -> Result<Action, Refusal> {
+fn decide(state: DirState, command: Command) -> Result<Action, DirRefusal> {
     use Action::*;
     use Command::*;
     use DirState::*;
     match (command, state) {
-        (Start { requires_data: true, .. }, Empty | Foreign | Unjoined) => Err(Refusal::DataRequired),
+        (Start { requires_data: true, .. }, Empty | Foreign | Unjoined) => Err(DirRefusal::DataRequired),
         (Start { requires_data: false, .. }, Empty | Foreign | Unjoined) => Ok(Proceed),
         // Opening corrupt data fails with the details, and the node then asks to be rebuilt.
         (Start { .. }, Rejoining | Staged | Installing | Member | Isolated | Corrupt) => Ok(Proceed),
@@ -153,24 +153,24 @@ fn decide(state: DirState, command: Command) -> Result<Action, Refusal> {
         (Start { leaves_on_stop: true, .. } | Rejoin, Left) => Ok(Quarantine),
         (Start { .. } | Rejoin, Quarantining) => Ok(FinishQuarantine),
         (Start { .. } | Recover, Recovering) => Ok(FinishRecovery),
-        (Start { .. } | Preview | Recover | Rejoin, Restoring) => Err(Refusal::PartialRestore),
+        (Start { .. } | Preview | Recover | Rejoin, Restoring) => Err(DirRefusal::PartialRestore),
 
         (Restore, Empty | Unjoined | Rejoining | Restoring | Staged) => Ok(Proceed),
         (Restore, Foreign | Installing | Member | Isolated | Left | Quarantining | Recovering | Corrupt) => {
-            Err(Refusal::NotEmpty)
+            Err(DirRefusal::NotEmpty)
         }
 
-        (Preview | Recover | Check, Empty | Foreign) => Err(Refusal::NoData),
-        (Preview | Recover, Unjoined | Rejoining | Staged) => Err(Refusal::NoCluster),
+        (Preview | Recover | Check, Empty | Foreign) => Err(DirRefusal::NoData),
+        (Preview | Recover, Unjoined | Rejoining | Staged) => Err(DirRefusal::NoCluster),
         (Preview | Recover, Installing | Member | Isolated | Left | Corrupt) => Ok(Proceed),
         (Preview | Recover | Check, Quarantining) | (Preview | Rejoin, Recovering) | (Rejoin, Installing) => {
-            Err(Refusal::Interrupted)
+            Err(DirRefusal::Interrupted)
         }
 
         (Rejoin, Empty | Foreign | Unjoined | Rejoining | Staged) => Ok(Report),
         (Rejoin, Member | Isolated | Corrupt) => Ok(Proceed),
 
-        (Check, Restoring | Staged) => Err(Refusal::UnusedRestore),
+        (Check, Restoring | Staged) => Err(DirRefusal::UnusedRestore),
         (Check, Unjoined | Rejoining | Installing | Member | Isolated | Left | Recovering | Corrupt) => Ok(Proceed),
 
         // Only a new process rejoins, even if the operator has already emptied the directory.
@@ -185,7 +185,7 @@ fn decide(state: DirState, command: Command) -> Result<Action, Refusal> {
         }
         (Restored | DiskRecovered, Staged | Installing | Corrupt) => Ok(Proceed),
         (DiskRecovered, Unjoined | Rejoining | Member | Isolated) => Ok(Proceed),
-        (RebuildPermitted | Restored | DiskRecovered, _) => Err(Refusal::Changed),
+        (RebuildPermitted | Restored | DiskRecovered, _) => Err(DirRefusal::Changed),
     }
 }
 

@@ -19,7 +19,7 @@ use bytes::Bytes;
 
 use crate::error::StateError;
 use crate::files::{read_u32_le, read_u64_le};
-use crate::model::{Cursor, Event};
+use crate::model::{Cursor, KeyEvent};
 use crate::rows;
 use crate::values::{ValueLogView, len_in_value_log};
 
@@ -29,7 +29,7 @@ pub(crate) const EXPIRED: u8 = 1;
 
 /// An event whose rows are not parsed yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Record<'a> {
+pub(crate) struct EventRecord<'a> {
     pub(crate) at: Cursor,
     pub(crate) is_delete: bool,
     pub(crate) key: &'a [u8],
@@ -37,7 +37,7 @@ pub(crate) struct Record<'a> {
     pub(crate) previous: &'a [u8],
 }
 
-impl<'a> Record<'a> {
+impl<'a> EventRecord<'a> {
     /// Returns the encoded length in bytes.
     pub(crate) fn size(&self) -> usize {
         HEAD + self.key.len() + self.row.len() + self.previous.len()
@@ -90,11 +90,11 @@ impl<'a> Record<'a> {
 
     /// Decodes the event without copying `bytes`, the buffer that this record was parsed from. Blocks if a row is a
     /// stub.
-    pub(crate) fn decode_event(&self, bytes: &Bytes, values: &ValueLogView) -> Result<Event, StateError> {
+    pub(crate) fn decode_event(&self, bytes: &Bytes, values: &ValueLogView) -> Result<KeyEvent, StateError> {
         let parse = |row| {
             rows::parse_key_row(&values.resolve_stub(self.key, bytes.slice_ref(row))?).ok_or(StateError::CorruptHistory)
         };
-        Ok(Event {
+        Ok(KeyEvent {
             at: self.at,
             key: bytes.slice_ref(self.key),
             current: if self.is_delete { None } else { Some(parse(self.row)?) },
@@ -108,12 +108,12 @@ impl<'a> Record<'a> {
 }
 
 /// Iterates over the records in `bytes`, which begin at `address`. Yields `None` and stops at an invalid record.
-pub(crate) fn parse_records(mut bytes: &[u8], mut address: u64) -> impl Iterator<Item = Option<Record<'_>>> {
+pub(crate) fn parse_records(mut bytes: &[u8], mut address: u64) -> impl Iterator<Item = Option<EventRecord<'_>>> {
     std::iter::from_fn(move || {
         if bytes.is_empty() {
             return None;
         }
-        let record = Record::parse(bytes, address);
+        let record = EventRecord::parse(bytes, address);
         let size = record.map_or(bytes.len(), |record| record.size());
         bytes = &bytes[size..];
         address = address.wrapping_add(size as u64);
@@ -122,8 +122,8 @@ pub(crate) fn parse_records(mut bytes: &[u8], mut address: u64) -> impl Iterator
 }
 
 /// Iterates over the records in `bytes` without verifying their checksums.
-pub(crate) fn parse_records_unchecked(mut bytes: &[u8]) -> impl Iterator<Item = Record<'_>> {
-    std::iter::from_fn(move || Record::parse_unchecked(bytes).inspect(|record| bytes = &bytes[record.size()..]))
+pub(crate) fn parse_records_unchecked(mut bytes: &[u8]) -> impl Iterator<Item = EventRecord<'_>> {
+    std::iter::from_fn(move || EventRecord::parse_unchecked(bytes).inspect(|record| bytes = &bytes[record.size()..]))
 }
 
 /// Returns the length field of the first record, or `None` if it is missing or too small.
@@ -144,15 +144,15 @@ mod tests {
     #[test]
     fn no_flipped_bit_cut_or_other_address_passes() {
         let record =
-            Record { at: Cursor { revision: 7, index: 1 }, is_delete: true, key: b"k", row: b"r", previous: b"p" };
+            EventRecord { at: Cursor { revision: 7, index: 1 }, is_delete: true, key: b"k", row: b"r", previous: b"p" };
         let mut bytes = Vec::new();
         record.encode(500, &mut bytes);
-        assert_eq!((Record::parse(&bytes, 500), Record::parse(&bytes, 501)), (Some(record), None));
+        assert_eq!((EventRecord::parse(&bytes, 500), EventRecord::parse(&bytes, 501)), (Some(record), None));
         for bit in 0..bytes.len() * 8 {
             let mut flipped = bytes.clone();
             flipped[bit / 8] ^= 1 << (bit % 8);
             assert_eq!(
-                (Record::parse(&flipped, 500), Record::parse(&bytes[..bit / 8], 500)),
+                (EventRecord::parse(&flipped, 500), EventRecord::parse(&bytes[..bit / 8], 500)),
                 (None, None),
                 "bit {bit}"
             );

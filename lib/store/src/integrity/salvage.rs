@@ -19,7 +19,7 @@ use super::offline::verify_state_offline;
 use crate::files::layout::{LOG, RING, STATE};
 use crate::files::pin::is_missing;
 use crate::files::{CorruptData, OpenError, create_dir_durably, media, path_exists, sync_dir};
-use crate::log::{Callback, Log, LogError, LogOptions, LogRepair, Record, Survey};
+use crate::log::{Callback, Log, LogError, LogOptions, LogRecord, LogRepair, Survey};
 use crate::model::Position;
 use crate::options::StorageOptions;
 
@@ -235,7 +235,7 @@ impl Salvage {
             // Terms never decrease in a log, even if a gap has hidden a truncation.
             next.term = next.term.max(entry.position.term);
             for payload in payloads {
-                log.append(vec![Record { position: next, payload }], Box::new(drop)).map_err(io::Error::other)?;
+                log.append(vec![LogRecord { position: next, payload }], Box::new(drop)).map_err(io::Error::other)?;
                 next.index += 1;
             }
             if log.unwritten_bytes() > MAX_UNWRITTEN_BYTES {

@@ -79,7 +79,7 @@ pub type Callback = Box<dyn FnOnce(Result<(), LogError>) + Send>;
 
 /// An entry of the log.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Record {
+pub struct LogRecord {
     /// The entry's term and index.
     pub position: Position,
     /// The entry's content, which the log does not interpret.
@@ -149,7 +149,7 @@ struct LogShared {
 struct State {
     index: Index,
     /// Entries that are readable but not written yet.
-    unwritten: VecDeque<Record>,
+    unwritten: VecDeque<LogRecord>,
     unwritten_bytes: u64,
     queue: Vec<Job>,
     vote: Option<Bytes>,
@@ -238,7 +238,7 @@ impl Log {
     }
 
     /// Appends entries. They can be read when this returns, and are on disk when `done` is called.
-    pub fn append(&self, records: Vec<Record>, done: Callback) -> Result<(), LogError> {
+    pub fn append(&self, records: Vec<LogRecord>, done: Callback) -> Result<(), LogError> {
         let mut state = self.shared.state.lock();
         state.check_accepts_writes()?;
         let mut last = state.last_position();
@@ -323,13 +323,13 @@ impl Log {
 
     /// Reads the entries with indices in `from..to`, skipping any that the log lacks. Stops at `limit` bytes of
     /// payload, but returns at least one entry if any exists. Blocks on disk reads.
-    pub fn read(&self, from: u64, to: u64, limit: u64) -> Result<Vec<Record>, LogError> {
+    pub fn read(&self, from: u64, to: u64, limit: u64) -> Result<Vec<LogRecord>, LogError> {
         loop {
             let state = self.shared.state.lock();
             let purged = state.index.last_purged();
             let extents = state.index.locate_entries(from, to, limit);
-            let in_range = |record: &&Record| (from..to).contains(&record.position.index);
-            let waiting: Vec<Record> = state.unwritten.iter().filter(in_range).cloned().collect();
+            let in_range = |record: &&LogRecord| (from..to).contains(&record.position.index);
+            let waiting: Vec<LogRecord> = state.unwritten.iter().filter(in_range).cloned().collect();
             drop(state);
             match read_entries_from_disk_and_queue(&extents, waiting, limit) {
                 // A purge ran during the read and may have recycled the segment, so retry.
@@ -492,9 +492,9 @@ impl Drop for Log {
 /// bytes or at the first gap in the indices.
 fn read_entries_from_disk_and_queue(
     extents: &[index::Extent],
-    waiting: Vec<Record>,
+    waiting: Vec<LogRecord>,
     limit: u64,
-) -> Result<Vec<Record>, ReadFailure> {
+) -> Result<Vec<LogRecord>, ReadFailure> {
     let mut records = Vec::new();
     for extent in extents {
         records.extend(writer::read_extent(extent)?);

@@ -12,7 +12,7 @@
 
 use std::path::{Path, PathBuf};
 
-use super::Record;
+use super::LogRecord;
 use super::control::{ControlContents, ControlFile};
 use super::file::LogFile;
 use super::record::{self, ALIGN, Kind, SegmentTag};
@@ -106,12 +106,12 @@ impl Survey {
     }
 
     /// Reads an entry again. Blocks.
-    pub(crate) fn read_entry(&self, entry: FoundEntry) -> Result<Record, OpenError> {
+    pub(crate) fn read_entry(&self, entry: FoundEntry) -> Result<LogRecord, OpenError> {
         let FoundSegment { file, tag, .. } = &self.segments[entry.segment];
         let bytes = read(file, entry.offset, entry.size)?.bytes;
         let parsed = record::parse_record(&bytes, *tag)
             .ok_or_else(|| OpenError::corrupt(&file.path, entry.offset as u64, "a record has just become corrupt"))?;
-        Ok(Record { position: entry.position, payload: parsed.payload.to_vec().into() })
+        Ok(LogRecord { position: entry.position, payload: parsed.payload.to_vec().into() })
     }
 
     /// Returns the highest index that an intact entry or the control file names.

@@ -18,7 +18,7 @@ use super::index::Extent;
 use super::record::{self, Kind, RecordHeader, SALT_BITS, SegmentTag};
 use super::repair::{Suffix, replace_segment};
 use super::segment::{FIRST_RECORD_OFFSET, Header};
-use super::{Callback, LogError, LogShared, Record, State};
+use super::{Callback, LogError, LogRecord, LogShared, State};
 use crate::corruption::{CorruptData, CorruptionMarks};
 use crate::files::{Access, OpenError, media, sync_dir};
 use crate::model::Position;
@@ -35,7 +35,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// An operation that is queued for the log writer, together with its completion callback.
 pub(super) enum Job {
-    Append(Vec<Record>, Callback),
+    Append(Vec<LogRecord>, Callback),
     Truncate(Option<u64>, Callback),
     Purge(Position, Callback),
     Vote(Bytes, Callback),
@@ -457,7 +457,7 @@ pub(super) enum ReadFailure {
 }
 
 /// Reads the entries of an extent from disk, and verifies their checksums and indices.
-pub(super) fn read_extent(extent: &Extent) -> Result<Vec<Record>, ReadFailure> {
+pub(super) fn read_extent(extent: &Extent) -> Result<Vec<LogRecord>, ReadFailure> {
     let path = extent.file.path.display();
     let Some(start) = extent.offsets.first().copied() else { return Ok(Vec::new()) };
     let read = extent.file.read_partially(start, (extent.end - start) as usize).map_err(|error| {
@@ -473,7 +473,7 @@ pub(super) fn read_extent(extent: &Extent) -> Result<Vec<Record>, ReadFailure> {
             return Err(ReadFailure::Corrupt { file, reuse_count: extent.tag.reuse_count, offset });
         };
         let payload = bytes.slice_ref(parsed.payload);
-        records.push(Record { position: Position { term: parsed.head.term, index }, payload });
+        records.push(LogRecord { position: Position { term: parsed.head.term, index }, payload });
     }
     Ok(records)
 }

@@ -25,7 +25,7 @@ pub use auth::access::{AccessError, Author, Rights};
 pub use broken_rule::BrokenRule;
 pub use command::{ClusterOperation, Command, Envelope, Origin, RetryId, Write};
 pub use error::{ReadError, WriteError};
-pub use kv::event::{Cursor, Event};
+pub use kv::event::{Cursor, KeyEvent};
 pub use kv::increment::{Increment, IncrementError};
 pub use kv::keys::Keys;
 pub use kv::operation::{

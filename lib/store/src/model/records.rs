@@ -21,35 +21,42 @@ type Configuration = BTreeMap<String, String>;
 
 /// When a node last asked for a comparison, in seconds since 1970. Each replica computes a digest of its state as of
 /// the log entry that writes this record.
-pub const COMPARISON_REQUESTED: Record<u64> = Record::json("comparison_requested", "scheduled comparisons");
+pub const COMPARISON_REQUESTED: ClusterRecord<u64> =
+    ClusterRecord::json("comparison_requested", "scheduled comparisons");
 /// The last rebuild that the leader has permitted, for each node name.
-pub const REBUILD: Record<RebuildPermit> = Record::json("rebuild/", "rebuilds");
+pub const REBUILD: ClusterRecord<RebuildPermit> = ClusterRecord::json("rebuild/", "rebuilds");
 /// Where the leader uploads the log, and how far it has got.
-pub const ARCHIVE_CURSOR: Record<ArchiveCursor> = Record::json("archive_cursor", "archiving");
+pub const ARCHIVE_CURSOR: ClusterRecord<ArchiveCursor> = ClusterRecord::json("archive_cursor", "archiving");
 /// During an outage, the time of the oldest write that is not archived, in seconds since 1970.
-pub const ARCHIVE_BEHIND_SINCE: Record<u64> =
-    Record::json("archive_behind_since", "the timing of the archive's outages");
+pub const ARCHIVE_BEHIND_SINCE: ClusterRecord<u64> =
+    ClusterRecord::json("archive_behind_since", "the timing of the archive's outages");
 /// Whether a restored or recovered cluster may write to the archive of the cluster before it.
-pub const ARCHIVE_SUCCESSION: Record<Succession> = Record::json("archive_succession", "archiving");
+pub const ARCHIVE_SUCCESSION: ClusterRecord<Succession> = ClusterRecord::json("archive_succession", "archiving");
 /// An operator has asked for a snapshot in the archive that is newer than this log index.
-pub const ARCHIVE_SNAPSHOT_AFTER: Record<u64> = Record::json("archive_snapshot_after", "a requested snapshot");
+pub const ARCHIVE_SNAPSHOT_AFTER: ClusterRecord<u64> =
+    ClusterRecord::json("archive_snapshot_after", "a requested snapshot");
 /// The proof that a replica was wrong, for each node id.
-pub const DIVERGED: Record<Divergence> = Record::json("diverged/", "deletions from the archive");
+pub const DIVERGED: ClusterRecord<Divergence> = ClusterRecord::json("diverged/", "deletions from the archive");
 /// The log time until which `history_keep` is ignored and `history_size` is quadrupled.
-pub const RETENTION_PAUSED: Record<u64> = Record::json("retention_paused", "automatic compaction");
+pub const RETENTION_PAUSED: ClusterRecord<u64> = ClusterRecord::json("retention_paused", "automatic compaction");
 /// When the cluster was bootstrapped, in seconds since 1970. Only an isolated copy lacks it.
-pub const CREATED: Record<u64> = Record::json("created", "reports of the cluster's age");
+pub const CREATED: ClusterRecord<u64> = ClusterRecord::json("created", "reports of the cluster's age");
 /// Whether a new cluster is still waiting for the nodes of `--bootstrap-expect`.
-pub const ASSEMBLING: Record<bool> = Record::json("assembling", "the wait for --bootstrap-expect");
+pub const ASSEMBLING: ClusterRecord<bool> = ClusterRecord::json("assembling", "the wait for --bootstrap-expect");
 /// The backup from which the cluster was restored.
-pub const RESTORED_FROM: Record<RestoreId> = Record::json("restored_from", "the admission of restored nodes");
+pub const RESTORED_FROM: ClusterRecord<RestoreId> =
+    ClusterRecord::json("restored_from", "the admission of restored nodes");
 /// The restore or the recovery that has created the cluster.
-pub const RESTORATION: Record<Restoration> = Record::json("restoration", "reports of the last restore");
+pub const RESTORATION: ClusterRecord<Restoration> = ClusterRecord::json("restoration", "reports of the last restore");
 /// The name of each node that was removed, by its id. No value is malformed.
-pub const REMOVED: Record<String> =
-    Record { name: Cow::Borrowed("removed/"), pauses: "", parse: |name| Some(name.to_owned()), format: String::clone };
+pub const REMOVED: ClusterRecord<String> = ClusterRecord {
+    name: Cow::Borrowed("removed/"),
+    pauses: "",
+    parse: |name| Some(name.to_owned()),
+    format: String::clone,
+};
 /// How this cluster has replaced another one, by that cluster's id.
-pub const REPLACED: Record<Replacement> = Record {
+pub const REPLACED: ClusterRecord<Replacement> = ClusterRecord {
     name: Cow::Borrowed("replaced/"),
     pauses: "the notice to the nodes of the replaced cluster",
     parse: |text| {
@@ -61,7 +68,7 @@ pub const REPLACED: Record<Replacement> = Record {
 
 /// The name and the encoding of a record. A name that ends with a slash stands for one record [per key](Self::of).
 #[derive(Debug)]
-pub struct Record<T> {
+pub struct ClusterRecord<T> {
     /// The name in the configuration.
     pub name: Cow<'static, str>,
     pauses: &'static str,
@@ -89,14 +96,14 @@ pub struct Replacement {
     pub index: u64,
 }
 
-impl<T: Serialize + DeserializeOwned> Record<T> {
+impl<T: Serialize + DeserializeOwned> ClusterRecord<T> {
     const fn json(name: &'static str, pauses: &'static str) -> Self {
         let format = |value: &T| serde_json::to_string(value).unwrap_or_default();
         Self { name: Cow::Borrowed(name), pauses, parse: |text| serde_json::from_str(text).ok(), format }
     }
 }
 
-impl<T> Record<T> {
+impl<T> ClusterRecord<T> {
     /// Returns the record for one node or cluster.
     pub fn of(&self, key: impl Display) -> Self {
         Self { name: format!("{}{key}", self.name).into(), ..*self }
@@ -173,7 +180,7 @@ mod tests {
     }
 
     /// `text` is an encoded value, which every later release must read.
-    fn check<T>(record: &Record<T>, name: &str, text: &str) {
+    fn check<T>(record: &ClusterRecord<T>, name: &str, text: &str) {
         let value = record.get(&with(name, text)).unwrap();
         assert_eq!(record.set(value), ClusterOperation::Configure { name: name.to_owned(), value: text.to_owned() });
         assert!(matches!(record.get(&with(name, "")), Ok(None)));

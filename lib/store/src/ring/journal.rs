@@ -13,7 +13,7 @@ use super::rows::{build_index_rows, live_key_row_name};
 use super::{RingKey, RingStoreFailure, StoreShared, ring_store_closed_error, to_io_error};
 use crate::engine::{Engine, Garbage};
 use crate::error::StateError;
-use crate::log::Record as LogEntry;
+use crate::log::LogRecord;
 use crate::model::Position;
 use crate::rows::{APPLIED, AppliedState};
 use crate::state::read_applied_state;
@@ -47,7 +47,7 @@ impl Batch {
 /// A key's new record after a merge, encoded both as an entry for the write-ahead log and as rows for the storage
 /// engine.
 pub(super) struct EncodedMerge {
-    entry: LogEntry,
+    entry: LogRecord,
     key: RingKey,
     /// The encoded record to store in the engine, or `None` to remove the record.
     row: Option<Bytes>,
@@ -68,7 +68,7 @@ impl EncodedMerge {
         postcard::to_io(&key.0, &mut payload).map_err(to_io_error)?;
         let start = payload.len();
         postcard::to_io(record, &mut payload).map_err(to_io_error)?;
-        let entry = LogEntry { position: Position { term: 0, index }, payload: payload.into() };
+        let entry = LogRecord { position: Position { term: 0, index }, payload: payload.into() };
         let is_kept = *record != Record::default();
         let after = build_index_rows(&key, record);
         let mut lists = Vec::new();
@@ -155,7 +155,7 @@ impl StoreShared {
             let entries = self.log.read(waiting.next, after(bounds.last), REPLAY_BYTES).map_err(to_io_error)?;
             waiting.next = entries.last().ok_or_else(|| corrupt("a log entry is missing"))?.position.index + 1;
             let mut records = Vec::new();
-            for LogEntry { position, payload } in entries {
+            for LogRecord { position, payload } in entries {
                 let (key, record): (Bytes, Record) =
                     postcard::from_bytes(&payload).map_err(|_| corrupt("failed to decode a log entry"))?;
                 waiting.recent.record_stored_writes(&record, self.recent_writes_epoch.elapsed());

@@ -9,7 +9,7 @@ use xxhash_rust::xxh3::xxh3_128;
 use super::generation::Generation;
 use super::{State, StateChange, StateEntry};
 use crate::engine::precheck::{check_engine_files, check_table_list};
-use crate::event_log::record::{Record, parse_records};
+use crate::event_log::record::{EventRecord, parse_records};
 use crate::files::OpenError;
 use crate::fuzz::assert_encoding_round_trips;
 use crate::model::{Operation, Outcome, Position, Put};
@@ -40,7 +40,7 @@ pub(crate) fn fuzz_state_row(bytes: &[u8]) {
     let (key, rest) = bytes.split_at(bytes.len() / 8);
     let (row, previous) = rest.split_at(rest.len() / 2);
     let mut record = Vec::new();
-    Record { at: Default::default(), is_delete: key.len() % 2 == 0, key, row, previous }.encode(0, &mut record);
+    EventRecord { at: Default::default(), is_delete: key.len() % 2 == 0, key, row, previous }.encode(0, &mut record);
     let marks = crate::corruption::CorruptionMarks::in_memory("none".as_ref());
     let values =
         crate::values::ValueLog::new("none".as_ref(), marks.into(), StorageOptions::default().thresholds).view();

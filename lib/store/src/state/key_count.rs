@@ -23,7 +23,7 @@ use muster_common::warnings::{self, Severity};
 
 use super::{Generation, ScanBudget, State, read};
 use crate::error::StateError;
-use crate::event_log::record::{Record, parse_records_unchecked};
+use crate::event_log::record::{EventRecord, parse_records_unchecked};
 use crate::model::kv::keys::Span;
 use crate::model::{Keys, ReadError};
 use crate::options::Thresholds;
@@ -307,7 +307,7 @@ impl Generation {
         &self,
         mut addresses: Range<u64>,
         budget: &ScanBudget,
-        mut visit: impl FnMut(u64, Record<'_>),
+        mut visit: impl FnMut(u64, EventRecord<'_>),
     ) -> Result<bool, ReadError> {
         let events = self.engine()?.event_log();
         while !addresses.is_empty() {

@@ -9,7 +9,7 @@ use crate::files::OpenError;
 use crate::files::layout::{FORMAT, LOCK, LOG, RING, STATE};
 use crate::format::read_format;
 use crate::integrity::offline::{check_state_covers_purged_entries, verify_state_offline};
-use crate::log::{Log, Record, Survey};
+use crate::log::{Log, LogRecord, Survey};
 use crate::model::Position;
 use crate::ring::RingMember;
 use crate::state::StateSummary;
@@ -37,7 +37,7 @@ impl StoppedReplica {
     }
 
     /// Reads the intact log entries that the state lacks, in order. Blocks.
-    pub fn unapplied_entries(&self) -> impl Iterator<Item = Result<Record, OpenError>> {
+    pub fn unapplied_entries(&self) -> impl Iterator<Item = Result<LogRecord, OpenError>> {
         let applied = self.state.progress.applied.map(|applied| applied.index);
         let entries = self.log.entries.iter().filter(move |entry| Some(entry.position.index) > applied);
         entries.map(|entry| self.log.read_entry(*entry))

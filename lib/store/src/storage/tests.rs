@@ -1,7 +1,7 @@
 //! The data directory as a whole.
 
 use super::*;
-use crate::log::Record;
+use crate::log::LogRecord;
 use crate::model::Position;
 use crate::ring;
 
@@ -67,7 +67,7 @@ fn a_newer_format_and_a_damaged_format_are_refused() {
 fn purge_unapplied(dir: &Path) {
     let storage = Storage::open(dir, &StorageOptions::small()).unwrap();
     let position = Position { term: 1, index: 0 };
-    storage.log().append(vec![Record { position, payload: "x".into() }], Box::new(|_| ())).unwrap();
+    storage.log().append(vec![LogRecord { position, payload: "x".into() }], Box::new(|_| ())).unwrap();
     let (sender, answer) = std::sync::mpsc::channel();
     storage.log().purge(position, Box::new(move |result| sender.send(result).unwrap()));
     answer.recv().unwrap().unwrap();
@@ -126,7 +126,7 @@ fn a_corrupt_log_segment_is_marked_until_it_verifies_or_is_recycled() {
     let storage = Storage::open(dir.path(), &StorageOptions::small()).unwrap();
     let (sender, done) = std::sync::mpsc::channel();
     let position = |index| Position { term: 1, index };
-    let records = (0..20).map(|index| Record { position: position(index), payload: vec![7; 10_000].into() });
+    let records = (0..20).map(|index| LogRecord { position: position(index), payload: vec![7; 10_000].into() });
     let appended = sender.clone();
     storage.log().append(records.collect(), Box::new(move |result| appended.send(result).unwrap())).unwrap();
     done.recv().unwrap().unwrap();

@@ -4,7 +4,7 @@ use muster_etcd_wire::{Code, Status};
 use muster_store::model::ReadError;
 
 use crate::admin::AdminError;
-use crate::api::admission::Refusal;
+use crate::api::admission::AdmissionRefusal;
 use crate::api::gate::Denial;
 use crate::api::limits::Overloaded;
 
@@ -30,12 +30,12 @@ impl From<Denial> for Status {
     }
 }
 
-impl From<Refusal> for Status {
-    fn from(refusal: Refusal) -> Self {
+impl From<AdmissionRefusal> for Status {
+    fn from(refusal: AdmissionRefusal) -> Self {
         match refusal {
-            Refusal::Unauthenticated(why) => Self::new(Code::Unauthenticated, why),
-            Refusal::Unavailable(error) => error.into(),
-            Refusal::Overloaded(error) => error.into(),
+            AdmissionRefusal::Unauthenticated(why) => Self::new(Code::Unauthenticated, why),
+            AdmissionRefusal::Unavailable(error) => error.into(),
+            AdmissionRefusal::Overloaded(error) => error.into(),
         }
     }
 }

@@ -226,7 +226,11 @@ impl LargeRevision {
 
 impl WatchOptions {
     /// Encodes the events that pass the filters.
-    fn filter_and_encode_events(self, call: &Call, events: &[Arc<model::Event>]) -> impl Iterator<Item = (u64, Bytes)> {
+    fn filter_and_encode_events(
+        self,
+        call: &Call,
+        events: &[Arc<model::KeyEvent>],
+    ) -> impl Iterator<Item = (u64, Bytes)> {
         let wanted = events.iter().filter(move |event| if event.current.is_some() { self.puts } else { self.deletes });
         wanted.map(move |event| {
             let previous = self.previous_after.is_some_and(|floor| event.at.revision > floor);
@@ -245,7 +249,7 @@ fn memory_size_excluding_shared_buffers(events: &[(u64, Bytes)]) -> usize {
 }
 
 /// Encodes an event for a response. The result is cached and shared by all watches with the same codec.
-fn encode_event_cached(call: &Call, event: &model::Event, previous: bool) -> Bytes {
+fn encode_event_cached(call: &Call, event: &model::KeyEvent, previous: bool) -> Bytes {
     let forms = match call.codec {
         Codec::Grpc => &event.as_protobuf,
         Codec::Json => &event.as_json,
@@ -258,7 +262,7 @@ fn encode_event_cached(call: &Call, event: &model::Event, previous: bool) -> Byt
     forms[usize::from(previous)].get_or_init(encode).clone()
 }
 
-fn event_to_proto(event: &model::Event, previous: bool) -> Event {
+fn event_to_proto(event: &model::KeyEvent, previous: bool) -> Event {
     let key = event.key.clone();
     let (kind, kv) = match event.current.clone() {
         Some(current) => (EventType::PUT, to_etcd_key_value(key, current)),

@@ -17,7 +17,7 @@ use muster_store::model::{AccessError, ReadError, Rejection, WriteError};
 
 use super::response;
 use crate::admin::AdminError;
-use crate::api::admission::Refusal;
+use crate::api::admission::AdmissionRefusal;
 use crate::api::gate::Denial;
 use crate::api::limits::Overloaded;
 use crate::service::ring::RingError;
@@ -248,12 +248,12 @@ impl From<KeyError> for ApiError {
     }
 }
 
-impl From<Refusal> for ApiError {
-    fn from(refusal: Refusal) -> Self {
+impl From<AdmissionRefusal> for ApiError {
+    fn from(refusal: AdmissionRefusal) -> Self {
         match refusal {
-            Refusal::Unauthenticated(why) => Self::new(ErrorCode::Unauthenticated, why),
-            Refusal::Unavailable(error) => error.into(),
-            Refusal::Overloaded(error) => error.into(),
+            AdmissionRefusal::Unauthenticated(why) => Self::new(ErrorCode::Unauthenticated, why),
+            AdmissionRefusal::Unavailable(error) => error.into(),
+            AdmissionRefusal::Overloaded(error) => error.into(),
         }
     }
 }

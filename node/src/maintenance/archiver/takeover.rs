@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use muster_cluster::world;
-use muster_store::log::Record;
+use muster_store::log::LogRecord;
 use muster_store::model::archive::{ArchiveCursor, SuccessionState, TimelineId};
 use muster_store::model::records;
 
@@ -109,7 +109,7 @@ impl Archiver {
     }
 
     /// Reads about `max_bytes` of the entries `first..=last`. Returns none if the log no longer has the first entry.
-    pub(super) async fn read_log(&self, first: u64, last: u64, max_bytes: u64) -> Result<Vec<Record>, ArchiveError> {
+    pub(super) async fn read_log(&self, first: u64, last: u64, max_bytes: u64) -> Result<Vec<LogRecord>, ArchiveError> {
         let log = self.storage.log().clone();
         let records = run_blocking(move || log.read(first, last + 1, max_bytes).map_err(ArchiveError::local)).await?;
         Ok(if records.first().is_some_and(|record| record.position.index == first) { records } else { Vec::new() })

@@ -4,7 +4,7 @@ use std::ops::ControlFlow::{self, Break, Continue};
 use std::time::Duration;
 
 use muster_cluster::world;
-use muster_store::log::Record;
+use muster_store::log::LogRecord;
 use muster_store::model::archive::{ArchiveCursor, Divergence};
 use muster_store::model::{ClusterOperation, Command, records};
 use muster_store::state::StateChange;
@@ -199,7 +199,7 @@ impl Archiver {
     }
 }
 
-fn is_lease_timekeeping(record: &Record) -> bool {
+fn is_lease_timekeeping(record: &LogRecord) -> bool {
     let change = offline::decode_entry(record.position, &record.payload).map(|entry| entry.change);
     let Ok(StateChange::Writes { writes, .. }) = change else { return false };
     writes.iter().all(|write| match &write.command {

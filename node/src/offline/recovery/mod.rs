@@ -30,7 +30,7 @@ use std::{fs, io};
 use muster_cluster::world;
 use muster_common::data_dir::{IoCause, LockedDir};
 use muster_store::datadir::identity::{Identity, IdentityError};
-use muster_store::datadir::state::{Action, Command, DirError, Refusal};
+use muster_store::datadir::state::{Action, Command, DirError, DirRefusal};
 use muster_store::files::layout::{FORMAT, LOG, RECOVERY_MARKER, WITNESS};
 use muster_store::files::{OpenError, remove_path_if_exists};
 use muster_store::options::StorageOptions;
@@ -215,7 +215,7 @@ fn inspect_survivor(dir: &Path) -> Result<Survivor, RecoveryError> {
     let cluster_id = match storage::read_cluster_id(dir)? {
         Some(id) if has_joined => id,
         None if has_joined => return Err(OpenError::corrupt(&dir.join(FORMAT), 0, "the file is missing").into()),
-        _ => return Err(DirError::Refused(dir.to_owned(), Refusal::NoCluster).into()),
+        _ => return Err(DirError::Refused(dir.to_owned(), DirRefusal::NoCluster).into()),
     };
     Ok(Survivor {
         node: identity.id(),

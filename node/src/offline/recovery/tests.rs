@@ -2,7 +2,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::TcpListener;
 use std::sync::mpsc;
 
-use muster_store::log::{Callback, Record};
+use muster_store::log::{Callback, LogRecord};
 use muster_store::model::{ClusterOperation, Command, Operation, Position, Put};
 use muster_store::state::{StateChange, StateEntry};
 
@@ -56,7 +56,7 @@ fn filled() -> (tempfile::TempDir, Uuid) {
     for index in 0..=LAST.index {
         let position = Position { index, ..LAST };
         let payload = payload(index, me);
-        records.push(Record { position, payload: postcard::to_stdvec(&payload).unwrap().into() });
+        records.push(LogRecord { position, payload: postcard::to_stdvec(&payload).unwrap().into() });
         let change = match payload {
             Payload::Membership(membership) => {
                 let stored = StoredMembership::new(Some(LogId::new_term_index(position.term, index)), membership);
@@ -165,7 +165,9 @@ fn wherever_a_crash_stops_it_the_next_start_does_the_rest() {
                 2 => {
                     // The first entry of the two.
                     let half = postcard::to_stdvec(&payload(0, plan.node)).unwrap().into();
-                    done(|done| storage.log().append(vec![Record { position: how.at, payload: half }], done).unwrap());
+                    done(|done| {
+                        storage.log().append(vec![LogRecord { position: how.at, payload: half }], done).unwrap()
+                    });
                 }
                 _ => offline::force_single_voter(&storage, &how).unwrap(),
             }
@@ -202,7 +204,7 @@ fn what_is_no_survivor_or_may_not_be_alone_is_refused_and_left_as_it_is() {
     let empty = tempfile::tempdir().unwrap();
     assert!(matches!(
         run_recover_command(empty.path(), &recover(None)),
-        Err(RecoveryError::Refused(DirError::Refused(_, Refusal::NoData)))
+        Err(RecoveryError::Refused(DirError::Refused(_, DirRefusal::NoData)))
     ));
     assert_eq!(fs::read_dir(empty.path()).unwrap().count(), 0);
 
@@ -211,7 +213,7 @@ fn what_is_no_survivor_or_may_not_be_alone_is_refused_and_left_as_it_is() {
     Identity::open(fresh.path(), false).unwrap();
     assert!(matches!(
         run_recover_command(fresh.path(), &recover(None)),
-        Err(RecoveryError::Refused(DirError::Refused(_, Refusal::NoCluster)))
+        Err(RecoveryError::Refused(DirError::Refused(_, DirRefusal::NoCluster)))
     ));
 
     let (dir, me) = filled();

@@ -25,7 +25,7 @@ use super::proposer::Proposer;
 use super::read_index::{ReadIndex, send_call_to_leader};
 use crate::raft::store::log_store::LogStore;
 use crate::raft::view::ClusterView;
-use crate::raft::wire::{Call, LeaseCall, LeaseTime, RaftRpcClient, Refusal, Response};
+use crate::raft::wire::{Call, LeaderRefusal, LeaseCall, LeaseTime, RaftRpcClient, Response};
 
 /// The minimum pause between two expiry entries, so that several leases share one entry. A lease may expire this much
 /// late.
@@ -52,14 +52,14 @@ pub(crate) struct Leases {
 
 impl Leases {
     /// Sends a request to the leader, which may be this node, without retrying. Returns `None` if the lease has ended.
-    pub(crate) async fn send_to_leader(&self, call: LeaseCall) -> Result<Option<LeaseTime>, Refusal> {
-        let leader = self.view.leadership.borrow().leader.ok_or(Refusal::NotLeader(None))?;
+    pub(crate) async fn send_to_leader(&self, call: LeaseCall) -> Result<Option<LeaseTime>, LeaderRefusal> {
+        let leader = self.view.leadership.borrow().leader.ok_or(LeaderRefusal::NotLeader(None))?;
         if leader == self.view.me() {
             return self.handle_lease_call(ClientId::current(), call).await;
         }
         match send_call_to_leader(&self.view, &self.calls, leader, Call::Lease(call), ATTEMPT_TIMEOUT).await? {
             Response::Lease(result) => result,
-            _ => Err(Refusal::NotLeader(None)),
+            _ => Err(LeaderRefusal::NotLeader(None)),
         }
     }
 
@@ -68,7 +68,7 @@ impl Leases {
         &self,
         client: ClientId,
         LeaseCall { id, renew }: LeaseCall,
-    ) -> Result<Option<LeaseTime>, Refusal> {
+    ) -> Result<Option<LeaseTime>, LeaderRefusal> {
         let index = self.reads.get_read_index_as_leader().await?;
         if renew && let Some(ttl) = self.try_renew_before_applied(id, index) {
             return Ok(Some(LeaseTime { ttl, remaining: ttl }));
@@ -117,31 +117,31 @@ impl Leases {
         lessor.renew(id, now).map(|timer| timer.ttl)
     }
 
-    async fn wait_until_applied(&self, index: u64) -> Result<(), Refusal> {
+    async fn wait_until_applied(&self, index: u64) -> Result<(), LeaderRefusal> {
         let mut progress = self.state.subscribe_progress();
         let caught_up = progress.wait_for(|now| now.applied.is_some_and(|applied| applied.index >= index));
         match timeout(ATTEMPT_TIMEOUT, caught_up).await {
             Ok(Ok(_)) => Ok(()),
-            Ok(Err(_)) | Err(_) => Err(Refusal::NotLeader(None)),
+            Ok(Err(_)) | Err(_) => Err(LeaderRefusal::NotLeader(None)),
         }
     }
 
     /// Returns the last applied entry and its log time. Fails unless this node is the leader and that entry is from its
     /// term, so that the lessor reflects everything that earlier leaders did.
-    fn last_applied_as_leader(&self) -> Result<(Position, u64), Refusal> {
+    fn last_applied_as_leader(&self) -> Result<(Position, u64), LeaderRefusal> {
         let ApplyProgress { applied, log_time_ms, .. } = *self.state.subscribe_progress().borrow();
         let leadership = *self.view.leadership.borrow();
         match applied {
             Some(applied) if leadership.leader == Some(self.view.me()) && applied.term == leadership.term => {
                 Ok((applied, log_time_ms))
             }
-            _ => Err(Refusal::NotLeader(None)),
+            _ => Err(LeaderRefusal::NotLeader(None)),
         }
     }
 
     /// Calls `decide` with the current time and the last applied entry. The caller must first get a read index and
     /// wait until it is applied.
-    fn use_lessor<T>(&self, decide: impl FnOnce(&mut Lessor, Instant, Position) -> T) -> Result<T, Refusal> {
+    fn use_lessor<T>(&self, decide: impl FnOnce(&mut Lessor, Instant, Position) -> T) -> Result<T, LeaderRefusal> {
         let (applied, log_time_ms) = self.last_applied_as_leader()?;
         let mut lessor = self.state.lock_lessor();
         let now = Instant::now();
@@ -172,7 +172,7 @@ impl Leases {
 
     /// Proposes an expiry if one is due, and returns how long to wait before the next check. `last_expiry` is when the
     /// previous expiry was proposed.
-    async fn expire_due_leases(&self, last_expiry: &mut Instant) -> Result<Duration, Refusal> {
+    async fn expire_due_leases(&self, last_expiry: &mut Instant) -> Result<Duration, LeaderRefusal> {
         let due = |lessor: &mut Lessor, now, applied| {
             (Vec::from_iter(lessor.expired_leases(now).take(MAX_EXPIRIES_PER_ENTRY)), applied)
         };

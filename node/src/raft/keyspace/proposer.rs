@@ -41,7 +41,7 @@ use super::log_clock::LogClock;
 use crate::peers::rpc::{RpcError, SendGate};
 use crate::raft::types::Batch;
 use crate::raft::view::ClusterView;
-use crate::raft::wire::{Call, Commit, RaftRpcClient, Refusal, Response};
+use crate::raft::wire::{Call, Commit, LeaderRefusal, RaftRpcClient, Response};
 use crate::tasks;
 
 /// The number of permits that limit concurrent proposals. A single write takes one permit, so that two writers don't
@@ -71,7 +71,7 @@ struct Job {
     /// Resolves the race between proposing and cancelling the job. The batcher sets the gate of the job's batch and the
     /// time before it proposes, and a caller sets `None` when it times out. The first task to set a value wins.
     claimed: Arc<OnceLock<Option<(SendGate, Instant)>>>,
-    response: oneshot::Sender<Result<Vec<Outcome>, Refusal>>,
+    response: oneshot::Sender<Result<Vec<Outcome>, LeaderRefusal>>,
 }
 
 impl Job {
@@ -166,9 +166,9 @@ impl Proposer {
     }
 
     /// Proposes writes, forwarding them to the leader if necessary, and returns one outcome for each. Does not retry.
-    /// After [`Refusal::Unknown`], the writes may have been applied. After any other error they were not, because
+    /// After [`LeaderRefusal::Unknown`], the writes may have been applied. After any other error they were not, because
     /// writes that are still queued at the deadline are withdrawn.
-    pub(crate) async fn propose(&self, writes: Vec<Write>, deadline: Instant) -> Result<Vec<Outcome>, Refusal> {
+    pub(crate) async fn propose(&self, writes: Vec<Write>, deadline: Instant) -> Result<Vec<Outcome>, LeaderRefusal> {
         self.propose_without_retry(ClientId::current(), writes, false, deadline).await
     }
 
@@ -177,7 +177,7 @@ impl Proposer {
         &self,
         writes: Vec<Write>,
         deadline: Instant,
-    ) -> Result<Vec<Outcome>, Refusal> {
+    ) -> Result<Vec<Outcome>, LeaderRefusal> {
         self.propose_without_retry(ClientId::current(), writes, true, deadline).await
     }
 
@@ -186,7 +186,7 @@ impl Proposer {
         &self,
         from: Uuid,
         writes: Vec<Write>,
-    ) -> Result<Vec<Outcome>, Refusal> {
+    ) -> Result<Vec<Outcome>, LeaderRefusal> {
         self.propose_without_retry(ClientId::Node(from.as_u128()), writes, true, Instant::now() + FORWARD_TIMEOUT).await
     }
 
@@ -197,7 +197,7 @@ impl Proposer {
         mut writes: Vec<Write>,
         forwarded: bool,
         deadline: Instant,
-    ) -> Result<Vec<Outcome>, Refusal> {
+    ) -> Result<Vec<Outcome>, LeaderRefusal> {
         // A costly write is always proposed and forwarded by itself.
         if matches!(&writes[..], [write] if is_costly_write(&write.command)) {
             // Box this rare path, so that it doesn't enlarge the future of every request.
@@ -214,11 +214,11 @@ impl Proposer {
         write: Write,
         forwarded: bool,
         deadline: Instant,
-    ) -> Result<Outcome, Refusal> {
+    ) -> Result<Outcome, LeaderRefusal> {
         let leader = self.context.view.leadership.borrow().leader;
         let is_leader = leader == Some(self.context.view.me());
         if leader.is_none() || (forwarded && !is_leader) {
-            return Err(Refusal::NotLeader(leader));
+            return Err(LeaderRefusal::NotLeader(leader));
         }
         let admission =
             timeout_at(deadline, self.context.costly_writes.wait_for_admission(client, &write.command, is_leader))
@@ -226,12 +226,12 @@ impl Proposer {
         let permit = match admission {
             Ok(Ok(Admission::Granted(permit))) => permit,
             Ok(Ok(Admission::ReadsTooMuchData)) => return Ok(Outcome::Rejected(Rejection::TooManyKeys)),
-            Ok(Ok(Admission::DiskFull)) => return Err(Refusal::DiskFull),
+            Ok(Ok(Admission::DiskFull)) => return Err(LeaderRefusal::DiskFull),
             Ok(Err(error)) => {
                 log::warn!(error:%; "failed to estimate the cost of a write, refusing it: {error}");
-                return Err(Refusal::Overloaded);
+                return Err(LeaderRefusal::Overloaded);
             }
-            Err(_) => return Err(Refusal::Overloaded),
+            Err(_) => return Err(LeaderRefusal::Overloaded),
         };
         // The task keeps the permit until the write is applied, even if the client disconnects.
         let context = self.context.clone();
@@ -242,7 +242,7 @@ impl Proposer {
                 async move { append_or_forward(&context, leader, vec![write], permit, &task_gate, None).await },
             );
         match timeout_at(deadline, submitted).await {
-            Ok(Ok(outcomes)) => outcomes?.pop().ok_or(Refusal::Unknown),
+            Ok(Ok(outcomes)) => outcomes?.pop().ok_or(LeaderRefusal::Unknown),
             Ok(Err(_)) | Err(_) => Err(withdraw(&gate)),
         }
     }
@@ -253,7 +253,7 @@ impl Proposer {
         writes: Vec<Write>,
         forwarded: bool,
         deadline: Instant,
-    ) -> Result<Vec<Outcome>, Refusal> {
+    ) -> Result<Vec<Outcome>, LeaderRefusal> {
         let leader = self.context.view.leadership.borrow().leader;
         let work = Work::of(&writes);
         // Fast path: if nothing is queued, propose from this task instead of through the batcher. A follower always
@@ -262,7 +262,7 @@ impl Proposer {
         let is_forwarding = !forwarded && leader.is_some_and(|leader| leader != self.context.view.me());
         if !is_forwarding && let Some(permit) = self.try_acquire_permit_to_bypass_queue(client, work) {
             if forwarded && leader != Some(self.context.view.me()) {
-                return Err(Refusal::NotLeader(leader));
+                return Err(LeaderRefusal::NotLeader(leader));
             }
             return append_or_forward(&self.context, leader, writes, permit, &SendGate::default(), Some(deadline))
                 .await;
@@ -275,9 +275,9 @@ impl Proposer {
         let queued_at = Instant::now();
         self.enqueue(client, work, job, queued_at);
         let result = match timeout_at(deadline, receiver).await {
-            Ok(response) => response.unwrap_or(Err(Refusal::Unknown)),
+            Ok(response) => response.unwrap_or(Err(LeaderRefusal::Unknown)),
             Err(_) => {
-                Err(claimed.get_or_init(|| None).as_ref().map_or(Refusal::Overloaded, |(gate, _)| withdraw(gate)))
+                Err(claimed.get_or_init(|| None).as_ref().map_or(LeaderRefusal::Overloaded, |(gate, _)| withdraw(gate)))
             }
         };
         let left_queue_at = claimed.get().and_then(Option::as_ref).map_or_else(Instant::now, |(_, at)| *at);
@@ -294,7 +294,7 @@ impl Proposer {
             self.context.wake_batcher[lane as usize].notify_one();
         }
         if let Some(job) = evicted {
-            let _: Result<_, _> = job.response.send(Err(Refusal::Overloaded));
+            let _: Result<_, _> = job.response.send(Err(LeaderRefusal::Overloaded));
         }
     }
 
@@ -353,7 +353,7 @@ async fn propose_batch<P: Permit>(context: Arc<Context>, mut batch: Vec<Job>, pe
     let leader = context.view.leadership.borrow().leader;
     if leader != Some(context.view.me()) {
         for job in batch.extract_if(.., |job| job.forwarded) {
-            let _: Result<_, _> = job.response.send(Err(Refusal::NotLeader(leader)));
+            let _: Result<_, _> = job.response.send(Err(LeaderRefusal::NotLeader(leader)));
         }
     }
     // A leader with a full disk refuses a whole batch if any write in it needs space. Propose the other jobs
@@ -393,7 +393,7 @@ async fn propose_jobs_as_one_entry<P: Permit>(context: &Context, leader: Option<
             for (job, count) in batch.into_iter().zip(counts) {
                 let own: Vec<Outcome> = outcomes.by_ref().take(count).collect();
                 let complete = own.len() == count;
-                let _: Result<_, _> = job.response.send(if complete { Ok(own) } else { Err(Refusal::Unknown) });
+                let _: Result<_, _> = job.response.send(if complete { Ok(own) } else { Err(LeaderRefusal::Unknown) });
             }
         }
         Err(refusal) => {
@@ -406,8 +406,8 @@ async fn propose_jobs_as_one_entry<P: Permit>(context: &Context, leader: Option<
 
 /// Gives up on a batch, and returns the refusal for its writes. A batch that has not left this node yet is cancelled, so
 /// its writes are known not to be applied.
-fn withdraw(gate: &SendGate) -> Refusal {
-    if gate.try_cancel() { Refusal::NotLeader(None) } else { Refusal::Unknown }
+fn withdraw(gate: &SendGate) -> LeaderRefusal {
+    if gate.try_cancel() { LeaderRefusal::NotLeader(None) } else { LeaderRefusal::Unknown }
 }
 
 /// Appends the writes if this node is the leader, and otherwise forwards them. Does not retry. Releases `permit` early
@@ -419,11 +419,11 @@ async fn append_or_forward<P: Permit>(
     permit: P,
     gate: &SendGate,
     deadline: Option<Instant>,
-) -> Result<Vec<Outcome>, Refusal> {
+) -> Result<Vec<Outcome>, LeaderRefusal> {
     match leader {
         Some(leader) if leader == context.view.me() => {
             if !gate.try_send() {
-                return Err(Refusal::NotLeader(Some(leader)));
+                return Err(LeaderRefusal::NotLeader(Some(leader)));
             }
             let proposed = append_as_leader(context, writes);
             tokio::pin!(proposed);
@@ -438,7 +438,7 @@ async fn append_or_forward<P: Permit>(
                         return proposed;
                     }
                     () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => {
-                        return Err(Refusal::Unknown);
+                        return Err(LeaderRefusal::Unknown);
                     }
                     // Without a quorum, openraft never responds. Release the permit, so that the next writes are
                     // refused instead of waiting in the queue.
@@ -455,28 +455,28 @@ async fn append_or_forward<P: Permit>(
             let deadline = deadline.map_or(latest, |deadline| deadline.min(latest));
             let (outcomes, commit) = forward_to_leader(context, leader, writes, gate, deadline).await?;
             permit.release_committed();
-            timeout_at(deadline, wait_until_applied(context, commit)).await.map_err(|_| Refusal::Unknown)??;
+            timeout_at(deadline, wait_until_applied(context, commit)).await.map_err(|_| LeaderRefusal::Unknown)??;
             Ok(outcomes)
         }
-        None => Err(Refusal::NotLeader(None)),
+        None => Err(LeaderRefusal::NotLeader(None)),
     }
 }
 
 /// Appends the writes to the leader's log as one entry, and waits until it is applied.
-async fn append_as_leader(context: &Context, mut writes: Vec<Write>) -> Result<Vec<Outcome>, Refusal> {
+async fn append_as_leader(context: &Context, mut writes: Vec<Write>) -> Result<Vec<Outcome>, LeaderRefusal> {
     let view = &context.view;
     // The caller retries, and this node hands over the leadership if it can.
     if view.has_deleted_files() {
-        return Err(Refusal::NoMajority);
+        return Err(LeaderRefusal::NoMajority);
     }
     if view.is_disk_too_full_to_apply()
         || (context.view.is_leader_out_of_space(view.me()) && writes.iter().any(needs_disk_space))
     {
-        return Err(Refusal::DiskFull);
+        return Err(LeaderRefusal::DiskFull);
     }
     let term = view.leadership.borrow().term;
     if !view.has_quorum() {
-        return Err(Refusal::NoMajority);
+        return Err(LeaderRefusal::NoMajority);
     }
 
     // Prepend internal commands: once per second a `NoteTime` that records the wall-clock time, and the run id.
@@ -511,12 +511,12 @@ async fn append_as_leader(context: &Context, mut writes: Vec<Write>) -> Result<V
             Ok(response.data.outcomes.into_iter().skip(prepended).collect())
         }
         Err(RaftError::APIError(ClientWriteError::ForwardToLeader(ForwardToLeader { leader_id, .. }))) => {
-            Err(Refusal::NotLeader(leader_id.map(Uuid::from)))
+            Err(LeaderRefusal::NotLeader(leader_id.map(Uuid::from)))
         }
         // The outcome is unknown, because the entry may be in the log, and a later leader may still commit it.
         Err(error) => {
             log::warn!(term = context.view.term(), error:%; "the outcome of a batch of writes is unknown: {error}");
-            Err(Refusal::Unknown)
+            Err(LeaderRefusal::Unknown)
         }
     }
 }
@@ -529,7 +529,7 @@ async fn forward_to_leader(
     writes: Vec<Write>,
     gate: &SendGate,
     deadline: Instant,
-) -> Result<(Vec<Outcome>, Commit), Refusal> {
+) -> Result<(Vec<Outcome>, Commit), LeaderRefusal> {
     let left = deadline.saturating_duration_since(Instant::now());
     let pending = context.calls.start_gated_call(leader, Call::Write(writes), gate.clone());
     let response = tokio::select! {
@@ -539,25 +539,25 @@ async fn forward_to_leader(
         _ = context.view.wait_for_other_leader(leader) => return Err(withdraw(gate)),
     };
     match response {
-        Ok(Response::Write(outcomes, commit)) => Ok((outcomes?, commit.ok_or(Refusal::Unknown)?)),
+        Ok(Response::Write(outcomes, commit)) => Ok((outcomes?, commit.ok_or(LeaderRefusal::Unknown)?)),
         // Don't log the response, because it may contain stored data.
         Ok(_) => {
             log::warn!(leader_id:% = leader; "leader {leader} sent the wrong type of response to a batch of writes");
-            Err(Refusal::Unknown)
+            Err(LeaderRefusal::Unknown)
         }
-        Err(RpcError::Unsent(_)) => Err(Refusal::NotLeader(None)),
-        Err(RpcError::Overloaded) => Err(Refusal::Overloaded),
-        Err(RpcError::Lost(_)) => Err(Refusal::Unknown),
+        Err(RpcError::Unsent(_)) => Err(LeaderRefusal::NotLeader(None)),
+        Err(RpcError::Overloaded) => Err(LeaderRefusal::Overloaded),
+        Err(RpcError::Lost(_)) => Err(LeaderRefusal::Unknown),
     }
 }
 
 /// Waits until this node has applied the writes that the leader has just acknowledged.
-async fn wait_until_applied(context: &Context, commit: Commit) -> Result<(), Refusal> {
+async fn wait_until_applied(context: &Context, commit: Commit) -> Result<(), LeaderRefusal> {
     advance_local_commit_index(&context.view, commit);
     let index = commit.entry.index;
     let mut progress = context.progress.clone();
     let applied = progress.wait_for(|now| now.applied.is_some_and(|applied| applied.index >= index)).await;
-    applied.map(drop).map_err(|_| Refusal::Unknown)
+    applied.map(drop).map_err(|_| LeaderRefusal::Unknown)
 }
 
 /// Passes the leader's commit index to openraft as a synthetic heartbeat. The replication stream delivers the same

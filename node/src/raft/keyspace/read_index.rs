@@ -26,7 +26,7 @@ use crate::raft::store::Raft;
 use crate::raft::store::log_store::LogStore;
 use crate::raft::types::NodeId;
 use crate::raft::view::ClusterView;
-use crate::raft::wire::{Call, FollowerState, RaftRpcClient, Refusal, Response};
+use crate::raft::wire::{Call, FollowerState, LeaderRefusal, RaftRpcClient, Response};
 use crate::tasks;
 use crate::uptime::Uptime;
 
@@ -78,12 +78,12 @@ impl ReadIndex {
     }
 
     /// Returns a read index that was confirmed after this call started. Does not retry.
-    pub(crate) async fn get_read_index(&self) -> Result<ConfirmedIndex, Refusal> {
+    pub(crate) async fn get_read_index(&self) -> Result<ConfirmedIndex, LeaderRefusal> {
         self.reader_requests.wait_for_next_result().await
     }
 
     /// Like [`Self::get_read_index`], but fails unless this node is the leader.
-    pub(crate) async fn get_read_index_as_leader(&self) -> Result<u64, Refusal> {
+    pub(crate) async fn get_read_index_as_leader(&self) -> Result<u64, LeaderRefusal> {
         self.leadership_checks.wait_for_next_result().await
     }
 
@@ -94,10 +94,10 @@ impl ReadIndex {
         view: &ClusterView,
         from: Uuid,
         follower: Option<FollowerState>,
-    ) -> Result<u64, Refusal> {
+    ) -> Result<u64, LeaderRefusal> {
         // After a rollback, the follower may have its entries of this term from another leader.
         if follower.and_then(|follower| follower.leader_run_id).is_some_and(|run_id| run_id != view.run_id) {
-            return Err(Refusal::NotLeader(None));
+            return Err(LeaderRefusal::NotLeader(None));
         }
         if let Some(follower) = follower
             && let Ok(Some(index)) =
@@ -113,7 +113,7 @@ impl ReadIndex {
         let index = self.get_read_index_as_leader().await?;
         // The entry at the read index is from this term, so a follower in another term has applied a different entry.
         if follower.is_some_and(|follower| follower.term != view.term() && follower.applied == index) {
-            return Err(Refusal::NotLeader(None));
+            return Err(LeaderRefusal::NotLeader(None));
         }
         Ok(index)
     }
@@ -198,10 +198,10 @@ async fn run_leadership_checks(raft: Raft, mut rounds: CoalescingReceiver<u64>) 
         let index = match timeout(ROUND_TIMEOUT, raft.get_read_linearizer(ReadPolicy::ReadIndex)).await {
             Ok(Ok(linearizer)) => Ok(linearizer.read_log_id().index()),
             Ok(Err(error)) => match error.forward_to_leader() {
-                Some(forward) => Err(Refusal::NotLeader(forward.leader_id.map(Uuid::from))),
-                None => Err(Refusal::NoMajority),
+                Some(forward) => Err(LeaderRefusal::NotLeader(forward.leader_id.map(Uuid::from))),
+                None => Err(LeaderRefusal::NoMajority),
             },
-            Err(_) => Err(Refusal::NoMajority),
+            Err(_) => Err(LeaderRefusal::NoMajority),
         };
         round.send_result_to_callers(&index);
     }
@@ -236,7 +236,7 @@ async fn fetch_read_indexes(
         let asked = Uptime::now();
         let index = timeout(ROUND_TIMEOUT, request_read_index(&view, &calls, &log, &here))
             .await
-            .unwrap_or(Err(Refusal::NoMajority));
+            .unwrap_or(Err(LeaderRefusal::NoMajority));
         round.send_result_to_callers(&index.map(|index| ConfirmedIndex { index, requested_at: asked }));
     }
 }
@@ -246,14 +246,14 @@ async fn request_read_index(
     calls: &RaftRpcClient,
     log: &LogStore,
     here: &CoalescingSender<u64>,
-) -> Result<u64, Refusal> {
-    let leader = view.leadership.borrow().leader.ok_or(Refusal::NotLeader(None))?;
+) -> Result<u64, LeaderRefusal> {
+    let leader = view.leadership.borrow().leader.ok_or(LeaderRefusal::NotLeader(None))?;
     if leader == view.me() {
         return here.wait_for_next_result().await;
     }
     // An index only means something in the leader's log. The rollback guard compares the logs on the first contact.
     if view.contact.last_contact_at().is_none() {
-        return Err(Refusal::NotLeader(None));
+        return Err(LeaderRefusal::NotLeader(None));
     }
     let committed = log.last_committed();
     // Only send this node's term if it may vote. Until the rollback guard has confirmed that the disk was not rolled
@@ -263,10 +263,10 @@ async fn request_read_index(
     match send_call_to_leader(view, calls, leader, Call::ReadIndex(follower), ROUND_TIMEOUT).await? {
         // A leader can only be behind this node if it has lost committed entries.
         Response::ReadIndex(Ok(index)) if committed.is_some_and(|own| own.index > index) => {
-            Err(Refusal::NotLeader(None))
+            Err(LeaderRefusal::NotLeader(None))
         }
         Response::ReadIndex(result) => result,
-        _ => Err(Refusal::NotLeader(None)),
+        _ => Err(LeaderRefusal::NotLeader(None)),
     }
 }
 
@@ -277,14 +277,14 @@ pub(in crate::raft) async fn send_call_to_leader(
     leader: Uuid,
     call: Call,
     timeout: Duration,
-) -> Result<Response, Refusal> {
+) -> Result<Response, LeaderRefusal> {
     let response = tokio::select! {
         response = calls.call(leader, call, timeout) => response,
         // Don't wait for the old leader, which may be paused. The caller retries with the new leader.
-        _ = view.wait_for_other_leader(leader) => return Err(Refusal::NotLeader(None)),
+        _ = view.wait_for_other_leader(leader) => return Err(LeaderRefusal::NotLeader(None)),
     };
     response.map_err(|error| match error {
-        RpcError::Unsent(_) | RpcError::Lost(_) => Refusal::NotLeader(None),
-        RpcError::Overloaded => Refusal::Overloaded,
+        RpcError::Unsent(_) | RpcError::Lost(_) => LeaderRefusal::NotLeader(None),
+        RpcError::Overloaded => LeaderRefusal::Overloaded,
     })
 }

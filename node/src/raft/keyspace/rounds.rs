@@ -5,12 +5,12 @@
 
 use tokio::sync::{mpsc, oneshot};
 
-use crate::raft::wire::Refusal;
+use crate::raft::wire::LeaderRefusal;
 
 /// How many callers may wait for the next round. Additional callers are refused as overloaded.
 const MAX_WAITING: usize = 16 * 1024;
 
-type Caller<T> = oneshot::Sender<Result<T, Refusal>>;
+type Caller<T> = oneshot::Sender<Result<T, LeaderRefusal>>;
 
 /// The handle through which callers request a value. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -34,12 +34,12 @@ impl<T> CoalescingSender<T> {
     /// Returns the result of a round that starts after this call.
     ///
     /// # Errors
-    /// Returns the error of that round, [`Refusal::Overloaded`] if too many callers are waiting, or
-    /// [`Refusal::NotLeader`] if the task has ended.
-    pub(super) async fn wait_for_next_result(&self) -> Result<T, Refusal> {
+    /// Returns the error of that round, [`LeaderRefusal::Overloaded`] if too many callers are waiting, or
+    /// [`LeaderRefusal::NotLeader`] if the task has ended.
+    pub(super) async fn wait_for_next_result(&self) -> Result<T, LeaderRefusal> {
         let (caller, result) = oneshot::channel();
-        self.0.try_send(caller).map_err(|_| Refusal::Overloaded)?;
-        result.await.unwrap_or(Err(Refusal::NotLeader(None)))
+        self.0.try_send(caller).map_err(|_| LeaderRefusal::Overloaded)?;
+        result.await.unwrap_or(Err(LeaderRefusal::NotLeader(None)))
     }
 }
 
@@ -57,7 +57,7 @@ impl<T: Clone> CoalescingReceiver<T> {
 
 impl<T: Clone> Round<T> {
     /// Ends the round, and sends the result to all its callers.
-    pub(super) fn send_result_to_callers(self, result: &Result<T, Refusal>) {
+    pub(super) fn send_result_to_callers(self, result: &Result<T, LeaderRefusal>) {
         for caller in self.0 {
             // The caller may have given up.
             let _: Result<_, _> = caller.send(result.clone());
@@ -94,9 +94,9 @@ mod tests {
         let mut waiting: Vec<_> =
             waiting.into_iter().map(|mut caller| ((&mut caller).now_or_never(), caller)).collect();
         assert!(waiting.iter().all(|(result, _)| result.is_none()));
-        assert!(matches!(question.wait_for_next_result().await, Err(Refusal::Overloaded)));
+        assert!(matches!(question.wait_for_next_result().await, Err(LeaderRefusal::Overloaded)));
         drop(rounds);
         let (_, last) = waiting.pop().unwrap();
-        assert!(matches!(last.await, Err(Refusal::NotLeader(None))));
+        assert!(matches!(last.await, Err(LeaderRefusal::NotLeader(None))));
     }
 }

@@ -19,7 +19,7 @@ use crate::raft::health::{HealthMonitor, ReplicaHealth};
 use crate::raft::keyspace::proposer::Proposer;
 use crate::raft::types::NodeId;
 use crate::raft::view::ClusterView;
-use crate::raft::wire::{AdminCall, AdminRefusal, ControlCall, ControlResponse, RaftRpcClient, Refusal};
+use crate::raft::wire::{AdminCall, AdminRefusal, ControlCall, ControlResponse, LeaderRefusal, RaftRpcClient};
 use crate::timeouts::{ADMIN_EXECUTION_TIMEOUT, ADMIN_FORWARD_TIMEOUT, ADMIN_LEADER_TIMEOUT, FIRST_ENTRY_TIMEOUT};
 
 const RETRY_DELAY: Duration = Duration::from_millis(50);
@@ -172,12 +172,15 @@ impl MembershipRequests {
             Ok([Outcome::Rejected(Rejection::Denied(error))]) => Err(AdminRefusal::Denied(*error)),
             Ok(_) => self.wait_until_removed(id, &name, deadline).await,
             // The entry may be in the log, so a later leader may still commit it.
-            Err(Refusal::Unknown) => Err(AdminRefusal::Timeout(format!(
+            Err(LeaderRefusal::Unknown) => Err(AdminRefusal::Timeout(format!(
                 "no quorum confirmed the removal of {name} in time; check the member list to see if it was removed"
             ))),
-            Err(Refusal::NotLeader(_) | Refusal::NoMajority | Refusal::Overloaded | Refusal::DiskFull) => {
-                Err(AdminRefusal::NotLeader(self.view.leader()))
-            }
+            Err(
+                LeaderRefusal::NotLeader(_)
+                | LeaderRefusal::NoMajority
+                | LeaderRefusal::Overloaded
+                | LeaderRefusal::DiskFull,
+            ) => Err(AdminRefusal::NotLeader(self.view.leader())),
         }
     }
 

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use futures_util::stream::{self, BoxStream, Stream, TryStreamExt};
 use muster_cluster::world::spawn_blocking;
 use muster_store::log::recent::Recent;
-use muster_store::log::{Callback, Log, LogError, Record};
+use muster_store::log::{Callback, Log, LogError, LogRecord};
 use muster_store::memory;
 use muster_store::model::{Landmarks, LeaseId, Position};
 use muster_store::state::State;
@@ -220,7 +220,7 @@ async fn submit_and_wait(ask: impl FnOnce(Callback)) -> io::Result<()> {
     }
 }
 
-fn decode_log_entry(record: Record) -> Result<Entry, LogError> {
+fn decode_log_entry(record: LogRecord) -> Result<Entry, LogError> {
     let index = record.position.index;
     let payload: Payload = postcard::from_bytes(&record.payload)
         .map_err(|error| LogError::Corrupt(format!("failed to decode entry {index}: {error}")))?;
@@ -383,7 +383,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let mut decoded = Vec::new();
         for entry in entries {
             let payload = postcard::to_stdvec(&entry.payload).map_err(|error| encode_error("an entry", &error))?;
-            records.push(Record { position: to_log_position(entry.log_id), payload: payload.into() });
+            records.push(LogRecord { position: to_log_position(entry.log_id), payload: payload.into() });
             if let Payload::Normal(batch) = &entry.payload {
                 self.lease_ends.lock().record_entry(entry.log_id.index, &batch.writes);
             }

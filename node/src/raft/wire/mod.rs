@@ -182,18 +182,18 @@ pub(crate) enum Response {
     /// The response to `Ping`.
     Pong,
     /// The response to `ReadIndex`.
-    ReadIndex(Result<u64, Refusal>),
+    ReadIndex(Result<u64, LeaderRefusal>),
     /// The response to `Write`: one outcome for each write, in order, and a committed entry at or after the writes.
-    Write(Result<Vec<Outcome>, Refusal>, Option<Commit>),
+    Write(Result<Vec<Outcome>, LeaderRefusal>, Option<Commit>),
     /// The response to `Lease`. Contains `None` if the lease has expired or was revoked.
-    Lease(Result<Option<LeaseTime>, Refusal>),
+    Lease(Result<Option<LeaseTime>, LeaderRefusal>),
     /// The response to `Control`.
     Control(Tagged<ControlResponse>),
 }
 
 /// Why a write or a read index was refused.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Refusal {
+pub(crate) enum LeaderRefusal {
     /// The node is not the leader. Contains the likely leader, if known. Nothing was done.
     NotLeader(Option<Uuid>),
     /// The node is the leader, but no quorum responded. Nothing was done.

@@ -29,7 +29,7 @@ use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 use uuid::Uuid;
 
 use crate::clock::ClusterClock;
-use crate::raft::{ClusterView, Leases, Proposer, ReadIndex, Refusal, Replication};
+use crate::raft::{ClusterView, LeaderRefusal, Leases, Proposer, ReadIndex, Replication};
 use crate::service::kv::arrivals::RevisionWaiters;
 use crate::tasks;
 
@@ -261,7 +261,7 @@ impl Keyspace {
     }
 
     /// Retries `ask` until it gets a response from a leader that a quorum has confirmed.
-    async fn call_leader_with_retries<T, F: Future<Output = Result<T, Refusal>>>(
+    async fn call_leader_with_retries<T, F: Future<Output = Result<T, LeaderRefusal>>>(
         &self,
         deadline: Instant,
         ask: impl Fn() -> F,
@@ -282,7 +282,7 @@ impl Keyspace {
                     return Err(ReadError::NoLeader("timed out waiting for a quorum to confirm the leader".to_owned()));
                 }
                 Ok(Ok(response)) => return Ok(response),
-                Ok(Err(Refusal::Overloaded)) => return Err(ReadError::Overloaded),
+                Ok(Err(LeaderRefusal::Overloaded)) => return Err(ReadError::Overloaded),
                 Ok(Err(_)) => {}
             }
             if !self.wait_before_retry(&mut leadership, leader, deadline).await {

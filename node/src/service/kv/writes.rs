@@ -18,7 +18,7 @@ use muster_store::trace::Phase;
 use tokio::time::Instant;
 
 use super::Keyspace;
-use crate::raft::Refusal;
+use crate::raft::LeaderRefusal;
 
 /// How long a large delete may make no progress before its outcome is reported as unknown. It may have to wait for a
 /// merge of tables.
@@ -266,14 +266,17 @@ impl Keyspace {
             match refusal {
                 // Without a leader, a full queue only means that writes are waiting for an election, so retry in that
                 // case.
-                Refusal::Overloaded if !uncertain && self.view.leader().is_some() => {
+                LeaderRefusal::Overloaded if !uncertain && self.view.leader().is_some() => {
                     return Err(WriteError::Overloaded);
                 }
-                Refusal::DiskFull if !uncertain => {
+                LeaderRefusal::DiskFull if !uncertain => {
                     return Err(WriteError::DiskFull(self.view.disk_full_message()));
                 }
-                Refusal::Unknown => uncertain = true,
-                Refusal::NotLeader(_) | Refusal::NoMajority | Refusal::Overloaded | Refusal::DiskFull => {}
+                LeaderRefusal::Unknown => uncertain = true,
+                LeaderRefusal::NotLeader(_)
+                | LeaderRefusal::NoMajority
+                | LeaderRefusal::Overloaded
+                | LeaderRefusal::DiskFull => {}
             }
             if !self.wait_before_retry(&mut leadership, leader, deadline).await {
                 return Err(if uncertain { WriteError::Unknown } else { WriteError::Stopping });

@@ -6,7 +6,7 @@ use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use muster_store::log::{Log, LogOptions, Record};
+use muster_store::log::{Log, LogOptions, LogRecord};
 use muster_store::model::Position;
 
 use crate::options::Options;
@@ -92,7 +92,7 @@ impl Appender {
         let (sender, responses) = mpsc::channel();
         for _ in 0..in_flight {
             let records = (0..entries as u64)
-                .map(|at| Record {
+                .map(|at| LogRecord {
                     position: Position { term: 1, index: self.next + at },
                     payload: Bytes::from(vec![7; PAYLOAD]),
                 })

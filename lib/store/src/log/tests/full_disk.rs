@@ -74,7 +74,7 @@ fn an_overwrite_without_space_is_repeated() {
     let dir = tempfile::tempdir().unwrap();
     let log = begun(&dir);
     // It does not fit behind the first.
-    let long = Record { position: Position { term: 1, index: 1 }, payload: vec![7; 4000].into() };
+    let long = LogRecord { position: Position { term: 1, index: 1 }, payload: vec![7; 4000].into() };
     let asks: [&dyn Fn(Callback); 4] = [
         &|done| {
             // This mark is written after the answer and may be lost. The second barrier shows that the log goes on.
@@ -108,7 +108,7 @@ fn a_purge_marks_no_entry_that_is_not_on_disk() {
     // These three wait for it together.
     let (sender, purged) = mpsc::channel();
     log.purge(Position { term: 1, index: 0 }, Box::new(move |result| sender.send(result).unwrap()));
-    let long = Record { position: Position { term: 1, index: 2 }, payload: vec![7; 5 * SEGMENT as usize].into() };
+    let long = LogRecord { position: Position { term: 1, index: 2 }, payload: vec![7; 5 * SEGMENT as usize].into() };
     let appended = begin(&log, vec![long]);
     log.save_committed(Some(Position { term: 1, index: 2 }));
     assert_eq!(first.recv_timeout(DEADLINE), Ok(Ok(())));

@@ -31,9 +31,9 @@ fn open(dir: &TempDir) -> Log {
     Log::open(dir.path(), &options()).unwrap()
 }
 
-fn record(term: u64, index: u64) -> Record {
+fn record(term: u64, index: u64) -> LogRecord {
     let payload = Bytes::from(format!("{term}/{index} ").repeat(1 + (index as usize * 7) % 20));
-    Record { position: Position { term, index }, payload }
+    LogRecord { position: Position { term, index }, payload }
 }
 
 fn wait(ask: impl FnOnce(Callback)) -> Result<(), LogError> {
@@ -43,17 +43,17 @@ fn wait(ask: impl FnOnce(Callback)) -> Result<(), LogError> {
 }
 
 /// Appends without waiting for the callback.
-fn begin(log: &Log, records: Vec<Record>) -> mpsc::Receiver<Result<(), LogError>> {
+fn begin(log: &Log, records: Vec<LogRecord>) -> mpsc::Receiver<Result<(), LogError>> {
     let (sender, answer) = mpsc::channel();
     log.append(records, Box::new(move |result| sender.send(result).unwrap())).unwrap();
     answer
 }
 
-fn append(log: &Log, records: Vec<Record>) -> Result<(), LogError> {
+fn append(log: &Log, records: Vec<LogRecord>) -> Result<(), LogError> {
     wait(|done| log.append(records, done).unwrap())
 }
 
-fn all(log: &Log) -> Vec<Record> {
+fn all(log: &Log) -> Vec<LogRecord> {
     log.read(0, u64::MAX, u64::MAX).unwrap()
 }
 
@@ -113,7 +113,7 @@ fn an_entry_that_leaves_a_gap_is_refused() {
 #[test]
 fn a_long_entry_gets_a_segment_of_its_own() {
     let dir = tempfile::tempdir().unwrap();
-    let long = Record { position: Position { term: 1, index: 1 }, payload: vec![7; 5 * SEGMENT as usize].into() };
+    let long = LogRecord { position: Position { term: 1, index: 1 }, payload: vec![7; 5 * SEGMENT as usize].into() };
     let records = vec![record(1, 0), long, record(1, 2)];
     {
         let log = open(&dir);
@@ -243,7 +243,7 @@ fn step() -> impl Strategy<Value = Step> {
 #[derive(Default)]
 struct Model {
     purged: Option<Position>,
-    records: Vec<Record>,
+    records: Vec<LogRecord>,
     term: u64,
 }
 
@@ -256,7 +256,7 @@ impl Model {
         self.records.last().map(|record| record.position).or(self.purged)
     }
 
-    fn add(&mut self, count: u8) -> Vec<Record> {
+    fn add(&mut self, count: u8) -> Vec<LogRecord> {
         let next = self.next();
         let new: Vec<_> = (next..next + u64::from(count)).map(|index| record(self.term, index)).collect();
         self.records.extend(new.iter().cloned());

@@ -20,9 +20,9 @@ fn forged(length: usize, synced: u32) -> Bytes {
 #[test]
 fn forged_records_in_a_value_prevent_no_start() {
     let dir = tempfile::tempdir().unwrap();
-    let long = |index| Record { position: Position { term: 1, index }, payload: forged(3500, 5000) };
+    let long = |index| LogRecord { position: Position { term: 1, index }, payload: forged(3500, 5000) };
     // Longer than what a long one leaves of its segment.
-    let short = Record { position: Position { term: 1, index: 6 }, payload: vec![1; 600].into() };
+    let short = LogRecord { position: Position { term: 1, index: 6 }, payload: vec![1; 600].into() };
     let (at, reuse_count) = {
         let log = open(&dir);
         for index in 0..6 {

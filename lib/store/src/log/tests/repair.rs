@@ -6,7 +6,7 @@ use crate::files::media::tests::break_block;
 const ENTRIES: u64 = 100;
 
 /// A log of three segments, with a truncation in the second. Returns the log and its entries.
-fn filled(dir: &TempDir) -> (Log, Vec<Record>) {
+fn filled(dir: &TempDir) -> (Log, Vec<LogRecord>) {
     let log = open(dir);
     wait(|done| log.save_vote(Bytes::from_static(b"vote"), done)).unwrap();
     append(&log, (0..55).map(|index| record(1, index)).collect()).unwrap();
@@ -39,7 +39,7 @@ fn repair(dir: &TempDir, applied: Option<Position>) -> bool {
 }
 
 /// Checks that the log has its vote and the entries from `first` on, and that it can grow and be reopened.
-fn assert_continues(dir: &TempDir, log: Log, entries: &[Record], first: usize) {
+fn assert_continues(dir: &TempDir, log: Log, entries: &[LogRecord], first: usize) {
     assert_eq!(log.bounds().purged, first.checked_sub(1).map(|last| entries[last].position));
     append(&log, vec![record(3, ENTRIES)]).unwrap();
     drop(log);

@@ -29,7 +29,7 @@ impl Cursor {
 
 /// A change of one key.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Event {
+pub struct KeyEvent {
     /// The position of the event.
     pub at: Cursor,
     /// The key.

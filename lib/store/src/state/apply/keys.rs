@@ -6,7 +6,7 @@ use super::Applier;
 use crate::engine::Garbage;
 use crate::error::StateError;
 use crate::event_log::EventLogPosition;
-use crate::event_log::record::{EXPIRED, Record};
+use crate::event_log::record::{EXPIRED, EventRecord};
 use crate::model::{
     Compare, Cursor, Increment, IncrementError, Keys, Lifetime, MAX_STORED_BYTES, Operation, Outcome, Put, Rejection,
     Step, Txn, Versioned,
@@ -339,7 +339,7 @@ impl Applier<'_> {
             address,
             after_revision: if at.index == 0 { at.last_complete_revision() } else { at.revision },
         };
-        let record = Record { at, is_delete, key, row, previous };
+        let record = EventRecord { at, is_delete, key, row, previous };
         let (_, records) = self.batch.events.get_or_insert((start, Vec::new()));
         record.encode(address, records);
         history.end += record.size() as u64;

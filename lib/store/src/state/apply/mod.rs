@@ -33,7 +33,7 @@ use super::{ClusterRows, State, StateChange, StateEntry, to_apply_progress};
 use crate::engine::{BulkRows, Garbage};
 use crate::error::StateError;
 use crate::event_log::EventLogPosition;
-use crate::event_log::record::Record;
+use crate::event_log::record::EventRecord;
 use crate::model::auth::users::Users;
 use crate::model::backup::Item;
 use crate::model::lessor::Timer;
@@ -340,7 +340,7 @@ impl<'a> Applier<'a> {
         let history = &mut self.applier_state.applied.history;
         let at = Cursor::start_of_revision(revision);
         let mut bytes = Vec::new();
-        Record { at, is_delete: true, key: &[], row: &[], previous: &[] }.encode(history.end, &mut bytes);
+        EventRecord { at, is_delete: true, key: &[], row: &[], previous: &[] }.encode(history.end, &mut bytes);
         let start = EventLogPosition { address: history.end, after_revision: revision };
         history.end += bytes.len() as u64;
         self.batch.events = Some((start, bytes));

@@ -13,7 +13,7 @@ use super::apply::{Applier, ApplierState};
 use super::{ApplyProgress, State, to_apply_progress};
 use crate::error::StateError;
 use crate::event_log::record::parse_records;
-use crate::model::{Cursor, Event, Keys, ReadError, Rejection};
+use crate::model::{Cursor, KeyEvent, Keys, ReadError, Rejection};
 use crate::threads::Mutex;
 
 /// A position in the history, optionally with its cached address in the event log.
@@ -40,7 +40,7 @@ pub struct EventBatch {
     /// The end position, exclusive. It may be in the middle of a revision.
     pub to: HistoryPosition,
     /// The events, in order.
-    pub events: Vec<Arc<Event>>,
+    pub events: Vec<Arc<KeyEvent>>,
     /// Bytes of the records and values that were read, including the records of other keys.
     pub bytes: usize,
     max_bytes: usize,

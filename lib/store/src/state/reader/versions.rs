@@ -18,7 +18,7 @@ use std::ops::ControlFlow::{self, Break};
 use bytes::Bytes;
 
 use super::{KeyRow, Reader};
-use crate::event_log::record::Record;
+use crate::event_log::record::EventRecord;
 use crate::model::{ReadError, Rejection};
 use crate::rows;
 use crate::rows::{DELETED, Deletion};
@@ -176,7 +176,7 @@ impl<'a> VersionReader<'a> {
     }
 
     /// Returns the event at `address`, and the buffer that contains it.
-    fn read_event(&mut self, address: u64) -> Result<(Record<'_>, &Bytes), ReadError> {
+    fn read_event(&mut self, address: u64) -> Result<(EventRecord<'_>, &Bytes), ReadError> {
         let events = self.reader.generation.engine()?.event_log();
         let at = match self.find_buffer(address, 0) {
             Some(at) => at,
@@ -194,7 +194,7 @@ impl<'a> VersionReader<'a> {
             }
         };
         let (start, bytes) = &self.buffers[at];
-        let record = Record::parse(&bytes[(address - start) as usize..], address);
+        let record = EventRecord::parse(&bytes[(address - start) as usize..], address);
         Ok((record.ok_or_else(|| events.corrupt_event_error(address))?, bytes))
     }
 

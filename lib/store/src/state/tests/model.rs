@@ -8,7 +8,7 @@ use muster_api::txn::Relation;
 use super::*;
 use crate::model::retry::idempotency::RETRY_WINDOW_MS;
 use crate::model::{
-    Compare, Cursor, Event, Field, Increment, IncrementError, LeaseId, Lifetime, Origin, Rejection, RetryId, Step,
+    Compare, Cursor, Field, Increment, IncrementError, KeyEvent, LeaseId, Lifetime, Origin, Rejection, RetryId, Step,
     StepResult, Txn,
 };
 
@@ -22,14 +22,14 @@ pub(super) struct Model {
     /// The first revision from which all events exist.
     pub(super) complete_from: u64,
     pub(super) stores: BTreeMap<u64, Store>,
-    pub(super) events: Vec<Event>,
+    pub(super) events: Vec<KeyEvent>,
     /// The index of the entry that granted or renewed each lease. Leases of keys with a TTL are not in here.
     pub(super) leases: BTreeMap<LeaseId, u64>,
     /// The results of the last transaction.
     pub(super) results: Vec<StepResult>,
     remembered: BTreeMap<String, (u64, Outcome, u64)>,
     /// The keys and the events of the write in progress.
-    next: (Store, Vec<Event>),
+    next: (Store, Vec<KeyEvent>),
 }
 
 /// The state picks the id of a key's own lease. The model uses this one for all of them.
@@ -134,7 +134,7 @@ impl Model {
         self.floor.max(self.complete_from.saturating_sub(1))
     }
 
-    pub(super) fn events_of(&self, keys: &Keys, from: u64) -> Vec<Event> {
+    pub(super) fn events_of(&self, keys: &Keys, from: u64) -> Vec<KeyEvent> {
         self.events.iter().filter(|event| event.at.revision >= from && is_in(keys, &event.key)).cloned().collect()
     }
 
@@ -350,7 +350,7 @@ impl Model {
         let previous = store.remove(key);
         store.extend(current.clone().map(|current| (key.clone(), current)));
         let at = Cursor { revision: self.revision + 1, index: events.len() as u64 };
-        events.push(Event {
+        events.push(KeyEvent {
             at,
             key: key.clone(),
             current,

@@ -20,7 +20,9 @@ use super::model::{Model, OF_A_KEY};
 use super::*;
 use crate::integrity::scrub::{Scrub, ScrubCursor};
 use crate::model::retry::idempotency::RETRY_WINDOW_MS;
-use crate::model::{Compare, Event, Field, Increment, LeaseId, Lifetime, Rejection, Step, StepResult, Txn, TxnOutcome};
+use crate::model::{
+    Compare, Field, Increment, KeyEvent, LeaseId, Lifetime, Rejection, Step, StepResult, Txn, TxnOutcome,
+};
 use crate::rows::{APPLIED, parse_applied_state};
 use crate::threads::sleep;
 use crate::threads::tests::crash::{Crash, fast_temp_dir};
@@ -79,7 +81,7 @@ struct Watch {
     watcher: Watcher,
     keys: Keys,
     from: u64,
-    events: Vec<Event>,
+    events: Vec<KeyEvent>,
 }
 
 fn watches(state: &Arc<State>) -> (Arc<Watches>, AbortOnDropHandle<()>) {
@@ -649,10 +651,10 @@ impl<'a> Run<'a> {
         let expected = self.model.events_of(&watch.keys, watch.from);
         loop {
             match timeout(Duration::from_secs(1), watch.watcher.next_events()).await {
-                Ok(Ok(events)) => watch.events.extend(events.iter().map(|event| Event {
+                Ok(Ok(events)) => watch.events.extend(events.iter().map(|event| KeyEvent {
                     current: event.current.as_ref().map(normal),
                     previous: event.previous.as_ref().map(normal),
-                    ..Event::clone(event)
+                    ..KeyEvent::clone(event)
                 })),
                 Ok(Err(error)) => {
                     self.adopt_history_start();

@@ -35,7 +35,7 @@ use muster_api::watch::{
 };
 use muster_api::{ErrorCode, Key};
 use muster_listener::{MessageParts, RemoteAddr};
-use muster_store::model::{Event, Freshness, Keys, PageQuery, ReadError, Rejection};
+use muster_store::model::{Freshness, KeyEvent, Keys, PageQuery, ReadError, Rejection};
 use muster_store::watch::Watcher;
 use serde::Serialize;
 use tokio::time::{Instant, sleep_until};
@@ -446,7 +446,7 @@ struct EventFormat {
     encoding: Encoding,
 }
 
-fn to_api_watch_event(event: &Event, format: EventFormat) -> json::Event {
+fn to_api_watch_event(event: &KeyEvent, format: EventFormat) -> json::Event {
     let previous = if format.previous { event.previous.as_ref() } else { None };
     json::Event {
         expired: event.expired,
@@ -455,7 +455,7 @@ fn to_api_watch_event(event: &Event, format: EventFormat) -> json::Event {
 }
 
 /// Encodes the `event` and `data` lines of an event. The result is cached and shared by all watches.
-fn encode_event_cached<'a>(app: &AppState, client: RemoteAddr, event: &'a Event, format: EventFormat) -> &'a Bytes {
+fn encode_event_cached<'a>(app: &AppState, client: RemoteAddr, event: &'a KeyEvent, format: EventFormat) -> &'a Bytes {
     event.as_text[format.encoding as usize][usize::from(format.previous)].get_or_init(|| {
         let name = if event.current.is_some() { "put" } else { "delete" };
         app.event_budget
