@@ -9,7 +9,7 @@
 //! - [`service`]: what clients can ask for: keys, watches, locks, the ring and backups.
 //! - `health`: which nodes the cluster can afford to lose, in both keyspaces.
 //! - [`archive`]: the format of the continuous backup, and its replay.
-//! - [`raft`]: openraft over the storage, and the rules around it: elections, voters, rollback protection.
+//! - [`raft`]: openraft over the storage, and the rules around it: elections, voters, the vote guard.
 //! - [`members`]: registries and gossip.
 //! - [`peers`]: connections between nodes, for every protocol between them.
 //! - [`flags`]: command-line flags and configuration.

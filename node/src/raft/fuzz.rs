@@ -8,9 +8,9 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use uuid::Uuid;
 
-use super::rollback;
 use super::transport::snapshot_stream;
 use super::types::{Batch, Payload, TypeConfig};
+use super::vote_guard;
 use super::wire::{
     AdminCall, AppendResponse, Call, ControlCall, ControlResponse, DiskReport, FollowerState, LeaderRefusal,
     PeerRecord, Response,
@@ -88,9 +88,9 @@ pub(crate) fn payload_samples() -> Vec<Vec<u8>> {
 
 /// Decodes the bytes as a `witness` file.
 pub(crate) fn fuzz_witness_file(bytes: &[u8]) {
-    rollback::fuzz_decode(bytes);
+    vote_guard::fuzz_decode(bytes);
 }
 
 pub(crate) fn witness_samples() -> Vec<Vec<u8>> {
-    (0..4).map(rollback::sample_file).collect()
+    (0..4).map(vote_guard::sample_file).collect()
 }

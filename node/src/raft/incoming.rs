@@ -34,7 +34,7 @@ impl Replication {
             }
             return Welcome::OtherCluster { id: own };
         }
-        // Until the rollback guard has confirmed that this node's disk was not rolled back, the data might still be
+        // Until the vote guard has confirmed that this node's disk was not rolled back, the data might still be
         // quarantined. The node must not acknowledge entries before then, so it only accepts RPC connections.
         let eligibility = self.view.eligibility.borrow();
         if eligibility.may_vote || kind == CALL_STREAM {

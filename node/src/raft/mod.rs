@@ -11,7 +11,7 @@
 //! the layers below it, which `.ci/imports` checks.
 //!
 //! - `membership`: which nodes replicate and vote, and requests to remove a member.
-//! - `rollback`: whether this node may vote and follow a leader, given that any disk might be an old copy.
+//! - `vote_guard`: whether this node may vote and follow a leader.
 //! - `transport`: sending entries and snapshots to followers, and log compaction.
 //! - `election`: when this node campaigns, votes, transfers the leadership or steps down.
 //! - `health`: which nodes are ready, and whether `/kv` has a working quorum.
@@ -34,7 +34,6 @@ mod keyspace;
 pub mod membership;
 pub mod offline;
 mod options;
-mod rollback;
 #[cfg(simulated)]
 mod simulated;
 mod store;
@@ -43,6 +42,7 @@ mod testing;
 mod transport;
 pub(crate) mod types;
 mod view;
+mod vote_guard;
 mod wire;
 
 use std::collections::BTreeMap;
@@ -64,7 +64,6 @@ use muster_cluster::world;
 use muster_store::storage::Storage;
 use openraft::async_runtime::WatchReceiver;
 pub use options::Options;
-pub use rollback::{MemberHints, RegistryListing, RollbackGuard};
 #[cfg(simulated)]
 pub use simulated::frame_to_json;
 use store::{Raft, log_store, state_machine};
@@ -82,6 +81,7 @@ pub(crate) use view::leadership::Leadership;
 use view::leadership::{self, LeaderContact};
 use view::round_trips::RoundTrips;
 pub use view::{ClusterView, Disqualification, Eligibility, RaftMetrics, RaftRole, SnapshotShortage};
+pub use vote_guard::{MemberHints, RegistryListing, VoteGuard};
 use wire::RaftRpcClient;
 pub use wire::{AdminRefusal, LeaseTime};
 pub(crate) use wire::{CALL_STREAM, LeaderRefusal, LeaseCall};
@@ -105,7 +105,7 @@ pub struct Replication {
     /// Executes requests to transfer the leadership or to remove a member.
     pub requests: MembershipRequests,
     /// Decides whether this node may vote.
-    pub guard: Arc<RollbackGuard>,
+    pub guard: Arc<VoteGuard>,
     /// The connections to other nodes.
     pub peers: Peers,
     /// Proposes writes.
@@ -119,7 +119,7 @@ pub struct Replication {
     name: String,
     storage: Arc<Storage>,
     log_store: log_store::LogStore,
-    lineage: Arc<rollback::Lineage>,
+    lineage: Arc<vote_guard::Lineage>,
     min_log_index: compaction::MinLogIndex,
     calls: RaftRpcClient,
     transfer: LeadershipTransfer,
@@ -155,9 +155,9 @@ impl Replication {
         let Timeouts { heartbeat, election: lease } = options.timeouts;
         let timing = Config { heartbeat, lease, seed: world::random() };
         let election = Election::new(options.id, timing.clone())?;
-        let witness = rollback::Witness::open(&options.data_dir)?;
-        // Read the stored term and log index for the rollback guard first, because starting Raft may write to the log.
-        let on_disk = rollback::read_durable_state(&storage, options.incarnation);
+        let witness = vote_guard::Witness::open(&options.data_dir)?;
+        // Read the stored term and log index for the vote guard first, because starting Raft may write to the log.
+        let on_disk = vote_guard::read_durable_state(&storage, options.incarnation);
         let calls = RpcClient::new(peers.clone(), CALL_STREAM, heartbeat);
 
         let snapshots = snapshot_stream::SnapshotTransfers::default();
@@ -231,15 +231,15 @@ impl Replication {
         );
         let health = Arc::new(health);
         let transfer = LeadershipTransfer { view: view.clone(), health: health.clone() };
-        let lineage = Arc::new(rollback::Lineage::new(view.clone(), log_store.clone(), calls.clone(), reads.clone()));
-        let guard = rollback::Context {
+        let lineage = Arc::new(vote_guard::Lineage::new(view.clone(), log_store.clone(), calls.clone(), reads.clone()));
+        let guard = vote_guard::Context {
             lineage: lineage.clone(),
             view: view.clone(),
             storage: storage.clone(),
             calls: calls.clone(),
             transfer: transfer.clone(),
         };
-        let guard = Arc::new(RollbackGuard::new(on_disk, witness, eligibility, guard));
+        let guard = Arc::new(VoteGuard::new(on_disk, witness, eligibility, guard));
         let progress = storage.state().subscribe_progress();
         let proposer = Proposer::start(view.clone(), calls.clone(), storage.clone());
         let leases = Leases {

@@ -1,4 +1,4 @@
-//! Tracks the addresses of other nodes. Also passes them to the rollback guard, which asks those nodes whether this
+//! Tracks the addresses of other nodes. Also passes them to the vote guard, which asks those nodes whether this
 //! node's disk is an old copy.
 
 use std::collections::BTreeMap;
@@ -137,9 +137,9 @@ impl ClusterJoiner {
         join_all(named).await.concat()
     }
 
-    /// Tells the rollback guard which other nodes may exist, so that it can ask them whether this node's disk is an old
+    /// Tells the vote guard which other nodes may exist, so that it can ask them whether this node's disk is an old
     /// copy.
-    pub(super) async fn report_peers_to_rollback_guard(&self) {
+    pub(super) async fn report_peers_to_vote_guard(&self) {
         let mut remembered = self.context.saved_peer_addresses().await;
         remembered.extend(self.resolve_join_addresses().await);
         let tell = |registries| {

@@ -9,7 +9,7 @@
 //! 3. The node chooses an existing cluster (`choice`), whose leader admits it by connecting to it (`incoming`).
 //!
 //! Until it hears from other members, a node cannot know whether its disk was rolled back. This module therefore also
-//! tells the [rollback guard](crate::raft) which other members may exist.
+//! tells the [vote guard](crate::raft) which other members may exist.
 
 mod archive;
 mod bootstrap;
@@ -93,7 +93,7 @@ impl ClusterJoiner {
                 self.persist_peer_addresses(),
                 self.persist_voters(),
                 self.persist_divergence(),
-                self.report_peers_to_rollback_guard(),
+                self.report_peers_to_vote_guard(),
                 self.announce_cluster_origin(),
                 self.announce_cluster_id(),
                 self.announce_restore_id(),

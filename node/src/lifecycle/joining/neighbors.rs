@@ -2,7 +2,7 @@
 //!
 //! | the other cluster is found | it claims to have replaced this cluster | it does not |
 //! |---|---|---|
-//! | in a registry | the rollback guard stops the voter | the registry agent reports the conflict |
+//! | in a registry | the vote guard stops the voter | the registry agent reports the conflict |
 //! | through `--join` | a warning; a starting voter waits unless a running member has seen a quorum since | a warning, because `--join` is wrong |
 //! | at a remembered address, or it calls | a warning | a note |
 //!

@@ -240,7 +240,7 @@ impl Healer {
     async fn ask_node_for_rebuild(&self, leader: Uuid, cause: &RebuildCause) -> Result<(), RebuildRefusal> {
         let free_bytes = self.storage.subscribe_disk_state().borrow().free_bytes;
         let mut request = RebuildRequest::new(&self.context.flags, Some(self.view.me()), true, cause, free_bytes, None);
-        // A corrupt disk may also be an old copy, unless the rollback guard has confirmed it.
+        // A corrupt disk may also be an old copy, unless the vote guard has confirmed it.
         request.is_outdated |= !self.view.may_vote();
         // The guard has already checked the incarnation, whose file may have been deleted since.
         request.incarnation = None;

@@ -10,7 +10,7 @@
 //! election with its term 6, and replace their new writes. Nodes cannot tell a restore from a restart. So if no voter
 //! has seen a leader since its own start, a candidate first raises its term to the Unix time in milliseconds.
 //!
-//! With a wrong clock, the term still jumps by a random amount, and `rollback/lineage.rs` covers the remaining cases.
+//! With a wrong clock, the term still jumps by a random amount, and `vote_guard/lineage.rs` covers the remaining cases.
 
 use std::time::Duration;
 

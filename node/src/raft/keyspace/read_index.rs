@@ -251,12 +251,12 @@ async fn request_read_index(
     if leader == view.me() {
         return here.wait_for_next_result().await;
     }
-    // An index only means something in the leader's log. The rollback guard compares the logs on the first contact.
+    // An index only means something in the leader's log. The vote guard compares the logs on the first contact.
     if view.contact.last_contact_at().is_none() {
         return Err(LeaderRefusal::NotLeader(None));
     }
     let committed = log.last_committed();
-    // Only send this node's term if it may vote. Until the rollback guard has confirmed that the disk was not rolled
+    // Only send this node's term if it may vote. Until the vote guard has confirmed that the disk was not rolled
     // back, the node may have forgotten a later vote, so its term cannot confirm the leader.
     let state = log.follower_state(view.contact.checked_leader().map(|leader| leader.run_id));
     let follower = if view.may_vote() { state } else { None };

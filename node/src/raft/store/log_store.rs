@@ -406,7 +406,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> Result<(), io::Error> {
         let last = last_log_id.map(|last| last.index);
-        // The rollback guard refuses every request that could lead here. The log may lack the committed entry if that
+        // The vote guard refuses every request that could lead here. The log may lack the committed entry if that
         // came with a snapshot.
         if let Some(committed) = self.last_committed()
             && last < Some(committed.index)

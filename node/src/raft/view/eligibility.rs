@@ -1,4 +1,4 @@
-//! Whether this node may vote and campaign. The rollback guard makes the decision, and publishes it as an
+//! Whether this node may vote and campaign. The vote guard makes the decision, and publishes it as an
 //! [`Eligibility`].
 
 use std::collections::BTreeSet;

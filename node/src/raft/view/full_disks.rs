@@ -1,5 +1,5 @@
 //! Tracks which voters have reported a full disk. While too few voters have free space to form a quorum, writes are
-//! refused instead of timing out. `rollback/guard.rs` exchanges the reports.
+//! refused instead of timing out. `vote_guard/driver.rs` exchanges the reports.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -20,7 +20,7 @@ use uuid::Uuid;
 use super::actors::VersionVectorActors;
 use super::layouts::LayoutTracker;
 use crate::members::context::NodeContext;
-use crate::raft::RollbackGuard;
+use crate::raft::VoteGuard;
 use crate::service::ring::wire::RingResponse;
 
 /// How often to check whether all tasks have dropped their references to the record store, so that it can be closed and
@@ -36,7 +36,7 @@ pub(crate) struct Replica {
     runtime: Handle,
     storage: Arc<Storage>,
     context: NodeContext,
-    guard: Arc<RollbackGuard>,
+    guard: Arc<VoteGuard>,
     /// The record store, which is opened on first use.
     store: RwLock<Option<Arc<RingStore>>>,
     /// Whether the node started without a store, and has not opened one since.
@@ -54,7 +54,7 @@ impl Replica {
         layouts: Arc<LayoutTracker>,
         storage: Arc<Storage>,
         context: NodeContext,
-        guard: Arc<RollbackGuard>,
+        guard: Arc<VoteGuard>,
     ) -> Self {
         Self {
             me,

@@ -1,4 +1,4 @@
-//! Drives the rollback guard's [state machine](super::core): queries peers, reports to them, and publishes whether this
+//! Drives the vote guard's [state machine](super::core): queries peers, reports to them, and publishes whether this
 //! node may vote.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -46,7 +46,7 @@ const MAX_QUERIED_NON_VOTERS: usize = 32;
 /// The most replicas that a voter reports to.
 pub(super) const MAX_REPORT_TARGETS: usize = 16;
 
-/// The dependencies of the rollback guard.
+/// The dependencies of the vote guard.
 pub(in crate::raft) struct Context {
     pub(in crate::raft) view: Arc<ClusterView>,
     pub(in crate::raft) storage: Arc<Storage>,
@@ -56,7 +56,7 @@ pub(in crate::raft) struct Context {
 }
 
 /// Decides whether this node may vote, and records the durable state that the other nodes report.
-pub struct RollbackGuard {
+pub struct VoteGuard {
     core: Mutex<GuardState>,
     eligibility: watch::Sender<Eligibility>,
     pub(super) witness: Witness,
@@ -70,9 +70,9 @@ pub struct RollbackGuard {
     removal_check_lock: tokio::sync::Mutex<()>,
 }
 
-impl std::fmt::Debug for RollbackGuard {
+impl std::fmt::Debug for VoteGuard {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("RollbackGuard").field("core", &self.core).finish_non_exhaustive()
+        f.debug_struct("VoteGuard").field("core", &self.core).finish_non_exhaustive()
     }
 }
 
@@ -89,7 +89,7 @@ fn saved_vote_term(storage: &Storage) -> u64 {
     vote.map_or(0, |vote| vote.leader_id.term)
 }
 
-impl RollbackGuard {
+impl VoteGuard {
     /// Creates the guard. `on_disk` is the incarnation, term and log index on disk before Raft started. The decisions
     /// are published through `eligibility`.
     pub(in crate::raft) fn new(
@@ -497,7 +497,7 @@ impl RollbackGuard {
     }
 }
 
-impl LeaderGuard for RollbackGuard {
+impl LeaderGuard for VoteGuard {
     async fn check_append(&self, request: &AppendEntriesRequest<TypeConfig>, run_id: u64) -> io::Result<()> {
         let mut named = Vec::from_iter(request.prev_log_id.into_iter().chain(request.leader_commit));
         named.extend(request.entries.iter().map(|entry| entry.log_id));

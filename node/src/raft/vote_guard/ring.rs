@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
 use super::core::Input;
-use super::guard::{MAX_REPORT_TARGETS, RollbackGuard};
+use super::driver::{MAX_REPORT_TARGETS, VoteGuard};
 use crate::raft::wire::{ControlCall, ControlResponse, PeerRecord};
 use crate::tasks::join_all;
 
@@ -37,7 +37,7 @@ const ROUNDS_PER_REPETITION: u64 = 60;
 /// The peers whose records this node has checked, and the last report that each has received.
 type CheckedPeers = BTreeMap<Uuid, Option<RingProgress>>;
 
-impl RollbackGuard {
+impl VoteGuard {
     /// Checks the ring's store, which has just been opened, and reports its progress from now on.
     pub(crate) fn handle_opened_ring(&self, store: &Arc<RingStore>) {
         self.apply_input(Input::RingOpened(store.progress_at_open()));

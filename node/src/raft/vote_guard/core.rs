@@ -1,4 +1,4 @@
-//! The state machine of the rollback guard. It is a pure function of its inputs, without a clock, network or disk.
+//! The state machine of the vote guard. It is a pure function of its inputs, without a clock, network or disk.
 //!
 //! ```text
 //!                      a majority of the voters knows nothing newer
@@ -40,7 +40,7 @@ const DUPLICATE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a starting node that finds no leader waits for a successor's claim, or for a peer that refutes it.
 const CLAIM_WAIT: Duration = Duration::from_secs(2);
 
-/// An event for the rollback guard.
+/// An event for the vote guard.
 #[derive(Debug)]
 pub(super) enum Input<'a> {
     /// This node has just bootstrapped its cluster, so no peer can have a record of it.
@@ -81,7 +81,7 @@ pub(super) enum Input<'a> {
     Removed,
 }
 
-/// The state machine of the rollback guard.
+/// The state machine of the vote guard.
 #[derive(Debug)]
 pub(super) struct GuardState {
     started: Instant,

@@ -1,5 +1,13 @@
-//! The rollback guard: a node whose disk was rolled back to an earlier state must not vote, acknowledge entries or
-//! lead.
+//! The vote guard decides whether this node may vote, acknowledge entries and lead. It withholds that while
+//!
+//! - the node's disk may have been rolled back to an earlier state,
+//! - the node's log contradicts the leader's,
+//! - another process runs with the node's id, or
+//! - another cluster has replaced the node's cluster.
+//!
+//! Its exchange of reports also tells a node that it was removed, and the leader which disks are full.
+//!
+//! # Old disks
 //!
 //! A restored backup or an old disk image has forgotten votes and acknowledged entries, which only the other nodes can
 //! detect. So each voter reports its durable state (incarnation, term and log index), and the other nodes store the
@@ -16,19 +24,19 @@
 //! - A node queries each peer before it first reports to that peer, so a response never reflects the node's current
 //!   incarnation.
 //!
-//! [`core`] is the state machine, [`verdict`] has its rules, [`witness`] stores the reports, and [`guard`] connects
+//! [`core`] is the state machine, [`verdict`] has its rules, [`witness`] stores the reports, and [`driver`] connects
 //! them to the network. If a majority of the disks was rolled back, the reports may be lost too. [`lineage`] then finds
 //! the nodes that have committed more than the new leader has. [`ring`] extends the reports to the ring's files.
 
 mod core;
-mod guard;
+mod driver;
 mod lineage;
 mod ring;
 mod verdict;
 mod witness;
 
-pub use guard::RollbackGuard;
-pub(super) use guard::{Context, read_durable_state};
+pub use driver::VoteGuard;
+pub(super) use driver::{Context, read_durable_state};
 pub(super) use lineage::Lineage;
 pub use verdict::{MemberHints, RegistryListing};
 pub(super) use witness::Witness;
