@@ -10,7 +10,7 @@ unset CARGO_TARGET_DIR
 
 # The ignored tests that the gate runs.
 differential_tests='test(etcd::differential::)'
-torture_tests='test(/^torture::no_write_is_lost_(when_processes|in_network|when_power)/)'
+torture_tests='test(/^faults::torture::no_write_is_lost_(when_processes|in_network|when_power)/)'
 
 skip() { # skip REASON: ends the step
     echo "skipped: $1"

@@ -1,4 +1,4 @@
-# Runs before each scenario of tests/configuration.rs, in an empty directory.
+# Runs before each scenario of tests/clients/configuration.rs, in an empty directory.
 set -eux
 # On a busy machine, a debug build needs seconds to list large values.
 export MUSTER_TIMEOUT=1m

@@ -5,7 +5,7 @@ use muster_e2e::{Cluster, eventually};
 use rand::RngExt;
 use serde_json::{Value, json};
 
-use crate::healing::run;
+use crate::disks::healing::run;
 
 /// Returns `dbSize` and `dbSizeInUse`.
 async fn sizes(cluster: &Cluster) -> [u64; 2] {

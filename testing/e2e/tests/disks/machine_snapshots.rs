@@ -9,7 +9,7 @@ use muster_e2e::cluster::SOON;
 use muster_e2e::directory::{copy, replace};
 use muster_e2e::{Cluster, Node, Plan, eventually};
 
-use crate::recovery::{ends_with, recover};
+use crate::backups::recovery::{ends_with, recover};
 
 /// The time for a rebuild, the moves of all slots, and a round of anti-entropy.
 const LATER: Duration = Duration::from_secs(120);

@@ -8,7 +8,7 @@ use muster_e2e::cli::muster;
 use muster_e2e::cluster::SOON;
 use muster_e2e::{Plan, Process, TestDir, eventually};
 
-const PAGE: &str = include_str!("../../../docs/guide/javascript.md");
+const PAGE: &str = include_str!("../../../../docs/guide/javascript.md");
 
 /// Serves the example's web page, and forwards the rest. Like nginx, it responds with 502 while the node is down.
 const PROXY: &str = r#"

@@ -19,8 +19,8 @@ use muster_e2e::tap::Tap;
 use muster_e2e::{Cluster, Plan, TestDir, binaries, directory, eventually};
 use tokio::time::sleep;
 
-use crate::from_4_3::FILES_OF_4_3;
-use crate::healing::files;
+use crate::backups::from_4_3::FILES_OF_4_3;
+use crate::disks::healing::files;
 
 /// An archive of each release from 5.0 on. Never change one; `UPDATE=1` adds an archive for a new release.
 const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/archives");

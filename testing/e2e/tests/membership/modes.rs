@@ -7,7 +7,7 @@ use std::time::Duration;
 use muster_e2e::cli::{CommandOutput, muster};
 use muster_e2e::{Cluster, Node, Plan, eventually};
 
-use crate::lifecycle::run_in;
+use crate::operations::lifecycle::run_in;
 
 const LATER: Duration = Duration::from_secs(90);
 

@@ -9,7 +9,7 @@ use muster_e2e::{Cluster, Http, Node, Plan, TestDir, binaries, eventually};
 use serde_json::json;
 
 const FILES: [&str; 2] =
-    [include_str!("../../../deploy/grafana/muster.json"), include_str!("../../../deploy/prometheus/alerts.yaml")];
+    [include_str!("../../../../deploy/grafana/muster.json"), include_str!("../../../../deploy/prometheus/alerts.yaml")];
 
 #[tokio::test]
 async fn every_metric_in_the_dashboard_and_the_alerts_exists() {
@@ -45,7 +45,7 @@ async fn the_systemd_recipe_passes_doctor_and_can_be_scraped_and_backed_up() {
     muster(&["secret", "new", &file("secret")]).await.exits(0);
     let mut nodes = Vec::new();
     for host in &hosts {
-        let config = localize(include_str!("../../../deploy/systemd/node.toml"))
+        let config = localize(include_str!("../../../../deploy/systemd/node.toml"))
             .replace(&format!("advertise = \"{}\"", hosts[0]), &format!("advertise = \"{host}\""))
             .replace("0.0.0.0", host);
         let path = file(&format!("{host}.toml"));
@@ -65,7 +65,7 @@ async fn the_systemd_recipe_passes_doctor_and_can_be_scraped_and_backed_up() {
     assert!(faults.all(|line| line.contains("slow")), "{}", doctor.out);
     assert!(doctor.status == Some(0) || doctor.out.contains("slow"), "{}{}", doctor.out, doctor.err);
 
-    let job = localize(include_str!("../../../deploy/prometheus/prometheus.yaml"));
+    let job = localize(include_str!("../../../../deploy/prometheus/prometheus.yaml"));
     let targets = job.lines().find_map(|line| line.trim().strip_prefix("- targets: ")).unwrap();
     for target in serde_json::from_str::<[String; 3]>(targets).unwrap() {
         let page = Http::default().get(format!("http://{target}/metrics")).ok().await.text();
@@ -75,7 +75,7 @@ async fn the_systemd_recipe_passes_doctor_and_can_be_scraped_and_backed_up() {
     as_root(&["user", "add", "backup", "--no-password"]).await.exits(0);
     as_root(&["user", "grant", "backup", "root"]).await.exits(0);
     as_root(&["user", "profile", "backup", &file("backup")]).await.exits(0);
-    let cron = localize(include_str!("../../../deploy/cron/muster-backup"));
+    let cron = localize(include_str!("../../../../deploy/cron/muster-backup"));
     let program = binaries::program("muster").display().to_string();
     let variables = Vec::from_iter(cron.lines().filter(|line| line.starts_with("MUSTER_")));
     system("env", &[&variables[..], &[&program, "backup", &file("today.backup")]].concat()).await.exits(0);

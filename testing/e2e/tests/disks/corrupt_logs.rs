@@ -7,7 +7,7 @@ use muster_e2e::cli::{self, CommandOutput};
 use muster_e2e::cluster::SOON;
 use muster_e2e::{Cluster, Plan, TestDir, eventually};
 
-use crate::healing::{file, files, has_quarantine, run, wait_for_log, xor};
+use crate::disks::healing::{file, files, has_quarantine, run, wait_for_log, xor};
 
 const KEYS: usize = 40;
 const LOGS: [&str; 2] = ["log/0", "ring/log/0"];

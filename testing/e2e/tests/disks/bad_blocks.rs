@@ -9,7 +9,7 @@ use muster_e2e::cluster::SOON;
 use muster_e2e::disk::Disk;
 use muster_e2e::{Cluster, Plan, eventually};
 
-use crate::healing::{LARGE, VALUE_FILE, assert_has_all_data, file, fill, has_quarantine, run};
+use crate::disks::healing::{LARGE, VALUE_FILE, assert_has_all_data, file, fill, has_quarantine, run};
 
 /// Starts a filled cluster whose first node is on `disk`, and has all kinds of files.
 async fn start_on(disk: &Path, nodes: usize) -> Cluster {

@@ -7,8 +7,8 @@ use muster_e2e::cluster::SOON;
 use muster_e2e::http::Response;
 use muster_e2e::{Cluster, Plan, eventually};
 
-use crate::findings::wait_for_output;
-use crate::healing::run;
+use crate::disks::healing::run;
+use crate::operations::findings::wait_for_output;
 
 /// Three nodes at home, and two replicas in zones of their own, which would otherwise get votes and all slots.
 async fn start_with_replicas() -> Cluster {

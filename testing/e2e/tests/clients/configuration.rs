@@ -11,7 +11,7 @@ use muster_e2e::cli::{muster, slow_system};
 use muster_e2e::cluster::SOON;
 use muster_e2e::{Cluster, Process, binaries, eventually};
 
-use crate::healing::run;
+use crate::disks::healing::run;
 
 /// Defines a test for each of these scripts in `testdata/configuration`.
 macro_rules! scenarios {

@@ -11,7 +11,7 @@ use muster_e2e::http::Response;
 use muster_e2e::process::Process;
 use muster_e2e::{Cluster, Load, Plan, eventually};
 
-use crate::healing::files;
+use crate::disks::healing::files;
 
 /// The keys of each test, and the sizes of their values. The caches do not keep the large values.
 const KEYS: [(&str, usize); 4] = [("/kv/small", 10), ("/kv/large", 1 << 20), ("/d/small", 10), ("/d/large", 1 << 20)];

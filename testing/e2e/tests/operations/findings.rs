@@ -7,7 +7,7 @@ use muster_e2e::cli::muster;
 use muster_e2e::cluster::SOON;
 use muster_e2e::{Cluster, Plan, eventually, until};
 
-use crate::healing::run;
+use crate::disks::healing::run;
 
 /// Repeats a command until its output contains `text`, and returns that output.
 pub(crate) async fn wait_for_output(endpoint: &str, command: &str, text: &str) -> String {

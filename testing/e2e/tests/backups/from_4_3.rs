@@ -14,7 +14,7 @@ use muster_e2e::{Cluster, Node, Plan, TestDir, directory, eventually};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::refusals::{error_message, names, start};
+use crate::operations::refusals::{error_message, names, start};
 
 pub(crate) const FILES_OF_4_3: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/4.3");
 const ADVICE: &str = "run `muster backup` with the old release";

@@ -6,7 +6,7 @@
 //! | nodes find each other, or run alone | `assembly` |
 //! | they elect a leader and lose no write | `failover` |
 //! | they repair corrupt data | `healing` |
-//! | backups | `backup`, `archive` |
+//! | backups | `backups` |
 //! | the HTTP calls and the dashboard's page | `writes`, and `node/tests/http` |
 //! | watches and locks in the Rust client and in `muster` | `coordination` |
 //! | a secret, etcd's API and the ring | `secret`, `etcd`, `ring` |
@@ -16,7 +16,7 @@ use muster_e2e::cli::muster_reading;
 use muster_e2e::cluster::SOON;
 use muster_e2e::{Cluster, eventually};
 
-use crate::healing::run;
+use crate::disks::healing::run;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn three_nodes_survive_the_loss_of_one_and_doctor_names_it() {

@@ -97,7 +97,8 @@ async fn rejoin_gives_up_the_only_copy_only_after_a_confirmation() {
     let inside = dir.join("restored/backup").display().to_string();
     fs::copy(&backup, &inside).unwrap();
     assert!(run_in(dir, &["restore", &inside]).await.exits(1).err.contains("the restore would delete it"));
-    let kept = crate::healing::files(dir).into_iter().filter(|file| file.to_str().unwrap().contains("set-aside"));
+    let kept =
+        crate::disks::healing::files(dir).into_iter().filter(|file| file.to_str().unwrap().contains("set-aside"));
     assert_eq!(kept.filter(|file| file.ends_with("ring/member.json")).count(), 1);
     cluster.start_all().await;
     assert_eq!(cluster.http.get(cluster.nodes[0].url("/kv/k?consistency=linearizable")).ok().await.text(), "saved");
@@ -191,7 +192,7 @@ async fn previews_and_refused_commands_change_no_file() {
     cluster.nodes[0].kill();
     let dir = cluster.nodes[0].dir();
     let list_files = || {
-        let files = crate::healing::files(dir).into_iter();
+        let files = crate::disks::healing::files(dir).into_iter();
         BTreeSet::from_iter(files.map(|file| (file.metadata().unwrap().modified().unwrap(), file)))
     };
     let before = list_files();

@@ -11,7 +11,7 @@ use muster_e2e::{Plan, Process, binaries, eventually};
 use rand::RngExt;
 
 use super::{Archived, next_second};
-use crate::healing::{alter_without_changing_checksum, has_quarantine};
+use crate::disks::healing::{alter_without_changing_checksum, has_quarantine};
 
 /// A mount point, which is unmounted when this is dropped.
 struct Mount(String);

@@ -7,7 +7,7 @@ use muster_e2e::cli::muster;
 use muster_e2e::{Cluster, Plan};
 use serde_json::json;
 
-use crate::monitoring::add_reader;
+use crate::operations::monitoring::add_reader;
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Chromium"]
@@ -261,7 +261,7 @@ async fn only_pages_of_allowed_origins_use_the_api() {
 #[ignore = "needs Chromium"]
 async fn the_events_show_a_restore_a_repair_and_a_failover() {
     let original = Cluster::start(1).await;
-    crate::healing::fill(&original).await;
+    crate::disks::healing::fill(&original).await;
     let backup = original.directory("backup").display().to_string();
     muster(&["-e", &original.endpoint(0), "backup", &backup]).await.exits(0);
     let mut cluster = Plan::new(3).lay();
@@ -273,7 +273,7 @@ async fn the_events_show_a_restore_a_repair_and_a_failover() {
     browser.open(&cluster.nodes[survivor].url("/"));
     browser.shows(".finding", "the cluster was restored at");
 
-    crate::healing::xor(&cluster.nodes[survivor].dir().join("identity.json"), 20, &[1]);
+    crate::disks::healing::xor(&cluster.nodes[survivor].dir().join("identity.json"), 20, &[1]);
     muster(&["-e", &cluster.endpoint(survivor), "cluster", "check"]).await.exits(0);
     muster(&["-e", &cluster.endpoint(survivor), "wait", "safe-to-stop"]).await.exits(0);
     cluster.nodes[leader].kill();

@@ -66,7 +66,7 @@ async fn monitoring() {
 #[ignore = "needs Linux, Git, nginx, curl and the port 8180"]
 async fn configuration() {
     let cluster = Cluster::start_empty().await;
-    crate::monitoring::add_reader(&cluster).await;
+    crate::operations::monitoring::add_reader(&cluster).await;
     run_with("guide/configuration", &cluster.endpoint(0), &[("MUSTER_USER", "root:secret")]).await;
 }
 

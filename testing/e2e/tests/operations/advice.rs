@@ -8,8 +8,8 @@ use muster_api::ring::Ring;
 use muster_e2e::cli::{CommandOutput, muster};
 use muster_e2e::{Cluster, Node, Plan, eventually};
 
-use crate::lifecycle::run_in;
-use crate::machine_snapshots::{serves, write};
+use crate::disks::machine_snapshots::{serves, write};
+use crate::operations::lifecycle::run_in;
 
 const LATER: Duration = Duration::from_secs(180);
 

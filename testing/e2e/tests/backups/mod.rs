@@ -1,0 +1,7 @@
+//! Backups, the archive, restores and recoveries.
+
+mod archive;
+mod files;
+mod from_4_3;
+pub(crate) mod recovery;
+mod restore;

@@ -1,0 +1,13 @@
+//! What applications see: keys, watches, locks, the ring and the command line.
+
+mod cache;
+mod cli;
+mod configuration;
+mod coordination;
+mod limits;
+mod own_writes;
+mod registration;
+mod renewals;
+mod ring;
+mod undo;
+mod writes;

@@ -1,0 +1,13 @@
+//! What operators see and do: health, advice, resources and upgrades.
+
+mod advice;
+mod dashboard;
+mod deploy;
+pub(crate) mod findings;
+mod health;
+pub(crate) mod lifecycle;
+mod memory;
+pub(crate) mod monitoring;
+pub(crate) mod refusals;
+mod snapshot;
+mod upgrade;

@@ -1,0 +1,9 @@
+//! Users, TLS, the secret, and hostile clients.
+
+mod hostile;
+mod keys;
+mod packets;
+mod revocation;
+mod roles;
+mod secret;
+mod tls;
