@@ -8,7 +8,6 @@ pub mod backup;
 mod broken_rule;
 pub mod command;
 pub mod error;
-mod etcd_status;
 pub mod kv;
 mod landmarks;
 pub mod lessor;

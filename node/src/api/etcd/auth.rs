@@ -14,6 +14,7 @@ use muster_store::model::auth::users::{Permission, Secrets, UserChange};
 use muster_store::model::kv::keys::Span;
 
 use super::Call;
+use super::error::to_status;
 use super::range::parse_key_range;
 use crate::api::gate::PrivilegeLevel;
 use crate::api::login;
@@ -144,7 +145,7 @@ pub(super) async fn change_users_or_roles(call: &Call, method: Method, request: 
         }
         _ => UserChange::Enable(method == Method::AuthEnable),
     };
-    call.app.gate.change_users(&call.caller, vec![change], call.timeout).await?;
+    call.app.gate.change_users(&call.caller, vec![change], call.timeout).await.map_err(to_status)?;
     Ok(call.header_only_response())
 }
 

@@ -17,6 +17,7 @@ use muster_store::model::{Freshness, Keys, ReadError};
 use muster_store::state::Reader;
 use tokio::time::{Instant, sleep};
 
+use super::error::to_status;
 use super::{Call, Reply, VERSION, uuid_to_etcd_id};
 use crate::api::audit::Action;
 use crate::api::gate::PrivilegeLevel;
@@ -35,7 +36,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Handles `MemberList` by returning the Raft voters and learners.
 pub(super) async fn list_members(call: &Call, request: MemberListRequest) -> Result<MembersResponse, Status> {
     if request.linearizable {
-        call.app.keyspace.ensure_linearizable(Instant::now() + call.timeout).await?;
+        call.app.keyspace.ensure_linearizable(Instant::now() + call.timeout).await.map_err(to_status)?;
         call.app.gate.check_privilege(&call.caller, PrivilegeLevel::User)?;
     }
     let url =
@@ -55,7 +56,7 @@ pub(super) async fn remove_member(call: &Call, request: MemberRequest) -> Result
     let member = find_raft_member(call, request.id).ok_or(Status::NO_MEMBER)?;
     let admin = &call.app.admin;
     let removed = admin.remove_member(member.id, member.state == MemberState::Alive, &call.caller.author, call.timeout);
-    call.caller.audit(Action::RemoveMember(member.id), removed).await?;
+    call.caller.audit(Action::RemoveMember(member.id), removed).await.map_err(to_status)?;
     let mut response = list_members(call, MemberListRequest::default()).await?;
     // Filter out the removed member, because this node may not have applied the removal yet.
     response.members.retain(|member| member.id != request.id);
@@ -77,7 +78,7 @@ pub(super) async fn move_leader(call: &Call, request: MoveLeaderRequest) -> Resu
         .filter(|to| to.role != Some(Role::Learner))
         .ok_or(Status::BAD_TRANSFEREE)?;
     let moved = call.app.admin.transfer_leadership(Some(to.id), &call.caller.author, call.timeout);
-    call.caller.audit(Action::TransferLeadership(Some(to.id)), moved).await?;
+    call.caller.audit(Action::TransferLeadership(Some(to.id)), moved).await.map_err(to_status)?;
     Ok(call.header_only_response())
 }
 
@@ -187,7 +188,7 @@ pub(super) async fn handle_snapshot(call: &Call, _: Empty) -> Result<Reply, Stat
         // Send the actual reason instead of one of etcd's fixed error messages, because the operator needs to know why
         // the backup failed (for example, too many concurrent backups).
         ReadError::NotReady(why) => Status::new(Code::Unavailable, why),
-        error => error.into(),
+        error => to_status(error),
     })?;
     let header = call.response_header(revision);
     let response =
@@ -195,7 +196,7 @@ pub(super) async fn handle_snapshot(call: &Call, _: Empty) -> Result<Reply, Stat
     let Call { app, caller, .. } = call.clone();
     Ok(call.streaming_reply(pieces.map(move |piece| {
         app.gate.check_privilege(&caller, PrivilegeLevel::Root)?;
-        Ok(response(piece?))
+        Ok(response(piece.map_err(to_status)?))
     })))
 }
 

@@ -15,6 +15,7 @@ use muster_etcd_wire::{Code, Status};
 use muster_store::model::{Freshness, Keys};
 use tokio::time::timeout;
 
+use super::error::to_status;
 use super::{Call, MAX_WAIT, Reply, kv, lease, range};
 use crate::api::limits::Priority;
 use crate::service::lock::{Contender, LockLease, LockName, LockRequest};
@@ -77,8 +78,12 @@ pub(super) async fn observe_election(call: &Call, request: LeaderRequest) -> Res
     let name = LockName::from_etcd_name(&request.name);
     let current = read_current_leader(&call, &name, 0).await?;
     let from = current.header.as_ref().map(|header| header.revision as u64 + 1);
-    let watcher =
-        call.app.keyspace.watch(Keys::Prefix(name.prefix.clone()), from, Freshness::default(), call.timeout).await?;
+    let watcher = call
+        .app
+        .keyspace
+        .watch(Keys::Prefix(name.prefix.clone()), from, Freshness::default(), call.timeout)
+        .await
+        .map_err(to_status)?;
     // Any change to the contenders' keys may change the leader, so look up the leader at each revision that the watch
     // reports, starting with the current one.
     let revisions = std::collections::BTreeSet::from_iter(from.map(|from| from - 1));
@@ -87,7 +92,7 @@ pub(super) async fn observe_election(call: &Call, request: LeaderRequest) -> Res
         let (call, name, mut watcher, mut revisions, reported) = state;
         loop {
             let Some(revision) = revisions.pop_first() else {
-                revisions.extend(watcher.next_events().await?.iter().map(|event| event.at.revision));
+                revisions.extend(watcher.next_events().await.map_err(to_status)?.iter().map(|event| event.at.revision));
                 continue;
             };
             let kv = read_current_leader(&call, &name, revision as i64).await?.kv;
@@ -163,5 +168,5 @@ async fn acquire_lock(call: &Call, request: &CampaignRequest, value: Option<Byte
     // Enforce the deadline here, because a hung or partitioned client will not cancel its call.
     let locked = timeout(call.client_timeout.unwrap_or(Duration::MAX), locked).await;
     let locked = locked.map_err(|_| Status::new(Code::DeadlineExceeded, "context deadline exceeded"))?;
-    locked??.ok_or(Status::TIMEOUT)
+    locked?.map_err(to_status)?.ok_or(Status::TIMEOUT)
 }

@@ -15,6 +15,7 @@ use muster_store::model::ReadError;
 use muster_store::state::HistoryGuard;
 use muster_store::watch::Watcher;
 
+use super::error::to_status;
 use super::range::to_etcd_key_value;
 use super::{Call, Codec};
 
@@ -200,7 +201,7 @@ impl LargeRevision {
         }
         let mut events = Vec::new();
         while events.is_empty() {
-            let mut read = self.watcher.next_events().await?;
+            let mut read = self.watcher.next_events().await.map_err(to_status)?;
             read.retain(|event| event.at.revision == self.revision);
             events.extend(self.options.filter_and_encode_events(call, &read).map(|(_, event)| event));
         }

@@ -17,6 +17,7 @@ use muster_store::model::{
 use muster_store::state::Reader;
 use tokio::time::Instant;
 
+use super::error::to_status;
 use super::range::{self, MAX_BUFFERED_BYTES, RangeQuery, parse_key_range};
 use super::{Call, Reply, lease};
 use crate::api::audit::Action;
@@ -47,7 +48,7 @@ pub(super) async fn handle_put(call: &Call, request: PutRequest) -> Result<PutRe
     if let Some(lease) = lease
         && result.as_ref().err() == Some(&Status::NO_KEY)
     {
-        Box::pin(call.app.keyspace.fetch_lease_with_keys(lease, None, 0, call.timeout)).await?;
+        Box::pin(call.app.keyspace.fetch_lease_with_keys(lease, None, 0, call.timeout)).await.map_err(to_status)?;
     }
     result
 }
@@ -96,7 +97,7 @@ pub(super) async fn handle_compact(call: &Call, request: CompactionRequest) -> R
         // An empty store starts at revision 1, so `Compacted { oldest: 1 }` does not mean that the revision was already
         // compacted. There is simply nothing to compact, so report success.
         Ok(()) | Err(WriteError::Rejected(Rejection::Compacted { oldest: 1 })) => Ok(call.header_only_response()),
-        Err(error) => Err(error.into()),
+        Err(error) => Err(to_status(error)),
     }
 }
 
@@ -105,7 +106,7 @@ pub(super) async fn authorize_and_write(
     operation: Operation,
 ) -> Result<muster_store::model::Written, Status> {
     call.app.gate.check_operation_access(&call.caller, &operation)?;
-    Ok(call.app.keyspace.write(operation, call.caller.origin(), call.timeout).await?)
+    Ok(call.app.keyspace.write(operation, call.caller.origin(), call.timeout).await.map_err(to_status)?)
 }
 
 async fn run_as_txn(call: &Call, operation: RequestOp) -> Result<(Option<Header>, ResponseOp), Status> {
@@ -123,7 +124,7 @@ pub(super) async fn handle_txn(call: &Call, request: TxnRequest) -> Result<TxnRe
     let txn = Arc::new(txn);
     let keyspace = &call.app.keyspace;
     if linearizable || !txn.is_read_only() {
-        keyspace.wait_for_current_auth_data(call.timeout).await?;
+        keyspace.wait_for_current_auth_data(call.timeout).await.map_err(to_status)?;
     }
     // Check the permissions for the operations, and for the previous values that they return.
     let operation = Operation::Txn(txn.clone());
@@ -141,7 +142,7 @@ pub(super) async fn handle_txn(call: &Call, request: TxnRequest) -> Result<TxnRe
         // Prevent compaction of the history, so that the results can still be read after the transaction is applied.
         let deadline = Instant::now() + call.timeout;
         let _hold = keyspace.pin_history(txn.oldest_read_revision());
-        let outcome = keyspace.propose_txn(txn.clone(), call.caller.origin(), deadline).await?;
+        let outcome = keyspace.propose_txn(txn.clone(), call.caller.origin(), deadline).await.map_err(to_status)?;
         let revision = outcome.revision;
         // Try to build the response without reading any keys. This works for most transactions, and avoids a switch to
         // a blocking thread.
@@ -149,11 +150,14 @@ pub(super) async fn handle_txn(call: &Call, request: TxnRequest) -> Result<TxnRe
             Ok(response) => (response, revision),
             Err(NeedsReader) => {
                 let read = move |reader: &Reader| reads.build_response(&txn, &outcome, reader);
-                let response = Box::pin(keyspace.read_txn_results(revision, call.client_timeout, read)).await?;
+                let response = Box::pin(keyspace.read_txn_results(revision, call.client_timeout, read))
+                    .await
+                    .map_err(to_status)?;
                 // Check the read permissions again, because they may have been revoked in the meantime. Applying the
                 // transaction did not check them for `prev_kv`, because that flag is not in the log entry.
                 allow_reads()
-                    .map_err(|_| WriteError::NoResults(revision, Rejection::Denied(AccessError::Keys).into()))?;
+                    .map_err(|_| WriteError::NoResults(revision, Rejection::Denied(AccessError::Keys).into()))
+                    .map_err(to_status)?;
                 (response, revision)
             }
         }
@@ -164,7 +168,7 @@ pub(super) async fn handle_txn(call: &Call, request: TxnRequest) -> Result<TxnRe
 /// Validates a transaction and translates it for the keyspace.
 pub(super) fn validate_txn(request: TxnRequest, limits: WriteLimits) -> Result<(Txn, TxnReads), Status> {
     let (txn, reads) = translate_txn(request, limits, &Cell::new(limits.max_nested_operations()))?;
-    txn.validate(limits.txn_operations)?;
+    txn.validate(limits.txn_operations).map_err(to_status)?;
     Ok((txn, reads))
 }
 

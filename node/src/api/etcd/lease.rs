@@ -15,6 +15,7 @@ use muster_store::model::{LeaseId, Operation, ReadError, Rejection};
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
+use super::error::to_status;
 use super::{Call, MAX_WAIT, Messages, Reply, kv};
 use crate::api::limits::Priority;
 
@@ -41,7 +42,8 @@ pub(super) async fn grant_lease(call: &Call, request: LeaseGrantRequest) -> Resu
         .app
         .keyspace
         .grant_lease(to_lease_id(request.id), Duration::from_secs(ttl as u64), call.caller.origin(), call.timeout)
-        .await?;
+        .await
+        .map_err(to_status)?;
     Ok(LeaseResponse { header: call.current_header(), id: granted.0.get() as i64, ttl })
 }
 
@@ -66,7 +68,7 @@ pub(super) fn handle_lease_keep_alive(call: Call, requests: Messages) -> Reply {
             let _share = call.app.load_limits.admit(Priority::Reserved)?;
             let Some(id) = to_lease_id(request.id) else { return Ok(LeaseResponse { header, id: 0, ttl: 0 }) };
             call.app.gate.check_renewal_access(&call.caller, id, MAX_WAIT).await?;
-            let ttl = none_if_lease_missing(call.app.keyspace.renew_lease(id, MAX_WAIT).await)?;
+            let ttl = none_if_lease_missing(call.app.keyspace.renew_lease(id, MAX_WAIT).await).map_err(to_status)?;
             Ok(LeaseResponse { header, id: request.id, ttl: ttl.map_or(0, ttl_in_seconds) })
         });
         let renewal = account.clone().scope(renewal);
@@ -102,7 +104,8 @@ pub(super) async fn handle_lease_time_to_live(
     };
     let Some(id) = to_lease_id(request.id) else { return Ok(ended()) };
     let limit = if request.keys { usize::MAX } else { 0 };
-    let found = none_if_lease_missing(call.app.keyspace.fetch_lease_with_keys(id, None, limit, call.timeout).await)?;
+    let found = none_if_lease_missing(call.app.keyspace.fetch_lease_with_keys(id, None, limit, call.timeout).await)
+        .map_err(to_status)?;
     let Some((time, keys)) = found else { return Ok(ended()) };
     let keys = if request.keys { keys } else { Vec::new() };
     call.app.gate.check_leased_keys_readable(&call.caller, id, &keys)?;
@@ -116,7 +119,7 @@ pub(super) async fn handle_lease_time_to_live(
 
 /// Handles `LeaseLeases`.
 pub(super) async fn list_leases(call: &Call, _: Empty) -> Result<LeaseLeasesResponse, Status> {
-    let ids = call.app.keyspace.list_leases(call.timeout).await?;
+    let ids = call.app.keyspace.list_leases(call.timeout).await.map_err(to_status)?;
     let leases = ids.iter().map(|id| Lease { id: id.0.get() as i64 }).collect();
     call.app.gate.check_lease_access(&call.caller, Access::Read, ids, call.timeout).await?;
     Ok(LeaseLeasesResponse { header: call.current_header(), leases })

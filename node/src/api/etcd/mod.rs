@@ -47,6 +47,7 @@ pub(crate) use range::from_etcd_key_value;
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
+use self::error::to_status;
 use super::AppState;
 use super::admission::{self, CallClass};
 use super::gate::{Caller, PrivilegeLevel};
@@ -222,7 +223,7 @@ async fn authorize_and_run_call<R>(
     }
     if !is_health_check(method) && !app.keyspace.has_applied_entries() {
         // A node without a cluster has nothing to put into the header of a response.
-        Box::pin(app.keyspace.wait_for_first_entry(Instant::now() + timeout)).await?;
+        Box::pin(app.keyspace.wait_for_first_entry(Instant::now() + timeout)).await.map_err(to_status)?;
     }
     // Authenticate the client. Some calls are open to anyone, but unauthenticated clients get tighter limits.
     let caller = app.gate.authenticate_client(credentials, peer).await?;
@@ -408,11 +409,11 @@ impl Call {
         read: impl Fn(&Reader) -> Result<T, ReadError> + Send + Sync + 'static,
     ) -> Result<ReadResult<T>, Status> {
         let keyspace = &self.app.keyspace;
-        keyspace.wait_until_readable(revision, freshness, Instant::now() + self.timeout).await?;
+        keyspace.wait_until_readable(revision, freshness, Instant::now() + self.timeout).await.map_err(to_status)?;
         let scanned =
             tokio::time::timeout(self.client_timeout.unwrap_or(Duration::MAX), keyspace.read_local_snapshot(read))
                 .await;
-        Ok(scanned.map_err(|_| Status::new(Code::DeadlineExceeded, "context deadline exceeded"))??)
+        Ok(scanned.map_err(|_| Status::new(Code::DeadlineExceeded, "context deadline exceeded"))?.map_err(to_status)?)
     }
 
     fn response_header(&self, revision: u64) -> Option<Header> {

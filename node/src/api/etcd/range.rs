@@ -29,6 +29,7 @@ use muster_store::state::{HistoryGuard, KeyRow, Reader, RevisionView};
 use parking_lot::Mutex;
 use prost::Message;
 
+use super::error::to_status;
 use super::{Call, Messages, Reply};
 
 /// A range response larger than this many bytes is streamed in pieces of this size.
@@ -83,8 +84,12 @@ pub(super) async fn handle_range(call: &Call, request: RangeRequest) -> Result<R
         && query.revision().is_none()
     {
         call.app.gate.check_read_access(&call.caller, &query.keys)?;
-        let reading =
-            call.app.keyspace.get(key, None, call.freshness_for_read(query.request.serializable), call.timeout).await?;
+        let reading = call
+            .app
+            .keyspace
+            .get(key, None, call.freshness_for_read(query.request.serializable), call.timeout)
+            .await
+            .map_err(to_status)?;
         call.app.gate.check_read_access(&call.caller, &query.keys)?;
         let count = reading.data.is_some().into();
         let kvs = reading

@@ -24,6 +24,7 @@ use muster_store::model::{Freshness, Keys, ReadError, Rejection};
 use muster_store::watch::WatchGroup;
 use tokio::time::{Instant, sleep, sleep_until};
 
+use super::error::to_status;
 use super::events::{EventBatch, LargeRevision, WatchEventReader};
 use super::range::parse_key_range;
 use super::{Call, MAX_WAIT, Messages, Reply};
@@ -196,7 +197,7 @@ impl WatchStream {
                 });
                 return Ok(Ok(()));
             }
-            Err(error) => return Err(error.into()),
+            Err(error) => return Err(to_status(error)),
         };
         // Choose the revision for the "created" response. A client that gave no start revision resumes from this
         // revision after a reconnect, so the revision must be the watcher's actual position.
@@ -281,7 +282,7 @@ impl WatchStream {
                 self.cancel_watch(WatchResponse { compact_revision: oldest as i64, ..self.empty_response(id, 0) });
                 return Ok(());
             }
-            Err(error) => return Err(error.into()),
+            Err(error) => return Err(to_status(error)),
         };
         if let Some(is_quiet) = &mut open.is_idle {
             *is_quiet = false;

@@ -1,7 +1,6 @@
 //! The keys that a read, a delete, a condition or a watch covers.
 
 use bytes::Bytes;
-use muster_etcd_wire::messages::range_end_for_prefix;
 use serde::{Deserialize, Serialize};
 
 /// The smallest possible key. It is a single zero byte, because keys cannot be empty.
@@ -84,7 +83,11 @@ impl Span {
     pub fn from_keys(keys: &Keys) -> Self {
         let end = match keys {
             Keys::One(key) => Some([key, &[0][..]].concat().into()),
-            Keys::Prefix(prefix) => Some(range_end_for_prefix(prefix)).filter(|end| *end != FIRST_KEY),
+            Keys::Prefix(prefix) => {
+                // The last byte that can grow ends the prefix. If there is none, every later key has the prefix.
+                let last = prefix.iter().rposition(|byte| *byte < u8::MAX);
+                last.map(|last| [&prefix[..last], &[prefix[last] + 1]].concat().into())
+            }
             Keys::Range { end, .. } => end.clone(),
         };
         Self { start: keys.start().clone().max(FIRST_KEY), end }
