@@ -1,8 +1,8 @@
 //! The Muster server. Each module imports only from the modules below it in this list:
 //!
+//! - `api`: the client port: HTTP, etcd's API, authentication and admission.
 //! - [`lifecycle`]: supervises the parts of a running node, and joins a cluster. Start reading here.
 //! - [`offline`]: the commands for a stopped node, such as `restore` and `recover`.
-//! - `api`: the client port: HTTP, etcd's API, authentication and admission.
 //! - `services`: the handles that the client port gets.
 //! - [`admin`]: what operators can ask for: the status, readiness, metrics, and changes of the cluster.
 //! - `maintenance`: the healer and the archiver.
@@ -17,7 +17,6 @@
 //! - `clock`: the cluster's wall-clock time, which tolerates a wrong clock on one node.
 //! - `uptime`: a clock that also runs while the machine is suspended.
 //! - `signals`: SIGTERM and SIGINT.
-//! - `tasks`: spawns and joins futures.
 //!
 //! Below them is the crate `muster-store`, with the data model and all data on disk.
 #![cfg_attr(
@@ -26,7 +25,7 @@
 )]
 
 pub mod admin;
-mod api;
+pub mod api;
 pub mod archive;
 mod clock;
 pub mod flags;
@@ -42,6 +41,5 @@ pub mod raft;
 pub mod service;
 mod services;
 mod signals;
-mod tasks;
 mod timeouts;
 mod uptime;

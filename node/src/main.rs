@@ -66,7 +66,7 @@ fn main() -> ExitCode {
             to_exit_code(muster_node::offline::archive::run_archive_command(command, *json, *store, &flags))
         }
         Some(NodeCommand::Check) => to_exit_code(run_check(&flags.data_dir)),
-        None => to_exit_code(muster_node::lifecycle::run_node(flags)),
+        None => to_exit_code(muster_node::lifecycle::run_node(flags, muster_node::api::HttpPort::new)),
     }
 }
 

@@ -19,6 +19,8 @@ pub mod paths;
 #[cfg(feature = "program")]
 pub mod progress;
 pub mod rate_limit;
+#[cfg(feature = "tasks")]
+pub mod tasks;
 pub mod tls;
 pub mod upgrade;
 pub mod warnings;

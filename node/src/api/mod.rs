@@ -10,10 +10,12 @@ pub(crate) mod http;
 mod limits;
 mod login;
 mod observer;
+mod port;
 mod ring_queue;
 mod security;
 mod state;
 mod throttle;
 mod traffic;
 
+pub use port::HttpPort;
 pub(crate) use state::AppState;

@@ -23,7 +23,7 @@ use muster_common::logging::LogFormat;
 use muster_listener::TlsFlags;
 use muster_store::memory;
 use muster_store::model::settings;
-pub use value::{ListenAddress, MAX_NAME, MAX_VALUE};
+pub use value::{ListenAddress, MAX_NAME};
 
 /// The largest value that Muster's API accepts unless `--max-value-size` is set.
 pub const DEFAULT_MAX_VALUE_SIZE: Size = Size(1 << 20);

@@ -3,10 +3,8 @@
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 
 use muster_api::quantity::Size;
+use muster_store::model::MAX_VALUE;
 
-/// The upper bound for `--max-value-size`. A value is replicated in one log entry, and an entry must fit in one frame
-/// of the peer protocol.
-pub const MAX_VALUE: u64 = 16 << 20;
 /// The maximum length of a node, cluster or zone name in bytes. It is long enough for any DNS label (63 bytes), and
 /// short enough for a table column.
 pub const MAX_NAME: usize = 64;

@@ -170,7 +170,7 @@ pub enum StartError {
 
 impl StartError {
     /// Returns a function that converts a bind error into a message that names the responsible flag.
-    pub(super) fn from_bind(address: SocketAddr, flag: &'static str) -> impl Fn(io::Error) -> Self {
+    pub(crate) fn from_bind(address: SocketAddr, flag: &'static str) -> impl Fn(io::Error) -> Self {
         move |cause| match cause.kind() {
             io::ErrorKind::AddrInUse => Self::AddressInUse { address, flag },
             _ if IoCause::classify(&cause).is_temporary() => Self::System(cause),

@@ -8,7 +8,6 @@
 //! ```
 
 mod error;
-mod http_port;
 pub mod joining;
 pub mod parts;
 mod rebuild;
@@ -24,14 +23,13 @@ use muster_listener::Tls;
 use muster_store::datadir::identity::Identity;
 use muster_store::memory;
 use muster_store::options::StorageOptions;
-use tokio::runtime::Runtime;
+use tokio::runtime::{Handle, Runtime};
 use tokio::signal::unix::Signal;
 use tokio::sync::{mpsc, watch};
 
 pub use self::error::StartError;
-use self::http_port::HttpPort;
 use self::parts::LifecycleEvent;
-use self::supervisor::{StopRequest, Supervisor};
+use self::supervisor::{ClientPort, StopRequest, Supervisor};
 use crate::flags::Flags;
 use crate::members::peer_keys::PeerKeys;
 use crate::offline::restore;
@@ -54,8 +52,12 @@ fn worker_thread_count() -> usize {
     std::thread::available_parallelism().map_or(1, |cores| (cores.get() / 2).max(1))
 }
 
-/// Starts the node and runs it until SIGTERM or SIGINT, restarting it in-process when necessary.
-pub fn run_node(flags: Flags) -> Result<(), StartError> {
+/// Starts the node and runs it until SIGTERM or SIGINT, restarting it in-process when necessary. `open_port`
+/// creates the client port. It gets the runtime that outlives the restarts, and a sender for whether it serves a node.
+pub fn run_node<P: ClientPort>(
+    flags: Flags,
+    open_port: fn(&Flags, Option<Tls>, Handle, watch::Sender<bool>) -> Result<P, StartError>,
+) -> Result<(), StartError> {
     // This runtime outlives the node's restarts, and never waits for a disk.
     let background = build_runtime(1)?;
     let signals = background.block_on(async { install_stop_signals() })?;
@@ -68,7 +70,7 @@ pub fn run_node(flags: Flags) -> Result<(), StartError> {
     // Load the credentials only once, because the secret may come from a pipe.
     let tls = flags.tls.load_tls(&[flags.client_host_names(), flags.allowed_hosts.clone()].concat())?;
     let peer_keys = tls.as_ref().and_then(Tls::secret).cloned().map(PeerKeys);
-    let port = HttpPort::new(&flags, tls, background.handle().clone(), has_node)?;
+    let port = open_port(&flags, tls, background.handle().clone(), has_node)?;
     let options = StorageOptions { cache_bytes: flags.cache_size.0, ..StorageOptions::default() };
     let mut supervisor = Supervisor::new(flags, options, peer_keys, port, stop_requests);
     let mut event = LifecycleEvent::Started;

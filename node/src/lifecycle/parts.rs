@@ -6,6 +6,7 @@ use std::sync::Arc;
 use futures_util::future::OptionFuture;
 use muster_cluster::runtime::Cluster;
 use muster_cluster::world::net::{TcpListener, UdpSocket};
+use muster_common::tasks;
 #[cfg(simulated)]
 pub use muster_store::model::BrokenRule;
 use muster_store::model::auth::users::Users;
@@ -37,7 +38,6 @@ use crate::service::kv::Keyspace;
 pub use crate::service::ring::SimulatedRing;
 use crate::service::ring::{Ring, RunningRing};
 use crate::services::Services;
-use crate::tasks;
 use crate::timeouts::Timeouts;
 
 /// What ends one run of the node, and begins the next. [`muster_store::datadir::state`] decides what follows.
@@ -356,8 +356,6 @@ mod tests {
     use tokio::time::{sleep, timeout};
 
     use super::*;
-    use crate::api::AppState;
-    use crate::api::http::server;
     use crate::flags;
     use crate::peers::port;
 
@@ -434,19 +432,6 @@ mod tests {
             ended = Box::pin(parts.run()) => panic!("{ended:?}"),
             result = timeout(DEADLINE, test) => result.unwrap(),
         }
-        parts.replication.shutdown().await;
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_stopped_http_server_has_released_the_node() {
-        let dir = TempDir::new().unwrap();
-        let parts = alone(&dir).await;
-        let users = Arc::strong_count(&parts.keyspace);
-        let app = AppState::new(&parts.services, None, &flags::try_parse(["muster-node".into()]).unwrap());
-        let http = server::bind("127.0.0.1:0".parse().unwrap()).unwrap().serve(Default::default(), app).unwrap();
-        assert!(Arc::strong_count(&parts.keyspace) > users);
-        http.stop().await;
-        assert_eq!(Arc::strong_count(&parts.keyspace), users);
         parts.replication.shutdown().await;
     }
 

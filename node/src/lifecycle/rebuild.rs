@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use muster_client::http::{Credentials, Registry};
 use muster_cluster::world;
+use muster_common::tasks::join_all;
 use muster_store::datadir::identity::Identity;
 use muster_store::integrity::salvage;
 use muster_store::storage;
@@ -25,7 +26,6 @@ use crate::maintenance::healer::wire::{HEALER_STREAM, HealerCall, HealerResponse
 use crate::members::peer_keys::PeerKeys;
 use crate::peers::tagged::Tagged;
 use crate::peers::{Peers, ReportedCluster};
-use crate::tasks::join_all;
 
 /// The pause after a refusal.
 const RETRY_DELAY: Duration = Duration::from_secs(2);

@@ -506,7 +506,7 @@ fn check_flags(flags: &Flags, mode: &Mode, identity: &Identity) -> Result<(), St
 }
 
 /// If `address` has port 0, replaces it with the port that the system chose at the last start.
-pub(super) fn with_saved_port(mut address: SocketAddr, saved: impl FnOnce() -> Option<u16>) -> SocketAddr {
+pub(crate) fn with_saved_port(mut address: SocketAddr, saved: impl FnOnce() -> Option<u16>) -> SocketAddr {
     if address.port() == 0 {
         address.set_port(saved().unwrap_or(0));
     }

@@ -7,6 +7,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use log::{info, warn};
+use muster_common::tasks::join_all;
 use muster_common::warnings;
 use tokio::net::lookup_host;
 use tokio::time::{sleep, timeout};
@@ -14,7 +15,6 @@ use tokio::time::{sleep, timeout};
 use super::context::NodeContext;
 use super::discovery::Discovery;
 use crate::members::route;
-use crate::tasks::join_all;
 
 /// How often a node checks its address. This is about the time that other nodes take to declare it failed.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);

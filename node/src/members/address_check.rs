@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use muster_cluster::runtime::{Cluster, OpenError, Peer};
+use muster_common::tasks::join_all;
 use serde::{Deserialize, Serialize};
 use tokio::io::AsyncWriteExt;
 use tokio::time::error::Elapsed;
@@ -30,7 +31,6 @@ use crate::peers::frame::{self, FrameReader};
 use crate::peers::greeting::{self, Hello, Welcome};
 use crate::peers::tagged::Tagged;
 use crate::peers::{NO_PROTOCOL, PeerStream};
-use crate::tasks::join_all;
 
 /// The stream kind of address checks.
 pub(crate) const ADDRESS_STREAM: u8 = 22;

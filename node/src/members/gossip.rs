@@ -8,6 +8,7 @@ use muster_cluster::runtime::{Cluster, IncomingStream, Metrics, Options, Timesta
 use muster_cluster::swim::{self, Report};
 use muster_cluster::world::net::{TcpListener, UdpSocket};
 use muster_common::metrics::MetricsPage;
+use muster_common::tasks;
 use muster_store::files::layout::INCARNATION;
 use muster_store::model::ClusterVersion;
 use tokio::sync::{mpsc, watch};
@@ -17,7 +18,6 @@ use super::address::{OwnAddress, ResolveError};
 use super::context::NodeContext;
 use super::member_list::{MemberList, NodeMetadata, Phase};
 use crate::peers::port;
-use crate::tasks;
 
 /// Why gossip cannot start.
 #[derive(Debug, thiserror::Error)]

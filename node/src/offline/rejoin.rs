@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use muster_cluster::world;
 use muster_common::data_dir::IoCause;
+use muster_common::tasks::join_all;
 use muster_store::datadir::identity::Identity;
 use muster_store::datadir::quarantine;
 use muster_store::datadir::state::{Action, Command, DirError, DirState};
@@ -20,7 +21,6 @@ use crate::flags::{Flags, Rejoin};
 use crate::members::peer_keys::PeerKeys;
 use crate::peers::Peers;
 use crate::raft::offline;
-use crate::tasks::join_all;
 
 /// How long each voter has to confirm that it votes. A voter that has just started needs a moment.
 const VOTER_TIMEOUT: Duration = Duration::from_secs(3);

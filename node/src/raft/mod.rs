@@ -61,6 +61,7 @@ use membership::controller::MembershipController;
 pub use membership::requests::{MembershipRequests, RemovalRule};
 use muster_cluster::election::{Activity, Config, Election};
 use muster_cluster::world;
+use muster_common::tasks;
 use muster_store::storage::Storage;
 use openraft::async_runtime::WatchReceiver;
 pub use options::Options;
@@ -89,7 +90,6 @@ pub(crate) use wire::{CALL_STREAM, LeaderRefusal, LeaseCall};
 use crate::members::member_list::MemberList;
 use crate::peers::Peers;
 use crate::peers::rpc::RpcClient;
-use crate::tasks;
 use crate::timeouts::Timeouts;
 
 /// How long a leader that is shutting down waits for its successor. A transfer takes a few milliseconds, and some hosts

@@ -14,6 +14,7 @@ use muster_api::backup::{FORMAT, MAGIC, MAX_FRAME, RingRecord, RingSibling, Summ
 use muster_cluster::runtime::Cluster;
 use muster_cluster::world;
 use muster_common::checksum::BLOCK;
+use muster_common::tasks;
 use muster_ring_core::record::timestamp_to_millis;
 use muster_ring_core::{Record, Version};
 use muster_store::model::ReadError;
@@ -29,7 +30,6 @@ use uuid::Uuid;
 use crate::service::identity::NodeIdentity;
 use crate::service::kv::Keyspace;
 use crate::service::ring::{Ring, RingError, RingScan};
-use crate::tasks;
 
 /// The size of one chunk of the backup stream. It must stay below the 4 MiB message limit of gRPC clients.
 const CHUNK_BYTES: usize = 256 << 10;

@@ -37,3 +37,7 @@ pub use muster_api::lease::LeaseId;
 pub use position::Position;
 pub use retry::idempotency::IdempotencyRecord;
 pub use version::ClusterVersion;
+
+/// The upper bound for `--max-value-size`. A value is replicated in one log entry, and an entry must fit in one frame
+/// of the peer protocol.
+pub const MAX_VALUE: u64 = 16 << 20;

@@ -15,9 +15,9 @@ use muster_store::model::kv::keys::Span;
 
 use super::Call;
 use super::error::to_status;
-use super::range::parse_key_range;
 use crate::api::gate::PrivilegeLevel;
 use crate::api::login;
+use crate::service::etcd::{parse_key_range, parse_permission};
 
 /// The minimum lifetime of an auth token. After this time, the token stays valid as long as the client keeps using it.
 /// An hour leaves room for clock skew between nodes.
@@ -157,23 +157,6 @@ async fn build_user_secrets(call: &Call, password: String, hash: &str) -> Result
         (false, true) => Some(call.app.gate.authenticator.hash_password(password).await?),
         (true, true) => None,
     }))
-}
-
-/// Validates a permission from an etcd message and converts it to Muster's [`Permission`].
-pub(crate) fn parse_permission(given: &pb::Permission) -> Result<Permission, Status> {
-    let access = match given.kind {
-        PermissionType::READ => Access::Read,
-        PermissionType::WRITE => Access::Write,
-        PermissionType::READWRITE => Access::ReadWrite,
-        _ => return Err(Status::INVALID_AUTH_CHANGE),
-    };
-    // etcdctl up to 3.5 sends an empty key for the empty prefix.
-    let key = if given.key.is_empty() && !given.range_end.is_empty() { &Bytes::from_static(&[0]) } else { &given.key };
-    Ok(Permission {
-        access,
-        space: KeyspaceKind::Kv,
-        keys: parse_key_range(key, &given.range_end).map_err(|_| Status::INVALID_AUTH_CHANGE)?,
-    })
 }
 
 fn permission_to_proto(permission: &Permission) -> pb::Permission {

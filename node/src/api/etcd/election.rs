@@ -18,6 +18,7 @@ use tokio::time::timeout;
 use super::error::to_status;
 use super::{Call, MAX_WAIT, Reply, kv, lease, range};
 use crate::api::limits::Priority;
+use crate::service::etcd::parse_key_range;
 use crate::service::lock::{Contender, LockLease, LockName, LockRequest};
 
 /// The TTL of the lease created for a client that supplies none, as in etcd.
@@ -146,7 +147,7 @@ async fn acquire_lock(call: &Call, request: &CampaignRequest, value: Option<Byte
     let name = LockName::from_etcd_name(&request.name);
     let given = lease::to_lease_id(request.lease);
     // Reject a name that would make the contender's key too long.
-    range::parse_key_range(&[&name.prefix, &[0; 17][..]].concat().into(), &Bytes::new())?;
+    parse_key_range(&[&name.prefix, &[0; 17][..]].concat().into(), &Bytes::new())?;
     let gate = &call.app.gate;
     let keyspace = &call.app.keyspace;
     let allow = || {

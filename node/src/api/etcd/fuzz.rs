@@ -8,9 +8,10 @@ use muster_etcd_wire::messages::{
 };
 use muster_store::model::auth::users::{Secrets, UserChange, Users};
 
-use super::{Codec, kv, parse_permission};
+use super::{Codec, kv};
 use crate::api::login::{self, Authenticator};
 use crate::api::state::WriteLimits;
+use crate::service::etcd::parse_permission;
 
 const LIMITS: WriteLimits = WriteLimits { value_size: 64, txn_operations: 128 };
 

@@ -18,10 +18,11 @@ use muster_store::state::Reader;
 use tokio::time::Instant;
 
 use super::error::to_status;
-use super::range::{self, MAX_BUFFERED_BYTES, RangeQuery, parse_key_range};
+use super::range::{self, MAX_BUFFERED_BYTES, RangeQuery};
 use super::{Call, Reply, lease};
 use crate::api::audit::Action;
 use crate::api::state::WriteLimits;
+use crate::service::etcd::parse_key_range;
 
 /// Describes which keys to read for the response to each step of a transaction. It is nested in the same way as the
 /// transaction.

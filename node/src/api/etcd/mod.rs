@@ -27,7 +27,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-pub(crate) use auth::parse_permission;
 use bytes::Bytes;
 pub(super) use codec::Codec;
 pub(super) use error::unknown_method_status;
@@ -43,7 +42,6 @@ use muster_store::model::{Freshness, ReadError, ReadResult};
 use muster_store::state::Reader;
 use muster_store::trace;
 use muster_store::trace::Phase;
-pub(crate) use range::from_etcd_key_value;
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 

@@ -11,26 +11,25 @@
 
 use std::cmp::Ordering;
 use std::collections::VecDeque;
-use std::num::NonZeroU64;
 use std::ops::ControlFlow::{Break, Continue};
 use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, future, stream};
-use muster_api::key::MAX_STORED_KEY;
 use muster_etcd_wire::messages::{
     DeleteRangeRequest, DeleteRangeResponse, KeyValue, RangeRequest, RangeResponse, RangeStreamResponse, SortOrder,
     SortTarget,
 };
 use muster_etcd_wire::{Code, Status};
 use muster_store::model::kv::keys::Span;
-use muster_store::model::{Freshness, Keys, LeaseId, ReadError, Versioned};
+use muster_store::model::{Freshness, Keys, ReadError, Versioned};
 use muster_store::state::{HistoryGuard, KeyRow, Reader, RevisionView};
 use parking_lot::Mutex;
 use prost::Message;
 
 use super::error::to_status;
 use super::{Call, Messages, Reply};
+use crate::service::etcd::parse_key_range;
 
 /// A range response larger than this many bytes is streamed in pieces of this size.
 const PIECE_BYTES: usize = 2 << 20;
@@ -431,23 +430,6 @@ impl KeyCountCache {
     }
 }
 
-/// Validates the `key` and `range_end` fields of an etcd request, and converts them to [`Keys`].
-pub(super) fn parse_key_range(key: &Bytes, range_end: &Bytes) -> Result<Keys, Status> {
-    // Copy the keys so that they don't keep the whole request buffer alive.
-    let copy = |key: &Bytes| Bytes::copy_from_slice(key);
-    match (key.len(), &range_end[..]) {
-        (0, _) => Err(Status::EMPTY_KEY),
-        // The bounds of a range may be one byte longer than a key, because clients append a zero byte to mean "after
-        // this key".
-        (length, end) if length.max(end.len()) > MAX_STORED_KEY + usize::from(!end.is_empty()) => {
-            Err(Status::new(Code::InvalidArgument, format!("key too long: the limit is {MAX_STORED_KEY} bytes")))
-        }
-        (_, []) => Ok(Keys::One(copy(key))),
-        (_, [0]) => Ok(Keys::Range { start: copy(key), end: None }),
-        _ => Ok(Keys::Range { start: copy(key), end: Some(copy(range_end)) }),
-    }
-}
-
 fn row_to_key_value(row: KeyRow<'_>, with_value: bool) -> Result<KeyValue, ReadError> {
     let found = if with_value { row.read()? } else { row.without_value() };
     Ok(to_etcd_key_value(Bytes::copy_from_slice(row.key), found))
@@ -461,18 +443,6 @@ pub(super) fn to_etcd_key_value(key: Bytes, found: Versioned) -> KeyValue {
         version: found.version as i64,
         value: found.value,
         lease: found.lease.map_or(0, |lease| lease.0.get() as i64),
-    }
-}
-
-/// Converts etcd's `KeyValue` to Muster's stored value. This is the inverse of [`to_etcd_key_value`].
-pub(crate) fn from_etcd_key_value(kv: KeyValue) -> Versioned {
-    Versioned {
-        value: kv.value,
-        content_type: None,
-        create_revision: kv.create_revision as u64,
-        modify_revision: kv.mod_revision as u64,
-        version: kv.version as u64,
-        lease: NonZeroU64::new(kv.lease as u64).map(LeaseId),
     }
 }
 

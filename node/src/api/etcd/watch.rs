@@ -26,8 +26,8 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::error::to_status;
 use super::events::{EventBatch, LargeRevision, WatchEventReader};
-use super::range::parse_key_range;
 use super::{Call, MAX_WAIT, Messages, Reply};
+use crate::service::etcd::parse_key_range;
 
 /// How often idle watches with `progress_notify` get a notification. This is much shorter than etcd's default of ten
 /// minutes, because Kubernetes relies on these notifications.

@@ -12,6 +12,7 @@ use actix_web::dev::ServerHandle;
 use actix_web::http::header::HeaderMap;
 use actix_web::http::{ConnectionType, StatusCode};
 use actix_web::web::{self, Payload, ServiceConfig};
+use muster_common::tasks;
 use muster_listener::{Limits, SiteConfig};
 use tokio::net::TcpSocket;
 use tokio::runtime::Handle;
@@ -21,7 +22,6 @@ use tokio::task::JoinHandle;
 use super::response;
 use crate::admin::readiness::Waiting;
 use crate::api::{AppState, activity, etcd, security};
-use crate::tasks;
 
 /// The listen backlog. It is large because all clients may reconnect at once, for example after the leader failed.
 const BACKLOG: u32 = 1_024;

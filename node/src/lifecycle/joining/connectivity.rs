@@ -19,6 +19,7 @@ use muster_cluster::runtime::{Metrics, OpenError, Peer};
 use muster_cluster::swim::MemberState;
 use muster_cluster::swim::wire::Refusal;
 use muster_cluster::world;
+use muster_common::tasks::join_all;
 use muster_common::upgrade::UPGRADE_ADVICE;
 use muster_doctor::words::format_short_id;
 use tokio::sync::watch;
@@ -29,7 +30,6 @@ use super::ClusterJoiner;
 use crate::members::address::resolve_all;
 use crate::members::address_check::{self, ADDRESS_STREAM, AddressReport, choose_better_host, describe_open_error};
 use crate::members::discovery::Discovery;
-use crate::tasks::join_all;
 
 /// The shortest pause between two rounds. The pause doubles as long as nothing changes.
 const MIN_PAUSE: Duration = Duration::from_millis(250);

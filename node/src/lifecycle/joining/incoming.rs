@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use log::debug;
 use muster_cluster::runtime::{Cluster, IncomingStream};
+use muster_common::tasks;
 use muster_store::storage::Storage;
 use tokio::sync::{mpsc, watch};
 use uuid::Uuid;
@@ -21,7 +22,6 @@ use crate::peers::limits::ConnectionLimits;
 use crate::peers::link_check::{LINK_STREAM, serve_link_check};
 use crate::raft::{CALL_STREAM, Replication};
 use crate::service::ring::{RING_STREAM, Ring};
-use crate::tasks;
 
 /// The parts of a node that serve its peers.
 #[derive(Clone)]

@@ -11,6 +11,7 @@ use log::warn;
 use muster_api::registry::Seed;
 use muster_cluster::runtime::View;
 use muster_cluster::swim::MemberState;
+use muster_common::tasks::join_all;
 use muster_common::warnings;
 use tokio::net::lookup_host;
 use tokio::sync::watch;
@@ -21,7 +22,6 @@ use super::ClusterJoiner;
 use crate::members::discovery::DiscoveryState;
 use crate::members::route;
 use crate::raft::{Disqualification, MemberHints, RegistryListing};
-use crate::tasks::join_all;
 
 /// The number of peer addresses saved for a restart without a registry. At least one of these peers must be up when the
 /// node restarts.

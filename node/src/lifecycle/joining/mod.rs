@@ -27,6 +27,7 @@ mod obstacles;
 use std::sync::Arc;
 
 use muster_cluster::runtime::IncomingStream;
+use muster_common::tasks;
 use muster_store::model::records;
 use muster_store::storage::Storage;
 use tokio::sync::{mpsc, watch};
@@ -41,7 +42,6 @@ use crate::members::gossip::Gossip;
 use crate::raft::Replication;
 use crate::service::kv::Keyspace;
 use crate::service::ring::Ring;
-use crate::tasks;
 
 /// Bootstraps or joins the cluster, and publishes this node's state to gossip and the registries.
 #[derive(Debug)]

@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use futures_util::future::OptionFuture;
 use muster_api::health::{Level, Warning, WarningKind};
+use muster_common::tasks::join_all;
 use tokio::sync::watch;
 use tokio::time::timeout;
 use uuid::Uuid;
@@ -23,7 +24,6 @@ use super::ClusterJoiner;
 use crate::members::address::resolve_all;
 use crate::members::discovery::{ClusterStatus, Discovery};
 use crate::peers::ReportedCluster;
-use crate::tasks::join_all;
 
 /// The pause between two rounds doubles from the minimum to the maximum, as long as no other node appears.
 const MIN_PAUSE: Duration = Duration::from_millis(250);

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::num::NonZeroU32;
 use std::time::Duration;
 
+use muster_common::tasks::join_all;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use uuid::Uuid;
@@ -20,7 +21,6 @@ use crate::members::context::Mode;
 use crate::members::discovery::{Advice, DiscoveryState};
 use crate::members::member_list::{BootstrapVote, MemberList};
 use crate::peers::ReportedCluster;
-use crate::tasks::join_all;
 
 /// How long a node waits for gossip to find a member of an existing cluster before it relies on the registries, which
 /// may be newer than that cluster. Gossip needs a few round trips.

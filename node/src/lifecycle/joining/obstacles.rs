@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use muster_common::tasks::join_all;
 use muster_common::upgrade::UPGRADE_ADVICE;
 use muster_store::datadir::restored::RestoredData;
 use tokio::net::lookup_host;
@@ -15,7 +16,6 @@ use uuid::Uuid;
 use super::ClusterJoiner;
 use crate::members::member_list::MemberList;
 use crate::peers::ReportedCluster;
-use crate::tasks::join_all;
 
 /// How long a name may take to resolve.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use muster_api::integrity::{CheckReport, DataRepair, Integrity, NodeCheck};
 use muster_common::metrics::MetricsPage;
+use muster_common::tasks::join_all;
 use muster_store::datadir::quarantine;
 use muster_store::model::{Author, WriteError};
 use uuid::Uuid;
@@ -13,7 +14,6 @@ use super::rebuild::RebuildRefusal;
 use super::wire::{HealerCall, HealerResponse};
 use super::{CALL_TIMEOUT, Healer, STARTUP_DELAY};
 use crate::members::member_list::Phase;
-use crate::tasks::join_all;
 
 /// A repair counts as recent for this long.
 const RECENT: Duration = Duration::from_secs(7 * 24 * 3_600);

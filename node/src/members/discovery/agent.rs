@@ -11,6 +11,7 @@ use muster_api::FailureKind;
 use muster_api::registry::{Registration, Seed};
 use muster_client::Error;
 use muster_client::http::{Credentials, Registry};
+use muster_common::tasks::join_all;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -21,7 +22,6 @@ use uuid::Uuid;
 use super::schedule::Schedule;
 use super::status::{ClusterStatus, LastResponse, RegistryResponse, merge_registry_responses, successful_responses};
 use crate::members::route;
-use crate::tasks::join_all;
 
 /// The grace period before reporting that a cluster has no registered members. Having no members is normal for a short
 /// time in a new cluster, or when all nodes restart.

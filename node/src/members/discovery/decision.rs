@@ -13,11 +13,11 @@ use std::time::Duration;
 use log::warn;
 use muster_api::registry::{self, BootstrapRecord};
 use muster_client::http::{RecordOutcome, Registry};
+use muster_common::tasks::join_all;
 use uuid::Uuid;
 
 use super::agent::{Discovery, DiscoveryState};
 use super::status::ClusterStatus;
-use crate::tasks::join_all;
 
 /// How long to wait for [`DiscoveryState`] to show a cluster that a registry has just named in a response. A node
 /// without a cluster polls each registry several times within this period.

@@ -20,8 +20,8 @@ use muster_store::model::auth::users::{Secrets, User, Users};
 use muster_store::model::backup::Item;
 
 use super::bolt::Bolt;
-use crate::api::etcd::{from_etcd_key_value, parse_permission};
 use crate::service::backup::BackupHeader;
+use crate::service::etcd::{from_etcd_key_value, parse_permission};
 
 /// Builds a backup header with the etcd snapshot's revision. That is the highest revision of any key, or the revision
 /// of the last compaction if it is higher, because a compaction may have removed a final delete.

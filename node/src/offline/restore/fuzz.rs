@@ -9,8 +9,8 @@ use prost::Message;
 
 use super::bolt::{Bolt, fnv1a_hash};
 use super::etcd;
-use crate::api::etcd::from_etcd_key_value;
 use crate::service::backup::{BackupHeader, append_frame, decode_next_frame};
+use crate::service::etcd::from_etcd_key_value;
 
 pub(crate) fn backup(mut bytes: &[u8]) {
     if matches!(read_header(&mut bytes), Ok(true)) && decode_next_frame::<BackupHeader>(&mut bytes).is_ok() {

@@ -525,7 +525,7 @@ mod tests {
         let key = |mod_revision| {
             Item::Key(
                 "a".into(),
-                Some(crate::api::etcd::from_etcd_key_value(KeyValue { mod_revision, ..KeyValue::default() })),
+                Some(crate::service::etcd::from_etcd_key_value(KeyValue { mod_revision, ..KeyValue::default() })),
             )
         };
         assert!(is_taken(key(7)) && !is_taken(key(8)));

@@ -20,6 +20,7 @@ use bytes::{Buf, BytesMut};
 use futures_util::StreamExt;
 use futures_util::future::{BoxFuture, FutureExt};
 use futures_util::stream::FuturesUnordered;
+use muster_common::tasks;
 use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -31,7 +32,6 @@ use uuid::Uuid;
 
 use super::frame::{self, FrameReader};
 use super::{ConnectError, PeerStream, Peers, TransportError};
-use crate::tasks;
 
 #[cfg(test)]
 mod tests;

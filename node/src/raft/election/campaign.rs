@@ -14,6 +14,7 @@ use std::time::Duration;
 use muster_cluster::election::{Activity, Config, Election, Input, LastLogPosition, Message, Output};
 use muster_cluster::swim::MemberState;
 use muster_cluster::time::Mono;
+use muster_common::tasks;
 use openraft::async_runtime::WatchReceiver;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
@@ -28,7 +29,6 @@ use crate::raft::health::Fitness;
 use crate::raft::view::ClusterView;
 use crate::raft::view::leadership::Leadership;
 use crate::raft::wire::{Call, ControlCall, RaftRpcClient};
-use crate::tasks;
 
 /// The capacity of the queue of election messages from peers. When it is full, new messages are dropped.
 pub(in crate::raft) const MESSAGE_QUEUE_CAPACITY: usize = 256;

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use muster_cluster::election::{ROUND_TRIPS_PER_VOTE, SYNCS_PER_VOTE};
 use muster_cluster::swim::MemberState;
+use muster_common::tasks;
 use openraft::raft::VoteRequest;
 use tokio::time::{Instant, timeout, timeout_at};
 use uuid::Uuid;
@@ -22,7 +23,6 @@ use crate::raft::health::{HealthMonitor, NodeReport};
 use crate::raft::types::{LogId, NodeId, Vote};
 use crate::raft::view::ClusterView;
 use crate::raft::wire::AdminRefusal;
-use crate::tasks;
 
 /// The timeout for a leadership transfer, which normally takes a few milliseconds. If an election is expected to take
 /// longer, the expected election time is used instead.

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use muster_api::health::{BrokenLink, LinkFault};
+use muster_common::tasks::join_all;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 use uuid::Uuid;
@@ -16,7 +17,6 @@ use uuid::Uuid;
 use crate::peers::Peers;
 use crate::raft::view::ClusterView;
 use crate::raft::wire::{APPEND_STREAM, CALL_STREAM, Call, RaftRpcClient};
-use crate::tasks::join_all;
 use crate::timeouts::{LINK_PING_DELAY, LINK_PING_TIMEOUT, LINK_VERIFICATION_TIMEOUT};
 
 /// The bounds of the pause after a check of a link that is not broken.

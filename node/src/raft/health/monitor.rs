@@ -12,6 +12,7 @@ use std::time::Duration;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use muster_api::health::{BrokenLink, LeaderFaultKind, LinkFault};
 use muster_cluster::world;
+use muster_common::tasks::join_all;
 use muster_store::model::settings;
 use muster_store::storage::Storage;
 use parking_lot::Mutex;
@@ -31,7 +32,6 @@ use crate::raft::view::ClusterView;
 use crate::raft::wire::lag::Lag;
 use crate::raft::wire::node_report::{NodeReport, ProbeResponse, ProbeScope};
 use crate::raft::wire::{ControlCall, ControlResponse, RaftRpcClient};
-use crate::tasks::join_all;
 use crate::timeouts::{MAX_PROBE_INTERVAL, PROBE_APPLY_TIMEOUT};
 use crate::uptime::Uptime;
 

@@ -22,6 +22,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use muster_common::fair::{self, ClientId};
+use muster_common::tasks;
 use muster_store::memory;
 use muster_store::model::{ClusterOperation, Command, Outcome, Rejection, Write};
 use muster_store::state::{ApplyProgress, State};
@@ -42,7 +43,6 @@ use crate::peers::rpc::{RpcError, SendGate};
 use crate::raft::types::Batch;
 use crate::raft::view::ClusterView;
 use crate::raft::wire::{Call, Commit, LeaderRefusal, RaftRpcClient, Response};
-use crate::tasks;
 
 /// The number of permits that limit concurrent proposals. A single write takes one permit, so that two writers don't
 /// wait for each other. A batch of several writes takes all permits, so that such batches run one at a time. This is
@@ -580,10 +580,10 @@ mod tests {
     use bytes::BytesMut;
     use muster_api::header::MAX_IDEMPOTENCY_KEY;
     use muster_api::key::MAX_KEY;
+    use muster_store::model::MAX_VALUE;
     use muster_store::model::{Command, Condition, Envelope, Idempotency, Operation, Put, Step, Txn};
 
     use super::*;
-    use crate::flags::MAX_VALUE;
     use crate::peers::frame;
     use crate::raft::keyspace::backlog::{BATCH_BYTES, BATCH_WRITES};
     use crate::raft::testing::{DEADLINE, bootstrap, id};

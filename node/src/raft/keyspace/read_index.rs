@@ -14,6 +14,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use muster_common::tasks;
 use muster_store::state::ApplyProgress;
 use openraft::ReadPolicy;
 use tokio::sync::{Notify, watch};
@@ -27,7 +28,6 @@ use crate::raft::store::log_store::LogStore;
 use crate::raft::types::NodeId;
 use crate::raft::view::ClusterView;
 use crate::raft::wire::{Call, FollowerState, LeaderRefusal, RaftRpcClient, Response};
-use crate::tasks;
 use crate::uptime::Uptime;
 
 /// The timeout for one attempt to get a read index, including the round of heartbeats that confirms the leadership.

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use muster_cluster::swim::MemberState;
+use muster_common::tasks;
 use muster_store::model::{records, settings};
 use openraft::async_runtime::WatchReceiver;
 use openraft::{ChangeMembers, Instant as _};
@@ -22,7 +23,6 @@ use crate::raft::keyspace::read_index::ReadIndex;
 use crate::raft::types::{Node, NodeId};
 use crate::raft::view::ClusterView;
 use crate::raft::wire::{ControlCall, RaftRpcClient};
-use crate::tasks;
 
 /// How often the leader re-evaluates the membership rules. Polling is needed because no event signals that a replica
 /// has caught up or that a timeout has expired.

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use muster_cluster::world::spawn_blocking;
+use muster_common::tasks;
 use muster_store::error::StateError;
 use muster_store::state::State;
 use muster_store::state::snapshot::{SnapshotSize, SnapshotView, StagedSnapshot};
@@ -31,7 +32,6 @@ use crate::raft::store::state_machine::SnapshotData;
 use crate::raft::store::{Raft, Snapshot};
 use crate::raft::types::{NodeId, SnapshotMeta, TypeConfig, Vote, to_log_position};
 use crate::raft::wire::SNAPSHOT_STREAM;
-use crate::tasks;
 
 /// How many frames of 256 KiB are buffered between the disk and the socket on each side. This is enough for disk I/O
 /// and network I/O to overlap.

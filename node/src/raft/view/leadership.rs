@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use muster_common::tasks;
 use openraft::async_runtime::WatchReceiver;
 use openraft::metrics::RaftServerMetrics;
 use parking_lot::Mutex;
@@ -16,7 +17,6 @@ use super::commit_times::CommitTimes;
 use crate::members::member_list::MemberList;
 use crate::raft::store::Raft;
 use crate::raft::types::{NodeId, StoredMembership, TypeConfig, Vote};
-use crate::tasks;
 use crate::timeouts::MAX_CONTACT_GAP;
 
 /// The leader that Raft knows. It may be down.

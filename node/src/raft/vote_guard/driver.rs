@@ -7,6 +7,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use muster_cluster::swim::MemberState;
+use muster_common::tasks::join_all;
 use muster_store::model::records;
 use muster_store::ring::RingStore;
 use muster_store::storage::Storage;
@@ -29,7 +30,6 @@ use crate::raft::transport::intake::LeaderGuard;
 use crate::raft::types::{LogId, TypeConfig, Vote, to_log_position};
 use crate::raft::view::{ClusterView, Disqualification, Eligibility};
 use crate::raft::wire::{ControlCall, ControlResponse, DiskReport, DurableState, PeerRecord, RaftRpcClient};
-use crate::tasks::join_all;
 use crate::uptime::Uptime;
 
 /// How often a node queries its peers until it may vote.

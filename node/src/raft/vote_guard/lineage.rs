@@ -22,6 +22,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use muster_common::tasks::join_all;
 use muster_store::model::{Landmarks, Position};
 use parking_lot::Mutex;
 use uuid::Uuid;
@@ -33,7 +34,6 @@ use crate::raft::types::{LogId, Vote, to_log_position};
 use crate::raft::view::ClusterView;
 use crate::raft::view::leadership::CheckedLeader;
 use crate::raft::wire::{ControlCall, ControlResponse, LogComparison, LogSample, RaftRpcClient, VoteRequest};
-use crate::tasks::join_all;
 
 /// The timeout for a comparison, for which the leader may have to confirm its leadership.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);

@@ -15,6 +15,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use muster_common::tasks::join_all;
 use muster_store::ring::{RingProgress, RingStore};
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;
@@ -22,7 +23,6 @@ use uuid::Uuid;
 use super::core::Input;
 use super::driver::{MAX_REPORT_TARGETS, VoteGuard};
 use crate::raft::wire::{ControlCall, ControlResponse, PeerRecord};
-use crate::tasks::join_all;
 
 /// After a start, the other replicas get twice as long to respond as the first one has taken, within these limits.
 const MIN_REACH_TIMEOUT: Duration = Duration::from_millis(500);

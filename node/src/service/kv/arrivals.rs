@@ -7,12 +7,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use muster_common::tasks;
 use muster_store::state::ApplyProgress;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::task::AbortHandle;
-
-use crate::tasks;
 
 /// The senders that wake the waiting reads, keyed by the awaited revision and a sequence number.
 type WaitersByRevision = BTreeMap<(u64, u64), oneshot::Sender<()>>;

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use muster_api::session::Session;
 use muster_cluster::world;
+use muster_common::tasks;
 use muster_store::disk::reads::DiskReads;
 use muster_store::model::auth::users::Users;
 use muster_store::model::{ClusterOperation, ClusterVersion, ReadError, WriteError};
@@ -31,7 +32,6 @@ use uuid::Uuid;
 use crate::clock::ClusterClock;
 use crate::raft::{ClusterView, LeaderRefusal, Leases, Proposer, ReadIndex, Replication};
 use crate::service::kv::arrivals::RevisionWaiters;
-use crate::tasks;
 
 /// The delay before retrying a request that the leader refused or never received.
 const RETRY_DELAY: Duration = Duration::from_millis(20);

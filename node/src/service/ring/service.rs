@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use muster_api::ring::Repair;
 use muster_common::metrics::MetricsPage;
+use muster_common::tasks::{self, join_all};
 use muster_ring_core::record::{timestamp_from_millis, timestamp_to_millis};
 use muster_ring_core::{Layout, NodeNumber, Record};
 use muster_store::error::StateError;
@@ -38,7 +39,6 @@ use crate::peers::rpc::RpcClient;
 use crate::peers::{PeerStream, rpc};
 use crate::raft::Replication;
 use crate::service::kv::Keyspace;
-use crate::tasks::{self, join_all};
 
 /// The timeout for fetching another node's repair status, which it serves from memory.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(500);

@@ -10,6 +10,7 @@ use muster_api::error::ErrorCode;
 use muster_api::ring::{ForgetRequest, KeyOwners, Ring, RingNode, SlotTable, Tombstones};
 use muster_api::users::{Access, KeyspaceKind};
 use muster_common::metrics::MetricsPage;
+use muster_common::tasks::join_all;
 use muster_ring_core::record::timestamp_to_millis;
 use muster_ring_core::{Layout, NodeNumber, Record};
 use muster_store::model::Keys;
@@ -25,7 +26,6 @@ use crate::api::http::openapi::{params, responses::*};
 use crate::api::http::query::{Query, invalid_parameter};
 use crate::api::http::{caller, response};
 use crate::service::ring::RingError;
-use crate::tasks::join_all;
 
 /// The overview of the ring may read from the disk. If that takes longer, `/metrics` responds without it.
 const METRICS_TIMEOUT: Duration = Duration::from_secs(2);

@@ -10,6 +10,7 @@ use muster_api::cluster::Member;
 use muster_api::events::ClusterEvents;
 use muster_api::health::{ClusterHealth, Health};
 use muster_api::usage::MAX_TRAFFIC_DEPTH;
+use muster_common::tasks::join_all;
 use muster_doctor::views::{NodeView, current_members};
 use muster_doctor::{Evidence, examine};
 use serde::de::DeserializeOwned;
@@ -26,7 +27,6 @@ use crate::api::http::openapi::responses::*;
 use crate::api::http::query::Query;
 use crate::api::http::{begin_long_wait, caller, recheck_privilege, response};
 use crate::api::traffic::{TrafficCounter, TrafficRows};
-use crate::tasks::join_all;
 
 /// How long a result is cached, so that clients cannot make a node flood its peers.
 const CACHE_TTL: Duration = Duration::from_secs(1);

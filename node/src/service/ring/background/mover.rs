@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 use futures_util::{StreamExt, stream};
+use muster_common::tasks::join_all;
 use muster_common::warnings;
 use muster_ring_core::quorum::majority;
 use muster_ring_core::{HashRange, Layout, Member, Move, NodeNumber, Slot, Step};
@@ -21,7 +22,6 @@ use crate::service::ring::CALL_TIMEOUT;
 use crate::service::ring::shared::RingShared;
 use crate::service::ring::shared::throttle::{MIN_RECORD_COST, record_cost_bytes};
 use crate::service::ring::wire::{RingCall, RingResponse};
-use crate::tasks::join_all;
 
 /// The delay before retrying after a failure, for example while an owner is down.
 const RETRY_DELAY: Duration = Duration::from_secs(1);

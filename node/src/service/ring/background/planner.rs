@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use muster_cluster::world;
+use muster_common::tasks::join_all;
 use muster_ring_core::layout::{LayoutChange, NO_DATA};
 use muster_ring_core::plan::{self, PlannerInput, Report, WantedMembers};
 use muster_ring_core::{Layout, Member, NodeNumber};
@@ -27,7 +28,6 @@ use crate::service::kv::Keyspace;
 use crate::service::ring::shared::RingShared;
 use crate::service::ring::wire::{RingCall, RingError, RingResponse};
 use crate::service::ring::{CALL_TIMEOUT, REPLICATION_FACTOR};
-use crate::tasks::join_all;
 
 /// How often the leader looks for dead members.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

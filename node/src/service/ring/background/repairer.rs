@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use muster_cluster::world;
+use muster_common::tasks::join_all;
 use muster_common::warnings;
 use muster_ring_core::quorum::majority;
 use muster_ring_core::record::timestamp_to_millis;
@@ -33,7 +34,6 @@ use crate::service::ring::metrics::RingMetrics;
 use crate::service::ring::shared::RingShared;
 use crate::service::ring::shared::throttle::{MIN_RECORD_COST, record_cost_bytes};
 use crate::service::ring::wire::{RingCall, RingResponse};
-use crate::tasks::join_all;
 
 /// The interval between anti-entropy rounds, plus jitter so that the nodes do not all compare at the same time.
 const ROUND_MS: u64 = 7_500;

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
+use muster_common::tasks::join_all;
 use muster_ring_core::quorum::{Consistency, majority};
 use muster_ring_core::{HashRange, Layout, NodeNumber};
 use muster_store::error::StateError;
@@ -22,7 +23,6 @@ use super::coordinator::Coordinator;
 use crate::service::ring::CALL_TIMEOUT;
 use crate::service::ring::shared::RingShared;
 use crate::service::ring::wire::{KeysQuery, RingCall, RingRequest, RingResponse};
-use crate::tasks::join_all;
 
 /// The maximum number of query rounds. Each unresponsive owner and each step of a slot move can cost one round.
 const MAX_ROUNDS: usize = 8;

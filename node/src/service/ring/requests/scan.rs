@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use muster_common::tasks::join_all;
 use muster_ring_core::quorum::majority;
 use muster_ring_core::{Layout, NodeNumber, Record};
 use muster_store::error::StateError;
@@ -25,7 +26,6 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::service::ring::shared::RingShared;
 use crate::service::ring::wire::{RingCall, RingError, RingResponse};
-use crate::tasks::join_all;
 
 /// The size of a page that one owner sends.
 const PAGE_BYTES: usize = 256 << 10;

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use muster_common::tasks;
 use muster_ring_core::quorum::Consistency;
 use muster_ring_core::{DedupToken, Layout, NodeNumber, Slot};
 use parking_lot::Mutex;
@@ -16,7 +17,6 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use crate::service::ring::CALL_TIMEOUT;
 use crate::service::ring::shared::RingShared;
 use crate::service::ring::wire::{RingCall, RingResponse, WriteTokens};
-use crate::tasks;
 
 /// How often a token is renewed while writes use it. A busy owner with little memory forgets writes within seconds.
 const BUSY_INTERVAL: Duration = Duration::from_millis(500);

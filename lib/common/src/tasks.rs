@@ -8,12 +8,12 @@ use futures_util::future::{self, BoxFuture, maybe_done};
 use tokio::task::JoinHandle;
 
 /// Like [`tokio::spawn`].
-pub(crate) fn spawn<T: Send + 'static>(task: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
+pub fn spawn<T: Send + 'static>(task: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
     tokio::spawn(Box::pin(task) as BoxFuture<'static, T>)
 }
 
 /// Runs the futures concurrently, and returns their outputs in the same order.
-pub(crate) fn join_all<F>(futures: impl IntoIterator<Item = F>) -> impl Future<Output = Vec<F::Output>>
+pub fn join_all<F>(futures: impl IntoIterator<Item = F>) -> impl Future<Output = Vec<F::Output>>
 where
     F: Future<Output: Send> + Send,
 {

@@ -9,16 +9,16 @@ use muster_store::datadir::identity::Identity;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
-use super::StartError;
-use super::parts::NodeParts;
-use super::supervisor::{ClientPort, with_saved_port};
 use crate::admin::readiness::Waiting;
 use crate::api::AppState;
 use crate::api::http::server::{self, BoundSocket, RunningServer, StandbyServer};
 use crate::flags::Flags;
+use crate::lifecycle::StartError;
+use crate::lifecycle::parts::NodeParts;
+use crate::lifecycle::supervisor::{ClientPort, with_saved_port};
 
 /// Serves `--http` and `--metrics-http`.
-pub(super) struct HttpPort {
+pub struct HttpPort {
     flags: Flags,
     site: SiteConfig,
     /// The runtime that outlives the node's restarts.
@@ -35,7 +35,11 @@ enum Server {
 }
 
 impl HttpPort {
-    pub(super) fn new(
+    /// Binds `--metrics-http`. `runtime` must outlive the node's restarts, and `has_node` tells whether a node is served.
+    ///
+    /// # Errors
+    /// Fails if that address cannot be bound.
+    pub fn new(
         flags: &Flags,
         tls: Option<Tls>,
         runtime: Handle,
@@ -119,5 +123,36 @@ impl ClientPort for HttpPort {
         self.socket = None;
         self.site.metrics_socket = None;
         self.replace_server(None).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use muster_store::options::StorageOptions;
+    use muster_store::storage::Storage;
+
+    use super::*;
+    use crate::flags;
+    use crate::members::context::{Mode, NodeContext};
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_stopped_http_server_has_released_the_node() {
+        let dir = tempfile::tempdir().unwrap();
+        let args = ["muster-node", "--data-dir", dir.path().to_str().unwrap(), "--http", "127.0.0.1:0"];
+        let flags = Arc::new(flags::try_parse(args.map(Into::into)).unwrap());
+        let options = StorageOptions { segment_bytes: 1 << 20, reserve_bytes: 0, ..StorageOptions::default() };
+        let identity = Arc::new(Identity::open(&flags.data_dir, false).unwrap().into());
+        let storage = Arc::new(Storage::open(&flags.data_dir, &options).unwrap());
+        let context =
+            NodeContext { flags: flags.clone(), identity, discovery: None, peer_keys: None, mode: Mode::Isolated };
+        let parts = NodeParts::start(context, storage, None, flags.http.address).await.unwrap();
+
+        let users = Arc::strong_count(&parts.keyspace);
+        let app = AppState::new(&parts.services, None, &flags);
+        let http = server::bind(flags.http.address).unwrap().serve(Default::default(), app).unwrap();
+        assert!(Arc::strong_count(&parts.keyspace) > users);
+        http.stop().await;
+        assert_eq!(Arc::strong_count(&parts.keyspace), users);
+        parts.replication.shutdown().await;
     }
 }
