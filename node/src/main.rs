@@ -13,8 +13,8 @@ use std::process::{Command, ExitCode};
 use clap::CommandFactory;
 use log::{error, warn};
 use muster_common::logging;
-use muster_node::flags::{Flags, NodeCommand};
-use muster_node::offline::check::{CheckError, check_data_dir};
+use muster_server::flags::{Flags, NodeCommand};
+use muster_server::offline::check::{CheckError, check_data_dir};
 
 /// Use mimalloc, because the C library's allocator retains the memory freed after short bursts and causes lock
 /// contention between worker threads.
@@ -32,7 +32,7 @@ fn main() -> ExitCode {
     }
     // Re-execute before parsing the flags, because a pipe such as `--config <(...)` can be read only once.
     let restarted = reexec_with_zero_purge_delay();
-    let flags = muster_node::flags::parse();
+    let flags = muster_server::flags::parse();
     #[cfg(target_os = "linux")]
     disable_huge_pages();
     // Raise the open-file limit now, because the storage opens many files at startup and macOS allows only 256 by
@@ -41,7 +41,7 @@ fn main() -> ExitCode {
     muster_listener::make_new_files_private();
     logging::set_node_name(&flags.name);
     logging::init_logger(log::LevelFilter::Info, flags.log_format);
-    logging::observe_lines(muster_node::admin::events::record_log_line);
+    logging::observe_lines(muster_server::admin::events::record_log_line);
     if let Err(error) = restarted {
         warn!(
             error:%;
@@ -50,23 +50,23 @@ fn main() -> ExitCode {
         );
     }
     match &flags.command {
-        Some(NodeCommand::Recover(how)) => {
-            to_exit_code(muster_node::offline::recovery::run_recover_command(&flags.data_dir, how).map(print_to_stdout))
-        }
+        Some(NodeCommand::Recover(how)) => to_exit_code(
+            muster_server::offline::recovery::run_recover_command(&flags.data_dir, how).map(print_to_stdout),
+        ),
         Some(NodeCommand::Rejoin(how)) => {
-            to_exit_code(muster_node::offline::rejoin::run_rejoin_command(&flags, *how).map(print_to_stdout))
+            to_exit_code(muster_server::offline::rejoin::run_rejoin_command(&flags, *how).map(print_to_stdout))
         }
         Some(NodeCommand::Restore(how)) => {
-            to_exit_code(muster_node::offline::restore::run_restore_command(how, &flags).map(print_to_stdout))
+            to_exit_code(muster_server::offline::restore::run_restore_command(how, &flags).map(print_to_stdout))
         }
         Some(NodeCommand::Verify(how)) => {
-            to_exit_code(muster_node::offline::restore::rehearse_restore(how, &flags).map(print_to_stdout))
+            to_exit_code(muster_server::offline::restore::rehearse_restore(how, &flags).map(print_to_stdout))
         }
         Some(NodeCommand::Archive { json, store, command }) => {
-            to_exit_code(muster_node::offline::archive::run_archive_command(command, *json, *store, &flags))
+            to_exit_code(muster_server::offline::archive::run_archive_command(command, *json, *store, &flags))
         }
         Some(NodeCommand::Check) => to_exit_code(run_check(&flags.data_dir)),
-        None => to_exit_code(muster_node::lifecycle::run_node(flags, muster_node::api::HttpPort::new)),
+        None => to_exit_code(muster_server::lifecycle::run_node(flags, muster_node_api::HttpPort::new)),
     }
 }
 

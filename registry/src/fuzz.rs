@@ -1,4 +1,4 @@
-//! Feeds random bytes to each decoder of requests and files, as `node/src/fuzz` does for the node:
+//! Feeds random bytes to each decoder of requests and files, as `node/server/src/fuzz` does for the node:
 //!
 //! ```sh
 //! MUSTER_FUZZ=10000000 cargo test --release -p muster-registry --lib fuzz -- --nocapture

@@ -22,7 +22,7 @@ pub const MAX_CLUSTERS: usize = 4_096;
 /// The quiet period: how long a registry that started without saved data waits before it allows a bootstrap. If a
 /// cluster already exists, one of its members registers within that time (see `renewal_interval`), which prevents a
 /// second bootstrap. This is true even if the registry's host was unreachable: a member's request times out after one
-/// second, and the member retries within 600 ms. A test in `node/src/members/discovery/schedule.rs` checks that these
+/// second, and the member retries within 600 ms. A test in `node/server/src/members/discovery/schedule.rs` checks that these
 /// delays add up to less than the quiet period.
 pub const QUIET_PERIOD: Duration = Duration::from_secs(2);
 /// The interval at which the nodes of a small cluster renew their registrations. It is over a second shorter than

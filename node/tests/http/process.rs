@@ -296,7 +296,7 @@ fn a_port_in_use_and_a_bad_flag_end_it_with_a_line_that_helps() {
 #[test]
 fn an_empty_variable_counts_as_unset() {
     let data = tempfile::tempdir().unwrap();
-    let flags = muster_node::flags::Flags::command();
+    let flags = muster_server::flags::Flags::command();
     let variables: Vec<_> = flags.get_arguments().filter_map(|arg| arg.get_env()).collect();
     assert!(variables.len() > 15);
     let mut process = command(&data).envs(variables.into_iter().map(|name| (name, ""))).spawn().unwrap();

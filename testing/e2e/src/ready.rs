@@ -11,7 +11,7 @@ pub struct Ready {
     pub peer: Option<SocketAddr>,
 }
 
-/// Parses a log line such as `[2026-11-20T22:00:00Z INFO  muster_node::lifecycle] ready http=127.0.0.1:8050
+/// Parses a log line such as `[2026-11-20T22:00:00Z INFO  muster_server::lifecycle] ready http=127.0.0.1:8050
 /// peer=127.0.0.1:8051`, or its JSON form. Returns `None` for every other line.
 pub fn parse(line: &str) -> Option<Ready> {
     if line.starts_with('{') {
@@ -50,7 +50,7 @@ mod tests {
             "[2026-11-20T22:00:00Z INFO  muster_registry::startup] ready http=0.0.0.0:8080 data-dir=/x lease=5000ms";
         assert_eq!(parse(registry), Some(Ready { http: at("127.0.0.1:8080"), peer: None }));
         let node =
-            "[2026-11-20T22:00:00Z INFO  muster_node::lifecycle] ready http=127.0.0.2:8050 peer=127.0.0.2:8051 id=x";
+            "[2026-11-20T22:00:00Z INFO  muster_server::lifecycle] ready http=127.0.0.2:8050 peer=127.0.0.2:8051 id=x";
         assert_eq!(parse(node), Some(Ready { http: at("127.0.0.2:8050"), peer: Some(at("127.0.0.2:8051")) }));
         let words = "[x INFO m] ready: n1 (id) serves clients on 127.0.0.1:8050, peers on 127.0.0.1:8051";
         assert_eq!(parse(words), Some(Ready { http: at("127.0.0.1:8050"), peer: Some(at("127.0.0.1:8051")) }));

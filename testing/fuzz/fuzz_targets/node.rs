@@ -8,7 +8,7 @@ static PARSER: OnceLock<fn(&[u8])> = OnceLock::new();
 
 fn select_parser() {
     let wanted = std::env::var("TARGET").unwrap_or_default();
-    let targets = [muster_node::fuzz::TARGETS, muster_store::fuzz::TARGETS].concat();
+    let targets = [muster_node_api::fuzz::TARGETS, muster_server::fuzz::TARGETS, muster_replication::fuzz::TARGETS, muster_store::fuzz::TARGETS].concat();
     let Some(((_, parser), samples)) = targets.iter().find(|((name, _), _)| *name == wanted) else {
         panic!("set TARGET to one of {:?}", Vec::from_iter(targets.iter().map(|((name, _), _)| name)));
     };

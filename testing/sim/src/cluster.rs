@@ -7,15 +7,15 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
-use muster_node::admin::readiness::Waiting;
-use muster_node::flags::{self, Flags, Recover, Rejoin, Restore};
-use muster_node::lifecycle::StartError;
-use muster_node::lifecycle::parts::{LifecycleEvent, NodeParts};
-use muster_node::lifecycle::supervisor::{ClientPort, StopRequest, Supervisor};
-use muster_node::members::peer_keys::PeerKeys;
-use muster_node::offline::{recovery, restore};
-use muster_node::raft::{RaftRole, Replication};
+use muster_replication::raft::{RaftRole, Replication};
 use muster_ring_core::Layout;
+use muster_server::admin::readiness::Waiting;
+use muster_server::flags::{self, Flags, Recover, Rejoin, Restore};
+use muster_server::lifecycle::StartError;
+use muster_server::lifecycle::parts::{LifecycleEvent, NodeParts};
+use muster_server::lifecycle::supervisor::{ClientPort, StopRequest, Supervisor};
+use muster_server::members::peer_keys::PeerKeys;
+use muster_server::offline::{recovery, restore};
 use muster_sim_runtime::{Simulation, disk};
 use muster_store::datadir::identity::Identity;
 use muster_store::model::Author;
@@ -350,7 +350,7 @@ impl Cluster {
         let flags = self.flags(node);
         self.sim
             .within(node, || {
-                muster_node::offline::rejoin::run_rejoin_command(
+                muster_server::offline::rejoin::run_rejoin_command(
                     &flags,
                     Rejoin { even_if_no_quorum: true, ..Rejoin::default() },
                 )

@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use muster_node::lifecycle::parts::SimulatedRing;
-use muster_node::service::kv::Keyspace;
 use muster_ring_core::quorum::Consistency;
 use muster_ring_core::{Layout, Record};
+use muster_server::lifecycle::parts::SimulatedRing;
+use muster_server::service::kv::Keyspace;
 use muster_sim_runtime::disk;
 use muster_store::model;
 use muster_store::model::{Author, Idempotency, Origin, PageQuery, RetryId, WriteError, Written};

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use muster_api::txn::Relation;
-use muster_node::service::kv::Keyspace;
-use muster_node::service::lock::{LockLease, LockName, LockRequest};
+use muster_server::service::kv::Keyspace;
+use muster_server::service::lock::{LockLease, LockName, LockRequest};
 use muster_sim_runtime::disk;
 use muster_store::model::{
     Author, Compare, Field, Freshness, Keys, Lifetime, Origin, Page, PageQuery, Put, ReadError, Rejection, Step,

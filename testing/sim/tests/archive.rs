@@ -1,7 +1,7 @@
 //! Faults of the archive that seeds have found.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-use muster_node::lifecycle::parts::BrokenRule;
+use muster_server::lifecycle::parts::BrokenRule;
 use muster_sim::archive::copies;
 
 #[test]

@@ -1,8 +1,8 @@
 //! A leader dies while it uploads the manifest that lists its first snapshot, and its successor cannot upload anything.
 
 use muster_cluster::keyring::Keyring;
-use muster_node::archive::ArchiveError;
-use muster_node::archive::simulated::{self, FAILURE_PERCENT};
+use muster_server::archive::ArchiveError;
+use muster_server::archive::simulated::{self, FAILURE_PERCENT};
 use muster_sim::cluster::Cluster;
 use muster_sim::scene::{LIMIT, run_for, spawn};
 use muster_sim_runtime::Millis;

@@ -1,7 +1,7 @@
 //! Disks are restored from older copies.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests")]
 
-use muster_node::lifecycle::parts::BrokenRule;
+use muster_server::lifecycle::parts::BrokenRule;
 use muster_sim::cluster::Cluster;
 use muster_sim::operator::{Rollback, run_with_failovers, run_with_rollbacks};
 use muster_sim::scene::{ask, put, run_for, until};

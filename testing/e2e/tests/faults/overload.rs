@@ -15,7 +15,7 @@ use muster_e2e::{Cluster, History, Http, eventually};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::task::JoinSet;
 
-/// The limit of a node: `node/src/api/limits.rs`.
+/// The limit of a node: `node/api/src/limits.rs`.
 const IN_FLIGHT: usize = 4_096;
 const BODIES: u64 = 64 << 20;
 /// A refusal only needs to check a counter.

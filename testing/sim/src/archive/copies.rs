@@ -13,8 +13,8 @@ use std::ops::Range;
 use std::time::Duration;
 
 use muster_cluster::keyring::Keyring;
-use muster_node::archive::{ArchiveError, simulated};
-use muster_node::flags::Restore;
+use muster_server::archive::{ArchiveError, simulated};
+use muster_server::flags::Restore;
 use muster_sim_runtime::{Millis, disk, now};
 use muster_test_support::history::operation::{Call, Condition};
 

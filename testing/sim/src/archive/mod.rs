@@ -6,8 +6,8 @@ pub mod copies;
 use std::collections::BTreeMap;
 
 use muster_cluster::keyring::Keyring;
-use muster_node::archive::simulated::{self, FAILURE_PERCENT};
-use muster_node::archive::{ArchiveError, HEARTBEAT_INTERVAL};
+use muster_server::archive::simulated::{self, FAILURE_PERCENT};
+use muster_server::archive::{ArchiveError, HEARTBEAT_INTERVAL};
 use muster_sim_runtime::{Millis, disk};
 
 use crate::cluster::Cluster;

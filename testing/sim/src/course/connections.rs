@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use muster_node::raft;
+use muster_replication::raft;
 use muster_sim_runtime::net::Sent;
 use serde_json::Value;
 

@@ -3,7 +3,7 @@
 //! A recording leaves out what the course does not explain: pings, the questions before an election, and answers to
 //! heartbeats. It contains a few heartbeats only.
 
-use muster_node::raft::RaftRole;
+use muster_replication::raft::RaftRole;
 use muster_sim_runtime::{Millis, now};
 use muster_test_support::history::operation::Seen;
 use serde_json::{Value, json};

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use muster_node::flags::Restore;
+use muster_server::flags::Restore;
 use muster_sim_runtime::{Millis, now};
 use muster_test_support::history::operation::{Call, Condition, Freshness, Seen};
 use uuid::Uuid;

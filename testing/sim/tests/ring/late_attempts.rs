@@ -1,6 +1,6 @@
 //! An attempt of a write arrives after the write was acknowledged, and its key was deleted.
 
-use muster_node::lifecycle::parts::BrokenRule;
+use muster_server::lifecycle::parts::BrokenRule;
 
 use super::*;
 

@@ -1,7 +1,7 @@
 //! Slots that move to other owners.
 
-use muster_node::lifecycle::parts::BrokenRule;
 use muster_ring_core::Step;
+use muster_server::lifecycle::parts::BrokenRule;
 use muster_sim::faults::{isolate, repair};
 use muster_sim::ring::unserved;
 use muster_sim::scene::{self, start_cluster};

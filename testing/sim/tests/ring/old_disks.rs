@@ -1,6 +1,6 @@
 //! An owner starts from an old copy of its disk, and only the ring was written since the copy.
 
-use muster_node::lifecycle::parts::BrokenRule;
+use muster_server::lifecycle::parts::BrokenRule;
 
 use super::*;
 

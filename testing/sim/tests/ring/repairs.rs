@@ -1,6 +1,6 @@
 //! Owners that have missed writes or deletes.
 
-use muster_node::lifecycle::parts::BrokenRule;
+use muster_server::lifecycle::parts::BrokenRule;
 
 use super::*;
 

@@ -1,8 +1,8 @@
 //! Reads and writes while the owners stay the same.
 
 use muster_cluster::swim::MemberState;
-use muster_node::lifecycle::parts::BrokenRule;
 use muster_ring_core::VersionVector;
+use muster_server::lifecycle::parts::BrokenRule;
 use muster_sim::faults::{Fault, repair};
 
 use super::*;

@@ -1,4 +1,0 @@
-//! Deduplication of retried writes, by idempotency key or by session.
-
-pub mod idempotency;
-pub mod session;

@@ -1,0 +1,173 @@
+//! etcd's `Lock` and `Election` services. Both are built on [locks](muster_server::service::lock::LockName): the leader of an
+//! election is the holder of its lock.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::stream;
+use muster_api::users::{Access, KeyspaceKind};
+use muster_etcd_wire::messages::{
+    CampaignRequest, CampaignResponse, Compare, CompareTarget, DeleteRangeRequest, Done, KeyValue, LeaderKey,
+    LeaderRequest, LeaderResponse, LockResponse, ProclaimRequest, PutRequest, RangeRequest, RequestOp, SortTarget,
+    TxnRequest, TxnResponse, UnlockRequest, range_end_for_prefix,
+};
+use muster_etcd_wire::{Code, Status};
+use muster_server::service::etcd::parse_key_range;
+use muster_server::service::lock::{Contender, LockLease, LockName, LockRequest};
+use muster_store::model::{Freshness, Keys};
+use tokio::time::timeout;
+
+use super::error::to_status;
+use super::{Call, MAX_WAIT, Reply, kv, lease, range};
+use crate::limits::Priority;
+
+/// The TTL of the lease created for a client that supplies none, as in etcd.
+const DEFAULT_TTL: Duration = Duration::from_secs(60);
+
+/// Handles `Lock`.
+pub(super) async fn handle_lock(call: &Call, request: CampaignRequest) -> Result<LockResponse, Status> {
+    let holder = acquire_lock(call, &request, None).await?;
+    Ok(LockResponse { header: call.current_header(), key: holder.key })
+}
+
+/// Handles `Unlock`.
+pub(super) async fn handle_unlock(call: &Call, request: UnlockRequest) -> Result<Done, Status> {
+    let deleted = kv::delete_in_txn(call, DeleteRangeRequest { key: request.key, ..Default::default() }).await?;
+    Ok(Done { header: deleted.header })
+}
+
+/// Handles `Campaign`.
+pub(super) async fn handle_campaign(call: &Call, request: CampaignRequest) -> Result<CampaignResponse, Status> {
+    if request.value.len() > call.app.etcd_limits.value_size {
+        return Err(Status::TOO_LARGE);
+    }
+    let Contender { token, lease, key, .. } = acquire_lock(call, &request, Some(request.value.clone())).await?;
+    let leader = Some(LeaderKey { name: request.name, key, rev: token as i64, lease: lease.0.get() as i64 });
+    Ok(CampaignResponse { header: call.current_header(), leader })
+}
+
+/// Handles `Proclaim`.
+pub(super) async fn handle_proclaim(call: &Call, request: ProclaimRequest) -> Result<Done, Status> {
+    let put = |leader: LeaderKey| {
+        PutRequest { key: leader.key, value: request.value, lease: leader.lease, ..Default::default() }.into()
+    };
+    let response = run_if_still_leader(call, request.leader, put).await?;
+    if !response.succeeded {
+        return Err(Status::new(Code::Unknown, "election: not leader"));
+    }
+    Ok(Done { header: response.header })
+}
+
+/// Handles `Resign`.
+pub(super) async fn handle_resign(call: &Call, request: ProclaimRequest) -> Result<Done, Status> {
+    let delete = |leader: LeaderKey| DeleteRangeRequest { key: leader.key, ..Default::default() }.into();
+    Ok(Done { header: run_if_still_leader(call, request.leader, delete).await?.header })
+}
+
+/// Handles `Leader`.
+pub(super) async fn get_election_leader(call: &Call, request: LeaderRequest) -> Result<LeaderResponse, Status> {
+    let response = read_current_leader(call, &LockName::from_etcd_name(&request.name), 0).await?;
+    if response.kv.is_none() {
+        return Err(Status::new(Code::Unknown, "election: no leader"));
+    }
+    Ok(response)
+}
+
+/// Handles `Observe`: streams each leader and each value that it proclaims.
+pub(super) async fn observe_election(call: &Call, request: LeaderRequest) -> Result<Reply, Status> {
+    let call = Call { timeout: MAX_WAIT, ..call.clone() };
+    let name = LockName::from_etcd_name(&request.name);
+    let current = read_current_leader(&call, &name, 0).await?;
+    let from = current.header.as_ref().map(|header| header.revision as u64 + 1);
+    let watcher = call
+        .app
+        .keyspace
+        .watch(Keys::Prefix(name.prefix.clone()), from, Freshness::default(), call.timeout)
+        .await
+        .map_err(to_status)?;
+    // Any change to the contenders' keys may change the leader, so look up the leader at each revision that the watch
+    // reports, starting with the current one.
+    let revisions = std::collections::BTreeSet::from_iter(from.map(|from| from - 1));
+    let reported = None::<KeyValue>;
+    let leaders = stream::try_unfold((call.clone(), name, watcher, revisions, reported), async |state| {
+        let (call, name, mut watcher, mut revisions, reported) = state;
+        loop {
+            let Some(revision) = revisions.pop_first() else {
+                revisions.extend(watcher.next_events().await.map_err(to_status)?.iter().map(|event| event.at.revision));
+                continue;
+            };
+            let kv = read_current_leader(&call, &name, revision as i64).await?.kv;
+            if kv.is_some() && kv != reported {
+                let response = LeaderResponse { header: call.response_header(revision), kv: kv.clone() };
+                return Ok(Some((response, (call, name, watcher, revisions, kv))));
+            }
+        }
+    });
+    Ok(call.streaming_reply(leaders))
+}
+
+/// Returns the key of the oldest contender, which is the current leader. Reads at `revision`, or at the latest revision
+/// if `revision` is 0.
+async fn read_current_leader(call: &Call, name: &LockName, revision: i64) -> Result<LeaderResponse, Status> {
+    let key = name.prefix.clone();
+    let range_end = range_end_for_prefix(&name.prefix);
+    let serializable = revision > 0;
+    let oldest = RangeRequest {
+        key,
+        range_end,
+        revision,
+        serializable,
+        limit: 1,
+        sort_target: SortTarget::CREATE,
+        ..Default::default()
+    };
+    let mut response = range::read_small_range(call, oldest).await?;
+    Ok(LeaderResponse { header: response.header, kv: response.kvs.pop() })
+}
+
+/// Runs `operation` in a transaction that succeeds only if `leader` still leads, meaning that its key still exists with
+/// the same create revision.
+async fn run_if_still_leader(
+    call: &Call,
+    leader: Option<LeaderKey>,
+    operation: impl FnOnce(LeaderKey) -> RequestOp,
+) -> Result<TxnResponse, Status> {
+    let leader = leader.ok_or(Status::new(Code::Unknown, r#""leader" field must be provided"#))?;
+    let same = Compare {
+        key: leader.key.clone(),
+        target: CompareTarget::CREATE,
+        create_revision: leader.rev,
+        ..Default::default()
+    };
+    kv::handle_txn(call, TxnRequest { compare: vec![same], success: vec![operation(leader)], failure: Vec::new() })
+        .await
+}
+
+async fn acquire_lock(call: &Call, request: &CampaignRequest, value: Option<Bytes>) -> Result<Contender, Status> {
+    let name = LockName::from_etcd_name(&request.name);
+    let given = lease::to_lease_id(request.lease);
+    // Reject a name that would make the contender's key too long.
+    parse_key_range(&[&name.prefix, &[0; 17][..]].concat().into(), &Bytes::new())?;
+    let gate = &call.app.gate;
+    let keyspace = &call.app.keyspace;
+    let allow = || {
+        gate.check_key_access(&call.caller, Access::ReadWrite, KeyspaceKind::Kv, || Keys::Prefix(name.prefix.clone()))
+    };
+    allow()?;
+    gate.check_lease_access(&call.caller, Access::Write, given.into_iter().collect(), call.timeout).await?;
+    let _permit = call.app.load_limits.begin_long_wait(call.caller.address, Priority::Ordinary)?;
+    let lease = given.map_or(LockLease::New(DEFAULT_TTL), LockLease::Given);
+    let request = LockRequest {
+        name: name.clone(),
+        author: call.caller.author.clone(),
+        lease,
+        value,
+        wait: None,
+        timeout: MAX_WAIT,
+    };
+    let locked = gate.run_while_authorized(allow, keyspace.acquire_lock(&request));
+    // Enforce the deadline here, because a hung or partitioned client will not cancel its call.
+    let locked = timeout(call.client_timeout.unwrap_or(Duration::MAX), locked).await;
+    let locked = locked.map_err(|_| Status::new(Code::DeadlineExceeded, "context deadline exceeded"))?;
+    locked?.map_err(to_status)?.ok_or(Status::TIMEOUT)
+}

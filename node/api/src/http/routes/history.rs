@@ -1,0 +1,138 @@
+//! The history: `/history/{key}`, `/revision`, `/compact` and `/retention/pause`.
+
+use actix_web::web::Payload;
+use actix_web::{HttpRequest, HttpResponse};
+use muster_api::Key;
+use muster_api::cluster::Revision;
+use muster_api::kv::{CompactRequest, CompactResponse, PauseRetentionRequest, RETENTION_PAUSE};
+use muster_api::users::{Access, KeyspaceKind};
+use muster_api::watch::{Event, History};
+use muster_store::model::{Keys, Rejection, Write, WriteError};
+use tokio::time::Instant;
+
+use super::kv::acquire_revision_wait_permit;
+use crate::AppState;
+use crate::audit::Action;
+use crate::http::error::ApiError;
+#[cfg(test)]
+use crate::http::openapi::{params, responses::*};
+use crate::http::query::Query;
+use crate::http::{body, caller, response};
+
+/// List the changes of a key.
+#[cfg_attr(test, utoipa::path(
+    method(get, head), path = "/history/{key}", tag = "kv", operation_id = "getHistory",
+    params(
+        ("limit" = Option<u64>, Query, minimum = 1, maximum = 1000, description = "1 to 1,000 changes."),
+        params::KeyPath, params::Freshness, params::Timeout, params::Revision, params::Text,
+    ),
+    responses(
+        (status = 200, body = History, description = "The changes, newest first."),
+        BadRequest, Gone, TooLarge, Overloaded, Unavailable,
+    ),
+))]
+pub(super) async fn get_key_history(
+    app: &AppState,
+    request: &HttpRequest,
+    raw_key: &str,
+) -> Result<HttpResponse, ApiError> {
+    let key: bytes::Bytes = Key::from_path(raw_key)?.into();
+    let mut query = Query::parse(request.query_string())?;
+    let revision = query.take_number("revision")?;
+    let limit = query.take_page_limit()?;
+    let encoding = query.take_encoding()?;
+    let freshness = query.take_freshness()?;
+    let timeout = query.take_timeout()?;
+    query.reject_unknown_parameters()?;
+    let allow = || app.gate.check_read_access(&caller(request), &Keys::One(key.clone()));
+    allow()?;
+    let permit = acquire_revision_wait_permit(app, request, freshness)?;
+    let reading = app.keyspace.list_key_versions(key.clone(), revision, limit, freshness, timeout).await?;
+    drop(permit);
+    allow()?;
+    let (versions, more) = &reading.data;
+    let events = versions.iter().map(|((revision, found), time, author)| Event {
+        expired: author.as_deref() == Some(Write::EXPIRY_LABEL),
+        author: author.clone(),
+        time: time.map(|time| time.to_string()),
+        ..response::to_api_event(&key, *revision, found.as_ref(), None, encoding)
+    });
+    let next = match versions.last() {
+        Some(((revision, _), ..)) if *more => Some(revision - 1),
+        Some(_) | None => None,
+    };
+    let mut response = response::ok_json(&History { events: events.collect(), next });
+    response::set_freshness_headers(response.headers_mut(), &reading);
+    Ok(response::charge_to_memory_budget(response, request, &app.response_budget)?)
+}
+
+/// Drop the history before a revision.
+#[cfg_attr(test, utoipa::path(
+    post, path = "/compact", tag = "kv", operation_id = "compact",
+    params(params::Timeout),
+    request_body = CompactRequest,
+    responses(
+        (status = 200, body = CompactResponse, description = "Compacted."),
+        BadRequest, Overloaded, Unavailable, Timeout,
+    ),
+))]
+pub(super) async fn compact_history(
+    app: &AppState,
+    request: &HttpRequest,
+    payload: Payload,
+) -> Result<HttpResponse, ApiError> {
+    let timeout = Query::parse_timeout_only(request)?;
+    let (CompactRequest { revision }, _share) =
+        body::read_json(app, request, payload, body::MAX_SMALL_JSON_BYTES).await?;
+    let caller = caller(request);
+    let compacted = app.keyspace.compact(revision, &caller.author, timeout);
+    let oldest_revision = match caller.audit(Action::Compact(revision), compacted).await {
+        Ok(()) => revision,
+        Err(WriteError::Rejected(Rejection::Compacted { oldest })) => oldest,
+        Err(error) => return Err(error.into()),
+    };
+    Ok(response::ok_json(&CompactResponse { oldest_revision }))
+}
+
+/// Find the latest revision, or the revision at a time.
+#[cfg_attr(test, utoipa::path(
+    method(get, head), path = "/revision", tag = "kv", operation_id = "getRevision",
+    params(params::Time, params::Timeout),
+    responses((status = 200, body = Revision, description = "The revision."), BadRequest, Overloaded, Unavailable),
+))]
+pub(super) async fn get_revision(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
+    let mut query = Query::parse(request.query_string())?;
+    let time = query.take_time()?;
+    let timeout = query.take_timeout()?;
+    query.reject_unknown_parameters()?;
+    let revision = match time {
+        Some(time) => app.keyspace.find_revision_at_time(time, timeout).await?,
+        None => app.keyspace.ensure_linearizable(Instant::now() + timeout).await.map(|()| app.keyspace.revision())?,
+    };
+    Ok(response::ok_json(&Revision { revision }))
+}
+
+/// Pause history retention for an hour.
+///
+/// During the pause, old revisions are not compacted because of their age, and the history may grow to four times its
+/// size limit. Explicit compactions still apply. `muster revert` uses this call.
+#[cfg_attr(test, utoipa::path(
+    post, path = "/retention/pause", tag = "kv", operation_id = "pauseRetention",
+    params(params::Timeout),
+    request_body = PauseRetentionRequest,
+    responses((status = 204, description = "Paused."), BadRequest, Overloaded, Unavailable, Timeout),
+))]
+pub(super) async fn pause_retention(
+    app: &AppState,
+    request: &HttpRequest,
+    payload: Payload,
+) -> Result<HttpResponse, ApiError> {
+    let timeout = Query::parse_timeout_only(request)?;
+    let (PauseRetentionRequest { prefix }, _share) =
+        body::read_json(app, request, payload, body::MAX_SMALL_JSON_BYTES).await?;
+    let caller = caller(request);
+    app.gate.check_key_access(&caller, Access::ReadWrite, KeyspaceKind::Kv, || Keys::Prefix(prefix.clone().into()))?;
+    let paused = app.keyspace.pause_retention(RETENTION_PAUSE, timeout);
+    caller.audit(Action::PauseRetention(&prefix), paused).await?;
+    Ok(HttpResponse::NoContent().finish())
+}

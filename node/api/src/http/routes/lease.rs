@@ -1,0 +1,282 @@
+//! `/leases` and `/locks/{name}`.
+
+use std::time::Duration;
+
+use actix_web::web::Payload;
+use actix_web::{HttpRequest, HttpResponse};
+use muster_api::key::MAX_KEY;
+use muster_api::kv::{DeleteResponse, MAX_PAGE, Value};
+use muster_api::lease::{
+    self, AcquireRequest, GrantRequest, GrantResponse, LeaseInfo, MAX_TTL, MIN_TTL, RevokeResponse,
+};
+use muster_api::quantity::Span;
+use muster_api::users::{Access, KeyspaceKind};
+use muster_api::{ErrorCode, Key};
+use muster_server::service::lock::{Contender, LockLease, LockName, LockRequest};
+use muster_store::model::{Keys, LeaseId, Lifetime, Operation, Written};
+
+use super::kv::{self, WriteOptions};
+use super::txn;
+use crate::AppState;
+use crate::http::error::ApiError;
+#[cfg(test)]
+use crate::http::openapi::{params, responses::*};
+use crate::http::query::{self, Query};
+use crate::http::{begin_long_wait, body, caller, cancel_on_disconnect, idempotency, response};
+
+/// Grant a lease.
+#[cfg_attr(test, utoipa::path(
+    post, path = "/leases", tag = "leases", operation_id = "grantLease",
+    params(params::IdempotencyKey, params::Session, params::Timeout),
+    request_body = GrantRequest,
+    responses(
+        (status = 200, body = GrantResponse, description = "Granted."),
+        BadRequest, Conflict, Overloaded, Unavailable, Timeout, DiskFull,
+    ),
+))]
+pub(super) async fn grant_lease(
+    app: &AppState,
+    request: &HttpRequest,
+    payload: Payload,
+) -> Result<HttpResponse, ApiError> {
+    let options = WriteOptions::from_request(request)?;
+    let (GrantRequest { ttl }, _share) = body::read_json(app, request, payload, body::MAX_SMALL_JSON_BYTES).await?;
+    let origin = options.build_origin(request, &Operation::Grant { id: None, ttl_ms: validate_ttl_ms(ttl.0)? })?;
+    Ok(response::ok_json(&GrantResponse {
+        id: app.keyspace.grant_lease(None, ttl.0, origin, options.timeout).await?,
+        ttl,
+    }))
+}
+
+/// Renew a lease.
+#[cfg_attr(test, utoipa::path(
+    post, path = "/leases/{id}/renew", tag = "leases", operation_id = "renewLease",
+    params(("id" = String, Path, description = "The lease."), params::Timeout),
+    responses((status = 200, body = GrantResponse, description = "Renewed."),
+              BadRequest, NotFound, Overloaded, Unavailable),
+))]
+pub(super) async fn renew_lease(app: &AppState, request: &HttpRequest, raw_id: &str) -> Result<HttpResponse, ApiError> {
+    let id = parse_lease_id(raw_id)?;
+    let timeout = Query::parse_timeout_only(request)?;
+    app.gate.check_renewal_access(&caller(request), id, timeout).await?;
+    Ok(response::ok_json(&GrantResponse { id, ttl: Span(app.keyspace.renew_lease(id, timeout).await?) }))
+}
+
+/// Read a lease.
+#[cfg_attr(test, utoipa::path(
+    method(get, head), path = "/leases/{id}", tag = "leases", operation_id = "getLease",
+    params(
+        ("id" = String, Path, description = "The lease."),
+        ("start_after" = Option<String>, Query, description = "List only keys after this one."),
+        params::Timeout,
+    ),
+    responses(
+        (status = 200, body = LeaseInfo, description = "The lease and its keys."),
+        BadRequest, NotFound, Overloaded, Unavailable,
+    ),
+))]
+pub(super) async fn get_lease(app: &AppState, request: &HttpRequest, raw_id: &str) -> Result<HttpResponse, ApiError> {
+    let mut query = Query::parse(request.query_string())?;
+    let id = parse_lease_id(raw_id)?;
+    let after = query.take_key("start_after")?;
+    let timeout = query.take_timeout()?;
+    query.reject_unknown_parameters()?;
+    let (time, keys) = app.keyspace.fetch_lease_with_keys(id, after.map(Into::into), MAX_PAGE + 1, timeout).await?;
+    app.gate.check_lease_access(&caller(request), Access::Read, vec![id], timeout).await?;
+    // Also check the keys that will be returned. `check_lease_access` reads the lease's keys a second time, so it
+    // misses any key that was detached after the first read.
+    app.gate.check_leased_keys_readable(&caller(request), id, &keys)?;
+    let more = keys.len() > MAX_PAGE;
+    let keys: Vec<Key> = keys.into_iter().take(MAX_PAGE).map(Into::into).collect();
+    let next = if more { keys.last().cloned() } else { None };
+    let remaining_ms = time.remaining.as_millis() as u64;
+    let response = response::ok_json(&LeaseInfo { id, ttl: Span(time.ttl), remaining_ms, keys, next });
+    Ok(response::charge_to_memory_budget(response, request, &app.response_budget)?)
+}
+
+/// Revoke a lease and delete its keys.
+#[cfg_attr(test, utoipa::path(
+    delete, path = "/leases/{id}", tag = "leases", operation_id = "revokeLease",
+    params(("id" = String, Path, description = "The lease."), params::IdempotencyKey, params::Session, params::Timeout),
+    responses(
+        (status = 200, body = RevokeResponse, description = "Revoked."),
+        BadRequest, NotFound, Conflict, Overloaded, Unavailable, Timeout,
+    ),
+))]
+pub(super) async fn revoke_lease(
+    app: &AppState,
+    request: &HttpRequest,
+    raw_id: &str,
+) -> Result<HttpResponse, ApiError> {
+    let revoke = Operation::Revoke(parse_lease_id(raw_id)?);
+    let options = WriteOptions::from_request(request)?;
+    let Written { revision, existed } = kv::authorize_and_write(app, request, revoke, options).await?;
+    let mut response = response::ok_json(&RevokeResponse { revision, deleted: existed });
+    response::set_revision_header(response.headers_mut(), revision);
+    Ok(response)
+}
+
+/// Acquire a lock.
+///
+/// To retry safely, grant a lease first and send it as `lease`. A request with `ttl` cannot have an Idempotency-Key.
+#[cfg_attr(test, utoipa::path(
+    post, path = "/locks/{name}", tag = "leases", operation_id = "lock",
+    params(("name" = String, Path, description = "1 to 256 bytes."), params::Timeout),
+    request_body = AcquireRequest,
+    responses(
+        (status = 200, body = lease::Holder, description = "Acquired."),
+        BadRequest, NotFound, Conflict, Overloaded, Unavailable, Timeout, DiskFull,
+    ),
+))]
+pub(super) async fn acquire_lock(
+    app: &AppState,
+    request: &HttpRequest,
+    payload: Payload,
+    raw_name: &str,
+) -> Result<HttpResponse, ApiError> {
+    let name = parse_lock_name(raw_name)?;
+    let timeout = Query::parse_timeout_only(request)?;
+    let (AcquireRequest { ttl, lease, wait, value, text }, _) =
+        body::read_json(app, request, payload, body::MAX_SMALL_JSON_BYTES).await?;
+    let lease = match validate_lifetime(ttl.map(|ttl| ttl.0), lease)? {
+        Lifetime::Ttl(_) if idempotency::parse_idempotency_key(request.headers())?.is_some() => {
+            let message = "Idempotency-Key cannot be used with `ttl`; to retry safely, send `lease` instead";
+            return Err(ApiError::bad_request(message));
+        }
+        Lifetime::Ttl(ms) => LockLease::New(Duration::from_millis(ms)),
+        Lifetime::Lease(id) => LockLease::Given(id),
+        _ => return Err(ApiError::bad_request(r#"a lock needs `ttl` or `lease`, such as {"ttl":"10s"}"#)),
+    };
+    let value = txn::bytes_from_value_or_text(value, text)?;
+    let wait = query::validate_wait_duration("wait", wait.map_or(Duration::ZERO, |wait| wait.0))?;
+    if value.as_ref().is_some_and(|value| value.len() > app.limits.value_size) {
+        return Err(ApiError::body_too_large(app.limits.value_size));
+    }
+    let lock = authorize_lock(app, request, &name, Access::ReadWrite)?;
+    if let LockLease::Given(id) = lease {
+        app.gate.check_lease_access(&caller(request), Access::Write, vec![id], timeout).await?;
+    }
+    let _permit = begin_long_wait(app, request)?;
+    let caller = caller(request);
+    let wanted = LockRequest { name: lock, author: caller.author.clone(), lease, value, wait: Some(wait), timeout };
+    let allow = || {
+        app.gate
+            .check_key_access(&caller, Access::ReadWrite, KeyspaceKind::Kv, || Keys::Prefix(wanted.name.prefix.clone()))
+    };
+    let locked =
+        cancel_on_disconnect(request, app.gate.run_while_authorized(allow, app.keyspace.acquire_lock(&wanted))).await?;
+    match locked?? {
+        Some(holder) => Ok(holder_response(app, holder)),
+        None => Err(ApiError::new(ErrorCode::Conflict, format!("another client holds the lock `{name}`"))),
+    }
+}
+
+/// Read the holder of a lock.
+#[cfg_attr(test, utoipa::path(
+    method(get, head), path = "/locks/{name}", tag = "leases", operation_id = "getHolder",
+    params(("name" = String, Path, description = "1 to 256 bytes."), params::Timeout),
+    responses(
+        (status = 200, body = lease::Holder, description = "The holder."),
+        BadRequest, NotFound, Overloaded, Unavailable,
+    ),
+))]
+pub(super) async fn get_lock_holder(
+    app: &AppState,
+    request: &HttpRequest,
+    raw_name: &str,
+) -> Result<HttpResponse, ApiError> {
+    let name = parse_lock_name(raw_name)?;
+    let timeout = Query::parse_timeout_only(request)?;
+    let holder = app.keyspace.find_lock_holder(&authorize_lock(app, request, &name, Access::Read)?, timeout).await?;
+    authorize_lock(app, request, &name, Access::Read)?;
+    match holder {
+        Some(holder) => Ok(holder_response(app, holder)),
+        None => Err(ApiError::new(ErrorCode::NotFound, "no client holds this lock")),
+    }
+}
+
+/// Release a lock.
+#[cfg_attr(test, utoipa::path(
+    delete, path = "/locks/{name}", tag = "leases", operation_id = "unlock",
+    params(
+        ("name" = String, Path, description = "1 to 256 bytes."),
+        ("token" = u64, Query, description = "The fencing token."),
+        params::Timeout,
+    ),
+    responses(
+        (status = 200, body = DeleteResponse, description = "Released."),
+        BadRequest, NotFound, Overloaded, Unavailable, Timeout,
+    ),
+))]
+pub(super) async fn release_lock(
+    app: &AppState,
+    request: &HttpRequest,
+    raw_name: &str,
+) -> Result<HttpResponse, ApiError> {
+    let mut query = Query::parse(request.query_string())?;
+    let name = parse_lock_name(raw_name)?;
+    let token = query.take_number("token")?;
+    let timeout = query.take_timeout()?;
+    query.reject_unknown_parameters()?;
+    let token = token.ok_or_else(|| ApiError::bad_request("the query parameter `token` is missing"))?;
+    let lock = authorize_lock(app, request, &name, Access::ReadWrite)?;
+    match app.keyspace.release_lock(&lock, token, &caller(request).author, timeout).await? {
+        Some(revision) => Ok(response::ok_json(&DeleteResponse { key: name, revision, existed: true })),
+        None => {
+            let message =
+                format!("no client holds the lock with the token {token}: it was released, or its lease has ended");
+            Err(ApiError::new(ErrorCode::NotFound, message))
+        }
+    }
+}
+
+/// Returns the lock with this name if the client may access its keys.
+fn authorize_lock(app: &AppState, request: &HttpRequest, name: &Key, access: Access) -> Result<LockName, ApiError> {
+    let lock = LockName::new(name);
+    app.gate.check_key_access(&caller(request), access, KeyspaceKind::Kv, || Keys::Prefix(lock.prefix.clone()))?;
+    Ok(lock)
+}
+
+/// Builds the response that describes a lock's holder. A new holder can pass the `Muster-Revision` header as
+/// `min_revision`, so that a read on any node sees all writes of earlier holders. The fencing token is too old for
+/// this: it is the revision at which the holder joined the queue.
+fn holder_response(app: &AppState, Contender { token, lease, key, value, .. }: Contender) -> HttpResponse {
+    let mut response = response::ok_json(&lease::Holder { token, lease, key: key.into(), value: Value(value) });
+    response::set_revision_header(response.headers_mut(), app.keyspace.revision());
+    response
+}
+
+/// Parses a lock name, which must be short enough to fit in the lock's keys.
+fn parse_lock_name(raw: &str) -> Result<Key, ApiError> {
+    /// The maximum length of a lock name. It is a quarter of the key limit, because escaping can triple the name's
+    /// length, and the key also contains a prefix and the lease id.
+    const MAX_NAME: usize = MAX_KEY / 4;
+    let name = Key::from_path(raw).ok().filter(|name| name.as_bytes().len() <= MAX_NAME);
+    name.ok_or_else(|| ApiError::bad_request(format!("a lock name must be a valid key of 1 to {MAX_NAME} bytes")))
+}
+
+/// Parses the id of a lease.
+pub(super) fn parse_lease_id(raw: &str) -> Result<LeaseId, ApiError> {
+    raw.parse().map_err(|error| ApiError::bad_request(format!("{error}")))
+}
+
+/// Validates the `ttl` and `lease` parameters of a key.
+pub(super) fn validate_lifetime(ttl: Option<Duration>, lease: Option<LeaseId>) -> Result<Lifetime, ApiError> {
+    match (ttl, lease) {
+        (None, None) => Ok(Lifetime::Unlimited),
+        (Some(ttl), None) => validate_ttl_ms(ttl).map(Lifetime::Ttl),
+        (None, Some(id)) => Ok(Lifetime::Lease(id)),
+        (Some(_), Some(_)) => Err(ApiError::bad_request("`ttl` and `lease` cannot be combined")),
+    }
+}
+
+/// Checks a `ttl`, and returns it in milliseconds.
+pub(super) fn validate_ttl_ms(ttl: Duration) -> Result<u64, ApiError> {
+    if !(MIN_TTL..=MAX_TTL).contains(&ttl) {
+        let given = Span(ttl);
+        let least = Span(MIN_TTL);
+        let most = Span(MAX_TTL);
+        return Err(ApiError::bad_request(format!("invalid `ttl` {given}: it must be {least} to {most}")));
+    }
+    Ok(ttl.as_millis() as u64)
+}

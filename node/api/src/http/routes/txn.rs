@@ -1,0 +1,254 @@
+//! `/txn`: validates a JSON transaction and translates it for the keyspace. `/increment/{key}` is a transaction with
+//! one step.
+
+use std::sync::Arc;
+
+use actix_web::http::header;
+use actix_web::web::Payload;
+use actix_web::{HttpRequest, HttpResponse};
+use bytes::Bytes;
+use muster_api::kv::{IncrementResponse, Value};
+use muster_api::txn::{
+    OperationResult, Relation, TxnResponse, {self as json},
+};
+use muster_api::{ErrorCode, Key};
+use muster_store::model::kv::transaction::TxnError;
+use muster_store::model::{
+    Compare, Field, Increment, Keys, Operation, PageQuery, Put, ReadError, Rejection, Step, StepResult, Txn, TxnResult,
+    WriteError,
+};
+
+use super::kv::{self, WriteOptions};
+use super::lease;
+use crate::AppState;
+use crate::complexity;
+use crate::http::error::ApiError;
+#[cfg(test)]
+use crate::http::openapi::{params, responses::*};
+use crate::http::query::{self, Query};
+use crate::http::{body, caller, response};
+use crate::state::WriteLimits;
+
+/// Run a transaction.
+#[cfg_attr(test, utoipa::path(
+    post, path = "/txn", tag = "kv", operation_id = "txn",
+    params(params::IdempotencyKey, params::Session, params::Timeout, params::Text),
+    request_body = muster_api::txn::Txn,
+    responses(
+        (status = 200, body = TxnResponse, description = "One of the branches ran."),
+        BadRequest, NotFound, Conflict, Gone, TooLarge, Overloaded, Unavailable, Timeout, DiskFull,
+    ),
+))]
+pub(super) async fn handle_txn(
+    app: &AppState,
+    request: &HttpRequest,
+    payload: Payload,
+) -> Result<HttpResponse, ApiError> {
+    let mut query = Query::parse(request.query_string())?;
+    let options = WriteOptions::take_from_query(&mut query)?;
+    let encoding = query.take_encoding()?;
+    query.reject_unknown_parameters()?;
+    let longest = app.gate.request_size_limit(&caller(request), app.max_request_size() / 3 * 4);
+    let (body, _share) = body::read_request_body(app, request, payload, longest).await?;
+    if complexity::count_json_elements(&body) > app.etcd_limits.max_json_elements() {
+        return Err(ApiError::bad_request(TxnError::TooMany(app.etcd_limits.txn_operations).to_string()));
+    }
+    // Reject an empty body instead of running an empty transaction, because an empty body usually means that the
+    // command that should have produced it failed.
+    let given = body::parse_json(&body)?;
+    // Use the etcd API's size limits, because `muster revert` uses this route and must be able to restore anything that
+    // was written through etcd's API.
+    let txn = Arc::new(validate_txn(given, app.etcd_limits)?);
+    let done = authorize_and_run(app, request, &txn, options).await?;
+    let results =
+        txn.executed_steps(&done.path).into_iter().zip(&done.results).map(|(step, result)| match (step, result) {
+            (Step::Put(_), StepResult::Existed(count)) => OperationResult::Put { created: *count == 0 },
+            (Step::Delete(Keys::One(_)), StepResult::Existed(count)) => OperationResult::Delete { existed: *count > 0 },
+            (_, StepResult::Sum(sum)) => OperationResult::Increment { sum: *sum },
+            (_, StepResult::Existed(count)) => OperationResult::DeletePrefix { deleted: *count },
+            (Step::Read(PageQuery { keys: Keys::One(_), .. }), StepResult::Read(page)) => {
+                OperationResult::Get(page.items.first().map(|(key, found)| response::to_api_item(key, found, encoding)))
+            }
+            (step, StepResult::Read(page)) => {
+                let keys_only = matches!(step, Step::Read(query) if query.keys_only);
+                OperationResult::List(response::to_api_page(page, keys_only, encoding))
+            }
+        });
+    let succeeded = done.path.first() == Some(&true);
+    let mut response =
+        response::ok_json(&TxnResponse { succeeded, revision: done.revision, results: results.collect() });
+    response::set_revision_header(response.headers_mut(), done.revision);
+    response::charge_to_memory_budget(response, request, &app.response_budget).map_err(|unread| {
+        if txn.is_read_only() {
+            unread.into()
+        } else {
+            WriteError::NoResults(done.revision, ReadError::Overloaded).into()
+        }
+    })
+}
+
+/// Add to the number in a key.
+///
+/// An absent key counts as 0. An existing key keeps its lease, TTL and content type. The call needs read and write
+/// permission. It fails with 409 `invalid_value` unless both the value and the sum are signed 64-bit integers.
+#[cfg_attr(test, utoipa::path(
+    post, path = "/increment/{key}", tag = "kv", operation_id = "incrementKey",
+    params(
+        ("by" = Option<i64>, Query, description = "The number to add, which may be negative. Default: 1."),
+        ("ttl" = Option<String>, Query, description = "The key's TTL if this call creates it, such as 30s."),
+        params::KeyPath, params::IdempotencyKey, params::Session, params::Timeout,
+    ),
+    responses(
+        (status = 200, body = IncrementResponse, description = "Written.", headers(("ETag"), ("Muster-Revision"))),
+        BadRequest, Conflict, TooLarge, Overloaded, Internal, Unavailable, Timeout, DiskFull,
+    ),
+))]
+pub(super) async fn increment_key(
+    app: &AppState,
+    request: &HttpRequest,
+    payload: Payload,
+    raw_key: &str,
+) -> Result<HttpResponse, ApiError> {
+    let key = Key::from_path(raw_key)?;
+    let mut query = Query::parse(request.query_string())?;
+    let by = query.take_signed_number("by")?.unwrap_or(1);
+    let ttl_ms = query.take_duration("ttl")?.map(lease::validate_ttl_ms).transpose()?;
+    let options = WriteOptions::take_from_query(&mut query)?;
+    query.reject_unknown_parameters()?;
+    if request.headers().contains_key(header::IF_MATCH) || request.headers().contains_key(header::IF_NONE_MATCH) {
+        return Err(ApiError::bad_request("an increment takes no If-Match or If-None-Match; use /txn for conditions"));
+    }
+    let (body, _share) = body::read_request_body(app, request, payload, body::MAX_SMALL_JSON_BYTES).await?;
+    if !body.is_empty() {
+        return Err(ApiError::bad_request("an increment takes no body; put the number in the query, as in ?by=5"));
+    }
+    let then = vec![Step::Increment(Increment { key: key.clone().into(), by, ttl_ms })];
+    let txn = Arc::new(Txn { then, ..Txn::default() });
+    let TxnResult { revision, results, .. } = authorize_and_run(app, request, &txn, options).await?;
+    let [StepResult::Sum(sum)] = results[..] else { return Err(WriteError::IdempotencyMismatch.into()) };
+    let mut response = response::ok_json(&IncrementResponse { key, revision, sum });
+    response.headers_mut().insert(header::ETAG, response::etag(revision));
+    response::set_revision_header(response.headers_mut(), revision);
+    Ok(response)
+}
+
+async fn authorize_and_run(
+    app: &AppState,
+    request: &HttpRequest,
+    txn: &Arc<Txn>,
+    options: WriteOptions,
+) -> Result<TxnResult, ApiError> {
+    let operation = Operation::Txn(txn.clone());
+    app.gate.check_operation_access(&caller(request), &operation)?;
+    let origin = options.build_origin(request, &operation)?;
+    let done = app.keyspace.run_txn(txn.clone(), origin, options.timeout).await;
+    let done = done.map_err(|error| to_api_error(txn, error))?;
+    if txn.is_read_only() {
+        app.gate.check_operation_access(&caller(request), &operation)?;
+    }
+    Ok(done)
+}
+
+/// Converts the error of a transaction without nesting, and names the key if an increment has failed.
+fn to_api_error(txn: &Txn, error: WriteError) -> ApiError {
+    if let WriteError::Rejected(Rejection::Increment { succeeded, step, error }) = &error
+        && let Some(Step::Increment(Increment { key, by, .. })) = txn.executed_steps(&[*succeeded]).get(*step)
+    {
+        let message = format!("cannot add {by} to `{}`: {error}; nothing was written", Key::from(key.clone()));
+        return ApiError::new(ErrorCode::InvalidValue, message);
+    }
+    error.into()
+}
+
+/// Validates a transaction and translates it for the keyspace.
+pub(in crate::http) fn validate_txn(given: json::Txn, limits: WriteLimits) -> Result<Txn, ApiError> {
+    let steps = |branch: Vec<_>| {
+        branch.into_iter().map(|operation| translate_operation(operation, limits.value_size)).collect::<Result<_, _>>()
+    };
+    let compares = given.conditions.into_iter().map(translate_condition).collect::<Result<_, _>>()?;
+    let txn = Txn { compares, then: steps(given.then)?, otherwise: steps(given.otherwise)? };
+    txn.validate(limits.txn_operations).map_err(|error| ApiError::bad_request(error.to_string()))?;
+    Ok(txn)
+}
+
+fn translate_condition(condition: json::Condition) -> Result<Compare, ApiError> {
+    let json::Condition { key, prefix, exists, revision, create_revision, version, lease, value: bytes, text, is } =
+        condition;
+    let keys = match (key, prefix) {
+        (Some(key), None) => validate_single_key(key)?,
+        (None, Some(prefix)) => Keys::Prefix(query::validate_key_bound("prefix", prefix)?.into()),
+        _ => return Err(ApiError::bad_request("a condition needs either `key` or `prefix`")),
+    };
+    let relation = match (exists, is) {
+        (None, _) | (Some(false), Relation::Equal) => is,
+        (Some(true), Relation::Equal) => Relation::Greater,
+        (Some(_), _) => return Err(ApiError::bad_request("`exists` cannot be combined with `is`")),
+    };
+    let fields = [
+        exists.map(|_| Field::Create(0)),
+        revision.map(Field::Modify),
+        create_revision.map(Field::Create),
+        version.map(Field::Version),
+        lease.map(|id| Field::Lease(id.0.get())),
+        bytes_from_value_or_text(bytes, text)?.map(Field::Value),
+    ];
+    let mut fields = fields.into_iter().flatten();
+    match (fields.next(), fields.next()) {
+        (Some(field), None) => Ok(Compare { keys, relation, field }),
+        _ => Err(ApiError::bad_request(
+            "a condition needs exactly one of `exists`, `revision`, `create_revision`, `version`, `lease`, `value` \
+             and `text`",
+        )),
+    }
+}
+
+fn translate_operation(operation: json::Operation, max_value: usize) -> Result<Step, ApiError> {
+    Ok(match operation {
+        json::Operation::Put(json::Put { key, value: bytes, text, content_type, ttl, lease }) => {
+            let value = bytes_from_value_or_text(bytes, text)?
+                .ok_or_else(|| ApiError::bad_request("a put needs `value` or `text`"))?;
+            if value.len() > max_value {
+                return Err(ApiError::body_too_large(max_value));
+            }
+            let content_type = content_type.map(|text| kv::validate_content_type(text.as_bytes())).transpose()?;
+            let lifetime = lease::validate_lifetime(ttl.map(|ttl| ttl.0), lease)?;
+            Step::Put(Put {
+                content_type: content_type.map(Into::into),
+                lifetime,
+                ..Put::new(Key::stored(key)?, value)
+            })
+        }
+        json::Operation::Increment(json::Increment { key, by, ttl }) => Step::Increment(Increment {
+            key: Key::stored(key)?.into(),
+            by: by.unwrap_or(1),
+            ttl_ms: ttl.map(|ttl| lease::validate_ttl_ms(ttl.0)).transpose()?,
+        }),
+        json::Operation::Delete { key } => Step::Delete(validate_single_key(key)?),
+        json::Operation::DeletePrefix { prefix, all } => {
+            Step::Delete(Keys::Prefix(kv::validate_delete_prefix(query::validate_key_bound("prefix", prefix)?, all)?))
+        }
+        json::Operation::Get { key } => Step::Read(validate_single_key(key)?.into()),
+        json::Operation::List(json::List { prefix, start_after, limit, keys_only }) => Step::Read(PageQuery {
+            keys: Keys::Prefix(query::validate_key_bound("prefix", prefix)?.into()),
+            start_after: start_after
+                .map(|key| query::validate_key_bound("start_after", key))
+                .transpose()?
+                .map(Into::into),
+            limit: query::validate_page_limit(limit)?,
+            keys_only,
+            revision: None,
+        }),
+    })
+}
+
+fn validate_single_key(key: Key) -> Result<Keys, ApiError> {
+    Ok(Keys::One(Key::stored(key)?.into()))
+}
+
+/// Returns the bytes from either the `value` or the `text` field of a body.
+pub(super) fn bytes_from_value_or_text(value: Option<Value>, text: Option<String>) -> Result<Option<Bytes>, ApiError> {
+    match (value, text) {
+        (Some(_), Some(_)) => Err(ApiError::bad_request("`value` and `text` cannot be combined")),
+        (value, text) => Ok(value.map(|value| value.0).or(text.map(Into::into))),
+    }
+}

@@ -1,0 +1,480 @@
+//! `/watch`: Server-Sent Events, or a long poll with `wait`.
+//!
+//! ```text
+//! event: progress                          always the first, so that a client knows where the watch begins
+//! data: {"revision":6,"leader":"...","cluster_id":"..."}
+//! id: 6
+//!
+//! event: delete                            no id: another event of revision 7 follows
+//! data: {"type":"delete","key":"a",...}
+//!
+//! event: put
+//! data: {"type":"put","key":"b",...}
+//! id: 7
+//! ```
+//!
+//! With `initial=true`, the stream keeps a client's mirror of the keys correct. It reads the values a page at a time, at
+//! one revision, and its ids name the cluster, because the revisions of different clusters are unrelated.
+//!
+//! ```text
+//! reset ──> a `put` for each key ──> synced ──> events and progress
+//!   ▲                                              │
+//!   └── a compaction, or an id that is unusable ───┘
+//! ```
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use actix_web::http::{StatusCode, header};
+use actix_web::{HttpRequest, HttpResponse};
+use bytes::Bytes;
+use futures_util::{StreamExt, stream};
+use muster_api::kv::DEFAULT_PAGE;
+use muster_api::watch::{
+    Events, Progress, {self as json},
+};
+use muster_api::{ErrorCode, Key};
+use muster_listener::{MessageParts, RemoteAddr};
+use muster_store::model::{Freshness, KeyEvent, Keys, PageQuery, ReadError, Rejection};
+use muster_store::watch::Watcher;
+use serde::Serialize;
+use tokio::time::{Instant, sleep_until};
+
+use super::kv;
+use crate::AppState;
+use crate::gate::Caller;
+use crate::http::error::ApiError;
+#[cfg(test)]
+use crate::http::openapi::{params, responses::*};
+use crate::http::query::{self, Query};
+use crate::http::response::Encoding;
+use crate::http::{begin_long_wait, caller, response};
+
+/// The default interval between `progress` events. It is short enough to stop proxies from closing the connection as
+/// idle, which some do after 30 s.
+const DEFAULT_PROGRESS: Duration = Duration::from_secs(10);
+const MIN_PROGRESS: Duration = Duration::from_millis(100);
+/// The target size of a long poll's response. The response ends at the first revision boundary after this many bytes.
+const TARGET_POLL_BYTES: usize = 1 << 20;
+/// How much longer than its `wait` a long poll may take to read past events from the history.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
+/// The maximum size of a long poll's response. A revision with more event data can only be watched as a stream.
+const MAX_POLL_BYTES: usize = 32 << 20;
+/// The initial buffer size, enough for an event with a 256-byte value.
+const TYPICAL_EVENT_BYTES: usize = 512;
+const EVENT_STREAM: (header::HeaderName, &str) = (header::CONTENT_TYPE, "text/event-stream");
+const LAST_EVENT_ID: &str = "last-event-id";
+/// The id of a `reset` event. It replaces the client's last id, so that an incomplete mirror is never resumed.
+const RESET_ID: &str = "reset";
+
+/// Watch a key, a prefix or a range.
+///
+/// Server-Sent Events: `put` and `delete` carry an Event, and `progress` carries `revision`, `leader` and `cluster_id`.
+/// An `id` line carries a revision, and means that all events up to that revision have been sent. The stream ends after
+/// `compacted` or `error`, which carry an ErrorBody.
+///
+/// With `initial=true`, the stream begins with `reset`, a `put` for each current key, and `synced`. It repeats those
+/// instead of sending `compacted`, and if it cannot resume after `Last-Event-ID`. Its ids are opaque.
+#[cfg_attr(test, utoipa::path(
+    get, path = "/watch", tag = "kv", operation_id = "watch",
+    params(
+        ("key" = Option<String>, Query, description = "One key."),
+        ("prefix" = Option<String>, Query, description = "The keys with this prefix."),
+        ("start" = Option<String>, Query, description = "The keys from this one on."),
+        ("end" = Option<String>, Query, description = "The keys before this one."),
+        ("from" = Option<u64>, Query,
+            description = "The first revision, at most the latest plus one. Default: the next write."),
+        ("initial" = Option<bool>, Query, description = "Begin with the current values. Excludes `from` and `wait`."),
+        ("Last-Event-ID" = Option<String>, Header, nullable = false,
+            description = "Resume after the event with this `id`. It overrides `from`."),
+        ("previous" = Option<bool>, Query, description = "Include the key before each change."),
+        ("progress" = Option<String>, Query,
+            description = "The time between two `progress` events, 100ms to 1m. Default: 10s."),
+        ("wait" = Option<String>, Query,
+            description = "A long poll: return JSON after the first events, or after this time (1m at most)."),
+        params::Freshness, params::Timeout, params::Text,
+    ),
+    responses(
+        (status = 200, description = "A stream of events. With `wait`, the first events as JSON.",
+            content((Events = "application/json"), (String = "text/event-stream"))),
+        BadRequest, Gone, TooLarge, Overloaded, Unavailable,
+    ),
+))]
+pub(super) async fn handle_watch(app: &Arc<AppState>, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
+    match start_watch(app, request).await {
+        // A browser is reconnecting, so send the error as an event with status 200. On any other status, `EventSource`
+        // would stop reconnecting and hide the error from the page.
+        Err(error) if request.headers().contains_key(LAST_EVENT_ID) && should_send_as_sse_event(&error) => {
+            Ok(HttpResponse::Ok().insert_header(EVENT_STREAM).body(encode_error_event(&error)))
+        }
+        started => started,
+    }
+}
+
+fn should_send_as_sse_event(error: &ApiError) -> bool {
+    matches!(error.status(), StatusCode::GONE | StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE)
+}
+
+async fn start_watch(app: &Arc<AppState>, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
+    let mut query = Query::parse(request.query_string())?;
+    let keys = take_watched_keys(&mut query)?;
+    let format = EventFormat { previous: query.take_bool("previous")?, encoding: query.take_encoding()? };
+    let wait = query.take_wait_duration("wait")?;
+    let is_mirror = query.take_bool("initial")?;
+    let from = query.take_number("from")?;
+    let every = query.take_wait_duration("progress")?.unwrap_or(DEFAULT_PROGRESS);
+    let freshness = query.take_freshness()?;
+    let timeout = query.take_timeout()?;
+    query.reject_unknown_parameters()?;
+    if every < MIN_PROGRESS {
+        return Err(query::invalid_parameter("progress", &format!("{every:?}"), "the minimum is 100ms"));
+    }
+    let from = match is_mirror {
+        true if from.is_some() || wait.is_some() => {
+            return Err(ApiError::bad_request("`initial` cannot be combined with `from` or `wait`"));
+        }
+        true => None,
+        false => revision_after_last_event_id(request)?.or(from),
+    };
+    let began = Instant::now();
+    let permit = kv::acquire_revision_wait_permit(app, request, freshness)?;
+    let caller = caller(request);
+    app.gate.check_read_access(&caller, &keys)?;
+    let mut watcher = app.keyspace.watch(keys, from, freshness, timeout).await?;
+    drop(permit);
+    if let Some(from) = from.filter(|from| from.saturating_sub(1) > app.keyspace.revision()) {
+        reject_future_revision(app, request, from - 1, began + timeout).await?;
+    }
+    if let Some(wait) = wait {
+        let keys = watcher.keys().clone();
+        let polled = long_poll_events(app, request, watcher, format, began + wait).await;
+        app.gate.check_read_access(&caller, &keys)?;
+        return polled;
+    }
+    let mut phase = if is_mirror { Phase::Reset } else { Phase::Events };
+    if is_mirror && let Some(seen) = find_resumable_revision(app, request, began + timeout).await? {
+        (watcher, phase) = (watcher.new_watcher_from_revision(seen + 1), Phase::Events);
+    }
+    let watch = SseStream {
+        is_mirror,
+        phase,
+        timeout,
+        leaderless_since: None,
+        app: app.clone(),
+        caller,
+        watcher,
+        format,
+        progress_interval: every,
+        progress_at: began,
+        client: request.peer_addr(),
+    };
+    let pieces = stream::unfold(Some(watch), async |watch| {
+        let mut watch = watch?;
+        Some(match watch.next_message().await {
+            Ok(piece) => (piece, Some(watch)),
+            Err(error) => (vec![encode_error_event(&error)], None),
+        })
+    });
+    let mut head = HttpResponse::Ok();
+    // Send `X-Accel-Buffering: no`, so that an nginx proxy does not buffer the events.
+    head.insert_header(EVENT_STREAM).insert_header(("x-accel-buffering", "no"));
+    Ok(muster_listener::build_endless_response(request, head, &app.event_budget, pieces.boxed_local())?)
+}
+
+/// Waits until this node has reached `seen`, the last revision that the client claims to have seen, and fails if `seen`
+/// is beyond the store's latest revision. Such a revision may come from another cluster, and the watch would silently
+/// skip every change up to it.
+async fn reject_future_revision(
+    app: &AppState,
+    request: &HttpRequest,
+    seen: u64,
+    deadline: Instant,
+) -> Result<(), ApiError> {
+    let _permit = begin_long_wait(app, request)?;
+    app.keyspace.catch_up_to_revision(seen, deadline).await?;
+    match app.keyspace.revision() {
+        latest if latest >= seen => Ok(()),
+        // `Last-Event-ID` means that a browser is reconnecting. Report a `compacted` error, to which a web page reacts
+        // by listing the keys again and starting a new watch.
+        _ if request.headers().contains_key(LAST_EVENT_ID) => {
+            Err(Rejection::Compacted { oldest: app.keyspace.history_range().oldest_watchable_revision() }.into())
+        }
+        latest => Err(ApiError::bad_request(format!(
+            "the watch cannot start after revision {seen}: the store is at revision {latest}. If you have seen that \
+             revision, you are connected to a different cluster"
+        ))),
+    }
+}
+
+/// Returns the revision that a reconnecting mirror has reached, if the history of this cluster continues from there.
+async fn find_resumable_revision(
+    app: &AppState,
+    request: &HttpRequest,
+    deadline: Instant,
+) -> Result<Option<u64>, ApiError> {
+    let id = request.headers().get(LAST_EVENT_ID).and_then(|id| id.to_str().ok()?.split_once('@'));
+    let own_id = id.filter(|(_, cluster)| cluster.parse().ok() == app.identity.cluster_id());
+    let Some(seen) = own_id.and_then(|(revision, _)| revision.parse::<u64>().ok()) else { return Ok(None) };
+    if seen > app.keyspace.revision() {
+        let _permit = begin_long_wait(app, request)?;
+        app.keyspace.catch_up_to_revision(seen, deadline).await?;
+    }
+    let oldest = app.keyspace.history_range().oldest_watchable_revision();
+    Ok((oldest.saturating_sub(1)..=app.keyspace.revision()).contains(&seen).then_some(seen))
+}
+
+fn take_watched_keys(query: &mut Query<'_>) -> Result<Keys, ApiError> {
+    match (query.take_key("key")?, query.take_key("prefix")?, query.take_key("start")?, query.take_key("end")?) {
+        (Some(key), None, None, None) => Ok(Keys::One(Key::new(key)?.into())),
+        (None, prefix, None, None) => Ok(Keys::Prefix(prefix.unwrap_or_default().into())),
+        (None, None, start, end) => match (start.unwrap_or_default(), end) {
+            (start, Some(end)) if end <= start => {
+                Err(ApiError::bad_request("the range is empty: `end` must be after `start`"))
+            }
+            (start, end) => Ok(Keys::Range { start: start.into(), end: end.map(Into::into) }),
+        },
+        _ => Err(ApiError::bad_request("a watch takes only one of `key`, `prefix`, or a range of `start` and `end`")),
+    }
+}
+
+/// Returns the revision at which a reconnecting client resumes: its `Last-Event-ID` plus one.
+fn revision_after_last_event_id(request: &HttpRequest) -> Result<Option<u64>, ApiError> {
+    let Some(id) = request.headers().get(LAST_EVENT_ID) else { return Ok(None) };
+    match id.to_str().unwrap_or_default().parse::<u64>() {
+        Ok(revision) if revision < u64::MAX => Ok(Some(revision + 1)),
+        _ => Err(ApiError::bad_request("Last-Event-ID must be the `id` of an event, which is a revision")),
+    }
+}
+
+/// Serves a long poll: waits for events and responds with whole revisions.
+async fn long_poll_events(
+    app: &AppState,
+    request: &HttpRequest,
+    mut watcher: Watcher,
+    format: EventFormat,
+    until: Instant,
+) -> Result<HttpResponse, ApiError> {
+    let _permit = begin_long_wait(app, request)?;
+    let mut events = Vec::<json::Event>::new();
+    let mut bytes = 0;
+    let latest = app.keyspace.revision();
+    loop {
+        let progress = watcher.delivered_revision();
+        // Choose the deadline for the next read. If a revision is only partly read, there is no deadline. If the
+        // watcher is still catching up on past events, allow some extra time, even if `wait` is zero. Otherwise stop
+        // when `wait` ends.
+        let until = match events.last().map(json::Event::revision) {
+            Some(last) if last > progress => None,
+            None if progress < latest && Instant::now() < until + CATCH_UP_TIMEOUT => Some(until + CATCH_UP_TIMEOUT),
+            None if Instant::now() < until => Some(until),
+            _ => return long_poll_response(app, request, Events { next: progress + 1, events }),
+        };
+        let next = tokio::select! {
+            next = watcher.next_batch_or_empty() => next?,
+            () = sleep_until(until.unwrap_or_else(Instant::now)), if until.is_some() => Vec::new(),
+            stopping = app.keyspace.wait_for_shutdown() => return Err(stopping.into()),
+        };
+        // Collect the events, stopping at a revision boundary once the response is large enough.
+        for event in next {
+            if bytes > TARGET_POLL_BYTES
+                && events.last().is_some_and(|last| last.item.modify_revision < event.at.revision)
+            {
+                return long_poll_response(app, request, Events { next: event.at.revision, events });
+            }
+            bytes += encode_event_cached(app, request.peer_addr(), &event, format).len();
+            events.push(to_api_watch_event(&event, format));
+        }
+        // If the last revision is too large, return the earlier ones, or fail if there are none.
+        if bytes > MAX_POLL_BYTES
+            && let Some(next) = events.last().map(json::Event::revision)
+        {
+            events.retain(|event| event.revision() < next);
+            if !events.is_empty() {
+                return long_poll_response(app, request, Events { next, events });
+            }
+            let message = "the next revision is too large for a long poll; watch without `wait`";
+            return Err(ReadError::TooLarge(message.to_owned()).into());
+        }
+    }
+}
+
+fn long_poll_response(app: &AppState, request: &HttpRequest, events: Events) -> Result<HttpResponse, ApiError> {
+    Ok(response::charge_to_memory_budget(response::ok_json(&events), request, &app.response_budget)?)
+}
+
+/// An open stream of events.
+struct SseStream {
+    app: Arc<AppState>,
+    caller: Caller,
+    watcher: Watcher,
+    format: EventFormat,
+    /// The time between two `progress` events.
+    progress_interval: Duration,
+    progress_at: Instant,
+    client: RemoteAddr,
+    /// Whether the client has asked for `initial` values.
+    is_mirror: bool,
+    phase: Phase,
+    /// How long a mirror waits for a page of initial values, or for a leader.
+    timeout: Duration,
+    /// When the first of the latest `progress` events without a leader was sent.
+    leaderless_since: Option<Instant>,
+}
+
+/// What a stream sends next.
+enum Phase {
+    Reset,
+    /// The page of initial values at `revision` that follows the key `after`.
+    Values {
+        revision: u64,
+        after: Option<Bytes>,
+    },
+    Events,
+}
+
+impl SseStream {
+    async fn next_message(&mut self) -> Result<MessageParts, ApiError> {
+        let message = match &self.phase {
+            Phase::Reset => return self.reset().await,
+            Phase::Values { revision, after } => self.next_values(*revision, after.clone()).await,
+            Phase::Events => self.next_events_or_progress().await,
+        };
+        match message {
+            Err(error) if self.is_mirror && error.status() == StatusCode::GONE => self.reset().await,
+            message => message,
+        }
+    }
+
+    /// Starts over at the latest revision, and tells the client to empty its mirror.
+    async fn reset(&mut self) -> Result<MessageParts, ApiError> {
+        let keys = self.watcher.keys().clone();
+        self.watcher = self.app.keyspace.watch(keys, None, Freshness::default(), self.timeout).await?;
+        let revision = self.watcher.delivered_revision();
+        self.phase = Phase::Values { revision, after: None };
+        let parts = [self.encode_progress("reset", revision), format!("id: {RESET_ID}\n\n").into()];
+        Ok(self.app.event_budget.assemble_message(self.client, &parts))
+    }
+
+    async fn next_values(&mut self, revision: u64, after: Option<Bytes>) -> Result<MessageParts, ApiError> {
+        let app = &self.app;
+        let keys = self.watcher.keys();
+        let query =
+            PageQuery { start_after: after, limit: DEFAULT_PAGE, revision: Some(revision), ..keys.clone().into() };
+        let read = async || app.keyspace.list(query.clone(), Freshness::default(), self.timeout).await;
+        let page = tokio::select! {
+            biased;
+            stopping = app.keyspace.wait_for_shutdown() => return Err(stopping.into()),
+            page = app.event_budget.run_when_capacity_allows(self.client, read) => page?.data,
+        };
+        app.gate.check_read_access(&self.caller, keys)?;
+
+        let mut parts = Vec::with_capacity(2 * page.items.len() + 2);
+        for (key, found) in &page.items {
+            let event = response::to_api_event(key, found.modify_revision, Some(found), None, self.format.encoding);
+            let lines = app.event_budget.charge_shared_buffer_once(self.client, encode_sse_lines("put", &event).into());
+            parts.extend([lines, self.end_event(None)]);
+        }
+        if let Some(after) = page.next_start_after() {
+            self.phase = Phase::Values { revision, after: Some(after) };
+        } else {
+            parts.extend([self.encode_progress("synced", revision), self.end_event(Some(revision))]);
+            self.phase = Phase::Events;
+            self.progress_at = Instant::now() + self.progress_interval;
+        }
+        Ok(app.event_budget.assemble_message(self.client, &parts))
+    }
+
+    async fn next_events_or_progress(&mut self) -> Result<MessageParts, ApiError> {
+        let keyspace = &self.app.keyspace;
+        // Check first whether a progress event is due. On a busy watch, the biased `select!` below would always pick
+        // the events and never reach the timer.
+        let events = if Instant::now() >= self.progress_at {
+            None
+        } else {
+            tokio::select! {
+                biased;
+                stopping = keyspace.wait_for_shutdown() => return Err(stopping.into()),
+                events = self.app.event_budget
+                    .run_when_capacity_allows(self.client, async || self.watcher.next_events().await) => Some(events?),
+                () = sleep_until(self.progress_at) => None,
+            }
+        };
+        self.app.gate.check_read_access(&self.caller, self.watcher.keys())?;
+        let progress = self.watcher.delivered_revision();
+        let Some(events) = events else {
+            // A node that is cut off would keep a mirror stale without any sign. An election is over much sooner.
+            self.leaderless_since =
+                keyspace.leader().is_none().then(|| self.leaderless_since.unwrap_or_else(Instant::now));
+            if self.is_mirror && self.leaderless_since.is_some_and(|since| since.elapsed() >= self.timeout) {
+                return Err(ReadError::NoLeader("this node has no leader, so it may miss changes".to_owned()).into());
+            }
+            self.progress_at = Instant::now() + self.progress_interval;
+            let parts = [self.encode_progress("progress", progress), self.end_event(Some(progress))];
+            return Ok(self.app.event_budget.assemble_message(self.client, &parts));
+        };
+        let mut parts = Vec::with_capacity(2 * events.len());
+        for (at, event) in events.iter().enumerate() {
+            let revision = event.at.revision;
+            let is_last = events.get(at + 1).map_or(revision <= progress, |next| next.at.revision > revision);
+            parts.push(encode_event_cached(&self.app, self.client, event, self.format).clone());
+            parts.push(self.end_event(is_last.then_some(revision)));
+        }
+        Ok(self.app.event_budget.assemble_message(self.client, &parts))
+    }
+
+    fn encode_progress(&self, name: &str, revision: u64) -> Bytes {
+        let (leader, cluster_id) = (self.app.keyspace.leader(), self.app.identity.cluster_id());
+        encode_sse_lines(name, &Progress { revision, leader, cluster_id }).into()
+    }
+
+    /// Encodes the end of an event, with an id if the event completes a revision.
+    fn end_event(&self, completed: Option<u64>) -> Bytes {
+        match completed {
+            None => Bytes::from_static(b"\n"),
+            Some(revision) if self.is_mirror => {
+                format!("id: {revision}@{}\n\n", self.app.identity.cluster_id().unwrap_or_default()).into()
+            }
+            Some(revision) => format!("id: {revision}\n\n").into(),
+        }
+    }
+}
+
+/// What a client wants its events to contain.
+#[derive(Debug, Clone, Copy)]
+struct EventFormat {
+    previous: bool,
+    encoding: Encoding,
+}
+
+fn to_api_watch_event(event: &KeyEvent, format: EventFormat) -> json::Event {
+    let previous = if format.previous { event.previous.as_ref() } else { None };
+    json::Event {
+        expired: event.expired,
+        ..response::to_api_event(&event.key, event.at.revision, event.current.as_ref(), previous, format.encoding)
+    }
+}
+
+/// Encodes the `event` and `data` lines of an event. The result is cached and shared by all watches.
+fn encode_event_cached<'a>(app: &AppState, client: RemoteAddr, event: &'a KeyEvent, format: EventFormat) -> &'a Bytes {
+    event.as_text[format.encoding as usize][usize::from(format.previous)].get_or_init(|| {
+        let name = if event.current.is_some() { "put" } else { "delete" };
+        app.event_budget
+            .charge_shared_buffer_once(client, encode_sse_lines(name, &to_api_watch_event(event, format)).into())
+    })
+}
+
+/// Encodes the error event that ends a stream.
+fn encode_error_event(error: &ApiError) -> Bytes {
+    let body = error.body();
+    let name = if body.error.code == ErrorCode::Compacted { "compacted" } else { "error" };
+    [&encode_sse_lines(name, &body)[..], b"retry: 1000\n\n"].concat().into()
+}
+
+fn encode_sse_lines(name: &str, data: &impl Serialize) -> Vec<u8> {
+    let mut lines = Vec::with_capacity(TYPICAL_EVENT_BYTES);
+    lines.extend_from_slice(["event: ", name, "\ndata: "].concat().as_bytes());
+    // This cannot fail: our types have only string keys, and writing to a vector always succeeds.
+    let _: Result<_, _> = serde_json::to_writer(&mut lines, data);
+    lines.push(b'\n');
+    lines
+}

@@ -1,0 +1,249 @@
+//! Renews leases and proposes their expiry on the leader. [`muster_store::model::lessor`] keeps the deadlines.
+//!
+//! A lease never ends early:
+//!
+//! - After a renewal arrives, the leader confirms its leadership with a quorum before it responds. Any later leader
+//!   therefore takes over after the renewal, and restarts the lease's timer.
+//! - An expiry carries the term in which it was decided, and has no effect in an entry of another term. It is never
+//!   forwarded.
+//! - A quorum also confirms the leader before each expiry, and lease timers are paused while no such confirmation
+//!   succeeds. So the log never contains an expiry that was decided while renewals could not succeed.
+//!
+//! Applying one entry can take seconds, so the renewal of a short lease does not wait for unapplied entries, unless one
+//! of them ends that lease. All other requests wait, and the timers are paused meanwhile.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use muster_common::fair::ClientId;
+use muster_store::model::lessor::{CONTACT_INTERVAL, Lessor};
+use muster_store::model::{ClusterOperation, LeaseId, Outcome, Position};
+use muster_store::state::{ApplyProgress, State};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::proposer::Proposer;
+use super::read_index::{ReadIndex, send_call_to_leader};
+use crate::raft::store::log_store::LogStore;
+use crate::raft::view::ClusterView;
+use crate::raft::wire::{Call, LeaderRefusal, LeaseCall, LeaseTime, RaftRpcClient, Response};
+
+/// The minimum pause between two expiry entries, so that several leases share one entry. A lease may expire this much
+/// late.
+const MIN_EXPIRY_INTERVAL: Duration = Duration::from_millis(100);
+/// The most leases that one entry expires. Other writes wait while the entry is applied: with 500 leases per entry,
+/// their 99th percentile latency exceeded 100 ms.
+const MAX_EXPIRIES_PER_ENTRY: usize = 200;
+/// While there are leases, the leader proposes an `Expire` entry at least this often, even if no lease is due. From the
+/// timestamps of these entries, a restarted node can tell how much of each lease's TTL has passed.
+const LOG_TIME_INTERVAL: Duration = Duration::from_secs(10);
+/// The timeout for one attempt to renew, query or expire a lease. Callers with a later deadline retry.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Sends lease requests to the leader, and handles them on the leader. Cheap to clone.
+#[derive(Debug, Clone)]
+pub struct Leases {
+    pub(in crate::raft) view: Arc<ClusterView>,
+    pub(in crate::raft) calls: RaftRpcClient,
+    pub(in crate::raft) proposer: Proposer,
+    pub(in crate::raft) reads: ReadIndex,
+    pub(in crate::raft) log: LogStore,
+    pub(in crate::raft) state: Arc<State>,
+}
+
+impl Leases {
+    /// Sends a request to the leader, which may be this node, without retrying. Returns `None` if the lease has ended.
+    pub async fn send_to_leader(&self, call: LeaseCall) -> Result<Option<LeaseTime>, LeaderRefusal> {
+        let leader = self.view.leadership.borrow().leader.ok_or(LeaderRefusal::NotLeader(None))?;
+        if leader == self.view.me() {
+            return self.handle_lease_call(ClientId::current(), call).await;
+        }
+        match send_call_to_leader(&self.view, &self.calls, leader, Call::Lease(call), ATTEMPT_TIMEOUT).await? {
+            Response::Lease(result) => result,
+            _ => Err(LeaderRefusal::NotLeader(None)),
+        }
+    }
+
+    /// Like [`Self::send_to_leader`], but fails unless this node is the leader.
+    pub(in crate::raft) async fn handle_lease_call(
+        &self,
+        client: ClientId,
+        LeaseCall { id, renew }: LeaseCall,
+    ) -> Result<Option<LeaseTime>, LeaderRefusal> {
+        let index = self.reads.get_read_index_as_leader().await?;
+        if renew && let Some(ttl) = self.try_renew_before_applied(id, index) {
+            return Ok(Some(LeaseTime { ttl, remaining: ttl }));
+        }
+        self.wait_until_applied(index).await?;
+        // Only applying a revocation shows whether it was permitted. Wait just once, because otherwise a stream of
+        // forbidden revocations could block the renewals.
+        if let Some(end) = self.log.last_entry_ending_lease(id) {
+            if renew {
+                // If the revocation is denied, the lease must not have expired during the wait.
+                self.use_lessor(|lessor, now, _| lessor.renew(id, now))?;
+            }
+            self.wait_until_applied(end).await?;
+        }
+        let decide = |lessor: &mut Lessor, now, _| {
+            let timer = if renew { lessor.renew(id, now) } else { lessor.unexpired_timer(id, now) };
+            (timer, now)
+        };
+        let (timer, now) = self.use_lessor(decide)?;
+        if renew && timer.is_some_and(|timer| timer.is_logged) {
+            let outcomes = self
+                .proposer
+                .propose_without_retry(client, vec![ClusterOperation::Renew(id).into()], true, now + ATTEMPT_TIMEOUT)
+                .await?;
+            if outcomes != [Outcome::Configured] {
+                return Ok(None);
+            }
+        }
+        Ok(timer.map(|timer| LeaseTime { ttl: timer.ttl, remaining: timer.deadline - now }))
+    }
+
+    /// Renews a short lease while this node has not yet applied `read_index`, and returns its TTL. Returns `None` if
+    /// the node has caught up, or if the result may depend on the unapplied entries.
+    fn try_renew_before_applied(&self, id: LeaseId, read_index: u64) -> Option<Duration> {
+        let (applied, log_time_ms) = self.last_applied_as_leader().ok()?;
+        if applied.index >= read_index || self.log.last_entry_ending_lease(id) > Some(applied.index) {
+            return None;
+        }
+        // Don't record a quorum contact. The timers must stay paused for the leases whose renewals have to wait.
+        let mut lessor = self.state.lock_lessor();
+        let now = Instant::now();
+        lessor.handle_became_leader(applied.term, log_time_ms, now);
+        if lessor.unexpired_timer(id, now)?.is_logged {
+            return None;
+        }
+        lessor.renew(id, now).map(|timer| timer.ttl)
+    }
+
+    async fn wait_until_applied(&self, index: u64) -> Result<(), LeaderRefusal> {
+        let mut progress = self.state.subscribe_progress();
+        let caught_up = progress.wait_for(|now| now.applied.is_some_and(|applied| applied.index >= index));
+        match timeout(ATTEMPT_TIMEOUT, caught_up).await {
+            Ok(Ok(_)) => Ok(()),
+            Ok(Err(_)) | Err(_) => Err(LeaderRefusal::NotLeader(None)),
+        }
+    }
+
+    /// Returns the last applied entry and its log time. Fails unless this node is the leader and that entry is from its
+    /// term, so that the lessor reflects everything that earlier leaders did.
+    fn last_applied_as_leader(&self) -> Result<(Position, u64), LeaderRefusal> {
+        let ApplyProgress { applied, log_time_ms, .. } = *self.state.subscribe_progress().borrow();
+        let leadership = *self.view.leadership.borrow();
+        match applied {
+            Some(applied) if leadership.leader == Some(self.view.me()) && applied.term == leadership.term => {
+                Ok((applied, log_time_ms))
+            }
+            _ => Err(LeaderRefusal::NotLeader(None)),
+        }
+    }
+
+    /// Calls `decide` with the current time and the last applied entry. The caller must first get a read index and
+    /// wait until it is applied.
+    fn use_lessor<T>(&self, decide: impl FnOnce(&mut Lessor, Instant, Position) -> T) -> Result<T, LeaderRefusal> {
+        let (applied, log_time_ms) = self.last_applied_as_leader()?;
+        let mut lessor = self.state.lock_lessor();
+        let now = Instant::now();
+        lessor.record_quorum_contact(now);
+        lessor.handle_became_leader(applied.term, log_time_ms, now);
+        Ok(decide(&mut lessor, now, applied))
+    }
+
+    /// Keeps the lease timers running by regularly telling the lessor that the cluster has a leader. The lessor pauses
+    /// the timers otherwise. On the leader, also expires the leases that are due. Runs until the future is dropped.
+    pub(in crate::raft) async fn run(self) {
+        let mut last_expiry = Instant::now();
+        loop {
+            let has_leases = self.state.lock_lessor().count() > 0;
+            let pause = match self.view.leader() {
+                Some(leader) if leader == self.view.me() && has_leases => {
+                    self.expire_due_leases(&mut last_expiry).await.unwrap_or(MIN_EXPIRY_INTERVAL)
+                }
+                Some(_) => {
+                    self.state.lock_lessor().record_quorum_contact(Instant::now());
+                    CONTACT_INTERVAL
+                }
+                None => CONTACT_INTERVAL,
+            };
+            sleep(pause).await;
+        }
+    }
+
+    /// Proposes an expiry if one is due, and returns how long to wait before the next check. `last_expiry` is when the
+    /// previous expiry was proposed.
+    async fn expire_due_leases(&self, last_expiry: &mut Instant) -> Result<Duration, LeaderRefusal> {
+        let due = |lessor: &mut Lessor, now, applied| {
+            (Vec::from_iter(lessor.expired_leases(now).take(MAX_EXPIRIES_PER_ENTRY)), applied)
+        };
+        self.wait_until_applied(self.reads.get_read_index_as_leader().await?).await?;
+        let (leases, applied) = self.use_lessor(due)?;
+        let has_more = leases.len() == MAX_EXPIRIES_PER_ENTRY;
+        if !leases.is_empty() || last_expiry.elapsed() >= LOG_TIME_INTERVAL {
+            *last_expiry = Instant::now();
+            let expire = ClusterOperation::Expire { term: applied.term, seen: applied.index, leases };
+            self.proposer.propose_as_leader(vec![expire.into()], Instant::now() + ATTEMPT_TIMEOUT).await?;
+        }
+        Ok(match self.state.lock_lessor().first_deadline() {
+            _ if has_more => Duration::ZERO,
+            Some(first) => (first - Instant::now()).clamp(MIN_EXPIRY_INTERVAL, CONTACT_INTERVAL),
+            None => CONTACT_INTERVAL,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use muster_store::model::{Lifetime, Operation, Put};
+
+    use super::*;
+    use crate::raft::testing::{DEADLINE, bootstrap};
+
+    #[tokio::test(flavor = "multi_thread")]
+    #[allow(clippy::await_holding_lock, reason = "the lock stands in for a long entry")]
+    async fn a_renewal_waits_only_for_entries_that_may_affect_its_lease() {
+        let node = bootstrap([], Duration::from_secs(5)).await;
+        let leases = &node.leases;
+        let [unrelated, revoked, expired, regranted, new] = ["1", "2", "3", "4", "5"].map(|id| id.parse().unwrap());
+        let grant = |id, seconds: u64| Operation::Grant { id: Some(id), ttl_ms: seconds * 1_000 }.into();
+        let renew = async |id| {
+            let time = leases.handle_lease_call(ClientId::Internal, LeaseCall { id, renew: true }).await;
+            time.map(|time| time.map(|time| time.ttl.as_secs())).ok()
+        };
+        let mut writes = Vec::from([unrelated, revoked, expired, regranted].map(|id| grant(id, 100)));
+        writes.push(Operation::from(Put { lifetime: Lifetime::Ttl(100_000), ..Put::new("key", "") }).into());
+        node.proposer.propose(writes, Instant::now() + DEADLINE).await.unwrap();
+        let of_key = leases.state.get(b"key").unwrap().0.unwrap().lease.unwrap();
+
+        let paused = leases.state.pause_applier();
+        let Position { term, index: seen } = leases.state.applied().unwrap();
+        let writes = vec![
+            Operation::Revoke(revoked).into(),
+            ClusterOperation::Expire { term, seen, leases: vec![expired] }.into(),
+            Operation::Revoke(regranted).into(),
+            grant(regranted, 200),
+            grant(new, 200),
+            Operation::DeletePrefix("key".into()).into(),
+        ];
+        // The caller gives up as soon as its entry is in the log.
+        let appended = async {
+            while leases.log.last_entry_ending_lease(revoked).is_none() {
+                tokio::task::yield_now().await;
+            }
+        };
+        tokio::select! {
+            result = node.proposer.propose(writes, Instant::now() + DEADLINE) => panic!("{result:?}"),
+            () = appended => {}
+        }
+        while leases.reads.get_read_index_as_leader().await.unwrap() <= seen {}
+
+        assert_eq!(renew(unrelated).await, Some(Some(100)));
+        let affected = [revoked, expired, of_key, regranted, new];
+        assert_eq!(futures_util::future::join_all(affected.map(&renew)).await, [None; 5], "all must time out");
+        drop(paused);
+        for (id, ttl) in affected.into_iter().zip([None, None, None, Some(200), Some(200)]) {
+            assert_eq!(renew(id).await, Some(ttl), "{id}");
+        }
+        node.shutdown().await;
+    }
+}

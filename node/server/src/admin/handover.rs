@@ -1,0 +1,219 @@
+//! Handles how this node joins and leaves a cluster, and decides whether a node is safe to stop.
+//!
+//! ```text
+//!           live nodes have the votes and                    other nodes have
+//!           slots of absent nodes           --leave-on-stop  its slots
+//! Joining ─────────────────────────> Serving ────────> Leaving ─────────> removed
+//!                                       ^─────────────────┘ restarted
+//! ```
+//!
+//! Orchestrators stop the next old node as soon as a new node is ready, so a new node reports ready only once another
+//! node can safely stop.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use muster_api::health::Check;
+use muster_replication::member_list::{NodeMetadata, Phase};
+use muster_replication::raft::health::ReplicaHealth;
+use muster_replication::raft::{AdminRefusal, Replication};
+use muster_replication::timeouts::CATCH_UP_TIMEOUT;
+use muster_store::model::{Author, ReadError};
+use muster_store::storage::Storage;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+use uuid::Uuid;
+
+use crate::health::{Blocker, ClusterHealth};
+use crate::members::context::NodeContext;
+use crate::service::kv::Keyspace;
+
+/// The initial pause between two rounds of health probes. It is short because most waits are short, and doubles up to
+/// [`MAX_PAUSE`].
+const MIN_PAUSE: Duration = Duration::from_millis(20);
+const MAX_PAUSE: Duration = Duration::from_millis(500);
+/// How long a stopping node retries if its request to leave the cluster fails. Docker kills a container after 10 s by
+/// default.
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a leaving node keeps retrying after an error once its data has started to move. This is long enough for an
+/// election or the restart of a receiving node.
+const INTERRUPTION_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long the leader may take to remove this node, once the node has handed off its ring data.
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Why this node cannot leave its cluster.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum LeaveError {
+    /// This node could not catch up with the leader.
+    #[error(transparent)]
+    NotCaughtUp(#[from] ReadError),
+    /// The leader refused the removal, or did not confirm it in time.
+    #[error(transparent)]
+    Refused(#[from] AdminRefusal),
+}
+
+/// Moves this node from one [`Phase`] to the next.
+#[derive(Debug)]
+pub struct Handover {
+    context: NodeContext,
+    pub(crate) metadata: watch::Sender<NodeMetadata>,
+    replication: Arc<Replication>,
+    keyspace: Arc<Keyspace>,
+    storage: Arc<Storage>,
+    /// The readiness check that reports whether a new node has finished joining. Once it has passed, it never fails
+    /// again.
+    join_check: Mutex<Check>,
+}
+
+impl Handover {
+    pub(crate) fn new(
+        context: NodeContext,
+        metadata: watch::Sender<NodeMetadata>,
+        replication: Arc<Replication>,
+        keyspace: Arc<Keyspace>,
+        storage: Arc<Storage>,
+    ) -> Self {
+        let takeover = match metadata.borrow().phase {
+            Phase::Joining => Check::failed("this node is new, and has not yet heard from the other members"),
+            Phase::Serving | Phase::Leaving => Check::passed("this node has restarted with its existing data"),
+        };
+        Self { context, metadata, replication, keyspace, storage, join_check: Mutex::new(takeover) }
+    }
+
+    /// Returns the `/readyz` check that keeps a new node unready until it has finished joining.
+    pub(crate) fn join_readiness_check(&self) -> Check {
+        self.join_check.lock().clone()
+    }
+
+    /// Probes all members, and checks whether the cluster would survive losing `node` and its disk. If `node` is
+    /// `None`, runs the check for every node.
+    pub async fn check_safe_to_stop(&self, node: Option<Uuid>) -> Check {
+        if let Err(why) = self.catch_up_with_leader().await {
+            return Check::failed(why.to_string());
+        }
+        let find_blockers = |replicas: &ReplicaHealth| match node {
+            Some(id) => Vec::from_iter(self.with_ring(replicas).find_stop_blocker(id)),
+            None => self.with_ring(replicas).fault_tolerance_blockers(),
+        };
+        let monitor = &self.replication.health;
+        let mut health = monitor.probe_members_and_links(|health| find_blockers(health).is_empty()).await;
+        if find_blockers(&health).is_empty() {
+            // The check of a slow link takes seconds, in which any node may have fallen behind, including this one.
+            if let Err(why) = self.catch_up_with_leader().await {
+                return Check::failed(why.to_string());
+            }
+            health = monitor.refresh_reports(health).await;
+        }
+        let blockers = find_blockers(&health);
+        if !blockers.is_empty() {
+            return Check::failed(self.describe_blockers(&blockers));
+        }
+        let who = node.map_or("any one node".to_owned(), |id| self.replication.view.name(id));
+        let mut message = format!("{who} may stop{}", self.describe_lost_registries());
+        let health = self.with_ring(&health);
+        if let Some(links) = health.broken_links_blocker(&[health.members()]) {
+            message += &format!("; warning: {}", self.describe_blockers(&[links]));
+        }
+        Check::passed(message)
+    }
+
+    /// Marks a new node as ready, after waiting until the votes and ring slots of all dead nodes have moved to live
+    /// nodes. There is no timeout: if slots have lost their quorum, the wait lasts until their owners return or an
+    /// operator intervenes.
+    pub(crate) async fn finish_joining(&self) {
+        if self.join_readiness_check().ok {
+            return;
+        }
+        let mut pause = MIN_PAUSE;
+        loop {
+            // Ignore an error here, because the other readiness checks explain why this node has not caught
+            // up.
+            if self.catch_up_with_leader().await.is_ok() {
+                let monitor = &self.replication.health;
+                monitor.record_joining();
+                let me = self.replication.view.me();
+                let find_blockers = |replicas: &ReplicaHealth| self.with_ring(replicas).new_node_readiness_blockers(me);
+                let blockers = find_blockers(&monitor.probe_members_and_links(|it| find_blockers(it).is_empty()).await);
+                if blockers.is_empty() {
+                    break;
+                }
+                *self.join_check.lock() = Check::failed(self.describe_blockers(&blockers));
+            }
+            sleep(pause).await;
+            pause = MAX_PAUSE.min(pause * 2);
+        }
+        log::info!(event = "join_finished"; "this node has finished joining");
+        *self.join_check.lock() = Check::passed("this node has finished joining");
+        self.publish_phase(Phase::Serving);
+        if let Err(error) = self.context.with_identity(|identity| identity.mark_as_joined()).await {
+            log::warn!(
+                error:%;
+                "failed to record that this node has joined: {error}; after a restart, it may take longer to become \
+                 ready"
+            );
+        }
+    }
+
+    /// Hands off this node's slots, and then asks the leader to remove it. The cluster records no removal before that
+    /// last step, so the node remains a member if its process exits early.
+    ///
+    /// # Errors
+    /// Returns the last [`LeaveError`] if the node is still unable to leave when the timeout expires.
+    pub(crate) async fn leave_cluster(&self) -> Result<(), LeaveError> {
+        let mut deadline = Instant::now() + REFUSAL_TIMEOUT;
+        loop {
+            match self.try_to_leave().await {
+                Ok(true) => return Ok(()),
+                Ok(false) => deadline = Instant::now() + INTERRUPTION_TIMEOUT,
+                Err(why) if Instant::now() >= deadline => return Err(why),
+                Err(why) => log::debug!(reason:% = why; "this node cannot leave yet: {why}"),
+            }
+            sleep(MAX_PAUSE).await;
+        }
+    }
+
+    /// Makes one attempt to leave. Returns false while this node still holds ring data.
+    async fn try_to_leave(&self) -> Result<bool, LeaveError> {
+        let Replication { view, requests, .. } = &*self.replication;
+        let me = view.me();
+        self.catch_up_with_leader().await?;
+        requests.check_removal_is_safe(me, true).await?;
+        self.publish_phase(Phase::Leaving);
+        if self.storage.state().subscribe_layout().borrow().may_have_data(me) {
+            return Ok(false);
+        }
+        requests.remove_live_member(me, &Author::Node, Instant::now() + REMOVAL_TIMEOUT).await?;
+        Ok(true)
+    }
+
+    /// Publishes a new phase, unless the node is already leaving.
+    fn publish_phase(&self, phase: Phase) {
+        if self.metadata.borrow().phase != Phase::Leaving {
+            self.metadata.send_modify(|metadata| metadata.phase = phase);
+        }
+    }
+
+    /// Returns a warning to append to a message, or an empty string if all registries respond.
+    fn describe_lost_registries(&self) -> String {
+        let Some(discovery) = &self.context.discovery else { return String::new() };
+        let lost = Vec::from_iter(discovery.subscribe_state().borrow().lost_registries.keys().cloned());
+        if lost.is_empty() {
+            return String::new();
+        }
+        format!("; warning: a replacement could not join through {}, which does not respond", lost.join(" or "))
+    }
+
+    async fn catch_up_with_leader(&self) -> Result<(), ReadError> {
+        self.keyspace.ensure_linearizable(Instant::now() + CATCH_UP_TIMEOUT).await
+    }
+
+    fn with_ring(&self, replicas: &ReplicaHealth) -> ClusterHealth {
+        ClusterHealth::new(&self.replication.view, replicas.clone())
+    }
+
+    fn describe_blockers(&self, blockers: &[Blocker]) -> String {
+        let texts = blockers.iter().map(|blocker| blocker.describe(|id| self.replication.view.name_with_short_id(id)));
+        texts.collect::<Vec<_>>().join("; ")
+    }
+}

@@ -1,0 +1,15 @@
+//! What operators can ask for. [`Reporter`] only reads: the status, readiness, warnings, metrics and events. [`Admin`]
+//! changes the cluster.
+
+mod archive;
+mod changes;
+pub mod events;
+pub mod handover;
+pub mod inspector;
+mod metrics;
+pub mod readiness;
+mod status;
+pub(crate) mod warnings;
+
+pub use changes::{Admin, AdminError};
+pub use status::Reporter;

@@ -1,0 +1,38 @@
+//! The health of the cluster: which nodes it can afford to lose, in `/kv` and in the ring.
+//!
+//! ```text
+//! replication's probes ──> ReplicaHealth ──┐                    ┌──> /readyz/ring, status, doctor, metrics
+//!                                          ├──> ClusterHealth ──┤
+//!                   the ring's layout ─────┘    (pure)          └──> safe-to-stop, removals, rebuilds, a new node's readiness
+//! ```
+//!
+//! Every signal that concerns the ring comes from a [`ClusterHealth`], so they all follow the same rules.
+
+mod blocker;
+mod model;
+#[cfg(test)]
+pub(crate) mod tests;
+
+pub(crate) use blocker::{Blocker, RingDependence};
+pub(crate) use model::ClusterHealth;
+use muster_replication::raft::health::ReplicaHealth;
+use muster_replication::raft::{ClusterView, Replication};
+use uuid::Uuid;
+
+impl ClusterHealth {
+    /// Adds the layout of the ring that this node has applied.
+    pub(crate) fn new(view: &ClusterView, replicas: ReplicaHealth) -> Self {
+        Self { replicas, layout: view.ring_layout() }
+    }
+
+    /// Returns the health according to the latest probes. Does not wait for any other node.
+    pub(crate) fn cached(replication: &Replication) -> Self {
+        Self::new(&replication.view, replication.health.cached_health())
+    }
+}
+
+/// Explains why the cluster needs the member `id`, if it does. This is the node's [`RemovalRule`](muster_replication::raft::RemovalRule).
+pub(crate) fn object_to_removal(view: &ClusterView, replicas: &ReplicaHealth, id: Uuid) -> Option<String> {
+    let blocker = ClusterHealth::new(view, replicas.clone()).find_removal_blocker(id)?;
+    Some(blocker.describe(|id| view.name_with_short_id(id)))
+}

@@ -1,0 +1,169 @@
+//! Chooses the only cluster that may admit this node. The node publishes its choice in its metadata, gossips only with
+//! that cluster, and refuses the leaders of all others.
+//!
+//! The first of these that names a cluster decides:
+//!
+//! 1. For a rebuilt node, a responding member of its former cluster, unless the registries or `--join` lead to a cluster
+//!    that has replaced it.
+//! 2. The registries.
+//! 3. The nodes at the addresses in `--join`. If they belong to several clusters, this node waits.
+//! 4. For a rebuilt node, its other remembered peers.
+//! 5. The previous choice or the elected bootstrap node, while gossip knows a live member of that cluster.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use futures_util::future::OptionFuture;
+use muster_replication::peers::ReportedCluster;
+use tokio::sync::watch;
+use uuid::Uuid;
+
+use super::ClusterJoiner;
+use super::obstacles::ProbedNode;
+use crate::members::context::Mode;
+use crate::members::discovery::{Advice, ClusterStatus, Discovery, DiscoveryState};
+
+/// How often the seeds are asked again if neither gossip nor a registry has news.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Where the registries and seeds of a node lead.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Choice {
+    None,
+    Cluster(Uuid),
+    /// Several clusters, each with the address of a member.
+    Ambiguous(BTreeMap<Uuid, SocketAddr>),
+}
+
+impl Choice {
+    /// Returns the choice after `nodes` have responded. Silence resolves no ambiguity, because the silent node may be the
+    /// right one.
+    fn updated_with(&self, nodes: &[ProbedNode]) -> Self {
+        let mut clusters = if let Self::Ambiguous(before) = self { before.clone() } else { BTreeMap::new() };
+        clusters.retain(|_, address| {
+            nodes.iter().all(|node| node.address != *address || node.cluster == ReportedCluster::TimedOut)
+        });
+        clusters.extend(nodes.iter().filter_map(|node| Some((node.cluster_id()?, node.address))));
+        match clusters.keys().next() {
+            None => Self::None,
+            Some(only) if clusters.len() == 1 => Self::Cluster(*only),
+            Some(_) => Self::Ambiguous(clusters),
+        }
+    }
+}
+
+impl ClusterJoiner {
+    /// Keeps `choice` and this node's metadata up to date.
+    pub(super) async fn keep_choosing_cluster(&self, choice: &watch::Sender<Choice>) -> Infallible {
+        let mut members = self.gossip.members.clone();
+        let mut registries = self.context.discovery.as_ref().map(Discovery::subscribe_state);
+        let mut recorded = None;
+        loop {
+            let by_registries = registries.as_ref().and_then(|it| choose_by_registries(&it.borrow(), &mut recorded));
+            let previous = choice.borrow().clone();
+            let next = match by_registries {
+                Some(Choice::Cluster(id)) => Choice::Cluster(self.former_cluster_next_to(id).await.unwrap_or(id)),
+                Some(next) => next,
+                None => self.choose_by_peers(&previous).await,
+            };
+            let awaited = if let Choice::Cluster(id) = next { Some(id) } else { None };
+            self.gossip.own_metadata.send_if_modified(|own| {
+                own.cluster_id.is_none() && std::mem::replace(&mut own.awaited_cluster, awaited) != awaited
+            });
+            choice.send_replace(next);
+            tokio::select! {
+                () = tokio::time::sleep(POLL_INTERVAL) => {}
+                Ok(()) = members.changed() => {
+                    // A peer may have just bootstrapped the cluster, so don't wait for the next renewal to learn its id.
+                    if let (None, Some(discovery)) = (awaited, &self.context.discovery) {
+                        discovery.update_registration(|_| {});
+                    }
+                }
+                Some(Ok(())) = OptionFuture::from(registries.as_mut().map(watch::Receiver::changed)) => {}
+            }
+        }
+    }
+
+    pub(super) fn awaited_cluster(&self) -> Option<Uuid> {
+        self.gossip.own_metadata.borrow().awaited_cluster
+    }
+
+    /// Returns the former cluster if it runs independently of the `recorded` cluster. This node had then joined the wrong
+    /// cluster, and only an operator may move it.
+    async fn former_cluster_next_to(&self, recorded: Uuid) -> Option<Uuid> {
+        let former = self.context.with_identity(|it| it.former_cluster()).await.filter(|id| *id != recorded)?;
+        let nodes = self.probe_seeds(Some(recorded)).await;
+        let both_run = count_members(&nodes, former) > 0 && count_members(&nodes, recorded) > 0;
+        (both_run && self.find_successors(former, &nodes).await.is_empty()).then_some(former)
+    }
+
+    /// Returns those of `nodes` whose cluster claims to have replaced the cluster `former`.
+    async fn find_successors(&self, former: Uuid, nodes: &[ProbedNode]) -> Vec<ProbedNode> {
+        let mut successors = Vec::new();
+        for node in nodes {
+            if node.cluster_id().is_some_and(|id| id != former)
+                && self.replication.peers.query_replacement(node.id, node.address, former).await.is_some()
+            {
+                successors.push(*node);
+            }
+        }
+        successors
+    }
+
+    async fn choose_by_peers(&self, previous: &Choice) -> Choice {
+        let context = &self.context;
+        let (former, candidate) = context.with_identity(|it| (it.former_cluster(), it.bootstrap_vote())).await;
+        let mut addresses =
+            if context.mode == Mode::Rejoining { context.saved_peer_addresses().await } else { Vec::new() };
+        addresses.extend(self.addresses_in_clusters(former.as_slice()));
+        let (mut nodes, remembered) = tokio::join!(self.probe_all(&context.flags.join), self.probe_all(&addresses));
+        match former {
+            Some(former) => {
+                let is_running = count_members(&nodes, former) + count_members(&remembered, former) > 0;
+                if is_running && self.find_successors(former, &nodes).await.is_empty() {
+                    return Choice::Cluster(former);
+                }
+                // A test cluster that was made from a backup claims to be a successor too, so this is the last resort.
+                if context.flags.join.is_empty() && context.discovery.is_none() {
+                    nodes = self.find_successors(former, &remembered).await;
+                }
+            }
+            // If the id of the former cluster was lost, most of the remembered addresses must agree.
+            None => nodes.extend(remembered.iter().filter(|node| {
+                node.cluster_id().is_some_and(|id| count_members(&remembered, id) * 2 > addresses.len())
+            })),
+        }
+        let choice = previous.updated_with(&nodes);
+        if choice != Choice::None {
+            return choice;
+        }
+
+        let list = self.gossip.members.borrow().clone();
+        let elected = candidate.and_then(|id| list.members.get(&id).or(list.outsiders.get(&id)));
+        let elected = elected.filter(|node| node.state.is_live()).and_then(|node| node.metadata.cluster_id);
+        let awaited = self.awaited_cluster().filter(|id| list.live_member_of(*id).is_some());
+        awaited.or(elected).map_or(Choice::None, Choice::Cluster)
+    }
+}
+
+fn count_members(nodes: &[ProbedNode], cluster: Uuid) -> usize {
+    nodes.iter().filter(|node| node.cluster_id() == Some(cluster)).count()
+}
+
+/// Returns `None` if the registries leave the choice to the peers. `recorded` remembers their last cluster, which still
+/// counts while they are down.
+fn choose_by_registries(state: &DiscoveryState, recorded: &mut Option<Uuid>) -> Option<Choice> {
+    match (state.advise(None, recorded), &state.status) {
+        (Advice::Join(id) | Advice::Forgotten(id), _) => Some(Choice::Cluster(id)),
+        (_, ClusterStatus::Pending) => Some(Choice::None),
+        // A registry that knows several clusters lists only the members of the cluster that new nodes should join.
+        (_, ClusterStatus::Conflict(_)) => {
+            let listed = BTreeSet::from_iter(state.seeds.iter().filter_map(|seed| seed.cluster_id));
+            *recorded = listed.first().copied().filter(|_| listed.len() == 1);
+            recorded.map(Choice::Cluster)
+        }
+        (Advice::Bootstrap | Advice::Wait, _) => recorded.map(Choice::Cluster),
+    }
+}

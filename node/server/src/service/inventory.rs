@@ -1,0 +1,214 @@
+//! Overviews of the stored data: sizes by prefix, leases and locks. Each overview covers only the keys that the caller
+//! may read.
+
+use std::collections::BTreeMap;
+use std::ops::ControlFlow::Continue;
+use std::time::Duration;
+
+use futures_util::{StreamExt, TryStreamExt, stream};
+use muster_api::Key;
+use muster_api::kv::MAX_PAGE;
+use muster_api::lease::{HeldLock, LOCKS, LeaseInfo, LeasePage, LockPage, lock_of};
+use muster_api::quantity::Span;
+use muster_api::usage::{DataSize, KeyGroup, MAX_ROWS, Usage};
+use muster_store::model::kv::keys::KeySet;
+use muster_store::model::tally::{Amount, Tally, directory_prefix_lengths};
+use muster_store::model::{Freshness, Keys, LeaseId, ReadError, Rejection};
+use muster_store::state::{KeyRow, Reader};
+
+use super::kv::Keyspace;
+use super::ring::{Ring, RingError};
+
+/// The number of keys that a lease listing shows for each lease.
+const SHOWN_KEYS: usize = 3;
+
+/// The maximum number of concurrent lease lookups on the leader.
+const MAX_CONCURRENT_LEASE_LOOKUPS: usize = 64;
+
+/// Group names are truncated to this many bytes after the prefix.
+const MAX_GROUP_NAME: usize = 1_024;
+
+/// Aggregates key counts and sizes by directory, `depth` levels below a prefix.
+#[derive(Debug, Clone)]
+pub struct UsageCounter {
+    prefix: Key,
+    depth: usize,
+    groups: Tally<Option<Vec<u8>>, DataSize>,
+    total: DataSize,
+}
+
+impl UsageCounter {
+    /// Creates a counter that groups the keys `depth` levels below `prefix`. `depth` must be at least 1.
+    pub fn new(prefix: Key, depth: usize) -> Self {
+        Self { prefix, depth, groups: Tally::default(), total: DataSize::default() }
+    }
+
+    /// Counts the keys and bytes in this node's copy of `/kv`, without loading large values.
+    pub async fn count_kv_usage(self, keyspace: &Keyspace, readable: KeySet) -> Result<Usage, ReadError> {
+        let keys = readable.intersect(&Keys::Prefix(self.prefix.clone().into()));
+        let count = move |reader: &Reader| {
+            let mut counter = self.clone();
+            scan_key_set(reader, &keys, None, |row| counter.count_key(row.key, row.value_len()))?;
+            Ok(counter.into_usage())
+        };
+        Ok(keyspace.read_local_snapshot(count).await?.data)
+    }
+
+    /// Counts the keys and bytes in the ring. This scans every record, because hashing scatters the keys of a prefix.
+    pub async fn count_ring_usage(mut self, ring: &Ring, readable: KeySet) -> Result<Usage, RingError> {
+        let keys = readable.intersect(&Keys::Prefix(self.prefix.clone().into()));
+        if keys.is_empty() {
+            return Ok(self.into_usage());
+        }
+        let mut scan = ring.start_scan(false).await?;
+        while let Some(page) = scan.next_page().await? {
+            for (key, mut record) in page {
+                record.expire_values(ring.now_timestamp());
+                if record.has_live_value() && keys.contains(&key) {
+                    let values = record.versions().iter().flat_map(|version| &version.value);
+                    self.count_key(&key, values.map(|value| value.len()).sum());
+                }
+            }
+        }
+        Ok(self.into_usage())
+    }
+
+    fn count_key(&mut self, key: &[u8], value_len: usize) {
+        let start = self.prefix.as_bytes().len();
+        let end = directory_prefix_lengths(key).filter(|end| *end > start).nth(self.depth - 1).unwrap_or(key.len());
+        let stored = DataSize { keys: 1, bytes: (key.len() + value_len) as u64 };
+        self.groups.add(Some(key[..end.min(start + MAX_GROUP_NAME)].to_vec()), stored);
+        self.total.add(stored);
+    }
+
+    fn into_usage(self) -> Usage {
+        let named = |(prefix, stored): (Option<Vec<u8>>, _)| Some(KeyGroup { prefix: prefix?.into(), stored });
+        Usage {
+            groups: self.groups.into_rows().into_iter().filter_map(named).take(MAX_ROWS).collect(),
+            total: self.total,
+        }
+    }
+}
+
+/// Lists the locks in this node's copy of `/kv`. This scans every key, because etcd clients may create locks under any
+/// prefix.
+pub async fn list_locks(
+    keyspace: &Keyspace,
+    readable: KeySet,
+    after: Key,
+    limit: usize,
+) -> Result<LockPage, ReadError> {
+    let list = move |reader: &Reader| {
+        let mut locks: BTreeMap<Key, HeldLock> = BTreeMap::new();
+        let mut more = false;
+        scan_key_set(reader, &readable, Some(after.as_bytes()), |row| {
+            let Some((prefix, contender)) = parse_lock_key(&row).filter(|(prefix, _)| *prefix > after) else { return };
+            let holder = match locks.remove(&prefix) {
+                Some(known) if known.token < contender.token => HeldLock { waiting: known.waiting + 1, ..known },
+                Some(known) => HeldLock { waiting: known.waiting + 1, ..contender },
+                None => contender,
+            };
+            locks.insert(prefix, holder);
+            if locks.len() > limit {
+                locks.pop_last();
+                more = true;
+            }
+        })?;
+        let next = if more { locks.keys().next_back().cloned() } else { None };
+        Ok(LockPage { locks: locks.into_values().collect(), next })
+    };
+    Ok(keyspace.read_local_snapshot(list).await?.data)
+}
+
+/// If `row` is a key in a lock's queue, returns the lock's prefix and a `HeldLock` that names this key as the holder.
+fn parse_lock_key(row: &KeyRow<'_>) -> Option<(Key, HeldLock)> {
+    let found = row.without_value();
+    let prefix = lock_of(row.key, found.lease)?;
+    let path = prefix.strip_suffix(b"/")?;
+    let escaped_name = str::from_utf8(path).ok().and_then(|path| path.strip_prefix(LOCKS));
+    let name = escaped_name.and_then(|name| Key::from_path(name).ok()).unwrap_or_else(|| path.into());
+    Some((
+        prefix.into(),
+        HeldLock { name, key: row.key.into(), token: found.create_revision, lease: found.lease?, waiting: 0 },
+    ))
+}
+
+/// Lists the leases in this node's copy of `/kv`, and asks the leader for their remaining time.
+pub async fn list_leases(
+    keyspace: &Keyspace,
+    readable: KeySet,
+    after: Option<LeaseId>,
+    limit: usize,
+    timeout: Duration,
+) -> Result<LeasePage, ReadError> {
+    let mut ids = keyspace.local_lease_ids();
+    ids.retain(|id| Some(*id) > after);
+    ids.sort_unstable();
+    let select = move |reader: &Reader| {
+        let visible = ids.iter().filter_map(|id| read_lease_if_visible(reader, *id, &readable).transpose());
+        visible.take(limit + 1).collect::<Result<Vec<_>, _>>()
+    };
+    let mut page = keyspace.read_with_freshness(None, Freshness::default(), timeout, select).await?.data;
+    let more = page.len() > limit;
+    page.truncate(limit);
+    let next = if more { page.last().map(|(id, _)| *id) } else { None };
+    let described = stream::iter(page).map(|(id, keys)| fetch_lease_info(keyspace, id, keys, timeout));
+    let leases: Vec<Option<LeaseInfo>> = described.buffered(MAX_CONCURRENT_LEASE_LOOKUPS).try_collect().await?;
+    Ok(LeasePage { leases: leases.into_iter().flatten().collect(), next })
+}
+
+/// Returns a lease with its first keys, or `None` if the caller is not allowed to see it.
+fn read_lease_if_visible(
+    reader: &Reader,
+    id: LeaseId,
+    readable: &KeySet,
+) -> Result<Option<(LeaseId, Vec<Key>)>, ReadError> {
+    let first = reader.list_lease_keys(id, None, SHOWN_KEYS + 1)?.unwrap_or_default();
+    if *readable != KeySet::union_of([&Keys::ALL]) {
+        // Hide a lease without keys from users who may not read all keys, because anyone who learns its id can revoke
+        // it.
+        if first.is_empty() {
+            return Ok(None);
+        }
+        let mut page = first.clone();
+        while let Some(last) = page.last() {
+            if !page.iter().all(|key| readable.contains(key)) {
+                return Ok(None);
+            }
+            page = reader.list_lease_keys(id, Some(last), MAX_PAGE)?.unwrap_or_default();
+        }
+    }
+    Ok(Some((id, first.into_iter().map(Key::from).collect())))
+}
+
+/// Looks up a lease's remaining time. Returns `None` if the lease has ended in the meantime.
+async fn fetch_lease_info(
+    keyspace: &Keyspace,
+    id: LeaseId,
+    mut keys: Vec<Key>,
+    timeout: Duration,
+) -> Result<Option<LeaseInfo>, ReadError> {
+    let time = match keyspace.fetch_lease_time(id, timeout).await {
+        Err(ReadError::Rejected(Rejection::NoLease(_))) => return Ok(None),
+        time => time?,
+    };
+    let more = keys.len() > SHOWN_KEYS;
+    keys.truncate(SHOWN_KEYS);
+    let next = if more { keys.last().cloned() } else { None };
+    Ok(Some(LeaseInfo { id, ttl: Span(time.ttl), remaining_ms: time.remaining.as_millis() as u64, keys, next }))
+}
+
+fn scan_key_set(
+    reader: &Reader,
+    keys: &KeySet,
+    after: Option<&[u8]>,
+    mut visit: impl FnMut(KeyRow<'_>),
+) -> Result<(), ReadError> {
+    for range in keys.ranges() {
+        reader.view_at_revision(None)?.scan(&range, after, |row| {
+            visit(row);
+            Ok(Continue(()))
+        })?;
+    }
+    Ok(())
+}

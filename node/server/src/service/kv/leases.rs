@@ -1,0 +1,78 @@
+//! Lease operations. Grants go through the Raft log, but only the leader tracks the remaining time.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use muster_replication::raft::{LeaseCall, LeaseTime};
+use muster_store::model::{LeaseId, Operation, Origin, Outcome, ReadError, Rejection, WriteError};
+use muster_store::state::State;
+use tokio::time::Instant;
+
+use super::Keyspace;
+
+impl Keyspace {
+    /// Creates a lease, waiting up to `timeout` for the commit. If `id` is `None`, the cluster picks the id.
+    pub async fn grant_lease(
+        &self,
+        id: Option<LeaseId>,
+        ttl: Duration,
+        origin: Origin,
+        timeout: Duration,
+    ) -> Result<LeaseId, WriteError> {
+        let grant = Operation::Grant { id, ttl_ms: u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX) };
+        match self.submit_write(grant, origin, Instant::now() + timeout).await? {
+            Outcome::Granted(id) => Ok(id),
+            _ => Err(WriteError::IdempotencyMismatch),
+        }
+    }
+
+    /// Renews a lease and returns its TTL. The lease may have been renewed even if this fails.
+    pub async fn renew_lease(&self, id: LeaseId, timeout: Duration) -> Result<Duration, ReadError> {
+        Ok(self.send_lease_call_to_leader(LeaseCall { id, renew: true }, Instant::now() + timeout).await?.ttl)
+    }
+
+    /// Returns a lease's TTL and remaining time.
+    pub(crate) async fn fetch_lease_time(&self, id: LeaseId, timeout: Duration) -> Result<LeaseTime, ReadError> {
+        self.send_lease_call_to_leader(LeaseCall { id, renew: false }, Instant::now() + timeout).await
+    }
+
+    /// Returns a lease's TTL and remaining time, and up to `limit` of its keys.
+    pub async fn fetch_lease_with_keys(
+        &self,
+        id: LeaseId,
+        start_after: Option<Bytes>,
+        limit: usize,
+        timeout: Duration,
+    ) -> Result<(LeaseTime, Vec<Bytes>), ReadError> {
+        let deadline = Instant::now() + timeout;
+        let time = self.fetch_lease_time(id, timeout).await?;
+        self.ensure_linearizable(deadline).await?;
+        let keys = move |state: &State| state.reader()?.list_lease_keys(id, start_after.as_deref(), limit);
+        Ok((time, self.disk.run_promptly(deadline, keys).await?.ok_or(Rejection::NoLease(id))?))
+    }
+
+    /// Returns a lease's keys in the local state, which may be stale, or `None` if this node does not know the lease.
+    pub async fn read_local_lease_keys(&self, id: LeaseId, timeout: Duration) -> Result<Option<Vec<Bytes>>, ReadError> {
+        self.check_has_data()?;
+        self.disk.run_promptly(Instant::now() + timeout, move |state| state.list_latest_lease_keys(id)).await
+    }
+
+    /// Lists all leases with a linearizable read.
+    pub async fn list_leases(&self, timeout: Duration) -> Result<Vec<LeaseId>, ReadError> {
+        self.ensure_linearizable(Instant::now() + timeout).await?;
+        Ok(self.local_lease_ids())
+    }
+
+    /// Returns the ids of the leases in the local state, which may be stale.
+    pub(crate) fn local_lease_ids(&self) -> Vec<LeaseId> {
+        self.state.lock_lessor().ids()
+    }
+
+    async fn send_lease_call_to_leader(&self, call: LeaseCall, deadline: Instant) -> Result<LeaseTime, ReadError> {
+        self.wait_for_first_entry(deadline).await?;
+        Ok(self
+            .call_leader_with_retries(deadline, || self.leases.send_to_leader(call))
+            .await?
+            .ok_or(Rejection::NoLease(call.id))?)
+    }
+}

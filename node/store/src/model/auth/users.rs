@@ -1,0 +1,349 @@
+//! Users, roles and permissions. They are replicated like the keys, and follow etcd's rules.
+//!
+//! ```text
+//! user alice ──> role web ──> read [a, c), read [c, f), write c      alice may list [b, e), but not put b
+//! ```
+//!
+//! - The role `root` may do everything.
+//! - While authentication is enabled, the user `root` exists and has that role.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use bytes::Bytes;
+use muster_api::users::{
+    Access, KeyspaceKind, ROOT, Scope, {self as json},
+};
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::model::Keys;
+use crate::model::kv::keys::Span;
+
+/// The limit on the encoded size of all users and roles, enough for about 5,000 of each. The size is limited because
+/// every change rewrites the whole `Users` record.
+const MAX_BYTES: usize = 1 << 20;
+/// The longest name of a user or a role, in bytes.
+const MAX_NAME: usize = 255;
+/// The maximum bcrypt cost of a password hash. Its 2^14 rounds take about a second.
+pub const MAX_COST: u32 = 14;
+
+/// All users and roles.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Users {
+    /// Whether authentication is enabled.
+    pub enabled: bool,
+    /// The number of changes so far.
+    pub changes: u64,
+    /// The users, by name.
+    pub users: BTreeMap<String, User>,
+    /// The permissions of each role, sorted by the start of their key ranges.
+    pub roles: BTreeMap<String, Vec<Permission>>,
+}
+
+/// A user.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct User {
+    /// The user's password hash and signing key.
+    pub secrets: Secrets,
+    /// The user's roles.
+    pub roles: BTreeSet<String>,
+}
+
+/// The secrets against which a node checks a user's credentials.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Secrets {
+    /// The bcrypt hash of the password, or `None` if the user can only log in with a certificate.
+    pub hash: Option<String>,
+    /// The key that signs the user's tokens. Changing the password replaces the key, which invalidates the tokens.
+    pub signer: [u8; 32],
+}
+
+/// Grants read or write access to a range of keys.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Permission {
+    /// Whether it allows reads, writes or both.
+    pub access: Access,
+    /// The keyspace.
+    pub space: KeyspaceKind,
+    /// The keys.
+    pub keys: Keys,
+}
+
+/// A change to users or roles. The first string in each variant names the user or role. New variants go at the end.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum UserChange {
+    /// Enables or disables authentication.
+    Enable(bool),
+    /// Adds a user.
+    AddUser(String, Secrets),
+    /// Deletes a user.
+    DeleteUser(String),
+    /// Sets a user's password.
+    SetPassword(String, Secrets),
+    /// Grants a role to a user.
+    GrantRole(String, String),
+    /// Revokes a role from a user.
+    RevokeRole(String, String),
+    /// Adds a role.
+    AddRole(String),
+    /// Deletes a role.
+    DeleteRole(String),
+    /// Grants a permission to a role.
+    Allow(String, Permission),
+    /// Revokes a role's permission for exactly these keys.
+    Disallow(String, KeyspaceKind, Keys),
+    /// Replaces only a user's signing key, which invalidates the user's tokens and profiles.
+    LogOut(String, Secrets),
+}
+
+/// Why a change is refused. New variants go at the end.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[allow(missing_docs, reason = "the messages document the variants")]
+pub enum UserError {
+    #[error("the name of a user or a role must be 1 to {MAX_NAME} bytes long")]
+    InvalidName,
+    #[error("user not found")]
+    NoUser,
+    #[error("this user already exists")]
+    UserExists,
+    #[error("role not found")]
+    NoRole,
+    #[error("this role already exists")]
+    RoleExists,
+    #[error("the user does not have this role")]
+    RoleNotGranted,
+    #[error("the role has no permission for exactly these keys")]
+    PermissionNotGranted,
+    #[error("invalid permission: the key range is empty")]
+    NoKeys,
+    #[error("cannot enable authentication: create the user `root` first")]
+    NoRootUser,
+    #[error("cannot enable authentication: grant the role `root` to the user `root` first")]
+    NoRootRole,
+    #[error("the user `root` and its role cannot be removed while authentication is enabled")]
+    RootMustStay,
+    #[error("users and roles are limited to 1 MiB in total")]
+    TooMany,
+    #[error("cannot disable authentication on a cluster that uses --secret")]
+    RequiredBySecret,
+}
+
+impl Users {
+    /// Applies all of the changes, and returns the result.
+    ///
+    /// # Errors
+    /// Returns the error of the first invalid change, or [`UserError::TooMany`] if the result is too large.
+    pub fn apply_changes(mut self, changes: &[UserChange]) -> Result<Self, UserError> {
+        changes.iter().try_for_each(|change| self.apply_change(change.clone()))?;
+        self.changes += 1;
+        match postcard::to_stdvec(&self) {
+            Ok(bytes) if bytes.len() <= MAX_BYTES => Ok(self),
+            _ => Err(UserError::TooMany),
+        }
+    }
+
+    fn apply_change(&mut self, change: UserChange) -> Result<(), UserError> {
+        use UserChange::{
+            AddRole, AddUser, Allow, DeleteRole, DeleteUser, Disallow, Enable, GrantRole, LogOut, RevokeRole,
+            SetPassword,
+        };
+        match change {
+            AddUser(name, _) | AddRole(name) if !(1..=MAX_NAME).contains(&name.len()) => {
+                return Err(UserError::InvalidName);
+            }
+            DeleteUser(name) | DeleteRole(name) if self.enabled && name == ROOT => return Err(UserError::RootMustStay),
+            RevokeRole(user, role) if self.enabled && user == ROOT && role == ROOT => {
+                return Err(UserError::RootMustStay);
+            }
+            Enable(true) if !self.users.contains_key(ROOT) => return Err(UserError::NoRootUser),
+            Enable(true) if !self.is_root(ROOT) => return Err(UserError::NoRootRole),
+            Enable(enabled) => self.enabled = enabled,
+            AddUser(name, _) if self.users.contains_key(&name) => return Err(UserError::UserExists),
+            AddUser(name, secrets) => {
+                self.users.insert(name, User { secrets, roles: BTreeSet::new() });
+            }
+            DeleteUser(name) => {
+                self.users.remove(&name).ok_or(UserError::NoUser)?;
+            }
+            SetPassword(name, secrets) => self.user_mut(&name)?.secrets = secrets,
+            LogOut(name, secrets) => self.user_mut(&name)?.secrets.signer = secrets.signer,
+            GrantRole(user, role) => {
+                let exists = role == ROOT || self.roles.contains_key(&role);
+                // A missing user is reported before a missing role.
+                let user = self.user_mut(&user)?;
+                if !exists {
+                    return Err(UserError::NoRole);
+                }
+                user.roles.insert(role);
+            }
+            RevokeRole(user, role) => {
+                self.user_mut(&user)?.roles.take(&role).ok_or(UserError::RoleNotGranted)?;
+            }
+            AddRole(name) if self.roles.contains_key(&name) => return Err(UserError::RoleExists),
+            AddRole(name) => {
+                self.roles.insert(name, Vec::new());
+            }
+            DeleteRole(name) => {
+                self.roles.remove(&name).ok_or(UserError::NoRole)?;
+                for user in self.users.values_mut() {
+                    user.roles.retain(|role| *role != name);
+                }
+            }
+            Allow(_, Permission { keys, .. }) if Span::from_keys(&keys).is_empty() => return Err(UserError::NoKeys),
+            Allow(role, permission) => {
+                let all = self.roles.get_mut(&role).ok_or(UserError::NoRole)?;
+                match all.iter_mut().find(|old| old.applies_to_same_keys(permission.space, &permission.keys)) {
+                    Some(old) => old.access = permission.access,
+                    None => all.push(permission),
+                }
+                all.sort_by(|a, b| a.keys.start().cmp(b.keys.start()));
+            }
+            Disallow(role, space, keys) => {
+                let all = self.roles.get_mut(&role).ok_or(UserError::NoRole)?;
+                all.remove(
+                    all.iter()
+                        .position(|old| old.applies_to_same_keys(space, &keys))
+                        .ok_or(UserError::PermissionNotGranted)?,
+                );
+            }
+        }
+        Ok(())
+    }
+
+    fn user_mut(&mut self, name: &str) -> Result<&mut User, UserError> {
+        self.users.get_mut(name).ok_or(UserError::NoUser)
+    }
+
+    /// Returns whether a user has the role `root`.
+    pub(crate) fn is_root(&self, user: &str) -> bool {
+        self.users.get(user).is_some_and(|user| user.roles.contains(ROOT))
+    }
+
+    /// Returns the [`fingerprint`] of a user's signing key.
+    pub(crate) fn fingerprint(&self, user: &str) -> Option<u64> {
+        self.users.get(user).map(|user| fingerprint(&user.secrets.signer))
+    }
+
+    /// Returns the key ranges in `space` to which the user's roles grant `access`.
+    pub fn granted_key_ranges(&self, user: &str, access: Access, space: KeyspaceKind) -> impl Iterator<Item = &Keys> {
+        let roles = self.users.get(user).into_iter().flat_map(|user| &user.roles);
+        let all = roles.filter_map(|role| self.roles.get(role)).flatten().filter(move |given| given.space == space);
+        all.filter(move |given| given.access == access || given.access == Access::ReadWrite).map(|given| &given.keys)
+    }
+
+    /// Returns whether a user's permissions together cover `wanted`.
+    pub fn allows(&self, user: &str, wanted: &Permission) -> bool {
+        let covers = |access| {
+            Span::from_keys(&wanted.keys)
+                .is_covered_by(self.granted_key_ranges(user, access, wanted.space).map(Span::from_keys).collect())
+        };
+        self.is_root(user)
+            || match wanted.access {
+                Access::ReadWrite => covers(Access::Read) && covers(Access::Write),
+                access => covers(access),
+            }
+    }
+}
+
+impl Permission {
+    fn applies_to_same_keys(&self, space: KeyspaceKind, keys: &Keys) -> bool {
+        self.space == space && Span::from_keys(&self.keys) == Span::from_keys(keys)
+    }
+
+    /// Returns the permission as Muster's API shows it.
+    pub fn to_api_permission(&self) -> json::Permission {
+        let keys = match (&self.keys, Span::from_keys(&self.keys)) {
+            (Keys::One(key), _) => Scope::Key(key.clone().into()),
+            (_, all) if all == Span::from_keys(&Keys::ALL) => Scope::Prefix(Bytes::new().into()),
+            (_, span) if span == Span::from_keys(&Keys::Prefix(span.start.clone())) => Scope::Prefix(span.start.into()),
+            (_, Span { start, end }) => Scope::Range { start: start.into(), end: end.map(Into::into) },
+        };
+        json::Permission { access: self.access, keys, keyspace: self.space }
+    }
+}
+
+impl Secrets {
+    /// Creates secrets with this password hash and a new random signing key.
+    pub fn new(hash: Option<String>) -> Self {
+        let mut signer = [0; 32];
+        for half in signer.chunks_mut(16) {
+            half.copy_from_slice(uuid::Uuid::new_v4().as_bytes());
+        }
+        Self { hash, signer }
+    }
+}
+
+/// Returns whether checking a password against this hash would be slow enough to delay all other logins.
+pub fn exceeds_max_bcrypt_cost(hash: &str) -> bool {
+    hash.parse::<bcrypt::HashParts>().is_ok_and(|parts| parts.get_cost() > MAX_COST)
+}
+
+/// Returns a hash that identifies a signing key ([`Secrets::signer`]). The hash changes with the password, and when a
+/// user is deleted and recreated.
+pub fn fingerprint(signer: &[u8; 32]) -> u64 {
+    xxh3_64(signer)
+}
+
+/// Prints only the type name, so that the password hash and signing key never appear in logs.
+impl fmt::Debug for Secrets {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Secrets")
+    }
+}
+
+/// Describes the change for log messages.
+impl fmt::Display for UserChange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Enable(true) => write!(f, "require a user for requests"),
+            Self::Enable(false) => write!(f, "allow requests without a user"),
+            Self::AddUser(user, _) => write!(f, "add the user {user:?}"),
+            Self::DeleteUser(user) => write!(f, "delete the user {user:?}"),
+            Self::SetPassword(user, _) => write!(f, "set the password of {user:?}"),
+            Self::GrantRole(user, role) => write!(f, "give the role {role:?} to {user:?}"),
+            Self::RevokeRole(user, role) => write!(f, "take the role {role:?} from {user:?}"),
+            Self::LogOut(user, _) => write!(f, "revoke the profiles and tokens of {user:?}"),
+            Self::AddRole(role) => write!(f, "add the role {role:?}"),
+            Self::DeleteRole(role) => write!(f, "delete the role {role:?}"),
+            Self::Allow(role, permission) => write!(f, "allow the role {role:?} to {}", permission.to_api_permission()),
+            Self::Disallow(role, space, keys) => {
+                let all = Permission { access: Access::ReadWrite, space: *space, keys: keys.clone() };
+                write!(f, "take from the role {role:?} the right to {}", all.to_api_permission())
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const BYTES: [u8; 3] = [0, 1, 255];
+
+    fn keys() -> impl Strategy<Value = Keys> {
+        let key = || vec(proptest::sample::select(&BYTES[..]), 0..3).prop_map(Bytes::from);
+        prop_oneof![
+            key().prop_map(Keys::One),
+            key().prop_map(Keys::Prefix),
+            (key(), proptest::option::of(key())).prop_map(|(start, end)| Keys::Range { start, end }),
+        ]
+    }
+
+    proptest! {
+        #[test]
+        fn permissions_cover_a_range_if_they_cover_each_key(given in vec(keys(), 0..5), wanted in keys()) {
+            let longer = |keys: &[Vec<u8>]| -> Vec<Vec<u8>> {
+                keys.iter().flat_map(|key| [0, 1, 2, 255].map(|byte| [key, &[byte][..]].concat())).collect()
+            };
+            let one = longer(&[Vec::new()]);
+            let all = [longer(&longer(&one)), longer(&one), one].concat();
+            let expected = all.iter().all(|key| !wanted.contains(key) || given.iter().any(|keys| keys.contains(key)));
+            prop_assert_eq!(Span::from_keys(&wanted).is_covered_by(given.iter().map(Span::from_keys).collect()),
+                expected);
+        }
+    }
+}

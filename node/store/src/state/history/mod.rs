@@ -1,0 +1,273 @@
+//! Serves the history to watches as a sequence of events, and deletes its oldest part.
+
+pub(super) mod authors;
+pub(super) mod times;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use parking_lot::MutexGuard;
+
+use super::apply::{Applier, ApplierState};
+use super::{ApplyProgress, State, to_apply_progress};
+use crate::error::StateError;
+use crate::event_log::record::parse_records;
+use crate::model::{Cursor, KeyEvent, Keys, ReadError, Rejection};
+use crate::threads::Mutex;
+
+/// A position in the history, optionally with its cached address in the event log.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct HistoryPosition {
+    /// The revision, and the event's number within that revision.
+    pub at: Cursor,
+    /// The cached location of `at`, as `(generation number, address in the event log)`. The address becomes invalid
+    /// when a snapshot installs a new generation of the state.
+    address: Option<(u64, u64)>,
+}
+
+impl From<Cursor> for HistoryPosition {
+    fn from(at: Cursor) -> Self {
+        Self { at, address: None }
+    }
+}
+
+/// The events for a set of keys between two positions in the history.
+#[derive(Debug, Clone)]
+pub struct EventBatch {
+    /// The start position, inclusive.
+    pub(crate) from: HistoryPosition,
+    /// The end position, exclusive. It may be in the middle of a revision.
+    pub to: HistoryPosition,
+    /// The events, in order.
+    pub events: Vec<Arc<KeyEvent>>,
+    /// Bytes of the records and values that were read, including the records of other keys.
+    pub(crate) bytes: usize,
+    max_bytes: usize,
+}
+
+impl EventBatch {
+    /// Returns whether the batch is small because the read reached the end of the history.
+    pub(crate) fn is_at_end_of_history(&self) -> bool {
+        self.bytes < self.max_bytes / 2
+    }
+}
+
+/// The number of live [`HistoryGuard`]s for each revision.
+pub(super) type HistoryGuardCounts = Arc<Mutex<BTreeMap<u64, usize>>>;
+
+/// A guard that prevents compactions from deleting the events after a revision. The size limit of the history still
+/// applies, so a slow reader cannot fill the disk.
+#[derive(Debug)]
+pub struct HistoryGuard {
+    holds: HistoryGuardCounts,
+    revision: u64,
+}
+
+impl Drop for HistoryGuard {
+    fn drop(&mut self) {
+        let mut holds = self.holds.lock();
+        if let Some(count @ 2..) = holds.remove(&self.revision) {
+            holds.insert(self.revision, count - 1);
+        }
+    }
+}
+
+impl State {
+    /// Returns a guard that keeps compactions from making `revision` unreadable. It has no effect on history that is
+    /// already deleted.
+    pub fn hold_history(&self, revision: u64) -> HistoryGuard {
+        *self.history_guards.lock().entry(revision).or_default() += 1;
+        HistoryGuard { holds: self.history_guards.clone(), revision }
+    }
+
+    /// Returns the oldest revision whose events must be kept. Events are kept if a [`HistoryGuard`] protects them, or
+    /// if they were not yet compacted in `earlier`, a previous state of this node.
+    fn oldest_needed_revision(&self, earlier: &ApplyProgress) -> u64 {
+        let held = self.history_guards.lock().keys().next().map_or(u64::MAX, |revision| revision.saturating_add(1));
+        earlier.history.oldest_watchable_revision().min(held)
+    }
+
+    /// Reads the next events of `keys`, up to the latest applied revision. Blocks unless [`Self::has_events_in_memory`]
+    /// is true.
+    ///
+    /// Compacted events are returned as long as this node still has them.
+    pub fn read_events(&self, keys: &Keys, from: HistoryPosition) -> Result<EventBatch, ReadError> {
+        let progress = *self.progress.borrow();
+        let generation = self.current_generation();
+        let history = progress.history;
+        let log = generation.engine()?.event_log();
+        // Take a view of the value log before reading any events. The view keeps the garbage collector from deleting
+        // the large values that those events point to.
+        let values = generation.engine()?.value_log().view();
+        let max_bytes = self.options.thresholds.event_batch_bytes;
+        let mut piece = EventBatch { from, to: from, events: Vec::new(), bytes: 0, max_bytes };
+        if from.at.revision > progress.revision {
+            return Ok(piece);
+        }
+        // Find the address to start from. A cached address is invalid if a snapshot has replaced the state since.
+        let compacted =
+            || Rejection::Compacted { oldest: history.oldest_watchable_revision().max(log.deleted_before_revision()) };
+        let start = match from.address {
+            Some((number, address)) if number == generation.number => Some(address),
+            _ => log.find_revision(from.at.revision).map(|start| start.address),
+        };
+        let mut address = match start {
+            Some(address) if from.at.revision >= history.complete_from => address,
+            _ => return Err(compacted().into()),
+        };
+        // Read until the latest applied revision is reached or the batch is large enough.
+        let end = Cursor::start_of_revision(progress.revision + 1);
+        while piece.to.at < end && piece.bytes < max_bytes / 2 {
+            let bytes = log.read(address, max_bytes)?.ok_or_else(compacted)?;
+            if bytes.is_empty() {
+                piece.to.at = end;
+            }
+            for record in parse_records(&bytes, address) {
+                let record = record.ok_or_else(|| log.corrupt_event_error(address))?;
+                if record.at >= end {
+                    piece.to.at = end;
+                    break;
+                }
+                if piece.bytes >= max_bytes {
+                    break;
+                }
+                // The start address may lie before the requested position, so skip any earlier records.
+                if record.at >= from.at {
+                    if keys.contains(record.key) {
+                        piece.events.push(Arc::new(record.decode_event(&bytes, &values)?));
+                        piece.bytes += record.len_in_value_log();
+                    }
+                    piece.to.at = Cursor { index: record.at.index + 1, ..record.at };
+                    piece.bytes += record.size();
+                }
+                address += record.size() as u64;
+            }
+        }
+        piece.to.address = Some((generation.number, address));
+        Ok(piece)
+    }
+
+    /// Returns whether the events from this revision on can be read without the disk.
+    pub(crate) fn has_events_in_memory(&self, revision: u64) -> bool {
+        self.current_generation().engine().is_ok_and(|engine| engine.event_log().has_events_in_memory(revision))
+    }
+
+    /// Returns the size of the history in bytes.
+    pub fn history_bytes(&self) -> u64 {
+        self.current_generation().engine().map_or(0, |engine| engine.event_log().total_bytes())
+    }
+
+    /// Returns the oldest revision to keep for a history of about `bytes`, or `None` if it is not larger than that.
+    pub fn oldest_revision_within_size(&self, bytes: u64) -> Option<u64> {
+        self.current_generation().engine().ok()?.event_log().oldest_revision_within_size(bytes)
+    }
+
+    /// Sets the size limit of this node's history.
+    pub fn set_history_size_limit(&self, bytes: u64) {
+        self.history_limit.store(bytes, Ordering::Relaxed);
+    }
+
+    /// If the history exceeds its size limit by more than `slack` bytes, returns the oldest revision to keep. The
+    /// cutoff leaves an eighth of the limit free, so that trimming, which costs a flush, is infrequent.
+    fn revision_to_trim_to(&self, slack: u64) -> Option<u64> {
+        let generation = self.current_generation();
+        let limit = self.history_limit.load(Ordering::Relaxed);
+        let events = generation.engine().ok()?.event_log();
+        if events.total_bytes() <= limit.saturating_add(slack) {
+            return None;
+        }
+        events.oldest_revision_within_size(limit - limit / 8)
+    }
+
+    /// Returns the oldest revision to keep if the history is far above its size limit, which means that
+    /// [`Self::delete_old_history`] cannot keep up. The applier then trims the history itself. This is needed because
+    /// one small log entry can delete many keys, each of which adds an event, and deletes are accepted even on a full
+    /// disk. The tolerated excess includes four segments, which fit into the disk reserve.
+    pub(super) fn emergency_revision_to_trim_to(&self) -> Option<u64> {
+        self.revision_to_trim_to(
+            4 * self.options.thresholds.history_segment_bytes + self.history_limit.load(Ordering::Relaxed) / 8,
+        )
+    }
+
+    /// Returns whether there is enough obsolete history to make a call to [`Self::delete_old_history`] worthwhile.
+    pub fn has_history_to_delete(&self, earlier: &ApplyProgress) -> bool {
+        let generation = self.current_generation();
+        let oldest = self.oldest_needed_revision(earlier);
+        let Some(engine) = generation.engine().ok().filter(|engine| !engine.ran_out_of_space()) else { return false };
+        // Deleting history costs a flush, which is worthwhile only if it frees a segment or the engine is already
+        // flushed.
+        let events = engine.event_log();
+        self.revision_to_trim_to(0).is_some()
+            || events.has_segments_before(oldest)
+            || (events.deleted_before_revision() < oldest && engine.is_flushed())
+    }
+
+    /// Deletes compacted events from disk. `earlier` is a previous state of this node, and only the compactions that it
+    /// had already applied count. If the history exceeds its size limit, deletes newer events too, but none after
+    /// `earlier.revision`. Blocks.
+    pub fn delete_old_history(&self, earlier: &ApplyProgress) -> Result<(), StateError> {
+        let applier = self.lock_applier()?;
+        let by_size = self.revision_to_trim_to(0).map(|first| first.min(earlier.revision + 1));
+        self.truncate_history(applier, by_size, Some(earlier))
+    }
+
+    /// Ends the history segment that contains `address`, so that [`Self::drop_history_through`] can keep the events
+    /// that arrive from now on. Blocks.
+    pub fn seal_history_segment(&self, address: u64) -> Result<(), StateError> {
+        self.current_generation().engine()?.event_log().seal_segment(address).map(drop).map_err(StateError::io)
+    }
+
+    /// Deletes this node's history up to the end of the segment that contains `address`. Returns the oldest revision
+    /// that a watch can still start from. Blocks.
+    ///
+    /// `found_in` is the [generation](Self::generation_number) from before the caller found `address`. If a snapshot has
+    /// replaced it since, this deletes nothing and returns `None`.
+    pub fn drop_history_through(&self, found_in: u64, address: u64) -> Result<Option<u64>, StateError> {
+        let mut applier = self.lock_applier()?;
+        let generation = self.current_generation();
+        if generation.number != found_in {
+            return Ok(None);
+        }
+        let next_segment = generation.engine()?.event_log().seal_segment(address).map_err(StateError::io)?;
+        let first_kept = next_segment.map_or(applier.applied.revision, |next| next.after_revision) + 1;
+        if next_segment.is_none() {
+            applier.poisoned = true;
+            let mut batch = Applier::new(self, &generation, &mut applier);
+            batch.restart_history();
+            batch.commit()?;
+            applier.poisoned = false;
+        }
+        self.truncate_history(applier, Some(first_kept), None)?;
+        Ok(Some(first_kept))
+    }
+
+    /// Deletes the events before `new_start`, even if a [`HistoryGuard`] protects them. Also deletes the events that
+    /// were already compacted in `earlier`, unless a [`HistoryGuard`] protects them. Releases the lock `applier` before
+    /// it waits for the disk.
+    pub(super) fn truncate_history(
+        &self,
+        mut applier: MutexGuard<'_, ApplierState>,
+        new_start: Option<u64>,
+        earlier: Option<&ApplyProgress>,
+    ) -> Result<(), StateError> {
+        let generation = self.current_generation();
+        if let Some(revision) = new_start {
+            applier.poisoned = true;
+            let mut batch = Applier::new(self, &generation, &mut applier);
+            batch.advance_history_start(revision);
+            batch.commit()?;
+            applier.poisoned = false;
+            self.progress.send_replace(to_apply_progress(&applier.applied));
+        }
+        // `earlier` may describe a generation that had less history than the snapshot that has replaced it since.
+        let oldest_kept = applier.applied.history.oldest_watchable_revision();
+        drop(applier);
+        // Flush before deleting files, so that a crash cannot roll the state back to a history whose files are gone.
+        let engine = generation.engine()?;
+        engine.flush()?;
+        let oldest_needed = earlier.map_or(0, |earlier| self.oldest_needed_revision(earlier));
+        engine.event_log().delete_segments_before(oldest_needed.max(new_start.unwrap_or(0)).min(oldest_kept));
+        Ok(())
+    }
+}

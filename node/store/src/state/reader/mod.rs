@@ -1,0 +1,517 @@
+//! Reads keys from one snapshot of the engine, at its revision or at an earlier one.
+//!
+//! A read at an old revision follows each key back through the history ([`versions`]), and a scan also has to find the
+//! keys that were deleted since then ([`deleted`]). Scans read a large value only if their visitor asks for it.
+
+mod count;
+mod deleted;
+mod pages;
+mod versions;
+
+use std::collections::VecDeque;
+use std::ops::ControlFlow::{self, Break, Continue};
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::AtomicI64;
+use std::sync::atomic::Ordering::Relaxed;
+
+use bytes::Bytes;
+use muster_api::kv::MAX_PAGE_BYTES;
+
+use self::deleted::DeletedKeys;
+use self::versions::{Latest, VersionReader};
+use super::generation::Generation;
+use super::history::{authors, times};
+use super::read::ClusterRows;
+use super::{HistoryGuard, read};
+use crate::engine::Snapshot;
+use crate::error::StateError;
+use crate::model::backup::Item;
+use crate::model::{
+    Compare, Keys, LeaseId, PageQuery, ReadError, Rejection, Step, StepResult, Txn, TxnOutcome, TxnResult, Versioned,
+};
+use crate::rows;
+use crate::rows::{APPLIED, AppliedState, History, KEY, Lease, LeaseKeys, RowHeader};
+use crate::values::{full_row_len, len_in_value_log};
+
+/// The maximum total size of the results of a transaction's reads.
+const MAX_RESULTS: usize = 32 << 20;
+/// A transaction fails instead of starting another read once it has scanned this many bytes. The limit keeps a
+/// transaction with many large scans from occupying a thread much longer than a single scan would.
+const MAX_SCANNED: u64 = 128 << 20;
+/// The maximum memory for the keys of a lease in one response.
+const MAX_LEASED_BYTES: usize = 64 << 20;
+/// How many rows a backup reads ahead, which is enough to keep a disk busy.
+const PREFETCHED_ROWS: usize = 64;
+
+const MID_WRITE: &str = "this node is applying a very large delete; retry a little later";
+
+/// A snapshot of the keys, with their history. Its methods may block on the disk.
+pub struct Reader {
+    generation: Arc<Generation>,
+    snapshot: Snapshot,
+    applied: AppliedState,
+    budget: ScanBudget,
+    _hold: HistoryGuard,
+}
+
+/// Limits how many bytes scans may read. Once the budget is used up, they fail with [`ReadError::Interrupted`]. Clones
+/// share the budget.
+#[derive(Debug, Clone)]
+pub(crate) struct ScanBudget {
+    total: i64,
+    left: Arc<AtomicI64>,
+}
+
+impl ScanBudget {
+    /// Creates a budget of `bytes` bytes.
+    pub(crate) fn new(bytes: i64) -> Self {
+        Self { total: bytes, left: Arc::new(bytes.into()) }
+    }
+
+    /// Empties the budget, which interrupts all scans that use it at their next key.
+    pub(crate) fn cancel(&self) {
+        self.left.store(0, Relaxed);
+    }
+
+    /// Deducts `bytes` from the budget. The last read may exceed the budget, so that even a very large key can be read.
+    pub(super) fn consume_bytes(&self, bytes: usize) -> Result<(), ReadError> {
+        if self.left.fetch_sub(bytes as i64, Relaxed) > 0 { Ok(()) } else { Err(ReadError::Interrupted) }
+    }
+
+    /// Fails once more than [`MAX_SCANNED`] bytes have been scanned. Call it before each condition and each read of a
+    /// transaction.
+    fn check_txn_scan_limit(&self) -> Result<(), ReadError> {
+        if self.total.abs_diff(self.left.load(Relaxed)) > MAX_SCANNED {
+            let limit = MAX_SCANNED >> 20;
+            return Err(ReadError::TooLarge(format!("the transaction scans more than {limit} MiB; split it")));
+        }
+        Ok(())
+    }
+}
+
+/// A version of a key whose value has not been read yet.
+#[derive(Debug, Clone, Copy)]
+pub struct KeyRow<'a> {
+    /// The key.
+    pub key: &'a [u8],
+    head: RowHeader,
+    stored: &'a [u8],
+    reader: &'a Reader,
+}
+
+impl KeyRow<'_> {
+    /// Returns the key's metadata with an empty value and no content type.
+    pub fn without_value(&self) -> Versioned {
+        self.head.without_value()
+    }
+
+    /// Returns the length of the value in bytes.
+    pub fn value_len(&self) -> usize {
+        rows::value_len(self.stored).unwrap_or(0)
+    }
+
+    /// Reads the key's metadata and value. Blocks.
+    pub fn read(&self) -> Result<Versioned, ReadError> {
+        self.reader.budget.consume_bytes(len_in_value_log(self.stored))?;
+        if let Some(inline) = rows::copy_key_row(self.stored) {
+            return Ok(inline);
+        }
+        let row = self.reader.snapshot.values.resolve_stub(self.key, Bytes::copy_from_slice(self.stored));
+        let row = row.map_err(|error| StateError::Value { key: self.key.to_vec(), cause: Box::new(error) })?;
+        Ok(rows::parse_key_row(&row).ok_or_else(|| self.reader.generation.corrupt_row_error(self.key))?)
+    }
+}
+
+/// A view of the keys at a revision, or between two steps of a transaction.
+#[derive(Debug, Clone, Copy)]
+pub struct RevisionView<'a> {
+    reader: &'a Reader,
+    oldest: u64,
+    /// The revision at which to read a key that one of the transaction's previous steps (`earlier`) has written. All
+    /// other keys are read at the revision `oldest`.
+    newest: u64,
+    earlier: &'a [&'a Step],
+}
+
+/// The revision that changed a key, and the key's new state, which is `None` for a delete.
+pub type Version = (u64, Option<Versioned>);
+
+impl Reader {
+    pub(super) fn new(generation: Arc<Generation>, hold: HistoryGuard) -> Result<Self, ReadError> {
+        Self::including_partial_write(generation, hold)?.unless_mid_write()
+    }
+
+    fn unless_mid_write(self) -> Result<Self, ReadError> {
+        let applied = &self.applied;
+        // Readers must not see a partially applied write. They can avoid it only by reading the previous revision from
+        // the history, so fail if the history lacks that revision.
+        if applied.is_write_partially_applied() && applied.history.oldest_readable_revision() > applied.revision {
+            return Err(ReadError::NotReady(MID_WRITE.to_owned()));
+        }
+        Ok(self)
+    }
+
+    /// Like [`Self::new`], but does not check that the history can hide a partially applied write.
+    pub(super) fn including_partial_write(generation: Arc<Generation>, hold: HistoryGuard) -> Result<Self, ReadError> {
+        let snapshot = generation.engine()?.snapshot();
+        let applied = read::parse_applied_or_default(&generation, snapshot.get(APPLIED)?)?;
+        Ok(Self { generation, snapshot, applied, budget: ScanBudget::new(i64::MAX), _hold: hold })
+    }
+
+    /// Returns a reader of the state that a crash would leave, if that is readable.
+    #[cfg(test)]
+    pub(super) fn into_flushed(self) -> Option<Self> {
+        let snapshot = self.generation.engine().unwrap().flushed_snapshot();
+        let applied = read::parse_applied_or_default(&self.generation, snapshot.get(APPLIED).unwrap()).unwrap();
+        Self { snapshot, applied, ..self }.unless_mid_write().ok()
+    }
+
+    /// Limits the reader's scans to `budget`.
+    pub(crate) fn with_budget(self, budget: ScanBudget) -> Self {
+        Self { budget, ..self }
+    }
+
+    /// Returns the latest revision.
+    pub fn revision(&self) -> u64 {
+        self.applied.revision
+    }
+
+    fn history(&self) -> History {
+        self.applied.history
+    }
+
+    /// Returns `revision` if it is readable, or the latest revision if `revision` is `None`. Fails for a compacted or
+    /// future revision.
+    fn resolve_revision(&self, revision: Option<u64>) -> Result<u64, Rejection> {
+        rows::check_revision_in_range(
+            revision.unwrap_or(self.revision()),
+            self.history().oldest_readable_revision(),
+            self.revision(),
+        )
+    }
+
+    /// Reads a key at `revision`, or at the latest revision if that is `None`.
+    pub fn get(&self, key: &[u8], revision: Option<u64>) -> Result<Option<Versioned>, ReadError> {
+        let latest = self.snapshot.get(&rows::row_name(KEY, key))?;
+        self.visit_key_at_revision(key, latest.as_deref(), self.resolve_revision(revision)?, |row| row.read())
+    }
+
+    /// Reads the value that `revision` wrote to `key`, even if that revision has been compacted. Returns `None` if this
+    /// node no longer has the value, or if its copy is corrupt.
+    pub(super) fn get_if_intact(&self, key: &[u8], revision: u64) -> Result<Option<Bytes>, ReadError> {
+        let latest = self.snapshot.get(&rows::row_name(KEY, key))?;
+        let found = self.visit_key_at_revision(key, latest.as_deref(), revision, |row| {
+            Ok(self.snapshot.values.resolve_stub_if_intact(Bytes::copy_from_slice(row.stored))?)
+        });
+        match found {
+            Ok(row) => Ok(row.flatten().and_then(|row| rows::parse_key_row(&row)).map(|found| found.value)),
+            Err(ReadError::Rejected(_)) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Returns the length of a key's latest value, or 0 if the key does not exist. Does not read the value log.
+    pub fn value_len(&self, key: &[u8]) -> Result<usize, StateError> {
+        Ok(self.snapshot.get(&rows::row_name(KEY, key))?.and_then(|row| rows::value_len(&row)).unwrap_or(0))
+    }
+
+    /// Returns the total size of the latest rows of `keys`. Stops counting at `limit`, and reads no large values.
+    pub fn stored_size_of_keys(&self, keys: &Keys, limit: usize) -> Result<usize, StateError> {
+        let mut bytes = 0;
+        for row in self.snapshot.scan_range(&rows::row_name_range(&[KEY], keys, None)) {
+            if bytes >= limit {
+                break;
+            }
+            let (name, row) = row?;
+            bytes += name.len() + full_row_len(&row);
+        }
+        Ok(bytes)
+    }
+
+    /// Returns when a revision was written, in seconds since 1970, or `None` if the history has no time for that
+    /// revision.
+    pub fn time_of_revision(&self, revision: u64) -> Result<Option<u64>, StateError> {
+        if revision < self.history().floor { Ok(None) } else { times::time_of_revision(&self.snapshot, revision) }
+    }
+
+    /// Returns who wrote a revision, or `None` if the history has no author for that revision.
+    pub fn author_of_revision(&self, revision: u64) -> Result<Option<String>, StateError> {
+        if revision < self.history().floor { Ok(None) } else { authors::author_of_revision(&self.snapshot, revision) }
+    }
+
+    /// Returns the last revision that was written before `second`, given in seconds since 1970.
+    pub fn revision_at_time(&self, second: u64) -> Result<u64, ReadError> {
+        times::revision_at_time(&self.snapshot, second, self.history().oldest_readable_revision(), self.revision())
+    }
+
+    /// Returns a view of the keys at `revision`, or at the latest revision if that is `None`.
+    pub fn view_at_revision(&self, revision: Option<u64>) -> Result<RevisionView<'_>, ReadError> {
+        let revision = self.resolve_revision(revision)?;
+        Ok(RevisionView { reader: self, oldest: revision, newest: revision, earlier: &[] })
+    }
+
+    /// Returns a view of the keys at `revision`, even if that revision has been compacted. The caller must have taken a
+    /// [`HistoryGuard`] before the compaction.
+    pub fn view_at_guarded_revision(&self, revision: u64) -> Result<RevisionView<'_>, ReadError> {
+        let first_event =
+            self.generation.engine()?.event_log().deleted_before_revision().max(self.history().complete_from);
+        if revision.saturating_add(1) < first_event {
+            return Err(Rejection::Compacted { oldest: self.history().oldest_readable_revision() }.into());
+        }
+        Ok(RevisionView { reader: self, oldest: revision, newest: revision, earlier: &[] })
+    }
+
+    /// Calls `visit` with each item of a backup: the settings, the users, the leases and the keys.
+    pub fn export_backup_items(&self, mut visit: impl FnMut(Item) -> ControlFlow<()>) -> Result<(), ReadError> {
+        if self.applied.is_write_partially_applied() {
+            return Err(ReadError::NotReady(MID_WRITE.to_owned()));
+        }
+        let ClusterRows { configuration, users, .. } = ClusterRows::read(&self.generation, &self.snapshot)?;
+        let settings = configuration.into_iter().map(|(name, value)| Item::Setting(name, value));
+        let leases = read::read_leases(&self.generation, &self.snapshot)
+            .map(|lease| lease.map(|(id, Lease { ttl_ms, is_key_ttl, .. })| Item::Lease { id, ttl_ms, is_key_ttl }));
+        for item in settings.chain((users.changes > 0).then_some(Item::Users(users))).map(Ok).chain(leases) {
+            if visit(item?).is_break() {
+                return Ok(());
+            }
+        }
+        // In key order, large values are scattered over the disk, so request each one some time before it is needed.
+        let mut rows = self.snapshot.scan_prefix(&[KEY]).fuse();
+        let mut prefetched = VecDeque::new();
+        loop {
+            for row in rows.by_ref().take(PREFETCHED_ROWS - prefetched.len()) {
+                let (name, stored) = row?;
+                self.snapshot.values.prefetch(&stored);
+                prefetched.push_back((name, stored));
+            }
+            let Some((name, stored)) = prefetched.pop_front() else { return Ok(()) };
+            let key = &name[1..];
+            let found = self.visit_key_at_revision(key, Some(&stored), self.revision(), |row| row.read())?;
+            if visit(Item::Key(Bytes::copy_from_slice(key), found)).is_break() {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Returns the versions of a key up to `revision`, newest first, and whether the history has older versions. Stops
+    /// after `limit` versions or about [`MAX_PAGE_BYTES`] of values. The oldest returned version may predate the
+    /// history.
+    pub fn read_key_versions(
+        &self,
+        key: &[u8],
+        revision: Option<u64>,
+        limit: usize,
+    ) -> Result<(Vec<Version>, bool), ReadError> {
+        let latest = self.resolve_revision(revision)?;
+        let history = self.history();
+        let mut versions = Vec::new();
+        let mut bytes = 0;
+        let mut more = false;
+        let row = self.snapshot.get(&rows::row_name(KEY, key))?;
+        VersionReader::new(self).visit_all_versions(key, row, |revision, found| {
+            if revision <= latest && (found.is_some() || revision >= history.oldest_watchable_revision()) {
+                more = versions.len() == limit || bytes > MAX_PAGE_BYTES;
+                bytes += found.map_or(0, |row| row.value_len());
+                if !more {
+                    versions.push((revision, found.map(|row| row.read()).transpose()?));
+                }
+            }
+            Ok(if more || revision <= history.oldest_readable_revision() { Break(()) } else { Continue(()) })
+        })?;
+        Ok((versions, more))
+    }
+
+    /// Returns up to `limit` keys of a lease in order, or `None` if the lease does not exist.
+    pub fn list_lease_keys(
+        &self,
+        id: LeaseId,
+        after: Option<&[u8]>,
+        limit: usize,
+    ) -> Result<Option<Vec<Bytes>>, ReadError> {
+        let name = rows::lease_row_name(id);
+        let prefix = rows::lease_keys_prefix(id);
+        let Some(row) = self.snapshot.get(&name)? else { return Ok(None) };
+        let lease: Lease = postcard::from_bytes(&row).map_err(|_| self.generation.corrupt_row_error(&name))?;
+        Ok(Some(match lease.keys {
+            LeaseKeys::One(key) if Some(&key[..]) > after => vec![key],
+            LeaseKeys::One(_) | LeaseKeys::None => Vec::new(),
+            LeaseKeys::InRows => {
+                let mut keys = Vec::new();
+                let mut bytes = 0;
+                for row in self.snapshot.scan_range(&rows::row_name_range(&prefix, &Keys::ALL, after)).take(limit) {
+                    let key = Bytes::copy_from_slice(&row?.0[prefix.len()..]);
+                    bytes += size_of::<Bytes>() + key.len();
+                    if bytes > MAX_LEASED_BYTES {
+                        let limit = MAX_LEASED_BYTES >> 20;
+                        return Err(ReadError::TooLarge(format!(
+                            "the keys of the lease {id} take more than {limit} MiB; read them in pages from \
+                             /leases/{id}"
+                        )));
+                    }
+                    keys.push(key);
+                }
+                keys
+            }
+        }))
+    }
+
+    /// Runs a transaction that only reads.
+    pub fn run_read_only_txn(&self, txn: &Txn) -> Result<TxnResult, ReadError> {
+        self.read_txn_results(txn, self.choose_txn_branches(txn)?)
+    }
+
+    /// Chooses the branches of a transaction that only reads, and checks the revisions of its reads.
+    pub fn choose_txn_branches(&self, txn: &Txn) -> Result<TxnOutcome, ReadError> {
+        let path = txn.choose_branches(&mut |compare| self.evaluate_compare(compare))?;
+        let steps = txn.executed_steps(&path);
+        for step in &steps {
+            if let Step::Read(query) = step {
+                self.resolve_revision(query.revision)?;
+            }
+        }
+        let numbers = vec![0; steps.len()];
+        Ok(TxnOutcome { revision: self.revision(), path, numbers })
+    }
+
+    /// Returns the results of a transaction's steps.
+    pub fn read_txn_results(&self, txn: &Txn, outcome: TxnOutcome) -> Result<TxnResult, ReadError> {
+        let steps = txn.executed_steps(&outcome.path);
+        let mut bytes = 0;
+        let mut results = Vec::with_capacity(steps.len());
+        for (at, (step, number)) in steps.iter().zip(&outcome.numbers).enumerate() {
+            let Step::Read(query) = step else {
+                results.push(step.write_result(*number));
+                continue;
+            };
+            let page = self.view_before_txn_step(&outcome, &steps, at)?.read_page(query)?;
+            bytes += page.size();
+            if bytes > MAX_RESULTS {
+                return Err(ReadError::TooLarge(format!(
+                    "the transaction reads more than {} MiB; split it",
+                    MAX_RESULTS >> 20
+                )));
+            }
+            results.push(StepResult::Read(page));
+        }
+        Ok(TxnResult { revision: outcome.revision, path: outcome.path, results })
+    }
+
+    /// Returns a view of the keys as they were just before step number `at` of a transaction. The caller must have
+    /// taken a [`HistoryGuard`] before the transaction ran.
+    pub fn view_before_txn_step<'a>(
+        &'a self,
+        outcome: &TxnOutcome,
+        steps: &'a [&'a Step],
+        at: usize,
+    ) -> Result<RevisionView<'a>, ReadError> {
+        self.budget.check_txn_scan_limit()?;
+        let (oldest, newest, earlier) = match steps[at] {
+            Step::Read(PageQuery { revision: Some(revision), .. }) => (*revision, *revision, &[][..]),
+            // Read the keys that earlier steps wrote at the transaction's own revision, and all other keys at the
+            // revision before. This is correct because a transaction changes each key at most once.
+            _ => {
+                (outcome.revision.saturating_sub(outcome.changed_any_key(steps).into()), outcome.revision, &steps[..at])
+            }
+        };
+        Ok(RevisionView { newest, earlier, ..self.view_at_guarded_revision(oldest)? })
+    }
+
+    fn evaluate_compare(&self, compare: &Compare) -> Result<bool, ReadError> {
+        self.budget.check_txn_scan_limit()?;
+        let mut all = None;
+        self.view_at_revision(None)?.scan(&compare.keys, None, |row| {
+            let found = if compare.needs_value() { row.read()? } else { row.without_value() };
+            let holds = compare.is_satisfied_by(Some(&found));
+            all = Some(holds);
+            Ok(if holds { Continue(()) } else { Break(()) })
+        })?;
+        Ok(all.unwrap_or_else(|| compare.is_satisfied_by(None)))
+    }
+
+    /// Visits a key as it was at `revision`, if it existed then. `latest` is the key's current row.
+    fn visit_key_at_revision<T>(
+        &self,
+        key: &[u8],
+        latest: Option<&[u8]>,
+        revision: u64,
+        visit: impl FnOnce(KeyRow<'_>) -> Result<T, ReadError>,
+    ) -> Result<Option<T>, ReadError> {
+        VersionReader::new(self).visit_version(key, latest.into(), revision, visit)
+    }
+}
+
+impl RevisionView<'_> {
+    /// Returns the revision, or `None` for a view in the middle of a transaction.
+    pub fn revision(&self) -> Option<u64> {
+        (self.oldest == self.newest).then_some(self.oldest)
+    }
+
+    /// Calls `visit` in order for each key in `keys` that sorts after `after`.
+    pub fn scan(
+        &self,
+        keys: &Keys,
+        after: Option<&[u8]>,
+        mut visit: impl FnMut(KeyRow<'_>) -> Result<ControlFlow<()>, ReadError>,
+    ) -> Result<(), ReadError> {
+        let mut versions = VersionReader::new(self.reader);
+        self.scan_candidates(keys, after, |key, latest| {
+            Ok(versions.visit_version(key, latest, self.revision_of_key(key), &mut visit)?.unwrap_or(Continue(())))
+        })
+    }
+
+    fn revision_of_key(&self, key: &[u8]) -> u64 {
+        if self.earlier.iter().any(|step| step.writes_key(key)) { self.newest } else { self.oldest }
+    }
+
+    /// Like [`Self::scan`], but visits every key that may be in this view: the keys that exist now, and the keys that
+    /// were deleted after the view's revision.
+    fn scan_candidates(
+        &self,
+        keys: &Keys,
+        after: Option<&[u8]>,
+        mut visit: impl FnMut(&[u8], Latest<'_>) -> Result<ControlFlow<()>, ReadError>,
+    ) -> Result<(), ReadError> {
+        let reader = self.reader;
+        if let Keys::One(key) = keys
+            && after.is_none()
+        {
+            return visit(key, reader.snapshot.get(&rows::row_name(KEY, key))?.as_deref().into()).map(drop);
+        }
+        self.scan_candidates_in(&reader.find_row_ranges_to_scan(keys, after)?, keys, after, visit)
+    }
+
+    /// Like [`Self::scan_candidates`], given the `ranges` of rows that hold the existing keys.
+    fn scan_candidates_in(
+        &self,
+        ranges: &[Range<Vec<u8>>],
+        keys: &Keys,
+        after: Option<&[u8]>,
+        mut visit: impl FnMut(&[u8], Latest<'_>) -> Result<ControlFlow<()>, ReadError>,
+    ) -> Result<(), ReadError> {
+        let reader = self.reader;
+        let mut deleted = DeletedKeys::new(reader, keys, after, self.oldest)?;
+        // Before each existing key, and after the last one, visit the deleted keys that sort before it.
+        let existing = ranges.iter().flat_map(|range| reader.snapshot.scan_range(range));
+        for next in existing.map(Some).chain([None]) {
+            let next = next.transpose()?;
+            while let Some((name, deletion)) = deleted.find_next_before(next.as_ref().map(|(name, _)| &name[1..]))? {
+                if visit(&name[1..], Latest::Deleted(deletion))?.is_break() {
+                    return Ok(());
+                }
+            }
+            if let Some((name, row)) = next
+                && visit(&name[1..], Latest::Row(&row))?.is_break()
+            {
+                break;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl std::fmt::Debug for Reader {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "Reader({})", self.revision())
+    }
+}
