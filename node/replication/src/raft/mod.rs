@@ -1,7 +1,7 @@
 //! Replicates the log keyspace with openraft. No other directory uses openraft directly.
 //!
 //! ```text
-//!   service::kv --> keyspace --> openraft --> store -----> storage::log, storage::state
+//!   service::kv --> keyspace --> openraft --> store -----> muster_store::{log, state}
 //!                                  ^   |
 //!        election, membership -----+   +----> transport --> peers --> `incoming` on the other node
 //! ```
@@ -58,8 +58,7 @@ pub use keyspace::leases::Leases;
 pub use keyspace::proposer::Proposer;
 pub use keyspace::read_index::{ConfirmedIndex, ReadIndex};
 use membership::controller::MembershipController;
-pub use membership::requests::MembershipRequests;
-pub(crate) use membership::requests::RemovalRule;
+pub use membership::requests::{MembershipRequests, RemovalRule};
 use muster_cluster::election::{Activity, Config, Election};
 use muster_cluster::world;
 use muster_common::tasks;

@@ -93,8 +93,8 @@ impl Handover {
             return Check::failed(why.to_string());
         }
         let find_blockers = |replicas: &ReplicaHealth| match node {
-            Some(id) => Vec::from_iter(self.with_ring(replicas).find_stop_blocker(id)),
-            None => self.with_ring(replicas).fault_tolerance_blockers(),
+            Some(id) => Vec::from_iter(ClusterHealth::new(replicas).find_stop_blocker(id)),
+            None => ClusterHealth::new(replicas).fault_tolerance_blockers(),
         };
         let monitor = &self.replication.health;
         let mut health = monitor.probe_members_and_links(|health| find_blockers(health).is_empty()).await;
@@ -111,7 +111,7 @@ impl Handover {
         }
         let who = node.map_or("any one node".to_owned(), |id| self.replication.view.name(id));
         let mut message = format!("{who} may stop{}", self.describe_lost_registries());
-        let health = self.with_ring(&health);
+        let health = ClusterHealth::new(&health);
         if let Some(links) = health.broken_links_blocker(&[health.members()]) {
             message += &format!("; warning: {}", self.describe_blockers(&[links]));
         }
@@ -133,7 +133,8 @@ impl Handover {
                 let monitor = &self.replication.health;
                 monitor.record_joining();
                 let me = self.replication.view.me();
-                let find_blockers = |replicas: &ReplicaHealth| self.with_ring(replicas).new_node_readiness_blockers(me);
+                let find_blockers =
+                    |replicas: &ReplicaHealth| ClusterHealth::new(replicas).new_node_readiness_blockers(me);
                 let blockers = find_blockers(&monitor.probe_members_and_links(|it| find_blockers(it).is_empty()).await);
                 if blockers.is_empty() {
                     break;
@@ -206,10 +207,6 @@ impl Handover {
 
     async fn catch_up_with_leader(&self) -> Result<(), ReadError> {
         self.keyspace.ensure_linearizable(Instant::now() + CATCH_UP_TIMEOUT).await
-    }
-
-    fn with_ring(&self, replicas: &ReplicaHealth) -> ClusterHealth {
-        ClusterHealth::new(&self.replication.view, replicas.clone())
     }
 
     fn describe_blockers(&self, blockers: &[Blocker]) -> String {

@@ -20,19 +20,18 @@ use muster_replication::raft::{ClusterView, Replication};
 use uuid::Uuid;
 
 impl ClusterHealth {
-    /// Adds the layout of the ring that this node has applied.
-    pub(crate) fn new(view: &ClusterView, replicas: ReplicaHealth) -> Self {
-        Self { replicas, layout: view.ring_layout() }
+    pub(crate) fn new(replicas: &ReplicaHealth) -> Self {
+        Self { replicas: replicas.clone() }
     }
 
     /// Returns the health according to the latest probes. Does not wait for any other node.
     pub(crate) fn cached(replication: &Replication) -> Self {
-        Self::new(&replication.view, replication.health.cached_health())
+        Self { replicas: replication.health.cached_health() }
     }
 }
 
 /// Explains why the cluster needs the member `id`, if it does. This is the node's [`RemovalRule`](muster_replication::raft::RemovalRule).
 pub(crate) fn object_to_removal(view: &ClusterView, replicas: &ReplicaHealth, id: Uuid) -> Option<String> {
-    let blocker = ClusterHealth::new(view, replicas.clone()).find_removal_blocker(id)?;
+    let blocker = ClusterHealth::new(replicas).find_removal_blocker(id)?;
     Some(blocker.describe(|id| view.name_with_short_id(id)))
 }

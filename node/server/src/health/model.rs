@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use muster_replication::raft::health::{MIN_VOTERS, NodeReport, ReplicaHealth};
-use muster_ring_core::{Layout, NodeNumber, Slot};
+use muster_ring_core::{NodeNumber, Slot};
 use uuid::Uuid;
 
 use super::blocker::{Blocker, RingDependence};
@@ -24,35 +24,39 @@ use super::blocker::{Blocker, RingDependence};
 /// The state of the nodes, and their roles in both keyspaces.
 #[derive(Debug, Clone, Default)]
 pub struct ClusterHealth {
-    /// The nodes' reports, and their roles in `/kv`.
-    pub replicas: ReplicaHealth,
-    pub(super) layout: Arc<Layout>,
+    /// The nodes' reports, their roles in `/kv`, and the ring's layout.
+    pub(crate) replicas: ReplicaHealth,
 }
 
 impl ClusterHealth {
+    /// Whether a node has responded to its probe.
+    pub fn is_up(&self, id: Uuid) -> bool {
+        self.replicas.is_up(id)
+    }
+
     /// Returns all voters and learners, and all nodes that store slots of the ring.
     pub(crate) fn members(&self) -> BTreeSet<Uuid> {
-        let holders: BTreeSet<NodeNumber> = self.layout.slots.iter().flat_map(Slot::data_holders).collect();
+        let holders: BTreeSet<NodeNumber> = self.replicas.layout.slots.iter().flat_map(Slot::data_holders).collect();
         &(&self.replicas.voters() | &self.replicas.learners) | &self.resolve_node_ids(holders.into_iter())
     }
 
     /// How many more nodes may fail before a slot has no healthy quorum; `None` if there is no ring.
     pub fn ring_failures_tolerated(&self) -> Option<usize> {
-        self.layout.slots.iter().map(|slot| self.spare_owner_count(slot, None).unwrap_or(0)).min()
+        self.replicas.layout.slots.iter().map(|slot| self.spare_owner_count(slot, None).unwrap_or(0)).min()
     }
 
     /// The number of slots whose requests fail, because too few of their owners are up and know the slot's epoch.
     pub fn unavailable_slot_count(&self) -> usize {
-        self.layout.slots.iter().filter(|slot| !self.is_slot_served(slot, None)).count()
+        self.replicas.layout.slots.iter().filter(|slot| !self.is_slot_served(slot, None)).count()
     }
 
     /// Whether every slot keeps a healthy quorum without the nodes of a zone.
     pub fn has_ring_quorum_without_zone(&self, zone: &str) -> bool {
-        let remains = |node| match self.layout.members.get(&node) {
+        let remains = |node| match self.replicas.layout.members.get(&node) {
             Some(member) => member.zone != zone && self.counts_toward_ring_quorum(member.id),
             None => false,
         };
-        self.layout.slots.iter().all(|slot| slot.tolerated_failures(remains).is_some())
+        self.replicas.layout.slots.iter().all(|slot| slot.tolerated_failures(remains).is_some())
     }
 
     /// How many more nodes may fail before either keyspace has no healthy quorum.
@@ -82,7 +86,7 @@ impl ClusterHealth {
             unhealthy
                 .extend(self.replicas.voters().into_iter().filter(|id| !self.replicas.counts_toward_kv_quorum(*id)));
         }
-        for slot in &self.layout.slots {
+        for slot in &self.replicas.layout.slots {
             if self.spare_owner_count(slot, None).unwrap_or(0) == 0 {
                 exposed.push(self.resolve_node_ids(slot.data_holders().into_iter()));
                 unhealthy.extend(self.unhealthy_slot_holders(slot));
@@ -96,7 +100,7 @@ impl ClusterHealth {
             );
         }
         blockers.extend(self.broken_links_blocker(&exposed));
-        unhealthy.retain(|id| self.replicas.is_up(*id));
+        unhealthy.retain(|id| self.is_up(*id));
         blockers.extend(self.unhealthy_nodes_blocker(unhealthy));
         blockers
     }
@@ -152,7 +156,8 @@ impl ClusterHealth {
     /// a rebuild.
     pub(crate) fn find_kv_rebuild_blocker(&self, id: Uuid, mut waiting: BTreeSet<Uuid>) -> Option<Blocker> {
         waiting.remove(&id);
-        let rest = Self { layout: Arc::default(), ..self.without_nodes(&waiting) };
+        let mut rest = self.without_nodes(&waiting);
+        rest.replicas.layout = Arc::default();
         rest.find_stop_blocker(id).map(|blocker| blocker.with_waiting_nodes(&waiting))
     }
 
@@ -166,7 +171,7 @@ impl ClusterHealth {
         let unfit = slots.iter().flat_map(|slot| rest.unhealthy_slot_holders(slot)).filter(|other| *other != id);
         let blocker = rest.unhealthy_nodes_blocker(unfit.collect());
         let blocker = blocker.unwrap_or(Blocker::UnderReplicatedSlots(slots.len())).with_waiting_nodes(waiting);
-        let number = self.layout.node_number(id);
+        let number = self.replicas.layout.node_number(id);
         let loses_quorum =
             slots.iter().any(|slot| self.is_slot_served(slot, None) && !self.is_slot_served(slot, number));
         // A quorum that needs a corrupt or full owner fails some requests.
@@ -201,22 +206,23 @@ impl ClusterHealth {
         }
 
         // The remaining checks only concern members that may have ring data.
-        let number = self.layout.node_number(id)?;
-        if !self.layout.may_have_data(id) {
+        let number = self.replicas.layout.node_number(id)?;
+        if !self.replicas.layout.may_have_data(id) {
             return None;
         }
         // A slot is lost if too few of its owners are up to move it. A dead member cannot be removed while it holds a
         // lost slot. A live member cannot be removed while any slot is lost, because it must also hand off leftover
         // records of slots that it no longer holds.
         let lost = self.lost_slots_blocker(|slot| {
-            (slot.is_held_by(number) || self.replicas.is_up(id)) && self.has_too_few_owners_to_move(slot)
+            (slot.is_held_by(number) || self.is_up(id)) && self.has_too_few_owners_to_move(slot)
         });
-        if lost.is_some() || !self.replicas.is_up(id) {
+        if lost.is_some() || !self.is_up(id) {
             return lost;
         }
         // A leaving member hands off its ring records to their new owners. Any node that can own slots may be chosen,
         // so all such nodes must be up and healthy.
-        let mut receivers = &self.resolve_node_ids(self.layout.placement_candidates().iter().map(|member| member.node))
+        let mut receivers = &self
+            .resolve_node_ids(self.replicas.layout.placement_candidates().iter().map(|member| member.node))
             - &self.replicas.departing;
         receivers.remove(&id);
         let down = self.replicas.down_nodes_among(&receivers);
@@ -264,9 +270,9 @@ impl ClusterHealth {
         }
         blockers.extend(self.lost_slots_blocker(|slot| self.has_too_few_live_owners(slot)));
         let mut unhealthy = BTreeSet::new();
-        for slot in &self.layout.slots {
+        for slot in &self.replicas.layout.slots {
             if !self.has_too_few_live_owners(slot) && self.spare_owner_count(slot, None).is_none() {
-                unhealthy.extend(self.unhealthy_slot_holders(slot).filter(|holder| self.replicas.is_up(*holder)));
+                unhealthy.extend(self.unhealthy_slot_holders(slot).filter(|holder| self.is_up(*holder)));
             }
         }
         if self.replicas.is_cut_off(id) {
@@ -325,16 +331,16 @@ impl ClusterHealth {
 
     /// Returns the slots that node `id` stores, and that have no healthy quorum without `id`.
     fn slots_depending_on(&self, id: Uuid) -> Vec<&Slot> {
-        let Some(number) = self.layout.node_number(id) else { return Vec::new() };
-        let held = self.layout.slots.iter().filter(|slot| slot.is_held_by(number));
+        let Some(number) = self.replicas.layout.node_number(id) else { return Vec::new() };
+        let held = self.replicas.layout.slots.iter().filter(|slot| slot.is_held_by(number));
         held.filter(|slot| self.spare_owner_count(slot, Some(id)).is_none()).collect()
     }
 
     /// Returns the slots that have no owner to spare, counting only the owners that are up and not leaving. Skips slots
     /// with so few live owners that they cannot be moved.
     fn slots_without_spare_owner(&self) -> impl Iterator<Item = &Slot> {
-        let stays = |node| self.layout.node_id(node).is_some_and(|id| self.replicas.is_up_and_not_leaving(id));
-        self.layout.slots.iter().filter(move |slot| {
+        let stays = |node| self.replicas.layout.node_id(node).is_some_and(|id| self.replicas.is_up_and_not_leaving(id));
+        self.replicas.layout.slots.iter().filter(move |slot| {
             !self.has_too_few_owners_to_move(slot) && slot.tolerated_failures(stays).unwrap_or(0) == 0
         })
     }
@@ -347,7 +353,7 @@ impl ClusterHealth {
         }
         let is_full = |id| self.replicas.node_report(id).is_some_and(|report| report.is_full);
         let mut is_stuck = false;
-        for (slot, target) in self.layout.slots.iter().zip(self.layout.compute_target_owners()) {
+        for (slot, target) in self.replicas.layout.slots.iter().zip(self.replicas.layout.compute_target_owners()) {
             let new_owners = target.into_iter().filter(|node| !slot.owners.contains(node));
             let receivers = self.resolve_node_ids(new_owners.chain(slot.receiving_nodes()));
             if receivers.is_empty() || self.has_too_few_owners_to_move(slot) {
@@ -362,7 +368,7 @@ impl ClusterHealth {
     }
 
     fn lost_slots_blocker(&self, is_lost: impl Fn(&Slot) -> bool) -> Option<Blocker> {
-        let lost: Vec<&Slot> = self.layout.slots.iter().filter(|slot| is_lost(slot)).collect();
+        let lost: Vec<&Slot> = self.replicas.layout.slots.iter().filter(|slot| is_lost(slot)).collect();
         if lost.is_empty() {
             return None;
         }
@@ -396,7 +402,7 @@ impl ClusterHealth {
     /// Like [`ReplicaHealth::spare_voter_count`], for the owners of a slot.
     fn spare_owner_count(&self, slot: &Slot, lost: Option<Uuid>) -> Option<usize> {
         let id_if_healthy = |node: &NodeNumber| {
-            let id = self.layout.node_id(*node)?;
+            let id = self.replicas.layout.node_id(*node)?;
             (Some(id) != lost && self.counts_toward_ring_quorum(id) && self.serves_slot(*node, slot)).then_some(id)
         };
         let count_spare = |owners: &[NodeNumber]| {
@@ -408,12 +414,17 @@ impl ClusterHealth {
 
     fn unhealthy_slot_holders(&self, slot: &Slot) -> impl Iterator<Item = Uuid> {
         slot.data_holders().into_iter().filter_map(move |node| {
-            self.layout.node_id(node).filter(|id| !self.counts_toward_ring_quorum(*id) || !self.serves_slot(node, slot))
+            self.replicas
+                .layout
+                .node_id(node)
+                .filter(|id| !self.counts_toward_ring_quorum(*id) || !self.serves_slot(node, slot))
         })
     }
 
     fn counts_toward_ring_quorum(&self, id: Uuid) -> bool {
-        self.replicas.node_report(id).is_some_and(NodeReport::counts_toward_ring_quorum)
+        self.replicas.node_report(id).is_some_and(|report| {
+            report.can_count_toward_quorum() && report.ring_corruption.is_none() && !report.is_checking_ring
+        })
     }
 
     /// Whether a node cannot take slots, because its disk is full or it lags too far to learn about new layouts.
@@ -429,7 +440,9 @@ impl ClusterHealth {
     /// Whether an owner is up and knows the slot's epoch. A node that keeps up with the log learns a new epoch while
     /// the request waits.
     fn serves_slot(&self, node: NodeNumber, slot: &Slot) -> bool {
-        let Some(report) = self.layout.node_id(node).and_then(|id| self.replicas.node_report(id)) else { return false };
+        let Some(report) = self.replicas.layout.node_id(node).and_then(|id| self.replicas.node_report(id)) else {
+            return false;
+        };
         report.ring_version >= slot.epoch || report.keeps_up_with_log()
     }
 
@@ -443,10 +456,10 @@ impl ClusterHealth {
     }
 
     fn is_owner_up(&self, node: NodeNumber) -> bool {
-        self.layout.node_id(node).is_some_and(|id| self.replicas.is_up(id))
+        self.replicas.layout.node_id(node).is_some_and(|id| self.is_up(id))
     }
 
     fn resolve_node_ids(&self, nodes: impl Iterator<Item = NodeNumber>) -> BTreeSet<Uuid> {
-        nodes.filter_map(|node| self.layout.node_id(node)).collect()
+        nodes.filter_map(|node| self.replicas.layout.node_id(node)).collect()
     }
 }

@@ -62,9 +62,10 @@ pub(crate) fn cluster(up: &[u32], voters: &[u32], owners: &[u32]) -> ClusterHeal
         wanted_voters: 5,
         min_voters: 3,
         reports: up.iter().map(|number| (id(*number), healthy.clone())).collect(),
+        layout: Arc::new(layout),
         ..ReplicaHealth::default()
     };
-    ClusterHealth { replicas, layout: Arc::new(layout) }
+    ClusterHealth { replicas }
 }
 
 impl ClusterHealth {
@@ -142,7 +143,7 @@ fn a_slot_is_unavailable_if_its_quorum_needs_an_owner_that_lacks_the_layout() {
     let unavailable = |ring_version, is_catching_up| {
         let mut health = cluster(&[1, 2, 4], ALL, ALL)
             .with(4, |report| *report = NodeReport { ring_version, is_catching_up, ..NodeReport::default() });
-        let slot = &mut Arc::make_mut(&mut health.layout).slots[0];
+        let slot = &mut Arc::make_mut(&mut health.replicas.layout).slots[0];
         slot.next = Some(Move { owners: [1, 3, 4].map(NodeNumber).to_vec(), step: Step::Fill });
         slot.epoch = 7;
         health.unavailable_slot_count()
@@ -188,7 +189,7 @@ fn a_new_node_waits_for_the_ring_but_not_for_a_larger_or_healthier_cluster() {
 
     let mut stuck = cluster(ALL, ALL, &[1, 2, 4]).with(3, full);
     let owners = ALL.iter().copied().map(NodeNumber).collect();
-    Arc::make_mut(&mut stuck.layout).slots[0].next = Some(Move { owners, step: Step::Fill });
+    Arc::make_mut(&mut stuck.replicas.layout).slots[0].next = Some(Move { owners, step: Step::Fill });
     assert_eq!(describe(&stuck.fault_tolerance_blockers()), "n3 has a full disk");
     assert_eq!(waits(stuck), []);
 }

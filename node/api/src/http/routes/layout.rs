@@ -171,7 +171,7 @@ pub(super) async fn build_ring_overview(app: &AppState) -> Result<Ring, RingErro
         id: member.id,
         name: member.name.clone(),
         zone: member.zone.clone(),
-        alive: health.replicas.is_up(member.id),
+        alive: health.is_up(member.id),
         slots: of(&owned, number),
         target: of(&wanted, number),
         filling: of(&copying, number),

@@ -6,7 +6,9 @@
 //!   never make all nodes unready.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
+use muster_ring_core::Layout;
 use uuid::Uuid;
 
 use crate::raft::wire::node_report::{FaultSeverity, NodeReport};
@@ -28,6 +30,9 @@ pub struct ReplicaHealth {
     pub wanted_voters: usize,
     /// The setting `min-voters`.
     pub min_voters: usize,
+    /// The ring's layout at the time of the reports. It is only carried along, so that the server judges one result of
+    /// the probes in the same way each time.
+    pub layout: Arc<Layout>,
     /// The members that gossip considers alive.
     pub alive: BTreeSet<Uuid>,
     /// The nodes that were removed, or are about to leave.

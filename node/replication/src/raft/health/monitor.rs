@@ -117,7 +117,7 @@ impl HealthMonitor {
         self.probe_members(&self.replicas_and_live_members(), &BTreeSet::new()).await
     }
 
-    /// Like [`Self::probe_all_members`]. If the result `is_acceptable`, the nodes also check their links to each other,
+    /// Like `probe_all_members`. If the result `is_acceptable`, the nodes also check their links to each other,
     /// and the health after that check is returned. A link that has just broken delays it by about three seconds.
     pub async fn probe_members_and_links(&self, is_acceptable: impl Fn(&ReplicaHealth) -> bool) -> ReplicaHealth {
         let health = self.probe_all_members().await;
@@ -143,8 +143,7 @@ impl HealthMonitor {
         let mut others = self.view.voters();
         others.retain(|id| *id != me && cached.is_up(*id));
         let scope = ProbeScope { links_to: others.clone(), relay_to: None };
-        let responses =
-            self.probe_nodes(&others, None, &scope, self.view.timeouts.probe(!scope.links_to.is_empty())).await;
+        let responses = self.probe_nodes(&others, None, &scope, self.probe_timeout(&scope)).await;
         self.responses.lock().extend(responses);
         self.assess_fitness();
         let is_confirmed = self.fitness.borrow().should_hand_over;
@@ -196,8 +195,7 @@ impl HealthMonitor {
     pub(in crate::raft) async fn handle_probe(&self, wanted: Option<u64>, mut scope: ProbeScope) -> ProbeResponse {
         if let Some(id) = scope.relay_to.take() {
             // Box this rare path, so that it doesn't enlarge the future of every call.
-            return Box::pin(self.probe_node(id, wanted, &scope, self.view.timeouts.probe(!scope.links_to.is_empty())))
-                .await;
+            return Box::pin(self.probe_node(id, wanted, &scope, self.probe_timeout(&scope))).await;
         }
         let mut progress = self.storage.state().subscribe_progress();
         let reached = progress.wait_for(|now| now.applied.map(|applied| applied.index) >= wanted);
@@ -339,16 +337,7 @@ impl HealthMonitor {
         let probes = ids.iter().map(async |id| {
             let relay = self.choose_relay(*id);
             let scope = ProbeScope { links_to: links_to.clone(), relay_to: relay.map(|_| *id) };
-            (
-                *id,
-                self.probe_node(
-                    relay.unwrap_or(*id),
-                    applied,
-                    &scope,
-                    self.view.timeouts.probe(!scope.links_to.is_empty()),
-                )
-                .await,
-            )
+            (*id, self.probe_node(relay.unwrap_or(*id), applied, &scope, self.probe_timeout(&scope)).await)
         });
         self.build_replica_health(join_all(probes).await.into_iter().collect())
     }
@@ -363,6 +352,10 @@ impl HealthMonitor {
         let mut relays = self.responses.lock().clone();
         relays.retain(|_, response| response.report.is_some() && reaches(response.broken_links()));
         relays.into_keys().find(|relay| self.links.can_check(*relay))
+    }
+
+    fn probe_timeout(&self, scope: &ProbeScope) -> Duration {
+        self.view.timeouts.probe(!scope.links_to.is_empty())
     }
 
     async fn probe_nodes(
@@ -434,6 +427,7 @@ impl HealthMonitor {
             is_membership_changing: view.is_membership_changing(),
             wanted_voters: settings::VOTERS.get(&configuration) as usize,
             min_voters: settings::min_voters(&configuration) as usize,
+            layout: view.ring_layout(),
             alive: self.live_members(),
             departing,
             reports,

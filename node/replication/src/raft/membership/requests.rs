@@ -26,7 +26,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Explains why the cluster needs a member, or returns `None` if the member may be removed. The server provides this
 /// rule, because the ring may need a member too.
-pub(crate) type RemovalRule = fn(&ClusterView, &ReplicaHealth, Uuid) -> Option<String>;
+pub type RemovalRule = fn(&ClusterView, &ReplicaHealth, Uuid) -> Option<String>;
 
 /// Executes membership requests, or forwards them to the leader.
 #[derive(Debug, Clone)]

@@ -19,7 +19,7 @@ const GOSSIP_WARM_UP: Duration = Duration::from_secs(5);
 
 impl ClusterView {
     /// Returns the layout of the ring, according to the applied state.
-    pub fn ring_layout(&self) -> Arc<Layout> {
+    pub(in crate::raft) fn ring_layout(&self) -> Arc<Layout> {
         self.ring.borrow().clone()
     }
 

@@ -110,11 +110,6 @@ impl NodeReport {
         self.can_count_toward_quorum() && !self.is_catching_up && self.kv_corruption.is_none()
     }
 
-    /// Whether a quorum of the ring may rely on the node.
-    pub fn counts_toward_ring_quorum(&self) -> bool {
-        self.can_count_toward_quorum() && self.ring_corruption.is_none() && !self.is_checking_ring
-    }
-
     /// Returns the severity of the faults that can make a node unready, and so take it out of the load balancer. A full
     /// disk is deliberately ignored: all replicas fill up together, and clients must still reach them to delete keys.
     pub(in crate::raft) fn fault_severity(&self) -> FaultSeverity {
@@ -125,7 +120,8 @@ impl NodeReport {
         }
     }
 
-    fn can_count_toward_quorum(&self) -> bool {
+    /// Whether the node has no fault that concerns both keyspaces.
+    pub fn can_count_toward_quorum(&self) -> bool {
         !self.is_full && !self.lag.is_far_behind() && self.clock_skew().is_none()
     }
 

@@ -306,7 +306,7 @@ impl Healer {
 
     /// Probes all members, and collects the other inputs of the decision.
     async fn observe_cluster(&self) -> Observations {
-        let health = ClusterHealth::new(&self.view, self.replication.health.probe_members_and_links(|_| true).await);
+        let health = ClusterHealth::new(&self.replication.health.probe_members_and_links(|_| true).await);
         let is_turned_off = !settings::AUTO_REBUILD.get(&self.view.subscribe_configuration().borrow()).0;
         let waiting = BTreeMap::from_iter(self.recent_refusals().iter().map(|(id, refused)| (*id, refused.ring)));
         let member_list = self.view.member_list();
@@ -375,7 +375,7 @@ impl Healer {
             (Some(id), true) => id,
             (Some(id), false) => members.take(&id)?,
             (None, true) => {
-                members.retain(|id| !health.replicas.is_up(*id) && self.view.name(*id) == request.name);
+                members.retain(|id| !health.is_up(*id) && self.view.name(*id) == request.name);
                 let [only] = Vec::from_iter(members)[..] else { return None };
                 only
             }
