@@ -31,7 +31,7 @@ async fn a_simulated_clock_changes_no_timers() {
     }
     let directory = TestDir::new("files");
     let clock = Clock::new(&directory.path().join("clock")).expect("this test needs faketime");
-    let args = ["--exact", "a_simulated_clock_changes_no_timers", "--nocapture"];
+    let args = ["--exact", "faults::clocks::a_simulated_clock_changes_no_timers", "--ignored", "--nocapture"];
     let process = Process::new("child", std::env::current_exe().unwrap(), args.map(str::to_owned));
     let mut process = clock.given_to(process.with_env(CHILD, "1"));
     process.spawn();
@@ -42,7 +42,7 @@ async fn a_simulated_clock_changes_no_timers() {
         process.exited()
     });
     let ended = ended.await.unwrap_or_else(|| panic!("it hangs:\n{}", process.run_log()));
-    assert!(ended.success(), "{}", process.run_log());
+    assert!(ended.success() && process.run_log().contains("1 passed"), "{}", process.run_log());
 }
 
 /// The time according to the kernel, without any preloaded library.
