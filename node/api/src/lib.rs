@@ -6,7 +6,7 @@
 //! - Both APIs check permissions in `gate`. A node that has not received the data lets no request read or change it.
 //! - Every request is admitted within bounded budgets, which clients share fairly.
 //! - No request causes a panic.
-//! - A handler only translates between a protocol and [the services](muster_server::services::Services). This crate does
+//! - A handler only translates between a protocol and [the services](muster_server::lifecycle::Services). This crate does
 //!   not depend on replication.
 #![cfg_attr(
     test,

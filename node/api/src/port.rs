@@ -103,7 +103,10 @@ impl ClientPort for HttpPort {
 
         let needs_credentials =
             tls.as_ref().is_some_and(|tls| tls.requires_client_certificate() || tls.is_secret_enforced());
-        if !parts.keyspace.subscribe_users().borrow().enabled && !needs_credentials && !address.ip().is_loopback() {
+        if !parts.services.keyspace.subscribe_users().borrow().enabled
+            && !needs_credentials
+            && !address.ip().is_loopback()
+        {
             log::warn!(
                 event = "insecure", address:%;
                 "clients are not authenticated: any host that can reach {address} can read and write all data (see \

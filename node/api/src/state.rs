@@ -11,12 +11,12 @@ use muster_server::admin::handover::Handover;
 use muster_server::admin::inspector::Inspector;
 use muster_server::admin::{Admin, Reporter};
 use muster_server::flags::{DEFAULT_MAX_VALUE_SIZE, Flags};
+use muster_server::lifecycle::Services;
 use muster_server::maintenance::healer::Healer;
 use muster_server::service::backup::Backups;
 use muster_server::service::identity::NodeIdentity;
 use muster_server::service::kv::Keyspace;
 use muster_server::service::ring::Ring;
-use muster_server::services::Services;
 use muster_store::memory;
 
 use super::activity::ActivityRecorder;

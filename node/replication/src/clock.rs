@@ -93,7 +93,7 @@ impl ClusterClock {
         Duration::from_millis(estimate.corrected_time_ms(ClockReading::now()))
     }
 
-    /// Returns the offset of this machine's clock from the majority's, if the offset exceeds [`MAX_CLOCK_SKEW`].
+    /// Returns the offset of this machine's clock from the majority's, if the offset exceeds `MAX_CLOCK_SKEW`.
     pub fn skew(&self) -> Option<ClockSkew> {
         let estimate = *self.estimate.read();
         estimate.skew(ClockReading::now())

@@ -86,6 +86,9 @@ pub struct Timeouts {
 }
 
 impl Timeouts {
+    /// The defaults of `--heartbeat` and `--election-timeout`.
+    pub const DEFAULT: Self = Self { heartbeat: Duration::from_millis(50), election: Duration::from_millis(300) };
+
     /// Returns the heartbeat interval while all followers respond. It is longer than `heartbeat`, because heartbeats
     /// are most of an idle node's work.
     pub(crate) fn idle_heartbeat(self) -> Duration {
@@ -127,9 +130,9 @@ mod tests {
 
     use super::*;
 
-    const DEFAULT: Timeouts = timeouts(50, 300);
+    const DEFAULT: Timeouts = Timeouts::DEFAULT;
 
-    const fn timeouts(heartbeat_ms: u64, election_ms: u64) -> Timeouts {
+    fn timeouts(heartbeat_ms: u64, election_ms: u64) -> Timeouts {
         Timeouts { heartbeat: Duration::from_millis(heartbeat_ms), election: Duration::from_millis(election_ms) }
     }
 

@@ -4,7 +4,7 @@
 //! and with random mutations of them, for about a second in total. To run it for longer:
 //!
 //! ```sh
-//! MUSTER_FUZZ=10000000 cargo test --release -p muster-server --lib fuzz -- --nocapture
+//! MUSTER_FUZZ=10000000 cargo test --release --workspace --lib fuzz -- --nocapture
 //! ```
 //!
 //! With the feature `fuzzing`, the target `node` in `testing/fuzz` runs them under coverage-guided fuzzing.

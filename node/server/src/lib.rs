@@ -2,7 +2,7 @@
 //!
 //! # Promises
 //!
-//! - A rule that both APIs need is enforced here or below. A client port gets [`services::Services`], and nothing else.
+//! - A rule that both APIs need is enforced here or below. Their handlers get [`lifecycle::Services`], and nothing else.
 //! - A node bootstraps a cluster only if nothing suggests that the cluster exists already.
 //! - Data is quarantined only with the leader's permission, or by an operator's command.
 //! - A node is "ready" or "safe to stop" only if that is true of both keyspaces.
@@ -14,7 +14,6 @@
 //!
 //! - [`lifecycle`]: supervises the parts of a running node, and joins a cluster.
 //! - [`offline`]: the commands for a stopped node, such as `restore` and `recover`.
-//! - [`services`]: the handles that the client port gets.
 //! - [`admin`]: what operators can ask for: the status, readiness, metrics, and changes of the cluster.
 //! - [`maintenance`]: the healer and the archiver.
 //! - [`service`]: what clients can ask for: keys, watches, locks, the ring and backups.
@@ -41,5 +40,4 @@ pub mod maintenance;
 pub mod members;
 pub mod offline;
 pub mod service;
-pub mod services;
 mod signals;

@@ -135,7 +135,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
 /// Appends a frame to a buffer.
 ///
 /// # Errors
-/// `InvalidData` when the body is longer than [`MAX_BODY`]. The buffer is unchanged then.
+/// `InvalidData` when the body is longer than `MAX_BODY`. The buffer is unchanged then.
 pub fn encode_frame<T: Serialize>(buffer: &mut BytesMut, number: u64, body: &T) -> io::Result<()> {
     let start = buffer.len();
     buffer.put_u32_le(0);

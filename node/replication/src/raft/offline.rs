@@ -1,4 +1,4 @@
-//! The Raft side of a [recovery](crate::offline::recovery): reads and extends the log of a stopped node, so that the
+//! The Raft side of a recovery: reads and extends the log of a stopped node, so that the
 //! node can continue as the only voter.
 //!
 //! ```text

@@ -1,5 +1,5 @@
 //! The archive: snapshots, and the committed log between them, in a bucket or a directory. This module reads and writes
-//! the objects. `service/archiver` decides what to upload, and `offline/restore` restores it.
+//! the objects. `maintenance/archiver` decides what to upload, and `offline/restore` restores it.
 //!
 //! ```text
 //! 0001-CLUSTER-NONCE/                  a timeline: one unbroken run of a cluster's log

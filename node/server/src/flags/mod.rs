@@ -462,6 +462,7 @@ impl Flags {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use muster_replication::timeouts::Timeouts;
 
     fn run(args: &[&str]) -> Result<Flags, String> {
         let args = std::iter::once(&"muster-node").chain(args).map(OsString::from);
@@ -477,7 +478,7 @@ mod tests {
         assert_eq!(flags.data_dir, PathBuf::from("./muster-data"));
         assert_eq!((flags.voters.get(), flags.bootstrap_expect, flags.priority), (5, None, 0));
         assert_eq!(flags.replace_after.to_string(), "5m");
-        assert_eq!((flags.heartbeat.to_string(), flags.election_timeout.to_string()), ("50ms".into(), "300ms".into()));
+        assert_eq!(Timeouts { heartbeat: flags.heartbeat.0, election: flags.election_timeout.0 }, Timeouts::DEFAULT);
         assert_eq!((flags.max_value_size, flags.max_txn_ops, flags.cache_size.0), (None, 128, 64 << 20));
         assert!(!flags.name.is_empty() && flags.registry_address.is_empty() && flags.join.is_empty());
     }

@@ -202,12 +202,7 @@ impl StartError {
         let (reason, is_ring_lost) = match self {
             Self::Corrupt(_, cause) => return Some(cause.clone()),
             Self::Data(OpenError::Corrupt(data)) => (data.problem.clone(), false),
-            Self::Identity(IdentityError::Corrupt { path, cause }) => {
-                (format!("{} is corrupt ({cause})", path.display()), false)
-            }
-            Self::Identity(IdentityError::Missing { path }) => {
-                (format!("{} is missing, although the directory holds cluster data", path.display()), false)
-            }
+            Self::Identity(error) => (error.corruption()?, false),
             Self::Incarnation(error) => (error.corruption()?, false),
             Self::RingData(OpenError::Corrupt(data)) => (data.problem.clone(), true),
             Self::RingFailed(error) => (error.corrupt_data()?.problem, true),

@@ -11,6 +11,7 @@ mod error;
 pub(crate) mod joining;
 pub mod parts;
 mod rebuild;
+mod services;
 pub mod supervisor;
 
 use std::io;
@@ -29,6 +30,7 @@ use tokio::sync::{mpsc, watch};
 
 pub use self::error::StartError;
 use self::parts::LifecycleEvent;
+pub use self::services::Services;
 use self::supervisor::{ClientPort, StopRequest, Supervisor};
 use crate::flags::Flags;
 use crate::members::peer_keys::PeerKeys;

@@ -22,8 +22,8 @@ use crate::admin::handover::Handover;
 use crate::admin::inspector::Inspector;
 use crate::admin::{Admin, Reporter, events};
 use crate::health;
-use crate::lifecycle::StartError;
 use crate::lifecycle::joining::ClusterJoiner;
+use crate::lifecycle::{Services, StartError};
 use crate::maintenance::archiver::Archiver;
 use crate::maintenance::healer::Healer;
 pub(crate) use crate::maintenance::healer::rebuild::RebuildCause;
@@ -37,7 +37,6 @@ use crate::service::kv::Keyspace;
 #[cfg(simulated)]
 pub use crate::service::ring::SimulatedRing;
 use crate::service::ring::{Ring, RunningRing};
-use crate::services::Services;
 
 /// What ends one run of the node, and begins the next. [`muster_store::datadir::state`] decides what follows.
 #[derive(Debug)]
@@ -79,7 +78,7 @@ pub struct NodeParts {
 }
 
 impl NodeParts {
-    /// Starts the parts of the node's mode. The node bootstraps or joins a cluster later, in [`Self::run`].
+    /// Starts the parts of the node's mode. The node bootstraps or joins a cluster later, in `Self::run`.
     ///
     /// # Errors
     /// Fails on a disk error or on invalid flags.

@@ -1,4 +1,4 @@
-//! The background work that keeps the data safe. No client waits for it.
+//! The background work that keeps the data safe. No read or write waits for it.
 
 pub(crate) mod archiver;
 pub mod healer;

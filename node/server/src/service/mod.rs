@@ -1,4 +1,4 @@
-//! What clients can ask for, independent of the wire protocol: keys, watches, locks, the ring and backups.
+//! What clients can ask for through either API: keys, watches, locks, the ring and backups.
 
 pub mod backup;
 pub mod etcd;

@@ -86,7 +86,7 @@ pub enum IdentityError {
         cause: io::Error,
     },
     /// The file is corrupt.
-    #[error("{path} is corrupt ({cause}); restore it. Otherwise {KEEP_DATA_DIR}")]
+    #[error("{}; restore it. Otherwise {KEEP_DATA_DIR}", self.corruption().unwrap_or_default())]
     Corrupt {
         /// The file.
         path: PathBuf,
@@ -94,7 +94,7 @@ pub enum IdentityError {
         cause: serde_json::Error,
     },
     /// The file is missing, but the directory holds cluster data that a node with a new identity could not use.
-    #[error("{path} is missing, although the directory holds cluster data; restore it. Otherwise {KEEP_DATA_DIR}")]
+    #[error("{}; restore it. Otherwise {KEEP_DATA_DIR}", self.corruption().unwrap_or_default())]
     Missing {
         /// The file.
         path: PathBuf,
@@ -113,6 +113,17 @@ pub enum IdentityError {
 }
 
 impl IdentityError {
+    /// Describes the problem without any advice, if the file is corrupt or missing.
+    pub fn corruption(&self) -> Option<String> {
+        match self {
+            Self::Corrupt { path, cause } => Some(format!("{} is corrupt ({cause})", path.display())),
+            Self::Missing { path } => {
+                Some(format!("{} is missing, although the directory holds cluster data", path.display()))
+            }
+            _ => None,
+        }
+    }
+
     /// Whether the disk is full.
     pub fn is_disk_full(&self) -> bool {
         matches!(self, Self::Io { cause, .. } if IoCause::classify(cause) == IoCause::Space)

@@ -70,7 +70,7 @@ impl<S: DiskReadable> DiskReads<S> {
             .await
     }
 
-    /// Like [`Self::run_with_deadline`], on a thread for point reads. Use it for a short read that must not wait for scans.
+    /// Like `Self::run_with_deadline`, on a thread for point reads. Use it for a short read that must not wait for scans.
     pub async fn run_promptly<T: Send + 'static>(
         &self,
         deadline: Instant,

@@ -178,7 +178,7 @@ impl From<ClusterOperation> for Write {
 }
 
 impl Command {
-    /// Returns the stored data that applying the command reads; see [`Operation::data_read_when_applied`].
+    /// Returns the stored data that applying the command reads; see `Operation::data_read_when_applied`.
     pub fn data_read_when_applied(&self) -> StoredReads<'_> {
         match self {
             Self::Kv(operation) => operation.data_read_when_applied(),

@@ -18,7 +18,7 @@ pub fn is_kept_by_restore(name: &str) -> bool {
     ALL.iter().any(|setting| setting.name == name) || name.starts_with(&*REPLACED.name)
 }
 
-/// Returns whether retention is paused at this log time; see [`RETENTION_PAUSED`].
+/// Returns whether retention is paused at this log time; see `RETENTION_PAUSED`.
 pub fn is_retention_paused(configuration: &BTreeMap<String, String>, log_time_ms: u64) -> bool {
     RETENTION_PAUSED.get(configuration).map_or(true, |until| Some(log_time_ms) < until)
 }

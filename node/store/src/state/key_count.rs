@@ -330,7 +330,7 @@ impl Generation {
 }
 
 impl State {
-    /// Returns the number of keys, or `None` until [`Self::update_key_counters`] has counted them all.
+    /// Returns the number of keys, or `None` until `Self::update_key_counters` has counted them all.
     pub fn key_count(&self) -> Option<u64> {
         let total: Option<i64> =
             self.current_generation().key_counters.spans.lock().counts.values().map(|counter| counter.keys).sum();

@@ -102,7 +102,7 @@ impl Storage {
         Self::open_locked(&create_and_lock(dir, LockedDir::lock_without_anchor)?, options)
     }
 
-    /// Opens or creates the data in a directory from [`lock_data_dir`].
+    /// Opens or creates the data in a directory from `lock_data_dir`.
     pub fn open_locked(lock: &LockedDir, options: &StorageOptions) -> Result<Self, OpenError> {
         let dir = lock.path();
         let reservation = lock.try_reserve().ok_or_else(|| OpenError::locked(dir))?;

@@ -1,5 +1,5 @@
 //! A full disk is a temporary state of a node. Reads must continue, and the leadership must move to a node with free
-//! space. Writes must continue there, and must be refused while a majority of the disks is full. `disks.rs` tests a
+//! space. Writes must continue there, and must be refused while a majority of the disks is full. `io_errors.rs` tests a
 //! single node.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a panic is the verdict of a test")]
 

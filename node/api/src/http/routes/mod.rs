@@ -5,7 +5,7 @@
 //!
 //! 1. Write its handler, with a `utoipa::path` attribute like its neighbours. The tests do not compile without it.
 //! 2. Add a row to the table, and a heading with an example to `docs/reference/http.md`.
-//! 3. Run `UPDATE=1 cargo test --lib openapi`, and review the change of `node/api/openapi.json`.
+//! 3. Run `UPDATE=1 cargo test --workspace --lib openapi`, and review the change of `node/api/openapi.json`.
 //! 4. Run `UPDATE=1 cargo test --workspace --test servers http_reference`, which completes the page.
 
 mod archive;

@@ -7,7 +7,7 @@
 //!                           └──────────── Ended <────────────┴─────────────┘
 //! ```
 //!
-//! - The core changes only through [`Facts`], [`Finding`]s and the results of jobs.
+//! - Only the core changes its state. A job returns a [`Finding`], or reports it at once if other jobs depend on it.
 //! - Each job runs at most once at a time. After a failure, it is repeated until it has succeeded.
 //! - A change of the leader and the end of a timeline cancel all jobs.
 

@@ -129,7 +129,7 @@ impl Ring {
         RunningRing { ring, _tasks: tasks.map(AbortOnDropHandle::new) }
     }
 
-    /// Reads or writes a key, see [`Coordinator::execute_request`].
+    /// Reads or writes a key, see `Coordinator::execute_request`.
     pub async fn execute_request(&self, request: RingRequest) -> Result<KeyState, RingError> {
         let _phase = trace::enter_phase(Phase::RingOwners);
         self.wait_for_clock_check(request.timeout).await;
@@ -179,7 +179,7 @@ impl Ring {
         }
     }
 
-    /// Lists keys, see [`list::list_keys`].
+    /// Lists keys, see `list::list_keys`.
     pub async fn list_keys(&self, prefix: Bytes, after: Option<Bytes>, limit: usize) -> Result<KeyPage, RingError> {
         let _phase = trace::enter_phase(Phase::RingOwners);
         self.check_not_outdated()?;

@@ -88,7 +88,7 @@ impl State {
         earlier.history.oldest_watchable_revision().min(held)
     }
 
-    /// Reads the next events of `keys`, up to the latest applied revision. Blocks unless [`Self::has_events_in_memory`]
+    /// Reads the next events of `keys`, up to the latest applied revision. Blocks unless `Self::has_events_in_memory`
     /// is true.
     ///
     /// Compacted events are returned as long as this node still has them.

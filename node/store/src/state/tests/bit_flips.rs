@@ -4,7 +4,7 @@
 //! The bits are random. Their number for each file and the seed can be set:
 //!
 //! ```sh
-//! MUSTER_FLIPS=100000 MUSTER_FLIPS_SEED=7 cargo test -p muster-node --lib flips -- --nocapture
+//! MUSTER_FLIPS=100000 MUSTER_FLIPS_SEED=7 cargo test --workspace --lib flips -- --nocapture
 //! ```
 //!
 
