@@ -208,7 +208,7 @@ fn elements(array: &Value) -> impl Iterator<Item = &Value> {
 
 #[test]
 fn the_pages_match_the_openapi_descriptions() {
-    for (server, page) in [("node", "http"), ("registry", "registry")] {
+    for (server, page) in [("node/api", "http"), ("registry", "registry")] {
         let api = serde_json::from_slice(&fs::read(format!("{ROOT}/{server}/openapi.json")).unwrap()).unwrap();
         let page = format!("{ROOT}/docs/reference/{page}.md");
         transcript::assert_matches(&page, &Generator::render(&api, &fs::read_to_string(&page).unwrap()).unwrap());
