@@ -91,6 +91,8 @@ fn large_values_on_slow_links_cause_no_handover() {
         assert!(ask(cluster, leader, put(&"v".repeat(100_000))).wait(cluster).is_acked());
     }
     assert_eq!(leader_fault(cluster).unwrap().kind, LeaderFaultKind::Slow);
+    // One follower is enough to commit a write. If the other got it together with the next value, it would really lag.
+    run_for(cluster, 3_000);
     ask(cluster, leader, put(&"v".repeat(1_000_000)));
     run_for(cluster, 14_000);
     assert_eq!(leader_fault(cluster).unwrap().kind, LeaderFaultKind::Stalled);
