@@ -270,6 +270,9 @@ async fn a_bad_object_never_causes_a_wrong_restore() {
     let [previous, middle, .., last] = &segments[second_write - 1..] else { panic!("{segments:?}") };
     let foreign =
         files(Path::new(FILES_OF_4_3)).into_iter().find(|path| path.to_str().unwrap().contains("/log/")).unwrap();
+    // Give that object the current format, so that it is only foreign, and not also too old.
+    let mut foreign = fs::read(foreign).unwrap();
+    foreign[8] = fs::read(last).unwrap()[8];
     let advice = format!("--timeline 1 --to {}", revision_of(previous));
     for (object, message) in [
         (middle, &*advice),
@@ -277,7 +280,7 @@ async fn a_bad_object_never_causes_a_wrong_restore() {
         (&it.objects("/keys/")[0], "/keys"),
     ] {
         let intact = fs::read(object).unwrap();
-        for content in [None, Some(intact[..intact.len() - 1].to_vec()), fs::read(last).ok(), fs::read(&foreign).ok()] {
+        for content in [None, Some(intact[..intact.len() - 1].to_vec()), fs::read(last).ok(), Some(foreign.clone())] {
             content.map_or_else(|| fs::remove_file(object), |content| fs::write(object, content)).unwrap();
             let error = it.restore("").await.exits(1).err;
             assert!(error.contains(message), "{error}");
