@@ -11,7 +11,7 @@ ARG PROFILE=release
 WORKDIR /src
 COPY . .
 # The images are empty, so the C library has to be linked into the binaries. With --target, that flag spares the macros.
-# The node is built first, so that its compiler, which needs the most memory, runs alone.
+# The node is built first, so that its crates, which need the most memory, are not compiled beside the other programs.
 RUN target=$(rustc --print host-tuple) \
     && for programs in --bin=muster-node --bins; do \
         RUSTFLAGS="-C target-feature=+crt-static" cargo build --profile "$PROFILE" --locked --target "$target" \
