@@ -70,7 +70,7 @@ impl Admin {
     }
 }
 
-/// Whether some leader of this cluster has written to an archive that nobody has told it to forget.
+/// Whether this cluster has written to an archive, and no operator has run `muster archive forget` since.
 fn has_own_archive(view: &ClusterView) -> bool {
     records::ARCHIVE_CURSOR
         .get_valid(&view.configuration())

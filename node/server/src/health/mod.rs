@@ -1,9 +1,8 @@
 //! The health of the cluster: which nodes it can afford to lose, in `/kv` and in the ring.
 //!
 //! ```text
-//! replication's probes ──> ReplicaHealth ──┐                    ┌──> /readyz/ring, status, doctor, metrics
-//!                                          ├──> ClusterHealth ──┤
-//!                   the ring's layout ─────┘    (pure)          └──> safe-to-stop, removals, rebuilds, a new node's readiness
+//! replication's probes ──> ReplicaHealth ──> ClusterHealth ──> /readyz/ring, status, doctor, metrics
+//!                          with the layout   (pure)       └──> safe-to-stop, removals, rebuilds, joining
 //! ```
 //!
 //! Every signal that concerns the ring comes from a [`ClusterHealth`], so they all follow the same rules.

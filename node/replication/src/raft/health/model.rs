@@ -119,7 +119,7 @@ impl ReplicaHealth {
         self.voter_sets.iter().flatten().copied().collect()
     }
 
-    /// Returns those of the nodes `ids` that are down.
+    /// Returns the nodes in `ids` that are down.
     pub fn down_nodes_among(&self, ids: &BTreeSet<Uuid>) -> BTreeSet<Uuid> {
         ids.iter().copied().filter(|id| !self.is_up(*id)).collect()
     }

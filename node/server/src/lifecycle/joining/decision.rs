@@ -3,7 +3,7 @@
 //! | this node | it finds | it waits until |
 //! |---|---|---|
 //! | any | a member of a cluster, through its own seeds | that cluster admits it |
-//! | any | a node of an incompatible release | that node has stopped |
+//! | any | a node of an incompatible release | that node has stopped, and this node or a peer has restored data |
 //! | any | members of several clusters | its seeds lead to only one |
 //! | empty | a restored node | that node has bootstrapped the cluster |
 //! | empty | an archive with data, or no access to the archive | the archive is restored, or turns out to be empty |
