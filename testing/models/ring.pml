@@ -17,6 +17,8 @@
 
    small: RETRY=1 SECOND_WRITE=1 READS=0 FORGETS=1 OLD_DISK=0 MOVE=0
    small: RETRY=0 SECOND_WRITE=0 READS=1 FORGETS=0 OLD_DISK=1 MOVE=0
+   small: RETRY=0 SECOND_WRITE=0 READS=1 FORGETS=0 OLD_DISK=0 MOVE=1
+   small: RETRY=1 SECOND_WRITE=0 READS=0 FORGETS=0 OLD_DISK=0 MOVE=1
    full: RETRY=0 SECOND_WRITE=1 READS=2 FORGETS=0 OLD_DISK=0 MOVE=0
    full: RETRY=1 SECOND_WRITE=0 READS=1 FORGETS=2 OLD_DISK=0 MOVE=0
    full: RETRY=1 SECOND_WRITE=1 READS=0 FORGETS=2 OLD_DISK=0 MOVE=0 LATE_TOKENS
@@ -27,7 +29,11 @@
    full: RETRY=0 SECOND_WRITE=0 READS=1 FORGETS=0 OLD_DISK=1 MOVE=1
    small-broken: RETRY=1 SECOND_WRITE=1 READS=0 FORGETS=2 OLD_DISK=0 MOVE=0 IGNORES_TOKENS
    small-broken: RETRY=0 SECOND_WRITE=0 READS=1 FORGETS=0 OLD_DISK=1 MOVE=0 TRUSTS_OLD_DISK
-   full-broken: RETRY=1 SECOND_WRITE=0 READS=0 FORGETS=0 OLD_DISK=0 MOVE=1 RETRIES_AFTER_MOVE
+   small-broken: RETRY=0 SECOND_WRITE=0 READS=1 FORGETS=0 OLD_DISK=0 MOVE=1 FILLS_FROM_ONE
+   small-broken: RETRY=0 SECOND_WRITE=0 READS=1 FORGETS=0 OLD_DISK=0 MOVE=1 SKIPS_NEW_OWNERS
+   small-broken: RETRY=0 SECOND_WRITE=0 READS=1 FORGETS=0 OLD_DISK=0 MOVE=1 FINISHES_EARLY
+   small-broken: RETRY=0 SECOND_WRITE=0 READS=1 FORGETS=0 OLD_DISK=0 MOVE=1 SERVES_OLD_EPOCHS
+   small-broken: RETRY=1 SECOND_WRITE=0 READS=0 FORGETS=0 OLD_DISK=0 MOVE=1 RETRIES_AFTER_MOVE
    full-broken: RETRY=0 SECOND_WRITE=0 READS=2 FORGETS=0 OLD_DISK=0 MOVE=0 SKIPS_READ_REPAIR
 */
 
@@ -44,7 +50,11 @@
 #define IS_READER(n, epoch) (epoch < SWITCH -> n != 3 : n != 0)
 #define IS_HOLDER(n, epoch) (!(n == 3 && epoch == BEFORE) && !(n == 0 && epoch == AFTER))
 #define IS_READ_QUORUM(set, epoch) (epoch < SWITCH -> HAS_TWO(set, 0) : HAS_TWO(set, 1))
+#ifdef SKIPS_NEW_OWNERS
+#define IS_WRITE_QUORUM(set, epoch) (epoch == AFTER -> HAS_TWO(set, 1) : HAS_TWO(set, 0))
+#else
 #define IS_WRITE_QUORUM(set, epoch) ((epoch == AFTER || HAS_TWO(set, 0)) && (epoch == BEFORE || HAS_TWO(set, 1)))
+#endif
 
 /* The operations. A version is 4 * timestamp + the operation that has created it. */
 #define FIRST 0
@@ -68,7 +78,12 @@ Operation ops[4];
 byte epoch, first_epoch, filled_from, completed, created, reads, forgets, disk_copy, disk_steps;
 
 /* `wait_for_version`. An owner enters an epoch only when it must, because until then it serves more late requests. */
-#define SERVES(n) (owners[n].epoch <= OP.epoch && IS_HOLDER(n, OP.epoch) && !owners[n].is_disqualified && !(OP.replies & BIT(n)))
+#ifdef SERVES_OLD_EPOCHS
+#define ACCEPTS_EPOCH(n) true
+#else
+#define ACCEPTS_EPOCH(n) (owners[n].epoch <= OP.epoch)
+#endif
+#define SERVES(n) (ACCEPTS_EPOCH(n) && IS_HOLDER(n, OP.epoch) && !owners[n].is_disqualified && !(OP.replies & BIT(n)))
 /* `RecentWrites::dedup_status`: a token is valid if its owner has forgotten nothing since it has issued the token. */
 #ifdef IGNORES_TOKENS
 #define IS_TOKEN_VALID(n) true
@@ -94,7 +109,7 @@ inline merge(n, incoming) {
     owners[n].vote = (RETRY && IS_OF_FIRST_WRITE(incoming) -> STORED : owners[n].vote)
 }
 
-inline reply(n) { OP.replies = OP.replies | BIT(n); owners[n].epoch = OP.epoch }
+inline reply(n) { OP.replies = OP.replies | BIT(n); owners[n].epoch = MAX(owners[n].epoch, OP.epoch) }
 
 inline begin_store_phase() { assert(OP.version >= OP.needed); OP.needed = 0; OP.phase = storing; OP.replies = 0; OP.votes = 0; OP.is_known = false }
 
@@ -205,13 +220,23 @@ end: do
     od
 }
 
-/* `plan_next_layout_change` */
+/* `advance_move` */
 #define HAS_SWITCHED(n) (owners[n].epoch == SWITCH)
+#ifdef FILLS_FROM_ONE
+#define IS_FILLED (filled_from != 0)
+#else
+#define IS_FILLED HAS_TWO(filled_from, 0)
+#endif
+#ifdef FINISHES_EARLY
+#define SWITCHES_NEEDED 1
+#else
+#define SWITCHES_NEEDED 2
+#endif
 proctype planner() {
 end: do
     :: d_step { epoch == BEFORE; epoch = FILL }
-    :: d_step { epoch == FILL && HAS_TWO(filled_from, 0); epoch = SWITCH; filled_from = 0 }
-    :: d_step { epoch == SWITCH && HAS_SWITCHED(0) + HAS_SWITCHED(1) + HAS_SWITCHED(2) >= 2; epoch = AFTER }
+    :: d_step { epoch == FILL && IS_FILLED; epoch = SWITCH; filled_from = 0 }
+    :: d_step { epoch == SWITCH && HAS_SWITCHED(0) + HAS_SWITCHED(1) + HAS_SWITCHED(2) >= SWITCHES_NEEDED; epoch = AFTER }
     od
 }
 
