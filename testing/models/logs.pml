@@ -3,7 +3,7 @@
    Properties:
    - A node accepts a leader only if Raft would keep no entry that differs from the leader's, and replace no committed one.
    - Once all nodes reach each other, whoever can win an election can also commit. If nobody can, a recovery is advised.
-   - Without a rollback, no node is disqualified, and no recovery is advised.
+   - Without a rollback, no node is disqualified, not by a deposed leader either, and no recovery is advised.
 
    Bounds: three voters, logs of ENTRIES entries, ELECTIONS elections, WRITES writes and RESTARTS restarts. The disks of
    OLD_DISKS nodes are copied once, and put back once.
@@ -18,6 +18,7 @@
    full: ENTRIES=2 ELECTIONS=2 WRITES=2 RESTARTS=1 OLD_DISKS=1
    full: ENTRIES=3 ELECTIONS=2 WRITES=2 RESTARTS=0 OLD_DISKS=2 NO_REPORTS NO_JUMPS
    small-broken: ENTRIES=3 ELECTIONS=2 WRITES=2 RESTARTS=0 OLD_DISKS=1 TRUSTS_NEXT_TERM
+   small-broken: ENTRIES=2 ELECTIONS=2 WRITES=0 RESTARTS=0 OLD_DISKS=0 TRUSTS_ANY_LEADER
    full-broken: ENTRIES=3 ELECTIONS=3 WRITES=2 RESTARTS=0 OLD_DISKS=1 NO_LANDMARKS
    full-broken: ENTRIES=3 ELECTIONS=2 WRITES=2 RESTARTS=0 OLD_DISKS=1 IGNORES_CONFLICTS
 */
@@ -118,6 +119,18 @@ inline compare(leader, follower) {
 #else
 #define IS_CHECKED(leader, n) (nodes[n].checked_term == disks[leader].term && nodes[n].checked_run_id == nodes[leader].run_id)
 #endif
+/* `handle_sample`: a round of heartbeats needs the third voter, because `follower` responds only after the comparison. */
+#ifdef TRUSTS_ANY_LEADER
+#define IS_CONFIRMED(leader, follower) true
+#else
+#define IS_CONFIRMED(leader, follower) (nodes[THIRD(leader, follower)].may_vote && \
+    IS_CHECKED(leader, THIRD(leader, follower)) && disks[THIRD(leader, follower)].term == disks[leader].term)
+#endif
+/* `check_named_entries`: a request can name an entry that no log with the committed entries of `n` has. */
+#define NAMED(leader, n) (disks[leader].length < disks[n].committed -> disks[leader].length : disks[n].committed)
+#define NAMES_CONTRADICTION(leader, n) (disks[leader].term >= disks[n].term && \
+    (TERM_AT(leader, NAMED(leader, n)) > TERM_AT(n, disks[n].committed) || \
+     disks[leader].length >= disks[n].committed && TERM_AT(leader, disks[n].committed) < TERM_AT(n, disks[n].committed)))
 #ifdef NO_JUMPS
 #define JUMPS(x, y) false
 #else
@@ -155,6 +168,17 @@ end: do
             append(me, 0, 0); report(me, peer); report(peer, me)
         fi
     }
+    /* `handle_lineage_error`, after a request of a leader or in `query_peers_before_voting`. The leader may be deposed. */
+    :: d_step {
+        nodes[me].leads && !nodes[peer].is_disqualified && !IS_CHECKED(me, peer) && disks[me].term >= nodes[peer].checked_term;
+        compare(me, peer);
+        if
+        :: contradicts && IS_CONFIRMED(me, peer) || nodes[peer].may_vote && NAMES_CONTRADICTION(me, peer) ->
+            printf("n%d finds that it has diverged from n%d\n", peer, me);
+            disqualify(peer)
+        :: else
+        fi
+    }
     /* `Lineage::check_request`, and then the entries or a snapshot. The follower learns of their commit with the next request. */
     :: d_step {
         nodes[me].leads && nodes[peer].may_vote &&
@@ -162,9 +186,7 @@ end: do
         printf("n%d replicates to n%d\n", me, peer);
         compare(me, peer);
         if
-        :: contradicts && !IS_CHECKED(me, peer) ->
-            /* `handle_sample`: the follower has diverged only if a quorum confirms the leader. */
-            if :: IS_CHECKED(me, THIRD(me, peer)) -> disqualify(peer) :: else fi
+        :: contradicts && !IS_CHECKED(me, peer)
         :: else ->
             for (i : 0 .. ENTRIES - 1) {
                 assert(i >= disks[peer].committed || !DIFFER(me, peer, term));
