@@ -1,17 +1,25 @@
-/* Elections and logs, with old disks, restarts, partitions and purges.
+/* Elections and logs, with old disks, restarts and partitions.
 
    Properties:
    - A node accepts a leader only if Raft would keep no entry that differs from the leader's, and replace no committed one.
    - Once all nodes reach each other, whoever can win an election can also commit. If nobody can, a recovery is advised.
    - Without a rollback, no node is disqualified, not by a deposed leader either, and no recovery is advised.
+   - An acknowledged write survives one old disk, and no other node is disqualified, under two assumptions:
+     1. The first voter that responds after a start from the copy has a report of the node's last term, and of the
+        acknowledged writes that the node had. With less, the property applies only if that voter detects the rollback.
+     2. The copy has no stale tail: it does not have both the node's last term, and enough entries that were replaced
+        later to reach the last acknowledged write. A report has the index of an entry but not its term, so the guard
+        takes the replaced entries for the committed ones. PROMISES_STALE_TAILS drops this assumption, and loses a write.
 
    Bounds: three voters, logs of ENTRIES entries, ELECTIONS elections, WRITES writes and RESTARTS restarts. The disks of
    OLD_DISKS nodes are copied once, and put back once.
 
    Left out: changes of the voters, learners, the limit on the number of landmarks, and the election that a node forces
-   when it meets a second leader of its term. An election is one step, and so is
-   a comparison with the append that follows it. No step has to happen, which covers partitions and pauses. Reports arrive
-   at once; with NO_REPORTS they never do. NO_JUMPS shows that the properties do not depend on the term jump.
+   when it meets a second leader of its term. So is the guard's evidence other than reported terms and indexes: incarnations,
+   and the leader's match index. A purge is no step, because a comparison uses only what a purged log keeps. An election
+   is one step, and so is an append with the comparison before it and the commit after it. No step has to happen, which
+   covers partitions and pauses. Two nodes exchange reports with each vote and append, and a node may report to both peers
+   before its rollback; with NO_REPORTS, no report arrives. NO_JUMPS shows that the properties do not depend on the term jump.
 
    small: ENTRIES=2 ELECTIONS=2 WRITES=2 RESTARTS=0 OLD_DISKS=1
    full: ENTRIES=3 ELECTIONS=3 WRITES=2 RESTARTS=0 OLD_DISKS=1
@@ -19,8 +27,10 @@
    full: ENTRIES=3 ELECTIONS=2 WRITES=2 RESTARTS=0 OLD_DISKS=2 NO_REPORTS NO_JUMPS
    small-broken: ENTRIES=3 ELECTIONS=2 WRITES=2 RESTARTS=0 OLD_DISKS=1 TRUSTS_NEXT_TERM
    small-broken: ENTRIES=2 ELECTIONS=2 WRITES=0 RESTARTS=0 OLD_DISKS=0 TRUSTS_ANY_LEADER
+   small-broken: ENTRIES=2 ELECTIONS=1 WRITES=1 RESTARTS=0 OLD_DISKS=1 NEVER_DISQUALIFIES
    full-broken: ENTRIES=3 ELECTIONS=3 WRITES=2 RESTARTS=0 OLD_DISKS=1 NO_LANDMARKS
    full-broken: ENTRIES=3 ELECTIONS=2 WRITES=2 RESTARTS=0 OLD_DISKS=1 IGNORES_CONFLICTS
+   full-broken: ENTRIES=3 ELECTIONS=3 WRITES=3 RESTARTS=0 OLD_DISKS=1 PROMISES_STALE_TAILS
 */
 
 #define MAX(a, b) ((a) > (b) -> (a) : (b))
@@ -40,12 +50,22 @@ Process nodes[3];
 #define EMPTY (3 + OLD_DISKS)
 
 byte highest_term = 1, elections, writes, restarts, copied, rolled_back;
+
+/* The last entry that a leader has committed, while the guard's promise applies. */
+Entry acknowledged;
+byte acknowledged_length;
+bool is_promised = true;
+/* The voters whose response to the old disk would end the promise, unless it disqualifies the node. */
+byte uninformed;
+
 hidden byte i, a, b, shared_term, contradicts, may_win, can_commit, is_viable;
 
 #define TERM_AT(n, count) ((count) > 0 -> disks[n].log[(count) - 1].term : 1)
 #define LAST_TERM(n) TERM_AT(n, disks[n].length)
 #define IS_UP_TO_DATE(x, y) (LAST_TERM(x) > LAST_TERM(y) || LAST_TERM(x) == LAST_TERM(y) && disks[x].length >= disks[y].length)
 #define DIFFER(x, y, field) (disks[x].log[i].field != disks[y].log[i].field)
+#define HAS_ACKNOWLEDGED(n) (acknowledged_length == 0 || disks[n].length >= acknowledged_length && \
+    TERM_AT(n, acknowledged_length) == acknowledged.term && disks[n].log[acknowledged_length - 1].value == acknowledged.value)
 /* `Landmarks::record_entry`: the entries of a term up to its first write. */
 #define IS_LANDMARK(n) (i < disks[n].length && (i < 2 || disks[n].log[i - 2].term != disks[n].log[i].term))
 
@@ -79,18 +99,69 @@ inline start(n) {
 
 /* `GuardState::disqualify` */
 inline disqualify(n) {
-    assert(rolled_back != 0);
+    assert(rolled_back & BIT(n) || !is_promised);
     nodes[n].is_disqualified = true; nodes[n].may_vote = false; nodes[n].leads = false
 }
 
-/* `report_durable_state_to_replicas` */
+/* A record is only read after a start of its node. Dropping the records that are never read again merges equivalent states. */
+#define MAY_START_AGAIN(n) (restarts < RESTARTS || n < OLD_DISKS && !(rolled_back & BIT(n)))
+inline drop_unused_records() {
+    for (a : 0 .. 2) {
+        for (b : 0 .. 2 + OLD_DISKS) {
+            if
+            :: !MAY_START_AGAIN(a) && nodes[a].asked & BIT(b % 3) ->
+                disks[b].seen_term[a] = 0; disks[b].seen_index[a] = 0
+            :: else
+            fi
+        }
+    }
+    skip
+}
+
+/* `report_durable_state_to_replicas` and `merge_report` */
 inline report(from, to) {
     if
 #ifndef NO_REPORTS
-    :: nodes[from].asked & BIT(to) -> disks[to].seen_term[from] = disks[from].term; disks[to].seen_index[from] = disks[from].committed
+    :: nodes[from].may_vote && nodes[from].asked & BIT(to) && MAY_START_AGAIN(from) ->
+        disks[to].seen_index[from] = (disks[from].term > disks[to].seen_term[from] ->
+            disks[from].committed : MAX(disks[to].seen_index[from], disks[from].committed));
+        disks[to].seen_term[from] = MAX(disks[to].seen_term[from], disks[from].term)
 #endif
     :: else
     fi
+}
+
+/* A leader that commits must have what earlier leaders have acknowledged. */
+inline acknowledge(leader) {
+    assert(HAS_ACKNOWLEDGED(leader));
+    if
+    :: is_promised ->
+        acknowledged_length = disks[leader].length;
+        acknowledged.term = LAST_TERM(leader); acknowledged.value = disks[leader].log[acknowledged_length - 1].value
+    :: else
+    fi
+}
+
+/* From here on, HAS_ACKNOWLEDGED is true of every log. */
+inline end_promise() { is_promised = false; uninformed = 0; acknowledged_length = 0; acknowledged.term = 0; acknowledged.value = 0 }
+
+/* The two assumptions of the promise. If `n` lacks the acknowledged entry, both other nodes have it. */
+#define IS_INFORMED(peer, n) (disks[peer].seen_term[n] == disks[n].term && \
+    (!HAS_ACKNOWLEDGED(n) || disks[peer].seen_index[n] >= acknowledged_length))
+#ifdef PROMISES_STALE_TAILS
+#define HAS_STALE_TAIL(n) false
+#else
+#define HAS_STALE_TAIL(n) (disks[COPY_OF(n)].term == disks[n].term && disks[COPY_OF(n)].length >= acknowledged_length && \
+    HAS_ACKNOWLEDGED(n) && !HAS_ACKNOWLEDGED(COPY_OF(n)))
+#endif
+
+inline roll_back(n) {
+    printf("n%d starts from the copy\n", n);
+    if
+    :: rolled_back != 0 -> end_promise()
+    :: else -> for (a : 0 .. 2) { uninformed = uninformed | (a != n && (!IS_INFORMED(a, n) || HAS_STALE_TAIL(n)) -> BIT(a) : 0) }
+    fi;
+    rolled_back = rolled_back | BIT(n); copy_disk(COPY_OF(n), n); start(n); copy_disk(EMPTY, COPY_OF(n)); drop_unused_records()
 }
 
 /* `compare_committed_entry` and `Landmarks::find_fork`. They use no value, so `leader` may have purged any part of its log. */
@@ -145,11 +216,19 @@ end: do
         printf("n%d asks n%d what it remembers\n", me, peer);
         nodes[me].asked = nodes[me].asked | BIT(peer);
         if
+#ifndef NEVER_DISQUALIFIES
         :: disks[peer].seen_term[me] >= LAST_TERM(me) &&
             (disks[peer].seen_term[me] > nodes[me].term_at_start || disks[peer].seen_index[me] > nodes[me].length_at_start) ->
             disqualify(me)
-        :: else -> nodes[me].may_vote = true
-        fi
+#endif
+        :: else ->
+            if
+            :: rolled_back & BIT(me) && uninformed & BIT(peer) -> end_promise()
+            :: else -> uninformed = (rolled_back & BIT(me) -> 0 : uninformed)
+            fi;
+            nodes[me].may_vote = true
+        fi;
+        drop_unused_records()
     }
     /* `skip_forgotten_terms` and `handle_vote_request` */
     :: d_step {
@@ -194,7 +273,7 @@ end: do
                 assert(DIFFER(me, peer, term) || i >= disks[me].length || TERM_AT(me, i) == TERM_AT(peer, i));
                 assert(i < disks[me].length || disks[peer].log[i].term != disks[me].term)
             }
-            copy_log(me, peer);
+            copy_log(me, peer); acknowledge(me);
             disks[peer].term = disks[me].term; disks[peer].voted_for = me;
             disks[peer].committed = MAX(disks[peer].committed, disks[me].committed); disks[me].committed = disks[me].length;
             nodes[peer].leads = false; nodes[peer].is_term_current = true;
@@ -212,12 +291,13 @@ end: do
         nodes[me].leads && writes < WRITES && disks[me].length < ENTRIES;
         writes++; printf("n%d appends write %d\n", me, writes); append(me, nodes[me].run_id, writes)
     }
-    :: d_step { restarts < RESTARTS; restarts++; printf("n%d restarts\n", me); start(me) }
+    :: d_step { restarts < RESTARTS; restarts++; printf("n%d restarts\n", me); start(me); drop_unused_records() }
     :: d_step { me < OLD_DISKS && !(copied & BIT(me)); copied = copied | BIT(me); printf("n%d is copied\n", me); copy_disk(me, COPY_OF(me)); skip }
+    :: d_step { copied & ~rolled_back & BIT(me); roll_back(me) }
+    /* The last report has also reached a voter that lacks the entries. */
     :: d_step {
         copied & ~rolled_back & BIT(me);
-        rolled_back = rolled_back | BIT(me); printf("n%d starts from the copy\n", me); copy_disk(COPY_OF(me), me); start(me);
-        copy_disk(EMPTY, COPY_OF(me)); skip
+        printf("n%d reports to both peers\n", me); report(me, (me + 1) % 3); report(me, (me + 2) % 3); roll_back(me)
     }
     od
 }
@@ -234,6 +314,9 @@ end: do
                 :: a != b && !nodes[a].is_disqualified && !nodes[b].is_disqualified ->
                     compare(a, b);
                     can_commit = can_commit || !contradicts;
+                    /* Whoever could win an election with the nodes that already vote has the acknowledged entry. */
+                    assert(HAS_ACKNOWLEDGED(a) || !nodes[a].may_vote || !nodes[b].may_vote || !IS_UP_TO_DATE(a, b) ||
+                        contradicts && VOTER_COMPARES(a, b));
 #ifdef IGNORES_CONFLICTS
                     contradicts = contradicts && VOTER_COMPARES(a, b);
 #endif
