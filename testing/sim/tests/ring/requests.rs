@@ -152,6 +152,17 @@ fn a_write_fails_over_although_it_began_without_the_token_of_an_owner() {
     assert_eq!(perform(cluster, second, "key", put("new")), ["new"]);
 }
 
+#[test]
+fn a_node_that_reaches_too_few_owners_for_their_tokens_says_so() {
+    let cluster = &mut start_with(5, 5, "10m");
+    let [_, second, third] = owners(cluster);
+    let outsider = (0..5).find(|node| !owners(cluster).contains(node)).unwrap();
+    Fault::CallsCut.begin_on_paths(cluster, &|from, to| from == outsider && (to == second || to == third));
+    run_for(cluster, 50_000);
+    let response = format!("{:?}", begin(cluster, outsider, "key", put("new")).wait(cluster));
+    assert!(response.contains(&format!("node n{outsider} reaches too few owners")), "{response}");
+}
+
 /// The only voter is dead for ten times `replace-after`, and a new node waits to join.
 #[test]
 fn the_ring_serves_while_the_log_has_no_majority() {

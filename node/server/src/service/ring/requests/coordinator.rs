@@ -230,6 +230,12 @@ impl Coordinator {
 
             // No owner could execute the request. Back off and try them all again if there is time.
             if Instant::now() + RETRY_DELAY >= last_try {
+                // An owner that gets no token refuses its vote, as if it had forgotten an earlier attempt.
+                if let Some((slot, tokens)) = slot.zip(retries.next_attempt.tokens.as_ref())
+                    && let Some(why) = self.tokens.describe_shortage(tokens, &layout, slot, request.consistency)
+                {
+                    retries.best_error = Some(RingError::TooFew(why));
+                }
                 return Err(retries.into_error());
             }
             sleep(RETRY_DELAY).await;

@@ -72,6 +72,25 @@ impl TokenCache {
         tokens
     }
 
+    /// Returns an error message if `tokens` are too few for a write to `slot` to get the votes that it needs.
+    pub(super) fn describe_shortage(
+        &self,
+        tokens: &WriteTokens,
+        layout: &Layout,
+        slot: &Slot,
+        consistency: Consistency,
+    ) -> Option<String> {
+        if consistency.is_met(slot.write_groups(), |node| tokens.of(node).is_some()) {
+            return None;
+        }
+        let missing = slot.data_holders().into_iter().filter(|node| tokens.of(*node).is_none());
+        Some(format!(
+            "node {} reaches too few owners of the key for a write; missing: {}",
+            self.shared.view.name(self.shared.me),
+            Vec::from_iter(missing.map(|node| layout.node_name(node))).join(", ")
+        ))
+    }
+
     /// Asks the responsive owners whose tokens are missing from `tokens`, and waits until `deadline` at most.
     pub(super) async fn fetch_missing(&self, tokens: &WriteTokens, layout: &Layout, slot: &Slot, deadline: Instant) {
         let is_responsive = |node| layout.node_id(node).is_some_and(|id| self.shared.is_node_responsive(id));
