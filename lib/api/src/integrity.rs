@@ -36,6 +36,8 @@ pub struct Integrity {
     pub has_deleted_files: bool,
     /// The names of the quarantined directories that hold committed writes that the cluster lacks.
     pub diverged_quarantines: Vec<String>,
+    /// The names of the quarantined directories with old ring files that may hold the last copy of some keys.
+    pub last_copy_quarantines: Vec<String>,
 }
 
 /// A node that waits for the leader's permission to rebuild itself.

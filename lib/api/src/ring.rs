@@ -148,9 +148,6 @@ pub struct RingNode {
     pub target: usize,
     /// How many additional slots the node is currently copying from their owners.
     pub filling: usize,
-    /// The time, in milliseconds since 1970, up to which all of this node's data has been replicated to all owners. The
-    /// minimum over all nodes is the tombstone horizon.
-    pub settled_ms: u64,
     /// The node's repair statistics; `null` if the node was not queried or did not respond. `?show=repair` queries all
     /// nodes.
     #[cfg_attr(feature = "openapi", schema(required))]

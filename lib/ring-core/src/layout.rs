@@ -45,9 +45,6 @@ const MAX_SLOTS: usize = 1 << 20;
 /// The minimum number of hash ranges into which anti-entropy divides the keyspace when it compares replicas.
 pub const MIN_RANGES: usize = 4096;
 
-/// The value of [`Member::settled`] for a node that stores no data.
-pub const NO_DATA: u64 = u64::MAX;
-
 /// All slots, and the nodes that own them.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Layout {
@@ -61,6 +58,8 @@ pub struct Layout {
     /// The garbage collection horizon. Every node has received all deletes older than this timestamp, so no older value
     /// of those keys can remain, and their tombstones can be removed.
     pub horizon: u64,
+    /// The clusters that this one was recovered from, each with its horizon at that time.
+    pub former_horizons: BTreeMap<Uuid, u64>,
     /// The replication factor: how many nodes own a slot, unless the cluster has fewer nodes.
     pub copies: usize,
     /// Every node that has ever been a member.
@@ -70,7 +69,7 @@ pub struct Layout {
 }
 
 /// A node of the ring.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
     /// The id by which gossip and `/kv` know the node.
     pub id: Uuid,
@@ -81,9 +80,11 @@ pub struct Member {
     /// The timestamp at which the node left the cluster, or `None` if it is still an active member. A node that has
     /// left keeps its slots until they have moved to other nodes.
     pub left: Option<u64>,
-    /// The timestamp before which every version on this node has been replicated to all its owners. [`NO_DATA`] if the
-    /// node has no data or was forgotten.
-    pub settled: u64,
+    /// False once the node has left and has handed off all its records, or was forgotten.
+    pub has_data: bool,
+    /// Whether the node has lost slots without a move, in a recovery or because it was abandoned, and has not handed off
+    /// its records since. Its files may then hold the last copy of some keys.
+    pub has_lost_slots: bool,
 }
 
 /// A partition of the keyspace.
@@ -114,6 +115,15 @@ pub enum Step {
     Fill,
     /// The new owners have the slot's data and serve reads. Writes still go to both the old and the new owners.
     Switch,
+}
+
+/// How old a node's ring files can be. They have received every delete before `timestamp` that `cluster` has accepted.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Horizon {
+    /// The cluster in which the files have recorded this horizon.
+    pub cluster: Uuid,
+    /// A tombstone horizon that this cluster has committed or proposed.
+    pub timestamp: u64,
 }
 
 /// One of several equal ranges of hashes.
@@ -147,6 +157,8 @@ pub struct LayoutChange {
     pub ring: Uuid,
     /// The layout version after the change. The change can only be applied to a layout with the preceding version.
     pub version: u64,
+    /// The new tombstone horizon. A value below the current one has no effect.
+    pub horizon: u64,
     /// How many nodes own a slot.
     pub copies: usize,
     /// The number of slots. If there are more than before, each slot is split.
@@ -165,13 +177,15 @@ impl Layout {
         if change.version != self.version + 1 || !(count == 0 || count.is_power_of_two()) || count > MAX_SLOTS {
             return false;
         }
+        if self.version > 0 && self.cluster != change.cluster {
+            self.former_horizons.insert(self.cluster, self.horizon);
+        }
         self.version = change.version;
         self.cluster = change.cluster;
         self.ring = change.ring;
         self.copies = change.copies;
         self.members.extend(change.members);
-        let settled = self.members.values().map(|member| member.settled).filter(|settled| *settled != NO_DATA);
-        self.horizon = self.horizon.max(settled.min().unwrap_or_default());
+        self.horizon = self.horizon.max(change.horizon);
         if self.slots.is_empty() {
             self.slots.resize(change.slot_count, Slot::default());
         }
@@ -193,6 +207,16 @@ impl Layout {
         let copies = self.copies;
         let slot_count = self.slots.len();
         LayoutChange { cluster: self.cluster, ring, version, copies, slot_count, ..LayoutChange::default() }
+    }
+
+    /// Returns the timestamp before which files that have recorded `horizon` have received all deletes of this layout's
+    /// history. If that is before [`Self::horizon`], they may hold values whose tombstones are gone.
+    pub fn deletes_seen_until(&self, horizon: Horizon) -> u64 {
+        if horizon.cluster == self.cluster {
+            return horizon.timestamp;
+        }
+        // A cluster that kept running after it was replaced has seen none of its successor's deletes.
+        self.former_horizons.get(&horizon.cluster).map_or(0, |at_recovery| horizon.timestamp.min(*at_recovery))
     }
 
     /// Hashes a key. The hash is seeded with the ring's random id, so no fixed set of keys can overload one slot in
@@ -254,7 +278,7 @@ impl Layout {
 
     /// Whether a node may hold the only copy of some data.
     pub fn may_have_data(&self, id: Uuid) -> bool {
-        self.member(id).is_some_and(Member::may_have_data)
+        self.member(id).is_some_and(|member| member.has_data)
     }
 
     /// The members that should own slots.
@@ -272,14 +296,9 @@ impl Layout {
 }
 
 impl Member {
-    /// Whether the node may hold the only copy of some data.
-    pub fn may_have_data(&self) -> bool {
-        self.settled != NO_DATA
-    }
-
     /// Whether the node should own slots, or may still have data to hand off.
     pub fn is_active_or_has_data(&self) -> bool {
-        self.left.is_none() || self.may_have_data()
+        self.left.is_none() || self.has_data
     }
 }
 
@@ -413,6 +432,17 @@ mod tests {
             Slot { epoch: 1, owners: (0..before).map(NodeNumber).collect(), next: Some(next) }.receiving_nodes().count()
         };
         assert_eq!([(3, 1), (3, 2), (2, 1), (1, 3)].map(newcomers), [1, 0, 0, 2]);
+    }
+
+    #[test]
+    fn the_horizon_of_a_former_cluster_counts_up_to_the_recovery() {
+        let [first, second, other] = [0, 1, 2].map(Uuid::from_u128);
+        let mut layout = layout(4);
+        assert!(layout.try_apply_change(LayoutChange { horizon: 5, ..layout.empty_change() }));
+        assert!(layout.try_apply_change(LayoutChange { cluster: second, ..layout.empty_change() }));
+        let seen = [(first, 4), (first, 9), (second, 9), (other, 9)]
+            .map(|(cluster, timestamp)| layout.deletes_seen_until(Horizon { cluster, timestamp }));
+        assert_eq!((layout.horizon, seen), (5, [4, 5, 9, 0]));
     }
 
     #[test]

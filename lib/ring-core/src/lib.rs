@@ -30,7 +30,7 @@ pub mod recent;
 pub mod record;
 
 pub use context::{CausalContext, ContextError};
-pub use layout::{HashRange, Layout, LayoutChange, Member, Move, NodeNumber, Slot, Step};
+pub use layout::{HashRange, Horizon, Layout, LayoutChange, Member, Move, NodeNumber, Slot, Step};
 pub use metadata::Metadata;
 pub use operation::{Coordinator, Operation, Output, Reply};
 pub use recent::{Attempt, DedupStatus, DedupToken, RecentWrites};

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use self::availability::Availability;
-use crate::layout::{FIRST_SLOTS, Layout, LayoutChange, Member, Move, NO_DATA, NodeNumber, Slot, Step};
+use crate::layout::{FIRST_SLOTS, Layout, LayoutChange, Member, Move, NodeNumber, Slot, Step};
 use crate::quorum::majority;
 use crate::record::timestamp_from_millis;
 
@@ -40,8 +40,10 @@ pub struct Report {
     pub version: u64,
     /// The slots that the node has finished copying, each with the epoch in which the copy began.
     pub filled: BTreeSet<(usize, u64)>,
-    /// The timestamp before which every version on the node has reached all its owners. See [`Member::settled`].
+    /// The timestamp before which every version on the node has reached all its owners.
     pub settled: u64,
+    /// Whether the node has left the ring, and has handed off all its records.
+    pub has_handed_off: bool,
     /// The timestamp of the node's oldest tombstone.
     pub oldest_tombstone: Option<u64>,
     /// The former member whose data this node found in its data directory, once the node has handed all that data off
@@ -81,6 +83,8 @@ pub struct PlannerInput {
     pub names: BTreeMap<Uuid, String>,
     /// The reports of the members that responded.
     pub reports: BTreeMap<NodeNumber, Report>,
+    /// The tombstone horizon from [`propose_horizon`], once every member with data has recorded it, or else 0.
+    pub horizon: u64,
     /// The leader's clock, as a timestamp.
     pub now: u64,
 }
@@ -109,7 +113,8 @@ pub fn plan_next_layout_change(layout: &Layout, input: &PlannerInput) -> Option<
     // Start with the membership changes. `planned` is the layout as it would be after `change`.
     let copies = input.copies;
     let members = plan_member_changes(layout, input);
-    let mut change = LayoutChange { cluster: input.cluster, copies, members, ..layout.empty_change() };
+    let mut change =
+        LayoutChange { cluster: input.cluster, horizon: input.horizon, copies, members, ..layout.empty_change() };
     let mut planned = layout.clone();
     if layout.slots.is_empty() {
         // A node that is still joining knows no members, and must not create a ring without owners.
@@ -140,19 +145,19 @@ pub fn plan_next_layout_change(layout: &Layout, input: &PlannerInput) -> Option<
 fn plan_change_after_recovery(layout: &Layout, input: &PlannerInput) -> LayoutChange {
     // Reuse the surviving node's number only if the ring has not forgotten that member. A node with a forgotten number
     // quarantines its data at every start, so it needs a new number before it can own slots.
-    let survivor = input.survivor.filter(|number| layout.members.get(number).is_some_and(Member::may_have_data));
+    let survivor = input.survivor.filter(|number| layout.members.get(number).is_some_and(|member| member.has_data));
     let survivor = survivor.unwrap_or_else(|| next_node_number(layout));
     // Mark all other members as having left.
+    let lost_slots = layout.slots.iter().filter(|slot| !slot.read_group().contains(&survivor));
+    let lost_owners = BTreeSet::from_iter(lost_slots.flat_map(Slot::data_holders));
     let mut members = Vec::new();
-    for (number, member) in &layout.members {
-        if *number != survivor {
-            members.push((*number, Member { left: Some(member.left.unwrap_or(input.now)), ..member.clone() }));
-        }
+    for (number, member) in layout.members.iter().filter(|(number, _)| **number != survivor) {
+        let left = Some(member.left.unwrap_or(input.now));
+        let has_lost_slots = member.has_lost_slots || lost_owners.contains(number);
+        members.push((*number, Member { left, has_lost_slots, ..member.clone() }));
     }
-    let settled = layout.members.get(&survivor).map_or(layout.horizon, |member| member.settled);
-    let id = input.leader;
     let name = input.node_name(input.leader);
-    members.push((survivor, Member { id, name, zone: String::new(), left: None, settled }));
+    members.push((survivor, Member { id: input.leader, name, has_data: true, ..Member::default() }));
     let slot = Slot { epoch: layout.version + 1, owners: vec![survivor], next: None };
     let slots = (0..layout.slots.len()).map(|at| (at, slot.clone())).collect();
     LayoutChange { cluster: input.cluster, members, slots, ..layout.empty_change() }
@@ -161,7 +166,7 @@ fn plan_change_after_recovery(layout: &Layout, input: &PlannerInput) -> LayoutCh
 /// Plans the change that lets the node `successor` continue as the member `number`, with all its slots. The node must
 /// have every write that the member has acknowledged. Returns `None` if the ring has forgotten the member.
 pub fn plan_succession(layout: &Layout, number: NodeNumber, successor: Uuid) -> Option<LayoutChange> {
-    let member = layout.members.get(&number).filter(|member| member.may_have_data())?;
+    let member = layout.members.get(&number).filter(|member| member.has_data)?;
     let member = Member { id: successor, left: None, ..member.clone() };
     Some(LayoutChange { members: vec![(number, member)], ..layout.empty_change() })
 }
@@ -170,9 +175,9 @@ fn next_node_number(layout: &Layout) -> NodeNumber {
     NodeNumber(layout.members.last_key_value().map_or(0, |(last, _)| last.0 + 1))
 }
 
-/// Returns the members that are new, or whose `name`, `zone`, `left` or `settled` field has changed.
+/// Returns the members that are new or have changed.
 fn plan_member_changes(layout: &Layout, input: &PlannerInput) -> Vec<(NodeNumber, Member)> {
-    let settled = compute_fully_replicated_timestamps(layout, input);
+    let succeeded = BTreeSet::from_iter(input.reports.values().filter_map(|report| report.succeeds));
     let mut changed = Vec::new();
     let mut new = input.wanted.clone();
     for (number, member) in &layout.members {
@@ -184,49 +189,41 @@ fn plan_member_changes(layout: &Layout, input: &PlannerInput) -> Vec<(NodeNumber
         if zone.is_some() {
             new.remove(&member.id);
         }
-        // A returning node may report `NO_DATA` because it had handed off everything. Ignore that report, since the
-        // node is about to own data again.
-        let reported = settled.get(number).copied().filter(|now| zone.is_none() || *now != NO_DATA);
-        let settled = reported.unwrap_or(member.settled);
+        // A returning node may still report that it has handed off everything, but is about to own data again.
+        let has_handed_off = zone.is_none()
+            && (input.reports.get(number).is_some_and(|report| report.has_handed_off)
+                || member.left.is_some() && succeeded.contains(number));
+        let is_forgotten = zone.is_none()
+            && member.left.is_some_and(|left| input.has_been_gone_long_enough_to_forget(left))
+            && !layout.slots.iter().any(|slot| slot.owners.contains(number));
+        let has_data = member.has_data && !has_handed_off && !is_forgotten;
+        let has_lost_slots = member.has_lost_slots && !has_handed_off;
         let zone_now = zone.unwrap_or(&member.zone).clone();
         let left = if zone.is_some() { None } else { member.left.or(input.reported_clock_times().max()) };
         let name = input.names.get(&member.id).unwrap_or(&member.name).clone();
-        let now = Member { id: member.id, name, zone: zone_now, left, settled };
+        let now = Member { id: member.id, name, zone: zone_now, left, has_data, has_lost_slots };
         if now != *member {
             changed.push((*number, now));
         }
     }
     // The remaining wanted nodes join under new numbers.
     for (number, (id, zone)) in (next_node_number(layout).0..).zip(new) {
-        let member = Member { id, name: input.node_name(id), zone, left: None, settled: layout.horizon };
+        let member = Member { id, name: input.node_name(id), zone, has_data: true, ..Member::default() };
         changed.push((NodeNumber(number), member));
     }
     changed
 }
 
-/// Computes, for each member, the timestamp up to which its data is fully replicated ([`Member::settled`]). To avoid
-/// needless layout changes, a higher value is returned only if it would let some node remove tombstones.
-fn compute_fully_replicated_timestamps(layout: &Layout, input: &PlannerInput) -> BTreeMap<NodeNumber, u64> {
-    let succeeded: BTreeSet<NodeNumber> = input.reports.values().filter_map(|report| report.succeeds).collect();
-    let mut settled = BTreeMap::new();
-    for (number, member) in &layout.members {
-        let reported = input.reports.get(number).map_or(0, |report| report.settled);
-        let is_forgotten = member.left.is_some_and(|left| {
-            succeeded.contains(number)
-                || input.has_been_gone_long_enough_to_forget(left)
-                    && !layout.slots.iter().any(|slot| slot.owners.contains(number))
-        });
-        let now = if is_forgotten { NO_DATA } else { member.settled.max(reported) };
-        settled.insert(*number, now);
-    }
-    let horizon = settled.values().copied().filter(|settled| *settled != NO_DATA).min().unwrap_or_default();
-    let tombstones = input.reports.values().filter_map(|report| report.oldest_tombstone);
-    let removes = tombstones.min().is_some_and(|oldest| oldest < horizon);
-    if !removes || horizon < layout.horizon + MINUTE {
-        settled
-            .retain(|number, now| *now == NO_DATA && layout.members.get(number).is_some_and(|was| was.settled != *now));
-    }
-    settled
+/// Returns a later tombstone horizon, if that would let a node purge a tombstone. Every delete before it has reached all
+/// its owners, and no other member has an older value left.
+///
+/// All members with data must record the horizon in their files before it is committed. Intact files are then never
+/// behind the horizon, so files that are behind it are an old copy.
+pub fn propose_horizon(layout: &Layout, reports: &BTreeMap<NodeNumber, Report>) -> Option<u64> {
+    let members = layout.members.iter().filter(|(_, member)| member.has_data);
+    let horizon = members.map(|(number, _)| reports.get(number).map_or(0, |report| report.settled)).min()?;
+    let oldest_tombstone = reports.values().filter_map(|report| report.oldest_tombstone).min()?;
+    (horizon > layout.horizon.max(oldest_tombstone)).then_some(horizon)
 }
 
 /// Why [`plan_forget_member`] refused to forget a member.
@@ -256,10 +253,11 @@ pub fn plan_forget_member(layout: &Layout, id: Uuid, force: bool) -> Result<Opti
     match (member.left, held().count()) {
         (None, _) if !force => Err(ForgetError::Member),
         (Some(_), slots @ 1..) if !force => Err(ForgetError::Owner(slots)),
-        (Some(_), 0) if !member.may_have_data() => Ok(None),
-        (left, _) => {
+        (Some(_), 0) if !member.has_data => Ok(None),
+        (left, slots) => {
             let change = layout.empty_change();
-            let forgotten = Member { settled: NO_DATA, left: left.or(Some(layout.horizon)), ..member.clone() };
+            let (left, has_lost_slots) = (left.or(Some(layout.horizon)), member.has_lost_slots || slots > 0);
+            let forgotten = Member { left, has_data: false, has_lost_slots, ..member.clone() };
             let mut rest = layout.clone();
             rest.members.insert(number, forgotten.clone());
             let target = rest.compute_target_owners();
@@ -544,14 +542,15 @@ mod tests {
             |settled, oldest_tombstone| Report { version: u64::MAX, settled, oldest_tombstone, ..Report::default() };
         let numbers: Vec<NodeNumber> = layout.members.keys().copied().collect();
         seen.reports = numbers.iter().map(|node| (*node, report(5 * MINUTE, None))).collect();
-        assert_eq!(plan_next_layout_change(&layout, &seen), None, "there is nothing to remove");
+        assert_eq!(propose_horizon(&layout, &seen.reports), None, "there is nothing to remove");
         seen.reports.insert(numbers[0], report(6 * MINUTE, Some(4 * MINUTE)));
         let away = seen.reports.remove(&numbers[2]).unwrap();
-        assert_eq!(plan_next_layout_change(&layout, &seen), None, "one has not answered");
+        assert_eq!(propose_horizon(&layout, &seen.reports), None, "one has not answered");
         seen.reports.insert(numbers[2], away);
-        assert!(layout.try_apply_change(plan_next_layout_change(&layout, &seen).unwrap()));
-        assert_eq!(layout.horizon, 5 * MINUTE);
-        assert_eq!(plan_next_layout_change(&layout, &seen), None);
+        assert_eq!(propose_horizon(&layout, &seen.reports), Some(5 * MINUTE));
+        assert_eq!(plan_next_layout_change(&layout, &seen), None, "the members have not recorded it");
+        step(&mut layout, &PlannerInput { horizon: 5 * MINUTE, ..seen.clone() });
+        assert_eq!((layout.horizon, propose_horizon(&layout, &seen.reports)), (5 * MINUTE, None));
 
         // A member that is gone may return with its data, until it is forgotten.
         seen.reports = numbers[..2].iter().map(|node| (*node, report(9 * MINUTE, Some(8 * MINUTE)))).collect();
@@ -559,17 +558,17 @@ mod tests {
         let mut without = layout.clone();
         while let Some(change) = plan_next_layout_change(&without, &seen) {
             assert!(without.try_apply_change(change));
-            assert_eq!(without.horizon, 5 * MINUTE);
+            assert_eq!(propose_horizon(&without, &seen.reports), None);
         }
         seen.now += FORGET_AFTER + 1;
         assert_eq!(plan_next_layout_change(&without, &seen), None, "only the clock of the leader says so");
         seen.reports.values_mut().for_each(|report| report.now = seen.now);
         assert!(without.try_apply_change(plan_next_layout_change(&without, &seen).unwrap()));
-        assert_eq!((without.horizon, without.members[&numbers[2]].settled), (9 * MINUTE, NO_DATA));
+        assert_eq!(propose_horizon(&without, &seen.reports), Some(9 * MINUTE));
         seen.wanted = ids(&[1, 2, 3]);
         assert!(without.try_apply_change(plan_next_layout_change(&without, &seen).unwrap()));
         let again = without.node_number(Uuid::from_u128(3)).unwrap();
-        assert!(again != numbers[2] && without.members[&again].settled == 9 * MINUTE);
+        assert!(again != numbers[2] && without.members[&again].has_data);
     }
 
     #[test]
@@ -579,9 +578,9 @@ mod tests {
         settle(&mut layout, &ids(&[1, 2]));
         let back = layout.node_number(Uuid::from_u128(3)).unwrap();
         let mut seen = input(&ids(&[1, 2, 3]));
-        seen.reports.insert(back, Report { settled: NO_DATA, ..Report::default() });
+        seen.reports.insert(back, Report { has_handed_off: true, ..Report::default() });
         assert!(layout.try_apply_change(plan_next_layout_change(&layout, &seen).unwrap()));
-        assert_eq!((layout.members[&back].left, layout.members[&back].settled), (None, 0));
+        assert_eq!((layout.members[&back].left, layout.members[&back].has_data), (None, true));
     }
 
     #[test]
@@ -595,13 +594,10 @@ mod tests {
         assert!(layout.try_apply_change(plan_next_layout_change(&layout, &input(&ids(&[1, 2, 4]))).unwrap()));
         assert_eq!(plan_forget_member(&layout, gone, false), Err(ForgetError::Owner(768)));
         settle(&mut layout, &ids(&[1, 2, 4]));
-        for member in layout.members.values_mut().filter(|member| member.id != gone) {
-            member.settled = 5 * MINUTE;
-        }
-        assert_eq!(layout.horizon, 0);
         let change = plan_forget_member(&layout, gone, false).unwrap().unwrap();
         assert!(layout.try_apply_change(change));
-        assert_eq!((layout.horizon, plan_forget_member(&layout, gone, false)), (5 * MINUTE, Ok(None)));
+        assert_eq!(plan_forget_member(&layout, gone, false), Ok(None));
+        assert!(!layout.member(gone).unwrap().has_lost_slots, "its slots have moved");
     }
 
     #[test]
@@ -638,6 +634,25 @@ mod tests {
         assert_eq!(layout.node_number(seen.leader), survivor);
         assert!(layout.slots.iter().all(|slot| slot.owners == survivor.into_iter().collect::<Vec<_>>()));
         assert_eq!(plan_next_layout_change(&layout, &seen), None);
+    }
+
+    #[test]
+    fn after_a_recovery_a_member_may_have_the_last_copy_until_it_has_handed_off() {
+        let with_last_copy = |layout: &Layout| layout.members.values().filter(|member| member.has_lost_slots).count();
+        for (nodes, expected) in [(&[1, 2, 3][..], 0), (&[1, 2, 3, 4, 5], 4)] {
+            let mut layout = Layout::default();
+            settle(&mut layout, &ids(nodes));
+            let leader = Uuid::from_u128(1);
+            let survivor = layout.node_number(leader);
+            let mut seen = PlannerInput { cluster: Uuid::max(), leader, survivor, ..input(&ids(&[1])) };
+            step(&mut layout, &seen);
+            assert_eq!(with_last_copy(&layout), expected);
+            let succeeds = layout.node_number(Uuid::from_u128(2));
+            seen.reports.insert(survivor.unwrap(), Report { succeeds, ..Report::default() });
+            step(&mut layout, &seen);
+            assert!(layout.try_apply_change(plan_forget_member(&layout, Uuid::from_u128(3), false).unwrap().unwrap()));
+            assert_eq!(with_last_copy(&layout), expected.saturating_sub(1));
+        }
     }
 
     #[test]

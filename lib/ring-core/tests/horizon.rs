@@ -7,7 +7,7 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use bytes::Bytes;
-use muster_ring_core::plan::{PlannerInput, Report, plan_next_layout_change};
+use muster_ring_core::plan::{PlannerInput, Report, plan_next_layout_change, propose_horizon};
 use muster_ring_core::{Actor, CausalContext, Layout, NodeNumber, Record, Slot, VersionVector, Write};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -127,9 +127,10 @@ impl World {
         let present = (0..).zip(&self.owners).filter(|(_, owner)| !owner.is_away);
         let reports = present.map(|(number, owner)| (NodeNumber(number), report(owner))).collect();
         let wanted = (0..OWNERS).map(|id| (Uuid::from_u128(id as u128), String::new())).collect();
+        let horizon = propose_horizon(&self.layout, &reports).unwrap_or_default();
         if let Some(change) = plan_next_layout_change(
             &self.layout,
-            &PlannerInput { copies: OWNERS, wanted, reports, ..PlannerInput::default() },
+            &PlannerInput { copies: OWNERS, wanted, reports, horizon, ..PlannerInput::default() },
         ) {
             assert!(self.layout.try_apply_change(change));
         }

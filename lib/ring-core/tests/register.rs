@@ -199,7 +199,7 @@ impl World {
             versions: BTreeMap::new(),
         };
         let members = world.wanted.keys().zip(0..);
-        let member = |id: &Uuid| Member { id: *id, name: String::new(), zone: String::new(), left: None, settled: 0 };
+        let member = |id: &Uuid| Member { id: *id, has_data: true, ..Member::default() };
         let first = LayoutChange {
             ring: Uuid::nil(),
             version: 1,

@@ -174,8 +174,9 @@ impl Run {
         };
         let present = self.layout.members.keys().filter(|node| !self.away.contains(node));
         let reports = present.map(|node| (*node, report(node))).collect();
-        let input =
-            PlannerInput { copies: 3, wanted: self.wanted.clone(), reports, now: self.now, ..PlannerInput::default() };
+        let horizon = plan::propose_horizon(&self.layout, &reports).unwrap_or_default();
+        let (wanted, now) = (self.wanted.clone(), self.now);
+        let input = PlannerInput { copies: 3, wanted, reports, horizon, now, ..PlannerInput::default() };
         plan::plan_next_layout_change(&self.layout, &input).is_some_and(|change| self.layout.try_apply_change(change))
     }
 

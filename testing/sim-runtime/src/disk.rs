@@ -206,9 +206,16 @@ fn sync() -> Sync {
 /// # Errors
 /// If copying fails.
 pub fn keep(directory: &Path) -> io::Result<()> {
-    let copy = beside(directory, "kept");
-    drop(std::fs::remove_dir_all(&copy));
-    if directory.exists() { copy_directory(directory, &copy) } else { Ok(()) }
+    replace_with_copy(directory, &beside(directory, "kept"))
+}
+
+/// Replaces the directory `to` with a copy of `from`, or removes it if `from` does not exist.
+///
+/// # Errors
+/// If copying fails.
+pub fn replace_with_copy(from: &Path, to: &Path) -> io::Result<()> {
+    drop(std::fs::remove_dir_all(to));
+    if from.exists() { copy_directory(from, to) } else { Ok(()) }
 }
 
 /// Restores a directory: after a power failure to the last [sync](synced), otherwise to the last [copy](keep).

@@ -336,6 +336,13 @@ impl Cluster {
         disk::keep(&self.nodes[node].dir).expect("the disk is copied");
     }
 
+    /// Copies `path` in the data directory of one machine to a stopped machine. An empty path copies the whole disk.
+    pub fn copy_files(&self, from: usize, to: usize, path: &str) {
+        assert!(!self.sim.runs(to), "the node still runs");
+        let [from, to] = [from, to].map(|node| self.nodes[node].dir.join(path));
+        disk::replace_with_copy(&from, &to).expect("the files are copied");
+    }
+
     /// Replaces the disk of a stopped node with its last [copy](Self::copy_disk).
     pub fn roll_back_disk(&mut self, node: usize) {
         assert!(!self.sim.runs(node), "the node still runs");

@@ -21,7 +21,7 @@ fn moving(epoch: u64, step: Step, to: &[u32]) -> Slot {
 }
 
 fn layout(version: u64, slots: &[Slot]) -> Arc<Layout> {
-    let member = |node| Member { id: id(node), name: String::new(), zone: String::new(), left: None, settled: 0 };
+    let member = |node| Member { id: id(node), has_data: true, ..Member::default() };
     let members = (0..4).map(|node| (NodeNumber(node), member(node))).collect();
     Arc::new(Layout { version, copies: 2, members, slots: slots.to_vec(), ..Layout::default() })
 }

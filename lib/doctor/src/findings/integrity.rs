@@ -113,7 +113,19 @@ impl Report<'_> {
                     docs/operations/machine-snapshots.md shows, and then delete that directory.";
                 self.add_finding(Level::Warning, what, advice);
             }
-            if integrity.quarantined_bytes > 0 && integrity.diverged_quarantines.is_empty() {
+            for name in &integrity.last_copy_quarantines {
+                let what = format!(
+                    "{node} has quarantined old ring files that may hold the last copy of some keys, in {name}"
+                );
+                let advice = format!(
+                    "They may also hold keys that were deleted since, which return if you import them. To read them, \
+                     copy {name} to DIR/ring in a new directory, run `muster-node recover --isolated --data-dir DIR`, \
+                     start a node there, and use `muster export --ring`. Then delete {name}. See docs/operations/ring.md."
+                );
+                self.add_finding(Level::Warning, what, advice);
+            }
+            let has_warning = !integrity.diverged_quarantines.is_empty() || !integrity.last_copy_quarantines.is_empty();
+            if integrity.quarantined_bytes > 0 && !has_warning {
                 let what =
                     format!("{node} keeps {} MiB of quarantined data", integrity.quarantined_bytes.div_ceil(1 << 20));
                 let advice = "After a recovery, a restore or --abandon-data, it may have writes that the cluster lacks. \

@@ -353,7 +353,6 @@ fn well_ring() -> Ring {
         slots: 1024,
         target: 1024,
         filling: 0,
-        settled_ms: 0,
         repair: None,
     };
     Ring { version: 1, slots: 1024, failures_tolerated: 1, nodes: (1..=3).map(node).collect(), ..Ring::default() }

@@ -49,7 +49,7 @@ fn ids(numbers: &[u32]) -> BTreeSet<Uuid> {
 
 /// A cluster with a ring of one slot, or without a ring if the slot has no owners.
 pub(crate) fn cluster(up: &[u32], voters: &[u32], owners: &[u32]) -> ClusterHealth {
-    let member = |number| Member { id: id(number), name: String::new(), zone: String::new(), left: None, settled: 0 };
+    let member = |number| Member { id: id(number), has_data: true, ..Member::default() };
     let mut layout = Layout::default();
     if !owners.is_empty() {
         layout.members = up.iter().chain(owners).map(|at| (NodeNumber(*at), member(*at))).collect();

@@ -7,7 +7,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, Write};
-use std::path::{Component, Path};
+use std::path::{Component, Path, PathBuf};
 
 use uuid::Uuid;
 
@@ -21,7 +21,9 @@ use crate::ring::RingMember;
 const CORRUPT: &str = "-corrupt";
 const CORRUPT_WITH_RING: &str = "-corrupt-with-ring";
 /// The suffix for data with committed writes that the cluster lacks.
-const DIVERGED: &str = "-diverged";
+pub const DIVERGED: &str = "-diverged";
+/// The suffix for ring files that may hold the last copy of some keys.
+pub const LAST_COPY: &str = "-last-copy";
 
 /// Quarantines the node's data in `dir`, and creates the identity of a new node that joins the same cluster. The caller
 /// must hold the lock on `dir`.
@@ -86,6 +88,14 @@ pub(super) fn quarantine_for_restore(dir: &Path) -> io::Result<()> {
     move_entries(dir, &dir.join(format!("{QUARANTINE_PREFIX}{}", Uuid::new_v4())), true)
 }
 
+/// Quarantines only the ring's files, and returns their new path.
+pub(crate) fn quarantine_ring_files(dir: &Path, may_be_last_copy: bool) -> io::Result<PathBuf> {
+    let suffix = if may_be_last_copy { LAST_COPY } else { "" };
+    let into = dir.join(format!("{QUARANTINE_PREFIX}{RING}-{}{suffix}", muster_cluster::world::uuid()));
+    fs::rename(dir.join(RING), &into)?;
+    Ok(into)
+}
+
 fn move_entries(dir: &Path, into: &Path, includes_ring: bool) -> io::Result<()> {
     fs::create_dir_all(into)?;
     for name in entry_names(Role::Replica).chain(includes_ring.then_some(RING)) {
@@ -112,11 +122,11 @@ pub fn quarantined_bytes(dir: &Path) -> u64 {
     entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(QUARANTINE_PREFIX)).map(total_bytes).sum()
 }
 
-/// Returns the names of the quarantine directories in `dir` that hold committed writes that the cluster lacks.
-pub fn diverged_quarantines(dir: &Path) -> Vec<String> {
+/// Returns the names of the quarantine directories in `dir` that end with `suffix`.
+pub fn list_quarantines(dir: &Path, suffix: &str) -> Vec<String> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
-    names.filter(|name| name.starts_with(QUARANTINE_PREFIX) && name.ends_with(DIVERGED)).collect()
+    names.filter(|name| name.starts_with(QUARANTINE_PREFIX) && name.ends_with(suffix)).collect()
 }
 
 fn total_bytes(entry: fs::DirEntry) -> u64 {

@@ -33,6 +33,8 @@ pub enum BrokenRule {
     TrustsNextTerm,
     /// A node ignores what its peers have seen of its ring files.
     TrustsOldRingFiles,
+    /// A node hands off ring files that are behind the tombstone horizon.
+    IgnoresAgeOfRingFiles,
     /// An owner ignores the tokens of writes to the ring, and so takes an attempt of a forgotten write for a new one.
     TrustsLateAttempts,
     /// No node checks its links, so health follows from heartbeats and probes alone.

@@ -3,7 +3,7 @@
 use std::io;
 use std::path::Path;
 
-use muster_ring_core::NodeNumber;
+use muster_ring_core::{Horizon, Layout, NodeNumber};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -24,6 +24,8 @@ pub struct RingMember {
     pub succeeds: Option<NodeNumber>,
     /// A lower bound on timestamps: every timestamp that this member issues from now on is greater.
     pub promised: u64,
+    /// The latest tombstone horizon that the files have recorded.
+    pub horizon: Horizon,
 }
 
 /// How far a node's ring log has got. On an intact disk, it never decreases.
@@ -36,8 +38,26 @@ pub struct RingProgress {
 }
 
 impl RingMember {
+    /// Returns the metadata for new, empty files of the member `number`.
+    pub fn new(layout: &Layout, number: NodeNumber) -> Self {
+        let horizon = Horizon { cluster: layout.cluster, timestamp: layout.horizon };
+        Self { ring: layout.ring, number, succeeds: None, promised: 0, horizon }
+    }
+
+    /// Whether `layout` still counts on these files, and they have seen every delete whose tombstone may be purged.
+    pub fn is_usable_in(&self, layout: &Layout) -> bool {
+        let has_seen_deletes = layout.deletes_seen_until(self.horizon) >= layout.horizon;
+        #[cfg(simulated)]
+        let has_seen_deletes =
+            crate::model::BrokenRule::IgnoresAgeOfRingFiles.pick_right_or_wrong(has_seen_deletes, true);
+        self.ring == layout.ring && layout.members.get(&self.number).is_some_and(|it| it.has_data) && has_seen_deletes
+    }
+
     /// Replaces `member.json` in `dir`. The new file is durable when this returns.
-    pub(crate) fn write(&self, dir: &Path) -> io::Result<()> {
+    ///
+    /// # Errors
+    /// When the disk fails.
+    pub fn write(&self, dir: &Path) -> io::Result<()> {
         json_file::write_atomically(&dir.join(MEMBER), self)
     }
 
@@ -46,7 +66,7 @@ impl RingMember {
     ///
     /// # Errors
     /// When the file cannot be read or is corrupt.
-    pub(crate) fn read(dir: &Path) -> Result<Option<Self>, StateError> {
+    pub fn read(dir: &Path) -> Result<Option<Self>, StateError> {
         let path = dir.join(MEMBER);
         let text = match media::read_file(&path) {
             Ok(text) => text,

@@ -36,7 +36,7 @@ use self::deleted::DeletedFiles;
 use self::maintenance::Maintenance;
 pub use self::offline::{StoppedReplica, lock_for_reading, verify_offline};
 use crate::error::StateError;
-use crate::files::layout::{FORMAT, LOG, QUARANTINE_PREFIX, RING, STATE};
+use crate::files::layout::{FORMAT, LOG, RING, STATE};
 use crate::format::{FIRST_FORMAT, Format, FormatFile, read_format, write_format};
 use crate::log::{Log, LogOptions};
 use crate::ring::{RingMember, RingSpace, RingStore, RingStoreFailure};
@@ -238,11 +238,9 @@ impl Storage {
     ///
     /// # Errors
     /// When the directory cannot be renamed.
-    pub fn quarantine_ring(&self) -> Result<PathBuf, StateError> {
+    pub fn quarantine_ring(&self, may_be_last_copy: bool) -> Result<PathBuf, StateError> {
         self.ring_space.forget_store();
-        let quarantined = self.dir.join(format!("{QUARANTINE_PREFIX}{RING}-{}", muster_cluster::world::uuid()));
-        std::fs::rename(self.dir.join(RING), &quarantined).map_err(StateError::io)?;
-        Ok(quarantined)
+        crate::datadir::quarantine::quarantine_ring_files(&self.dir, may_be_last_copy).map_err(StateError::io)
     }
 
     /// Returns the cluster that the data belongs to, or `None` until the node has bootstrapped or joined one.

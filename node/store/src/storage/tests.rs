@@ -148,7 +148,7 @@ fn a_corrupt_log_segment_is_marked_until_it_verifies_or_is_recycled() {
 async fn a_corrupt_value_of_the_ring_is_marked_across_restarts() {
     let dir = tempfile::tempdir().unwrap();
     let storage = Storage::open(dir.path(), &StorageOptions::small()).unwrap();
-    let member = RingMember { ring: Uuid::nil(), number: muster_ring_core::NodeNumber(1), succeeds: None, promised: 0 };
+    let member = RingMember::new(&Default::default(), muster_ring_core::NodeNumber(1));
     let open = async || storage.open_ring(member, tokio::time::Instant::now(), Arc::default()).await.unwrap();
     let store = open().await;
     let record = ring::tests::record(1, &"v".repeat(300_000));

@@ -520,7 +520,7 @@ async fn a_removed_node_holds_deletes_back_until_it_is_forgotten() {
         (status == 200).then_some(())
     })
     .await;
-    eventually("the tombstones are gone", LATER, async || {
+    eventually("the tombstones are gone", 3 * LATER, async || {
         let ring = ring(&cluster).await;
         assert_eq!(ring.nodes.len(), 3, "{ring:?}");
         ring.kept_deletes.is_none().then_some(())

@@ -4,6 +4,8 @@
 
 use std::time::Duration;
 
+use muster_api::ring::Ring;
+use muster_e2e::cli::muster;
 use muster_e2e::cluster::SOON;
 use muster_e2e::directory::{copy, edit};
 use muster_e2e::{Cluster, Plan, eventually, until};
@@ -306,4 +308,44 @@ async fn the_only_voter_continues_after_a_search_for_others() {
     })
     .await;
     assert_eq!(cluster.everything(0, "kept").await.len(), 1);
+}
+
+/// A snapshot of one machine is restored after the tombstones of later deletes were purged.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "waits for the purge of tombstones"]
+async fn an_old_disk_undoes_no_delete_in_the_ring() {
+    let mut cluster = Cluster::start(3).await;
+    let urls = Vec::from_iter((0..40).map(|key| cluster.nodes[0].url(&format!("/d/{key}?consistency=all"))));
+    for url in &urls {
+        cluster.http.put(url, "old").ok().await;
+    }
+    let (before, snapshot) = (cluster.nodes[1].id(&cluster.http).await, cluster.directory("snapshot"));
+    cluster.nodes[1].process.pause();
+    copy(cluster.nodes[1].dir(), &snapshot).unwrap();
+    cluster.nodes[1].process.resume();
+    for url in &urls {
+        cluster.http.delete(url).ok().await;
+    }
+    let ring = async |cluster: &Cluster, node: usize| {
+        cluster.http.get(cluster.nodes[node].url("/cluster/ring")).send().await.ok()?.parsed::<Ring>()
+    };
+    for node in 0..3 {
+        let is_purged = async || ring(&cluster, node).await?.kept_deletes.is_none().then_some(());
+        eventually("the tombstones are purged", 5 * LATER, is_purged).await;
+    }
+
+    cluster.nodes[1].kill();
+    cluster.nodes[1].wipe();
+    copy(&snapshot, cluster.nodes[1].dir()).unwrap();
+    cluster.nodes[1].start().await;
+    comes_back_as_another(&mut cluster, 1, before).await;
+    eventually("the old member is forgotten", 2 * LATER, async || {
+        ring(&cluster, 0).await?.nodes.iter().all(|node| node.id != before).then_some(())
+    })
+    .await;
+    for url in &urls {
+        cluster.http.get(url).expect(404).await;
+    }
+    let report = muster(&["-e", &cluster.endpoint(0), "doctor"]).await.exits(0).out;
+    assert!(report.contains("quarantined data") && !report.contains("last copy"), "{report}");
 }

@@ -235,7 +235,7 @@ impl Rollback {
         self.wait_until(|cluster| {
             cluster.is_complete()?;
             let layout = cluster.inspect_parts(newest, |it| it.simulated_ring().layout()).ok_or("it does not run")?;
-            match layout.members.values().find(|member| member.left.is_some() && member.may_have_data()) {
+            match layout.members.values().find(|member| member.left.is_some() && member.has_data) {
                 Some(former) => Err(format!("the ring still lists {former:?}")),
                 None => Ok(()),
             }

@@ -123,14 +123,29 @@ fn eventually(cluster: &mut Cluster, check: impl Fn(&mut Cluster) -> Result<(), 
     }
 }
 
-/// Waits until the running nodes own equal parts and have equal replicas. Then checks all layouts so far.
+/// Waits until a node has this many records, including tombstones.
+#[track_caller]
+fn wait_for_records(cluster: &mut Cluster, node: usize, count: usize) {
+    eventually(cluster, |cluster| {
+        let records = records(cluster, node);
+        if records.len() == count { Ok(()) } else { Err(format!("n{node} has {records:?}")) }
+    });
+}
+
+/// Waits until the ring is settled, and then checks all layouts so far. Old disks and recoveries fail that check.
 #[track_caller]
 fn settle(cluster: &mut Cluster) {
+    wait_until_settled(cluster);
+    assert_eq!(cluster.layouts.check(), []);
+}
+
+/// Waits until the running nodes own equal parts and have equal replicas.
+#[track_caller]
+fn wait_until_settled(cluster: &mut Cluster) {
     eventually(cluster, |cluster| {
         cluster.is_ring_settled((0..cluster.count()).filter(|node| cluster.sim.runs(*node)))?;
         are_equal(&copies(cluster)?)
     });
-    assert_eq!(cluster.layouts.check(), []);
 }
 
 /// Plays a scene while three clients use the ring. Then reads all keys, and checkers all requests so far.

@@ -18,15 +18,6 @@ fn a_node_that_returns_soon_has_what_it_missed() {
     }
 }
 
-/// Waits until a node has this many records, including tombstones.
-#[track_caller]
-fn wait_for_records(cluster: &mut Cluster, node: usize, count: usize) {
-    eventually(cluster, |cluster| {
-        let records = records(cluster, node);
-        if records.len() == count { Ok(()) } else { Err(format!("n{node} has {records:?}")) }
-    });
-}
-
 /// Deletes keys while an owner is down for 40 days by all clocks. Returns their values after it has returned.
 fn delete_without_an_owner(nodes: usize) -> Vec<String> {
     let cluster = &mut start(nodes, 3);

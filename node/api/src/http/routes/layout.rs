@@ -175,7 +175,6 @@ pub(super) async fn build_ring_overview(app: &AppState) -> Result<Ring, RingErro
         slots: of(&owned, number),
         target: of(&wanted, number),
         filling: of(&copying, number),
-        settled_ms: timestamp_to_millis(member.settled),
         repair: None,
     });
     let mut ring = Ring {

@@ -56,8 +56,8 @@ pub(super) enum Input<'a> {
     RingOpened(RingProgress),
     /// The peer `by` has this report from an earlier run of this node.
     RingWitnessed { by: Uuid, progress: RingProgress },
-    /// An earlier run of this node has found that the ring files are an old copy.
-    RingKnownOutdated,
+    /// The ring files are known to be an old copy, for this reason.
+    RingOutdated(&'static str),
     /// All peers that could be reached have said what they know about this node's ring files.
     RingPeersAsked,
     /// The leader's log contradicts this node's committed entries.
@@ -176,9 +176,7 @@ impl GuardState {
                 self.ring_witnessed = self.ring_witnessed.max(Some((progress, by)));
                 self.check_ring_for_rollback();
             }
-            Input::RingKnownOutdated => self.disqualify(Disqualification::RolledBack(
-                "an earlier run has found that its ring log is too short".to_owned(),
-            )),
+            Input::RingOutdated(why) => self.disqualify(Disqualification::RolledBack(why.to_owned())),
             Input::RingPeersAsked => self.eligibility.has_asked_about_ring = true,
             Input::Diverged(why) => self.disqualify(Disqualification::Diverged(why)),
             Input::Deadlocked(is_deadlocked) => {

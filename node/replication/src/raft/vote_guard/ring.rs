@@ -44,6 +44,11 @@ impl VoteGuard {
         *self.ring_store.lock() = Arc::downgrade(store);
     }
 
+    /// Disqualifies this node, because its ring files have missed deletes whose tombstones are purged.
+    pub fn handle_ring_behind_horizon(&self) {
+        self.apply_input(Input::RingOutdated("its ring files are older than the cluster's tombstone horizon"));
+    }
+
     /// Waits for the peers' first responses, and returns whether the open ring files may count toward a quorum.
     pub async fn is_ring_current(&self) -> bool {
         let eligibility = &self.context.view.eligibility;
@@ -65,7 +70,7 @@ impl VoteGuard {
     pub(in crate::raft) async fn guard_ring(self: Arc<Self>) {
         let view = &self.context.view;
         if self.witness.ring_progress(view.me()).is_some() {
-            self.apply_input(Input::RingKnownOutdated);
+            self.apply_input(Input::RingOutdated("an earlier run has found that its ring log is too short"));
         }
         let began = Instant::now();
         let mut checked = CheckedPeers::new();

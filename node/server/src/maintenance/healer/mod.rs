@@ -96,6 +96,7 @@ struct Progress {
     repair: RepairStatus,
     quarantined_bytes: u64,
     diverged_quarantines: Vec<String>,
+    last_copy_quarantines: Vec<String>,
 }
 
 impl Healer {

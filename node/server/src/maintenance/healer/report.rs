@@ -175,6 +175,7 @@ impl Healer {
             waiting_rebuilds: self.waiting_rebuilds(),
             quarantined_bytes: progress.quarantined_bytes,
             diverged_quarantines: progress.diverged_quarantines.clone(),
+            last_copy_quarantines: progress.last_copy_quarantines.clone(),
         }
     }
 
@@ -217,12 +218,15 @@ impl Healer {
     pub(super) async fn measure_quarantine(&self) -> Infallible {
         loop {
             let dir = self.context.flags.data_dir.clone();
-            let measure =
-                move |_: &_| Ok((quarantine::quarantined_bytes(&dir), quarantine::diverged_quarantines(&dir)));
-            if let Ok((bytes, diverged)) = self.with_storage(measure).await {
+            let measure = move |_: &_| {
+                let list = |suffix| quarantine::list_quarantines(&dir, suffix);
+                Ok((quarantine::quarantined_bytes(&dir), list(quarantine::DIVERGED), list(quarantine::LAST_COPY)))
+            };
+            if let Ok((bytes, diverged, last_copies)) = self.with_storage(measure).await {
                 let mut progress = self.progress.lock();
                 progress.quarantined_bytes = bytes;
                 progress.diverged_quarantines = diverged;
+                progress.last_copy_quarantines = last_copies;
             }
             tokio::time::sleep(MEASURE_INTERVAL).await;
         }

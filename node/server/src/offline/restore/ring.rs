@@ -45,7 +45,7 @@ pub(super) fn restore_ring_records(
     };
     let layout = create_layout(storage, &planner_input)?;
     let number = layout.node_number(node).ok_or("this node is missing from the new ring layout")?;
-    let member = RingMember { ring: layout.ring, number, succeeds: None, promised: 0 };
+    let member = RingMember::new(&layout, number);
     tokio::runtime::Runtime::new()?.block_on(async {
         let store = storage.open_ring(member, Instant::now(), Arc::default()).await?;
         let mut merges = Vec::new();

@@ -240,6 +240,9 @@ impl Ring {
             RingCall::Token => self.shared.replica.handle_token_request().await,
             RingCall::Keys(query) => list::handle_keys_request(&self.shared, query).await,
             RingCall::Report { settled } => self.planner.build_progress_report(settled).await.map(RingResponse::Report),
+            RingCall::ProposeHorizon { version, timestamp } => {
+                self.shared.replica.handle_horizon_proposal(version, timestamp).await
+            }
             // A wrong clock could push all later timestamps of this node into the future, so refuse the write until the
             // clock is checked. The sender then tries the next owner.
             RingCall::Forward(request, _)

@@ -51,6 +51,8 @@ pub(crate) enum RingCall {
     Keys(KeysQuery),
     /// Asks for a node's progress report on slot moves. If `settled` is set, the report also covers anti-entropy.
     Report { settled: bool },
+    /// Asks a member to record a tombstone horizon in its files, if it uses the layout `version`.
+    ProposeHorizon { version: u64, timestamp: u64 },
     /// Forwards a client's request to an owner.
     Forward(RingRequest, AttemptInfo),
     /// Asks for the status of the node's repair, which `muster status ring` shows.
@@ -234,6 +236,7 @@ impl Request for RingCall {
             | Self::Scan { .. }
             | Self::Compare { .. }
             | Self::Versions { .. }
+            | Self::ProposeHorizon { .. }
             | Self::Forward(..) => false,
             Self::Ping
             | Self::Read { .. }

@@ -6,7 +6,6 @@ use futures_util::future::join_all;
 use muster_ring_core::{Actor, CausalContext, Metadata, Write};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use uuid::Uuid;
 
 use super::*;
 use crate::options::Thresholds;
@@ -19,7 +18,7 @@ fn open(dir: &Path) -> RingStore {
 }
 
 fn open_with(dir: &Path, options: &StorageOptions) -> RingStore {
-    let member = RingMember { ring: Uuid::nil(), number: NodeNumber(1), succeeds: None, promised: 0 };
+    let member = RingMember::new(&Default::default(), NodeNumber(1));
     let in_use = Arc::new(tokio::sync::Mutex::new(())).try_lock_owned().unwrap();
     RingStore::open(dir, member, Instant::now(), options, Arc::default(), in_use, Arc::default()).unwrap()
 }

@@ -11,7 +11,7 @@ use futures_util::{StreamExt, stream};
 use muster_common::tasks::join_all;
 use muster_common::warnings;
 use muster_ring_core::quorum::majority;
-use muster_ring_core::{HashRange, Layout, Member, Move, NodeNumber, Slot, Step};
+use muster_ring_core::{HashRange, Layout, Move, NodeNumber, Slot, Step};
 use muster_store::error::StateError;
 use muster_store::ring::{KeyDigests, RingStore, xor_key_digests};
 use parking_lot::Mutex;
@@ -80,7 +80,7 @@ impl Mover {
             // Don't hand off records if the cluster has declared this node's data lost (`--abandon-data`). The
             // records are outdated, and could resurrect deleted keys.
             let hands_off =
-                now.members.get(&me).is_some_and(Member::may_have_data) && self.shared.replica.may_have_records();
+                now.members.get(&me).is_some_and(|member| member.has_data) && self.shared.replica.may_have_records();
 
             // Find the slots to copy from their owners, and the slots to hand off.
             let mut fills = Vec::new();

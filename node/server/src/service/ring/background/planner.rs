@@ -12,7 +12,7 @@ use muster_common::tasks::join_all;
 use muster_replication::member_list::Phase;
 use muster_replication::raft::HealthMonitor;
 use muster_replication::raft::health::NodeReport;
-use muster_ring_core::layout::{LayoutChange, NO_DATA};
+use muster_ring_core::layout::LayoutChange;
 use muster_ring_core::plan::{self, PlannerInput, Report, WantedMembers};
 use muster_ring_core::{Layout, Member, NodeNumber};
 use muster_store::error::StateError;
@@ -43,6 +43,17 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// A node that is unresponsive for this long is considered down even if gossip reports it as alive, because its disk
 /// may be hung.
 const MAX_SILENCE: Duration = Duration::from_secs(10);
+
+/// How long a tombstone horizon waits for its commit after all members have recorded it. Snapshots of the machines that
+/// were taken up to this far apart can then be restored together, because none is behind the horizon of another.
+const HORIZON_DELAY: Duration = Duration::from_secs(if cfg!(simulated) { 5 } else { 60 });
+
+/// A tombstone horizon that all members of a layout have recorded.
+struct RecordedHorizon {
+    layout_version: u64,
+    timestamp: u64,
+    recorded_at: Instant,
+}
 
 /// The time at which each unresponsive node stopped responding.
 type UnresponsiveSince = BTreeMap<Uuid, Instant>;
@@ -138,6 +149,7 @@ impl Planner {
         // Whether any node has tombstones. The leader asks for the nodes' anti-entropy progress (`settled`) only if
         // tombstones exist, because each node must fsync before it reports that progress.
         let mut has_tombstones = false;
+        let mut recorded_horizon = None;
         let mut silent = BTreeMap::new();
         // Whether moves may be waiting for a node that is up, but has not caught up yet.
         let mut awaits_node = false;
@@ -173,17 +185,14 @@ impl Planner {
             // changes.
             let is_unchanged =
                 now.version == last_version && wanted == last_wanted && absent == last_absent && !awaits_node;
-            let leaves = |member: &Member| {
-                member.left.is_some() && member.may_have_data() && self.shared.is_node_alive(member.id)
-            };
+            let leaves =
+                |member: &Member| member.left.is_some() && member.has_data && self.shared.is_node_alive(member.id);
             if !moves && is_unchanged && asked.elapsed() < REPORT_INTERVAL && !now.members.values().any(leaves) {
                 continue;
             }
             // The anti-entropy progress also shows that a rejoined node has handed over the records of its former member.
             let awaits_handover = now.members.iter().any(|(number, member)| {
-                member.left.is_some()
-                    && member.may_have_data()
-                    && !now.slots.iter().any(|slot| slot.is_held_by(*number))
+                member.left.is_some() && member.has_data && !now.slots.iter().any(|slot| slot.is_held_by(*number))
             });
             let mut planner_input = PlannerInput {
                 reports: self.collect_progress_reports(&now, has_tombstones || awaits_handover).await,
@@ -191,10 +200,11 @@ impl Planner {
                 survivor: if self.shared.view.cluster_id() == Some(now.cluster) {
                     None
                 } else {
-                    self.shared.replica.read_stored_node_number()
+                    self.shared.replica.read_stored_node_number(&now)
                 },
                 ..self.build_planner_input(wanted.clone())
             };
+            planner_input.horizon = self.advance_horizon(&now, &planner_input.reports, &mut recorded_horizon).await;
             self.add_unready_nodes(&now, &mut planner_input);
             let mut unready = planner_input.lagging_nodes.union(&planner_input.unconfirmed_nodes);
             awaits_node = unready.any(|id| !absent.contains(id));
@@ -209,6 +219,35 @@ impl Planner {
                 self.propose_change(change).await;
             }
         }
+    }
+
+    /// Asks the members to record a new tombstone horizon, and returns it in a later call, once it may be committed.
+    /// Returns 0 until then.
+    async fn advance_horizon(
+        &self,
+        layout: &Layout,
+        reports: &BTreeMap<NodeNumber, Report>,
+        recorded: &mut Option<RecordedHorizon>,
+    ) -> u64 {
+        // A later layout may have members that have not recorded it.
+        if let Some(recorded) = recorded.as_ref().filter(|recorded| recorded.layout_version == layout.version) {
+            return if recorded.recorded_at.elapsed() >= HORIZON_DELAY { recorded.timestamp } else { 0 };
+        }
+        let Some(timestamp) = plan::propose_horizon(layout, reports) else { return 0 };
+        let version = layout.version;
+        let record_on = async |id: Uuid| {
+            let response = if id == self.shared.me {
+                self.shared.replica.handle_horizon_proposal(version, timestamp).await.ok()
+            } else {
+                self.shared.calls.call(id, RingCall::ProposeHorizon { version, timestamp }, CALL_TIMEOUT).await.ok()
+            };
+            matches!(response, Some(RingResponse::Stored))
+        };
+        let members = layout.members.values().filter(|member| member.has_data);
+        if !join_all(members.map(|member| record_on(member.id))).await.contains(&false) {
+            *recorded = Some(RecordedHorizon { layout_version: version, timestamp, recorded_at: Instant::now() });
+        }
+        0
     }
 
     async fn propose_change(&self, change: LayoutChange) {
@@ -365,13 +404,13 @@ impl Planner {
         let owns = layout.slots.iter().any(|slot| slot.is_held_by(me));
         let is_in = layout.members.get(&me).is_some_and(|member| member.left.is_none());
         if !self.shared.replica.may_have_records() {
-            report.settled = if is_in || owns { 0 } else { NO_DATA };
+            report.has_handed_off = !is_in && !owns;
             return Ok(report);
         }
         let store = self.shared.replica.get_or_open_store().await?;
         report.oldest_tombstone = store.oldest_tombstone_timestamp().await?;
         if !is_in && !owns && store.is_empty()? {
-            report.settled = NO_DATA;
+            report.has_handed_off = true;
             return Ok(report);
         }
         let compared = self.repairer.last_complete_round_start();

@@ -20,7 +20,7 @@ use muster_common::tasks::join_all;
 use muster_common::warnings;
 use muster_ring_core::quorum::majority;
 use muster_ring_core::record::timestamp_to_millis;
-use muster_ring_core::{HashRange, Layout, NodeNumber, Record, Slot};
+use muster_ring_core::{HashRange, Layout, Member, NodeNumber, Record, Slot};
 use muster_store::error::StateError;
 use muster_store::ring::{RingKey, RingStore};
 use tokio::time::sleep;
@@ -139,7 +139,9 @@ impl Repairer {
         if is_complete && self.shared.layout().version == layout.version {
             self.last_complete_round_start.store(began, Ordering::Relaxed);
             let previous = store.member().succeeds.and_then(|previous| layout.members.get(&previous));
-            if previous.is_some_and(|member| !member.may_have_data()) {
+            // A member that is still running has its own files, of which these were only a copy.
+            let is_running = |member: &Member| member.left.is_none() && self.shared.is_node_alive(member.id);
+            if previous.is_some_and(|member| !member.has_data || is_running(member)) {
                 store.update_member(|member| member.succeeds = None)?;
             }
         }

@@ -12,7 +12,7 @@ use muster_cluster::swim::MemberState;
 use muster_replication::member_list::MemberList;
 use muster_replication::raft::ClusterView;
 use muster_ring_core::record::timestamp_from_millis;
-use muster_ring_core::{Layout, Member, NodeNumber};
+use muster_ring_core::{Layout, NodeNumber};
 use muster_store::ring::RingKey;
 use tokio::sync::watch;
 use uuid::Uuid;
@@ -82,7 +82,7 @@ impl RingShared {
         let layout = self.layout();
         // Don't send records if the cluster has declared this node's data lost (`--abandon-data`). The records are
         // outdated, and could resurrect deleted keys.
-        if !layout.members.get(&store.number).is_some_and(Member::may_have_data) {
+        if !layout.members.get(&store.number).is_some_and(|member| member.has_data) {
             return false;
         }
         let Some(member) = layout.members.get(&owner) else { return false };

@@ -4,14 +4,15 @@
 //! request and applying it in memory, so a node that copies the slot in a later epoch sees all earlier writes.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use muster_replication::raft::VoteGuard;
-use muster_ring_core::{Attempt, DedupStatus, Layout, Member, NodeNumber, Record};
+use muster_ring_core::{Attempt, DedupStatus, Horizon, Layout, NodeNumber, Record};
 use muster_store::error::StateError;
 use muster_store::ring::{OfferResult, RingKey, RingMember, RingStore, RingStoreFailure};
 use muster_store::storage::Storage;
+use muster_store::threads::run_blocking_in_place;
 use parking_lot::RwLock;
 use tokio::runtime::Handle;
 use tokio::sync::{Mutex, SetOnce};
@@ -39,6 +40,8 @@ pub(crate) struct Replica {
     guard: Arc<VoteGuard>,
     /// The record store, which is opened on first use.
     store: RwLock<Option<Arc<RingStore>>>,
+    /// The time before which the open store has seen all deletes. Each request checks it, so it needs no lock.
+    deletes_seen_until: AtomicU64,
     /// Whether the node started without a store, and has not opened one since.
     is_unused: AtomicBool,
     /// Serializes attempts to open the store. The value is when the previous store was closed, or else when the process
@@ -66,6 +69,7 @@ impl Replica {
             context,
             guard,
             store: RwLock::default(),
+            deletes_seen_until: AtomicU64::new(0),
             opening: Arc::new(Mutex::new(Instant::now())),
             failure: Arc::default(),
         }
@@ -80,7 +84,42 @@ impl Replica {
     /// back, and waits after a start until that is known.
     pub(crate) async fn get_or_open_store(self: &Arc<Self>) -> Result<Arc<RingStore>, StateError> {
         let store = self.get_store_even_if_outdated().await?;
+        // The guard misses a rollback if no peer remembers this node's reports, but the horizon still reveals it.
+        if self.is_behind_horizon(store.number) {
+            self.guard.handle_ring_behind_horizon();
+        }
         if self.guard.is_ring_current().await { Ok(store) } else { Err(StateError::RingOutdated) }
+    }
+
+    /// Whether the cluster has purged tombstones that the open store of the member `me` has never seen. That matters only
+    /// if there is another member to which the deleted values could spread.
+    fn is_behind_horizon(&self, me: NodeNumber) -> bool {
+        #[cfg(simulated)]
+        if muster_store::model::BrokenRule::IgnoresAgeOfRingFiles.is_active() {
+            return false;
+        }
+        let layout = self.layouts.borrow();
+        self.deletes_seen_until.load(Ordering::Relaxed) < layout.horizon
+            && layout.members.get(&me).is_some_and(|member| member.has_data)
+            && layout.members.iter().any(|(number, member)| *number != me && member.has_data)
+    }
+
+    /// Handles the leader's proposal of a tombstone horizon for the layout `version`, by recording it in the files.
+    pub(crate) async fn handle_horizon_proposal(
+        self: &Arc<Self>,
+        version: u64,
+        timestamp: u64,
+    ) -> Result<RingResponse, StateError> {
+        let store = self.get_or_open_store().await?;
+        let layout = self.layouts.current();
+        // Only a higher value distinguishes the files from all copies that were made before this proposal.
+        if layout.version != version || timestamp <= layout.deletes_seen_until(store.member().horizon) {
+            return Ok(RingResponse::Later);
+        }
+        let horizon = Horizon { cluster: layout.cluster, timestamp };
+        run_blocking_in_place(|| store.update_member(|member| member.horizon = horizon))?;
+        self.deletes_seen_until.store(timestamp, Ordering::Relaxed);
+        Ok(RingResponse::Stored)
     }
 
     /// Like [`Self::get_or_open_store`], for callers that do not count this node toward a quorum.
@@ -138,6 +177,7 @@ impl Replica {
         let store = Arc::new(store?);
         self.guard.handle_opened_ring(&store);
         self.actors.advance_timestamp_to(store.member().promised);
+        self.deletes_seen_until.store(layout.deletes_seen_until(store.member().horizon), Ordering::Relaxed);
         *self.store.write() = Some(store.clone());
         self.is_unused.store(false, Ordering::Relaxed);
         Ok(store)
@@ -165,35 +205,38 @@ impl Replica {
         noted.map_err(StateError::io)
     }
 
-    /// Returns the metadata that identifies which ring member the local records belong to. If the cluster has declared
-    /// the existing records lost, this quarantines them first. They could otherwise resurrect deleted keys whose
-    /// tombstones the other nodes have already purged.
+    /// Returns the metadata that identifies which ring member the local records belong to. If the records could
+    /// resurrect deleted keys whose tombstones the other nodes have already purged, this quarantines them first.
     async fn load_or_reset_member_metadata(&self, layout: &Layout, me: NodeNumber) -> Result<RingMember, StateError> {
-        let new = RingMember { ring: layout.ring, number: me, succeeds: None, promised: 0 };
+        let new = RingMember::new(layout, me);
         let Some(before) = self.storage.read_ring_member()? else { return Ok(new) };
-        let is_remembered =
-            before.ring == layout.ring && layout.members.get(&before.number).is_some_and(Member::may_have_data);
-        if !is_remembered {
-            self.persist_has_ring_flag(false).await?;
-            let quarantined = self.storage.quarantine_ring()?;
-            log::warn!(
-                event = "quarantined", keyspace = "ring", path:% = quarantined.display();
-                "the cluster has forgotten this node's ring data, so the data was quarantined in {}",
-                quarantined.display()
-            );
-            return Ok(new);
-        }
-        if before.number == me {
+        let former = layout.members.get(&before.number).filter(|_| before.ring == layout.ring);
+        let is_remembered = former.is_some_and(|member| member.has_data);
+        // Quorums rely on the files of a member, so it cannot go on with empty ones. If they are old, it is rebuilt.
+        if is_remembered && before.number == me {
             return Ok(before);
         }
-        // This node has rejoined the ring under a new node number, and keeps the records that it stored under its old
-        // number.
-        Ok(RingMember { succeeds: Some(before.number), promised: before.promised, ..new })
+        if before.is_usable_in(layout) {
+            // This node has rejoined the ring under a new number, and hands off the records of its old number.
+            return Ok(RingMember { number: me, succeeds: Some(before.number), ..before });
+        }
+
+        let may_be_last_copy = former.is_none_or(|member| member.has_lost_slots);
+        self.persist_has_ring_flag(false).await?;
+        let quarantined = self.storage.quarantine_ring(may_be_last_copy)?;
+        log::warn!(
+            event = "quarantined", keyspace = "ring", path:% = quarantined.display();
+            "quarantined this node's ring files in {}, because they may hold keys that were deleted since",
+            quarantined.display()
+        );
+        // The cluster can stop waiting for the old number, unless a newer copy of its files would still be needed.
+        Ok(RingMember { succeeds: (is_remembered && !may_be_last_copy).then_some(before.number), ..new })
     }
 
-    /// Returns the node number in the ring's layout that this node had when it last opened its store.
-    pub(crate) fn read_stored_node_number(&self) -> Option<NodeNumber> {
-        self.storage.read_ring_member().ok().flatten().map(|member| member.number)
+    /// Returns the number of the member that this node's ring files belong to, unless they are too old to be used.
+    pub(crate) fn read_stored_node_number(&self, layout: &Layout) -> Option<NodeNumber> {
+        let stored = self.storage.read_ring_member().ok().flatten();
+        stored.filter(|member| member.is_usable_in(layout)).map(|member| member.number)
     }
 
     /// Returns the ring and the member that this node's ring files belong to, unless files are missing or corrupt.
