@@ -124,7 +124,8 @@ impl World {
             let oldest_tombstone = tombstones.map(|version| version.dot.timestamp).min();
             Report { settled: owner.settled, oldest_tombstone, ..Report::default() }
         };
-        let present = (0..).zip(&self.owners).filter(|(_, owner)| !owner.is_away);
+        let waits_for_absent = self.flaw != Some(Flaw::AbsentOwnersIgnored);
+        let present = (0..).zip(&self.owners).filter(|(_, owner)| !(owner.is_away && waits_for_absent));
         let reports = present.map(|(number, owner)| (NodeNumber(number), report(owner))).collect();
         let wanted = (0..OWNERS).map(|id| (Uuid::from_u128(id as u128), String::new())).collect();
         let horizon = propose_horizon(&self.layout, &reports).unwrap_or_default();
