@@ -344,7 +344,9 @@ async fn a_lease_renewal_leaves_the_report_of_a_replaced_cluster_to_the_applicat
             }
             _ => (11, 200, r#"{"key":"k","revision":1,"created":true}"#),
         };
-        Action::Answer(status, vec![("Muster-Node", id(1)), ("Muster-Cluster", id(cluster))], body.to_owned())
+        let mut headers = vec![("Muster-Node", id(1)), ("Muster-Cluster", id(cluster))];
+        headers.extend((status == 421).then(|| ("Muster-Replaces", id(10))));
+        Action::Answer(status, headers, body.to_owned())
     })
     .await;
     let client = client([&node]);
@@ -359,24 +361,31 @@ async fn a_lease_renewal_leaves_the_report_of_a_replaced_cluster_to_the_applicat
 }
 
 #[tokio::test]
-async fn a_client_follows_a_successor_unless_its_own_cluster_has_had_a_quorum_since() {
-    let respond = |status, cluster, age: (&'static str, &str), code: &str| {
-        let headers = vec![("Muster-Node", id(cluster)), ("Muster-Cluster", id(cluster)), (age.0, age.1.to_owned())];
-        let body = format!(r#"{{"error":{{"code":"{code}","message":"","outcome":"not_applied"}}}}"#);
-        let action = Action::Answer(status, headers, body);
-        StandIn::start(move |_| action.clone())
+async fn a_new_client_follows_the_error_of_a_fenced_node() {
+    let fenced = || {
+        StandIn::start(|request| {
+            let mut headers = vec![("Muster-Node", id(1)), ("Muster-Cluster", id(10))];
+            if request.path() == "/livez" {
+                return Action::Answer(200, headers, String::new());
+            }
+            headers.extend([("Muster-Successor", id(11)), ("Muster-Replaces", id(10))]);
+            Action::Answer(421, headers, r#"{"error":{"code":"cluster_replaced","message":""}}"#.to_owned())
+        })
     };
-    for (quorum_age, expected) in [("70", 11), ("30", 10)] {
-        let survivor = || respond(503, 10, ("Muster-Quorum-Age", quorum_age), "no_leader");
-        let survivors = [survivor().await, survivor().await];
-        let claimant = respond(421, 11, ("Muster-Cluster-Age", "60"), "cluster_replaced").await;
-        let client = client([&survivors[0], &survivors[1], &claimant]);
-        // The second write arrives only after the client has judged the first claim.
-        while claimant.kv().len() < 2 {
-            client.put("k", "v").timeout(Duration::from_millis(500)).await.unwrap_err();
-        }
-        assert_eq!(client.cluster_id(), Some(uuid::Uuid::from_u128(expected)));
-    }
+    let old = [fenced().await, fenced().await];
+    let failed = client(old.each_ref()).put("k", "v").await.unwrap_err();
+    assert!(failed.to_string().contains(&id(11)) && failed.outcome() == Outcome::NotApplied, "{failed}");
+
+    let successor = StandIn::start(|request| {
+        let (status, body) = match request.header("muster-cluster") {
+            Some(cluster) if cluster != id(11) => (421, r#"{"error":{"code":"wrong_cluster","message":""}}"#),
+            _ => (200, r#"{"key":"k","revision":1,"created":true}"#),
+        };
+        Action::Answer(status, vec![("Muster-Node", id(2)), ("Muster-Cluster", id(11))], body.to_owned())
+    })
+    .await;
+    // Most endpoints belong to the old cluster, but the application has used none of its data.
+    client([&old[0], &old[1], &successor]).put("k", "v").await.unwrap();
 }
 
 #[tokio::test]

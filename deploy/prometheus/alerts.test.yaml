@@ -28,6 +28,16 @@ tests:
           - {labels: '{alertname="MusterNoFailureTolerated"}', value: 1}
           - &no-leader {labels: '{alertname="MusterNoLeader"}', value: 1}
 
+  - name: a cluster and its successor both have a leader
+    interval: 1m
+    input_series:
+      - {series: 'up{job="muster", instance="a"}', values: 1x3}
+      - {series: 'muster_has_leader{job="muster", instance="a"}', values: 1x3}
+      - {series: 'muster_raft_leader{job="muster", instance="a"}', values: 1x3}
+      - {series: 'muster_warnings{job="muster", instance="a", kind="split_brain"}', values: 0 1x2}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 3m, exp_samples: [{labels: '{alertname="MusterSplitBrain"}', value: 1}]}
+
   - name: a pod cannot be scheduled
     interval: 1m
     input_series:

@@ -56,6 +56,9 @@ fn main() -> ExitCode {
         Some(NodeCommand::Rejoin(how)) => {
             to_exit_code(muster_server::offline::rejoin::run_rejoin_command(&flags, *how).map(print_to_stdout))
         }
+        Some(NodeCommand::Unfence) => {
+            to_exit_code(muster_server::offline::unfence::run_unfence_command(&flags).map(print_to_stdout))
+        }
         Some(NodeCommand::Restore(how)) => {
             to_exit_code(muster_server::offline::restore::run_restore_command(how, &flags).map(print_to_stdout))
         }

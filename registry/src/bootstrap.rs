@@ -9,8 +9,9 @@
 //! A *newcomer* is a registered node that has no cluster yet. A node restored from a backup is chosen before empty
 //! nodes, even if the registry still has a record of the cluster that the backup came from.
 //!
-//! A registry that has lost its data learns the cluster again from its registered members. If two clusters have the
-//! same name, the registry reports both and leaves the decision to an operator.
+//! A registry that has lost its data learns the cluster again from its registered members. The record passes to a
+//! cluster that has replaced the recorded one, and never back. If two other clusters have the same name, the registry
+//! reports both and leaves the decision to an operator.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,6 +30,8 @@ pub struct KnownCluster {
     restored: BTreeMap<Uuid, Vec<Uuid>>,
     /// How many registered nodes are members of each cluster.
     reported: BTreeMap<Uuid, usize>,
+    /// The clusters that each of those clusters has replaced, once one of its members has said so.
+    claims: BTreeMap<Uuid, Vec<Uuid>>,
     recorded: Option<BootstrapRecord>,
     /// The node that has been told that it may bootstrap the cluster.
     offered: Option<Uuid>,
@@ -72,6 +75,11 @@ impl KnownCluster {
         self.restored.insert(id, predecessors);
     }
 
+    /// Records that the cluster `id`, which has a registered member, has replaced the clusters in `predecessors`.
+    pub fn record_claim(&mut self, id: Uuid, predecessors: Vec<Uuid>) {
+        self.claims.insert(id, predecessors);
+    }
+
     /// Removes a node. `cluster_id` must be the value that was passed to `add_node`.
     pub fn remove_node(&mut self, id: Uuid, cluster_id: Option<Uuid>) {
         self.members.remove(&id);
@@ -83,6 +91,7 @@ impl KnownCluster {
             *count -= 1;
             if *count == 0 {
                 self.reported.remove(&id);
+                self.claims.remove(&id);
             }
         }
     }
@@ -96,6 +105,26 @@ impl KnownCluster {
     pub fn only_cluster_id(&self) -> Option<Uuid> {
         let ids = self.cluster_ids();
         if ids.len() == 1 { ids.first().copied() } else { None }
+    }
+
+    /// Returns the clusters that the cluster `id` has replaced, according to its members or its record.
+    pub fn predecessors_of(&self, id: Uuid) -> &[Uuid] {
+        let recorded = self.recorded.as_ref().filter(|record| record.cluster_id == id).map(|record| &record.replaces);
+        self.claims.get(&id).or(recorded).map_or(&[], Vec::as_slice)
+    }
+
+    /// Returns the clusters that any of the known clusters has replaced.
+    pub fn replaced_ids(&self) -> BTreeSet<Uuid> {
+        self.cluster_ids().into_iter().flat_map(|id| self.predecessors_of(id)).copied().collect()
+    }
+
+    /// Returns the cluster that the name stands for: the recorded cluster, or else its successor. Without a record, it is
+    /// the cluster that was not replaced. Returns `None` if there are several candidates, or none.
+    pub fn current_cluster_id(&self) -> Option<Uuid> {
+        let recorded = self.recorded.as_ref().map(|record| record.cluster_id);
+        let is_heir = |id: &Uuid| recorded.is_none_or(|old| old == *id || self.predecessors_of(*id).contains(&old));
+        let mut candidates = (&self.cluster_ids() - &self.replaced_ids()).into_iter().filter(is_heir);
+        candidates.next().filter(|_| candidates.next().is_none())
     }
 
     /// Returns the ids of the clusters with this name if there are several. Otherwise the list is empty.
@@ -151,7 +180,8 @@ impl KnownCluster {
     /// Checks whether a bootstrap record may be stored, which requires that no other cluster is known. A cluster whose
     /// record was lost may be recorded again.
     pub fn check_bootstrap_record(&self, wanted: &BootstrapRecord) -> RecordCheck {
-        if self.recorded.as_ref() == Some(wanted) {
+        let key = |record: &BootstrapRecord| (record.cluster_id, record.bootstrap_node);
+        if self.recorded.as_ref().map(key) == Some(key(wanted)) {
             return RecordCheck::AlreadyRecorded;
         }
         if self.may_bootstrap(wanted.bootstrap_node) {
@@ -181,11 +211,10 @@ impl KnownCluster {
         self.offered = None;
     }
 
-    /// Returns the id of a cluster that has registered members but no bootstrap record. The registry must record such a
-    /// cluster. Otherwise it would forget the cluster when all members are down, and the next new node would bootstrap
-    /// a second one.
-    pub fn unrecorded_cluster_id(&self) -> Option<Uuid> {
-        if self.recorded.is_some() || self.record_deleted { None } else { self.only_cluster_id() }
+    /// Returns the cluster that the record should name, unless an operator has deleted the record. Without a record, the
+    /// registry would forget a cluster when all its members are down, and the next new node would bootstrap a second one.
+    pub fn cluster_id_to_record(&self) -> Option<Uuid> {
+        self.current_cluster_id().filter(|_| !self.record_deleted)
     }
 
     /// Whether the node `id` is registered and has no cluster yet.
@@ -228,7 +257,7 @@ mod tests {
     }
 
     fn record(cluster: u128, bootstrap_node: u128) -> BootstrapRecord {
-        BootstrapRecord { cluster_id: id(cluster), bootstrap_node: id(bootstrap_node) }
+        BootstrapRecord::new(id(cluster), id(bootstrap_node))
     }
 
     #[test]
@@ -321,17 +350,16 @@ mod tests {
     #[test]
     fn a_cluster_with_members_needs_a_record_unless_deleted() {
         let mut known = KnownCluster::default();
-        assert_eq!(known.unrecorded_cluster_id(), None);
+        assert_eq!(known.cluster_id_to_record(), None);
         known.add_node(id(7), Some(id(100)), 1, true);
-        assert_eq!(known.unrecorded_cluster_id(), Some(id(100)));
+        assert_eq!(known.cluster_id_to_record(), Some(id(100)));
         known.set_bootstrap_record(Some(record(100, 7)), false);
-        assert_eq!(known.unrecorded_cluster_id(), None);
         known.set_bootstrap_record(None, true);
-        assert_eq!(known.unrecorded_cluster_id(), None, "a person had the record deleted");
+        assert_eq!(known.cluster_id_to_record(), None, "a person had the record deleted");
         let mut conflict = KnownCluster::default();
         conflict.add_node(id(7), Some(id(100)), 1, true);
         conflict.add_node(id(8), Some(id(200)), 1, true);
-        assert_eq!(conflict.unrecorded_cluster_id(), None, "none is picked");
+        assert_eq!(conflict.cluster_id_to_record(), None, "none is picked");
     }
 
     #[test]
@@ -339,7 +367,7 @@ mod tests {
         let mut known = KnownCluster::new(Some(record(100, 1)));
         known.add_node(id(7), Some(id(200)), 1, true);
         known.set_bootstrap_record(None, true);
-        assert_eq!(known.unrecorded_cluster_id(), Some(id(200)));
+        assert_eq!(known.cluster_id_to_record(), Some(id(200)));
     }
 
     #[test]
@@ -348,7 +376,7 @@ mod tests {
         known.set_bootstrap_record(None, false);
         assert!(!known.was_deleted_by_operator());
         known.add_node(id(7), Some(id(200)), 1, true);
-        assert_eq!(known.unrecorded_cluster_id(), Some(id(200)));
+        assert_eq!(known.cluster_id_to_record(), Some(id(200)));
     }
 
     #[test]

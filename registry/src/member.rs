@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use muster_api::registry::{NameError, Registration, Seed, check_name};
+use muster_api::registry::{MAX_REPLACED, NameError, Registration, Seed, check_name};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -28,6 +28,9 @@ pub struct Member {
     /// The ids of the earlier clusters that the node's cluster replaced in a recovery or restore.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub replaces: Vec<Uuid>,
+    /// Whether the node is fenced, because its cluster was replaced.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub fenced: bool,
     /// Whether the node was restored from a backup.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub restored: bool,
@@ -40,9 +43,6 @@ pub struct Member {
     /// The source IP of the node's last request.
     pub observed_ip: IpAddr,
 }
-
-/// The limit on `replaces`, which bounds the memory per node. No cluster goes through this many recoveries.
-const MAX_REPLACED: usize = 16;
 
 /// Why a registration is refused. Nothing was changed, and the same request will be refused again.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -107,11 +107,17 @@ impl Member {
             cluster_id: registration.cluster_id,
             expect: registration.bootstrap_expect,
             replaces: registration.replaces.into_iter().take(MAX_REPLACED).collect(),
+            fenced: registration.fenced,
             restored: registration.restored,
             replica: registration.replica,
             created: registration.created,
             observed_ip,
         })
+    }
+
+    /// Returns the cluster that the node keeps alive. A fenced node keeps none alive.
+    pub fn live_cluster_id(&self) -> Option<Uuid> {
+        self.cluster_id.filter(|_| !self.fenced)
     }
 
     /// Returns the source IP of the node's last request combined with its client port, for log messages.
@@ -138,6 +144,7 @@ mod tests {
 
     fn registration() -> Registration {
         Registration {
+            fenced: false,
             restored: false,
             replica: false,
             created: None,

@@ -136,6 +136,7 @@ impl Registrations {
             cluster_id: cluster.only_cluster_id(),
             may_bootstrap: offered == Some(id),
             conflict: cluster.conflicting_ids(),
+            replaced: cluster.replaced_ids().into_iter().collect(),
             forgotten: cluster.was_deleted_by_operator(),
             waits_for: cluster.is_name_available().then(|| match offered {
                 Some(bootstrap_node) => format!("node {bootstrap_node} is bootstrapping the cluster"),
@@ -179,6 +180,7 @@ impl Registrations {
         let asking = requester.and_then(|id| self.nodes.get(&id)).map(|entry| entry.member.cluster_id);
         let open = LazyCell::new(|| self.cluster_for_new_nodes(cluster));
         let may_meet = |other: &&Entry| match (asking, other.member.cluster_id) {
+            _ if other.member.fenced => false,
             (Some(None), Some(id)) | (Some(Some(id)), None) => *open == Some(id),
             (None, _) | (Some(None), None) | (Some(Some(_)), Some(_)) => true,
         };
@@ -189,22 +191,9 @@ impl Registrations {
         settled.chain(newcomers).take(limit).map(|entry| Seed::from(&entry.member)).collect()
     }
 
-    /// Returns the id of the cluster that new nodes should join. If several clusters share the name, this is the
-    /// cluster that replaced all the others in a recovery or restore, or else the recorded cluster, unless the record is
-    /// disputed.
+    /// Returns the id of the cluster that new nodes should join. Clients get the same answer from the record.
     fn cluster_for_new_nodes(&self, cluster: &KnownCluster) -> Option<Uuid> {
-        if let Some(id) = cluster.only_cluster_id() {
-            return Some(id);
-        }
-        let members = cluster.registered_node_ids().iter().filter_map(|id| self.nodes.get(id));
-        let replaced: BTreeSet<Uuid> = members.flat_map(|entry| &entry.member.replaces).copied().collect();
-        let mut remaining = cluster.conflicting_ids();
-        remaining.retain(|id| !replaced.contains(id));
-        match remaining[..] {
-            [only] => Some(only),
-            _ if self.is_disputed(cluster) => None,
-            _ => cluster.bootstrap_record().map(|record| record.cluster_id).filter(|id| remaining.contains(id)),
-        }
+        cluster.current_cluster_id().filter(|_| !self.is_disputed(cluster))
     }
 
     /// All registered nodes, or those of one cluster, in order of their ids.
@@ -218,6 +207,7 @@ impl Registrations {
             peer: member.peer.to_string(),
             cluster_id: member.cluster_id,
             replica: member.replica,
+            fenced: member.fenced,
             observed_ip: member.observed_ip,
             age_ms: saturating_millis(now.saturating_sub(*last_seen)),
         });
@@ -228,7 +218,11 @@ impl Registrations {
     pub fn list_clusters(&self) -> Clusters {
         let shown = self.clusters.iter().map(|(name, cluster)| Cluster {
             name: name.clone(),
-            record: cluster.bootstrap_record().cloned(),
+            // A takeover counts at once, although the disk may not have its record yet.
+            record: self
+                .updated_record(cluster)
+                .filter(|record| !record.replaces.is_empty())
+                .or_else(|| cluster.bootstrap_record().cloned()),
             seen: cluster.reported_cluster_ids().collect(),
             disputed: self.is_disputed(cluster),
         });
@@ -240,14 +234,15 @@ impl Registrations {
         if cluster.reported_cluster_ids().count() < 2 {
             return false;
         }
-        let Some(record) = cluster.bootstrap_record() else { return true };
+        let Some(current) = cluster.current_cluster_id() else { return true };
         // Prefer a member that knows when its cluster was created. If none does, the cluster counts as older.
         let best_informed_member = |cluster_id: Uuid| {
             let members = cluster.registered_node_ids().iter().map(|id| &self.nodes[id].member);
-            members.filter(|member| member.cluster_id == Some(cluster_id)).max_by_key(|member| member.created)
+            members.filter(|member| member.live_cluster_id() == Some(cluster_id)).max_by_key(|member| member.created)
         };
-        let Some(recorded) = best_informed_member(record.cluster_id) else { return true };
-        let rivals = cluster.reported_cluster_ids().filter(|id| !recorded.replaces.contains(id));
+        let Some(recorded) = best_informed_member(current) else { return true };
+        let replaced = cluster.replaced_ids();
+        let rivals = cluster.reported_cluster_ids().filter(|id| !replaced.contains(id));
         rivals.filter_map(best_informed_member).any(|rival| rival.created < recorded.created)
     }
 
@@ -274,42 +269,28 @@ impl Registrations {
         self.clusters.get(name).is_some_and(|cluster| cluster.is_node_without_cluster(id))
     }
 
-    /// Builds bootstrap records for the clusters that have registered members but no record. The real bootstrap node is
-    /// unknown, so each record names one of the members instead.
+    /// Builds the bootstrap records that are missing or outdated.
     pub fn build_missing_records(&self, now: Duration) -> Vec<(String, BootstrapRecord)> {
         if self.bootstrap_delay_left(now).is_some() {
             // Record nothing during the quiet period, because members of another cluster with the same name may still
             // register.
             return Vec::new();
         }
-        let learned = self.clusters.iter().filter_map(|(name, cluster)| {
-            if let Some(successor) = self.record_for_successor_cluster(cluster) {
-                return Some((name.clone(), successor));
-            }
-            let cluster_id = cluster.unrecorded_cluster_id()?;
-            let bootstrap_node = self.find_member(cluster, |member| member.cluster_id == Some(cluster_id))?;
-            Some((name.clone(), BootstrapRecord { cluster_id, bootstrap_node }))
-        });
-        learned.collect()
+        let learned = |(name, cluster): (&String, _)| Some((name.clone(), self.updated_record(cluster)?));
+        self.clusters.iter().filter_map(learned).collect()
     }
 
-    /// Returns a new bootstrap record if a recovery or restore has replaced the recorded cluster, and no member of the
-    /// old cluster is still registered.
-    fn record_for_successor_cluster(&self, cluster: &KnownCluster) -> Option<BootstrapRecord> {
-        let recorded = cluster.bootstrap_record()?.cluster_id;
-        let mut reported = cluster.reported_cluster_ids();
-        let (Some(cluster_id), None) = (reported.next(), reported.next()) else { return None };
-        if cluster_id == recorded {
-            return None;
+    /// Returns the record that the registered members call for, if it differs from the stored one. If it names another
+    /// cluster, the real bootstrap node is unknown, so it names one of the members instead.
+    fn updated_record(&self, cluster: &KnownCluster) -> Option<BootstrapRecord> {
+        let cluster_id = cluster.cluster_id_to_record()?;
+        let replaces = cluster.predecessors_of(cluster_id).to_vec();
+        if let Some(record) = cluster.bootstrap_record().filter(|record| record.cluster_id == cluster_id) {
+            return (record.replaces != replaces).then(|| BootstrapRecord { replaces, ..record.clone() });
         }
-        let replaces = |member: &Member| member.cluster_id == Some(cluster_id) && member.replaces.contains(&recorded);
-        let bootstrap_node = self.find_member(cluster, replaces)?;
-        Some(BootstrapRecord { cluster_id, bootstrap_node })
-    }
-
-    fn find_member(&self, cluster: &KnownCluster, matches: impl Fn(&Member) -> bool) -> Option<Uuid> {
-        let mut ids = cluster.registered_node_ids().iter().copied();
-        ids.find(|id| self.nodes.get(id).is_some_and(|entry| matches(&entry.member)))
+        let is_member = |id: &&Uuid| self.nodes[*id].member.live_cluster_id() == Some(cluster_id);
+        let bootstrap_node = *cluster.registered_node_ids().iter().find(is_member)?;
+        Some(BootstrapRecord { cluster_id, bootstrap_node, replaces })
     }
 
     /// Returns all bootstrap records by name.
@@ -332,9 +313,12 @@ impl Registrations {
 
     fn add_node(&mut self, now: Duration, member: Member, has_registered: bool) {
         let cluster = self.clusters.entry(member.cluster.clone()).or_default();
-        cluster.add_node(member.id, member.cluster_id, member.expect, has_registered && !member.replica);
-        if member.restored && member.cluster_id.is_none() {
-            cluster.mark_restored(member.id, member.replaces.clone());
+        let may_bootstrap = has_registered && !member.replica && !member.fenced;
+        cluster.add_node(member.id, member.live_cluster_id(), member.expect, may_bootstrap);
+        match member.live_cluster_id() {
+            Some(id) if !member.replaces.is_empty() => cluster.record_claim(id, member.replaces.clone()),
+            None if member.restored && !member.fenced => cluster.mark_restored(member.id, member.replaces.clone()),
+            Some(_) | None => {}
         }
         self.by_age.insert((now, member.id));
         self.nodes.insert(member.id, Entry { member, last_seen: now });
@@ -352,7 +336,7 @@ impl Registrations {
         let Entry { member, last_seen } = self.nodes.remove(&id)?;
         self.by_age.remove(&(last_seen, id));
         if let Some(cluster) = self.clusters.get_mut(&member.cluster) {
-            cluster.remove_node(id, member.cluster_id);
+            cluster.remove_node(id, member.live_cluster_id());
         }
         Some(member)
     }
@@ -387,6 +371,7 @@ mod tests {
 
     fn node(n: u128, cluster_id: Option<u128>, expect: u32) -> Member {
         Member {
+            fenced: false,
             restored: false,
             replica: false,
             created: None,
@@ -411,50 +396,71 @@ mod tests {
         registrations.register(at(ms), member, &mut StdRng::seed_from_u64(1)).unwrap().0
     }
 
-    #[test]
-    fn a_record_passes_to_the_recovered_cluster() {
+    /// Returns the cluster that a client is sent to, and the seeds of a new node.
+    fn destinations(registrations: &mut Registrations, ms: u64) -> (Option<Uuid>, Vec<Uuid>) {
+        let seeds = say(registrations, ms, node(9, None, 1)).seeds;
+        registrations.remove(id(9));
+        for (name, record) in registrations.build_missing_records(at(ms)) {
+            assert_eq!(registrations.list_clusters().clusters[0].record.as_ref(), Some(&record), "it counts at once");
+            registrations.set_bootstrap_record(&name, Some(record), false);
+        }
+        let listed = registrations.list_clusters().clusters.remove(0);
+        (listed.record.filter(|_| !listed.disputed).map(|it| it.cluster_id), seeds.iter().map(|it| it.id).collect())
+    }
+
+    fn with_record_of(cluster: u128) -> Registrations {
         let mut registrations = Registrations::new(LEASE, with_records_file());
-        registrations.set_bootstrap_record(
-            "muster",
-            Some(BootstrapRecord { cluster_id: id(100), bootstrap_node: id(1) }),
-            false,
-        );
-        say(&mut registrations, 0, node(1, Some(100), 1));
-        say(&mut registrations, 0, node(2, Some(200), 1));
-        assert_eq!(registrations.build_missing_records(at(0)), [], "another cluster of the name that replaces nothing");
-        let recovered = || Member { replaces: vec![id(100)], ..node(2, Some(200), 1) };
-        say(&mut registrations, 0, recovered());
-        assert_eq!(
-            registrations.build_missing_records(at(0)),
-            [],
-            "a member of the old one is left: both are shown, none is picked"
-        );
-        assert_eq!(registrations.name_conflicts(), [("muster".to_owned(), vec![id(100), id(200)])]);
-        let seeds = registrations.register(at(0), node(3, None, 1), &mut StdRng::seed_from_u64(1)).unwrap().0.seeds;
-        assert_eq!(
-            seeds.iter().map(|seed| seed.id).collect::<Vec<_>>(),
-            [id(2)],
-            "a newcomer goes to the recovered one"
-        );
+        registrations.set_bootstrap_record("muster", Some(BootstrapRecord::new(id(cluster), id(1))), false);
+        registrations
+    }
+
+    fn successor(n: u128, cluster: u128) -> Member {
+        Member { replaces: vec![id(100)], ..node(n, Some(cluster), 1) }
+    }
+
+    #[test]
+    fn a_record_passes_to_a_successor_and_never_back() {
+        let registrations = &mut with_record_of(100);
+        say(registrations, 0, node(1, Some(100), 1));
+        say(registrations, 0, node(2, Some(200), 1));
+        assert_eq!(destinations(registrations, 0), (Some(id(100)), vec![id(1)]), "it replaces nothing");
+        say(registrations, 0, successor(2, 200));
+        assert_eq!(destinations(registrations, 0), (Some(id(200)), vec![id(2)]), "although an old member runs");
+
+        let response = say(registrations, 9_000, node(1, Some(100), 1));
+        assert_eq!(response.replaced, [id(100)]);
+        assert_eq!(destinations(registrations, 9_000), (Some(id(200)), vec![]), "although the successor is down");
+        registrations.set_bootstrap_record("muster", None, true);
+        assert_eq!(registrations.build_missing_records(at(9_000))[0].1.cluster_id, id(100), "an operator undoes it");
+    }
+
+    #[test]
+    fn of_two_successors_none_is_chosen() {
+        let registrations = &mut with_record_of(100);
+        for member in [node(1, Some(100), 1), successor(2, 200), successor(3, 300)] {
+            say(registrations, 0, member);
+        }
+        assert_eq!(destinations(registrations, 0), (None, vec![]));
+    }
+
+    #[test]
+    fn a_fenced_node_is_no_conflict_and_holds_up_no_restore() {
+        let registrations = &mut with_record_of(100);
+        say(registrations, 0, Member { fenced: true, ..node(1, Some(100), 1) });
+        assert!(!say(registrations, 0, node(3, None, 1)).may_bootstrap);
+        let restored = Member { restored: true, replaces: vec![id(100)], ..node(2, None, 1) };
+        assert!(say(registrations, 0, restored).may_bootstrap);
         registrations.remove(id(3));
-        say(&mut registrations, 4_000, recovered());
-        let expired = registrations.expire_leases(at(5_000));
-        assert_eq!(expired.len(), 1);
-        let record = BootstrapRecord { cluster_id: id(200), bootstrap_node: id(2) };
-        assert_eq!(registrations.build_missing_records(at(5_000)), [("muster".to_owned(), record.clone())]);
-        registrations.set_bootstrap_record("muster", Some(record), false);
-        assert_eq!((registrations.build_missing_records(at(5_000)), registrations.name_conflicts()), (vec![], vec![]));
+        say(registrations, 0, successor(2, 200));
+        assert_eq!(destinations(registrations, 0), (Some(id(200)), vec![id(2)]));
+        assert_eq!(registrations.name_conflicts(), []);
     }
 
     #[test]
     fn a_deleted_record_is_not_learned_again_from_a_renewal() {
         let mut registrations = Registrations::new(LEASE, with_records_file());
         say(&mut registrations, 0, node(1, Some(100), 1));
-        registrations.set_bootstrap_record(
-            "muster",
-            Some(BootstrapRecord { cluster_id: id(100), bootstrap_node: id(1) }),
-            false,
-        );
+        registrations.set_bootstrap_record("muster", Some(BootstrapRecord::new(id(100), id(1))), false);
         registrations.set_bootstrap_record("muster", None, true);
         for ms in [700, 1_400] {
             say(&mut registrations, ms, node(1, Some(100), 1));
@@ -538,7 +544,7 @@ mod tests {
         assert_eq!((response.may_bootstrap, response.cluster_id), (false, Some(id(100))));
         assert_eq!(response.seeds[0].cluster_id, Some(id(100)));
         assert_eq!(registrations.build_missing_records(at(1_999)), [], "another id may yet be has_registered");
-        let learned = BootstrapRecord { cluster_id: id(100), bootstrap_node: id(2) };
+        let learned = BootstrapRecord::new(id(100), id(2));
         assert_eq!(registrations.build_missing_records(at(2_000)), [("muster".to_owned(), learned)]);
     }
 
@@ -564,7 +570,7 @@ mod tests {
     #[test]
     fn a_recorded_cluster_is_not_bootstrapped_again() {
         let mut registrations = Registrations::new(LEASE, with_records_file());
-        let record = BootstrapRecord { cluster_id: id(100), bootstrap_node: id(1) };
+        let record = BootstrapRecord::new(id(100), id(1));
         assert_eq!(registrations.check_bootstrap_record("muster", &record), RecordCheck::Record);
         registrations.set_bootstrap_record("muster", Some(record), false);
         let response = say(&mut registrations, 0, node(2, None, 1));

@@ -267,6 +267,7 @@ impl Registry {
 
     /// Stores and fsyncs a bootstrap record. Returns `false` if the same record was already stored.
     pub fn store_bootstrap_record(&self, name: &str, record: BootstrapRecord) -> Result<bool, RecordError> {
+        let record = BootstrapRecord::new(record.cluster_id, record.bootstrap_node);
         let (now, mut inner) = self.lock_and_expire_leases();
         match inner.registrations.check_bootstrap_record(name, &record) {
             RecordCheck::AlreadyRecorded => return Ok(false),
@@ -321,7 +322,15 @@ impl Registry {
         // Find out who is deleting the record. If its bootstrap node still has no cluster, that node is withdrawing its
         // own record. Otherwise the request comes from an operator.
         let is_withdrawal = only.is_some() && inner.registrations.is_node_without_cluster(name, record.bootstrap_node);
+        let has_rival = inner.registrations.name_conflicts().iter().any(|(shared, _)| shared == name);
         inner.registrations.set_bootstrap_record(name, None, !is_withdrawal);
+        if has_rival {
+            // A successor that has just stopped would win the record back while its leases last. Live nodes register again.
+            let members = inner.registrations.members().filter(|it| it.cluster_id == Some(record.cluster_id));
+            for id in Vec::from_iter(members.map(|member| member.id)) {
+                inner.unsaved |= inner.registrations.remove(id).is_some();
+            }
+        }
         inner.log_conflicts();
         Ok(true)
     }
@@ -368,7 +377,7 @@ impl Inner {
                 self.has_records_file = true;
                 self.learn_error_logged = false;
                 for (name, record) in learned {
-                    let BootstrapRecord { cluster_id, bootstrap_node } = &record;
+                    let BootstrapRecord { cluster_id, bootstrap_node, .. } = &record;
                     log::info!(
                         cluster:% = cluster_id, cluster_name:% = name, peer_id:% = bootstrap_node;
                         "learned cluster {cluster_id} under the name {name} from node {bootstrap_node}"
@@ -387,14 +396,10 @@ impl Inner {
     fn log_conflicts(&mut self) {
         let now = self.registrations.name_conflicts();
         for (name, ids) in now.iter().filter(|conflict| !self.logged_conflicts.contains(conflict)) {
-            // Include the cluster id in the suggested command, so that running it twice cannot delete a
-            // newer record.
-            let recorded = self.registrations.bootstrap_records().get(name).map(|record| record.cluster_id);
-            let record = recorded.map(|id| format!(" {id}")).unwrap_or_default();
             log::warn!(
                 event = "cluster_conflict", cluster_name:% = name;
-                "more than one cluster has the name {name}: {}; new nodes may have to wait. Give each cluster its \
-                 own registry, or delete a wrong record with `muster cluster release-name --cluster {name:?}{record}`",
+                "more than one cluster has the name {name}: {}. Unless one of them has just replaced the others, new nodes \
+                 may have to wait; run `muster doctor`",
                 ids.iter().map(Uuid::to_string).collect::<Vec<_>>().join(", ")
             );
         }
@@ -428,6 +433,7 @@ mod tests {
 
     fn register(registry: &Registry, n: u128, cluster_id: Option<Uuid>) -> RegistrationResponse {
         let registration = Registration {
+            fenced: false,
             restored: false,
             replica: false,
             created: None,
@@ -491,7 +497,7 @@ mod tests {
     #[test]
     fn a_bootstrap_that_cannot_be_written_is_not_confirmed() {
         let (dir, registry) = opened();
-        let record = BootstrapRecord { cluster_id: id(100), bootstrap_node: id(1) };
+        let record = BootstrapRecord::new(id(100), id(1));
         let obstacle = dir.path().join("foundings.new");
         std::fs::create_dir(&obstacle).unwrap();
         assert!(matches!(registry.store_bootstrap_record("muster", record.clone()), Err(RecordError::Disk(_))));

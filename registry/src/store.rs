@@ -358,7 +358,7 @@ pub(crate) fn sample_records_files() -> Vec<Vec<u8>> {
     let text = |many: u128| {
         let mut text = header_line(RECORDS);
         for n in 1..=many {
-            let record = BootstrapRecord { cluster_id: Uuid::from_u128(n), bootstrap_node: Uuid::from_u128(n + 1) };
+            let record = BootstrapRecord::new(Uuid::from_u128(n), Uuid::from_u128(n + 1));
             text += &encode_line(&RecordLine { name: format!("c{n}"), record }).unwrap();
         }
         (text + &encode_line(&many).unwrap()).into_bytes()
@@ -387,6 +387,7 @@ mod tests {
 
     fn member(n: u128) -> Member {
         Member {
+            fenced: false,
             restored: false,
             replica: false,
             created: None,
@@ -403,7 +404,7 @@ mod tests {
     }
 
     fn records(n: u128) -> BTreeMap<String, BootstrapRecord> {
-        (0..n).map(|n| (format!("c{n}"), BootstrapRecord { cluster_id: id(100 + n), bootstrap_node: id(n) })).collect()
+        (0..n).map(|n| (format!("c{n}"), BootstrapRecord::new(id(100 + n), id(n)))).collect()
     }
 
     /// A directory with two bootstrap records and three nodes.

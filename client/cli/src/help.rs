@@ -60,7 +60,7 @@ pub(crate) fn add_tips_for_unknown_command(mut error: clap::Error) -> clap::Erro
         "snapshot" => &[
             "to save a backup, run `muster backup FILE`",
             "to check it, run `muster verify FILE`",
-            "to restore it, run `muster restore FILE --data-dir DIR`",
+            "to restore it, run `muster restore FILE --replace --data-dir DIR`",
         ],
         _ => return error,
     };

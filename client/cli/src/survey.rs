@@ -97,7 +97,14 @@ fn find_intended_cluster(views: &[NodeView], given: &[String]) -> Option<Uuid> {
         let reached = views.iter().filter(|it| it.cluster_id() == view.cluster_id()).map(|it| &it.address);
         BTreeSet::from_iter(listed.chain(reached).filter(|address| given.contains(address))).len()
     };
-    views.iter().filter(|view| view.cluster_id().is_some()).max_by_key(coverage)?.cluster_id()
+    let is_replaced = |view: &&NodeView| {
+        let mut successors = views
+            .iter()
+            .filter(|it| it.cluster_id() == view.cluster_id())
+            .filter_map(|it| it.status.as_ref().ok()?.replaced_by);
+        successors.any(|successor| views.iter().any(|it| it.cluster_id() == Some(successor)))
+    };
+    views.iter().filter(|view| view.cluster_id().is_some() && !is_replaced(view)).max_by_key(coverage)?.cluster_id()
 }
 
 /// Asks a reachable node for the statuses of all members, if some seem to be up but have not responded.

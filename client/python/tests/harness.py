@@ -178,7 +178,7 @@ def replace_cluster(node: Server, backup: Path | None = None) -> None:
     node.kill()
     node.data_dir = node.data_dir.with_name(f"{node.data_dir.name}-new")
     if backup:
-        run_muster("restore", backup, "--data-dir", node.data_dir)
+        run_muster("restore", backup, "--replace", "--data-dir", node.data_dir)
     node.start()
     node.wait_until_ready()
 

@@ -1,6 +1,7 @@
 """Rules that would take minutes to reach with real nodes. The core takes time as an argument, so these need no I/O."""
 
 import json
+from pathlib import Path
 from random import Random
 
 import pytest
@@ -9,7 +10,7 @@ from muster_client import DataLossError, ProtocolError, Snapshot, UnavailableErr
 from muster_client._core import kv
 from muster_client._core.cache import CacheState
 from muster_client._core.call import Attempt, Call
-from muster_client._core.cluster import Cluster
+from muster_client._core.cluster import Cluster, Sighting
 from muster_client._core.messages import Cause, NoResponseError, Response, TemporaryProxyError
 from muster_client._core.routes import MAX_PAUSE, Routes
 from muster_client._core.session import DEDUP_WINDOW, Session
@@ -113,37 +114,23 @@ def test_a_cache_does_not_go_back_in_time() -> None:
         state.with_listing(Snapshot({}, 8, "cluster"), 1)
 
 
-@pytest.mark.parametrize(("age", "expected"), [("5", True), ("3600", False), ("unknown", False), (None, False)])
-def test_a_cluster_that_ran_next_to_the_clients_is_no_successor(age: str | None, expected: bool) -> None:
-    cluster = Cluster(Settings(endpoints=("a",)), Random(0))
-    cluster.record_response(Response("a", 200, {"muster-cluster": "ours"}, b""), 100, to_leader=False)
-    headers = {"muster-cluster": "theirs"} | ({"muster-cluster-age": age} if age else {})
-    assert cluster.may_be_successor(Response("a", 421, headers, b""), 110) == expected
+TAKEOVERS = (Path(__file__).parents[2] / "testdata" / "takeovers.txt").read_text().splitlines()
 
 
-@pytest.mark.parametrize(
-    ("status", "sender", "age", "expected"),
-    [(200, "ours", "", True), (503, "ours", "30", True), (503, "ours", "59", False), (200, "theirs", "", False)],
-)
-def test_a_quorum_since_the_restore_refutes_a_claim(status: int, sender: str, age: str, expected: bool) -> None:
-    cluster = Cluster(Settings(endpoints=("a",)), Random(0))
-    cluster.switch_to("ours")
-    claim = Response("b", 421, {"muster-cluster": "theirs", "muster-cluster-age": "60"}, b"")
-    readiness = Response("a", status, {"muster-cluster": sender, "muster-quorum-age": age}, b"")
-    assert cluster.is_claim_refuted(claim, readiness) == expected
-    # Against most of the endpoints, only a ready node holds the client.
-    cluster.routes.record_foreign_cluster("a", "theirs")
-    assert cluster.is_claim_refuted(claim, readiness) == (expected and status == 200)
-
-
-def test_a_client_that_has_seen_a_leader_since_the_restore_follows_only_most_of_its_endpoints() -> None:
-    cluster = Cluster(Settings(endpoints=("a", "b", "c")), Random(0))
-    ours = {"muster-cluster": "ours", "muster-leader": "1"}
-    cluster.record_response(Response("a", 200, ours, b""), 100, to_leader=False)
-    headers = {"muster-node": "2", "muster-cluster": "theirs", "muster-cluster-age": "60"}
-    body = b'{"error":{"code":"cluster_replaced","message":""}}'
-    for endpoint, now, expected in [("c", 170, True), ("c", 110, False), ("b", 110, True)]:
-        assert cluster.may_be_successor(Response(endpoint, 421, headers, body), now) == expected
+@pytest.mark.parametrize("line", [line for line in TAKEOVERS if line and not line.startswith("#")])
+def test_the_client_follows_the_shared_table(line: str) -> None:
+    heard, expected = line.split("->")
+    cluster = new_cluster()
+    for source, name, *claim in map(str.split, heard.split(",")):
+        if source in ("registry", "record"):
+            cluster.follow(Sighting(name, tuple(claim[1:]), is_registered=source == "registry"))
+        else:
+            named = {"muster-cluster": claim[-1], "muster-successor": name} if source == "fenced" else {}
+            headers = {"muster-cluster": name, "muster-replaces": ",".join(claim[1:])} | named
+            sighting = Sighting.from_response(Response("a", 421, headers, b""))
+            assert sighting
+            cluster.follow(sighting)
+    assert cluster.id == expected.strip()
 
 
 @pytest.mark.parametrize("writes", [False, True])

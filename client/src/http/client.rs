@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use reqwest::StatusCode;
 use tokio::time::{Instant, sleep, timeout_at};
-use uuid::Uuid;
 
 use super::builder::Builder;
 use super::clock::ClockReading;
@@ -201,10 +200,7 @@ impl Client {
             {
                 let is_refused = matches!(&error, Error::NoResponse { tried, .. }
                     if tried.iter().all(|registry| registry.kind == FailureKind::Credentials));
-                if is_refused
-                    || !self.shared.settings.waits_for_ready
-                    || Instant::now() + 2 * DISCOVERY_PAUSE >= deadline
-                {
+                if is_refused || !self.expects_nodes() || Instant::now() + 2 * DISCOVERY_PAUSE >= deadline {
                     return Err(error);
                 }
                 sleep(DISCOVERY_PAUSE).await;
@@ -325,8 +321,8 @@ impl Client {
         };
         let limits = AttemptTimeouts { first_byte: left.min(head_timeout), last_byte: left };
         match self.shared.transport.send(node, request, limits).await {
-            Ok(response) if let Some(theirs) = self.foreign_cluster_id(&response, request) => {
-                Err(Box::pin(self.reject_foreign_response(node, request, response, theirs, deadline)).await)
+            Ok(response) if !self.accept_response(&response, request.cluster) => {
+                Err(Box::pin(self.reject_foreign_response(node, request, response, deadline)).await)
             }
             Ok(response) => {
                 if response.is_from_node() {
@@ -374,35 +370,36 @@ impl Client {
         }
     }
 
-    /// Returns the responding node's cluster id if it differs from the cluster that the request was meant for.
-    fn foreign_cluster_id(&self, response: &Response, request: &Request) -> Option<Uuid> {
-        let theirs = response.header_uuid(header::CLUSTER)?;
-        let is_pinned = self.pin_or_check_cluster(theirs, response.header_text(header::LEADER).is_some());
-        let is_ours = request.cluster.map_or(is_pinned, |ours| ours == theirs);
-        if is_ours { None } else { Some(theirs) }
-    }
-
-    /// Converts a response from a node of another cluster into a failed attempt. If the other cluster has replaced the
-    /// client's cluster, also switches the client to it.
+    /// Converts the response of a fenced node, or of a node of another cluster, into a failed attempt. The registries may
+    /// know that the client should move.
     async fn reject_foreign_response(
         &self,
         node: &Endpoint,
         request: &Request,
         response: Response,
-        theirs: Uuid,
         deadline: Instant,
     ) -> AttemptError {
-        let _: Result<_, _> = timeout_at(deadline, self.handle_foreign_node(node, theirs, response)).await;
-        let ours = request.cluster.or(self.cluster_id()).unwrap_or_default();
-        let why = if self.shared.settings.registries.is_empty() { "" } else { ", as recorded in the registry" };
+        let theirs = response.header_uuid(header::CLUSTER).unwrap_or_default();
+        let successor = response.header_uuid(header::SUCCESSOR);
+        if successor.is_none() && self.cluster_id() != Some(theirs) {
+            let _: Result<_, _> = timeout_at(deadline, self.follow_registries()).await;
+        }
+        if self.cluster_id() != request.cluster && !self.shared.settings.registries.is_empty() {
+            // The client has just moved, and has yet to find its nodes. That does not mean that its addresses are wrong.
+            self.shared.has_any_node_responded.store(true, Ordering::Relaxed);
+        }
+        let message = match successor {
+            Some(successor) => {
+                format!("this node is fenced, because cluster {successor} has replaced its cluster {theirs}")
+            }
+            None => self.describe_foreign_node(theirs),
+        };
         // A node rejects a request that names another cluster. But a client's first requests carry no cluster id, so
         // the node may have applied such a write.
-        let may_be_applied = request.is_write && request.cluster.is_none();
+        let may_be_applied = request.is_write && response.status != StatusCode::MISDIRECTED_REQUEST;
         let error = Error::Refused {
             code: ErrorCode::WrongCluster,
-            message: format!(
-                "the address has a new owner: this node belongs to cluster {theirs}, but the client uses cluster {ours}{why}"
-            ),
+            message,
             outcome: if may_be_applied { Outcome::Unknown } else { Outcome::NotApplied },
             endpoint: node.to_string(),
             retry_after: None,

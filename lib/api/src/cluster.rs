@@ -230,6 +230,9 @@ pub struct Status {
     /// The milliseconds since the cluster was bootstrapped or restored; `null` until the node has received that time
     /// from its cluster.
     pub cluster_age_ms: Option<u64>,
+    /// If the node is fenced, the cluster that has replaced its cluster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replaced_by: Option<Uuid>,
     /// The cluster version, which determines which releases can read the data.
     pub cluster_version: u16,
     /// The restore or the recovery that has created the cluster; absent once it is more than a week ago.

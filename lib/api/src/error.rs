@@ -86,7 +86,7 @@ pub enum ErrorCode {
     UnsupportedEncoding,
     /// 421: the node belongs to another cluster than the one in the request's `Muster-Cluster`.
     WrongCluster,
-    /// 421: the cluster in `Muster-Cluster` was replaced by the node's cluster, in a restore or a recovery.
+    /// 421: a restore or a recovery has replaced the cluster in `Muster-Cluster`, or the cluster of this fenced node.
     ClusterReplaced,
     /// 429: too many requests are waiting.
     Overloaded,

@@ -5,12 +5,11 @@ pub const NODE: &str = "muster-node";
 /// The id of the cluster, on every response of a node that has one. A node refuses a request that names another
 /// cluster.
 pub const CLUSTER: &str = "muster-cluster";
-/// How many seconds ago the node's cluster was bootstrapped, restored or recovered, or [`UNKNOWN`]; with status 421.
-pub const CLUSTER_AGE: &str = "muster-cluster-age";
-/// How many seconds ago the node last knew its cluster to have a quorum, if it can tell; with status 503.
-pub const QUORUM_AGE: &str = "muster-quorum-age";
-/// The error of a comparison of two ages, in seconds. Both are computed from whole seconds.
-pub const AGE_TOLERANCE_SECS: u64 = 2;
+/// The cluster that has replaced the node's cluster; with status 421 from a fenced node.
+pub const SUCCESSOR: &str = "muster-successor";
+/// The clusters that [`SUCCESSOR`], or else the node's cluster, has replaced, separated by commas; with status 421, and
+/// whenever the request names no cluster.
+pub const REPLACES: &str = "muster-replaces";
 /// The path of a request as the client has sent it. A node refuses a request whose path means something else, which
 /// happens if a proxy normalizes it.
 pub const PATH: &str = "muster-path";
@@ -47,7 +46,7 @@ pub const IDEMPOTENCY_KEY: &str = "idempotency-key";
 
 /// The value of [`CONTEXT`] for a write that replaces no values.
 pub const EMPTY_CONTEXT: &str = "none";
-/// The value of [`STALENESS_MS`] or [`CLUSTER_AGE`] if the node cannot tell.
+/// The value of [`STALENESS_MS`] if the node cannot tell.
 pub const UNKNOWN: &str = "unknown";
 /// The maximum length of an idempotency key in bytes, enough for a UUID, a prefix and a counter. It is limited because
 /// every node stores each idempotency key for ten minutes.

@@ -248,6 +248,8 @@ pub enum WarningKind {
     Address,
     /// The node cannot connect to a peer that runs, for example because that peer has another secret or cluster name.
     Peer,
+    /// The node's cluster has a leader, and so has its successor, its predecessor, or another successor of that.
+    SplitBrain,
     /// The node's link to a live member is broken. [`MemberHealth::broken_links`] has the details.
     Link,
     /// The node reaches a peer only over TCP.
@@ -268,6 +270,7 @@ impl WarningKind {
             Self::Registry => "registry",
             Self::Address => "address",
             Self::Peer => "peer",
+            Self::SplitBrain => "split_brain",
             Self::Link => "link",
             Self::Udp => "udp",
             Self::Task => "task",

@@ -30,6 +30,8 @@ pub mod ring;
 pub mod session;
 #[cfg(feature = "exhaustive")]
 pub mod settings;
+#[doc(hidden)]
+pub mod takeover;
 pub mod time;
 pub mod txn;
 pub mod usage;

@@ -36,6 +36,9 @@ pub struct OptionalBootstrapRecord {
     #[schema(nullable = false)]
     #[schema(rename = "founder")]
     pub bootstrap_node: Option<Uuid>,
+    /// The clusters that this cluster has replaced, if any.
+    #[schema(nullable = false)]
+    pub replaces: Option<Vec<Uuid>>,
 }
 
 /// Completes the description that utoipa has derived from the handlers of a server.

@@ -10,6 +10,9 @@ use crate::ErrorDetail;
 /// The longest name, in bytes. Names appear in paths, labels and log lines.
 pub const MAX_NAME: usize = 128;
 
+/// How many of the clusters that it has replaced a cluster announces. They are the most recent ones.
+pub const MAX_REPLACED: usize = 16;
+
 /// The error for an invalid cluster name or node name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("a name must have 1 to {MAX_NAME} bytes, contain no `/` or control characters, and not be `.` or `..`")]
@@ -54,13 +57,17 @@ pub struct Registration {
     #[serde(default = "default_bootstrap_expect")]
     #[cfg_attr(feature = "openapi", schema(minimum = 1, default = 1))]
     pub bootstrap_expect: u32,
-    /// The ids of the old clusters that this node's cluster replaced in a recovery. Once no node of an old cluster is
-    /// registered, the registry reassigns the cluster name to this node's cluster. Only the first 16 ids are used.
+    /// The clusters that this node's cluster has replaced in restores and recoveries. If the registry records one of
+    /// them, the record passes to this node's cluster. Only the first 16 ids are used.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[cfg_attr(feature = "openapi", schema(default = json!([])))]
     pub replaces: Vec<Uuid>,
+    /// Whether the node is fenced, because its cluster was replaced. It is then listed, but does not count as a member.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[cfg_attr(feature = "openapi", schema(default = false))]
+    pub fenced: bool,
     /// Whether the node was restored from a backup. A restored node without a `cluster_id` is preferred as the
-    /// bootstrap node. It may also take over the name of a cluster listed in `replaces`, once no node of that cluster
+    /// bootstrap node. It may also take over the name of a cluster listed in `replaces`, once no member of that cluster
     /// is registered.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[cfg_attr(feature = "openapi", schema(default = false))]
@@ -86,6 +93,7 @@ impl Registration {
             advertise: None,
             bootstrap_expect: default_bootstrap_expect(),
             replaces: Vec::new(),
+            fenced: false,
             restored: false,
             replica: false,
             created: None,
@@ -122,6 +130,9 @@ pub struct RegistrationResponse {
     /// the conflict.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub conflict: Vec<Uuid>,
+    /// The clusters that the registry knows to be replaced. No node should join them, whichever registry names them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub replaced: Vec<Uuid>,
     /// Whether an operator has deleted the bootstrap record for this cluster name. This distinguishes a deliberate
     /// deletion from a registry that has lost its data.
     pub forgotten: bool,
@@ -189,6 +200,9 @@ pub struct Node {
     /// Whether the node is a read replica. Clients should not pick it by themselves.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub replica: bool,
+    /// Whether the node is fenced, because its cluster was replaced.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub fenced: bool,
     /// The source address of the node's last request.
     #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub observed_ip: IpAddr,
@@ -210,12 +224,15 @@ pub struct BootstrapRecord {
     #[cfg_attr(feature = "openapi", schema(value_type = String, format = Uuid, pattern = "[1-9a-fA-F]"))]
     #[serde(rename = "founder")]
     pub bootstrap_node: Uuid,
+    /// The clusters that this cluster has replaced. The registry learns them from its nodes, and ignores them in a request.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub replaces: Vec<Uuid>,
 }
 
 impl BootstrapRecord {
     /// Creates the record of a cluster that `bootstrap_node` has bootstrapped.
     pub fn new(cluster_id: Uuid, bootstrap_node: Uuid) -> Self {
-        Self { cluster_id, bootstrap_node }
+        Self { cluster_id, bootstrap_node, replaces: Vec::new() }
     }
 }
 
@@ -274,10 +291,10 @@ pub struct Cluster {
     #[serde(flatten)]
     #[cfg_attr(feature = "openapi", schema(value_type = crate::openapi::OptionalBootstrapRecord))]
     pub record: Option<BootstrapRecord>,
-    /// The cluster ids of all registered nodes with this name. If there are several, an operator must resolve the
+    /// The cluster ids of all registered nodes with this name that are not fenced. If there are several, an operator must resolve the
     /// conflict.
     pub seen: Vec<Uuid>,
-    /// Whether the record cannot settle such a conflict, because there is none, or because it is younger than another
+    /// Whether the record cannot settle such a conflict, because there is none, because two clusters have replaced it, or because it is younger than another
     /// running cluster. The registry may then have lost its data. A new client must then use none of the clusters.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[cfg_attr(feature = "openapi", schema(default = false))]

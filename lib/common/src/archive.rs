@@ -146,6 +146,33 @@ impl PointFlags {
     }
 }
 
+/// The flags that say what a restored cluster is to the cluster that made the backup.
+#[derive(Debug, Clone, Copy, Default, Args)]
+#[group(multiple = false)]
+pub struct PurposeFlags {
+    /// The new cluster replaces the old one. Clients and registries follow it, and old nodes that hear of it are fenced
+    #[arg(long)]
+    pub replace: bool,
+
+    /// The new cluster is independent of the old one, as for a drill or for staging. It needs its own registry or --join
+    /// list, and its own --archive
+    #[arg(long)]
+    pub clone: bool,
+
+    /// Make a single node for inspection, which can run next to the real cluster. It ignores --peer, --registry-address,
+    /// --join and --archive
+    #[arg(long)]
+    pub isolated: bool,
+}
+
+impl PurposeFlags {
+    /// Returns the flag that was given, if any.
+    pub fn to_arg(self) -> Option<&'static str> {
+        let flags = [(self.replace, "--replace"), (self.clone, "--clone"), (self.isolated, "--isolated")];
+        flags.into_iter().find_map(|(is_given, flag)| is_given.then_some(flag))
+    }
+}
+
 impl FromStr for RevisionOrTime {
     type Err = String;
 

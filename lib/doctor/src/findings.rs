@@ -17,7 +17,7 @@ use uuid::Uuid;
 
 use self::integrity::waiting_rebuilds;
 use self::leadership::{Leadership, has_lost_leader};
-use super::Evidence;
+use super::{Evidence, FENCED_ADVICE};
 use crate::views::{self, nodes_reachable_only_via_peers};
 use crate::words::{describe_tombstones, format_age, format_count, format_short_id};
 
@@ -43,6 +43,11 @@ pub fn diagnose(evidence: &Evidence) -> Vec<Finding> {
 /// Like [`diagnose`], and also returns the state of the cluster on which the findings are based.
 pub fn examine(evidence: &Evidence) -> (Vec<Finding>, HealthSummary) {
     let mut report = Report::new(evidence);
+    // The other findings about a replaced cluster would only advise how to revive it.
+    if report.check_replaced_cluster(evidence) {
+        let summary = report.summarize();
+        return (report.findings, summary);
+    }
     report.check_shared_addresses(evidence);
     report.check_cluster_ids(evidence);
     report.check_leadership(evidence);
@@ -226,6 +231,25 @@ impl<'a> Report<'a> {
         best.voters.iter().any(|voter| self.unchecked.contains(&voter.id))
     }
 
+    /// Reports that the cluster was replaced, and returns true, if any of its nodes is fenced.
+    fn check_replaced_cluster(&mut self, evidence: &Evidence) -> bool {
+        let Some(successor) = node_statuses(evidence).find_map(|status| status.replaced_by) else { return false };
+        let (fenced, others): (Vec<&Status>, Vec<&Status>) =
+            node_statuses(evidence).partition(|it| it.replaced_by.is_some());
+        let names = |nodes: &[&Status]| Vec::from_iter(nodes.iter().map(|status| status.name.as_str())).join(", ");
+        let what = format!("cluster {successor} has replaced this cluster, and has fenced {}", names(&fenced));
+        self.add_finding(Level::Critical, what, FENCED_ADVICE);
+        let leader = others.iter().find_map(|status| status.leader);
+        self.leadership = leader.map_or(Leadership::Lost, Leadership::Held);
+        if !others.is_empty() {
+            let danger = if leader.is_some() { "split brain: this cluster still has a leader, because " } else { "" };
+            let what = format!("{danger}the takeover has not reached {}", names(&others));
+            let advice = "Stop those nodes, or let them reach the successor through --join or a registry.";
+            self.add_finding(Level::Critical, what, advice);
+        }
+        true
+    }
+
     fn check_cluster_ids(&mut self, evidence: &Evidence) {
         let mut clusters: BTreeMap<Uuid, Vec<&Status>> = BTreeMap::new();
         let mut waiting = Vec::new();
@@ -238,7 +262,7 @@ impl<'a> Report<'a> {
         // A foreign node at a member's address is merely its new owner. Any other was named by the user or a registry.
         for node in evidence.nodes.iter().filter(|node| self.members.iter().all(|member| member.http != node.address)) {
             if let Some(status) = &node.foreign
-                && let Some(id) = status.cluster_id
+                && let Some(id) = status.cluster_id.filter(|_| status.replaced_by.is_none())
             {
                 clusters.entry(id).or_default().push(status);
             }
@@ -627,10 +651,16 @@ impl<'a> Report<'a> {
                     format_short_id(record.cluster_id),
                     list(&mut ids.iter())
                 );
+                let why = if record.replaces.iter().any(|id| ids.contains(id)) {
+                    "That cluster has replaced this one, so clients and new nodes go there. Only if you have undone the \
+                     takeover, delete"
+                } else {
+                    "New nodes would look for the wrong cluster. Delete"
+                };
                 // Include the cluster id in the suggested command, so that running it twice cannot delete a newer
                 // record.
                 let advice = format!(
-                    "New nodes would look for the wrong cluster. Delete the record with `muster cluster release-name \
+                    "{why} the record with `muster cluster release-name \
                      -r {} --cluster {:?} {}`.",
                     view.address, cluster.name, record.cluster_id
                 );

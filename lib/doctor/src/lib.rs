@@ -19,6 +19,11 @@ pub use findings::{diagnose, examine};
 use uuid::Uuid;
 use views::{NodeView, RegistryView};
 
+/// What to do about a fenced node.
+pub const FENCED_ADVICE: &str = "To join the successor, save any writes that only the old cluster has with `muster backup \
+    --stale`, stop the node, and run `muster-node rejoin`. If the takeover was a mistake, stop the successor, and run \
+    `muster-node unfence` on each stopped old node. See docs/operations/losing-a-site.md.";
+
 /// The procedure for a cluster in which too many nodes have rolled-back or diverged disks. The nodes print it too.
 pub const RESTORED_DISKS_ADVICE: &str = "Bring back the current disks if you have them. Otherwise: (1) Stop the \
     clients and all nodes. (2) Run `muster-node recover --data-dir DIR` on each node, and choose the node whose log \

@@ -86,7 +86,14 @@ impl NodeView {
             Some(id) => format!("belongs to another cluster ({})", format_short_id(id)),
             None => "has not joined this cluster".to_owned(),
         };
-        let why = format!("the address has a new owner, {}, which {cluster}", status.name);
+        let why = match status.replaced_by {
+            Some(successor) => format!(
+                "{} is fenced, because cluster {} has replaced its cluster",
+                status.name,
+                format_short_id(successor)
+            ),
+            None => format!("the address has a new owner, {}, which {cluster}", status.name),
+        };
         *self = Self {
             foreign: Some(status.clone()),
             ..Self::unreachable(self.address.clone(), FailureKind::OtherCluster, why)

@@ -50,6 +50,8 @@ pub struct NodeMetadata {
     pub is_read_replica: bool,
     /// The only cluster that may admit the node, while it has no `cluster_id`.
     pub awaited_cluster: Option<Uuid>,
+    /// Whether the node is fenced, because its cluster was replaced.
+    pub is_fenced: bool,
 }
 
 /// A node's lifecycle phase, which the leader uses to plan slot moves in the ring.
@@ -179,9 +181,9 @@ impl MemberList {
         self.outsiders.values().filter(move |node| node.metadata.is_in_other_cluster(own))
     }
 
-    /// Returns a member of `cluster` that gossip considers alive.
+    /// Returns a member of `cluster` that gossip considers alive, and that is not fenced.
     pub fn live_member_of(&self, cluster: Uuid) -> Option<&MemberEntry> {
-        self.members_of_cluster(cluster).find(|member| member.state.is_live())
+        self.members_of_cluster(cluster).find(|member| member.state.is_live() && !member.metadata.is_fenced)
     }
 
     /// Whether node `id` may join `cluster`. Any known node may join, unless it holds data restored from a backup,
@@ -235,7 +237,10 @@ mod tests {
         let new = || NodeMetadata { version: ClusterVersion::FIRST, ..NodeMetadata::default() };
         let member = |n| NodeMetadata { cluster_id: Some(Uuid::from_u128(n)), ..new() };
         let joiner = |n| NodeMetadata { awaited_cluster: Some(Uuid::from_u128(n)), ..new() };
-        let restored = || NodeMetadata { restore: Some(RestoreId { checksum: 1, has_ring: false, time: 2 }), ..new() };
+        let restored = || NodeMetadata {
+            restore: Some(RestoreId { checksum: 1, has_ring: false, is_clone: false, time: 2 }),
+            ..new()
+        };
         for (one, other, expected) in [
             (new(), new(), Same),
             (member(1), joiner(1), Same),
@@ -260,6 +265,7 @@ mod tests {
         let metadata = NodeMetadata {
             restore: None,
             is_read_replica: true,
+            is_fenced: true,
             holds_version: false,
             name: "n1".into(),
             http: "10.0.0.1:8050".into(),
@@ -288,8 +294,9 @@ mod tests {
     #[test]
     fn the_longest_metadata_fits_into_gossip() {
         let metadata = NodeMetadata {
-            restore: Some(RestoreId { checksum: u64::MAX, has_ring: true, time: u32::MAX.into() }),
+            restore: Some(RestoreId { checksum: u64::MAX, has_ring: true, is_clone: true, time: u32::MAX.into() }),
             is_read_replica: true,
+            is_fenced: true,
             holds_version: false,
             name: "n".repeat(64),
             http: "h".repeat(300),

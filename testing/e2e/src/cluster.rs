@@ -150,13 +150,17 @@ impl Cluster {
         Plan::new(1).without_registry().start().await
     }
 
-    /// Wipes every node, and waits until they have bootstrapped a new cluster at the same client addresses.
+    /// Wipes every node and the registry, and waits until there is a new cluster at the same client addresses. Only the
+    /// clients of the registry follow it.
     pub async fn replace_with_empty_cluster(&mut self) {
         for node in &mut self.nodes {
             node.set_http(node.http());
             node.kill();
             node.wipe();
         }
+        self.registry.process.kill();
+        self.registry.wipe();
+        self.registry.start().await;
         self.start_all().await;
     }
 

@@ -15,7 +15,7 @@ use muster_server::lifecycle::StartError;
 use muster_server::lifecycle::parts::{LifecycleEvent, NodeParts};
 use muster_server::lifecycle::supervisor::{ClientPort, StopRequest, Supervisor};
 use muster_server::members::peer_keys::PeerKeys;
-use muster_server::offline::{recovery, restore};
+use muster_server::offline::{recovery, restore, unfence};
 use muster_sim_runtime::{Simulation, disk};
 use muster_store::datadir::identity::Identity;
 use muster_store::model::Author;
@@ -241,8 +241,14 @@ impl Cluster {
 
     /// Starts a node whose `--join` names these machines from now on.
     pub fn start_with_join(&mut self, node: usize, join: &[usize]) {
-        self.nodes[node].join = Some(join.to_vec());
+        self.set_join(node, join);
         self.start(node);
+    }
+
+    /// Changes the `--join` of a node for its next start.
+    pub fn set_join(&mut self, node: usize, join: &[usize]) {
+        self.nodes[node].join = Some(join.to_vec());
+        self.nodes[node].alone = false;
     }
 
     /// Exchanges the disks of two stopped machines, so that each node returns at the other's address.
@@ -303,7 +309,7 @@ impl Cluster {
         assert!(!self.sim.runs(node), "the node still runs");
         self.nodes[node].alone = true;
         let dir = &self.nodes[node].dir;
-        let recover = Recover { confirm: Some(cluster), keep_later_entries: false, even_if_reached: true };
+        let recover = Recover { confirm: Some(cluster), even_if_reached: true, ..Recover::default() };
         self.sim.within(node, || {
             // The recovery would try to connect to the known peers with real sockets.
             Identity::open(dir, true)
@@ -363,6 +369,12 @@ impl Cluster {
                 )
             })
             .map_err(|error| error.to_string())
+    }
+
+    /// Runs `muster-node unfence` on a stopped node.
+    pub fn unfence(&mut self, node: usize) {
+        let flags = self.flags(node);
+        self.sim.within(node, || unfence::run_unfence_command(&flags)).expect("the node is stopped");
     }
 
     /// Empties the disk of a stopped node.

@@ -27,6 +27,13 @@ pub struct Configuration {
     pub held_version: bool,
 }
 
+/// Gives all nodes a secret from their next start on.
+pub(crate) fn add_secret(cluster: &mut Cluster) {
+    let path = cluster.directory().join("secret");
+    std::fs::write(&path, PEER_KEY).expect("the key is written");
+    cluster.more_flags.push(format!("--secret={}", path.display()));
+}
+
 impl Configuration {
     /// Draws the configuration of a seed. Each feature is drawn by itself, so a new one changes none of the others.
     pub fn draw(seed: u64) -> Self {
@@ -62,9 +69,7 @@ impl Configuration {
         let mut cluster = Cluster::new(seed, self.nodes + self.replicas);
         cluster.replicas = self.replicas;
         if self.peer_keys {
-            let path = cluster.directory().join("secret");
-            std::fs::write(&path, PEER_KEY).expect("the key is written");
-            cluster.more_flags.push(format!("--secret={}", path.display()));
+            add_secret(&mut cluster);
         }
         if self.held_version {
             cluster.more_flags.push("--hold-version".to_owned());

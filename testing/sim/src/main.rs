@@ -52,6 +52,9 @@ mod simulated {
         /// With --operator: restore backups on one node, on all nodes, and next to the live cluster
         #[arg(long, requires = "operator", conflicts_with = "believing")]
         restoring: bool,
+        /// With --operator: replace a lost cluster, while links break and old machines return
+        #[arg(long, requires = "operator", conflicts_with_all = ["believing", "restoring", "rolling_back", "failing_over", "partial_failures"])]
+        taking_over: bool,
         /// With --operator: roll all disks back to different moments
         #[arg(long, requires = "operator", conflicts_with_all = ["believing", "restoring"])]
         rolling_back: bool,
@@ -108,6 +111,7 @@ mod simulated {
                     let kind = match arguments {
                         Arguments { believing: true, .. } => " --operator --believing",
                         Arguments { restoring: true, .. } => " --operator --restoring",
+                        Arguments { taking_over: true, .. } => " --operator --taking-over",
                         Arguments { rolling_back: true, .. } => " --operator --rolling-back",
                         Arguments { failing_over: true, .. } => " --operator --failing-over",
                         Arguments { partial_failures: true, .. } => " --operator --partial-failures",
@@ -165,6 +169,7 @@ mod simulated {
         let result = match arguments {
             Arguments { believing: true, .. } => operator::run_under_faults(seed, signals),
             Arguments { restoring: true, .. } => operator::run_with_restores(seed),
+            Arguments { taking_over: true, .. } => operator::run_with_takeovers(seed),
             Arguments { rolling_back: true, .. } => operator::run_with_rollbacks(seed),
             Arguments { old_comparison: true, .. } => {
                 BrokenRule::TrustsNextTerm.run_with_defect(|| operator::run_with_failovers(seed))

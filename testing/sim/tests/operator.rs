@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use muster_sim::cluster::Cluster;
-use muster_sim::operator::{Signals, run, run_under_faults, run_with_isolated_restores, run_with_restores};
+use muster_sim::operator::{
+    Signals, run, run_under_faults, run_with_isolated_restores, run_with_restores, run_with_takeovers,
+};
 use muster_sim::ring::RingClient;
 use muster_sim::scene::{ask, put, run_for, spawn_on, start_cluster, until};
 use muster_store::model::Author;
@@ -45,6 +47,11 @@ fn restores_never_leave_two_clusters() {
     for seed in 1..=2 {
         run_with_restores(seed).unwrap_or_else(|story| panic!("seed {seed}: {story}"));
     }
+}
+
+#[test]
+fn a_replaced_cluster_stops_serving_wherever_it_returns() {
+    run_with_takeovers(1).unwrap_or_else(|story| panic!("{story}"));
 }
 
 #[test]

@@ -30,6 +30,10 @@ fn says(machines: &Cluster, machine: usize, text: &str) -> Option<()> {
     machines.inspect_parts(machine, |it| format!("{:?}", it.status()))?.contains(text).then_some(())
 }
 
+fn fenced(machines: &Cluster, machine: usize) -> Option<()> {
+    machines.inspect(machine, |it| it.view.is_fenced())?.then_some(())
+}
+
 impl Network {
     fn start(seed: u64) -> Self {
         let mut machines = Cluster::new(seed, MACHINES);
@@ -169,34 +173,43 @@ fn a_node_waits_while_its_seeds_lead_to_two_clusters() {
 }
 
 #[test]
-fn a_claim_from_a_remembered_address_stops_no_quorum_but_informs_a_survivor() {
+fn a_takeover_fences_a_running_quorum_and_can_be_undone() {
     let Network { mut machines, ids, .. } = Network::start(1);
-    (0..6).for_each(|machine| machines.stop(machine, false));
+    (2..6).for_each(|machine| machines.stop(machine, false));
     machines.recover(2, ids[0]).unwrap();
     machines.start(2);
-    run_for(&mut machines, 2_000);
+    // The two only remember its address.
+    until(&mut machines, "two fences", |machines| (0..2).try_for_each(|machine| fenced(machines, machine)));
+    assert!(!ask(&machines, 0, put("lost")).wait(&mut machines).is_acked());
 
-    machines.start(0);
-    until(&mut machines, "the survivor's report", |machines| {
-        let reason = machines.inspect_parts(0, |it| it.status().no_leader_reason)??;
-        reason.contains("has replaced this node's cluster").then_some(())
-    });
-    assert_eq!(machines.inspect(0, |it| it.view.may_vote()), Some(false));
+    // As long as the successor runs, `unfence` does not last.
+    for is_running in [true, false] {
+        if !is_running {
+            machines.stop(2, false);
+        }
+        for machine in 0..2 {
+            machines.stop(machine, true);
+            machines.unfence(machine);
+            machines.start(machine);
+        }
+        run_for(&mut machines, 8_000);
+        assert_eq!(ask(&machines, 0, put("later")).wait(&mut machines).is_acked(), !is_running);
+    }
+}
 
-    machines.start(1);
-    until(&mut machines, "the second claim", |machines| says(machines, 1, "has replaced this node's cluster"));
-    until(&mut machines, "a leader", |machines| machines.inspect(1, |it| it.view.leader())?);
-    assert!(ask(&machines, 1, put("later")).wait(&mut machines).is_acked());
-
-    // Even from an address in --join, the claim stops no voter while a running member has seen a quorum since.
-    run_for(&mut machines, 20_000);
+#[test]
+fn two_successors_report_a_split_brain_and_do_not_fence_each_other() {
+    let Network { mut machines, ids, .. } = Network::start(1);
+    (0..6).for_each(|machine| machines.stop(machine, false));
     machines.set_bootstrapped();
-    for restarted in [1, 0] {
-        machines.stop(restarted, false);
-        machines.start_with_join(restarted, &[0, 1, 2]);
-        run_for(&mut machines, 5_000);
-        assert!(says(&machines, 1, "has replaced").is_some() && says(&machines, 1, "rejoin").is_none());
-        assert!(ask(&machines, 1, put("again")).wait(&mut machines).is_acked());
+    for machine in [1, 2] {
+        machines.recover(machine, ids[0]).unwrap();
+        machines.start_with_join(machine, &[1, 2]);
+    }
+    run_for(&mut machines, 30_000);
+    for machine in [1, 2] {
+        until(&mut machines, "a split brain", |machines| says(machines, machine, "split brain"));
+        assert!(ask(&machines, machine, put("own")).wait(&mut machines).is_acked());
     }
 }
 
@@ -211,24 +224,8 @@ fn a_replaced_quorum_does_not_vote_before_it_has_asked_its_seeds() {
     (0..2).for_each(|machine| machines.start_with_join(machine, &[0, 1, 2]));
     until(&mut machines, "two stopped voters", |machines| {
         assert!((0..2).all(|machine| machines.inspect(machine, |it| it.view.may_vote()) != Some(true)));
-        (0..2).try_for_each(|machine| says(machines, machine, "this node does not vote"))
+        (0..2).try_for_each(|machine| fenced(machines, machine))
     });
-}
-
-/// A quorum that seemed more recent would refute the true claim of a cluster that was restored meanwhile.
-#[test]
-fn the_age_of_the_last_quorum_includes_a_suspension() {
-    for survivor in 0..3 {
-        let machines = &mut muster_sim::scene::start_cluster(1, 3);
-        let quorum_age = |machines: &Cluster| machines.inspect(survivor, |it| it.guard.quorum_age())?;
-        until(machines, "a quorum", quorum_age);
-        machines.sim.pause(survivor);
-        (0..3).filter(|machine| *machine != survivor).for_each(|machine| machines.stop(machine, false));
-        run_for(machines, 60_000);
-        machines.sim.wake(survivor);
-        run_for(machines, 15_000);
-        assert!(quorum_age(machines) >= Some(75), "n{survivor} reports {:?}", quorum_age(machines));
-    }
 }
 
 #[test]

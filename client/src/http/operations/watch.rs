@@ -335,9 +335,6 @@ impl ReconnectingWatch {
                 if std::mem::replace(&mut connection.reported_no_leader, is_cut_off) && is_cut_off {
                     return Ok(Err(DisconnectReason::NoLeader));
                 }
-                if let Some(cluster) = self.cluster {
-                    self.client.pin_or_check_cluster(cluster, !is_cut_off);
-                }
                 None
             }
             b"compacted" | b"error" => {

@@ -131,10 +131,11 @@ impl Client {
             Err(dispute) if self.cluster_id().is_none() => {
                 return Err(failure(FailureKind::Other, dispute.to_string()));
             }
-            Ok(Some(record)) => self.switch_to_recorded_cluster(record),
+            Ok(Some(record)) => self.follow(record),
             Ok(None) | Err(_) => {}
         }
         let recorded = self.cluster_id().filter(|_| !matches!(record, Ok(None)));
+        let has_nodes = !nodes.is_empty();
         nodes.retain(|node| recorded.is_none() || node.cluster_id.is_none() || node.cluster_id == recorded);
         nodes.retain(|node| !node.replica);
         // Sort nodes that have not joined a cluster last. They have no data, and the client tries nodes in this order.
@@ -148,7 +149,12 @@ impl Client {
         let published = timeout_at(deadline, self.find_node_on_docker_port(url, &listed)).await;
         listed.splice(..0, published.unwrap_or_default());
         if listed.is_empty() {
-            let reason = format!("no nodes are registered for cluster `{}`", settings.cluster);
+            let reason = match recorded.filter(|_| has_nodes) {
+                Some(id) => {
+                    format!("the name `{}` has nodes there, but none that can serve cluster {id}", settings.cluster)
+                }
+                None => format!("no nodes are registered for cluster `{}`", settings.cluster),
+            };
             return Err(failure(FailureKind::Other, reason));
         }
         Ok(listed)
@@ -242,12 +248,12 @@ impl Client {
 
     /// Requests `/livez` from `endpoint`, and returns the id of the node that responds.
     async fn probe_node_id(&self, endpoint: &Endpoint) -> Option<Uuid> {
-        self.probe(endpoint, "/livez").await?.header_uuid(header::NODE)
+        self.probe(endpoint).await?.header_uuid(header::NODE)
     }
 
     /// Sends a health check to whichever node listens at `endpoint`.
-    pub(super) async fn probe(&self, endpoint: &Endpoint, path: &str) -> Option<Response> {
-        let request = Request::get(path.to_owned());
+    pub(super) async fn probe(&self, endpoint: &Endpoint) -> Option<Response> {
+        let request = Request::get("/livez".to_owned());
         self.shared.transport.look_up(endpoint, Instant::now() + REFRESH_INTERVAL).await.ok()?;
         let limits = AttemptTimeouts { first_byte: MEMBERS_TIMEOUT, last_byte: 3 * MEMBERS_TIMEOUT };
         self.shared.transport.send(endpoint, &request, limits).await.ok()
@@ -286,6 +292,7 @@ mod tests {
             peer: String::new(),
             cluster_id: None,
             replica: false,
+            fenced: false,
             observed_ip: "10.0.0.7".parse().unwrap(),
             age_ms: 0,
         };
@@ -305,6 +312,7 @@ mod tests {
             peer: String::new(),
             cluster_id,
             replica: false,
+            fenced: false,
             observed_ip: "10.0.0.7".parse().unwrap(),
             age_ms: 0,
         };

@@ -4,19 +4,14 @@
 //! or else from the first response. It sends the id with every request, so a node of another cluster rejects the
 //! request without acting on it.
 //!
-//! The client moves to another cluster only if
-//!
-//! - a registry has a bootstrap record for the other cluster and lists one of its nodes, or
-//! - a node reports that its cluster has replaced the client's cluster, in which no node is ready (if a node or the
-//!   client has seen a quorum since then, most of the client's endpoints must make the claim), or
-//! - the client has no registry, all configured endpoints belong to the other cluster, no other known node
-//!   responds, and the other cluster did not exist yet when the client's cluster last responded.
+//! [`Lineage`] decides when the client moves to another cluster. `testdata/takeovers.txt` has the cases, for the Python
+//! client too.
 //!
 //! A registry that has lost its data may list two clusters without knowing which is right. A pinned client then stays
 //! with its cluster, and a new client takes no nodes from that registry.
 
+use std::collections::BTreeSet;
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
@@ -27,12 +22,12 @@ use uuid::Uuid;
 use super::discovery::MEMBERS_TIMEOUT;
 use super::routes::Endpoint;
 use crate::api::registry::Cluster;
-use crate::api::{ErrorCode, Outcome, header};
+use crate::api::takeover::{Lineage, MAX_REMEMBERED, Sighting};
+use crate::api::{Outcome, header};
 use crate::http::client::Client;
-use crate::http::clock::ClockReading;
 use crate::http::error::Error;
 use crate::http::registry::Registry;
-use crate::http::transport::{Response, ServerKind};
+use crate::http::transport::Response;
 
 /// The fewest endpoints among which a foreign node can be outvoted.
 const MIN_ENDPOINTS_TO_COMPARE: usize = 3;
@@ -47,26 +42,27 @@ pub(crate) struct ClusterPin {
 
 #[derive(Debug, Default)]
 struct State {
-    id: Option<Uuid>,
+    lineage: Lineage,
     /// The id of the replaced cluster. It is kept until a call has returned [`Error::ClusterReplaced`] to the
     /// application.
     unreported_old_id: Option<Uuid>,
-    /// When a node of the cluster last responded.
-    last_response: Option<ClockReading>,
-    /// When such a response last named a leader.
-    last_leader: Option<ClockReading>,
-}
-
-/// The parts of a registry's bootstrap record that decide which cluster the client uses.
-pub(crate) struct RecordedCluster {
-    id: Uuid,
-    has_nodes: bool,
+    /// Whether any cluster has served a request of this client.
+    was_served: bool,
+    /// The clusters that the client has left before that. The application has seen nothing of them that could be lost.
+    skipped: BTreeSet<Uuid>,
 }
 
 /// A registry lists several clusters under this name, and its record does not settle which one is meant.
 #[derive(Debug, thiserror::Error)]
 #[error("several clusters are called `{0}`, and the registry does not know which one is yours; run `muster doctor`")]
 pub(crate) struct Dispute(String);
+
+/// Returns the cluster that a node speaks for: its own, or its successor if the node refuses because it is fenced.
+fn read_sighting(response: &Response) -> Option<Sighting> {
+    let id = response.header_uuid(header::SUCCESSOR).or_else(|| response.header_uuid(header::CLUSTER))?;
+    let replaces = response.header_text(header::REPLACES).into_iter().flat_map(|ids| ids.split(','));
+    Some(Sighting { id, replaces: replaces.filter_map(|id| id.trim().parse().ok()).collect(), is_registered: false })
+}
 
 impl ClusterPin {
     fn lock_state(&self) -> MutexGuard<'_, State> {
@@ -77,7 +73,7 @@ impl ClusterPin {
 impl Client {
     /// The id of the cluster that this client uses; `None` before the first response.
     pub fn cluster_id(&self) -> Option<Uuid> {
-        self.shared.pin.lock_state().id
+        self.shared.pin.lock_state().lineage.current()
     }
 
     /// Fails if the cluster was replaced during a call, a watch or a lease. `own` is the id of the cluster that the
@@ -87,9 +83,9 @@ impl Client {
     /// yet.
     pub(crate) fn check_cluster_not_replaced(&self, own: &mut Option<Uuid>) -> Result<(), Error> {
         let mut state = self.shared.pin.lock_state();
-        let Some(new) = state.id else { return Ok(()) };
+        let Some(new) = state.lineage.current() else { return Ok(()) };
         let unreported = if self.is_background { None } else { state.unreported_old_id.take() };
-        let used_so_far = own.replace(new);
+        let used_so_far = own.replace(new).filter(|id| !state.skipped.contains(id));
         check_same_cluster(unreported.or(used_so_far), Some(new))
     }
 
@@ -97,10 +93,10 @@ impl Client {
     /// `deadline`.
     pub(crate) async fn pin_cluster(&self, deadline: Instant) {
         let lookup = async {
-            if let Some(record) = self.find_bootstrap_record().await {
-                self.switch_to_recorded_cluster(&record);
-            } else if let Some(id) = self.find_cluster_of_most_endpoints().await {
-                self.pin_or_check_cluster(id, false);
+            if !self.follow_registries().await
+                && let Some(sighting) = self.find_cluster_of_most_endpoints().await
+            {
+                self.follow(&sighting);
             }
         };
         let now = Instant::now();
@@ -109,125 +105,101 @@ impl Client {
     }
 
     /// Returns the cluster to which a majority of the endpoints belongs, without waiting for the other endpoints.
-    async fn find_cluster_of_most_endpoints(&self) -> Option<Uuid> {
+    async fn find_cluster_of_most_endpoints(&self) -> Option<Sighting> {
         let endpoints = self.lock_routes().endpoints();
         if endpoints.len() < MIN_ENDPOINTS_TO_COMPARE {
             return None;
         }
-        let mut probes =
-            FuturesUnordered::from_iter(endpoints.iter().map(|endpoint| self.probe_briefly(endpoint, "/livez")));
-        let mut ids = Vec::new();
+        let mut probes = FuturesUnordered::from_iter(endpoints.iter().map(|endpoint| self.probe_briefly(endpoint)));
+        let mut seen = Vec::new();
         while let Some(response) = probes.next().await {
-            ids.extend(response.and_then(|response| response.header_uuid(header::CLUSTER)));
+            seen.extend(response.as_ref().and_then(read_sighting));
             // An endpoint that has failed does not count, but one that may still respond does.
-            let has_majority = |id: &&Uuid| ids.iter().filter(|it| it == id).count() * 2 > ids.len() + probes.len();
-            if let Some(id) = ids.iter().find(has_majority) {
-                return Some(*id);
+            let count = |id: Uuid| seen.iter().filter(|it| it.id == id).count();
+            if let Some(at) = seen.iter().position(|it| count(it.id) * 2 > seen.len() + probes.len()) {
+                return Some(seen.swap_remove(at));
             }
         }
         None
     }
 
-    /// Returns whether the client may use a response from the cluster `id`. A client that has no cluster yet is pinned
-    /// to `id`. Also records when the cluster was last seen, and whether it had a leader.
-    pub(crate) fn pin_or_check_cluster(&self, id: Uuid, has_leader: bool) -> bool {
+    /// Learns from a node's response, and returns whether the client may use it. `meant_for` is the cluster that the
+    /// request has named.
+    pub(crate) fn accept_response(&self, response: &Response, meant_for: Option<Uuid>) -> bool {
         if self.shared.settings.inspects_one_node {
-            return true;
+            return meant_for
+                .is_none_or(|ours| response.header_uuid(header::CLUSTER).is_none_or(|theirs| theirs == ours));
         }
+        let Some(sighting) = read_sighting(response) else { return true };
+        self.follow(&sighting);
         let mut state = self.shared.pin.lock_state();
-        let is_ours = *state.id.get_or_insert(id) == id;
-        if is_ours {
-            state.last_response = Some(ClockReading::now());
-            if has_leader {
-                state.last_leader = state.last_response;
-            }
-        }
-        is_ours
+        let is_accepted = meant_for.or(state.lineage.current()) == Some(sighting.id)
+            && response.header_text(header::SUCCESSOR).is_none();
+        state.was_served |= is_accepted;
+        is_accepted
     }
 
-    /// Handles the response of a node that belongs to the other cluster `theirs`.
-    pub(crate) async fn handle_foreign_node(&self, node: &Endpoint, theirs: Uuid, response: Response) {
-        let is_the_only_one = self.lock_routes().record_foreign_cluster(node, theirs);
-        let age = response.header_text(header::CLUSTER_AGE).and_then(|age| age.parse::<u64>().ok());
-        let silence = self.shared.pin.lock_state().last_response.map_or(Duration::ZERO, ClockReading::elapsed);
-        let is_new = age.is_some_and(|age| age <= silence.as_secs() + header::AGE_TOLERANCE_SECS);
-        // No node can refute a drill's claim while all of them restart. But a successor may have been restored in advance.
-        let leader_age = self.shared.pin.lock_state().last_leader.map(|seen| seen.elapsed().as_secs());
-        let has_most_endpoints = self.lock_routes().mostly_lead_to(theirs);
-        let is_credible = !is_more_recent(leader_age, age) || has_most_endpoints;
-        let claims_replacement =
-            is_credible && response.into_error(false, ServerKind::Node).code() == Some(ErrorCode::ClusterReplaced);
-        // A registry that is temporarily down may still name the client's current cluster as the right one.
-        let has_taken_over = is_the_only_one && is_new && self.shared.settings.registries.is_empty();
-        // For the same reason, a leftover node without a quorum cannot hold the client against most of its endpoints.
-        let age = age.filter(|_| !has_most_endpoints);
-        match self.find_bootstrap_record().await {
-            Some(record) if record.has_nodes => self.switch_to_cluster(record.id),
-            // A test cluster that was restored from a backup makes the same claim as a true successor.
-            _ if (claims_replacement || has_taken_over) && !self.has_had_quorum_within(age).await => {
-                self.switch_to_cluster(theirs)
-            }
-            _ => {}
+    /// Explains why the client does not use a node of the cluster `theirs`, which is not fenced.
+    pub(crate) fn describe_foreign_node(&self, theirs: Uuid) -> String {
+        let state = self.shared.pin.lock_state();
+        let ours = state.lineage.current().unwrap_or_default();
+        if ours == theirs {
+            format!("cluster {theirs} has replaced the client's cluster")
+        } else if state.lineage.is_replaced(theirs) {
+            format!(
+                "this node belongs to cluster {theirs}, which was replaced, and the client uses cluster {ours}; restart \
+                 the client only if that takeover was undone"
+            )
+        } else {
+            format!(
+                "the address has a new owner: this node belongs to cluster {theirs}, which is no successor of the \
+                 client's cluster {ours}; if that cluster is gone for good, restart the client"
+            )
         }
-    }
-
-    /// Whether a node of the client's cluster is ready, or knows of a quorum within the last `seconds`.
-    async fn has_had_quorum_within(&self, seconds: Option<u64>) -> bool {
-        let endpoints = self.lock_routes().endpoints();
-        let mut probes =
-            FuturesUnordered::from_iter(endpoints.iter().map(|endpoint| self.probe_briefly(endpoint, "/readyz")));
-        while let Some(probed) = probes.next().await {
-            let Some(response) = probed.filter(|it| it.header_uuid(header::CLUSTER) == self.cluster_id()) else {
-                continue;
-            };
-            let age = response.header_text(header::QUORUM_AGE).and_then(|age| age.parse::<u64>().ok());
-            if response.status.is_success() || is_more_recent(age, seconds) {
-                return true;
-            }
-        }
-        false
     }
 
     /// Like [`Self::probe`], but gives up on a slow name server too, because a call is waiting.
-    async fn probe_briefly(&self, endpoint: &Endpoint, path: &str) -> Option<Response> {
-        timeout_at(Instant::now() + MEMBERS_TIMEOUT, self.probe(endpoint, path)).await.ok()?
-    }
-
-    /// Switches to the cluster in a registry's `record`. A record without registered nodes may be outdated, so it is
-    /// used only if the client has no cluster yet.
-    pub(crate) fn switch_to_recorded_cluster(&self, record: &RecordedCluster) {
-        if record.has_nodes || self.cluster_id().is_none() {
-            self.switch_to_cluster(record.id);
-        }
+    async fn probe_briefly(&self, endpoint: &Endpoint) -> Option<Response> {
+        timeout_at(Instant::now() + MEMBERS_TIMEOUT, self.probe(endpoint)).await.ok()?
     }
 
     /// Fetches the cluster's bootstrap record from `registry`. Returns `None` if the registry does not respond or has
     /// no record.
-    pub(crate) async fn fetch_bootstrap_record(&self, registry: &Registry) -> Result<Option<RecordedCluster>, Dispute> {
+    pub(crate) async fn fetch_bootstrap_record(&self, registry: &Registry) -> Result<Option<Sighting>, Dispute> {
         let clusters = registry.clusters().await.map(|listed| listed.clusters).unwrap_or_default();
         match clusters.into_iter().find(|cluster| cluster.name == self.shared.settings.cluster) {
             Some(cluster) if cluster.disputed => Err(Dispute(cluster.name)),
             Some(Cluster { record: Some(record), seen, .. }) => {
-                Ok(Some(RecordedCluster { id: record.cluster_id, has_nodes: seen.contains(&record.cluster_id) }))
+                let is_registered = seen.contains(&record.cluster_id);
+                Ok(Some(Sighting { id: record.cluster_id, replaces: record.replaces, is_registered }))
             }
             _ => Ok(None),
         }
     }
 
-    async fn find_bootstrap_record(&self) -> Option<RecordedCluster> {
+    /// Asks the registries in turn, until the client is pinned to the cluster that one of them records. Returns whether it is.
+    pub(crate) async fn follow_registries(&self) -> bool {
         for url in &self.shared.settings.registries {
             let registry = Registry::with_transport(url.clone(), self.shared.transport.clone());
             if let Ok(Some(record)) = self.fetch_bootstrap_record(&registry).await {
-                return Some(record);
+                self.follow(&record);
+                if self.cluster_id() == Some(record.id) {
+                    return true;
+                }
             }
         }
-        None
+        false
     }
 
-    fn switch_to_cluster(&self, new: Uuid) {
+    /// Pins the client to the sighted cluster, if the rules allow that.
+    pub(crate) fn follow(&self, sighting: &Sighting) {
         let mut state = self.shared.pin.lock_state();
-        let Some(old) = state.id.replace(new).filter(|old| *old != new) else { return };
-        state.unreported_old_id = Some(old);
+        let Some(old) = state.lineage.follow(sighting) else { return };
+        if state.was_served {
+            state.unreported_old_id = Some(old);
+        } else if state.skipped.len() < MAX_REMEMBERED {
+            state.skipped.insert(old);
+        }
         // Revisions, sessions and slots of the old cluster mean nothing in the new one.
         self.shared.seen.reset();
         self.shared.session.reset();
@@ -236,15 +208,31 @@ impl Client {
     }
 }
 
-/// Whether both ages, in seconds, are known, and `age` is clearly less than `other`.
-fn is_more_recent(age: Option<u64>, other: Option<u64>) -> bool {
-    age.zip(other).is_some_and(|(age, other)| age.saturating_add(header::AGE_TOLERANCE_SECS) < other)
-}
-
 /// Fails with [`Error::ClusterReplaced`] if both cluster ids are known and they differ.
 pub(crate) fn check_same_cluster(old: Option<Uuid>, new: Option<Uuid>) -> Result<(), Error> {
     match (old, new) {
         (Some(old), Some(new)) if old != new => Err(Error::ClusterReplaced { old, new, outcome: Outcome::NotApplied }),
         _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_client_follows_the_shared_table() {
+        let id = |name: &str| Uuid::from_u128(name.as_bytes()[0].into());
+        let table = include_str!("../../../testdata/takeovers.txt");
+        for line in table.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
+            let (heard, expected) = line.split_once("->").unwrap();
+            let mut lineage = Lineage::default();
+            for sighting in heard.split(',') {
+                let words = Vec::from_iter(sighting.split_whitespace());
+                let replaces = words.iter().skip(3).copied().map(id).collect();
+                lineage.follow(&Sighting { id: id(words[1]), replaces, is_registered: words[0] == "registry" });
+            }
+            assert_eq!(lineage.current(), Some(id(expected.trim())), "{line}");
+        }
     }
 }

@@ -59,8 +59,6 @@ struct KnownEndpoint {
     /// Whether a request to this node has failed since it last appeared in a member list. If so, the client sends
     /// requests for the node's ring keys to other nodes, because an extra hop costs much less than another timeout.
     is_suspect: bool,
-    /// The id of the node's cluster, if its last response came from a cluster other than the client's.
-    foreign_cluster: Option<Uuid>,
 }
 
 impl Routes {
@@ -194,7 +192,6 @@ impl Routes {
             let known = &mut self.known[index];
             known.failures = 0;
             known.backoff_until = None;
-            known.foreign_cluster = None;
             if node.is_some() {
                 known.id = node;
             }
@@ -203,25 +200,6 @@ impl Routes {
             }
         }
         self.leader = leader.or(self.leader);
-    }
-
-    /// Records that the node at `endpoint` belongs to another `cluster`. Returns true if no usable node of the client's
-    /// own cluster is left: all configured endpoints belong to `cluster`, and each discovered node either belongs to it
-    /// or has failed.
-    pub(crate) fn record_foreign_cluster(&mut self, endpoint: &str, cluster: Uuid) -> bool {
-        if let Some(index) = self.index_of(endpoint) {
-            self.known[index].foreign_cluster = Some(cluster);
-        }
-        let agrees = |known: &KnownEndpoint| {
-            known.foreign_cluster == Some(cluster) || (!known.is_configured && known.failures > 0)
-        };
-        self.known.iter().all(agrees)
-    }
-
-    /// Whether most of the configured endpoints are known to belong to the other `cluster`.
-    pub(crate) fn mostly_lead_to(&self, cluster: Uuid) -> bool {
-        let configured = || self.known.iter().filter(|known| known.is_configured);
-        configured().filter(|known| known.foreign_cluster == Some(cluster)).count() * 2 > configured().count()
     }
 
     /// Discards all state except the addresses that the user configured.
@@ -298,7 +276,6 @@ impl KnownEndpoint {
             failures: 0,
             backoff_until: None,
             is_suspect: false,
-            foreign_cluster: None,
         }
     }
 

@@ -21,6 +21,14 @@ groups:
           summary: "Prometheus cannot scrape {{ $labels.instance }}."
           description: Read the node's log and start it again. If its disk is lost, start an empty node, which replaces it.
 
+      - alert: MusterSplitBrain
+        expr: count by (job) (muster_warnings{job="muster", kind="split_brain"} > 0) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "A restored or recovered cluster and a related one both accept writes in {{ $labels.job }}."
+          description: Stop the clients of one cluster, and delete nothing. `muster doctor` names both clusters.
+
       - alert: MusterNodeWaiting
         expr: muster_waiting{job="muster"} == 1
         for: 5m

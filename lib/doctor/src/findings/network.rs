@@ -109,7 +109,9 @@ impl Report<'_> {
             if let Some((kind, why)) = find_status_request_error(evidence, &node.address)
                 && !is_known
             {
-                let mut advice = advice_for_request_error(kind).to_owned();
+                let is_fenced = node.foreign.as_ref().is_some_and(|status| status.replaced_by.is_some());
+                let mut advice =
+                    if is_fenced { crate::FENCED_ADVICE } else { advice_for_request_error(kind) }.to_owned();
                 if self.reached.is_empty() {
                     advice += " Or name another node with --endpoint, or a registry with --registry-address.";
                 }

@@ -60,6 +60,7 @@ fn status(n: u128, leader: Option<u128>) -> Status {
         security: Security { authenticates: true, encrypts_clients: true, encrypts_peers: true, ..Security::default() },
         time_ms: 0,
         cluster_age_ms: None,
+        replaced_by: None,
         cluster_version: 1,
         restoration: None,
         assembling: None,
@@ -651,7 +652,7 @@ fn a_registry_may_be_down_or_know_another_cluster() {
     let mut evidence = well();
     let away =
         RegistryView { is_open: false, address: "r1".to_owned(), response: Err("Connection refused".to_owned()) };
-    let record = muster_api::registry::BootstrapRecord { cluster_id: Uuid::from_u128(5), bootstrap_node: id(1) };
+    let record = muster_api::registry::BootstrapRecord::new(Uuid::from_u128(5), id(1));
     let cluster = Cluster { disputed: false, name: "muster".to_owned(), record: Some(record), seen: vec![CLUSTER] };
     let wrong = Registered { registry: String::new(), nodes: Vec::new(), cluster: Some(cluster) };
     evidence.registries = vec![away, RegistryView { is_open: false, address: "r2".to_owned(), response: Ok(wrong) }];

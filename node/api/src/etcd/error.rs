@@ -130,6 +130,7 @@ impl ToStatus for ReadError {
             ReadError::TooStale(_) => Status::TIMEOUT,
             ReadError::Stopping => Status::STOPPED,
             ReadError::NotReady(why) => unavailable_status(&why),
+            ReadError::Fenced(_) => Status::new(Code::Unavailable, self.to_string()),
             ReadError::Storage(cause) => {
                 log::error!(error:% = cause; "a read failed: {cause}");
                 Status::new(Code::Unavailable, "internal error; see this node's log, or try another node")

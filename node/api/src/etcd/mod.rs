@@ -352,6 +352,7 @@ async fn dispatch_to_handler(call: &Call, method: Method, request: Bytes) -> Res
 async fn wait_for_leader(app: &AppState) -> Result<(), Status> {
     let until = Instant::now() + NO_LEADER_TIMEOUT;
     while app.keyspace.leader().is_none() {
+        app.keyspace.check_not_fenced().map_err(to_status)?;
         if Instant::now() >= until {
             return Err(Status::NO_LEADER);
         }
@@ -369,7 +370,7 @@ fn end_on_stop_or_leader_loss(app: Arc<AppState>, needs_leader: bool, responses:
             }
         };
         tokio::select! {
-            _ = app.keyspace.wait_for_shutdown() => Status::STOPPED,
+            closed = app.keyspace.wait_for_shutdown() => to_status(closed),
             () = leaderless, if needs_leader => Status::NO_LEADER,
         }
     };

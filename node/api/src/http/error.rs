@@ -292,6 +292,7 @@ impl From<RingError> for ApiError {
             RingError::Unknown(_) => Self::new(ErrorCode::Timeout, message),
             RingError::TooManySiblings => Self::new(ErrorCode::Conflict, message),
             RingError::NotReady(_) => Self::new(ErrorCode::NotReady, message),
+            RingError::Fenced(_) => Self::new(ErrorCode::ClusterReplaced, message),
             RingError::DiskFull(_) => Self::new(ErrorCode::DiskFull, message),
             RingError::Storage(_) => Self::internal(message),
         }
@@ -324,6 +325,7 @@ impl From<ReadError> for ApiError {
             ReadError::NoLeader(_) => Self::new(ErrorCode::NoLeader, message),
             ReadError::TooStale(_) => Self::new(ErrorCode::TooStale, message),
             ReadError::NotReady(_) | ReadError::Stopping => Self::new(ErrorCode::NotReady, message),
+            ReadError::Fenced(_) => Self::new(ErrorCode::ClusterReplaced, message),
             ReadError::Storage(_) => Self {
                 message: "this node failed to read its data, which may be corrupt; run `muster cluster check`, or try \
                      another node"

@@ -24,8 +24,8 @@ use std::fmt;
 use std::pin::pin;
 use std::sync::Arc;
 
-use actix_web::http::Method;
 use actix_web::http::header::{AUTHORIZATION, HeaderValue};
+use actix_web::http::{Method, StatusCode};
 use actix_web::web::Payload;
 use actix_web::{HttpMessage, HttpRequest, HttpResponse};
 use error::ApiError;
@@ -89,7 +89,8 @@ fn check_cluster_id_header(app: &AppState, request: &HttpRequest) -> Result<(), 
     };
     match app.identity.cluster_id() {
         Some(own) if own == wanted => Ok(()),
-        Some(own) if app.identity.has_replaced(wanted) => {
+        Some(_) if let Err(fenced) = app.keyspace.check_not_fenced() => Err(fenced.into()),
+        Some(own) if app.identity.replaced_clusters().contains(&wanted) => {
             Err(ApiError::new(ErrorCode::ClusterReplaced, format!("cluster {wanted} was replaced by cluster {own}")))
         }
         Some(own) => Err(ApiError::new(
@@ -104,9 +105,23 @@ fn check_cluster_id_header(app: &AppState, request: &HttpRequest) -> Result<(), 
     }
 }
 
-/// Returns `Muster-Cluster-Age`, from which a client of another cluster tells whether this cluster may be its successor.
-fn cluster_age_header(app: &AppState) -> HeaderValue {
-    app.identity.cluster_age().map_or(HeaderValue::from_static(muster_api::header::UNKNOWN), HeaderValue::from)
+/// Tells a client that does not know this cluster yet which clusters it has replaced. When a fenced node refuses a
+/// request, it says that about its successor instead.
+fn add_takeover_headers(app: &AppState, request: &HttpRequest, response: &mut HttpResponse) {
+    let is_refused = response.status() == StatusCode::MISDIRECTED_REQUEST;
+    let replaces = match is_refused.then(|| app.identity.takeover()).flatten() {
+        Some(takeover) => {
+            response.headers_mut().insert(response::SUCCESSOR, response::id_header_value(takeover.successor));
+            takeover.replaces
+        }
+        None if is_refused || !request.headers().contains_key(response::CLUSTER) => app.identity.replaced_clusters(),
+        None => return,
+    };
+    if !replaces.is_empty()
+        && let Ok(ids) = HeaderValue::try_from(Vec::from_iter(replaces.iter().map(Uuid::to_string)).join(","))
+    {
+        response.headers_mut().insert(response::REPLACES, ids);
+    }
 }
 
 /// Refuses a request whose path differs from `Muster-Path` in more than its escaping. The path would name another key,

@@ -19,8 +19,8 @@ use uuid::Uuid;
 pub(super) const NODE: HeaderName = HeaderName::from_static(muster::NODE);
 /// `Muster-Cluster`.
 pub(super) const CLUSTER: HeaderName = HeaderName::from_static(muster::CLUSTER);
-pub(super) const CLUSTER_AGE: HeaderName = HeaderName::from_static(muster::CLUSTER_AGE);
-pub(super) const QUORUM_AGE: HeaderName = HeaderName::from_static(muster::QUORUM_AGE);
+pub(super) const SUCCESSOR: HeaderName = HeaderName::from_static(muster::SUCCESSOR);
+pub(super) const REPLACES: HeaderName = HeaderName::from_static(muster::REPLACES);
 const LEADER: HeaderName = HeaderName::from_static(muster::LEADER);
 const REVISION: HeaderName = HeaderName::from_static(muster::REVISION);
 const CREATE_REVISION: HeaderName = HeaderName::from_static(muster::CREATE_REVISION);

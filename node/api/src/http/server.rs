@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use actix_web::HttpRequest;
 use actix_web::dev::ServerHandle;
+use actix_web::http::ConnectionType;
 use actix_web::http::header::HeaderMap;
-use actix_web::http::{ConnectionType, StatusCode};
 use actix_web::web::{self, Payload, ServiceConfig};
 use muster_common::tasks;
 use muster_listener::{Limits, SiteConfig};
@@ -112,13 +112,7 @@ impl BoundSocket {
                 let app = Arc::clone(&app);
                 async move {
                     let mut response = super::handle_http_request(&app, &request, payload).await;
-                    if response.status() == StatusCode::MISDIRECTED_REQUEST {
-                        response.headers_mut().insert(response::CLUSTER_AGE, super::cluster_age_header(&app));
-                    } else if response.status() == StatusCode::SERVICE_UNAVAILABLE
-                        && let Some(age) = app.reporter.quorum_age()
-                    {
-                        response.headers_mut().insert(response::QUORUM_AGE, age.into());
-                    }
+                    super::add_takeover_headers(&app, &request, &mut response);
                     if app.stopping.load(Ordering::Relaxed) {
                         response.head_mut().set_connection_type(ConnectionType::Close);
                     }

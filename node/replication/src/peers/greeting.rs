@@ -29,22 +29,27 @@ pub enum Welcome {
     /// The connection is accepted.
     Granted {},
     /// The responding node belongs to another cluster.
-    OtherCluster {
-        /// That cluster.
-        id: Uuid,
-    },
+    OtherCluster(ClusterInfo),
     /// The responding node cannot serve this connection yet.
     NotReady {
         /// The reason, for people.
         why: String,
     },
-    /// The responding node's cluster has replaced the caller's cluster in a recovery or a restore.
-    Replaced {
-        /// The responding node's cluster.
-        by: Uuid,
-        /// How many seconds ago the caller's cluster was replaced, according to the responding node's clock.
-        ago: u64,
-    },
+}
+
+/// What a member tells the nodes outside its cluster.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClusterInfo {
+    /// The id of the member's cluster.
+    pub id: Uuid,
+    /// The clusters that it has replaced in restores and recoveries.
+    pub replaces: Vec<Uuid>,
+    /// Whether an operator has stated that takeover, so that it fences the nodes of those clusters.
+    pub is_takeover_stated: bool,
+    /// Whether the member knows a working leader.
+    pub has_leader: bool,
+    /// Whether the member is fenced, because its own cluster was replaced.
+    pub is_fenced: bool,
 }
 
 /// Sends a [`Hello`] and waits for the response. Returns `None` if the peer closed the connection.

@@ -29,7 +29,7 @@ use std::time::Duration;
 use bytes::BytesMut;
 pub use error::ConnectError;
 use error::{DeclineReason, TransportError};
-use greeting::{Hello, Welcome};
+use greeting::{ClusterInfo, Hello, Welcome};
 use links::Links;
 use muster_cluster::keyring::Keyring;
 /// The read half of a connection.
@@ -38,7 +38,7 @@ pub(crate) use muster_cluster::runtime::PeerReader;
 pub use muster_cluster::runtime::PeerStream;
 /// The write half of a connection.
 pub(crate) use muster_cluster::runtime::PeerWriter;
-use muster_cluster::runtime::{Cluster, OpenError, Options, Peer, TimestampStore};
+use muster_cluster::runtime::{Cluster, OpenError, Options, TimestampStore};
 use muster_cluster::swim::wire::Refusal;
 use muster_cluster::swim::{Config, HlcTimestamp};
 use parking_lot::Mutex;
@@ -55,16 +55,28 @@ const WELCOME_TIMEOUT: Duration = Duration::from_secs(1);
 pub const NO_PROTOCOL: u8 = 255;
 
 /// What a node reported about its cluster, see [`Peers::query_node_identity`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ReportedCluster {
     /// The node belongs to this cluster.
-    Member(Uuid),
+    Member(ClusterInfo),
     /// The node did not report a cluster id.
     NoCluster,
     /// The node accepted the connection, but did not respond in time.
     TimedOut,
     /// The node runs a release that cannot talk to this one, so it cannot tell whether it has a cluster.
     IncompatibleRelease,
+}
+
+impl ReportedCluster {
+    /// Returns what the node has said about its cluster, if it has one.
+    pub fn info(&self) -> Option<&ClusterInfo> {
+        if let Self::Member(info) = self { Some(info) } else { None }
+    }
+
+    /// Returns the id of the node's cluster, if it has one.
+    pub fn id(&self) -> Option<Uuid> {
+        self.info().map(|info| info.id)
+    }
 }
 
 /// Opens connections to peers. Cheap to clone.
@@ -128,22 +140,15 @@ impl Peers {
         let hello = Hello { cluster_id: None };
         let welcome = tokio::time::timeout(WELCOME_TIMEOUT, greeting::perform_handshake(&mut stream, &hello)).await;
         let cluster = match welcome {
-            Ok(Ok(Some(Welcome::OtherCluster { id: cluster }))) => ReportedCluster::Member(cluster),
+            Ok(Ok(Some(Welcome::OtherCluster(mut info)))) => {
+                // While a cluster is being secured, its nodes still talk to peers without a key, who may be anyone.
+                info.is_takeover_stated &= stream.is_encrypted() || self.gossip.keys().has_no_keys();
+                ReportedCluster::Member(info)
+            }
             Ok(_) => ReportedCluster::NoCluster,
             Err(_) => ReportedCluster::TimedOut,
         };
         Some((stream.peer(), cluster))
-    }
-
-    /// Asks the node `id` whether its cluster has replaced the cluster `old`, and returns how long ago. The node must be
-    /// known to have a cluster, because an empty node may join the cluster that a caller names.
-    pub async fn query_replacement(&self, id: Uuid, address: SocketAddr, old: Uuid) -> Option<Duration> {
-        let mut stream = self.gossip.open_stream(Peer::Member { id, address }, NO_PROTOCOL).await.ok()?;
-        let hello = Hello { cluster_id: Some(old) };
-        match tokio::time::timeout(WELCOME_TIMEOUT, greeting::perform_handshake(&mut stream, &hello)).await {
-            Ok(Ok(Some(Welcome::Replaced { ago, .. }))) => Some(Duration::from_secs(ago)),
-            Ok(_) | Err(_) => None,
-        }
     }
 
     /// Opens a connection for the stream kind `kind`, and returns it once the peer has accepted the handshake.
@@ -181,9 +186,7 @@ impl Peers {
             };
         match welcome {
             Some(Welcome::Granted {}) => Ok(stream),
-            Some(Welcome::OtherCluster { id } | Welcome::Replaced { by: id, .. }) => {
-                Err(DeclineReason::OtherCluster(id).into())
-            }
+            Some(Welcome::OtherCluster(info)) => Err(DeclineReason::OtherCluster(info.id).into()),
             Some(Welcome::NotReady { why }) => Err(DeclineReason::NotReady(why).into()),
             None => Err(TransportError::ClosedDuringGreeting.into()),
         }

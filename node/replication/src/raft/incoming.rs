@@ -15,7 +15,7 @@ use super::wire::{
     APPEND_STREAM, AdminRefusal, CALL_STREAM, Call, ControlCall, ControlResponse, LeaderRefusal, Response,
     SNAPSHOT_STREAM,
 };
-use crate::peers::greeting::{Hello, Welcome};
+use crate::peers::greeting::{ClusterInfo, Hello, Welcome};
 use crate::peers::tagged::Tagged;
 use crate::peers::{PeerStream, rpc};
 
@@ -27,12 +27,13 @@ impl Replication {
             return Welcome::NotReady { why: "the peer has not joined a cluster yet".to_owned() };
         };
         if hello.cluster_id != Some(own) {
-            if let Some(theirs) = hello.cluster_id
-                && let Some(replaced_at) = self.ancestry.unix_time_when_cluster_was_replaced(theirs)
-            {
-                return Welcome::Replaced { by: own, ago: self.view.clock.now().as_secs().saturating_sub(replaced_at) };
-            }
-            return Welcome::OtherCluster { id: own };
+            return Welcome::OtherCluster(ClusterInfo {
+                id: own,
+                replaces: self.ancestry.announced_clusters(),
+                is_takeover_stated: self.ancestry.is_takeover_stated(),
+                has_leader: self.view.leader().is_some(),
+                is_fenced: self.view.is_fenced(),
+            });
         }
         // Until the vote guard has confirmed that this node's disk was not rolled back, the data might still be
         // quarantined. The node must not acknowledge entries before then, so it only accepts RPC connections.

@@ -189,8 +189,6 @@ impl Replication {
         let (activity, activity_seen) = watch::channel(Activity::Idle);
         let contact = Arc::new(LeaderContact::new());
         let ancestry = Arc::new(Ancestry {
-            cluster_id: cluster_id.clone(),
-            member_list: member_list.clone(),
             configuration: storage.state().subscribe_configuration(),
             pending_settings: offline::read_pending_settings(&storage).unwrap_or_default(),
         });
@@ -238,6 +236,9 @@ impl Replication {
             transfer: transfer.clone(),
         };
         let guard = Arc::new(VoteGuard::new(on_disk, witness, eligibility, guard));
+        if let Some(takeover) = options.takeover.clone() {
+            guard.fence(takeover);
+        }
         let progress = storage.state().subscribe_progress();
         let proposer = Proposer::start(view.clone(), calls.clone(), storage.clone());
         let leases = Leases {

@@ -13,6 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::SocketAddr;
 
+use muster_ring_core::Layout;
 use muster_store::integrity::salvage::wait_until_durable;
 use muster_store::log::LogRecord;
 use muster_store::model::{ClusterOperation, Command, Operation, Position, Write, settings};
@@ -23,8 +24,8 @@ use uuid::Uuid;
 use super::store::state_machine::to_state_entry;
 use super::types::{Batch, Entry, Membership, Node, NodeId, Payload, StoredMembership, Vote, to_raft_log_id};
 use super::wire::{CALL_STREAM, Call, ControlCall, ControlResponse, Response};
+use crate::peers::Peers;
 use crate::peers::tagged::Tagged;
-use crate::peers::{Peers, ReportedCluster};
 
 /// How many revisions a recovery skips: as many as a cluster assigns in eight hours at full speed. Lost writes may have
 /// used some of these revisions, and a revision must never identify two different writes.
@@ -53,6 +54,8 @@ pub struct DiskContents {
     pub unapplied_writes: u64,
     /// The clusters that this cluster replaced in earlier recoveries.
     pub replaced_clusters: BTreeSet<Uuid>,
+    /// The layout of the ring after the last entry.
+    pub layout: Layout,
     /// The last wall-clock time that a leader has recorded, in seconds since 1970.
     pub last_write: Option<u64>,
 }
@@ -78,7 +81,8 @@ pub struct RecoveryEntries {
 /// # Errors
 /// Fails if the log or the state cannot be read or decoded.
 pub fn read_disk_contents(replica: &StoppedReplica) -> io::Result<DiskContents> {
-    let StateSummary { progress, ref membership, ref setting_names, mut last_write } = replica.state;
+    let StateSummary { progress, ref membership, ref setting_names, ref layout, mut last_write } = replica.state;
+    let mut layout = layout.clone();
     let membership = membership.as_deref().map(postcard::from_bytes::<StoredMembership>).transpose();
     let mut membership = membership.map_err(decode_error)?.map(|it| it.membership().clone()).unwrap_or_default();
     let mut replaced =
@@ -100,6 +104,9 @@ pub fn read_disk_contents(replica: &StoppedReplica) -> io::Result<DiskContents> 
                             replaced.extend(settings::parse_replaced_cluster(name));
                         }
                         Command::Cluster(ClusterOperation::NoteTime(time)) => last_write = Some(*time),
+                        Command::Cluster(ClusterOperation::ChangeLayout { change }) => {
+                            layout.try_apply_change(change.clone());
+                        }
                         Command::Cluster(_) => {}
                     }
                 }
@@ -120,6 +127,7 @@ pub fn read_disk_contents(replica: &StoppedReplica) -> io::Result<DiskContents> 
         revision: progress.revision,
         unapplied_writes: waiting,
         replaced_clusters: replaced,
+        layout,
         last_write,
     })
 }
@@ -142,7 +150,7 @@ pub(super) fn read_pending_settings(storage: &Storage) -> Option<BTreeMap<String
 /// Returns whether the node `id` of `cluster` runs at `address`, and is allowed to vote. There is no timeout.
 pub async fn is_voting(peers: &Peers, cluster: Uuid, id: Uuid, address: SocketAddr) -> bool {
     // Identify the node first, because an empty node may join the cluster that a caller names.
-    if peers.query_node_identity(address).await != Some((id, ReportedCluster::Member(cluster))) {
+    if peers.query_node_identity(address).await.is_none_or(|(found, its)| (found, its.id()) != (id, Some(cluster))) {
         return false;
     }
     let response =

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use muster_store::datadir::identity::Takeover;
 use openraft::{Config, SnapshotPolicy};
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;
@@ -33,6 +34,8 @@ pub struct Options {
     pub data_dir: PathBuf,
     /// This node's last gossip incarnation, as stored on its disk.
     pub incarnation: u64,
+    /// The takeover that has fenced this node, as stored on its disk.
+    pub takeover: Option<Takeover>,
 }
 
 pub(super) fn build_openraft_config(options: &Options) -> Result<Config, StartError> {

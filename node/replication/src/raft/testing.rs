@@ -111,6 +111,7 @@ pub(super) async fn start(
         compaction: Compaction::new(64 << 20, Some(64 << 20)),
         data_dir: dir.path().to_owned(),
         incarnation: 0,
+        takeover: None,
         removal_rule: |_, _, _| None,
     };
     let (belongs, cluster_id) = watch::channel(storage.cluster_id());

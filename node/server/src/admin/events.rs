@@ -32,7 +32,7 @@ use uuid::Uuid;
 use super::Reporter;
 
 /// The kind of each logged event that belongs in the list. Every user may read these lines, so none may name a key.
-const KINDS: [(&str, &[&str]); 9] = [
+const KINDS: [(&str, &[&str]); 10] = [
     ("election", &["leader_elected", "stepping_down", "stepped_down"]),
     (
         "node",
@@ -50,6 +50,7 @@ const KINDS: [(&str, &[&str]); 9] = [
     ("voters", &["bootstrap", "cluster_assembled", "voters_changed", "learners_changed"]),
     ("repair", &["repaired"]),
     ("rebuild", &["rebuild_permitted", "quarantined"]),
+    ("restore", &["cluster_replaced", "split_brain"]),
     ("upgrade", &["release_changed", "version_raised"]),
     ("setting", &["setting_changed"]),
     ("archive", &["archive_failed", "archive_recovered", "archive_timeline"]),

@@ -41,6 +41,8 @@ pub enum WaitKind {
     Archive,
     /// Another cluster, backup or copy of the node conflicts with the node's data.
     Conflict,
+    /// Another cluster has replaced the node's cluster.
+    Fenced,
 }
 
 impl WaitKind {
@@ -59,6 +61,7 @@ impl WaitKind {
             ("admission", Self::Admission),
             ("archive", Self::Archive),
             ("conflict", Self::Conflict),
+            ("fenced", Self::Fenced),
         ];
         let levels = kinds.map(|(name, kind)| (name, u32::from(current == Some(kind))));
         into.add_labeled_gauges("muster_waiting", "Whether this node cannot serve yet, by reason.", "reason", levels);
@@ -210,7 +213,8 @@ impl Reporter {
     pub(super) fn wait_kind(&self) -> Option<WaitKind> {
         match self.replication.guard.eligibility().borrow().disqualification {
             Some(Disqualification::RolledBack(_) | Disqualification::Diverged(_)) => Some(WaitKind::Rebuild),
-            Some(Disqualification::Duplicate(_) | Disqualification::Replaced(_)) => Some(WaitKind::Conflict),
+            Some(Disqualification::Duplicate(_)) => Some(WaitKind::Conflict),
+            Some(Disqualification::Replaced(_)) => Some(WaitKind::Fenced),
             None if self.view.is_assembling() => Some(WaitKind::Bootstrap),
             None => self.waiting().map(|waiting| waiting.kind),
         }

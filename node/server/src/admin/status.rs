@@ -180,6 +180,7 @@ impl Reporter {
             debug_build: cfg!(debug_assertions),
             cluster_id: self.view.cluster_id(),
             cluster_age_ms: created.map(|created| to_whole_millis(now.saturating_sub(created))),
+            replaced_by: self.view.takeover().map(|takeover| takeover.successor),
             cluster_version: self.view.cluster_version().0,
             restoration: restoration
                 .filter(|it| now.saturating_sub(Duration::from_millis(it.time_ms)) < RESTORATION_NOTICE),
@@ -311,11 +312,6 @@ impl Reporter {
     /// Estimates how many bytes [`Admin::defragment`](super::Admin::defragment) would free.
     pub fn garbage_bytes(&self) -> u64 {
         self.storage.state().garbage_bytes()
-    }
-
-    /// Returns how many seconds ago this node last knew its cluster to have a quorum, or `None` if it cannot tell.
-    pub fn quorum_age(&self) -> Option<u64> {
-        self.replication.guard.quorum_age()
     }
 
     /// Returns the replication lag in log entries. On the leader, this is the lag of the slowest replica. On other

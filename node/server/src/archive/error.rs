@@ -47,7 +47,7 @@ pub enum ArchiveError {
     NeedsConsent(String),
     #[error("it contains no archive; check the path")]
     Empty,
-    #[error("it belongs to the unrelated cluster {0}; give each cluster its own path")]
+    #[error("it belongs to cluster {0}, which this cluster has not replaced; give each cluster its own path")]
     OtherCluster(Uuid),
     #[error("it has no timeline {0}; `muster archive status` lists the timelines")]
     UnknownTimeline(String),

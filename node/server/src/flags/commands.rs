@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use muster_api::quantity::Span;
-use muster_common::archive::{AgeFlags, ArchiveCommand, PointFlags};
+use muster_common::archive::{AgeFlags, ArchiveCommand, PointFlags, PurposeFlags};
 use uuid::Uuid;
 
 /// Commands for the data directory of a stopped node, and for archives.
@@ -14,18 +14,24 @@ pub enum NodeCommand {
     ///
     /// Stop the node first. Without --confirm, this command changes nothing: it shows what is on the disk and what
     /// would be lost, so that you can compare the surviving disks. With --confirm, the node becomes the only voter of a
-    /// new cluster that holds this disk's data. The other old disks join that cluster after `rejoin`. Read
-    /// docs/operations/recovery.md.
+    /// new cluster that holds this disk's data, and replaces the old one. Old nodes that hear of it are fenced, and join it
+    /// after `rejoin`. Read docs/operations/recovery.md.
     Recover(Recover),
     /// After `recover` on another disk, prepares this survivor to join the new cluster
     ///
     /// The node's copy of /kv moves into a subdirectory, and is no longer used. The node keeps its ring data, and hands
     /// it over once it has joined.
     Rejoin(Rejoin),
+    /// Undoes a mistaken takeover on this fenced node. Stop the cluster that has taken over first
+    ///
+    /// The node keeps all its data, and serves its cluster again at its next start. Read "Undoing a takeover" in
+    /// docs/operations/losing-a-site.md.
+    Unfence,
     /// Fills an empty data directory from a backup, an archive or an etcd snapshot
     ///
     /// Restore the same file on one node or on all of them, and start the nodes with their usual flags. They bootstrap
-    /// one new cluster with the data of the file. Read docs/operations/backup.md.
+    /// one new cluster with the data of the file. A backup or an archive needs --replace, --clone or --isolated. Read
+    /// docs/operations/backup.md.
     Restore(Restore),
     /// Reads all data of a stopped node and reports any corruption. Changes nothing
     Check,
@@ -80,10 +86,9 @@ pub struct Restore {
     #[arg(long)]
     pub without_ring: bool,
 
-    /// Make a copy for inspection, which can run next to the real cluster. Its node ignores --peer,
-    /// --registry-address, --join and --archive
-    #[arg(long)]
-    pub isolated: bool,
+    /// What the restored cluster is.
+    #[command(flatten)]
+    pub purpose: PurposeFlags,
 
     /// Quarantine the ring data of a node that is waiting to rejoin its cluster, which may need that data
     #[arg(long)]
@@ -118,12 +123,17 @@ pub struct StoreFlags {
 }
 
 /// The arguments of `recover`.
-#[derive(Args, Debug, Clone)]
+#[derive(Args, Debug, Clone, Default)]
 pub struct Recover {
     /// Perform the recovery. CLUSTER_ID is the current cluster id, which this command prints when it is run without
     /// this flag.
     #[arg(long, value_name = "CLUSTER_ID")]
     pub confirm: Option<Uuid>,
+
+    /// Replace no cluster, and only make this copy of a data directory readable. Its node ignores --peer,
+    /// --registry-address, --join and --archive. This also works on quarantined ring files in DIR/ring.
+    #[arg(long)]
+    pub isolated: bool,
 
     /// Recover even if something responds at the last known address of another member. Use this only if that address
     /// now belongs to a different program.

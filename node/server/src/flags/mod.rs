@@ -47,7 +47,7 @@ Common options:
       --archive <URL>           Back up continuously to s3://BUCKET/PATH
       --config <FILE>           Read options from a TOML file
 
-Offline commands: recover, rejoin, restore, check, verify, archive
+Offline commands: recover, rejoin, unfence, restore, check, verify, archive
 
 Without options, the node runs as a cluster of one.
 Run `muster-node --help` for all options and their environment variables.

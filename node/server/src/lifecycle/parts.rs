@@ -68,7 +68,7 @@ pub struct NodeParts {
     pub handover: Arc<Handover>,
     /// What the client port serves.
     pub services: Services,
-    pub(super) archiver: Option<Arc<Archiver>>,
+    archiver: Option<Arc<Archiver>>,
     storage: Arc<Storage>,
     /// The handle to the gossip protocol.
     pub gossip: Cluster,
@@ -89,7 +89,9 @@ impl NodeParts {
         http_at: SocketAddr,
     ) -> Result<Self, StartError> {
         let flags = context.flags.clone();
+        let takeover = context.identity.lock().takeover().filter(|it| it.fences(storage.cluster_id())).cloned();
         let options = raft::Options {
+            takeover,
             id: context.identity.lock().id(),
             name: flags.name.clone(),
             priority: flags.priority,
@@ -146,7 +148,7 @@ impl NodeParts {
             storage: storage.clone(),
         };
         let cluster = gossip.cluster.clone();
-        let identity = Arc::new(NodeIdentity::new(&replication, storage.subscribe_cluster_id(), !has_peers));
+        let identity = Arc::new(NodeIdentity::new(&replication, !has_peers));
         let backups = Backups::new(
             identity.clone(),
             keyspace.clone(),
@@ -200,6 +202,11 @@ impl NodeParts {
             context,
             joining,
         })
+    }
+
+    /// Returns the archiver, unless this node is fenced. Its last entries could then fork the successor's archive.
+    pub(super) fn archiver_for_shutdown(&self) -> Option<&Archiver> {
+        self.archiver.as_deref().filter(|_| !self.replication.view.is_fenced())
     }
 
     /// Returns the ring keyspace, for simulations that bypass HTTP.

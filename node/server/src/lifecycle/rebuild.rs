@@ -10,8 +10,8 @@ use std::time::Duration;
 use muster_client::http::{Credentials, Registry};
 use muster_cluster::world;
 use muster_common::tasks::join_all;
+use muster_replication::peers::Peers;
 use muster_replication::peers::tagged::Tagged;
-use muster_replication::peers::{Peers, ReportedCluster};
 use muster_store::datadir::identity::Identity;
 use muster_store::integrity::salvage;
 use muster_store::storage;
@@ -129,7 +129,7 @@ impl<'a> Applicant<'a> {
     /// Returns the decision of the node at `address`, or `None` if no member of this node's cluster responds there.
     async fn ask(&self, peers: &Peers, address: SocketAddr) -> Option<Result<(), RebuildRefusal>> {
         // Identify the node first, because a node without a cluster would join any cluster that a caller names.
-        let (_, ReportedCluster::Member(cluster_id)) = peers.query_node_identity(address).await? else { return None };
+        let cluster_id = peers.query_node_identity(address).await?.1.id()?;
         if self.cluster_id.is_some_and(|own| own != cluster_id) {
             return None;
         }

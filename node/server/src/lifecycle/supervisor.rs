@@ -285,7 +285,7 @@ impl<P: ClientPort> Supervisor<P> {
         }
         if !leaves_cluster {
             info!(event = "shutdown"; "received {signal}, shutting down (send it again to exit immediately)");
-            OptionFuture::from(parts.archiver.as_deref().map(Archiver::check_before_stop)).await;
+            OptionFuture::from(parts.archiver_for_shutdown().map(Archiver::check_before_stop)).await;
             return Ok(LifecycleEvent::Stopped);
         }
         info!(
@@ -328,7 +328,7 @@ impl<P: ClientPort> Supervisor<P> {
             }
             // After any other end, this node's data may be wrong or outdated.
             if matches!(end, Ok(LifecycleEvent::Stopped | LifecycleEvent::Removed)) {
-                OptionFuture::from(parts.archiver.as_deref().map(Archiver::flush)).await;
+                OptionFuture::from(parts.archiver_for_shutdown().map(Archiver::flush)).await;
                 events::flush().await;
             }
         };
@@ -421,6 +421,7 @@ impl<P: ClientPort> Supervisor<P> {
                 Mode::Restored(restored) => restored.predecessors.clone(),
                 _ => settings::replaced_clusters(&storage.state().subscribe_configuration().borrow()),
             },
+            fenced: identity.takeover().is_some_and(|it| it.fences(storage.cluster_id())),
             restored: matches!(mode, Mode::Restored(_)),
             replica: flags.replica,
         };

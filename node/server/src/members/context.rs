@@ -42,7 +42,7 @@ pub enum Mode {
     Restored(RestoredData),
     /// The node belongs to a cluster.
     Member,
-    /// The node serves a copy from `restore --isolated`, without a peer port, registries, seeds or an archive.
+    /// The node serves a copy from `restore --isolated` or `recover --isolated`, without a peer port, registries, seeds or an archive.
     Isolated,
 }
 

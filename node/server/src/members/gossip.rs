@@ -90,6 +90,7 @@ impl Gossip {
                 None => context.with_identity(|identity| identity.restored_from()).await,
             },
             bootstrap_vote: None,
+            is_fenced: false,
             awaited_cluster: None,
             is_read_replica: flags.replica,
             zone: flags.zone.clone().unwrap_or_default(),

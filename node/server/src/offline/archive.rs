@@ -183,7 +183,18 @@ fn describe_branch(catalog: &Catalog, branch: &Branch, ranges: &[[RestorePoint; 
 
 async fn drop_branches(plan: &DropPlan, is_confirmed: bool, as_json: bool) -> Result<(), ArchiveError> {
     let unreadable = plan.unreadable.iter().map(|it| format!("timeline {}, which is unreadable: {}", it.id, it.error));
-    let dropped = Vec::from_iter(plan.branches.iter().map(Branch::describe).chain(unreadable));
+    let describe = |branch: &Branch| {
+        let id = branch.timeline.id;
+        match plan.remaining.ids().into_iter().rfind(|kept| kept.number < id.number && kept.cluster != id.cluster) {
+            Some(kept) => format!(
+                "{}. Its cluster HAS REPLACED the cluster of timeline {}, so it may be the only backup of the writes since",
+                branch.describe(),
+                kept.number
+            ),
+            None => branch.describe(),
+        }
+    };
+    let dropped = Vec::from_iter(plan.branches.iter().map(describe).chain(unreadable));
     let afterwards = match plan.remaining.choose(Target::LATEST, &PointFlags::default()) {
         Ok(chosen) => format!("returns {}", chosen.describe()),
         Err(error) => format!("still fails: {error}"),

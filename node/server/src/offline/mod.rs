@@ -5,3 +5,4 @@ pub mod check;
 pub mod recovery;
 pub mod rejoin;
 pub mod restore;
+pub mod unfence;

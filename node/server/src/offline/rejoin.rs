@@ -80,10 +80,13 @@ pub fn run_rejoin_command(flags: &Flags, how: Rejoin) -> Result<String, RejoinEr
         .to_owned())
 }
 
-/// Fails unless the other voters have the data, and a quorum without this node.
+/// Fails unless the cluster was replaced, or the other voters have the data, and a quorum without this node.
 fn check_cluster_survives(dir: &Path, flags: &Flags, how: Rejoin) -> Result<(), RejoinError> {
     let as_only_copy = if how.even_if_only_copy { Ok(()) } else { Err(RejoinError::OnlyCopy(dir.to_owned())) };
     let Ok((identity, _)) = Identity::read(dir) else { return as_only_copy };
+    if identity.takeover().is_some_and(|it| it.fences(storage::read_cluster_id(dir).ok().flatten())) {
+        return Ok(());
+    }
     let me = identity.id();
     let contents = StoppedReplica::read(dir).ok().and_then(|replica| offline::read_disk_contents(&replica).ok());
     let voter_sets = contents.filter(|contents| !contents.voters.is_empty()).map(|contents| contents.voter_sets);

@@ -2,43 +2,35 @@
 
 use std::sync::Arc;
 
-use muster_replication::clock::ClusterClock;
-use muster_replication::raft::{Ancestry, Leadership, Replication};
+use muster_replication::raft::{Ancestry, ClusterView, Leadership, Replication};
+use muster_store::datadir::identity::Takeover;
 use tokio::sync::watch;
 use uuid::Uuid;
 
-/// The ids of this node and its cluster, and the clusters that it has replaced.
+/// The ids of this node and its cluster, and that cluster's predecessors and successor.
 #[derive(Debug)]
 pub struct NodeIdentity {
-    node_id: Uuid,
-    cluster_id: watch::Receiver<Option<Uuid>>,
+    view: Arc<ClusterView>,
     leadership: watch::Receiver<Leadership>,
     /// `None` for an isolated copy, which is no cluster's successor.
     ancestry: Option<Arc<Ancestry>>,
-    clock: Arc<ClusterClock>,
 }
 
 impl NodeIdentity {
-    pub(crate) fn new(replication: &Replication, cluster_id: watch::Receiver<Option<Uuid>>, is_isolated: bool) -> Self {
+    pub(crate) fn new(replication: &Replication, is_isolated: bool) -> Self {
         let Replication { view, ancestry, .. } = replication;
         let ancestry = (!is_isolated).then(|| ancestry.clone());
-        Self {
-            node_id: view.me(),
-            cluster_id,
-            leadership: view.subscribe_leadership(),
-            ancestry,
-            clock: view.clock.clone(),
-        }
+        Self { view: view.clone(), leadership: view.subscribe_leadership(), ancestry }
     }
 
     /// Returns this node's id.
     pub fn node_id(&self) -> Uuid {
-        self.node_id
+        self.view.me()
     }
 
     /// Returns the id of the cluster. Once the node has one, it never changes.
     pub fn cluster_id(&self) -> Option<Uuid> {
-        *self.cluster_id.borrow()
+        self.view.cluster_id()
     }
 
     /// Returns the term of this node's vote, which never decreases.
@@ -46,17 +38,13 @@ impl NodeIdentity {
         self.leadership.borrow().term
     }
 
-    /// Whether this cluster has replaced `cluster` in a recovery or a restore.
-    pub fn has_replaced(&self, cluster: Uuid) -> bool {
-        self.ancestry.as_ref().is_some_and(|ancestry| ancestry.replaced_clusters().contains(&cluster))
+    /// Returns the clusters that this cluster has replaced in recoveries and restores, the most recent first.
+    pub fn replaced_clusters(&self) -> Vec<Uuid> {
+        self.ancestry.as_ref().map(|ancestry| ancestry.announced_clusters()).unwrap_or_default()
     }
 
-    /// Returns the seconds since this cluster was created or last replaced another, if that is known.
-    pub fn cluster_age(&self) -> Option<u64> {
-        let ancestry = self.ancestry.as_ref()?;
-        let replacements =
-            ancestry.replaced_clusters().into_iter().filter_map(|id| ancestry.unix_time_when_cluster_was_replaced(id));
-        let created = replacements.chain(ancestry.unix_time_of_creation()).max()?;
-        Some(self.clock.now().as_secs().saturating_sub(created))
+    /// Returns the takeover that has fenced this node, if any.
+    pub fn takeover(&self) -> Option<Takeover> {
+        self.view.takeover()
     }
 }

@@ -47,6 +47,9 @@ struct IdentityFile {
     /// Whether the data is a copy for inspection, in which case the node must not contact the original cluster.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     is_isolated: bool,
+    /// The takeover that has fenced this node. It outlasts `rejoin`, so that the node never returns to a replaced cluster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    takeover: Option<Takeover>,
     /// Whether the last leader that this node has met lacked some of its committed entries.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     has_diverged: bool,
@@ -65,6 +68,17 @@ struct IdentityFile {
     voters: BTreeMap<Uuid, SocketAddr>,
     /// The addresses of members that were recently alive.
     peers: Vec<String>,
+}
+
+/// An operator's statement that one cluster replaces others, as a node of that cluster has reported it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Takeover {
+    /// The cluster that has taken over.
+    pub successor: Uuid,
+    /// The clusters that it has replaced.
+    pub replaces: Vec<Uuid>,
+    /// The peer address of the node that has reported it.
+    pub address: SocketAddr,
 }
 
 /// The identity stored in a data directory.
@@ -110,6 +124,13 @@ pub enum IdentityError {
         /// The version of the file.
         found: u32,
     },
+}
+
+impl Takeover {
+    /// Whether the takeover fences the members of `cluster`.
+    pub fn fences(&self, cluster: Option<Uuid>) -> bool {
+        cluster.is_some_and(|id| self.replaces.contains(&id))
+    }
 }
 
 impl IdentityError {
@@ -213,12 +234,13 @@ impl Identity {
             }
             Err(error) => return Err(error),
         };
-        let content = IdentityFile {
+        let former_cluster = crate::storage::read_cluster_id(former).ok().flatten();
+        let mut content = IdentityFile {
             id: world::uuid(),
             bootstrap_claim: None,
             supports: None,
             joins: true,
-            former_cluster: crate::storage::read_cluster_id(former).ok().flatten(),
+            former_cluster,
             left: false,
             is_new: true,
             is_isolated: false,
@@ -228,6 +250,11 @@ impl Identity {
             has_ring: false,
             ..content
         };
+        // A fenced node looks for the successor instead.
+        if let Some(takeover) = content.takeover.as_ref().filter(|it| it.fences(former_cluster)) {
+            content.former_cluster = Some(takeover.successor);
+            content.peers.push(takeover.address.to_string());
+        }
         Self { path: dir.join(IDENTITY), content }.save()
     }
 
@@ -296,12 +323,14 @@ impl Identity {
 
     /// Gives this node a new id for the cluster that a recovery creates from its data. Clears the peers, because they
     /// belong to the old cluster.
-    pub fn reset_for_recovery(&mut self, id: Uuid) -> Result<(), IdentityError> {
+    pub fn reset_for_recovery(&mut self, id: Uuid, is_isolated: bool) -> Result<(), IdentityError> {
         self.update_and_save(|content| {
             content.id = id;
             content.bootstrap_claim = None;
             content.supports = None;
             content.left = false;
+            content.is_isolated |= is_isolated;
+            content.takeover = None;
             content.has_diverged = false;
             content.has_ring = false;
             content.external = None;
@@ -315,7 +344,7 @@ impl Identity {
         self.content.joins
     }
 
-    /// Whether the data comes from `muster restore --isolated`.
+    /// Whether the data comes from `restore --isolated` or `recover --isolated`.
     pub(super) fn is_isolated(&self) -> bool {
         self.content.is_isolated
     }
@@ -396,6 +425,25 @@ impl Identity {
         self.update_and_save(|content| content.has_diverged = has_diverged)
     }
 
+    /// Returns the takeover that has fenced this node, or had fenced it before `rejoin`.
+    pub fn takeover(&self) -> Option<&Takeover> {
+        self.content.takeover.as_ref()
+    }
+
+    /// Records the takeover that fences this node.
+    pub fn set_takeover(&mut self, takeover: Takeover) -> Result<(), IdentityError> {
+        self.update_and_save(|content| content.takeover = Some(takeover))
+    }
+
+    /// Forgets the takeover. The successor's address is kept, so that the node is fenced again if that cluster still runs.
+    pub fn clear_takeover(&mut self) -> Result<(), IdentityError> {
+        self.update_and_save(|content| {
+            let Some(takeover) = content.takeover.take() else { return };
+            content.former_cluster.take_if(|id| *id == takeover.successor);
+            content.peers.push(takeover.address.to_string());
+        })
+    }
+
     /// Returns the last known peer address of another voter.
     pub fn voter_address(&self, id: Uuid) -> Option<SocketAddr> {
         self.content.voters.get(&id).copied()
@@ -455,7 +503,7 @@ mod tests {
         first.set_peer_addresses(vec!["10.0.0.2:8051".into()]).unwrap();
         first.mark_as_left_cluster().unwrap();
         let id = Uuid::new_v4();
-        first.reset_for_recovery(id).unwrap();
+        first.reset_for_recovery(id, false).unwrap();
         let again = Identity::open(dir.path(), true).unwrap();
         assert_eq!((again.id(), again.ports(), again.cluster_name()), (id, (Some(1), Some(2)), Some("muster")));
         assert!(again.peer_addresses().is_empty() && !again.has_left_cluster());

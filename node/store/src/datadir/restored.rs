@@ -37,7 +37,7 @@ use crate::storage::Storage;
 pub struct RestoredData {
     /// Identifies the run of `muster restore` that wrote the data.
     pub id: RestoreId,
-    /// The cluster that made the backup, followed by the clusters that it had replaced.
+    /// The cluster that made the backup, followed by the clusters that it had replaced. A clone has none.
     pub predecessors: Vec<Uuid>,
     /// The cluster that this node bootstraps with the data, once that is decided.
     pub cluster_id: Option<Uuid>,

@@ -30,7 +30,7 @@ pub enum DirState {
     Installing,
     /// The data belongs to a cluster.
     Member,
-    /// The data is a copy from `restore --isolated`.
+    /// The data is a copy from `restore --isolated` or `recover --isolated`.
     Isolated,
     /// The node has left its cluster, or was removed from it.
     Left,
@@ -60,6 +60,8 @@ pub enum Command {
     Recover,
     /// `muster-node rejoin`.
     Rejoin,
+    /// `muster-node unfence`.
+    Unfence,
     /// `muster cluster check --data-dir`.
     Check,
     /// The running node has left its cluster, or was removed from it.
@@ -153,14 +155,14 @@ fn decide(state: DirState, command: Command) -> Result<Action, DirRefusal> {
         (Start { leaves_on_stop: true, .. } | Rejoin, Left) => Ok(Quarantine),
         (Start { .. } | Rejoin, Quarantining) => Ok(FinishQuarantine),
         (Start { .. } | Recover, Recovering) => Ok(FinishRecovery),
-        (Start { .. } | Preview | Recover | Rejoin, Restoring) => Err(DirRefusal::PartialRestore),
+        (Start { .. } | Preview | Recover | Rejoin | Unfence, Restoring) => Err(DirRefusal::PartialRestore),
 
         (Restore, Empty | Unjoined | Rejoining | Restoring | Staged) => Ok(Proceed),
         (Restore, Foreign | Installing | Member | Isolated | Left | Quarantining | Recovering | Corrupt) => {
             Err(DirRefusal::NotEmpty)
         }
 
-        (Preview | Recover | Check, Empty | Foreign) => Err(DirRefusal::NoData),
+        (Preview | Recover | Unfence | Check, Empty | Foreign) => Err(DirRefusal::NoData),
         (Preview | Recover, Unjoined | Rejoining | Staged) => Err(DirRefusal::NoCluster),
         (Preview | Recover, Installing | Member | Isolated | Left | Corrupt) => Ok(Proceed),
         (Preview | Recover | Check, Quarantining) | (Preview | Rejoin, Recovering) | (Rejoin, Installing) => {
@@ -169,6 +171,9 @@ fn decide(state: DirState, command: Command) -> Result<Action, DirRefusal> {
 
         (Rejoin, Empty | Foreign | Unjoined | Rejoining | Staged) => Ok(Report),
         (Rejoin, Member | Isolated | Corrupt) => Ok(Proceed),
+
+        (Unfence, Unjoined | Rejoining | Staged | Member | Isolated | Left | Corrupt) => Ok(Proceed),
+        (Unfence, Installing | Quarantining | Recovering) => Err(DirRefusal::Interrupted),
 
         (Check, Restoring | Staged) => Err(DirRefusal::UnusedRestore),
         (Check, Unjoined | Rejoining | Installing | Member | Isolated | Left | Recovering | Corrupt) => Ok(Proceed),
@@ -325,6 +330,7 @@ mod tests {
             ("--require-data", start(true, false)),
             ("--leave-on-stop", start(false, true)),
             ("restore", Command::Restore),
+            ("unfence", Command::Unfence),
             ("recover", Command::Preview),
             ("--confirm", Command::Recover),
             ("rejoin", Command::Rejoin),

@@ -49,6 +49,8 @@ pub struct RestoreId {
     pub checksum: u64,
     /// Whether the restored data includes the ring.
     pub has_ring: bool,
+    /// Whether the restored cluster is independent of the cluster that made the backup, instead of replacing it.
+    pub is_clone: bool,
     /// When the restore began, in seconds since 1970.
     pub time: u64,
 }
@@ -56,6 +58,6 @@ pub struct RestoreId {
 impl RestoreId {
     /// Returns whether both restores have produced the same data.
     pub fn has_same_data(self, other: Self) -> bool {
-        (self.checksum, self.has_ring) == (other.checksum, other.has_ring)
+        (self.checksum, self.has_ring, self.is_clone) == (other.checksum, other.has_ring, other.is_clone)
     }
 }

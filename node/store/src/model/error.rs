@@ -79,6 +79,9 @@ pub enum ReadError {
     /// The node is shutting down.
     #[error("this node is stopping; use another node")]
     Stopping,
+    /// This cluster has replaced the node's cluster, so the node serves no data.
+    #[error("this node is fenced, because cluster {0} has replaced its cluster; use the nodes of that cluster")]
+    Fenced(uuid::Uuid),
     /// The disk failed, or the data on it is corrupt.
     #[error("{0}")]
     Storage(String),

@@ -48,6 +48,9 @@ pub const RESTORED_FROM: ClusterRecord<RestoreId> =
     ClusterRecord::json("restored_from", "the admission of restored nodes");
 /// The restore or the recovery that has created the cluster.
 pub const RESTORATION: ClusterRecord<Restoration> = ClusterRecord::json("restoration", "reports of the last restore");
+/// Whether an operator has said that this cluster replaces the clusters in [`REPLACED`], which fences their nodes.
+pub const TAKEOVER_STATED: ClusterRecord<bool> =
+    ClusterRecord::json("takeover_stated", "the fencing of replaced clusters");
 /// The name of each node that was removed, by its id. No value is malformed.
 pub const REMOVED: ClusterRecord<String> = ClusterRecord {
     name: Cow::Borrowed("removed/"),
@@ -58,7 +61,7 @@ pub const REMOVED: ClusterRecord<String> = ClusterRecord {
 /// How this cluster has replaced another one, by that cluster's id.
 pub const REPLACED: ClusterRecord<Replacement> = ClusterRecord {
     name: Cow::Borrowed("replaced/"),
-    pauses: "the notice to the nodes of the replaced cluster",
+    pauses: "the order in which replaced clusters are announced",
     parse: |text| {
         let mut numbers = text.split(' ').map(|word| word.parse().ok());
         Some(Replacement { time: numbers.next()??, revision: numbers.next()??, index: numbers.next()?? })
@@ -163,6 +166,7 @@ pub fn find_malformed(configuration: &Configuration) -> Vec<MalformedRecord> {
         ASSEMBLING.check(configuration),
         RESTORED_FROM.check(configuration),
         RESTORATION.check(configuration),
+        TAKEOVER_STATED.check(configuration),
         REPLACED.check(configuration),
     ];
     numbers.iter().map(|record| record.check(configuration)).chain(others).filter_map(Result::err).collect()
@@ -198,10 +202,11 @@ mod tests {
         check(&RETENTION_PAUSED, "retention_paused", "17");
         check(&CREATED, "created", "17");
         check(&ASSEMBLING, "assembling", "true");
+        check(&TAKEOVER_STATED, "takeover_stated", "true");
         check(&REMOVED.of(1), "removed/1", "n1");
         check(&REPLACED.of(1), "replaced/1", "17 5 9");
         check(&DIVERGED.of(1), "diverged/1", &with_id(r#"{"node":"ID","last_confirmed":1,"index":2}"#));
-        check(&RESTORED_FROM, "restored_from", r#"{"checksum":1,"has_ring":true,"time":2}"#);
+        check(&RESTORED_FROM, "restored_from", r#"{"checksum":1,"has_ring":true,"is_clone":false,"time":2}"#);
         check(&RESTORATION, "restoration", r#"{"is_recovery":true,"time_ms":1,"kv_time_ms":2,"ring_time_ms":3}"#);
         let permit = r#"{"id":"ID","time":{"secs":1,"nanos":2},"keeps_slots":true,"is_rollback":false}"#;
         check(&REBUILD.of("n1"), "rebuild/n1", &with_id(permit));

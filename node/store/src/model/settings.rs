@@ -1,6 +1,8 @@
 //! The replicated configuration: the settings of [`muster_api::settings`], and what follows from its [records](super::records).
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::ops::Bound;
 
 pub use muster_api::settings::*;
 use uuid::Uuid;
@@ -13,9 +15,9 @@ pub fn min_voters(configuration: &BTreeMap<String, String>) -> u32 {
 }
 
 /// Returns whether the setting `name` is carried over when a backup is restored. Settings about individual nodes are
-/// not, because they are meaningless in the new cluster.
-pub fn is_kept_by_restore(name: &str) -> bool {
-    ALL.iter().any(|setting| setting.name == name) || name.starts_with(&*REPLACED.name)
+/// not, because they are meaningless in the new cluster. Only a successor inherits the claims to have replaced a cluster.
+pub fn is_kept_by_restore(name: &str, is_successor: bool) -> bool {
+    ALL.iter().any(|setting| setting.name == name) || (is_successor && parse_replaced_cluster(name).is_some())
 }
 
 /// Returns whether retention is paused at this log time; see `RETENTION_PAUSED`.
@@ -23,16 +25,12 @@ pub fn is_retention_paused(configuration: &BTreeMap<String, String>, log_time_ms
     RETENTION_PAUSED.get(configuration).map_or(true, |until| Some(log_time_ms) < until)
 }
 
-/// Returns when this cluster replaced `cluster`, in seconds since 1970, or `None` if it did not. An unknown time is
-/// returned as the far future, which stops no node of that cluster.
-pub fn cluster_replacement_time(configuration: &BTreeMap<String, String>, cluster: Uuid) -> Option<u64> {
-    let record = REPLACED.of(cluster);
-    configuration.contains_key(&*record.name).then(|| record.get_valid(configuration).map_or(u64::MAX, |it| it.time))
-}
-
-/// Returns the ids of the earlier clusters that this cluster replaced through recoveries.
+/// Returns the clusters that this cluster has replaced in restores and recoveries, the most recent first.
 pub fn replaced_clusters(configuration: &BTreeMap<String, String>) -> Vec<Uuid> {
-    configuration.keys().filter_map(|name| parse_replaced_cluster(name)).collect()
+    let records = configuration.range::<str, _>((Bound::Included(&*REPLACED.name), Bound::Unbounded));
+    let mut ids = Vec::from_iter(records.map_while(|(name, _)| parse_replaced_cluster(name)));
+    ids.sort_by_cached_key(|id| Reverse(REPLACED.of(id).get_valid(configuration).map(|it| it.time)));
+    ids
 }
 
 /// Returns the id of the replaced cluster if `name` is a setting of the form `replaced/<id>`.

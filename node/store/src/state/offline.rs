@@ -3,11 +3,12 @@
 use std::path::Path;
 
 use bytes::Bytes;
+use muster_ring_core::Layout;
 
 use super::history::times;
 use super::{ApplyProgress, open_engine_read_only, to_apply_progress};
 use crate::files::{OpenError, create_scratch_dir};
-use crate::rows::{CONFIGURATION, MEMBERSHIP};
+use crate::rows::{CONFIGURATION, LAYOUT, MEMBERSHIP};
 
 /// What the state of a stopped node says about its cluster.
 #[derive(Debug)]
@@ -18,6 +19,8 @@ pub struct StateSummary {
     pub membership: Option<Bytes>,
     /// The names in the replicated configuration.
     pub setting_names: Vec<String>,
+    /// The layout of the ring.
+    pub layout: Layout,
     /// The wall-clock time of the last write, in seconds since 1970.
     pub last_write: Option<u64>,
 }
@@ -35,6 +38,7 @@ impl StateSummary {
             progress: to_apply_progress(&applied),
             membership: engine.get(MEMBERSHIP)?,
             setting_names,
+            layout: engine.get(LAYOUT)?.and_then(|row| postcard::from_bytes(&row).ok()).unwrap_or_default(),
             last_write: times::time_of_revision(&snapshot, u64::MAX).ok().flatten(),
         })
     }

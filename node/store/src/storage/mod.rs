@@ -390,7 +390,7 @@ pub fn read_cluster_id(dir: &Path) -> Result<Option<Uuid>, OpenError> {
 ///
 /// # Errors
 /// When the directory is in use or cannot be opened, or if this release does not support its format.
-pub(crate) fn lock_data_dir(dir: &Path) -> Result<LockedDir, OpenError> {
+pub fn lock_data_dir(dir: &Path) -> Result<LockedDir, OpenError> {
     create_and_lock(dir, LockedDir::lock)
 }
 

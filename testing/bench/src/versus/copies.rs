@@ -69,7 +69,7 @@ async fn measure_store(store: &Store, round: u64) -> [Duration; ROWS.len()] {
     let [file, copy, data_dir] = ["backup", "copy", "data"].map(|name| dir.path().join(name));
     let endpoint = store.addresses().await[0];
     let (backup, restore) = match store.servers {
-        Servers::Muster(_) => (format!("muster -e {endpoint} backup"), "muster restore"),
+        Servers::Muster(_) => (format!("muster -e {endpoint} backup"), "muster restore --clone"),
         Servers::Etcd(_) => (format!("etcdctl --endpoints {endpoint} snapshot save"), "etcdutl snapshot restore"),
     };
     let backup = time(|| run(command(store, &backup).arg(&file)));

@@ -87,35 +87,43 @@ async fn a_restore_has_keys_users_and_leases_and_never_goes_back() {
     cluster.nodes[0].kill();
 
     let data = cluster.nodes[0].dir().display().to_string();
-    assert!(muster(&["restore", file, "--data-dir", &data]).await.exits(1).err.contains("it is not empty"));
+    assert!(
+        muster(&["restore", file, "--replace", "--data-dir", &data]).await.exits(1).err.contains("it is not empty")
+    );
     let mut bytes = fs::read(file).unwrap();
     let corrupt = dir.join("damaged").display().to_string();
     bytes[100_000] ^= 1;
     let earlier = format!("{data}-earlier");
-    muster(&["restore", file, "--data-dir", &earlier]).await.exits(0);
+    muster(&["restore", file, "--replace", "--data-dir", &earlier]).await.exits(0);
     for content in [&bytes[..], &bytes[..5_000]] {
         fs::write(&corrupt, content).unwrap();
         let new = format!("{data}-{}", content.len());
-        assert!(muster(&["restore", &corrupt, "--data-dir", &new]).await.exits(1).err.contains("checksum mismatch"));
+        assert!(
+            muster(&["restore", &corrupt, "--replace", "--data-dir", &new])
+                .await
+                .exits(1)
+                .err
+                .contains("checksum mismatch")
+        );
         assert!(
             run("muster-node", &["--data-dir", &new], b"").await.exits(1).err.contains("a restore was interrupted")
         );
         assert!(run("muster-node", &["check", "--data-dir", &new], b"").await.exits(1).err.contains("holds a restore"));
-        muster(&["restore", &corrupt, "--data-dir", &earlier]).await.exits(1);
-        muster_reading(&["restore", "-", "--data-dir", &earlier], content).await.exits(1);
+        muster(&["restore", &corrupt, "--replace", "--data-dir", &earlier]).await.exits(1);
+        muster_reading(&["restore", "-", "--replace", "--data-dir", &earlier], content).await.exits(1);
         assert!(!fs::read(format!("{earlier}/restoring")).unwrap().is_empty(), "the earlier restore is gone");
     }
     let inside = format!("{earlier}/today.backup");
     fs::copy(file, &inside).unwrap();
-    muster(&["restore", &inside, "--data-dir", &earlier]).await.exits(0);
+    muster(&["restore", &inside, "--replace", "--data-dir", &earlier]).await.exits(0);
     let kept = fs::read(&inside).expect("a restore keeps the operator's files");
-    muster_reading(&["restore", "-", "--data-dir", &earlier], &kept).await.exits(0);
+    muster_reading(&["restore", "-", "--replace", "--data-dir", &earlier], &kept).await.exits(0);
     // A node does not start on half a restore, and the next restore begins anew.
     fs::write(format!("{data}/restoring"), "").unwrap();
     assert!(run("muster-node", &["--data-dir", &data], b"").await.exits(1).err.contains("a restore was interrupted"));
 
     for _ in 0..2 {
-        muster(&["restore", file, "--data-dir", &data]).await.exits(0);
+        muster(&["restore", file, "--replace", "--data-dir", &data]).await.exits(0);
         cluster.nodes[0].start().await;
         let new = cluster.add(&[]);
         cluster.nodes[new].start().await;
@@ -383,7 +391,7 @@ async fn a_backup_under_load_survives_a_death_and_has_the_ring() {
     for is_imported in [false, true] {
         let mut restored = Plan::new(1).lay();
         let data = restored.nodes[0].dir().display().to_string();
-        let mut restore = vec!["restore", "-", "--data-dir", &data];
+        let mut restore = vec!["restore", "-", "--replace", "--data-dir", &data];
         restore.extend(is_imported.then_some("--without-ring"));
         muster_reading(&restore, &backup[..backup.len() - 1]).await.exits(1);
         muster_reading(&restore, &backup).await.exits(0);
@@ -428,7 +436,7 @@ async fn a_backup_fails_while_a_slot_has_no_majority() {
     let file = file.to_str().unwrap();
     assert!(muster(&["verify", file, "--max-age", "1h"]).await.exits(1).err.contains("need an archive"));
     let mut restored = Plan::new(1).without_registry().lay();
-    muster(&["restore", file, "--data-dir", restored.nodes[0].dir().to_str().unwrap()]).await.exits(0);
+    muster(&["restore", file, "--replace", "--data-dir", restored.nodes[0].dir().to_str().unwrap()]).await.exits(0);
     restored.nodes[0].start().await;
     muster(&["-e", &restored.endpoint(0), "wait", "leader"]).await.exits(0);
     let events = muster(&["-e", &restored.endpoint(0), "status", "events"]).await.exits(0).out;

@@ -51,7 +51,7 @@ async fn wait_for_log(node: &Node, text: &str) {
 async fn restored(more: &[&str]) -> Cluster {
     let cluster = Plan::new(1).without_registry().args(&["--secret", &fixture("secret")]).args(more).lay();
     let dir = cluster.nodes[0].dir().to_str().unwrap();
-    let said = muster(&["restore", &fixture("backup"), "--data-dir", dir]).await.exits(0);
+    let said = muster(&["restore", &fixture("backup"), "--replace", "--data-dir", dir]).await.exits(0);
     assert!(said.out.contains("keys of /kv: 6, of the ring: 2; leases: 2; users: 3"), "{}", said.out);
     cluster
 }
@@ -125,7 +125,7 @@ async fn a_data_directory_is_left_untouched() {
         for command in [&["recover"][..], &["rejoin", "--even-if-only-copy"]] {
             assert_refused(run("muster-node", &[command, &["--data-dir", path]].concat(), b"").await);
         }
-        for command in [&["restore", &backup][..], &["cluster", "check"]] {
+        for command in [&["restore", &backup, "--replace"][..], &["cluster", "check"]] {
             assert_refused(muster(&[command, &["--data-dir", path]].concat()).await);
         }
         assert!(read_tree(dir.path()) == before, "{packed} without {lost} has changed");
@@ -152,7 +152,7 @@ async fn an_archive_is_left_untouched_and_is_not_empty() {
     let (archive, secret) = (dir.path().to_str().unwrap(), fixture("secret"));
     let before = read_tree(dir.path());
     for command in [
-        &["restore", archive, "--data-dir", target.path().to_str().unwrap()][..],
+        &["restore", archive, "--replace", "--data-dir", target.path().to_str().unwrap()][..],
         &["verify", archive],
         &["archive", "status", archive],
         &["archive", "log", archive],
@@ -233,7 +233,9 @@ async fn a_rolling_upgrade_ends_in_a_restore_and_never_in_an_empty_cluster() {
 
     cluster.nodes[1].stop().await;
     cluster.nodes[1].wipe();
-    muster(&["restore", &fixture("backup"), "--data-dir", cluster.nodes[1].dir().to_str().unwrap()]).await.exits(0);
+    muster(&["restore", &fixture("backup"), "--replace", "--data-dir", cluster.nodes[1].dir().to_str().unwrap()])
+        .await
+        .exits(0);
     cluster.nodes[1].start().await;
     wait_for_log(&cluster.nodes[0], "finished joining").await;
 }

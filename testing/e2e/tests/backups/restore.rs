@@ -43,8 +43,8 @@ async fn back_up(cluster: &Cluster, value: &'static str) -> String {
     file
 }
 
-async fn restore(node: &Node, file: &str, flags: &[&str]) {
-    muster(&[&["restore", file, "--data-dir", node.dir().to_str().unwrap()], flags].concat()).await.exits(0);
+async fn restore(node: &Node, file: &str, purpose: &str) {
+    muster(&["restore", file, purpose, "--data-dir", node.dir().to_str().unwrap()]).await.exits(0);
 }
 
 fn destroy(nodes: &mut [Node]) {
@@ -90,7 +90,7 @@ async fn restore_on_all_and_on_one(mut cluster: Cluster) {
                 .await;
         }
         for node in &cluster.nodes[restored] {
-            restore(node, &file, &[]).await;
+            restore(node, &file, "--replace").await;
         }
         assert!(ids.insert(start_one_cluster(&mut cluster, "saved").await), "each bootstrap draws a new id");
         assert_eq!(cluster.client().ring().get("k").await.unwrap().value.unwrap(), "saved");
@@ -113,7 +113,7 @@ async fn empty_nodes_with_an_archive_elect_the_restored_node() {
     eventually("the upload", SOON, async || cluster.status(leader).await.archive.filter(|it| it.lag_ms == Some(0)))
         .await;
     destroy(&mut cluster.nodes);
-    restore(&cluster.nodes[1], &archive, &[]).await;
+    restore(&cluster.nodes[1], &archive, "--replace").await;
     start_one_cluster(&mut cluster, "archived").await;
 }
 
@@ -140,7 +140,8 @@ async fn a_snapshot_of_etcd_on_every_node_gives_one_cluster() {
     put(&connect(etcd.endpoint()).await.unwrap(), "k", "from etcd", 0).await;
     etcdctl(&etcd.endpoint(), &["snapshot", "save", &file]).await.exits(0);
     for node in &cluster.nodes {
-        restore(node, &file, &[]).await;
+        // etcd's cluster has no nodes to fence, so its snapshot needs no purpose.
+        muster(&["restore", &file, "--data-dir", node.dir().to_str().unwrap()]).await.exits(0);
     }
     start_one_cluster(&mut cluster, "from etcd").await;
 }
@@ -153,8 +154,8 @@ async fn nodes_with_different_backups_refuse_to_serve() {
     let mut with_registry = Plan::new(3).lay();
     with_registry.registry.start().await;
     for mut cluster in [with_registry, without_registry()] {
-        restore(&cluster.nodes[0], &files[0], &[]).await;
-        restore(&cluster.nodes[1], &files[1], &[]).await;
+        restore(&cluster.nodes[0], &files[0], "--replace").await;
+        restore(&cluster.nodes[1], &files[1], "--replace").await;
         cluster.spawn_all();
         cluster.ready_all().await;
         for node in 0..2 {
@@ -164,7 +165,7 @@ async fn nodes_with_different_backups_refuse_to_serve() {
 
         // The advice works.
         cluster.nodes[..2].iter_mut().for_each(Node::kill);
-        restore(&cluster.nodes[0], &files[1], &[]).await;
+        restore(&cluster.nodes[0], &files[1], "--replace").await;
         start_one_cluster(&mut cluster, "second").await;
     }
 }
@@ -181,8 +182,8 @@ async fn a_restored_copy_leaves_the_running_cluster_alone() {
     let id = record(&cluster).await;
 
     let [copy, isolated] = [cluster.add(&[]), cluster.add(&[])];
-    restore(&cluster.nodes[copy], &file, &[]).await;
-    restore(&cluster.nodes[isolated], &file, &["--isolated"]).await;
+    restore(&cluster.nodes[copy], &file, "--replace").await;
+    restore(&cluster.nodes[isolated], &file, "--isolated").await;
     cluster.nodes[copy].start().await;
     cluster.nodes[isolated].start().await;
     refuses(&cluster, copy, "still running at").await;
@@ -216,7 +217,7 @@ async fn a_client_reports_a_replaced_cluster_and_then_follows() {
         node.set_http(node.http());
     }
     destroy(&mut cluster.nodes);
-    restore(&cluster.nodes[0], &file, &[]).await;
+    restore(&cluster.nodes[0], &file, "--replace").await;
     let new = start_one_cluster(&mut cluster, "saved").await;
 
     let is_reported =
@@ -309,11 +310,11 @@ async fn nodes_that_have_left_do_not_bootstrap_at_an_empty_registry() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow in a debug build"]
-async fn a_second_restore_of_the_same_file_replaces_the_first() {
+async fn two_restores_of_the_same_file_report_each_other() {
     let source = Cluster::start(1).await;
     let file = back_up(&source, "saved").await;
     let mut cluster = without_registry();
-    restore(&cluster.nodes[0], &file, &[]).await;
+    restore(&cluster.nodes[0], &file, "--replace").await;
     start_one_cluster(&mut cluster, "saved").await;
     cluster.client().put("k", "mistake").await.unwrap();
 
@@ -321,7 +322,7 @@ async fn a_second_restore_of_the_same_file_replaces_the_first() {
     let first_attempt = [cluster.directory("old1"), cluster.directory("old2")];
     cluster.nodes[0].kill();
     cluster.nodes[0].wipe();
-    restore(&cluster.nodes[0], &file, &[]).await;
+    restore(&cluster.nodes[0], &file, "--replace").await;
     cluster.nodes[0].start().await;
     refuses(&cluster, 0, "still running at").await;
     cluster.nodes.iter_mut().for_each(Node::kill);
@@ -336,7 +337,13 @@ async fn a_second_restore_of_the_same_file_replaces_the_first() {
         let node = add_node(&mut cluster, own_loopback(), &join);
         fs::rename(kept, cluster.nodes[node].dir()).unwrap();
         cluster.nodes[node].start().await;
-        refuses(&cluster, node, "has replaced this node's cluster").await;
     }
-    cluster.http.put(cluster.nodes[4].url("/kv/k?timeout=3s"), "").expect(503).await;
+    // Neither has replaced the other, so neither is fenced, and only an operator can choose.
+    eventually("a split brain", 3 * SOON, async || {
+        muster(&["-e", &cluster.endpoint(4), "doctor"]).await.out.contains("split brain").then_some(())
+    })
+    .await;
+    for node in [0, 4] {
+        assert_eq!(cluster.status(node).await.replaced_by, None);
+    }
 }

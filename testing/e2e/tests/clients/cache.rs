@@ -241,9 +241,9 @@ async fn a_file_lets_a_cache_start_while_the_cluster_is_down() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_empty_replacement_is_reported_and_is_not_mistaken_for_deletes() {
-    let mut cluster = Cluster::start_without_registry().await;
+    let mut cluster = Cluster::start(1).await;
     let file = cluster.directory("cache.json");
-    let client = cluster.client();
+    let client = Client::builder().registries([cluster.registry.url()]).build().unwrap();
     let revision = client.put("c/a", "old").await.unwrap().revision;
     let cache = client.cache("c/").file(&file).await;
     let old = ready(&cache).await;

@@ -76,9 +76,9 @@ async fn a_successor_keeps_the_key_and_a_predecessor_stands_by() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_registration_starts_during_an_outage_and_follows_a_replaced_cluster() {
-    let mut cluster = Cluster::start_without_registry().await;
+    let mut cluster = Cluster::start(1).await;
     cluster.nodes[0].kill();
-    let client = cluster.client();
+    let client = Client::builder().registries([cluster.registry.url()]).build().unwrap();
     let invalid = [client.register("", ""), client.register("s", "").and("s", "")];
     for builder in invalid.into_iter().chain([client.register("s", "").ttl(Duration::ZERO)]) {
         assert!(matches!(builder.await, Err(Error::Invalid(_))));

@@ -281,9 +281,11 @@ async fn power_fails_during_a_quarantine_a_restore_and_its_bootstrap() {
     for sync in (1..).step_by(stride()) {
         let crash_point = Some(CrashPoint { sync, done: false, but: EXCLUDED_FILE });
         let mut ends = Vec::new();
-        for command in
-            [&["rejoin", "--even-if-only-copy"][..], &["restore", &backup, "--abandon-data"], &["restore", &backup]]
-        {
+        for command in [
+            &["rejoin", "--even-if-only-copy"][..],
+            &["restore", &backup, "--replace", "--abandon-data"],
+            &["restore", &backup, "--replace"],
+        ] {
             ends.push(node.run_command(crash_point, command).await);
             if ends.last() == Some(&End::Died) {
                 node.run_command(None, command).await;

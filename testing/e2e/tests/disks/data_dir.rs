@@ -254,7 +254,9 @@ async fn a_single_node_with_deleted_files_refuses_writes_and_can_be_backed_up() 
         run(&cluster, 0, &format!("backup --stale {backup}")).await.exits(0);
         assert!(cluster.nodes[0].stop().await.success());
         delete(cluster.nodes[0].dir());
-        muster(&["restore", &backup, "--data-dir", cluster.nodes[0].dir().to_str().unwrap()]).await.exits(0);
+        muster(&["restore", &backup, "--replace", "--data-dir", cluster.nodes[0].dir().to_str().unwrap()])
+            .await
+            .exits(0);
         cluster.start_all().await;
         assert_has_all_keys(&cluster).await;
         history.check(&cluster.same_everywhere("load").await);

@@ -153,7 +153,7 @@ async fn a_newer_disk_that_starts_late_is_quarantined_and_stays_readable() {
     copy(&cluster.nodes[2].dir().join(name), &dir).unwrap();
     let id = cluster.status(0).await.cluster_id.unwrap().to_string();
     assert!(recover(&dir, &[]).await.exits(0).out.contains("THIS LOG HAS DIVERGED"));
-    recover(&dir, &["--confirm", &id, "--even-if-reached"]).await.exits(0);
+    recover(&dir, &["--isolated", "--confirm", &id]).await.exits(0);
     let host = muster_e2e::cluster::own_loopback();
     let addresses = ["--http".to_owned(), format!("{host}:9050"), "--peer".to_owned(), format!("{host}:9051")];
     let mut reader = Node::new("reader", &dir, addresses);

@@ -349,3 +349,20 @@ async fn an_old_disk_undoes_no_delete_in_the_ring() {
     let report = muster(&["-e", &cluster.endpoint(0), "doctor"]).await.exits(0).out;
     assert!(report.contains("quarantined data") && !report.contains("last copy"), "{report}");
 }
+
+/// These are the steps of "Old ring files" in docs/operations/ring.md.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_keys_of_ring_files_can_be_exported_without_their_node() {
+    let mut cluster = Cluster::start(1).await;
+    cluster.client().ring().put("last-copy", "kept").await.unwrap();
+    cluster.nodes[0].kill();
+    let reader = cluster.add(&[]);
+    let dir = cluster.nodes[reader].dir().to_owned();
+    std::fs::create_dir_all(&dir).unwrap();
+    copy(&cluster.nodes[0].dir().join("ring"), &dir.join("ring")).unwrap();
+    crate::backups::recovery::recover(&dir, &["--isolated"]).await.exits(0);
+    cluster.nodes[reader].start().await;
+    muster(&["-e", &cluster.endpoint(reader), "wait", "leader"]).await.exits(0);
+    let exported = muster(&["-e", &cluster.endpoint(reader), "export", "--ring"]).await.exits(0).out;
+    assert!(exported.contains(r#"{"key":"last-copy","value":"a2VwdA=="}"#), "{exported}");
+}

@@ -82,7 +82,7 @@ async fn the_examples_survive_a_restart_a_proxys_error_and_a_restore() {
     args[flag + 1] = http;
     cluster.nodes[0].wipe();
     let data = cluster.nodes[0].dir().display().to_string();
-    muster(&["restore", &backup, "--data-dir", &data]).await.exits(0);
+    muster(&["restore", &backup, "--replace", "--data-dir", &data]).await.exits(0);
     cluster.start_all().await;
     browser.shows("output", "red");
     browser.click("Make it blue");

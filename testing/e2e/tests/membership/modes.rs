@@ -167,7 +167,7 @@ async fn a_rejoining_node_waits_for_its_own_cluster() {
 async fn a_restored_node_keeps_its_data_and_replaces_no_live_cluster() {
     for has_secret in [false, true] {
         let (mut site, mut guest) = Site::start(has_secret).await;
-        run_in(guest.dir(), &["restore", &site.backup]).await.exits(0);
+        run_in(guest.dir(), &["restore", &site.backup, "--replace"]).await.exits(0);
         guest.process.set_env("MUSTER_JOIN", site.production.nodes[0].peer().to_string());
         guest.start().await;
         wait_for_log(&guest, "--isolated").await;

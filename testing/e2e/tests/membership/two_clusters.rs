@@ -142,12 +142,12 @@ async fn a_client_does_not_take_an_older_cluster_or_an_isolated_copy_for_a_succe
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow in a debug build"]
-async fn a_cluster_from_a_backup_neither_stops_its_source_nor_takes_its_clients() {
+async fn a_clone_neither_stops_its_source_nor_takes_its_clients() {
     let mut production = three_nodes().start().await;
     let file = production.directory("backup").display().to_string();
     muster(&["-e", &production.endpoint(0), "backup", &file]).await.exits(0);
     let mut staging = Plan::new(1).lay();
-    muster(&["restore", &file, "--data-dir", staging.nodes[0].dir().to_str().unwrap()]).await.exits(0);
+    muster(&["restore", &file, "--clone", "--data-dir", staging.nodes[0].dir().to_str().unwrap()]).await.exits(0);
     staging.registry.start().await;
     staging.start_all().await;
 
@@ -155,7 +155,7 @@ async fn a_cluster_from_a_backup_neither_stops_its_source_nor_takes_its_clients(
     staging.nodes[0].kill();
     start_at(&mut staging, 0, vacate(&mut production, 2)).await;
     production.nodes[1].start().await;
-    wait_for_log(&production, 1, "has replaced this node's cluster").await;
+    wait_for_log(&production, 1, "the two never merge").await;
     production.usable().await;
     production.client().put("k", "production").await.unwrap();
     for _ in 0..20 {

@@ -127,9 +127,9 @@ async fn the_advice_of_restore_keeps_both_keyspaces() {
     succeed(&cluster, &format!("backup {backup}")).await;
     cluster.nodes.iter_mut().for_each(Node::kill);
     let dir = cluster.nodes[0].dir();
-    assert!(run_in(dir, &["restore", &backup]).await.exits(1).err.contains("Move it away"));
+    assert!(run_in(dir, &["restore", &backup, "--replace"]).await.exits(1).err.contains("Move it away"));
     cluster.nodes.iter().for_each(move_away);
-    assert!(run_in(dir, &["restore", &backup]).await.exits(0).out.contains("use an empty data directory"));
+    assert!(run_in(dir, &["restore", &backup, "--replace"]).await.exits(0).out.contains("use an empty data directory"));
     cluster.spawn_all();
     cluster.ready_all().await;
     succeed(&cluster, "wait safe-to-stop").await;

@@ -265,7 +265,7 @@ async fn the_events_show_a_restore_a_repair_and_a_failover() {
     let backup = original.directory("backup").display().to_string();
     muster(&["-e", &original.endpoint(0), "backup", &backup]).await.exits(0);
     let mut cluster = Plan::new(3).lay();
-    muster(&["restore", &backup, "--data-dir", cluster.nodes[0].dir().to_str().unwrap()]).await.exits(0);
+    muster(&["restore", &backup, "--replace", "--data-dir", cluster.nodes[0].dir().to_str().unwrap()]).await.exits(0);
     cluster.registry.start().await;
     let leader = cluster.start_all().await;
     let mut browser = Browser::start();

@@ -92,11 +92,11 @@ async fn rejoin_gives_up_the_only_copy_only_after_a_confirmation() {
 
     // A restore is one way out, and keeps the ring's old files.
     cluster.nodes[0].stop().await;
-    assert!(run_in(dir, &["restore", &backup]).await.exits(1).err.contains("--abandon-data"));
-    run_in(dir, &["restore", &backup, "--abandon-data"]).await.exits(0);
+    assert!(run_in(dir, &["restore", &backup, "--replace"]).await.exits(1).err.contains("--abandon-data"));
+    run_in(dir, &["restore", &backup, "--replace", "--abandon-data"]).await.exits(0);
     let inside = dir.join("restored/backup").display().to_string();
     fs::copy(&backup, &inside).unwrap();
-    assert!(run_in(dir, &["restore", &inside]).await.exits(1).err.contains("the restore would delete it"));
+    assert!(run_in(dir, &["restore", &inside, "--replace"]).await.exits(1).err.contains("the restore would delete it"));
     let kept =
         crate::disks::healing::files(dir).into_iter().filter(|file| file.to_str().unwrap().contains("set-aside"));
     assert_eq!(kept.filter(|file| file.ends_with("ring/member.json")).count(), 1);

@@ -70,7 +70,7 @@ async fn new_data_is_private_and_wider_modes_get_a_warning() {
     let backup = cluster.directory("backup").display().to_string();
     let restored = cluster.directory("restored").display().to_string();
     run("muster", &["-e", &cluster.endpoint(0), "backup", &backup], b"").await.exits(0);
-    run("muster", &["restore", &backup, "--data-dir", &restored], b"").await.exits(0);
+    run("muster", &["restore", &backup, "--replace", "--data-dir", &restored], b"").await.exits(0);
     assert!(cluster.nodes[0].stop().await.success());
     // The harness has created the data dir of the cluster's registry.
     let args = ["--http", "127.0.0.1:0", "--data-dir", &cluster.directory("own-registry").display().to_string()];

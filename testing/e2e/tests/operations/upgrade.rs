@@ -414,10 +414,10 @@ async fn a_restore_that_the_previous_release_has_staged_starts() {
     let source = old_cluster().await;
     let backup = source.directory("backup").display().to_string();
     muster(&["-e", &source.endpoint(0), "backup", &backup]).await.exits(0);
-    for flags in [&[][..], &["--isolated"]] {
+    for purpose in ["--replace", "--isolated"] {
         let mut cluster = Plan::new(1).lay();
         let dir = cluster.nodes[0].dir().display().to_string();
-        let restore = [&["restore", &backup, "--data-dir", &dir], flags].concat();
+        let restore = ["restore", &backup, purpose, "--data-dir", &dir];
         system(old("muster-node").to_str().unwrap(), &restore).await.exits(0);
         cluster.registry.start().await;
         for _ in 0..2 {

@@ -237,7 +237,10 @@ impl Scenario {
 
     fn run_drill(&mut self) -> Result<(), String> {
         let machine = self.sides[0].machines.end;
-        let how = Restore { file: self.cluster.directory().to_owned(), ..Restore::default() };
+        let mut how = Restore { file: self.cluster.directory().to_owned(), ..Restore::default() };
+        // A drill that was restored with the wrong flag must not write either, as long as production does.
+        how.purpose.clone = self.cluster.sim.draw(0..2) == 0;
+        how.purpose.replace = !how.purpose.clone;
         self.cluster.restore(machine, &how)?;
         self.work(0..HEARTBEAT)?;
         self.cluster.start_alone(machine);

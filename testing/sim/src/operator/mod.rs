@@ -7,6 +7,7 @@ mod failovers;
 mod faults;
 mod restores;
 mod rollbacks;
+mod takeovers;
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
@@ -23,6 +24,7 @@ pub use self::failovers::run_with_failovers;
 pub use self::faults::run_under_faults;
 pub use self::restores::{run_with_isolated_restores, run_with_restores};
 pub use self::rollbacks::{Rollback, run_with_rollbacks};
+pub use self::takeovers::run_with_takeovers;
 use crate::cluster::Cluster;
 use crate::ring::RingClient;
 use crate::scene::{ask, spawn, spawn_on};

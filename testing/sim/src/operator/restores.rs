@@ -4,6 +4,7 @@
 //! writes at the same time. Each restore must end in one new cluster, with exactly the keys of the backup.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::sync::Arc;
 
 use muster_server::flags::Restore;
@@ -12,6 +13,7 @@ use muster_test_support::history::operation::{Call, Condition, Freshness, Seen};
 use uuid::Uuid;
 
 use super::{LIMIT, Operator, Signals, Stop, require, run_with};
+use crate::cluster::Cluster;
 use crate::scene::{Response, ask, put, spawn_on};
 
 const ROUNDS: usize = 2;
@@ -59,12 +61,28 @@ pub fn run_with_isolated_restores(seed: u64) -> Result<String, String> {
     run_with(seed, Signals::Current, |operator| Drill::run(operator, true))
 }
 
+/// Returns the arguments of `restore --replace`, without a file.
+pub(super) fn replacing() -> Restore {
+    let mut restore = Restore::default();
+    restore.purpose.replace = true;
+    restore
+}
+
+/// Saves `/kv` through `node`.
+pub(super) fn back_up(cluster: &mut Cluster, node: usize, file: &Path) -> Result<(), String> {
+    let parts = cluster.inspect_parts(node, Arc::clone).ok_or("the node is not running")?;
+    let backup =
+        spawn_on(cluster, node, async move { parts.simulate_backup().await.map_err(|error| error.to_string()) });
+    std::fs::write(file, backup.try_wait(cluster)??).map_err(|error| error.to_string())
+}
+
 impl Drill<'_> {
     fn run(operator: &mut Operator, isolated: bool) -> Result<(), String> {
         let size = operator.pick(&[3, 3, 5]);
         operator.cluster.seeds = size;
         operator.cluster.set_bootstrapped();
-        let restore = Restore { file: operator.cluster.directory().join("backup"), isolated, ..Restore::default() };
+        let mut restore = Restore { file: operator.cluster.directory().join("backup"), ..replacing() };
+        (restore.purpose.replace, restore.purpose.isolated) = (!isolated, isolated);
         let mut drill = Drill {
             operator,
             nodes: (0..size).collect(),
@@ -77,7 +95,7 @@ impl Drill<'_> {
         drill.wait_for_one_cluster()?;
         for round in 0..ROUNDS {
             drill.put(format!("saved/{round}"))?;
-            drill.back_up()?;
+            back_up(&mut drill.operator.cluster, 0, &drill.restore.file)?;
             let some = drill.operator.cluster.sim.draw(2..size);
             let scenes =
                 [Scene::Replace(1), Scene::Replace(some), Scene::Replace(size), Scene::Rolling, Scene::NextToLive];
@@ -160,14 +178,6 @@ impl Drill<'_> {
         self.operator.note(format!("n{node} is restored"));
         self.operator.parked.insert(node);
         self.operator.cluster.restore(node, &self.restore).map(drop)
-    }
-
-    fn back_up(&mut self) -> Result<(), String> {
-        let cluster = &mut self.operator.cluster;
-        let parts = cluster.inspect_parts(0, Arc::clone).ok_or("the node is starting")?;
-        let backup =
-            spawn_on(cluster, 0, async move { parts.simulate_backup().await.map_err(|error| error.to_string()) });
-        std::fs::write(&self.restore.file, backup.try_wait(cluster)??).map_err(|error| error.to_string())
     }
 
     fn put(&mut self, key: String) -> Result<(), String> {

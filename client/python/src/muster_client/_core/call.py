@@ -29,7 +29,7 @@ from ..errors import (
     UnavailableError,
 )
 from .arguments import format_duration
-from .cluster import Cluster
+from .cluster import Cluster, Sighting
 from .messages import Cause, Kind, NoResponseError, Request, Response, TemporaryProxyError
 from .retry import Next, max_backoff, next_step
 from .session import DEDUP_WINDOW, WriteId
@@ -207,11 +207,13 @@ class Call:
     def handle_response(self, attempt: Attempt, response: Response, now: float) -> bool:
         """Returns whether the response is the result of the call. For a read, that includes a node's 404."""
         writes = self._request.writes
+        if sighting := Sighting.from_response(response):
+            self._cluster.follow(sighting)
         if self._cluster.is_foreign(response) or response.status == 421:
-            self.handle_failure(attempt, self._foreign_node_error(attempt, response), now)
+            self.handle_failure(attempt, self._foreign_node_error(response), now)
             return False
 
-        self._cluster.record_response(response, now, to_leader=self._request.to_leader)
+        self._cluster.record_response(response, to_leader=self._request.to_leader)
         if response.is_from_node and (response.is_success or (response.status == 404 and not writes)):
             # Avoid the nodes that were asked earlier. Those asked later had less time to respond.
             for slower in self._in_flight[: self._in_flight.index(attempt)]:
@@ -376,10 +378,8 @@ class Call:
             return self.deadline - _response_margin(self._timeout)
         return self.deadline
 
-    def _foreign_node_error(self, attempt: Attempt, response: Response) -> MusterError:
-        ours = attempt.request.cluster_id or self._cluster.id
-        theirs = response.headers.get("muster-cluster")
-        message = f"{response.endpoint} has a new owner: it belongs to cluster {theirs}, but the client uses {ours}"
+    def _foreign_node_error(self, response: Response) -> MusterError:
+        message = self._cluster.describe_foreign_node(response)
         # A node rejects a request that names another cluster, but a client's first requests name none.
         maybe_applied = self._request.writes and response.status != 421
         return UnavailableError(message, code="wrong_cluster", maybe_applied=maybe_applied)

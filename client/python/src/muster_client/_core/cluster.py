@@ -2,15 +2,10 @@
 
 A client is pinned to one cluster. It takes the id from a registry, from most of its endpoints or from the first
 response, and sends it with every request, so that a node of another cluster rejects the request without acting on it.
-It moves to another cluster only if a registry records that cluster and lists a node of it. Or else, if no node of its
-own cluster is ready or knows of a quorum since the other cluster was created, and
-
-- a node reports that its cluster has replaced this one (most addresses must, if the client has seen a leader since), or
-- the client has no registry, all configured addresses belong to that cluster, no other known node responds, and that
-  cluster did not exist yet when this one last responded.
+It moves only to a successor of its cluster, or to a cluster that a registry records and lists a node of. It never
+returns to a cluster that it knows to be replaced. `client/testdata/takeovers.txt` has the cases.
 """
 
-import math
 from dataclasses import dataclass
 from random import Random
 
@@ -23,16 +18,29 @@ from .settings import Settings
 HEDGE_COST = 10
 """The tokens that a hedged request costs. Each unhedged response earns one, which limits the extra load to 10 %."""
 MAX_HEDGE_TOKENS = 10 * HEDGE_COST
-AGE_TOLERANCE = 2.0
-"""The error of a cluster's reported age, which is computed from whole seconds."""
+MAX_REPLACED = 1024
+"""The most replaced clusters that a client remembers. It keeps a faulty server from filling the client's memory."""
 
 
 @dataclass(frozen=True, slots=True)
-class BootstrapRecord:
-    """Which cluster a registry records under the client's cluster name, and whether a node of it is registered."""
+class Sighting:
+    """What a node or a registry has said about a cluster.
+
+    Attributes:
+        replaces: The clusters that it has replaced.
+        is_registered: Whether a registry records it and lists a node of it. A record without nodes may be outdated.
+    """
 
     cluster_id: str
-    has_nodes: bool
+    replaces: tuple[str, ...] = ()
+    is_registered: bool = False
+
+    @staticmethod
+    def from_response(response: Response) -> "Sighting | None":
+        """Returns the cluster that a node speaks for: its own, or its successor if it refuses because it is fenced."""
+        cluster_id = response.headers.get("muster-successor") or response.headers.get("muster-cluster")
+        replaces = response.headers.get("muster-replaces", "").replace(",", " ").split()
+        return Sighting(cluster_id, tuple(replaces)) if cluster_id else None
 
 
 class Cluster:
@@ -42,7 +50,6 @@ class Cluster:
         id: The cluster that the client is pinned to.
         revision: The highest revision that the client has seen. Later reads show at least this state.
         has_responded: Whether any node has ever responded. If none has, the addresses are probably wrong.
-        leader_seen_at: When a response or a watch last showed that the cluster has a leader.
     """
 
     def __init__(self, settings: Settings, random: Random) -> None:
@@ -53,8 +60,10 @@ class Cluster:
         self.id: str | None = None
         self.revision = 0
         self.has_responded = False
-        self._responded_at = -math.inf
-        self.leader_seen_at = -math.inf
+        self._replaced: set[str] = set()
+        self._was_served = False
+        # The clusters that the client has left before any had served it. Nothing that it has seen can be lost.
+        self._skipped: set[str] = set()
         self._hedge_tokens = MAX_HEDGE_TOKENS
         self._unreported_old_id: str | None = None
 
@@ -64,21 +73,17 @@ class Cluster:
         self.id = parent.id
         self.revision = parent.revision
         self.has_responded = parent.has_responded
-        self._responded_at = parent._responded_at
-        self.leader_seen_at = parent.leader_seen_at
+        self._replaced = parent._replaced
+        self._was_served = parent._was_served
 
     def observe_revision(self, revision: int | None) -> None:
         """Remembers a revision, so that later reads do not show an older state."""
         self.revision = max(self.revision, revision or 0)
 
-    def record_response(self, response: Response, now: float, *, to_leader: bool) -> None:
+    def record_response(self, response: Response, *, to_leader: bool) -> None:
         """Learns the leader and the revision from a response of the client's own cluster."""
         headers = response.headers
-        self.id = self.id or headers.get("muster-cluster")
-        if "muster-cluster" in headers:
-            self._responded_at = now
-        if "muster-leader" in headers:
-            self.leader_seen_at = now
+        self._was_served |= "muster-cluster" in headers
         self.has_responded |= response.is_from_node
         self.routes.record_response(
             response.endpoint, headers.get("muster-node"), headers.get("muster-leader"), to_leader=to_leader
@@ -92,33 +97,40 @@ class Cluster:
         """Returns whether the response comes from a node of another cluster."""
         return self.id is not None and response.headers.get("muster-cluster", self.id) != self.id
 
-    def may_be_successor(self, response: Response, now: float) -> bool:
-        """Records the response of a foreign node, and returns whether its cluster may have replaced this one."""
-        is_the_only_cluster = self.routes.record_foreign_cluster(response.endpoint, response.headers["muster-cluster"])
-        age = response.header_number("muster-cluster-age")
-        if response.to_error(writes=False).code == "cluster_replaced":
-            # No node can refute a drill's claim while all restart. But a successor may have been restored in advance.
-            has_worked_since = now - self.leader_seen_at + AGE_TOLERANCE < (age or 0)
-            return not has_worked_since or self.routes.mostly_lead_to(response.headers["muster-cluster"])
-        is_new = age is not None and age <= now - self._responded_at + AGE_TOLERANCE
-        # A registry that is merely down may still record the current cluster.
-        return is_the_only_cluster and is_new and not self.settings.registries
+    def describe_foreign_node(self, response: Response) -> str:
+        """Explains why the client does not use a fenced node, or a node of another cluster."""
+        node, theirs = response.endpoint, response.headers.get("muster-cluster")
+        if successor := response.headers.get("muster-successor"):
+            return f"{node} is fenced, because cluster {successor} has replaced its cluster {theirs}"
+        if theirs == self.id:
+            return f"cluster {theirs} has replaced the client's cluster"
+        if theirs in self._replaced:
+            return (
+                f"{node} belongs to cluster {theirs}, which was replaced, and the client uses cluster {self.id}; "
+                "restart the client only if that takeover was undone"
+            )
+        return (
+            f"{node} has a new owner: it belongs to cluster {theirs}, which is no successor of the client's cluster "
+            f"{self.id}; if that cluster is gone for good, restart the client"
+        )
 
-    def is_claim_refuted(self, claim: Response, readiness: Response) -> bool:
-        """Returns whether a response to `/readyz` shows that this cluster has worked since the claimant was created."""
-        if readiness.headers.get("muster-cluster") != self.id:
-            return False
-        # A leftover node without a quorum cannot hold the client against most of its endpoints.
-        if self.routes.mostly_lead_to(claim.headers["muster-cluster"]):
-            return readiness.is_success
-        quorum_age = readiness.header_number("muster-quorum-age")
-        claim_age = claim.header_number("muster-cluster-age") or 0
-        return readiness.is_success or (quorum_age is not None and quorum_age + AGE_TOLERANCE < claim_age)
-
-    def handle_record(self, record: BootstrapRecord) -> None:
-        """Moves to the recorded cluster. A record without nodes may be outdated, so it only pins a new client."""
-        if record.has_nodes or self.id is None:
-            self.switch_to(record.cluster_id)
+    def follow(self, sighting: Sighting) -> None:
+        """Pins the client to the sighted cluster, if the rules allow that."""
+        is_heir = self.id in (None, sighting.cluster_id, *sighting.replaces)
+        if sighting.cluster_id in self._replaced or not (is_heir or sighting.is_registered):
+            return
+        self._replaced.update(sighting.replaces[: MAX_REPLACED - len(self._replaced)])
+        old_id, self.id = self.id, sighting.cluster_id
+        if old_id is None or old_id == self.id:
+            return
+        if self._was_served:
+            self._unreported_old_id = old_id
+        elif len(self._skipped) < MAX_REPLACED:
+            self._skipped.add(old_id)
+        # Revisions, sessions and nodes of the old cluster mean nothing in the new one.
+        self.revision = 0
+        self.session.restart()
+        self.routes = Routes(self.settings.endpoints, self.random)
 
     def check_not_replaced(self, used_id: str | None, *, in_background: bool) -> None:
         """Raises `ClusterReplacedError` if an operation has so far used another cluster than the current one.
@@ -126,6 +138,8 @@ class Cluster:
         The first call of the application after a replacement raises too, because the writes that it has seen may be
         gone. The client's background work does not use up that report.
         """
+        if used_id in self._skipped:
+            used_id = None
         if not in_background:
             used_id = self._unreported_old_id or used_id
             self.mark_replacement_reported()
@@ -145,16 +159,6 @@ class Cluster:
             return False
         self._hedge_tokens -= HEDGE_COST
         return True
-
-    def switch_to(self, new_id: str) -> None:
-        """Pins the client to this cluster."""
-        if self.id not in (None, new_id):
-            # Revisions, sessions and nodes of the old cluster mean nothing in the new one.
-            self._unreported_old_id = self.id
-            self.revision = 0
-            self.session.restart()
-            self.routes = Routes(self.settings.endpoints, self.random)
-        self.id = new_id
 
 
 def check_same_cluster(old_id: str | None, new_id: str | None) -> None:

@@ -24,7 +24,6 @@ class _Node:
     """Whether discovery has shown that the address is a node's own."""
     failures: int = 0
     avoid_until: float = -math.inf
-    foreign_cluster: str | None = None
     """The id of the node's cluster, if its last response came from another cluster than the client's."""
 
 
@@ -78,7 +77,6 @@ class Routes:
             node.id = node_id or node.id
             node.failures = 0
             node.avoid_until = -math.inf
-            node.foreign_cluster = None
             if not to_leader:
                 self._nodes = [node, *self._all_except(node)]
 
@@ -96,23 +94,6 @@ class Routes:
             self._leader_id = None
         if node := self._find(endpoint):
             self._nodes = [*self._all_except(node), node]
-
-    def record_foreign_cluster(self, endpoint: str, cluster_id: str) -> bool:
-        """Records that a node belongs to another cluster.
-
-        Returns:
-            Whether all configured addresses belong to that cluster, and every other node does too or has failed.
-        """
-        if foreign := self._find(endpoint):
-            foreign.foreign_cluster = cluster_id
-        return all(
-            node.foreign_cluster == cluster_id or (node.failures > 0 and not node.is_configured) for node in self._nodes
-        )
-
-    def mostly_lead_to(self, cluster_id: str) -> bool:
-        """Returns whether most of the configured addresses are known to belong to that other cluster."""
-        clusters = [node.foreign_cluster for node in self._nodes if node.is_configured]
-        return 2 * clusters.count(cluster_id) > len(clusters)
 
     def merge(self, listed: Mapping[str, str], leader_id: str | None = None, *, is_complete: bool) -> None:
         """Adds listed addresses with their node ids. A complete list also removes the other discovered addresses."""

@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 from urllib.parse import urlsplit
 
 from .._core.call import Attempt
-from .._core.cluster import BootstrapRecord, Cluster
+from .._core.cluster import Cluster, Sighting
 from .._core.codec import MALFORMED, Json
 from .._core.messages import Cause, NoResponseError, Request, Response
 from .._core.settings import parse_discovered_endpoint
@@ -96,24 +96,13 @@ class Discovery:
             search = partial(self._search_registries, min(self._settings.timeout, REFRESH_INTERVAL))
             self._start_search_when_due("registries", URGENT_REFRESH_INTERVAL, search)
 
-    async def handle_foreign_node(self, response: Response) -> None:
-        """Moves to another cluster if the registries' record or the response of a foreign node justifies it."""
-        may_be_successor = self._cluster.may_be_successor(response, now())
-        record = await self._find_bootstrap_record()
-        if record and record.has_nodes:
-            self._cluster.handle_record(record)
-        elif may_be_successor:
-            # A test cluster that was restored from a backup makes the same claim as a true successor.
-            probes = await asyncio.gather(*(self._probe(it, "/readyz") for it in self._cluster.routes.endpoints))
-            if not any(self._cluster.is_claim_refuted(response, probe) for probe in probes if probe):
-                self._cluster.switch_to(response.headers["muster-cluster"])
-
-    async def _find_bootstrap_record(self) -> BootstrapRecord | None:
-        """Returns the record of the first registry that has one."""
+    async def follow_registries(self) -> None:
+        """Asks the registries in turn, until the client is pinned to the cluster that one of them records."""
         for registry in self._settings.registries:
-            if record := _to_bootstrap_record(await self._fetch_cluster(registry, TIMEOUT)):
-                return record
-        return None
+            if record := _to_sighting(await self._fetch_cluster(registry, TIMEOUT)):
+                self._cluster.follow(record)
+                if self._cluster.id == record.cluster_id:
+                    return
 
     def close(self) -> None:
         """Stops the searches."""
@@ -141,16 +130,17 @@ class Discovery:
             await self._search_registries(timeout)
         if self._cluster.id or len(self._settings.endpoints) < MIN_ENDPOINTS_TO_COMPARE:
             return
-        pending = {spawn(self._probe(endpoint, "/livez")) for endpoint in self._settings.endpoints}
-        ids: list[str] = []
+        pending = {spawn(self._probe(endpoint)) for endpoint in self._settings.endpoints}
+        seen: list[Sighting] = []
         try:
             while pending and not self._cluster.id:
                 done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
-                responses = filter(None, (probe.result() for probe in done))
-                ids += filter(None, (response.headers.get("muster-cluster") for response in responses))
+                seen += filter(None, map(Sighting.from_response, filter(None, (probe.result() for probe in done))))
                 # An endpoint that has failed does not count, but one that may still respond does.
-                majority = next((it for it in ids if 2 * ids.count(it) > len(ids) + len(pending)), None)
-                self._cluster.id = self._cluster.id or majority
+                ids = [it.cluster_id for it in seen]
+                for sighting in seen:
+                    if 2 * ids.count(sighting.cluster_id) > len(ids) + len(pending):
+                        self._cluster.follow(sighting)
         finally:
             for probe in pending:
                 abandon(probe)
@@ -163,7 +153,8 @@ class Discovery:
             try:
                 if listed := await self._list_registered_nodes(registry, deadline - now()):
                     return listed
-                raise UnavailableError(f"{registry} knows no node of the cluster {self._settings.cluster!r}")
+                pinned = f" ({self._cluster.id})" if self._cluster.id else ""
+                raise UnavailableError(f"{registry} knows no node of the cluster {self._settings.cluster!r}{pinned}")
             except MALFORMED as error:
                 self._registry_failures[registry] = UnavailableError(f"{registry} sent an invalid list: {error}")
             except MusterError as error:
@@ -192,8 +183,8 @@ class Discovery:
             self._ask_registry(registry, request, timeout), self._fetch_cluster(registry, timeout)
         )
         nodes = [node for node in listing["nodes"] if not node.get("replica")]
-        if record := _to_bootstrap_record(cluster):
-            self._cluster.handle_record(record)
+        if record := _to_sighting(cluster):
+            self._cluster.follow(record)
         if record or cluster.get("disputed"):
             if self._cluster.id is None:
                 raise UnavailableError(f"several clusters are called {self._settings.cluster!r}; run `muster doctor`")
@@ -265,10 +256,10 @@ class Discovery:
         except MusterError:
             return None
 
-    async def _probe(self, endpoint: str, path: str) -> Response | None:
-        """Returns the response of `endpoint` to the health check at `path`, if there is one."""
+    async def _probe(self, endpoint: str) -> Response | None:
+        """Returns the response of `endpoint` to `/livez`, if there is one."""
         try:
-            return await race(self._fetch(endpoint, Request(path=path, decode=Response.json)), timeout=TIMEOUT)
+            return await race(self._fetch(endpoint, Request(path="/livez", decode=Response.json)), timeout=TIMEOUT)
         except (MusterError, TimeLimitError):
             return None
 
@@ -290,11 +281,12 @@ class Discovery:
         return response.decode(request)
 
 
-def _to_bootstrap_record(cluster: Json) -> BootstrapRecord | None:
+def _to_sighting(cluster: Json) -> Sighting | None:
     # A disputed record was made after the registry had lost its data, and may name an empty cluster.
     if "cluster_id" not in cluster or cluster.get("disputed"):
         return None
-    return BootstrapRecord(cluster["cluster_id"], has_nodes=cluster["cluster_id"] in cluster.get("seen", ()))
+    cluster_id = cluster["cluster_id"]
+    return Sighting(cluster_id, tuple(cluster.get("replaces", ())), is_registered=cluster_id in cluster.get("seen", ()))
 
 
 def _is_unspecified(address: str) -> bool:

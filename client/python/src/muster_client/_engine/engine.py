@@ -193,10 +193,9 @@ class Engine:
     async def _send_attempt(self, attempt: Attempt) -> tuple[Response, Connection | None]:
         deadline = now() + attempt.timeout
         response, connection = await self.transport.send(attempt)
-        # A late response from the previous cluster is no reason to go back to that cluster.
-        if self.cluster.is_foreign(response) and response.headers["muster-cluster"] != attempt.request.cluster_id:
+        if self.cluster.is_foreign(response) and "muster-successor" not in response.headers:
             with contextlib.suppress(TimeLimitError):
-                await race(self.discovery.handle_foreign_node(response), timeout=deadline - now())
+                await race(self.discovery.follow_registries(), timeout=deadline - now())
         return response, connection
 
 

@@ -53,8 +53,6 @@ class EventStream:
                 for message in self._cursor.handle_data(data):
                     messages.append(message)
                     self._engine.cluster.observe_revision(message.event.revision if message.event else None)
-                    if not message.event and self._cursor.has_leader:
-                        self._engine.cluster.leader_seen_at = now()
             except NoResponseError as error:
                 logger.info("watch disconnected from %s", error)
                 self.disconnect()

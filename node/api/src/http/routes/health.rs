@@ -78,7 +78,7 @@ pub(super) async fn handle_readyz(app: &AppState, request: &HttpRequest) -> Resu
     let http = check_accepting_requests(app);
     checks.insert("http".to_owned(), http.clone());
     let health = Health { failures_tolerated: Some(app.reporter.failures_tolerated()), ..Health::new(checks) };
-    let local_reads = app.keyspace.check_has_data().map_or_else(Check::failed, |()| http);
+    let local_reads = app.keyspace.check_serves_reads().map_or_else(Check::failed, |()| http);
     readiness_response(request, &health, &local_reads)
 }
 

@@ -117,7 +117,7 @@ async fn respond_with_scan_summary<T: Serialize, E: Into<ApiError>, F: Future<Ou
     space: KeyspaceKind,
     make: impl FnOnce(KeySet) -> F,
 ) -> Result<HttpResponse, ApiError> {
-    app.keyspace.check_has_data()?;
+    app.keyspace.check_serves_reads()?;
     let readable = app.gate.readable_keys(&caller(request), space)?;
     let _permit = begin_long_wait(app, request)?;
     muster_listener::disable_response_timeout(request);

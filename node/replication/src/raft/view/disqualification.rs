@@ -2,7 +2,10 @@
 
 use std::fmt;
 
-/// A reason why a node must not vote. Each variant carries a human-readable explanation.
+use muster_doctor::FENCED_ADVICE;
+use muster_store::datadir::identity::Takeover;
+
+/// A reason why a node must not vote. The strings are human-readable explanations.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Disqualification {
     /// Two nodes are running with the same id. Neither votes while both are running.
@@ -11,8 +14,8 @@ pub enum Disqualification {
     RolledBack(String),
     /// The node has committed entries that the leader lacks, because a majority of the disks was rolled back.
     Diverged(String),
-    /// The node's cluster was replaced by another cluster in a recovery or a restore.
-    Replaced(String),
+    /// The node's cluster was replaced by another cluster in a recovery or a restore, so the node is fenced.
+    Replaced(Takeover),
 }
 
 impl fmt::Display for Disqualification {
@@ -34,12 +37,10 @@ impl fmt::Display for Disqualification {
                  from older copies: this node serves no data and does not vote. Once the leader permits it, it \
                  quarantines the data and rejoins as a new node"
             ),
-            Self::Replaced(why) => write!(
+            Self::Replaced(Takeover { successor, address, .. }) => write!(
                 f,
-                "{why}, so this node does not vote. If the new cluster is only a drill or a mistake, stop its nodes, and \
-                 then restart this node. Otherwise stop this node, run `muster-node rejoin --data-dir DIR \
-                 --even-if-no-quorum`, and start it again. Do not empty the directory, which may have the last copy of \
-                 ring data"
+                "this node is fenced, because cluster {successor}, which has a node at {address}, has replaced its \
+                 cluster. It serves no data, and deletes none. {FENCED_ADVICE}"
             ),
         }
     }

@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 
 use muster_doctor::RESTORED_DISKS_ADVICE;
+use muster_store::datadir::identity::Takeover;
 use muster_store::ring::RingProgress;
 use uuid::Uuid;
 
@@ -87,6 +88,11 @@ impl Eligibility {
             ));
         }
         Some(disqualification.to_string())
+    }
+
+    /// Returns the takeover that has fenced this node, if any.
+    pub fn takeover(&self) -> Option<&Takeover> {
+        if let Some(Disqualification::Replaced(takeover)) = &self.disqualification { Some(takeover) } else { None }
     }
 
     /// Whether this node can only return to the cluster by rebuilding itself.

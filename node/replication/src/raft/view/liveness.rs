@@ -46,6 +46,10 @@ impl ClusterView {
     /// Whether a quorum has acknowledged this leader recently, or it was only just elected. A partitioned leader cannot
     /// know whether another leader has been elected.
     pub(in crate::raft) fn has_quorum(&self) -> bool {
+        // A fenced leader counts toward no quorum, and must commit nothing in the moment before it steps down.
+        if self.is_fenced() {
+            return false;
+        }
         let since = self.leadership.borrow().since;
         let acked = self.raft.data_metrics().borrow_watched().last_quorum_acked;
         // openraft only counts the acknowledgements of other nodes, but a single voter is a quorum by itself.

@@ -24,6 +24,7 @@ use std::sync::Arc;
 
 use muster_cluster::election::Activity;
 use muster_ring_core::Layout;
+use muster_store::datadir::identity::Takeover;
 use muster_store::disk::DiskState;
 use muster_store::model::{Position, ReadError};
 use muster_store::state::ApplyProgress;
@@ -132,6 +133,21 @@ impl ClusterView {
     /// Whether this node may vote.
     pub fn may_vote(&self) -> bool {
         self.eligibility.borrow().may_vote
+    }
+
+    /// Returns the takeover that has fenced this node, if any. A fenced node stays fenced until it stops.
+    pub fn takeover(&self) -> Option<Takeover> {
+        self.eligibility.borrow().takeover().cloned()
+    }
+
+    /// Whether another cluster has replaced this node's cluster, and this node knows it.
+    pub fn is_fenced(&self) -> bool {
+        self.check_not_fenced().is_err()
+    }
+
+    /// Fails if this node is fenced.
+    pub fn check_not_fenced(&self) -> Result<(), ReadError> {
+        self.eligibility.borrow().takeover().map_or(Ok(()), |takeover| Err(ReadError::Fenced(takeover.successor)))
     }
 
     /// Fails if the leader's log contradicts this node's copy of `/kv`.

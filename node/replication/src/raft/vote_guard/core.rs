@@ -9,24 +9,21 @@
 //!      |                                                                |
 //!      +--> RolledBack: permanent, a peer knows more than the disk <----+
 //!      +--> Diverged: permanent, the leader lacks committed entries <---+
-//!      +--> Replaced: by another cluster <------------------------------+ if a registry says so, and before this start
+//!      +--> Replaced: permanent, another cluster has taken over <-------+
 //! ```
-//!
-//! A drill that was restored from a backup makes the same claim as a true successor, and may have an address in `--join`.
-//! Such a claim stops only a node that has started since the restore, and only while no running member has seen a quorum
-//! since then.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use muster_doctor::RESTORED_DISKS_ADVICE;
+use muster_store::datadir::identity::Takeover;
 use muster_store::ring::RingProgress;
 use tokio::time::Instant;
 use uuid::Uuid;
 
 use super::verdict::{
     MemberHints, RecallRound, Verdict, decide_if_node_may_vote, find_disqualified_voters, find_leader,
-    find_rollback_evidence, has_had_quorum_within, has_too_few_eligible_voters, peer_knows_newer_voters,
+    find_rollback_evidence, has_too_few_eligible_voters, peer_knows_newer_voters,
 };
 use crate::raft::view::eligibility::CONFLICTING_LOGS;
 use crate::raft::view::{Disqualification, Eligibility};
@@ -36,7 +33,7 @@ use crate::raft::wire::{DurableState, PeerRecord};
 /// runs, it contradicts this node's gossip every few seconds. Gossip also keeps reporting the conflict for a minute
 /// after the duplicate has stopped.
 const DUPLICATE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a starting node that finds no leader waits for a successor's claim, or for a peer that refutes it.
+/// How long a starting node that finds no leader waits for a successor's claim.
 const CLAIM_WAIT: Duration = Duration::from_secs(2);
 
 /// An event for the vote guard.
@@ -71,11 +68,10 @@ pub(super) enum Input<'a> {
     DuplicateGone { on_disk: DurableState },
     /// Gossip reports incarnation `heard` for this node, but the disk only stores the older incarnation `on_disk`.
     NewerIncarnation { heard: u64, on_disk: u64 },
-    /// Whether the first search for a successor, in the registries and at the addresses in `--join`, is running.
+    /// Whether the first search for a successor is running.
     SearchingSuccessor(bool),
-    /// The cluster `by` claims to have replaced this node's cluster `own`. `ago` is the time since then. Unless the
-    /// claimant `is_registered`, only `--join` leads to it.
-    Replaced { own: Uuid, by: Uuid, ago: Duration, is_registered: bool },
+    /// An operator has replaced this node's cluster.
+    Replaced(Takeover),
     /// A majority of the voters says that this node was removed.
     Removed,
 }
@@ -100,10 +96,6 @@ pub(super) struct GuardState {
     is_searching_successor: bool,
     /// When the wait of [`CLAIM_WAIT`] ends. It begins with the search, because replaying the log can take longer.
     claim_deadline: Instant,
-    /// The last claim from an address in `--join`: its description, when it was heard, and its age at that time.
-    refutable_claim: Option<(String, Instant, Duration)>,
-    /// Whether another cluster's claim to have replaced this node's cluster has already been logged.
-    has_logged_replacement_claim: bool,
     has_logged_recovery_steps: bool,
     eligibility: Eligibility,
 }
@@ -123,8 +115,6 @@ impl GuardState {
             duplicate_heard: now,
             is_searching_successor: false,
             claim_deadline: now + CLAIM_WAIT,
-            refutable_claim: None,
-            has_logged_replacement_claim: false,
             has_logged_recovery_steps: false,
             eligibility,
         }
@@ -197,14 +187,7 @@ impl GuardState {
                     self.claim_deadline = now + CLAIM_WAIT;
                 }
             }
-            Input::Replaced { own, by, ago, is_registered } => {
-                let what = format!("cluster {by} has replaced this node's cluster {own} in a restore or a recovery");
-                if is_registered {
-                    self.handle_registered_claim(now, what, by, ago);
-                } else if self.eligibility.disqualification.is_none() {
-                    self.refutable_claim = Some((what, now, ago));
-                }
-            }
+            Input::Replaced(takeover) => self.disqualify(Disqualification::Replaced(takeover)),
             Input::Removed => self.eligibility.removed = true,
         }
     }
@@ -218,20 +201,6 @@ impl GuardState {
         self.eligibility.reported_leader = find_leader(round);
         let voting = round.responses.values().filter(|record| record.votes);
         self.eligibility.current_peer_term = voting.filter_map(|record| record.current_term).max();
-        let refuted = self
-            .refutable_claim
-            .take_if(|(_, heard, ago)| has_had_quorum_within(round, ago.saturating_add(now - *heard)));
-        if refuted.is_some() && matches!(self.eligibility.disqualification, Some(Disqualification::Replaced(_))) {
-            log::info!("this node's cluster was not replaced after all: it has had a quorum since");
-            self.eligibility.disqualification = None;
-        }
-        if let Some((what, heard, ago)) = self.refutable_claim.clone()
-            && self.eligibility.disqualification.is_none()
-            && now >= self.claim_deadline
-            && self.is_bound_by_claim(heard, ago)
-        {
-            self.disqualify(Disqualification::Replaced(what));
-        }
         match self.eligibility.disqualification {
             Some(_) => {}
             // Don't campaign until this node has the latest membership that its peers know. A round without responses
@@ -249,8 +218,7 @@ impl GuardState {
     /// until the disk is confirmed to be current.
     fn check_for_rollback(&mut self, now: Instant, round: &RecallRound) {
         let waited = now.duration_since(self.started);
-        let may_be_replaced =
-            self.refutable_claim.is_some() || (self.is_searching_successor && find_leader(round).is_none());
+        let may_be_replaced = self.is_searching_successor && find_leader(round).is_none();
         match decide_if_node_may_vote(round, self.on_disk, self.others.as_ref(), waited) {
             Verdict::RolledBack(why) => self.disqualify(Disqualification::RolledBack(why)),
             // The survivors of a replaced cluster must not elect a leader before they have heard the claim.
@@ -325,27 +293,6 @@ impl GuardState {
         }
     }
 
-    /// Whether a replacement that was `ago` old when it was `heard` of concerns this node. It does if the node has started
-    /// since, or if its peers have not yet ruled out a rollback of its disk. Otherwise the node was running the whole
-    /// time, so its cluster was never lost.
-    fn is_bound_by_claim(&self, heard: Instant, ago: Duration) -> bool {
-        self.confirmed_incarnation.is_none() || heard.duration_since(self.started) < ago
-    }
-
-    /// Handles the claim of the cluster `by`, which a registry lists, to have replaced this node's cluster.
-    fn handle_registered_claim(&mut self, now: Instant, what: String, by: Uuid, ago: Duration) {
-        self.refutable_claim = None;
-        if self.is_bound_by_claim(now, ago) {
-            self.disqualify(Disqualification::Replaced(what));
-        } else if !self.has_logged_replacement_claim {
-            self.has_logged_replacement_claim = true;
-            log::error!(
-                event = "cluster_conflict", peer_cluster:% = by;
-                "{what}, while this node was running: both clusters are running independently. Stop one of them"
-            );
-        }
-    }
-
     /// Allows this node to vote, and optionally to campaign, unless it is disqualified.
     fn allow_voting(&mut self, campaign: bool) {
         let allowed = self.eligibility.disqualification.is_none();
@@ -353,7 +300,7 @@ impl GuardState {
         self.eligibility.may_campaign |= allowed && campaign;
     }
 
-    /// Disqualifies this node from voting. If `new` is `Duplicate`, it does not replace an existing reason.
+    /// Disqualifies this node from voting. `Replaced` outranks every other reason, because a fenced node must not rebuild itself.
     fn disqualify(&mut self, new: Disqualification) {
         use Disqualification::{Diverged, Duplicate, Replaced, RolledBack};
         self.eligibility.may_vote = false;
@@ -361,13 +308,13 @@ impl GuardState {
         self.eligibility.is_deadlocked = false;
         let is_changed = match (&self.eligibility.disqualification, &new) {
             (None, _)
-            | (Some(Duplicate(_) | Replaced(_)), RolledBack(_) | Diverged(_))
-            | (Some(Duplicate(_) | RolledBack(_)), Replaced(_))
-            | (Some(RolledBack(_)), Diverged(_)) => true,
+            | (Some(Duplicate(_)), RolledBack(_))
+            | (Some(Duplicate(_) | RolledBack(_)), Diverged(_))
+            | (Some(Duplicate(_) | RolledBack(_) | Diverged(_)), Replaced(_)) => true,
             (Some(_), Duplicate(_))
-            | (Some(Diverged(_)), _)
-            | (Some(RolledBack(_)), RolledBack(_))
-            | (Some(Replaced(_)), Replaced(_)) => false,
+            | (Some(RolledBack(_) | Diverged(_)), RolledBack(_))
+            | (Some(Diverged(_)), Diverged(_))
+            | (Some(Replaced(_)), _) => false,
         };
         if !is_changed {
             return;
@@ -406,7 +353,6 @@ mod tests {
             responses: BTreeMap::from([(OTHER, record)]),
             foreign_nodes: BTreeSet::new(),
             rebuilt: BTreeSet::new(),
-            quorum_age: None,
         }
     }
 
@@ -502,49 +448,26 @@ mod tests {
     }
 
     #[test]
-    fn a_node_gives_way_to_a_recovery_before_its_start_only() {
+    fn a_fenced_node_neither_votes_nor_rebuilds_itself() {
         let now = Instant::now();
-        let replaced = |ago| Input::Replaced { own: Uuid::nil(), by: OTHER, ago, is_registered: true };
+        let takeover = Takeover { successor: OTHER, replaces: vec![ME], address: ([10, 0, 0, 1], 8051).into() };
         let mut core = voting(now);
-        core.handle_input(now + SECOND * 60, replaced(SECOND * 30));
-        assert_eq!(rights(&core), (true, true), "this cluster ran all the time");
-        core.handle_input(now + SECOND * 60, replaced(SECOND * 90));
-        assert_eq!(rights(&core), (false, false));
-        let mut starting = GuardState::new(now, HELD);
-        starting.handle_input(now + SECOND * 60, replaced(SECOND * 30));
-        assert!(matches!(starting.eligibility().disqualification, Some(Disqualification::Replaced(_))));
+        core.handle_input(now, Input::Replaced(takeover.clone()));
+        for input in [Input::Responses(&round(HELD)), Input::Diverged(String::new()), Input::RingOutdated("")] {
+            core.handle_input(now, input);
+            assert_eq!((rights(&core), core.eligibility().takeover()), ((false, false), Some(&takeover)));
+        }
     }
 
     #[test]
-    fn a_claim_from_a_seed_stops_no_cluster_that_has_had_a_quorum_since() {
+    fn a_starting_node_without_a_leader_first_looks_for_a_successor() {
         let now = Instant::now();
-        let later = now + CLAIM_WAIT;
-        let claim = || Input::Replaced { own: Uuid::nil(), by: OTHER, ago: SECOND * 60, is_registered: false };
-        // A voter without a leader stops if it has started since the replacement, even if it hears the claim late.
-        for (heard, votes) in [(now + SECOND * 61, true), (later, false)] {
-            let mut running = voting(now);
-            running.handle_input(heard, claim());
-            running.handle_input(heard, Input::Responses(&round(HELD)));
-            assert_eq!(rights(&running), (votes, votes));
-        }
-
-        for (own, peers, votes) in [(61, None, false), (900, Some(61), false), (30, None, true), (900, Some(30), true)]
-        {
-            let mut core = GuardState::new(now, HELD);
-            for input in [Input::SearchingSuccessor(true), claim(), Input::SearchingSuccessor(false)] {
-                core.handle_input(now, input);
-                core.handle_input(now, Input::Responses(&round(HELD)));
-                assert_eq!(rights(&core), (false, false));
-            }
-            core.handle_input(later, Input::Responses(&round(HELD)));
-            assert!(matches!(core.eligibility().disqualification, Some(Disqualification::Replaced(_))));
-            let mut evidence = RecallRound { quorum_age: Some(own), ..round(HELD) };
-            // A peer that has an age also claims to lead, as it may just after a suspension.
-            let other = evidence.responses.get_mut(&OTHER).unwrap();
-            (other.quorum_age, other.leads, other.confirmed) = (peers, peers.is_some(), true);
-            core.handle_input(later, Input::Responses(&evidence));
-            assert_eq!(rights(&core), (votes, votes), "{own} {peers:?}");
-        }
+        let mut core = GuardState::new(now, HELD);
+        core.handle_input(now, Input::SearchingSuccessor(true));
+        core.handle_input(now, Input::Responses(&round(HELD)));
+        assert_eq!(rights(&core), (false, false));
+        core.handle_input(now + CLAIM_WAIT, Input::Responses(&round(HELD)));
+        assert_eq!(rights(&core), (true, true));
     }
 
     #[test]

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use muster_cluster::swim::MemberState;
 use muster_common::tasks::join_all;
+use muster_store::datadir::identity::Takeover;
 use muster_store::model::records;
 use muster_store::ring::RingStore;
 use muster_store::storage::Storage;
@@ -30,7 +31,6 @@ use crate::raft::transport::intake::LeaderGuard;
 use crate::raft::types::{LogId, TypeConfig, Vote, to_log_position};
 use crate::raft::view::{ClusterView, Disqualification, Eligibility};
 use crate::raft::wire::{ControlCall, ControlResponse, DiskReport, DurableState, PeerRecord, RaftRpcClient};
-use crate::uptime::Uptime;
 
 /// How often a node queries its peers until it may vote.
 const QUERY_INTERVAL: Duration = Duration::from_millis(100);
@@ -62,9 +62,6 @@ pub struct VoteGuard {
     pub(super) witness: Witness,
     pub(super) context: Context,
     pub(super) ring_store: Mutex<Weak<RingStore>>,
-    /// When this process last had a leader, on two clocks that differ if the machine has been suspended since. The
-    /// times on disk are no evidence, because they depend on wall clocks.
-    last_quorum: Mutex<Option<(Instant, Uptime)>>,
     /// Locked while this node verifies that it was removed. The leader repeats its removal notice, and one check at a
     /// time is enough.
     removal_check_lock: tokio::sync::Mutex<()>,
@@ -102,7 +99,6 @@ impl VoteGuard {
         core.handle_input(Instant::now(), Input::SearchingSuccessor(context.view.cluster_id().is_some()));
         Self {
             core: Mutex::new(core),
-            last_quorum: Mutex::default(),
             eligibility,
             witness,
             context,
@@ -132,36 +128,14 @@ impl VoteGuard {
         self.apply_input(Input::NewerIncarnation { heard, on_disk });
     }
 
-    /// Handles the claim of the cluster `by`, to which this node's registry or `--join` leads, to have replaced the
-    /// cluster `own`. A false claim only stops this node from voting, and loses no data.
-    pub fn handle_replacement_claim(&self, own: Uuid, by: Uuid, ago: Duration, is_registered: bool) {
-        self.apply_input(Input::Replaced { own, by, ago, is_registered });
+    /// Fences this node for the rest of its run, because a successor has replaced its cluster.
+    pub fn fence(&self, takeover: Takeover) {
+        self.apply_input(Input::Replaced(takeover));
     }
 
-    /// Records that every cluster to which the registries or `--join` lead has had its chance to make such a claim.
+    /// Records that every known address has had its chance to lead to such a successor.
     pub fn finish_search_for_successor(&self) {
         self.apply_input(Input::SearchingSuccessor(false));
-    }
-
-    /// Returns how many seconds ago this node last knew its cluster to have a quorum, or `None` if it cannot tell.
-    pub fn quorum_age(&self) -> Option<u64> {
-        self.last_quorum.lock().map(|(_, uptime)| uptime.elapsed().as_secs())
-    }
-
-    /// Records that this node has a leader, unless it may know that leader only from before a suspension.
-    fn record_quorum(&self) {
-        let view = &self.context.view;
-        // A node gives up on its leader after this much silence, not counting a suspension.
-        let leader_timeout =
-            view.timeouts.quorum().max(view.timeouts.liveness_window()).max(view.expected_response_delay());
-        let mut last = self.last_quorum.lock();
-        let has_just_woken = last.is_some_and(|(instant, uptime)| {
-            let awake = instant.elapsed();
-            awake < leader_timeout + 2 * REPORT_INTERVAL && uptime.elapsed() > awake + REPORT_INTERVAL
-        });
-        if !has_just_woken {
-            *last = Some((Instant::now(), Uptime::now()));
-        }
     }
 
     /// Lets this node vote without asking peers, because it has just bootstrapped a new cluster.
@@ -200,6 +174,8 @@ impl VoteGuard {
             if view.cluster_id().is_some() {
                 if self.eligibility.borrow().may_campaign {
                     self.check_new_peers_and_report_durable_state(&mut asked).await;
+                } else if view.is_fenced() {
+                    let _: Result<_, _> = self.context.transfer.step_down(None, view.term(), "it is fenced").await;
                 } else {
                     self.query_peers_before_voting(&mut asked).await;
                 }
@@ -213,7 +189,7 @@ impl VoteGuard {
             let mut eligibility = self.eligibility.subscribe();
             let settled = {
                 let now = eligibility.borrow_and_update();
-                now.may_campaign || now.has_duplicate_id()
+                now.may_campaign || now.has_duplicate_id() || now.takeover().is_some()
             };
             tokio::select! {
                 () = tokio::time::sleep(REPORT_INTERVAL), if settled => {}
@@ -308,7 +284,6 @@ impl VoteGuard {
             self.context.lineage.find_conflicts(voters.collect()).await;
             self.apply_input(Input::Deadlocked(is_deadlocked(&round, &self.build_peer_record(view.me()))));
         } else {
-            self.record_quorum();
             self.apply_input(Input::Deadlocked(false));
         }
     }
@@ -369,7 +344,6 @@ impl VoteGuard {
             last_entry: self.context.storage.log().bounds().last,
             conflicts: self.context.lineage.conflicts(),
             ring: self.witness.ring_progress(id),
-            quorum_age: self.quorum_age(),
         }
     }
 
@@ -420,7 +394,6 @@ impl VoteGuard {
             responses,
             foreign_nodes: foreign_nodes.collect(),
             rebuilt: records::REBUILD.all_valid(&view.configuration()).values().map(|permit| permit.id).collect(),
-            quorum_age: self.quorum_age(),
         }
     }
 

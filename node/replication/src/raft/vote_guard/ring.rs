@@ -56,7 +56,8 @@ impl VoteGuard {
             // The sender lives as long as `self`.
             let _: Result<_, _> = Box::pin(eligibility.clone().wait_for(|now| now.has_asked_about_ring)).await;
         }
-        !eligibility.borrow().needs_rebuild()
+        let eligibility = eligibility.borrow();
+        !eligibility.needs_rebuild() && eligibility.takeover().is_none()
     }
 
     /// Handles the report of another replica.

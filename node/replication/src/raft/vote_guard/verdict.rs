@@ -17,7 +17,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use muster_api::header::AGE_TOLERANCE_SECS;
 use uuid::Uuid;
 
 use crate::raft::wire::{DurableState, PeerRecord};
@@ -63,8 +62,6 @@ pub(super) struct RecallRound {
     pub(super) foreign_nodes: BTreeSet<String>,
     /// The nodes that were permitted to rebuild themselves, which gives them a new id.
     pub(super) rebuilt: BTreeSet<Uuid>,
-    /// How many seconds ago this node last knew its cluster to have a quorum.
-    pub(super) quorum_age: Option<u64>,
 }
 
 impl RecallRound {
@@ -184,15 +181,6 @@ pub(super) fn find_leader(round: &RecallRound) -> Option<Uuid> {
     }
 }
 
-/// Whether this node or a peer knows that their cluster has had a quorum within the last `time`.
-pub(super) fn has_had_quorum_within(round: &RecallRound, time: Duration) -> bool {
-    let mut ages = round.responses.values().filter_map(|record| record.quorum_age).chain(round.quorum_age);
-    // A leader whose machine was suspended still claims to lead for a moment, but its last quorum is old.
-    let is_current = |leader| round.responses[&leader].quorum_age.is_none_or(|age| age <= AGE_TOLERANCE_SECS);
-    find_leader(round).is_some_and(is_current)
-        || ages.any(|age| age.saturating_add(AGE_TOLERANCE_SECS) < time.as_secs())
-}
-
 /// Whether a peer's record of this node no longer matters, because this node's log ends in a later term. The log then
 /// has all that the cluster has kept of the recorded term. Disqualifying this node would bring nothing back, and would
 /// endanger the writes that it has acknowledged since.
@@ -265,7 +253,6 @@ mod tests {
             responses: responses.iter().cloned().collect(),
             foreign_nodes: BTreeSet::new(),
             rebuilt: BTreeSet::new(),
-            quorum_age: None,
         }
     }
 
@@ -436,7 +423,6 @@ mod tests {
                 responses: [(OTHER, voter(9, &[]))].into_iter().chain(third_voter.map(|it| (third, it))).collect(),
                 foreign_nodes: BTreeSet::new(),
                 rebuilt: BTreeSet::new(),
-                quorum_age: None,
             };
             assert_eq!(is_deadlocked(&round, &own), expected, "{case}");
         }

@@ -161,8 +161,6 @@ pub(crate) struct PeerRecord {
     pub(crate) conflicts: Vec<Uuid>,
     /// The highest progress of the ring that the caller has reported to the member.
     pub(crate) ring: Option<RingProgress>,
-    /// How many seconds ago the member last knew its cluster to have a quorum.
-    pub(crate) quorum_age: Option<u64>,
 }
 
 /// Identifies the history that a node's log belongs to.
@@ -222,7 +220,7 @@ pub enum AdminRefusal {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::peers::greeting::{Hello, Welcome};
+    use crate::peers::greeting::{ClusterInfo, Hello, Welcome};
     use crate::peers::tagged::describe;
     use crate::raft::types::{NodeId, to_raft_log_id};
     use crate::raft::wire::node_report::NodeReport;
@@ -266,9 +264,8 @@ mod tests {
         ];
         let welcomes = [
             Welcome::Granted {},
-            Welcome::OtherCluster { id },
+            Welcome::OtherCluster(ClusterInfo { id, replaces: vec![id], ..ClusterInfo::default() }),
             Welcome::NotReady { why: "why".to_owned() },
-            Welcome::Replaced { by: id, ago: 1 },
         ];
         let lines = [
             describe(Hello { cluster_id: Some(id) }),

@@ -1,13 +1,13 @@
 //! Chooses the only cluster that may admit this node. The node publishes its choice in its metadata, gossips only with
 //! that cluster, and refuses the leaders of all others.
 //!
-//! The first of these that names a cluster decides:
+//! A cluster that is known to be replaced is never chosen. Of the others, the first of these decides:
 //!
-//! 1. For a rebuilt node, a responding member of its former cluster, unless the registries or `--join` lead to a cluster
-//!    that has replaced it.
+//! 1. For a rebuilt node, a responding member of its former cluster.
 //! 2. The registries.
-//! 3. The nodes at the addresses in `--join`. If they belong to several clusters, this node waits.
-//! 4. For a rebuilt node, its other remembered peers.
+//! 3. The nodes at the addresses in `--join`, and the successors of a cluster from 1 or 2. If they are several clusters,
+//!    this node waits.
+//! 4. For a rebuilt node that has lost the id of its cluster, most of its remembered peers.
 //! 5. The previous choice or the elected bootstrap node, while gossip knows a live member of that cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -64,7 +64,7 @@ impl ClusterJoiner {
             let by_registries = registries.as_ref().and_then(|it| choose_by_registries(&it.borrow(), &mut recorded));
             let previous = choice.borrow().clone();
             let next = match by_registries {
-                Some(Choice::Cluster(id)) => Choice::Cluster(self.former_cluster_next_to(id).await.unwrap_or(id)),
+                Some(Choice::Cluster(id)) => self.choose_next_to_record(id).await,
                 Some(next) => next,
                 None => self.choose_by_peers(&previous).await,
             };
@@ -90,26 +90,32 @@ impl ClusterJoiner {
         self.gossip.own_metadata.borrow().awaited_cluster
     }
 
-    /// Returns the former cluster if it runs independently of the `recorded` cluster. This node had then joined the wrong
-    /// cluster, and only an operator may move it.
-    async fn former_cluster_next_to(&self, recorded: Uuid) -> Option<Uuid> {
-        let former = self.context.with_identity(|it| it.former_cluster()).await.filter(|id| *id != recorded)?;
-        let nodes = self.probe_seeds(Some(recorded)).await;
-        let both_run = count_members(&nodes, former) > 0 && count_members(&nodes, recorded) > 0;
-        (both_run && self.find_successors(former, &nodes).await.is_empty()).then_some(former)
+    /// Chooses the cluster that the registries record, unless this node or its seeds know better.
+    async fn choose_next_to_record(&self, recorded: Uuid) -> Choice {
+        let former = self.context.with_identity(|it| it.former_cluster()).await.filter(|id| *id != recorded);
+        if former.is_none() && self.context.flags.join.is_empty() {
+            return Choice::Cluster(recorded);
+        }
+        let mut nodes = self.probe_seeds(Some(recorded)).await;
+        let replaced = self.drop_replaced([&mut nodes]).await;
+        if replaced.contains(&recorded) {
+            nodes.retain(|node| node.replaces().contains(&recorded));
+            return Choice::None.updated_with(&nodes);
+        }
+        // If both run independently, this node had joined the wrong cluster, and only an operator may move it.
+        let both_run = |former: &Uuid| count_members(&nodes, *former) > 0 && count_members(&nodes, recorded) > 0;
+        Choice::Cluster(former.filter(both_run).unwrap_or(recorded))
     }
 
-    /// Returns those of `nodes` whose cluster claims to have replaced the cluster `former`.
-    async fn find_successors(&self, former: Uuid, nodes: &[ProbedNode]) -> Vec<ProbedNode> {
-        let mut successors = Vec::new();
-        for node in nodes {
-            if node.cluster_id().is_some_and(|id| id != former)
-                && self.replication.peers.query_replacement(node.id, node.address, former).await.is_some()
-            {
-                successors.push(*node);
-            }
+    /// Returns the clusters that were replaced according to these nodes or this node's disk, and removes their members.
+    async fn drop_replaced<const N: usize>(&self, lists: [&mut Vec<ProbedNode>; N]) -> Vec<Uuid> {
+        let mut replaced =
+            self.context.with_identity(|it| it.takeover().map(|it| it.replaces.clone()).unwrap_or_default()).await;
+        replaced.extend(lists.iter().flat_map(|nodes| nodes.iter()).flat_map(ProbedNode::replaces));
+        for nodes in lists {
+            nodes.retain(|node| node.cluster_id().is_none_or(|id| !replaced.contains(&id)));
         }
-        successors
+        replaced
     }
 
     async fn choose_by_peers(&self, previous: &Choice) -> Choice {
@@ -118,22 +124,22 @@ impl ClusterJoiner {
         let mut addresses =
             if context.mode == Mode::Rejoining { context.saved_peer_addresses().await } else { Vec::new() };
         addresses.extend(self.addresses_in_clusters(former.as_slice()));
-        let (mut nodes, remembered) = tokio::join!(self.probe_all(&context.flags.join), self.probe_all(&addresses));
+        let (mut nodes, mut remembered) = tokio::join!(self.probe_all(&context.flags.join), self.probe_all(&addresses));
+        let replaced = self.drop_replaced([&mut nodes, &mut remembered]).await;
         match former {
-            Some(former) => {
-                let is_running = count_members(&nodes, former) + count_members(&remembered, former) > 0;
-                if is_running && self.find_successors(former, &nodes).await.is_empty() {
-                    return Choice::Cluster(former);
-                }
-                // A test cluster that was made from a backup claims to be a successor too, so this is the last resort.
-                if context.flags.join.is_empty() && context.discovery.is_none() {
-                    nodes = self.find_successors(former, &remembered).await;
-                }
+            Some(former) if count_members(&nodes, former) + count_members(&remembered, former) > 0 => {
+                return Choice::Cluster(former);
             }
+            Some(former) => nodes.extend(remembered.into_iter().filter(|node| node.replaces().contains(&former))),
             // If the id of the former cluster was lost, most of the remembered addresses must agree.
-            None => nodes.extend(remembered.iter().filter(|node| {
-                node.cluster_id().is_some_and(|id| count_members(&remembered, id) * 2 > addresses.len())
-            })),
+            None => nodes.extend(
+                remembered
+                    .iter()
+                    .filter(|node| {
+                        node.cluster_id().is_some_and(|id| count_members(&remembered, id) * 2 > addresses.len())
+                    })
+                    .cloned(),
+            ),
         }
         let choice = previous.updated_with(&nodes);
         if choice != Choice::None {
@@ -144,7 +150,7 @@ impl ClusterJoiner {
         let elected = candidate.and_then(|id| list.members.get(&id).or(list.outsiders.get(&id)));
         let elected = elected.filter(|node| node.state.is_live()).and_then(|node| node.metadata.cluster_id);
         let awaited = self.awaited_cluster().filter(|id| list.live_member_of(*id).is_some());
-        awaited.or(elected).map_or(Choice::None, Choice::Cluster)
+        awaited.or(elected).filter(|id| !replaced.contains(id)).map_or(Choice::None, Choice::Cluster)
     }
 }
 

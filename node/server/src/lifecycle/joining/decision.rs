@@ -5,10 +5,11 @@
 //! | any | a member of a cluster, through its own seeds | that cluster admits it |
 //! | any | a node of an incompatible release | that node has stopped, and this node or a peer has restored data |
 //! | any | members of several clusters | its seeds lead to only one |
+//! | empty | a fenced node | its seeds lead to the successor, or to a restored node |
 //! | empty | a restored node | that node has bootstrapped the cluster |
 //! | empty | an archive with data, or no access to the archive | the archive is restored, or turns out to be empty |
 //! | former member | nothing | its cluster admits it, or an operator abandons that cluster in the registry |
-//! | restored | its predecessor, or the cluster of an earlier restore | it is restarted, because that cluster may be down only for a moment |
+//! | restored | its predecessor, unless that node is fenced, or the cluster of an earlier restore | it is restarted, because that cluster may be down only for a moment |
 //! | restored | a cluster or a node with other data | that cluster or node is gone |
 
 use std::collections::BTreeMap;
@@ -119,7 +120,7 @@ pub(super) fn decide(origin: Origin, seen: &Observations) -> Decision {
     use Decision::{Bootstrap, Vote, Wait};
     use Nomination::{Candidate, Claimed, Pending, ThisNode};
     use Obstacle::{
-        Conflict, IncompatibleRelease, LiveCluster, NoGossip, NoResponse, RestoredPeer, Searching, Survivor,
+        Conflict, Fenced, IncompatibleRelease, LiveCluster, NoGossip, NoResponse, RestoredPeer, Searching, Survivor,
     };
 
     // The archive is the last resort, so it counts only if no other node may have the data.
@@ -132,13 +133,17 @@ pub(super) fn decide(origin: Origin, seen: &Observations) -> Decision {
     match (&seen.nomination, &seen.obstacle) {
         (_, Some(conflict @ (Conflict(_) | IncompatibleRelease(_)))) => Wait(WaitReason::Peer(conflict.clone())),
         // An election that waits is of no interest if another node has data.
-        (Pending(WaitReason::Election(_)), Some(peer @ (LiveCluster { .. } | Survivor { .. } | RestoredPeer(_)))) => {
-            Wait(WaitReason::Peer(peer.clone()))
-        }
+        (
+            Pending(WaitReason::Election(_)),
+            Some(peer @ (LiveCluster { .. } | Fenced { .. } | Survivor { .. } | RestoredPeer(_))),
+        ) => Wait(WaitReason::Peer(peer.clone())),
         (Pending(reason), _) => Wait(reason.clone()),
-        (_, Some(peer @ (LiveCluster { .. } | Survivor { .. } | NoResponse(_) | NoGossip(_) | Searching))) => {
-            Wait(WaitReason::Peer(peer.clone()))
-        }
+        (
+            _,
+            Some(
+                peer @ (LiveCluster { .. } | Fenced { .. } | Survivor { .. } | NoResponse(_) | NoGossip(_) | Searching),
+            ),
+        ) => Wait(WaitReason::Peer(peer.clone())),
         // The other nodes, including a restored one, may already be waiting for the claimed cluster.
         (Claimed, None | Some(RestoredPeer(_))) => Bootstrap,
         (ThisNode | Candidate { .. }, _) if origin == Origin::FormerMember => Wait(WaitReason::FormerCluster),
@@ -210,7 +215,7 @@ impl WaitReason {
             )),
             Self::ManualRestore(cluster) => Archive.because(format!(
                 "this node is empty, but the archive has the data of cluster {cluster}. Start that cluster's nodes. If \
-                 their disks are lost, stop this node, run `muster restore {archive} --data-dir {}{}`, and start \
+                 their disks are lost, stop this node, run `muster restore {archive} --replace --data-dir {}{}`, and start \
                  it again. Add --abandon-data to give up any ring data on this disk. For a new, empty cluster, use \
                  another --archive",
                 flags.data_dir.display(),

@@ -85,8 +85,11 @@ async fn serve_peer_connection(services: PeerServices, from: Uuid, kind: u8, mut
     };
     let welcome = match joined {
         // Inspection streams, through which other nodes fetch diagnostics, follow the rules for RPC streams: a node
-        // accepts them even while it is not allowed to vote.
-        Ok(()) => replication.handle_hello(if kind == INSPECT_STREAM { CALL_STREAM } else { kind }, &hello),
+        // accepts them even while it is not allowed to vote. So does a fenced node with the ring's, for stale backups.
+        Ok(()) if kind == INSPECT_STREAM || (kind == RING_STREAM && replication.view.is_fenced()) => {
+            replication.handle_hello(CALL_STREAM, &hello)
+        }
+        Ok(()) => replication.handle_hello(kind, &hello),
         Err(error) => Welcome::NotReady { why: error.to_string() },
     };
     greeting::send_welcome(&mut stream, &welcome).await?;

@@ -25,7 +25,7 @@ use crate::members::route;
 
 /// The number of peer addresses saved for a restart without a registry. At least one of these peers must be up when the
 /// node restarts.
-const MAX_SAVED_PEERS: usize = 32;
+pub(super) const MAX_SAVED_PEERS: usize = 32;
 /// The timeout for a DNS lookup. The resolver itself waits half a minute for an unresponsive server.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// The delay before retrying to save the peers. A disk can stay full for a long time.
@@ -107,7 +107,7 @@ impl ClusterJoiner {
         let mut told = Default::default();
         loop {
             let origin =
-                (self.replication.ancestry.replaced_clusters(), self.replication.ancestry.unix_time_of_creation());
+                (self.replication.ancestry.announced_clusters(), self.replication.ancestry.unix_time_of_creation());
             if origin != told {
                 discovery.update_registration(|it| (it.replaces, it.created) = origin.clone());
                 told = origin;

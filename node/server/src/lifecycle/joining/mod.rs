@@ -101,6 +101,7 @@ impl ClusterJoiner {
                 self.gossip.announce_address_changes(&self.context),
                 self.check_connectivity(),
                 self.watch_neighbors(),
+                self.persist_and_announce_fence(),
                 self.watch_gossip_counters(),
             )
         };

@@ -1,13 +1,13 @@
-//! Reports the other clusters that a member meets, and asks them whether they have replaced its cluster.
+//! Asks the other clusters that a member meets whether they have replaced its cluster, and reports them.
 //!
-//! | the other cluster is found | it claims to have replaced this cluster | it does not |
+//! It does not matter whether a registry, `--join`, a remembered address or a call has led to the other cluster.
+//!
+//! | the other cluster | both have a leader | otherwise |
 //! |---|---|---|
-//! | in a registry | the vote guard stops the voter | the registry agent reports the conflict |
-//! | through `--join` | a warning; a starting voter waits unless a running member has seen a quorum since | a warning, because `--join` is wrong |
-//! | at a remembered address, or it calls | a warning | a note |
-//!
-//! A drill that was restored from this cluster's backup makes the same claim, so no warning advises giving up data. A
-//! true survivor has no quorum, and gives the warning as the reason why it has no leader.
+//! | has replaced this one, as an operator has stated | this node is fenced | this node is fenced |
+//! | has replaced this one by `--restore-if-empty`, or cannot prove its claim | split brain | a warning |
+//! | was replaced by this one, or has replaced the same cluster | split brain | a warning |
+//! | is unrelated | a note, or a warning if `--join` names it | the same |
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -16,12 +16,16 @@ use std::time::Duration;
 use futures_util::future::OptionFuture;
 use muster_api::health::{Level, Warning, WarningKind};
 use muster_common::tasks::join_all;
+use muster_common::warnings;
 use muster_replication::peers::ReportedCluster;
+use muster_replication::peers::greeting::ClusterInfo;
+use muster_store::datadir::identity::{IdentityError, Takeover};
 use tokio::sync::watch;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use uuid::Uuid;
 
 use super::ClusterJoiner;
+use super::known_peers::MAX_SAVED_PEERS;
 use crate::members::address::resolve_all;
 use crate::members::discovery::{ClusterStatus, Discovery};
 
@@ -30,11 +34,15 @@ const MIN_PAUSE: Duration = Duration::from_millis(250);
 const MAX_PAUSE: Duration = Duration::from_secs(15);
 /// The most nodes from gossip that are asked in one round. Any node can speak for its cluster.
 const MAX_FOREIGN_NODES: usize = 8;
+/// How long a node waits for its disk before it is fenced only in memory, and until it tries the disk again.
+const SAVE_TIMEOUT: Duration = Duration::from_secs(1);
 
-const CLAIM_ADVICE: &str = "If the other cluster is only a drill, both can keep running, but remove its address from \
-    --join. Otherwise see \"If a lost disk turns up again\" in docs/operations/recovery.md.";
-const SURVIVOR_ADVICE: &str = "If that cluster was meant to be replaced, see \"If a lost disk turns up again\" in \
-    docs/operations/recovery.md. If this cluster is only a copy, both can keep running.";
+const SPLIT_BRAIN_ADVICE: &str = "Stop the clients of one cluster, save its data with `muster backup`, and stop its \
+    nodes. Delete nothing. See \"If both clusters have taken writes\" in docs/operations/losing-a-site.md.";
+const RELATIVE_ADVICE: &str = "Keep only one of the two running, and delete nothing yet. See \
+    docs/operations/losing-a-site.md.";
+const FENCED_NEIGHBOR_ADVICE: &str = "It may have writes that this cluster lacks. To save them and bring the node back, \
+    see \"When the first site returns\" in docs/operations/losing-a-site.md.";
 const JOIN_ADVICE: &str = "If the address has a new owner, remove it from --join. If both were meant to be one \
     cluster, delete nothing yet, and see docs/operations/identity.md.";
 const NEIGHBOR_ADVICE: &str = "An address probably has a new owner, which does no harm. If both were meant to be one \
@@ -45,8 +53,6 @@ const NEIGHBOR_ADVICE: &str = "An address probably has a new owner, which does n
 struct Sightings {
     /// The peer addresses of their nodes.
     addresses: BTreeSet<String>,
-    /// The clusters that the registries know under this node's cluster name.
-    registered: Vec<Uuid>,
     /// Whether the first request to a registry is still running.
     is_pending: bool,
 }
@@ -54,14 +60,19 @@ struct Sightings {
 impl ClusterJoiner {
     /// Runs from the moment that this node has a cluster until it stops.
     pub(super) async fn watch_neighbors(&self) {
+        let saved = self.context.saved_peer_addresses().await;
         let mut cluster_id = self.storage.subscribe_cluster_id();
         let Ok(Some(own)) = cluster_id.wait_for(Option::is_some).await.map(|id| *id) else { return };
         let mut pause = MIN_PAUSE;
         loop {
             let sightings = self.sightings(own);
+            // A member that has disappeared may have become the successor, in a recovery.
+            let list = self.replication.view.member_list();
+            let down = list.members.values().filter(|member| !member.state.is_live()).take(MAX_SAVED_PEERS);
+            let mut names = BTreeSet::from_iter(down.map(|member| member.peer.to_string()));
+            names.extend(self.context.flags.join.iter().chain(&saved).chain(&sightings.addresses).cloned());
             // Check each name by itself, so that a slow lookup does not give the survivors time to elect a leader.
-            let names = BTreeSet::from_iter(self.context.flags.join.iter().chain(&sightings.addresses));
-            let checks = names.into_iter().map(|name| self.check_neighbors_at(own, name, &sightings));
+            let checks = names.iter().map(|name| self.check_neighbors_at(own, name, &sightings));
             self.publish_neighbors(join_all(checks).await.concat());
             if !sightings.is_pending {
                 self.replication.guard.finish_search_for_successor();
@@ -79,12 +90,7 @@ impl ClusterJoiner {
         let met = list.foreign_nodes(Some(own)).take(MAX_FOREIGN_NODES).map(|node| node.peer.to_string());
         let listed = state.seeds.into_iter().filter(|seed| seed.cluster_id.is_some_and(|id| id != own));
         let is_pending = self.context.discovery.is_some() && matches!(state.status, ClusterStatus::Pending);
-        let registered = match state.status {
-            ClusterStatus::Cluster(id) => vec![id],
-            ClusterStatus::Conflict(ids) => ids,
-            _ => Vec::new(),
-        };
-        Sightings { addresses: met.chain(listed.map(|seed| seed.peer)).collect(), registered, is_pending }
+        Sightings { addresses: met.chain(listed.map(|seed| seed.peer)).collect(), is_pending }
     }
 
     async fn wait_for_other_sightings(&self, own: Uuid, before: &Sightings) {
@@ -107,48 +113,52 @@ impl ClusterJoiner {
             let has_member = list.members.values().any(|it| it.peer == *address && it.state.is_live());
             !has_member || sightings.addresses.contains(&address.to_string())
         });
-        let checks = addresses.into_iter().map(|at| self.check_neighbor(own, at, is_in_join, &sightings.registered));
+        let checks = addresses.into_iter().map(|at| self.check_neighbor(own, at, is_in_join));
         join_all(checks).await.into_iter().flatten().collect()
     }
 
-    /// Returns the cluster of the node at `address` and a warning about it, unless that cluster is `own`.
-    async fn check_neighbor(
-        &self,
-        own: Uuid,
-        address: SocketAddr,
-        is_in_join: bool,
-        registered: &[Uuid],
-    ) -> Option<(Uuid, Warning)> {
-        let peers = &self.replication.peers;
-        let (id, theirs) = match peers.query_node_identity(address).await? {
-            (id, ReportedCluster::Member(theirs)) if theirs != own => (id, theirs),
-            _ => return None,
+    /// Asks the node at `address` about its cluster. Fences this node, or returns that cluster and a warning about it.
+    async fn check_neighbor(&self, own: Uuid, address: SocketAddr, is_in_join: bool) -> Option<(Uuid, Warning)> {
+        let (_, ReportedCluster::Member(theirs)) = self.replication.peers.query_node_identity(address).await? else {
+            return None;
         };
-        let is_registered = registered.contains(&theirs);
-        let is_configured = is_in_join || is_registered;
-        if is_configured {
-            // The other node needs this node's metadata to tell which of two restores was the later one.
-            let _: Result<_, _> = self.gossip.cluster.exchange_with(address).await;
+        let view = &self.replication.view;
+        if theirs.id == own || view.is_fenced() {
+            return None;
         }
-        let claim = peers.query_replacement(id, address, own).await;
-        if let Some(ago) = claim.filter(|_| is_configured) {
-            self.replication.guard.handle_replacement_claim(own, theirs, ago, is_registered);
+        if theirs.is_takeover_stated && theirs.replaces.contains(&own) {
+            let takeover = Takeover { successor: theirs.id, replaces: theirs.replaces, address };
+            // Save it first, so that a node that was seen to be fenced is still fenced after a crash.
+            let _: Result<_, _> = timeout(SAVE_TIMEOUT, self.save_takeover(takeover.clone())).await;
+            self.replication.guard.fence(takeover);
+            return None;
         }
-        let (level, detail, advice) = match claim {
-            Some(_) if is_registered => (
-                Level::Critical,
-                ", which has replaced this node's cluster",
-                "See \"If a lost disk turns up again\" in docs/operations/recovery.md.",
-            ),
-            Some(_) => (Level::Warning, ", which says that it has replaced this node's cluster", CLAIM_ADVICE),
-            None if self.replication.ancestry.replaced_clusters().contains(&theirs) => {
-                (Level::Warning, ", from which this cluster was restored or recovered", SURVIVOR_ADVICE)
+        let replaces = self.replication.ancestry.replaced_clusters();
+        let ours = ClusterInfo { id: own, replaces, has_leader: view.leader().is_some(), ..ClusterInfo::default() };
+        Some((theirs.id, describe_neighbor(&ours, &theirs, address, is_in_join)))
+    }
+
+    async fn save_takeover(&self, takeover: Takeover) -> Result<(), IdentityError> {
+        self.context.with_identity(move |identity| identity.set_takeover(takeover)).await
+    }
+
+    /// Once this node is fenced, tells gossip and the registries, and makes sure that the fence is on its disk.
+    pub(super) async fn persist_and_announce_fence(&self) {
+        let mut eligibility = self.replication.guard.eligibility();
+        let fenced = eligibility.wait_for(|now| now.takeover().is_some()).await;
+        let Some(takeover) = fenced.ok().and_then(|now| now.takeover().cloned()) else { return };
+        self.gossip.own_metadata.send_modify(|own| own.is_fenced = true);
+        if let Some(discovery) = &self.context.discovery {
+            discovery.update_registration(|registration| registration.fenced = true);
+        }
+        loop {
+            let saved = self.save_takeover(takeover.clone()).await;
+            warnings::track_task("record that this node is fenced", &saved);
+            if saved.is_ok() {
+                return;
             }
-            None if is_in_join => (Level::Warning, ", although --join names it", JOIN_ADVICE),
-            None => (Level::Note, "; the two never merge", NEIGHBOR_ADVICE),
-        };
-        let what = format!("the node at {address} is part of another cluster of this name, {theirs}{detail}");
-        Some((theirs, Warning { level, ..Warning::new(WarningKind::Peer, what, advice) }))
+            sleep(SAVE_TIMEOUT).await;
+        }
     }
 
     /// Publishes the most severe warning about each cluster.
@@ -157,11 +167,64 @@ impl ClusterJoiner {
         let neighbors = BTreeMap::from_iter(found);
         self.connectivity.send_modify(|published| {
             for (cluster, Warning { level, what, advice, .. }) in &neighbors {
-                if published.neighbors.get(cluster).is_none_or(|known| known.level < *level) {
-                    log::warn!(event = "other_cluster", peer_cluster:% = cluster; "{what}. {advice}");
+                if published.neighbors.get(cluster).is_some_and(|known| known.level >= *level) {
+                    continue;
+                }
+                match level {
+                    Level::Critical => log::error!(event = "split_brain", peer_cluster:% = cluster; "{what}. {advice}"),
+                    _ => log::warn!(event = "other_cluster", peer_cluster:% = cluster; "{what}. {advice}"),
                 }
             }
             published.neighbors = neighbors;
         });
+    }
+}
+
+/// Returns the warning about the cluster `theirs`, which has a node at `address`, and does not fence this node.
+fn describe_neighbor(ours: &ClusterInfo, theirs: &ClusterInfo, address: SocketAddr, is_in_join: bool) -> Warning {
+    let what = format!("the node at {address} is part of another cluster of this name, {}", theirs.id);
+    let relation = if theirs.replaces.contains(&ours.id) {
+        "which claims to have replaced this cluster"
+    } else if ours.replaces.contains(&theirs.id) {
+        "which this cluster has replaced"
+    } else if ours.replaces.iter().any(|id| theirs.replaces.contains(id)) {
+        "which has replaced the same cluster as this one"
+    } else if is_in_join {
+        return Warning::new(WarningKind::Peer, format!("{what}, although --join names it"), JOIN_ADVICE);
+    } else {
+        let note = Warning::new(WarningKind::Peer, format!("{what}; the two never merge"), NEIGHBOR_ADVICE);
+        return Warning { level: Level::Note, ..note };
+    };
+    if theirs.is_fenced {
+        Warning::new(WarningKind::Peer, format!("{what}, {relation}; that node is fenced"), FENCED_NEIGHBOR_ADVICE)
+    } else if ours.has_leader && theirs.has_leader {
+        let what = format!("split brain: {what}, {relation}, and both have a leader");
+        Warning { level: Level::Critical, ..Warning::new(WarningKind::SplitBrain, what, SPLIT_BRAIN_ADVICE) }
+    } else {
+        Warning::new(WarningKind::Peer, format!("{what}, {relation}"), RELATIVE_ADVICE)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn related_clusters_that_both_have_a_leader_are_critical() {
+        let cluster = |id, replaces: &[u128], has_leader| ClusterInfo {
+            id: Uuid::from_u128(id),
+            replaces: replaces.iter().copied().map(Uuid::from_u128).collect(),
+            has_leader,
+            ..ClusterInfo::default()
+        };
+        for (case, ours, theirs, level) in [
+            ("a successor", cluster(1, &[], true), cluster(2, &[1], true), Level::Critical),
+            ("a predecessor", cluster(3, &[2, 1], true), cluster(1, &[], true), Level::Critical),
+            ("two successors", cluster(2, &[1], true), cluster(3, &[1], true), Level::Critical),
+            ("a predecessor without a quorum", cluster(2, &[1], true), cluster(1, &[], false), Level::Warning),
+            ("a clone", cluster(2, &[1], true), cluster(3, &[], true), Level::Note),
+        ] {
+            assert_eq!(describe_neighbor(&ours, &theirs, ([10, 0, 0, 1], 8051).into(), false).level, level, "{case}");
+        }
     }
 }

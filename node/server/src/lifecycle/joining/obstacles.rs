@@ -21,7 +21,7 @@ use super::ClusterJoiner;
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A node that has just responded to a direct request.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 pub(super) struct ProbedNode {
     pub(super) address: SocketAddr,
     pub(super) id: Uuid,
@@ -29,8 +29,14 @@ pub(super) struct ProbedNode {
 }
 
 impl ProbedNode {
+    /// Returns the node's cluster, unless the node is fenced, and so can neither serve that cluster nor admit a node to it.
     pub(super) fn cluster_id(&self) -> Option<Uuid> {
-        if let ReportedCluster::Member(id) = self.cluster { Some(id) } else { None }
+        self.cluster.info().filter(|info| !info.is_fenced).map(|info| info.id)
+    }
+
+    /// Returns the clusters that the node's cluster has replaced.
+    pub(super) fn replaces(&self) -> &[Uuid] {
+        self.cluster.info().map_or(&[], |info| &info.replaces)
     }
 }
 
@@ -41,6 +47,11 @@ pub(super) enum Obstacle {
     Conflict(RestoreConflict),
     #[error("waiting for cluster {cluster}, which has a node at {address}, to admit this node")]
     LiveCluster { cluster: Uuid, address: SocketAddr },
+    #[error(
+        "not bootstrapping, because the node at {address} has the data of cluster {cluster}, which was replaced. To join \
+         its successor, add an address of that cluster to --join, or use its registry"
+    )]
+    Fenced { cluster: Uuid, address: SocketAddr },
     #[error(
         "not bootstrapping, because a node of cluster {cluster} at {address} looks for its members here. To join that \
          cluster, add its address to --join. For a new cluster, use another --cluster name"
@@ -70,7 +81,7 @@ pub(super) enum RestoreConflict {
     #[error(
         "this node was restored from a backup, but has found cluster {cluster} still running at {address}. To replace \
          that cluster, stop all its nodes and then restart this node. To join it instead, start this node with an \
-         empty data directory. To inspect the backup, restore it with --isolated"
+         empty data directory. To run a copy next to it, restore with --clone or --isolated"
     )]
     Predecessor { cluster: Uuid, address: SocketAddr },
     #[error(
@@ -78,6 +89,11 @@ pub(super) enum RestoreConflict {
          all nodes of that cluster. To join that cluster instead, start this node with an empty data directory"
     )]
     OtherCluster(String),
+    #[error(
+        "this node was restored as a clone, but its registry or --join leads to another cluster, through {0}. Give the \
+         clone a registry or a --join list of its own"
+    )]
+    CloneMeetsCluster(String),
     #[error(
         "this node and {0} were restored from different files, or with different flags. Stop them, and run the same \
          `muster restore` on both"
@@ -94,13 +110,20 @@ impl ClusterJoiner {
         {
             return Some(Obstacle::Conflict(conflict));
         }
-        for &ProbedNode { address, id, cluster } in contacts {
+        let mut live = list.members.values().filter(|member| member.state.is_live());
+        let restored = live.find(|member| member.metadata.restore_id_if_not_joined().is_some());
+        // A fenced node shows that a cluster had data, so no empty one may begin. It does not hold up a restore.
+        let is_restoring = restored.is_some() || self.context.restored().is_some();
+        for &ProbedNode { address, id, ref cluster } in contacts {
             let is_known = list.members.contains_key(&id);
             if !is_known {
                 let _: Result<_, _> = self.gossip.cluster.add_seeds(vec![address.to_string()]);
             }
             match cluster {
-                ReportedCluster::Member(cluster) => return Some(Obstacle::LiveCluster { cluster, address }),
+                ReportedCluster::Member(info) if !info.is_fenced => {
+                    return Some(Obstacle::LiveCluster { cluster: info.id, address });
+                }
+                ReportedCluster::Member(_) => {}
                 ReportedCluster::IncompatibleRelease => return Some(Obstacle::IncompatibleRelease(address)),
                 ReportedCluster::TimedOut => return Some(Obstacle::NoResponse(address)),
                 ReportedCluster::NoCluster if !is_known => return Some(Obstacle::NoGossip(address)),
@@ -112,22 +135,28 @@ impl ClusterJoiner {
         {
             return Some(Obstacle::LiveCluster { cluster, address: member.peer });
         }
+        if !is_restoring
+            && let Some((cluster, address)) = contacts.iter().find_map(|node| Some((node.cluster.id()?, node.address)))
+        {
+            return Some(Obstacle::Fenced { cluster, address });
+        }
         // Without a registry, a caller may be all that is left of the cluster that `--join` was meant to find.
         let relies_on_join = self.context.discovery.is_none() && !self.context.flags.join.is_empty();
-        let mut callers = list.outsiders.values().filter(|node| node.state.is_live());
+        let mut callers =
+            list.outsiders.values().filter(|node| node.state.is_live() && !(is_restoring && node.metadata.is_fenced));
         if relies_on_join
             && self.context.restored().is_none()
             && let Some((cluster, address)) = callers.find_map(|node| Some((node.metadata.cluster_id?, node.peer)))
         {
             return Some(Obstacle::Survivor { cluster, address });
         }
-        let mut live = list.members.values().filter(|member| member.state.is_live());
-        let restored = live.find(|member| member.metadata.restore_id_if_not_joined().is_some())?;
-        self.context.restored().is_none().then(|| Obstacle::RestoredPeer(restored.metadata.name.clone()))
+        restored
+            .filter(|_| self.context.restored().is_none())
+            .map(|peer| Obstacle::RestoredPeer(peer.metadata.name.clone()))
     }
 
     /// Returns the responding nodes that concern this node: those in `--join` or in a registry, and the members of the
-    /// clusters that it knows by id. `also` is one more such cluster, for example the cluster in its archive.
+    /// clusters that it knows by id, or of their successors. `also` is one more such cluster, for example the cluster in its archive.
     pub(super) async fn probe_seeds(&self, also: Option<Uuid>) -> Vec<ProbedNode> {
         let context = &self.context;
         let former = context.with_identity(|identity| identity.former_cluster()).await;
@@ -143,7 +172,7 @@ impl ClusterJoiner {
         // A registered or remembered address may have a new owner.
         others.retain(|node| {
             registered.iter().any(|seed| seed.id == node.id)
-                || node.cluster_id().is_some_and(|id| clusters.contains(&id))
+                || node.cluster.id().iter().chain(node.replaces()).any(|id| clusters.contains(id))
         });
         [named, others].concat()
     }
@@ -182,7 +211,7 @@ fn detect_restore_conflict(
     // blocked until it restarts. So trust only direct responses and not gossip, which reports a dead node as alive for
     // a few more seconds.
     for contact in contacts {
-        let ReportedCluster::Member(cluster) = contact.cluster else { continue };
+        let Some(cluster) = contact.cluster_id() else { continue };
         let has_same_data = list.restore_id_of_cluster(cluster).is_some_and(|theirs| theirs.has_same_data(own.id));
         let is_of_earlier_restore = has_same_data && own_entry.is_some() && !list.may_join_cluster(me, cluster);
         if own.predecessors.contains(&cluster) || is_of_earlier_restore {
@@ -193,10 +222,12 @@ fn detect_restore_conflict(
     // Ignore members with this node's address. They are this node itself, or the node that ran here before the restore.
     let own_address = own_entry?.peer;
     let others = list.members.values().filter(|member| member.state.is_live() && member.peer != own_address);
-    let others: Vec<_> = others.map(|member| &member.metadata).collect();
+    let others: Vec<_> = others.map(|member| &member.metadata).filter(|member| !member.is_fenced).collect();
     if let Some((member, cluster)) = others.iter().find_map(|member| Some((member, member.cluster_id?))) {
         return if list.may_join_cluster(me, cluster) {
             None
+        } else if own.id.is_clone {
+            Some(RestoreConflict::CloneMeetsCluster(member.name.clone()))
         } else {
             Some(RestoreConflict::OtherCluster(member.name.clone()))
         };

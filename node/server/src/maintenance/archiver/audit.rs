@@ -19,6 +19,7 @@ use tokio::time::Instant;
 
 use super::core::Finding;
 use super::status::Problem;
+use super::succession::describe_successor;
 use super::uploader::Uploader;
 use crate::archive::{ArchiveError, Branch, Catalog, LogEnd, Target, Timeline, Verdict};
 
@@ -230,9 +231,12 @@ impl Uploader<'_> {
         let location = &self.archiver.bucket.location;
         let rivals = Vec::from_iter(catalog.rivals_of(own).iter().map(|it| format!("--timeline {}", it.name)));
         let problem = match catalog.choose(Target::LATEST, &PointFlags::default()) {
+            _ if let Some(successor) = self.archiver.find_successor(self.timeline.id, &catalog.ids()) => {
+                Some(describe_successor(successor))
+            }
             _ if !rivals.is_empty() => Some(format!(
                 "another cluster has written to it too. If this cluster is a copy, give it another --archive. \
-                 Otherwise stop the other cluster, and delete its history with `muster archive drop {location} {}`",
+                 Otherwise stop the other cluster, save the writes that you need from it, and delete its history with `muster archive drop {location} {}`",
                 rivals.join(" ")
             )),
             Ok(chosen) if chosen.name == own.name => None,

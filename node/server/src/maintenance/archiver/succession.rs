@@ -1,6 +1,7 @@
 //! Decides whether a restored or recovered cluster may write to the archive of the cluster before it.
 //!
-//! Such a cluster may be a drill or a staging copy that runs with the flags of production.
+//! The old cluster may still be running where it cannot hear of the takeover, and the two would then fork the archive. A clone
+//! has no predecessor, and never writes there. Nor does a cluster whose successor has begun a timeline.
 //!
 //! ```text
 //! Waiting ── the old cluster has stopped cleanly, or stays silent ──> archive
@@ -28,6 +29,13 @@ impl Archiver {
         let predecessors = self.replication.ancestry.replaced_clusters();
         let own = ids.iter().rfind(|id| Some(id.cluster) == self.view.cluster_id());
         let inherited = ids.iter().rfind(|id| predecessors.contains(&id.cluster));
+        let position =
+            self.cursor().map(|cursor| cursor.timeline).filter(|id| Some(id.cluster) == self.view.cluster_id());
+        if let Some(successor) = position.and_then(|own| self.find_successor(own, &ids)) {
+            let why = format!("does not archive to {}: {}", self.bucket.location, describe_successor(successor));
+            self.report_message(Problem::Succession, Some(why));
+            return Ok(false);
+        }
         if let (None, None, Some(newest)) = (own, inherited, ids.last()) {
             return Err(ArchiveError::OtherCluster(newest.cluster));
         }
@@ -53,13 +61,20 @@ impl Archiver {
                 minutes. If that cluster is gone for good, `muster archive resume` ends the wait"
             }
             Refused => {
-                "the cluster that it was copied from has written there since. If this cluster is a \
-                copy, give it another --archive, or none. If it has replaced that cluster for good, run `muster \
-                archive resume`"
+                "the cluster that it has replaced has written there since. Stop that cluster, and run `muster archive \
+                resume`. If both should keep running, give one of them another --archive"
             }
         };
         self.report_message(Problem::Succession, Some(format!("does not archive to {}: {why}", self.bucket.location)));
         Ok(false)
+    }
+
+    /// Returns a timeline that a successor of this cluster has begun after `own`. No unrelated cluster writes to an archive
+    /// that is in use, so that is any later timeline, except those of this cluster and its predecessors.
+    pub(super) fn find_successor(&self, own: TimelineId, ids: &[TimelineId]) -> Option<TimelineId> {
+        let predecessors = self.replication.ancestry.replaced_clusters();
+        let is_foreign = |id: &TimelineId| id.cluster != own.cluster && !predecessors.contains(&id.cluster);
+        ids.iter().copied().rfind(|id| id.number > own.number && is_foreign(id))
     }
 
     /// Forgets that this cluster was waiting or permitted, once it has a timeline. A cluster that is later recovered from
@@ -119,6 +134,15 @@ impl Archiver {
         }
         Ok(decision)
     }
+}
+
+/// Tells the operator of a replaced cluster what to do about its archive, which never includes deleting `timeline`.
+pub(super) fn describe_successor(timeline: TimelineId) -> String {
+    format!(
+        "cluster {} has taken the archive over with timeline {}, which may be the only backup of its writes. If that \
+         cluster is in production, stop this one. Otherwise give this cluster another --archive",
+        timeline.cluster, timeline.number
+    )
 }
 
 /// Decides from the positions of the timelines at the restore and now, which are at least `silence` apart.

@@ -68,7 +68,7 @@ impl Archiver {
         self.check_records()?;
         let location = Some(self.bucket.location.to_string());
         if self.succession().is_some_and(|it| it.state == SuccessionState::Refused && it.location == location) {
-            return Err(ArchiveError::local("it belongs to the cluster that this one was copied from"));
+            return Err(ArchiveError::local("the cluster that this one has replaced still writes there"));
         }
         let cursor = self.cursor().filter(|cursor| Some(cursor.timeline.cluster) == self.view.cluster_id());
         let cursor = cursor.ok_or_else(|| ArchiveError::local("this cluster has not uploaded anything yet"))?;

@@ -87,7 +87,8 @@ impl RebuildCause {
             Some(Disqualification::Diverged(why)) => {
                 (DiskFault::Diverged, format!("its disk holds writes that the cluster lacks: {why}"))
             }
-            Some(Disqualification::Duplicate(_) | Disqualification::Replaced(_)) | None => return corruption,
+            Some(Disqualification::Duplicate(_)) | None => return corruption,
+            Some(Disqualification::Replaced(_)) => return None,
         };
         Some(Self { fault, reason, is_ring_lost: corruption.is_some_and(|it| it.is_ring_lost) })
     }

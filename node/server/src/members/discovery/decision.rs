@@ -100,7 +100,7 @@ impl Discovery {
         decides: bool,
     ) -> Result<(), BootstrapRefusal> {
         let me = self.shared.id;
-        match registry.record(&self.cluster_name(), &BootstrapRecord { cluster_id, bootstrap_node: me }).await {
+        match registry.record(&self.cluster_name(), &BootstrapRecord::new(cluster_id, me)).await {
             Ok(RecordOutcome::Conflict(recorded)) => {
                 let other = recorded
                     .map_or_else(|| "several clusters".to_owned(), |other| format!("cluster {}", other.cluster_id));

@@ -60,14 +60,17 @@ fn known_clusters(response: &RegistrationResponse, ignored: &[Uuid]) -> impl Ite
 
 /// Combines the responses of all registries into one status. The first registry chooses the bootstrap node.
 /// `predecessors` are the clusters that a restored node replaces: their bootstrap records are ignored once none of
-/// their nodes is registered.
+/// their nodes is registered. A cluster that any registry knows to be replaced is always ignored.
 pub(super) fn merge_registry_responses(registries: &[RegistryResponse], predecessors: &[Uuid]) -> ClusterStatus {
     let Some((decides, last)) = registries.first() else { return ClusterStatus::Pending };
     let responses = successful_responses(registries);
+    let replaced = Vec::from_iter(responses.iter().flat_map(|(_, response)| &response.replaced).copied());
+    let predecessors = &[predecessors, &replaced].concat();
 
     // A cluster exists if any registry lists one of its members, or if the first registry knows it.
     let mut clusters: BTreeSet<Uuid> =
         responses.iter().flat_map(|(_, response)| &response.seeds).filter_map(|seed| seed.cluster_id).collect();
+    clusters.retain(|id| !replaced.contains(id));
     if let LastResponse::Received(response) = last {
         clusters.extend(known_clusters(response, predecessors));
     }
@@ -133,6 +136,7 @@ mod tests {
             cluster_id: None,
             may_bootstrap: false,
             conflict: Vec::new(),
+            replaced: Vec::new(),
             forgotten: false,
             waits_for: Some("1 of 3 nodes has registered".to_owned()),
         }
@@ -207,6 +211,15 @@ mod tests {
     fn a_record_of_any_registry_prevents_a_second_bootstrap() {
         let status = weighed([offer(), nothing(), knows(7)]);
         assert!(waits(&status, "registry http://c:1 has a record"), "{status:?}");
+    }
+
+    #[test]
+    fn a_takeover_outranks_the_record_of_any_registry() {
+        let LastResponse::Received(successor) = lists(8) else { unreachable!() };
+        let successor = LastResponse::Received(RegistrationResponse { replaced: vec![id(7)], ..successor });
+        for first in [knows(7), lists(7)] {
+            assert_eq!(weighed([first, successor.clone()]), ClusterStatus::Cluster(id(8)));
+        }
     }
 
     #[test]

@@ -131,6 +131,7 @@ fn is_gone(state: &super::DiscoveryState, cluster_id: Uuid) -> bool {
 
 fn registration(expect: u32) -> Registration {
     Registration {
+        fenced: false,
         restored: false,
         replica: false,
         created: None,
@@ -292,7 +293,7 @@ async fn a_wiped_registry_learns_from_a_member_and_offers_nothing() {
 async fn a_node_bootstraps_once_a_person_has_the_old_record_deleted() {
     let dir = TempDir::new().unwrap();
     let registry = Running::start(dir.path());
-    let lost = BootstrapRecord { cluster_id: Uuid::from_u128(100), bootstrap_node: Uuid::from_u128(9) };
+    let lost = BootstrapRecord::new(Uuid::from_u128(100), Uuid::from_u128(9));
     while registry.client().record("muster", &lost).await != Ok(RecordOutcome::Stored) {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
@@ -318,7 +319,7 @@ async fn a_node_bootstraps_once_a_person_has_the_old_record_deleted() {
 async fn a_node_goes_on_waiting_when_the_registry_loses_its_data() {
     let dir = TempDir::new().unwrap();
     let registry = Running::start(dir.path());
-    let down = BootstrapRecord { cluster_id: Uuid::from_u128(100), bootstrap_node: Uuid::from_u128(9) };
+    let down = BootstrapRecord::new(Uuid::from_u128(100), Uuid::from_u128(9));
     while registry.client().record("muster", &down).await != Ok(RecordOutcome::Stored) {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }

@@ -11,6 +11,8 @@
 //!
 //! Only an operator can know that the other disks are gone, so a node never recovers automatically.
 //!
+//! The new cluster replaces the old one, and fences its nodes. With `--isolated`, it is only a copy to read from.
+//!
 //! The survivor continues with **a new cluster id and a new node id**. Nodes of different clusters never exchange an
 //! entry or a vote. So no old disk can take part in the new cluster, not even a copy of the survivor's own.
 
@@ -31,14 +33,16 @@ use muster_cluster::world;
 use muster_common::data_dir::{IoCause, LockedDir};
 use muster_replication::raft::offline::{self, DiskContents};
 use muster_store::datadir::identity::{Identity, IdentityError};
-use muster_store::datadir::state::{Action, Command, DirError, DirRefusal};
-use muster_store::files::layout::{FORMAT, LOG, RECOVERY_MARKER, WITNESS};
+use muster_store::datadir::state::{Action, Command, DirError, DirRefusal, DirState};
+use muster_store::files::layout::{FORMAT, LOG, RECOVERY_MARKER, RING, WITNESS};
 use muster_store::files::{OpenError, remove_path_if_exists};
 use muster_store::options::StorageOptions;
+use muster_store::ring::RingMember;
 use muster_store::storage::{self, StoppedReplica, Storage};
 use plan::Plan;
 use uuid::Uuid;
 
+use super::restore::{adopt_ring_files, describe_isolated_start};
 use crate::flags::Recover;
 
 /// The timeout for connecting to another member. A running machine accepts immediately.
@@ -73,7 +77,10 @@ pub enum RecoveryError {
         found: Uuid,
     },
     /// The node is the only voter already.
-    #[error("this node is the only voter of its cluster, so it needs no recovery; nothing was changed. Start the node")]
+    #[error(
+        "this node is the only voter of its cluster, so it needs no recovery; nothing was changed. Start the node. If it \
+         is fenced by mistake, run `muster-node unfence` first"
+    )]
     NotNeeded,
     /// Another member may be alive.
     #[error(
@@ -103,7 +110,7 @@ struct Survivor {
     cluster_id: Uuid,
     name: String,
     contents: DiskContents,
-    has_diverged: bool,
+    identity: Identity,
     /// The last known addresses of other members that still accept connections.
     reachable_members: Vec<String>,
     /// The time since the last write to the log.
@@ -116,6 +123,15 @@ struct Survivor {
 /// # Errors
 /// Fails if a recovery is impossible or unsafe, see [`RecoveryError`].
 pub fn run_recover_command(dir: &Path, recover: &Recover) -> Result<String, RecoveryError> {
+    if recover.isolated
+        && DirState::inspect(dir)? == DirState::Foreign
+        && let Some(files) =
+            RingMember::read(&dir.join(RING)).map_err(|error| io_error(dir)(io::Error::other(error)))?
+    {
+        let locked = storage::lock_data_dir(dir)?;
+        adopt_ring_files(&locked, files.ring).map_err(|error| io_error(dir)(io::Error::other(error)))?;
+        return Ok(format!("Done. The ring files are an isolated copy now.\n{}\n", describe_isolated_start(dir)));
+    }
     let Some(given) = recover.confirm else { return preview_recovery(dir, recover) };
     let (locked, _, action) = Command::Recover.lock(dir)?;
     let dir = locked.path();
@@ -123,14 +139,14 @@ pub fn run_recover_command(dir: &Path, recover: &Recover) -> Result<String, Reco
         let plan = resume_recovery(&locked)?;
         return Ok(format!(
             "A recovery was interrupted here, and is complete now. {}",
-            report::describe_recovery_result(&plan)
+            report::describe_recovery_result(dir, &plan)
         ));
     }
     if let Some(text) = salvage::run_if_needed(dir, Some(&locked), recover)? {
         return Ok(text);
     }
     let survivor = inspect_survivor(dir)?;
-    if survivor.contents.replaced_clusters.contains(&given) {
+    if !recover.isolated && survivor.contents.replaced_clusters.contains(&given) {
         return Ok(format!(
             "This recovery was already done: the data in {} belongs to cluster {}, which replaces {given}. Nothing was \
              changed; start the node.\n",
@@ -138,13 +154,14 @@ pub fn run_recover_command(dir: &Path, recover: &Recover) -> Result<String, Reco
             survivor.cluster_id
         ));
     }
-    check_recovery_is_safe(dir, &survivor, given, recover.even_if_reached)?;
+    check_recovery_is_safe(dir, &survivor, given, recover)?;
     // Opening the storage may repair the log, so the plan is based on what the disk holds afterwards.
     drop(open_storage(&locked)?);
-    let plan = plan_new_cluster(&read_disk_contents(dir)?, given, survivor.node);
+    let plan =
+        Plan { is_isolated: recover.isolated, ..plan_new_cluster(&read_disk_contents(dir)?, given, survivor.node) };
     plan.write(dir).map_err(io_error(dir))?;
     execute_recovery_plan(&locked, &plan)?;
-    Ok(format!("{}\n{}", report::describe_disk(dir, &survivor), report::describe_recovery_result(&plan)))
+    Ok(format!("{}\n{}", report::describe_disk(dir, &survivor), report::describe_recovery_result(dir, &plan)))
 }
 
 /// Describes the disk, and what a recovery would lose. Writes nothing to `dir`.
@@ -155,7 +172,11 @@ fn preview_recovery(dir: &Path, recover: &Recover) -> Result<String, RecoveryErr
         return Ok(text);
     }
     let survivor = inspect_survivor(dir)?;
-    Ok(format!("{}\n{}", report::describe_disk(dir, &survivor), report::format_recovery_advice(dir, &survivor)))
+    Ok(format!(
+        "{}\n{}",
+        report::describe_disk(dir, &survivor),
+        report::format_recovery_advice(dir, &survivor, recover.isolated)
+    ))
 }
 
 /// Completes an interrupted recovery.
@@ -169,7 +190,11 @@ fn resume_recovery(locked: &LockedDir) -> Result<Plan, RecoveryError> {
     if plan.salvage.is_some() {
         // Only now is it known where the log ends.
         let found = read_disk_contents(dir)?;
-        plan = Plan { to: plan.to, ..plan_new_cluster(&found, plan.from, Identity::open(dir, true)?.id()) };
+        plan = Plan {
+            to: plan.to,
+            is_isolated: plan.is_isolated,
+            ..plan_new_cluster(&found, plan.from, Identity::open(dir, true)?.id())
+        };
         plan.write(dir).map_err(failed)?;
     }
     execute_recovery_plan(locked, &plan)?;
@@ -182,7 +207,7 @@ fn resume_recovery(locked: &LockedDir) -> Result<Plan, RecoveryError> {
 /// Fails on a disk error or an invalid plan. The next start tries again.
 pub(crate) fn finish_interrupted_recovery(dir: &LockedDir) -> Result<(), RecoveryError> {
     let plan = resume_recovery(dir)?;
-    log::warn!(cluster:% = plan.to; "completed an interrupted recovery: cluster {} replaces {}", plan.to, plan.from);
+    log::warn!(cluster:% = plan.to; "completed an interrupted recovery of cluster {} as {}", plan.from, plan.to);
     Ok(())
 }
 
@@ -222,9 +247,9 @@ fn inspect_survivor(dir: &Path) -> Result<Survivor, RecoveryError> {
         cluster_id,
         name: identity.cluster_name().unwrap_or_default().to_owned(),
         contents: found,
-        has_diverged: identity.has_diverged(),
         reachable_members: find_reachable_addresses(identity.peer_addresses()).map_err(io_error(dir))?,
         time_since_last_write: time_since_last_write(&dir.join(LOG)),
+        identity,
     })
 }
 
@@ -232,16 +257,19 @@ fn check_recovery_is_safe(
     dir: &Path,
     survivor: &Survivor,
     given: Uuid,
-    even_if_reached: bool,
+    recover: &Recover,
 ) -> Result<(), RecoveryError> {
     let Survivor { cluster_id, reachable_members: reached, .. } = survivor;
     if given != *cluster_id {
         return Err(RecoveryError::OtherCluster { dir: dir.to_owned(), given, found: *cluster_id });
     }
+    if recover.isolated {
+        return Ok(());
+    }
     if survivor.is_only_voter() {
         return Err(RecoveryError::NotNeeded);
     }
-    if !reached.is_empty() && !even_if_reached {
+    if !reached.is_empty() && !recover.even_if_reached {
         return Err(RecoveryError::MembersReachable(reached.clone()));
     }
     Ok(())
@@ -263,6 +291,7 @@ fn plan_new_cluster(found: &DiskContents, from: Uuid, node: Uuid) -> Plan {
         revision: found.revision,
         began: world::wall_clock().as_secs(),
         last_write: found.last_write,
+        is_isolated: false,
         salvage: None,
     }
 }
@@ -279,7 +308,7 @@ fn execute_recovery_plan(locked: &LockedDir, plan: &Plan) -> Result<(), Recovery
     let (dir, storage) = (locked.path(), &open_storage(locked)?);
     if storage.cluster_id() != Some(plan.to) {
         offline::force_single_voter(storage, &plan.to_recovery_entries()).map_err(io_error(&dir.join(LOG)))?;
-        Identity::open(dir, true)?.reset_for_recovery(plan.node)?;
+        Identity::open(dir, true)?.reset_for_recovery(plan.node, plan.is_isolated)?;
         // Delete the `witness` file, in which this node recorded the state of the old cluster's nodes in order to
         // detect rolled-back disks.
         let witness = dir.join(WITNESS);

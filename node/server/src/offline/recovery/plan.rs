@@ -41,7 +41,10 @@ pub(super) struct Plan {
     /// The time of the last write that the disk has, as the leader recorded it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) last_write: Option<u64>,
-    /// The logs that must be salvaged first. Until that is done, only `from` and `to` are set.
+    /// Whether the result is an isolated copy, which replaces no cluster.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_isolated: bool,
+    /// The logs that must be salvaged first. Until that is done, only `from`, `to` and `is_isolated` are set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) salvage: Option<SalvagePlan>,
 }
@@ -80,17 +83,12 @@ impl Plan {
         let time_ms = self.began.saturating_mul(1_000);
         let restoration =
             Restoration { is_recovery: true, time_ms, kv_time_ms: last_write_ms, ring_time_ms: last_write_ms };
-        RecoveryEntries {
-            node: self.node,
-            name: self.name.clone(),
-            at: Position { term: self.term, index: self.index },
-            skipped: SKIPPED_REVISIONS,
-            settings: vec![
-                records::REPLACED.of(self.from).set(replacement),
-                records::ASSEMBLING.set(false),
-                records::RESTORATION.set(restoration),
-            ],
+        let mut settings = vec![records::ASSEMBLING.set(false), records::RESTORATION.set(restoration)];
+        if !self.is_isolated {
+            settings.extend([records::REPLACED.of(self.from).set(replacement), records::TAKEOVER_STATED.set(true)]);
         }
+        let at = Position { term: self.term, index: self.index };
+        RecoveryEntries { node: self.node, name: self.name.clone(), at, skipped: SKIPPED_REVISIONS, settings }
     }
 }
 
@@ -127,8 +125,7 @@ pub(super) fn sample_plan_file() -> Vec<u8> {
     let index = u64::MAX;
     let revision = 500;
     let began = 1_700_000_000;
-    let plan =
-        Plan { version: VERSION, from, to, node, name, term, index, revision, began, last_write: None, salvage: None };
+    let plan = Plan { version: VERSION, from, to, node, name, term, index, revision, began, ..Plan::default() };
     plan.write(dir.path()).unwrap();
     fs::read(dir.path().join(RECOVERY_MARKER)).unwrap()
 }

@@ -6,12 +6,23 @@ use std::path::Path;
 use std::time::Duration;
 
 use muster_api::quantity::Span;
+use muster_doctor::FENCED_ADVICE;
 use muster_replication::raft::offline::SKIPPED_REVISIONS;
+use muster_ring_core::{Layout, Slot};
+use muster_store::datadir::identity::Identity;
+use muster_store::files::layout::RING;
 use muster_store::model::Position;
+use muster_store::ring::RingMember;
 use uuid::Uuid;
 
 use super::Survivor;
 use super::plan::Plan;
+use crate::offline::restore::describe_isolated_start;
+
+/// What a recovery means for the other nodes.
+pub(super) const TAKEOVER_NOTE: &str = "The new cluster has a new id, and replaces the old one. Old nodes that hear of it \
+    are fenced, and can join it only after `muster-node rejoin`. Do not empty their disks, which hold parts of the ring. \
+    To only read this disk, add --isolated.";
 
 /// Formats a summary of the surviving node's data, which the operator can compare with the summaries of other disks.
 pub(super) fn describe_disk(dir: &Path, survivor: &Survivor) -> String {
@@ -43,12 +54,19 @@ pub(super) fn describe_disk(dir: &Path, survivor: &Survivor) -> String {
 }
 
 /// Formats the consequences of a recovery, and the command that performs it.
-pub(super) fn format_recovery_advice(dir: &Path, survivor: &Survivor) -> String {
+pub(super) fn format_recovery_advice(dir: &Path, survivor: &Survivor, is_isolated: bool) -> String {
     let Survivor { contents: found, cluster_id, node, reachable_members: reached, .. } = survivor;
+    if is_isolated {
+        return format_isolation_advice(dir, *cluster_id, "", describe_ring_loss(dir, Some(&found.layout)));
+    }
     if survivor.is_only_voter() {
-        return "This node is the only voter of its cluster, so it needs no recovery. Nothing was changed; start the \
-                node.\n"
-            .to_owned();
+        let next = match survivor.identity.takeover().filter(|it| it.fences(Some(*cluster_id))) {
+            Some(takeover) => format!("it is fenced by cluster {}. {FENCED_ADVICE}", takeover.successor),
+            None => "start the node.".to_owned(),
+        };
+        return format!(
+            "This node is the only voter of its cluster, so it needs no recovery. Nothing was changed; {next}\n"
+        );
     }
     let mut text = format!(
         "Nothing was changed. If you can still bring back {} of the {} voters with their disks, do that: then nothing \
@@ -61,13 +79,8 @@ pub(super) fn format_recovery_advice(dir: &Path, survivor: &Survivor) -> String 
     let mut point = |point: &str| {
         let _: Result<_, _> = writeln!(text, "- {point}");
     };
-    if survivor.has_diverged {
-        point(
-            "THIS LOG HAS DIVERGED: the cluster went on without some of its writes, so it lacks the writes since. Unless \
-             you want this side of the history, choose another disk, even if its log ends earlier.",
-        );
-    }
-    if !found.voters.contains_key(node) {
+    describe_known_losses(&survivor.identity, *cluster_id).iter().for_each(|loss| point(loss));
+    if !found.voters.contains_key(node) && !survivor.identity.has_left_cluster() {
         point(
             "THIS NODE DID NOT VOTE. Writes were acknowledged without waiting for it, so look at the disks of the \
              voters first.",
@@ -89,24 +102,75 @@ pub(super) fn format_recovery_advice(dir: &Path, survivor: &Survivor) -> String 
         "Writes that the other nodes acknowledged but that are not in this log are PERMANENTLY LOST. This disk \
          cannot tell how many there are.",
     );
+    describe_ring_loss(dir, Some(&found.layout)).inspect(|loss| point(loss));
     point("Everything in this log is kept, including writes that were never acknowledged.");
     point(&format!(
         "New revisions are {SKIPPED_REVISIONS} higher, so that the revision of a lost write is never reused. A write \
          that is conditional on such a revision fails."
     ));
-    point(
-        "The cluster gets a new id, and old disks can join it only after `muster-node rejoin`. Do not empty them, \
-         because they hold parts of the ring, and do not start one while the new cluster is down.",
-    );
+    point(TAKEOVER_NOTE);
     point("Copy this data directory first: the copy is the only way back.");
     text
 }
 
+/// Formats the preview of `recover --isolated`. `more_flags` are added to the command that it suggests.
+pub(super) fn format_isolation_advice(
+    dir: &Path,
+    cluster_id: Uuid,
+    more_flags: &str,
+    ring_loss: Option<String>,
+) -> String {
+    format!(
+        "Nothing was changed. To read this data on a node of its own, which replaces no cluster:\n\n  muster-node recover \
+         --isolated --data-dir {} --confirm {cluster_id}{more_flags}\n\n\
+         - Run this only on a copy. THE DIRECTORY CAN NEVER SERVE ITS CLUSTER AGAIN.\n\
+         - The copy lacks the writes that only other nodes have.\n{}",
+        dir.display(),
+        ring_loss.map(|loss| format!("- {loss}\n")).unwrap_or_default()
+    )
+}
+
+/// Lists what the node's identity says about the writes that its disk lacks.
+pub(super) fn describe_known_losses(identity: &Identity, cluster_id: Uuid) -> Vec<String> {
+    let fenced = identity.takeover().filter(|it| it.fences(Some(cluster_id))).map(|takeover| {
+        format!(
+            "THIS CLUSTER WAS REPLACED by cluster {}, and this disk lacks all writes since. A recovery would make a \
+             second successor, and the two would both accept writes. {FENCED_ADVICE}",
+            takeover.successor
+        )
+    });
+    let diverged = identity.has_diverged().then_some(
+        "THIS LOG HAS DIVERGED: the cluster went on without some of its writes, so it lacks the writes since. Unless you \
+         want this side of the history, choose another disk, even if its log ends earlier.",
+    );
+    let left = identity.has_left_cluster().then_some("THIS NODE HAS LEFT ITS CLUSTER, so it lacks all writes since.");
+    fenced.into_iter().chain([diverged, left].into_iter().flatten().map(str::to_owned)).collect()
+}
+
+/// Says which part of the ring the disk lacks, or returns `None` if there is no ring. `layout` is `None` if it is unreadable.
+pub(super) fn describe_ring_loss(dir: &Path, layout: Option<&Layout>) -> Option<String> {
+    const RETURN: &str = "return only with the disks of other nodes, and are PERMANENTLY LOST without them.";
+    let Some(layout) = layout else { return Some(format!("Ring keys (/d) that this disk lacks {RETURN}")) };
+    let files = RingMember::read(&dir.join(RING)).ok().flatten().filter(|files| files.is_usable_in(layout));
+    let is_held = |slot: &&Slot| files.is_some_and(|files| slot.read_group().contains(&files.number));
+    match (layout.slots.iter().filter(is_held).count(), layout.slots.len()) {
+        (_, 0) => None,
+        (0, _) => Some(format!("THIS DISK HAS NO PART OF THE RING (/d). All its keys {RETURN}")),
+        (held, all) if held < all => {
+            Some(format!("THIS DISK HAS ONLY {held} OF THE {all} SLOTS OF THE RING (/d). The other keys {RETURN}"))
+        }
+        _ => Some(format!("This disk has all slots of the ring (/d), but ring writes that it has missed {RETURN}")),
+    }
+}
+
 /// Formats the message that tells the operator that the recovery is complete, and what to do next.
-pub(super) fn describe_recovery_result(plan: &Plan) -> String {
+pub(super) fn describe_recovery_result(dir: &Path, plan: &Plan) -> String {
+    if plan.is_isolated {
+        return format!("Done. This is an isolated copy of cluster {}.\n{}\n", plan.from, describe_isolated_start(dir));
+    }
     format!(
         "Done. Node {} is the only voter of cluster {}, which replaces {}. New \
-         revisions are {SKIPPED_REVISIONS} higher.\nStart the node as before. Each other surviving disk may have the \
+         revisions are {SKIPPED_REVISIONS} higher.\nStart the node as before, but without --replica. Each other surviving disk may have the \
          last copy of ring data, so run this there, and then start its node:\n\n  muster-node rejoin --data-dir DIR \
          --even-if-no-quorum\n\nStart only the machines whose disks are lost with empty data directories.\n",
         plan.node, plan.to, plan.from

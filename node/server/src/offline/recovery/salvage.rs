@@ -23,7 +23,9 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::plan::{self, Plan};
-use super::{RecoveryError, find_reachable_addresses, io_error, report, resume_recovery, storage_options};
+use super::{
+    RecoveryError, find_reachable_addresses, io_error, read_disk_contents, report, resume_recovery, storage_options,
+};
 use crate::flags::Recover;
 
 /// The part of a [`Plan`] that says which logs to replace.
@@ -66,7 +68,7 @@ pub(super) fn run_if_needed(
         format!("The data in {}, of cluster {cluster_id}, is too corrupt for the node to start.\n", dir.display());
     text.extend(corrupt.iter().map(|salvage| describe_losses(salvage, recover.keep_later_entries)));
     let Some((given, locked)) = recover.confirm.zip(locked) else {
-        return Ok(Some(text + &format_advice(dir, cluster_id, recover.keep_later_entries)));
+        return Ok(Some(text + &format_advice(dir, &identity, cluster_id, recover)));
     };
     if given != cluster_id {
         return Err(RecoveryError::OtherCluster { dir: dir.to_owned(), given, found: cluster_id });
@@ -77,30 +79,32 @@ pub(super) fn run_if_needed(
         }
     }
     let reached = find_reachable_addresses(identity.peer_addresses()).map_err(io_error(dir))?;
-    if !reached.is_empty() && !recover.even_if_reached {
+    if !reached.is_empty() && !recover.even_if_reached && !recover.isolated {
         return Err(RecoveryError::MembersReachable(reached));
     }
 
-    begin(dir, cluster_id, &corrupt, recover.keep_later_entries)?;
+    begin(dir, cluster_id, &corrupt, recover)?;
     let plan = resume_recovery(locked)?;
     let originals = originals_dir(dir, plan.to);
     Ok(Some(format!(
         "{text}\n{}The original files are in {}.\n",
-        report::describe_recovery_result(&plan),
+        report::describe_recovery_result(dir, &plan),
         originals.display()
     )))
 }
 
 /// Copies the original files, and writes the plan.
-pub(super) fn begin(
-    dir: &Path,
-    from: Uuid,
-    corrupt: &[Salvage],
-    keep_later_entries: bool,
-) -> Result<(), RecoveryError> {
+pub(super) fn begin(dir: &Path, from: Uuid, corrupt: &[Salvage], recover: &Recover) -> Result<(), RecoveryError> {
     let keyspaces = corrupt.iter().map(|salvage| salvage.keyspace).collect();
-    let salvage = Some(SalvagePlan { keyspaces, keep_later_entries });
-    let plan = Plan { version: plan::VERSION, from, to: world::uuid(), salvage, ..Plan::default() };
+    let salvage = Some(SalvagePlan { keyspaces, keep_later_entries: recover.keep_later_entries });
+    let plan = Plan {
+        version: plan::VERSION,
+        from,
+        to: world::uuid(),
+        is_isolated: recover.isolated,
+        salvage,
+        ..Plan::default()
+    };
     let originals = originals_dir(dir, plan.to);
     if let Err(cause) = Salvage::copy_originals(dir, &data_entries(), corrupt, &originals) {
         let _: Result<_, _> = fs::remove_dir_all(&originals);
@@ -157,20 +161,28 @@ fn count_intact_entries(count: usize) -> String {
     format!("{count} intact {}", if count == 1 { "entry" } else { "entries" })
 }
 
-fn format_advice(dir: &Path, cluster_id: Uuid, keep_later_entries: bool) -> String {
+fn format_advice(dir: &Path, identity: &Identity, cluster_id: Uuid, recover: &Recover) -> String {
+    let flag = if recover.keep_later_entries { " --keep-later-entries" } else { "" };
+    let contents = read_disk_contents(dir).ok();
+    let ring_loss = report::describe_ring_loss(dir, contents.as_ref().map(|it| &it.layout));
+    if recover.isolated {
+        return format!("\n{}", report::format_isolation_advice(dir, cluster_id, flag, ring_loss));
+    }
+    let losses = report::describe_known_losses(identity, cluster_id).into_iter().chain(ring_loss);
+    let losses = String::from_iter(losses.map(|loss| format!("- {loss}\n")));
     format!(
         "\nNothing was changed. If the other nodes have a quorum, start this node: it rebuilds itself, and nothing is \
          lost. If another node's disk is intact, recover from that disk.\nOtherwise this node can continue alone:\n\n  \
-         muster-node recover --data-dir {} --confirm {cluster_id}{}\n\n\
+         muster-node recover --data-dir {} --confirm {cluster_id}{flag}\n\n\
          - An entry can hold many acknowledged writes. Those marked LOST, and those that only other nodes had, are \
-         PERMANENTLY LOST.\n\
+         PERMANENTLY LOST.\n{losses}\
          - Without --keep-later-entries, /kv returns to the moment before the first lost entry. With it, the later writes \
          are applied without the lost ones: their revisions change, and their conditions may be decided differently.\n\
          - Changes of users, settings and the ring's members are entries of /kv too. If the entry that added this node to \
          the ring is lost, the node quarantines its ring data.\n\
-         - The cluster gets a new id, and old disks can join it only after `muster-node rejoin`.\n\
+         - {}\n\
          - The original files are kept in a subdirectory, so the disk needs room for a copy of the data.\n",
         dir.display(),
-        if keep_later_entries { " --keep-later-entries" } else { "" }
+        report::TAKEOVER_NOTE
     )
 }

@@ -77,7 +77,7 @@ fn filled() -> (tempfile::TempDir, Uuid) {
 }
 
 fn recover(confirm: Option<Uuid>) -> Recover {
-    Recover { confirm, even_if_reached: false, keep_later_entries: false }
+    Recover { confirm, ..Recover::default() }
 }
 
 /// All of the log that a node would go on with.
@@ -172,7 +172,7 @@ fn wherever_a_crash_stops_it_the_next_start_does_the_rest() {
                 _ => offline::force_single_voter(&storage, &how).unwrap(),
             }
             if steps >= 4 {
-                Identity::open(dir.path(), true).unwrap().reset_for_recovery(plan.node).unwrap();
+                Identity::open(dir.path(), true).unwrap().reset_for_recovery(plan.node, false).unwrap();
             }
             if steps >= 5 {
                 fs::remove_file(dir.path().join("witness")).unwrap();
@@ -282,7 +282,7 @@ fn an_interrupted_salvage_ends_in_a_new_cluster() {
         assert!(text.contains("LOST  entry 10,") && text.contains("LOST  2 intact entries"), "{text}");
 
         let corrupt = muster_store::integrity::salvage::Salvage::inspect(dir).unwrap();
-        salvage::begin(dir, OLD, &corrupt, keep_later_entries).unwrap();
+        salvage::begin(dir, OLD, &corrupt, &Recover { keep_later_entries, ..Recover::default() }).unwrap();
         let plan = Plan::read(dir).unwrap();
         match steps {
             0 => {}

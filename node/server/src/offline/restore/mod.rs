@@ -44,6 +44,7 @@ use uuid::Uuid;
 pub(crate) use self::archive::ArchivePlan;
 use self::archive::{ArchiveSource, OnCorruption};
 use self::bolt::Bolt;
+pub(super) use self::ring::adopt_ring_files;
 use crate::archive::ArchiveError;
 use crate::flags::{ArchiveLocation, Flags, Restore, Verify};
 use crate::members::peer_keys::PeerKeys;
@@ -85,6 +86,13 @@ pub enum RestoreError {
         /// What is wrong with the archive.
         source: ArchiveError,
     },
+    /// The operator has not said what the restored cluster is.
+    #[error(
+        "say what the restored cluster is; nothing was changed. With --replace, it takes over from the cluster that made \
+         the backup: clients and registries follow it, and old nodes are fenced. With --clone, it is an independent \
+         cluster, as for a drill. With --isolated, it is a single node for inspection"
+    )]
+    NoPurpose,
     /// The data directory is in use or already holds data, and is unchanged.
     #[error(transparent)]
     Refused(#[from] DirError),
@@ -167,8 +175,10 @@ pub(crate) fn is_etcd_data_dir(dir: &Path) -> bool {
 pub fn run_restore_command(how: &Restore, flags: &Flags) -> Result<String, RestoreError> {
     let dir = &flags.data_dir;
     let file = if how.file == Path::new("-") { Path::new("standard input") } else { &how.file };
+    let check_purpose = || how.purpose.to_arg().map(drop).ok_or(RestoreError::NoPurpose);
     // Check the source as far as possible before touching the data directory.
     let LoadedRestore { description, revision, .. } = if is_archive(&how.file) && !is_etcd_data_dir(&how.file) {
+        check_purpose()?;
         let url = how.file.to_string_lossy();
         let failed = |error| RestoreError::archive(&url, error);
         let (location, secrets) = open_archive(&url, flags)?;
@@ -179,20 +189,29 @@ pub fn run_restore_command(how: &Restore, flags: &Flags) -> Result<String, Resto
         restore_into_data_dir(how, flags, file, |flags| plan.replay(flags, OnCorruption::FallBack).map_err(failed))?
     } else {
         let opened = open_restore_source(how).map_err(|source| RestoreError::File { file: file.into(), source })?;
+        if !matches!(opened.1, Source::Etcd(..)) {
+            check_purpose()?;
+        }
         restore_into_data_dir(how, flags, file, |_| Ok(opened))?
     };
-    let next = match how.isolated {
-        true => {
-            format!("Start a node with --data-dir {} and a free --http port. It opens no peer port.", dir.display())
-        }
-        false => {
-            "Once the old cluster has stopped, start this node and then the others, with their usual flags. On each \
-                  other node, either run the same restore first or use an empty data directory. Keep the old \
-                  directories, which may have later writes."
-                .to_owned()
-        }
+    let next = if how.purpose.isolated {
+        describe_isolated_start(dir)
+    } else if how.purpose.clone {
+        "Start this node and then the others, with a registry or a --join list of their own, and without the --archive of \
+         the original. On each other node, either run the same restore first or use an empty data directory."
+            .to_owned()
+    } else {
+        "Once the old cluster has stopped, start this node and then the others, with their usual flags. On each other \
+         node, either run the same restore first or use an empty data directory. Keep the old directories, which may \
+         have later writes."
+            .to_owned()
     };
     Ok(format!("Restored {}: {description}.\nThe store continues at revision {revision}.\n{next}\n", file.display()))
+}
+
+/// Tells the operator how to start the node of an isolated copy.
+pub(super) fn describe_isolated_start(dir: &Path) -> String {
+    format!("Start a node with --data-dir {} and a free --http port. It opens no peer port.", dir.display())
 }
 
 /// Locks the data directory, loads the source that `open` returns, and stages the data for a new node.
@@ -229,7 +248,8 @@ fn restore_into_data_dir(
     })?;
 
     RestoredData::remove_previous_node(dir).map_err(failed)?;
-    let created = Identity::create(dir, node).and_then(|mut it| if how.isolated { it.set_isolated() } else { Ok(()) });
+    let created =
+        Identity::create(dir, node).and_then(|mut it| if how.purpose.isolated { it.set_isolated() } else { Ok(()) });
     created.map_err(io::Error::other).and_then(|()| loaded.stage(dir)).map_err(failed)?;
     Ok(loaded)
 }
@@ -386,7 +406,7 @@ fn load_source(
         source.verify_and_summarize(head, how.without_ring)?;
     let has_ring = loaded?;
     remove_path_if_exists(&dir.join(REPLAY))?;
-    let id = RestoreId { checksum, has_ring, time: now.as_secs() };
+    let id = RestoreId { checksum, has_ring, is_clone: how.purpose.clone, time: now.as_secs() };
 
     // Make this node the only voter of the new cluster, and record which cluster the new one replaces.
     let loaded = storage.state().applied().unwrap_or(LOADED_POSITION);
@@ -400,10 +420,15 @@ fn load_source(
         ring_time_ms: ring_time.filter(|_| !how.without_ring).map(|time| time.saturating_mul(1_000)),
     };
     notes.push(records::RESTORATION.set(restoration));
-    if !how.isolated {
+    if !how.purpose.isolated {
         notes.push(records::ASSEMBLING.set(true));
+    }
+    let inherited = settings::replaced_clusters(&storage.state().subscribe_configuration().borrow());
+    predecessors.retain(|id| is_successor(how) && !inherited.contains(id));
+    if is_successor(how) {
         let note = records::Replacement { time: now.as_secs(), revision: head.revision, index: at.index };
         notes.extend(predecessors.iter().map(|id| records::REPLACED.of(id).set(note)));
+        notes.push(records::TAKEOVER_STATED.set(how.purpose.replace));
         notes.extend(succession);
     }
     offline::force_single_voter(
@@ -411,10 +436,16 @@ fn load_source(
         &RecoveryEntries { node, name: flags.name.clone(), at, skipped: 0, settings: notes },
     )?;
 
-    predecessors.extend(settings::replaced_clusters(&storage.state().subscribe_configuration().borrow()));
+    predecessors.extend(inherited);
     // With `--isolated` there is no later bootstrap, so the cluster id is chosen now.
-    let data = RestoredData { id, predecessors, cluster_id: how.isolated.then(world::uuid), is_unauthenticated };
+    let data =
+        RestoredData { id, predecessors, cluster_id: how.purpose.isolated.then(world::uuid), is_unauthenticated };
     Ok(LoadedRestore { data, is_secured, description, revision })
+}
+
+/// Whether the restored cluster follows the one that made the backup. `--restore-if-empty` gives no flag, and does.
+fn is_successor(how: &Restore) -> bool {
+    !how.purpose.clone && !how.purpose.isolated
 }
 
 /// Loads `/kv`, which continues at `revision`, and the ring. Returns whether the ring had any records.
@@ -430,7 +461,7 @@ fn load_keyspaces(
     let now = world::wall_clock();
     storage.state().load_backup(LOADED_POSITION, revision, now.as_millis() as u64, |add| {
         let loaded = source.for_each_item(&mut |item| match item {
-            Item::Setting(name, _) if !settings::is_kept_by_restore(&name) => Ok(()),
+            Item::Setting(name, _) if !settings::is_kept_by_restore(&name, is_successor(how)) => Ok(()),
             item => add(validate_backup_item(item, head)?).map_err(io::Error::other),
         });
         loaded.map_err(StateError::io)

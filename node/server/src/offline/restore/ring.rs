@@ -1,4 +1,4 @@
-//! Restores the ring keyspace by creating a new single-member ring and rewriting every value into it.
+//! Creates a new ring with a single member, from the values of a backup or from quarantined ring files.
 
 use std::error::Error;
 use std::io;
@@ -6,10 +6,15 @@ use std::sync::Arc;
 
 use muster_api::backup::{RingRecord, RingSibling};
 use muster_cluster::world;
+use muster_common::data_dir::LockedDir;
+use muster_replication::raft::offline::{self, RecoveryEntries};
 use muster_ring_core::plan::{self, PlannerInput};
 use muster_ring_core::record::timestamp_from_millis;
 use muster_ring_core::{Actor, CausalContext, Layout, Metadata, Record, Write};
+use muster_store::datadir::identity::Identity;
+use muster_store::files::layout::RING;
 use muster_store::model::{ClusterOperation, Position};
+use muster_store::options::StorageOptions;
 use muster_store::ring::{RingKey, RingMember};
 use muster_store::state::{StateChange, StateEntry};
 use muster_store::storage::Storage;
@@ -33,19 +38,7 @@ pub(super) fn restore_ring_records(
     made: u64,
     records: impl Iterator<Item = io::Result<RingRecord>>,
 ) -> Result<(), Box<dyn Error + Send + Sync>> {
-    let planner_input = PlannerInput {
-        // Use a nil cluster id, because the cluster has none yet. Its first leader writes the real id into the ring's
-        // layout, as it does after a recovery.
-        cluster: Uuid::nil(),
-        leader: node,
-        copies: REPLICATION_FACTOR,
-        wanted: [(node, String::new())].into(),
-        names: [(node, name.to_owned())].into(),
-        ..PlannerInput::default()
-    };
-    let layout = create_layout(storage, &planner_input)?;
-    let number = layout.node_number(node).ok_or("this node is missing from the new ring layout")?;
-    let member = RingMember::new(&layout, number);
+    let (layout, member) = create_layout(storage, world::uuid(), node, name)?;
     tokio::runtime::Runtime::new()?.block_on(async {
         let store = storage.open_ring(member, Instant::now(), Arc::default()).await?;
         let mut merges = Vec::new();
@@ -66,14 +59,46 @@ pub(super) fn restore_ring_records(
     })
 }
 
-fn create_layout(storage: &Storage, planner_input: &PlannerInput) -> Result<Arc<Layout>, Box<dyn Error + Send + Sync>> {
-    let empty = Layout { ring: world::uuid(), ..Layout::default() };
-    let change = plan::plan_next_layout_change(&empty, planner_input).ok_or("failed to create the ring layout")?;
+/// Turns a directory that has nothing but the files of the ring `ring` into an isolated copy with an empty `/kv`.
+pub(in crate::offline) fn adopt_ring_files(dir: &LockedDir, ring: Uuid) -> Result<(), Box<dyn Error + Send + Sync>> {
+    let (node, name) = (world::uuid(), String::new());
+    Identity::create(dir.path(), node)?.set_isolated()?;
+    let storage = Storage::open_locked(dir, &StorageOptions::default())?;
+    storage.state().load_backup(LOADED_POSITION, 1, world::wall_clock().as_millis() as u64, |_| Ok(()))?;
+    let (_, member) = create_layout(&storage, ring, node, &name)?;
+    member.write(&dir.path().join(RING))?;
+    let at = Position { term: LOADED_POSITION.term + 1, index: LOADED_POSITION.index + 2 };
+    offline::force_single_voter(&storage, &RecoveryEntries { node, name, at, skipped: 0, settings: Vec::new() })?;
+    Ok(storage.set_cluster_id(world::uuid())?)
+}
+
+/// Creates the ring `ring`, whose only member is `node`. Returns its layout, and the metadata for that node's files.
+fn create_layout(
+    storage: &Storage,
+    ring: Uuid,
+    node: Uuid,
+    name: &str,
+) -> Result<(Arc<Layout>, RingMember), Box<dyn Error + Send + Sync>> {
+    let planner_input = PlannerInput {
+        // Use a nil cluster id, because the cluster has none yet. Its first leader writes the real id into the ring's
+        // layout, as it does after a recovery.
+        cluster: Uuid::nil(),
+        leader: node,
+        copies: REPLICATION_FACTOR,
+        wanted: [(node, String::new())].into(),
+        names: [(node, name.to_owned())].into(),
+        ..PlannerInput::default()
+    };
+    let empty = Layout { ring, ..Layout::default() };
+    let change = plan::plan_next_layout_change(&empty, &planner_input).ok_or("failed to create the ring layout")?;
     let writes = [ClusterOperation::ChangeLayout { change }.into()].into();
     let position = Position { index: LOADED_POSITION.index + 1, ..LOADED_POSITION };
     storage.state().apply(&[StateEntry { position, change: StateChange::Writes { log_time_ms: 0, writes } }])?;
     storage.state().persist()?;
-    Ok(storage.state().subscribe_layout().borrow().clone())
+    let layout = storage.state().subscribe_layout().borrow().clone();
+    let number = layout.node_number(node).ok_or("this node is missing from the new ring layout")?;
+    let member = RingMember::new(&layout, number);
+    Ok((layout, member))
 }
 
 /// Builds a record from the concurrent values in a backup. Each value gets a version-vector actor id that no node uses.

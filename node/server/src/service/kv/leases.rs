@@ -53,7 +53,7 @@ impl Keyspace {
 
     /// Returns a lease's keys in the local state, which may be stale, or `None` if this node does not know the lease.
     pub async fn read_local_lease_keys(&self, id: LeaseId, timeout: Duration) -> Result<Option<Vec<Bytes>>, ReadError> {
-        self.check_has_data()?;
+        self.check_serves_reads()?;
         self.disk.run_promptly(Instant::now() + timeout, move |state| state.list_latest_lease_keys(id)).await
     }
 

@@ -15,7 +15,7 @@ use muster_api::session::Session;
 use muster_cluster::world;
 use muster_common::tasks;
 pub use muster_replication::clock::ClusterClock;
-use muster_replication::raft::{ClusterView, LeaderRefusal, Leases, Proposer, ReadIndex, Replication};
+use muster_replication::raft::{ClusterView, Eligibility, LeaderRefusal, Leases, Proposer, ReadIndex, Replication};
 use muster_store::disk::reads::DiskReads;
 use muster_store::model::auth::users::Users;
 use muster_store::model::{ClusterOperation, ClusterVersion, ReadError, WriteError};
@@ -60,8 +60,8 @@ pub struct Keyspace {
     progress: watch::Receiver<ApplyProgress>,
     /// Whether this node had data when it started.
     had_data: bool,
-    /// Set when shutdown begins, which ends all waiting requests.
-    stopping: watch::Sender<bool>,
+    /// Set when shutdown begins or the node is fenced. All waiting requests then end with this error.
+    closed: watch::Sender<Option<ReadError>>,
     /// The tasks that undo the effects of cancelled lock requests. They run on `runtime`, which outlives the threads of
     /// the client port.
     cleanups: TaskTracker,
@@ -72,7 +72,7 @@ pub struct Keyspace {
     revision_waiters: RevisionWaiters,
     /// The number of requests that are waiting to retry.
     retrying: AtomicU32,
-    _tasks: [AbortOnDropHandle<()>; 3],
+    _tasks: [AbortOnDropHandle<()>; 4],
 }
 
 impl Keyspace {
@@ -87,7 +87,14 @@ impl Keyspace {
             storage.subscribe_disk_state(),
         );
         let upgrade = raise_cluster_version_when_ready(replication.view.clone(), replication.proposer.clone());
-        let tasks = [tasks::spawn(watches.clone().run_dispatcher()), tasks::spawn(retention), tasks::spawn(upgrade)];
+        let closed = watch::Sender::new(None);
+        let fencing = close_when_fenced(replication.guard.eligibility(), closed.clone());
+        let tasks = [
+            tasks::spawn(watches.clone().run_dispatcher()),
+            tasks::spawn(retention),
+            tasks::spawn(upgrade),
+            tasks::spawn(fencing),
+        ];
         let progress = state.subscribe_progress();
         let arrivals = RevisionWaiters::start(progress.clone());
         let had_data = progress.borrow().applied.is_some();
@@ -102,7 +109,7 @@ impl Keyspace {
             state,
             progress,
             had_data,
-            stopping: watch::channel(false).0,
+            closed,
             cleanups: TaskTracker::new(),
             runtime: Handle::current(),
             session: Session::new(world::uuid().as_u128()),
@@ -155,6 +162,17 @@ impl Keyspace {
             return Ok(());
         }
         Err(ReadError::NotReady("this node has not received the cluster's data yet; use another node".to_owned()))
+    }
+
+    /// Fails if this node is fenced, because another cluster has replaced its cluster.
+    pub fn check_not_fenced(&self) -> Result<(), ReadError> {
+        self.view.check_not_fenced()
+    }
+
+    /// Fails unless clients may read this node's copy of `/kv`, however stale it is.
+    pub fn check_serves_reads(&self) -> Result<(), ReadError> {
+        self.check_not_fenced()?;
+        self.check_has_data()
     }
 
     /// Returns whether the leader's log contradicts this node's copy of `/kv`.
@@ -220,12 +238,12 @@ impl Keyspace {
 
     /// Signals shutdown: fails all waiting requests, and any later request that would have to wait.
     pub(crate) fn begin_shutdown(&self) {
-        self.stopping.send_replace(true);
+        self.closed.send_replace(Some(ReadError::Stopping));
     }
 
-    /// Returns whether [`Self::begin_shutdown`] was called.
+    /// Returns whether [`Self::begin_shutdown`] was called, or this node is fenced.
     pub(super) fn is_stopping(&self) -> bool {
-        *self.stopping.borrow()
+        self.closed.borrow().is_some()
     }
 
     /// Waits until the calls cancelled by [`Self::begin_shutdown`] have removed their keys from lock queues.
@@ -251,13 +269,11 @@ impl Keyspace {
         self.cleanups.spawn_on(task, &self.runtime);
     }
 
-    /// Waits until shutdown begins, and returns the error to give to waiting requests.
+    /// Waits until shutdown begins or this node is fenced, and returns the error to give to waiting requests.
     pub async fn wait_for_shutdown(&self) -> ReadError {
-        let mut stopping = self.stopping.subscribe();
-        if stopping.wait_for(|stopping| *stopping).await.is_err() {
-            std::future::pending::<()>().await;
-        }
-        ReadError::Stopping
+        let mut closed = self.closed.subscribe();
+        let error = closed.wait_for(Option::is_some).await.ok().and_then(|error| error.clone());
+        error.unwrap_or(ReadError::Stopping)
     }
 
     /// Retries `ask` until it gets a response from a leader that a quorum has confirmed.
@@ -269,6 +285,7 @@ impl Keyspace {
         let _phase = trace::enter_phase(Phase::ReadIndex);
         let mut leadership = self.view.subscribe_leadership();
         loop {
+            self.check_not_fenced()?;
             if Instant::now() >= deadline {
                 return Err(ReadError::NoLeader(self.view.leader_unavailable_reason()));
             }
@@ -285,25 +302,23 @@ impl Keyspace {
                 Ok(Err(LeaderRefusal::Overloaded)) => return Err(ReadError::Overloaded),
                 Ok(Err(_)) => {}
             }
-            if !self.wait_before_retry(&mut leadership, leader, deadline).await {
-                return Err(ReadError::Stopping);
-            }
+            self.wait_before_retry(&mut leadership, leader, deadline).await?;
         }
     }
 
-    /// Waits before retrying a request that `leader` refused. Returns false if the request must fail instead.
+    /// Waits before retrying a request that `leader` refused. Fails if the request must not be retried.
     async fn wait_before_retry<T>(
         &self,
         leadership: &mut watch::Receiver<T>,
         leader: Option<Uuid>,
         deadline: Instant,
-    ) -> bool {
+    ) -> Result<(), ReadError> {
         let _phase = trace::enter_phase(Phase::WaitingForLeader);
         tokio::select! {
             // The channel closes when Raft has stopped, for example after a disk failure. Retrying would then spin.
-            changed = leadership.changed() => changed.is_ok(),
-            () = self.sleep_retry_delay(leader, deadline) => true,
-            _ = self.wait_for_shutdown() => false,
+            changed = leadership.changed() => changed.map_err(|_| ReadError::Stopping),
+            () = self.sleep_retry_delay(leader, deadline) => Ok(()),
+            closed = self.wait_for_shutdown() => Err(closed),
         }
     }
 
@@ -317,6 +332,14 @@ impl Keyspace {
         let _done = RetryGuard(&self.retrying);
         let pause = (RETRY_DELAY * (1 + others / WAITERS_PER_STEP)).min(MAX_RETRY_DELAY);
         sleep_until((Instant::now() + pause).min(deadline)).await;
+    }
+}
+
+/// Ends the watches and the other waiting requests once this node is fenced.
+async fn close_when_fenced(mut eligibility: watch::Receiver<Eligibility>, closed: watch::Sender<Option<ReadError>>) {
+    let fenced = eligibility.wait_for(|now| now.takeover().is_some()).await;
+    if let Some(successor) = fenced.ok().and_then(|now| Some(now.takeover()?.successor)) {
+        closed.send_replace(Some(ReadError::Fenced(successor)));
     }
 }
 

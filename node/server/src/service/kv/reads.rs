@@ -36,7 +36,7 @@ impl Keyspace {
         // Most reads never wait. Box the slow paths to keep this future small.
         let deadline = Instant::now() + timeout;
         if freshness == Freshness::default() {
-            self.check_has_data()?;
+            self.check_serves_reads()?;
         } else {
             Box::pin(self.wait_for_freshness(freshness, deadline)).await?;
         }
@@ -246,7 +246,7 @@ impl Keyspace {
                 other => other,
             })?;
         }
-        self.check_has_data()
+        self.check_serves_reads()
     }
 
     async fn wait_for_revision(&self, revision: u64, deadline: Instant) -> Result<(), ReadError> {

@@ -182,6 +182,7 @@ impl Keyspace {
         origin: Origin,
         deadline: Instant,
     ) -> Result<Outcome, WriteError> {
+        self.check_not_fenced()?;
         // Refuse the write if this node's disk is too full to apply the log. The leader would commit the write, but
         // this node could not apply it and so could not acknowledge it.
         if self.view.is_disk_too_full_to_apply() {
@@ -237,6 +238,9 @@ impl Keyspace {
                 return Err(WriteError::NoLeader(self.view.leader_unavailable_reason()));
             }
 
+            if let Err(fenced) = self.check_not_fenced() {
+                return Err(if uncertain { WriteError::Unknown } else { fenced.into() });
+            }
             if self.view.has_deleted_files() {
                 let why = format!("files of this node were deleted while in use; {DELETED_FILES_ADVICE}");
                 return Err(if uncertain { WriteError::Unknown } else { WriteError::NotReady(why) });
@@ -278,8 +282,11 @@ impl Keyspace {
                 | LeaderRefusal::Overloaded
                 | LeaderRefusal::DiskFull => {}
             }
-            if !self.wait_before_retry(&mut leadership, leader, deadline).await {
-                return Err(if uncertain { WriteError::Unknown } else { WriteError::Stopping });
+            match self.wait_before_retry(&mut leadership, leader, deadline).await {
+                Ok(()) => {}
+                Err(_) if uncertain => return Err(WriteError::Unknown),
+                Err(ReadError::Stopping) => return Err(WriteError::Stopping),
+                Err(fenced) => return Err(fenced.into()),
             }
         }
     }

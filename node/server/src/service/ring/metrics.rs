@@ -26,7 +26,7 @@ impl RingMetrics {
             Err(RingError::TooFew(_) | RingError::NotOwner | RingError::Moved(_)) => 1,
             Err(RingError::Unknown(_)) => 2,
             Err(RingError::TooManySiblings) => 3,
-            Err(RingError::NotReady(_)) => 4,
+            Err(RingError::NotReady(_) | RingError::Fenced(_)) => 4,
             Err(RingError::Storage(_)) => 5,
             Err(RingError::DiskFull(_)) => 6,
         };

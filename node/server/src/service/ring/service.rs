@@ -133,16 +133,28 @@ impl Ring {
     pub async fn execute_request(&self, request: RingRequest) -> Result<KeyState, RingError> {
         let _phase = trace::enter_phase(Phase::RingOwners);
         self.wait_for_clock_check(request.timeout).await;
-        self.check_not_outdated()?;
+        self.check_may_serve()?;
         if request.change.is_some() {
             let deadline = tokio::time::Instant::now() + request.timeout;
             self.shared.view.wait_until_assembled(deadline).await.map_err(RingError::NotReady)?;
         }
-        self.coordinator.execute_request(request).await
+        let is_write = request.change.is_some();
+        let result = self.coordinator.execute_request(request).await;
+        self.withhold_if_fenced(result, is_write)
     }
 
-    /// Fails if this node's disk was rolled back, so that it may lack writes that it has acknowledged.
-    fn check_not_outdated(&self) -> Result<(), RingError> {
+    /// Replaces the result of a request during which this node was fenced.
+    fn withhold_if_fenced(&self, result: Result<KeyState, RingError>, is_write: bool) -> Result<KeyState, RingError> {
+        let Some(takeover) = self.shared.view.takeover() else { return result };
+        let fenced = RingError::Fenced(takeover.successor);
+        Err(if is_write { RingError::Unknown(fenced.to_string()) } else { fenced })
+    }
+
+    /// Fails if this node is fenced, or if its disk was rolled back, so that it may lack writes that it has acknowledged.
+    fn check_may_serve(&self) -> Result<(), RingError> {
+        if let Some(takeover) = self.shared.view.takeover() {
+            return Err(RingError::Fenced(takeover.successor));
+        }
         self.shared.view.outdated_ring_reason().map_or(Ok(()), |why| Err(RingError::NotReady(why)))
     }
 
@@ -182,7 +194,7 @@ impl Ring {
     /// Lists keys, see `list::list_keys`.
     pub async fn list_keys(&self, prefix: Bytes, after: Option<Bytes>, limit: usize) -> Result<KeyPage, RingError> {
         let _phase = trace::enter_phase(Phase::RingOwners);
-        self.check_not_outdated()?;
+        self.check_may_serve()?;
         self.planner.fetch_layout_if_unknown().await?;
         Ok(list::list_keys(&self.shared, &self.coordinator, prefix, after, limit).await)
     }
@@ -191,7 +203,7 @@ impl Ring {
     /// quorum.
     pub(crate) async fn start_scan(&self, allow_stale: bool) -> Result<RingScan, RingError> {
         if !allow_stale {
-            self.check_not_outdated()?;
+            self.check_may_serve()?;
         }
         // Checking whether the ring exists needs a leader. With `allow_stale`, skip the check if there is no leader.
         if !allow_stale || self.shared.view.leader().is_some() {
@@ -217,14 +229,21 @@ impl Ring {
     async fn handle_call(&self, call: RingCall) -> RingResponse {
         let response = match call {
             RingCall::Ping => Ok(RingResponse::Pong),
-            RingCall::Forward(..) if let Err(error) = self.check_not_outdated() => Ok(RingResponse::Done(Err(error))),
-            _ if let Err(error) = self.check_not_outdated() => Ok(RingResponse::Failed(error.to_string())),
+            // A stale backup of a fenced cluster needs the records of all its nodes.
+            RingCall::Scan { epoch, hashes, after } if self.shared.view.is_fenced() => {
+                scan::handle_scan_request(&self.shared, epoch, hashes, after, true).await
+            }
+            RingCall::Forward(..) if let Err(error) = self.check_may_serve() => Ok(RingResponse::Done(Err(error))),
+            _ if let Err(error) = self.check_may_serve() => Ok(RingResponse::Failed(error.to_string())),
             RingCall::Read { epoch, key, attempt, votes, digest } => {
                 self.shared.replica.handle_read_request(epoch, &key, attempt, votes, digest).await
             }
             RingCall::RepairStatus => Ok(self.repairer.repair_status()),
             RingCall::Store { horizon, epoch, key, record, offered } => {
-                self.shared.replica.handle_store_request(horizon, epoch, &key, &record, offered).await
+                match self.shared.replica.handle_store_request(horizon, epoch, &key, &record, offered).await {
+                    Ok(RingResponse::Stored) if self.shared.view.is_fenced() => Ok(RingResponse::MaybeStored),
+                    response => response,
+                }
             }
             RingCall::Page { epoch, slot, after, digest } => {
                 self.mover.handle_page_request(epoch, slot, after, digest).await
@@ -252,7 +271,9 @@ impl Ring {
                 Ok(RingResponse::Done(Err(RingError::NotReady(format!("node {name} has not yet checked its clock")))))
             }
             RingCall::Forward(request, this_try) => {
-                Ok(RingResponse::Done(Box::pin(self.coordinator.execute_as_owner(request, this_try)).await))
+                let is_write = request.change.is_some();
+                let result = Box::pin(self.coordinator.execute_as_owner(request, this_try)).await;
+                Ok(RingResponse::Done(self.withhold_if_fenced(result, is_write)))
             }
         };
         response.unwrap_or_else(|error| RingResponse::Failed(error.to_string()))

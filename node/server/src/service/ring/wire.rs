@@ -7,6 +7,7 @@ use muster_replication::peers::rpc::{Request, RpcClient};
 use muster_ring_core::plan::Report;
 use muster_ring_core::quorum::Consistency;
 use muster_ring_core::{Attempt, CausalContext, DedupStatus, DedupToken, Metadata, NodeNumber, Record};
+use muster_store::model::ReadError;
 use muster_store::ring::HashBounds;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -207,6 +208,9 @@ pub enum RingError {
     /// The ring does not exist yet, or this node does not know its layout.
     #[error("{0}")]
     NotReady(String),
+    /// This cluster has replaced the node's cluster.
+    #[error("{}", ReadError::Fenced(*.0))]
+    Fenced(Uuid),
     /// The node does not own the key.
     #[error("this node does not own the key")]
     NotOwner,

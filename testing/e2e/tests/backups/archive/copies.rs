@@ -157,6 +157,26 @@ async fn a_drill_never_writes_to_the_archive_of_production() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow in a debug build"]
+async fn a_clone_never_writes_to_the_archive_of_its_source() {
+    let mut it = Archived::start(Plan::new(1).without_registry(), None).await;
+    it.cluster.nodes[0].stop().await;
+    let before = it.objects("");
+    let mut clone = it.lay_copy();
+    let dir = clone.cluster.nodes[0].dir().to_owned();
+    let refusal = clone.offline(&format!("restore URL --data-dir {}", dir.display())).await.exits(1).err;
+    assert!(["--replace", "--clone", "--isolated"].iter().all(|flag| refusal.contains(flag)) && !dir.exists());
+    clone.restore("--clone").await.exits(0);
+    clone.cluster.start_all().await;
+    clone.put("test-data", "1").await;
+    clone.wait_for_status("a refusal", |status| status.error.is_some()).await;
+    clone.run("archive resume").await;
+    assert!(clone.run("archive snapshot --timeout 3s").await.err.contains("has not replaced"));
+    clone.cluster.nodes[0].stop().await;
+    assert_eq!(it.objects(""), before);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow in a debug build"]
 async fn a_drill_yields_to_production_that_has_returned_even_if_the_archive_is_emptied() {
     let mut it = Archived::start(Plan::new(1).without_registry(), None).await;
     it.cluster.nodes[0].stop().await;
@@ -208,7 +228,7 @@ async fn a_forged_timeline_never_replaces_a_secured_one() {
     directory::copy(&Path::new(&forger.url).join(&forged), &Path::new(&it.url).join(&forged)).unwrap();
 
     let dir = it.cluster.nodes[0].dir().display().to_string();
-    let restore = format!("restore {} --data-dir {dir}", it.url);
+    let restore = format!("restore {} --replace --data-dir {dir}", it.url);
     for error in [it.offline(&restore).await.exits(1).err, forger.offline(&restore).await.exits(1).err] {
         assert!(error.contains("could be forged") && error.contains("--secret FILE --timeline 1"), "{error}");
     }

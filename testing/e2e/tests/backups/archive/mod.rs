@@ -129,8 +129,11 @@ impl Archived {
         self.cluster.nodes.iter_mut().for_each(|node| node.wipe());
     }
 
+    /// Restores into the first node's directory, with `--replace` unless `flags` names another purpose.
     async fn restore(&self, flags: &str) -> CommandOutput {
-        self.offline(&format!("restore URL --data-dir {} {flags}", self.cluster.nodes[0].dir().display())).await
+        let purpose = if flags.contains("--isolated") || flags.contains("--clone") { "" } else { "--replace" };
+        let dir = self.cluster.nodes[0].dir().display();
+        self.offline(&format!("restore URL --data-dir {dir} {purpose} {flags}")).await
     }
 
     /// Returns the revision that a rehearsed restore reaches.

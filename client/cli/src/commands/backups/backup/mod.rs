@@ -14,7 +14,7 @@ use muster_client::api::ErrorCode;
 use muster_client::api::backup::{Summary, read_header};
 use muster_client::api::time::Time;
 use muster_client::http::{BackupError, BackupOptions};
-use muster_common::archive::{AgeFlags, PointFlags, is_archive};
+use muster_common::archive::{AgeFlags, PointFlags, PurposeFlags, is_archive};
 use muster_common::checksum::Verifier;
 use muster_common::flags;
 use muster_common::progress::Progress;
@@ -82,12 +82,12 @@ pub(crate) struct Verify {
 /// Restore a data directory from a backup, an archive or an etcd snapshot
 ///
 /// Restore the same data on one node or on all of them, and start the nodes with their usual flags. They bootstrap one
-/// new cluster. The new cluster starts at a much higher revision, so that watches and caches notice the restore. This
-/// command runs `muster-node restore`.
+/// new cluster. The new cluster starts at a much higher revision, so that watches and caches notice the restore. A backup or an archive
+/// needs --replace, --clone or --isolated. This command runs `muster-node restore`.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
-  muster restore today.backup --data-dir /var/lib/muster
-  muster restore s3://backups/muster --to 2026-12-29T09:30:00Z --data-dir /var/lib/muster")]
+  muster restore today.backup --replace --data-dir /var/lib/muster
+  muster restore s3://backups/muster --to 2026-12-29T09:30:00Z --isolated --data-dir copy")]
 pub(crate) struct Restore {
     /// An archive, a file from `muster backup` or `etcdctl snapshot save`, or - for a backup on standard input
     #[arg(value_name = "SOURCE")]
@@ -104,10 +104,8 @@ pub(crate) struct Restore {
     #[arg(long)]
     without_ring: bool,
 
-    /// Restore a copy for inspection, which can run next to the real cluster. A node that starts on this copy ignores
-    /// --peer, --registry-address, --join and --archive
-    #[arg(long)]
-    isolated: bool,
+    #[command(flatten)]
+    purpose: PurposeFlags,
 
     /// Quarantine the ring data of a node that is waiting to rejoin its cluster, which may need that data
     #[arg(long)]
@@ -265,7 +263,7 @@ impl Restore {
     pub(crate) fn run(self, connect: &ConnectOptions) -> Result<(), Failure> {
         let mut command = offline::node_command(connect)?;
         command.arg("--data-dir").arg(self.data_dir).arg("restore").args(self.point.to_args());
-        command.args(self.without_ring.then_some("--without-ring")).args(self.isolated.then_some("--isolated"));
+        command.args(self.without_ring.then_some("--without-ring")).args(self.purpose.to_arg());
         command.args(self.abandon_data.then_some("--abandon-data"));
         command.args(self.allow_unauthenticated.then_some("--allow-unauthenticated")).args(connect.timeout_arg());
         offline::exec(command.arg("--").arg(self.file))

@@ -1,0 +1,34 @@
+//! `muster-node unfence`: undoes a mistaken takeover on one of the nodes that it has fenced.
+//!
+//! A fenced node has changed nothing but its identity, so it is enough to remove the takeover from there.
+
+use muster_store::datadir::identity::Identity;
+use muster_store::datadir::state::{Command, DirError};
+
+use crate::flags::Flags;
+
+/// Removes the takeover from the identity in `--data-dir`, and returns the text for the operator.
+///
+/// # Errors
+/// Fails if the node is running, if the directory holds no node, or if its identity cannot be read or written.
+pub fn run_unfence_command(flags: &Flags) -> Result<String, DirError> {
+    let (locked, ..) = Command::Unfence.lock(&flags.data_dir)?;
+    let (mut identity, _) = Identity::read(locked.path())?;
+    let Some(successor) = identity.takeover().map(|takeover| takeover.successor) else {
+        return Ok(format!("The node in {} is not fenced; nothing was changed.\n", flags.data_dir.display()));
+    };
+    identity.clear_takeover()?;
+    let name = identity.cluster_name().unwrap_or(&flags.cluster);
+    Ok(format!(
+        "Done. This node has forgotten that cluster {successor} replaced its cluster. Run this on each fenced node, and \
+         start them.\n\n\
+         - The successor: keep all its nodes stopped, or they fence this node again. Their data directories have the \
+         writes since the takeover; `muster-node recover --isolated` reads a copy. To reuse a machine, give it an empty \
+         directory.\n\
+         - The registries: once the old nodes run, delete the successor's record from each registry that has it:\n    \
+         muster cluster release-name -r URL --cluster {name:?} {successor}\n\
+         - The archive: if the successor has written to it, this cluster no longer does, and a plain restore may return \
+         the successor's data. Keep that archive, and start the nodes with another --archive.\n\
+         - The clients: restart them last. A client that has heard of the takeover never returns by itself.\n"
+    ))
+}
