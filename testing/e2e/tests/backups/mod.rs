@@ -5,3 +5,4 @@ mod files;
 mod from_4_3;
 pub(crate) mod recovery;
 mod restore;
+mod takeovers;
