@@ -173,8 +173,15 @@ def find_leader(nodes: Sequence[Server]) -> Server:
     return wait_until(find_self_declared_leader)
 
 
+def restore_cluster(node: Server) -> None:
+    """Restarts a single node as a successor of its cluster, with the same data."""
+    backup = node.data_dir.with_suffix(".backup")
+    run_muster("-e", node.address, "backup", backup)
+    replace_cluster(node, backup)
+
+
 def replace_cluster(node: Server, backup: Path | None = None) -> None:
-    """Restarts a single node as another cluster, which is empty unless there is a backup."""
+    """Restarts a server without its data. With a backup, a node becomes the successor of its cluster."""
     node.kill()
     node.data_dir = node.data_dir.with_name(f"{node.data_dir.name}-new")
     if backup:

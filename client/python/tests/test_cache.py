@@ -154,8 +154,9 @@ def test_a_cache_becomes_stale_in_an_outage_and_recovers(servers: Servers) -> No
 
 @pytest.mark.slow
 def test_a_replaced_cluster_is_reported_and_an_empty_one_wipes_nothing(servers: Servers, tmp_path: Path) -> None:
-    node = servers.start_node()
-    with Client(node.address, timeout=TIMEOUT) as client, client.cache("p/") as cache:
+    registry = servers.start_registry()
+    node = servers.start_node("-r", f"http://{registry.address}")
+    with Client(node.address, registries=registry.address, timeout=TIMEOUT) as client, client.cache("p/") as cache:
         client.put("p/saved", "a")
         run_muster("-e", node.address, "backup", tmp_path / "backup")
         cache.wait_for(client.put("p/lost", "a").revision, TIMEOUT)
@@ -166,6 +167,8 @@ def test_a_replaced_cluster_is_reported_and_an_empty_one_wipes_nothing(servers: 
         restored = next(changes)
         assert (restored.is_cluster_replaced, restored.keys) == (True, ("p/lost",))
 
+        node.kill()
+        replace_cluster(registry)
         replace_cluster(node)
         emptied = next(changes)
         assert isinstance(emptied.error, DataLossError)

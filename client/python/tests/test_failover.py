@@ -20,6 +20,7 @@ from harness import (
     free_address,
     http_response,
     replace_cluster,
+    restore_cluster,
     wait_until,
 )
 
@@ -228,11 +229,15 @@ def test_a_replaced_cluster_is_reported_once(servers: Servers) -> None:
         for _ in range(5):
             client.put("k", "old")
         old_id = client.cluster_id
-        replace_cluster(node)
+        restore_cluster(node)
         with pytest.raises(ClusterReplacedError) as replaced:
             client.put("k", "new")
         assert (replaced.value.old_id, replaced.value.new_id) == (old_id, client.cluster_id)
-        assert client.get("k") is None
+        assert [entry.text for entry in client.list("k")] == ["old"]
+
+        replace_cluster(node)
+        with pytest.raises(UnavailableError, match="restart the client"):
+            client.get("k", timeout=2)
 
 
 @pytest.mark.slow

@@ -30,12 +30,15 @@ def test_two_registrations_do_not_fight_over_a_key(client: Client, key: str) -> 
 
 @pytest.mark.slow
 def test_a_registration_starts_in_an_outage_and_follows_a_replacement(servers: Servers) -> None:
-    node = servers.start_node()
+    registry = servers.start_registry()
+    node = servers.start_node("-r", f"http://{registry.address}")
     node.kill()
-    with Client(node.address) as client, client.register("k", "a", ttl=3) as registration:
+    with Client(node.address, registries=registry.address) as client, client.register("k", "a", ttl=3) as registration:
         assert registration.status == "pending"
         node.start()
         registration.wait(TIMEOUT)
+        node.kill()
+        replace_cluster(registry)
         replace_cluster(node)
         with Client(node.address) as reader:
             entry = wait_until(lambda: reader.get("k"))

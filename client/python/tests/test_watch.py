@@ -3,7 +3,7 @@
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from harness import TIMEOUT, Proxy, Server, Servers, replace_cluster, run_muster
+from harness import TIMEOUT, Proxy, Server, Servers, restore_cluster, run_muster
 
 from muster_client import Client, ClosedError, ClusterReplacedError, CompactedError, Operation
 
@@ -73,10 +73,10 @@ def test_a_watch_survives_a_restart_but_not_a_replacement(servers: Servers) -> N
         node.start()
         client.put("k", "a")
         assert next(events).value == b"a"
-        replace_cluster(node)
+        restore_cluster(node)
         with pytest.raises(ClusterReplacedError):
             next(events)
-        assert client.get("k") is None
+        assert client.get("k")
 
 
 @pytest.mark.slow

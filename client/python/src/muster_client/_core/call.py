@@ -42,6 +42,8 @@ MAX_NODE_WAIT = 60.0
 """The longest `timeout` that a node accepts."""
 MAX_TIMEOUT_FACTOR = 5
 """How far the limits of an attempt grow while no node responds."""
+SEARCH_PAUSE = 0.05
+"""How often a call without any address checks whether a registry has named one."""
 
 
 @dataclass(slots=True, eq=False)
@@ -295,15 +297,20 @@ class Call:
 
     def _is_rejected_everywhere(self) -> bool:
         endpoints = self._cluster.routes.endpoints
-        return all(self._rejections[endpoint] >= max(self._count_addresses(endpoint), 1) for endpoint in endpoints)
+        rejected = [self._rejections[endpoint] >= max(self._count_addresses(endpoint), 1) for endpoint in endpoints]
+        return bool(rejected) and all(rejected)
 
-    def _pick_endpoint(self, now: float) -> str:
+    def _pick_endpoint(self, now: float) -> str | None:
         if not self.maybe_applied:
             self._first_sent_at = now
         try:
             self._cluster.check_not_replaced(self._cluster_id, in_background=self._request.in_background)
         except ClusterReplacedError as replaced:
             raise self._final_error(replaced) from None
+        if not self._cluster.routes.endpoints and now + SEARCH_PAUSE < self._latest_start():
+            # The client has followed a takeover, and the registries have not yet named a node of the successor.
+            self.next_attempt_at = now + SEARCH_PAUSE
+            return None
         if now >= self.deadline or not self._is_deduplicated(now) or not self._cluster.routes.endpoints:
             raise self._final_error(self._last_refusal)
         self._cluster_id = self._cluster.id or self._cluster_id

@@ -24,7 +24,6 @@ class _Node:
     """Whether discovery has shown that the address is a node's own."""
     failures: int = 0
     avoid_until: float = -math.inf
-    """The id of the node's cluster, if its last response came from another cluster than the client's."""
 
 
 class Routes:

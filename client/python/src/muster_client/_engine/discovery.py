@@ -31,6 +31,8 @@ URGENT_REFRESH_INTERVAL = 1.0
 """The interval between searches while the leader's address is unknown or requests keep failing."""
 TIMEOUT = 1.0
 """How long a server may take while the client has an alternative. Servers respond to these requests from memory."""
+LATE_REGISTRY_SHARE = 0.25
+"""The part of `TIMEOUT` that the other registries get once one has sent its record."""
 START_PAUSE = 0.25
 """The pause between searches while a call waits for the first node to register."""
 CONCURRENT_PROBES = 32
@@ -97,12 +99,17 @@ class Discovery:
             self._start_search_when_due("registries", URGENT_REFRESH_INTERVAL, search)
 
     async def follow_registries(self) -> None:
-        """Asks the registries in turn, until the client is pinned to the cluster that one of them records."""
-        for registry in self._settings.registries:
-            if record := _to_sighting(await self._fetch_cluster(registry, TIMEOUT)):
+        """Asks all registries. Follows the first record that the rules allow, and any record that replaces it."""
+        asked = [spawn(self._fetch_cluster(registry, TIMEOUT)) for registry in self._settings.registries]
+        for response in asyncio.as_completed(asked):
+            if _to_sighting(await response):
+                await asyncio.wait(asked, timeout=TIMEOUT * LATE_REGISTRY_SHARE)
+                break
+        is_confirmed = False
+        for record in [_to_sighting(task.result()) for task in asked if task.done()]:
+            if record and (not is_confirmed or self._cluster.id in record.replaces):
                 self._cluster.follow(record)
-                if self._cluster.id == record.cluster_id:
-                    return
+                is_confirmed |= self._cluster.id == record.cluster_id
 
     def close(self) -> None:
         """Stops the searches."""
@@ -169,6 +176,9 @@ class Discovery:
                     with contextlib.suppress(MusterError, TimeLimitError):
                         return await race(ask(registry), timeout=TIMEOUT)
 
+        if len(self._settings.registries) > 1:
+            # The first registry may have missed a takeover, and still list nodes of the old cluster.
+            await self.follow_registries()
         try:
             listed = await race(first_success(ask, self._settings.registries, TIMEOUT), ask_again())
         except MusterError as error:

@@ -9,7 +9,7 @@ from random import SystemRandom
 from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
 
 from .._core.call import Attempt, Call
-from .._core.cluster import Cluster
+from .._core.cluster import Cluster, Sighting
 from .._core.messages import Kind, NoResponseError, Request, Response
 from .._core.settings import Settings
 from ..errors import ClosedError, UnavailableError
@@ -193,6 +193,8 @@ class Engine:
     async def _send_attempt(self, attempt: Attempt) -> tuple[Response, Connection | None]:
         deadline = now() + attempt.timeout
         response, connection = await self.transport.send(attempt)
+        if sighting := Sighting.from_response(response):
+            self.cluster.follow(sighting)
         if self.cluster.is_foreign(response) and "muster-successor" not in response.headers:
             with contextlib.suppress(TimeLimitError):
                 await race(self.discovery.follow_registries(), timeout=deadline - now())
