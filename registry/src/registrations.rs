@@ -207,7 +207,6 @@ impl Registrations {
             peer: member.peer.to_string(),
             cluster_id: member.cluster_id,
             replica: member.replica,
-            fenced: member.fenced,
             observed_ip: member.observed_ip,
             age_ms: saturating_millis(now.saturating_sub(*last_seen)),
         });

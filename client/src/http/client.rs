@@ -385,7 +385,7 @@ impl Client {
             let _: Result<_, _> = timeout_at(deadline, self.follow_registries()).await;
         }
         if self.cluster_id() != request.cluster && !self.shared.settings.registries.is_empty() {
-            // The client has just moved, and has yet to find its nodes. That does not mean that its addresses are wrong.
+            // The client has just moved, and has not found its new nodes yet. That does not mean that its addresses are wrong.
             self.shared.has_any_node_responded.store(true, Ordering::Relaxed);
         }
         let message = match successor {

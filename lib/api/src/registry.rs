@@ -62,7 +62,7 @@ pub struct Registration {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[cfg_attr(feature = "openapi", schema(default = json!([])))]
     pub replaces: Vec<Uuid>,
-    /// Whether the node is fenced, because its cluster was replaced. It is then listed, but does not count as a member.
+    /// Whether the node is fenced, because its cluster was replaced. It then does not count as a member.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[cfg_attr(feature = "openapi", schema(default = false))]
     pub fenced: bool,
@@ -200,9 +200,6 @@ pub struct Node {
     /// Whether the node is a read replica. Clients should not pick it by themselves.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub replica: bool,
-    /// Whether the node is fenced, because its cluster was replaced.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub fenced: bool,
     /// The source address of the node's last request.
     #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub observed_ip: IpAddr,

@@ -292,7 +292,6 @@ mod tests {
             peer: String::new(),
             cluster_id: None,
             replica: false,
-            fenced: false,
             observed_ip: "10.0.0.7".parse().unwrap(),
             age_ms: 0,
         };
@@ -312,7 +311,6 @@ mod tests {
             peer: String::new(),
             cluster_id,
             replica: false,
-            fenced: false,
             observed_ip: "10.0.0.7".parse().unwrap(),
             age_ms: 0,
         };

@@ -10,13 +10,14 @@
 //! A registry that has lost its data may list two clusters without knowing which is right. A pinned client then stays
 //! with its cluster, and a new client takes no nodes from that registry.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::sync::OnceCell;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 use uuid::Uuid;
 
 use super::discovery::MEMBERS_TIMEOUT;
@@ -31,6 +32,8 @@ use crate::http::transport::Response;
 
 /// The fewest endpoints among which a foreign node can be outvoted.
 const MIN_ENDPOINTS_TO_COMPARE: usize = 3;
+/// How long the client waits for the other registries once it has one record. A registry in a lost site costs this much.
+const OTHER_REGISTRIES_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Tracks which cluster a client is pinned to.
 #[derive(Debug, Default)]
@@ -133,7 +136,9 @@ impl Client {
         let Some(sighting) = read_sighting(response) else { return true };
         self.follow(&sighting);
         let mut state = self.shared.pin.lock_state();
-        let is_accepted = meant_for.or(state.lineage.current()) == Some(sighting.id)
+        // Another call may have moved the client while this request was in flight.
+        let is_accepted = state.lineage.current() == Some(sighting.id)
+            && meant_for.is_none_or(|id| id == sighting.id)
             && response.header_text(header::SUCCESSOR).is_none();
         state.was_served |= is_accepted;
         is_accepted
@@ -177,18 +182,30 @@ impl Client {
         }
     }
 
-    /// Asks the registries in turn, until the client is pinned to the cluster that one of them records. Returns whether it is.
+    /// Pins the client to the cluster that the first registry records, or to a successor that another registry knows.
+    /// Returns whether the client now uses a recorded cluster.
     pub(crate) async fn follow_registries(&self) -> bool {
-        for url in &self.shared.settings.registries {
+        let fetch = async |(order, url): (usize, &Endpoint)| {
             let registry = Registry::with_transport(url.clone(), self.shared.transport.clone());
-            if let Ok(Some(record)) = self.fetch_bootstrap_record(&registry).await {
-                self.follow(&record);
-                if self.cluster_id() == Some(record.id) {
-                    return true;
-                }
-            }
+            Some((order, self.fetch_bootstrap_record(&registry).await.ok()??))
+        };
+        let mut pending = FuturesUnordered::from_iter(self.shared.settings.registries.iter().enumerate().map(fetch));
+        let mut records = BTreeMap::new();
+        while records.is_empty()
+            && let Some(record) = pending.next().await
+        {
+            records.extend(record);
         }
-        false
+        let others = pending.take_until(sleep(OTHER_REGISTRIES_TIMEOUT)).collect::<Vec<_>>().await;
+        records.extend(others.into_iter().flatten());
+
+        let mut is_recorded = false;
+        for mut record in records.into_values() {
+            record.is_registered &= !is_recorded;
+            self.follow(&record);
+            is_recorded |= self.cluster_id() == Some(record.id);
+        }
+        is_recorded
     }
 
     /// Pins the client to the sighted cluster, if the rules allow that.

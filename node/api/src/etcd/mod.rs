@@ -370,7 +370,7 @@ fn end_on_stop_or_leader_loss(app: Arc<AppState>, needs_leader: bool, responses:
             }
         };
         tokio::select! {
-            closed = app.keyspace.wait_for_shutdown() => to_status(closed),
+            closed = app.keyspace.wait_until_closed() => to_status(closed),
             () = leaderless, if needs_leader => Status::NO_LEADER,
         }
     };

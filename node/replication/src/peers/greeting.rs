@@ -44,8 +44,8 @@ pub struct ClusterInfo {
     pub id: Uuid,
     /// The clusters that it has replaced in restores and recoveries.
     pub replaces: Vec<Uuid>,
-    /// Whether an operator has stated that takeover, so that it fences the nodes of those clusters.
-    pub is_takeover_stated: bool,
+    /// Those of them whose nodes are to be fenced, because an operator has stated the takeover.
+    pub fences: Vec<Uuid>,
     /// Whether the member knows a working leader.
     pub has_leader: bool,
     /// Whether the member is fenced, because its own cluster was replaced.

@@ -142,7 +142,9 @@ impl Peers {
         let cluster = match welcome {
             Ok(Ok(Some(Welcome::OtherCluster(mut info)))) => {
                 // While a cluster is being secured, its nodes still talk to peers without a key, who may be anyone.
-                info.is_takeover_stated &= stream.is_encrypted() || self.gossip.keys().has_no_keys();
+                if !stream.is_encrypted() && !self.gossip.keys().has_no_keys() {
+                    info.fences.clear();
+                }
                 ReportedCluster::Member(info)
             }
             Ok(_) => ReportedCluster::NoCluster,

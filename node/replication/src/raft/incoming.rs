@@ -30,7 +30,7 @@ impl Replication {
             return Welcome::OtherCluster(ClusterInfo {
                 id: own,
                 replaces: self.ancestry.announced_clusters(),
-                is_takeover_stated: self.ancestry.is_takeover_stated(),
+                fences: self.ancestry.clusters_to_fence(),
                 has_leader: self.view.leader().is_some(),
                 is_fenced: self.view.is_fenced(),
             });

@@ -42,7 +42,7 @@ pub(super) struct Applicant<'a> {
 }
 
 impl<'a> Applicant<'a> {
-    /// Returns `None` if no other node can have the data. Otherwise checks the ring's files, which the failed start may
+    /// Returns `None` if no other node can have the data, or if this node is fenced. Otherwise checks the ring's files, which the failed start may
     /// not have reached, and updates `cause`. Blocks.
     pub(super) fn new(
         flags: &'a Flags,
@@ -56,7 +56,8 @@ impl<'a> Applicant<'a> {
             Some(identity) => identity.knows_other_voters() && !identity.has_left_cluster(),
             None => cluster_id.is_some() && !(flags.join.is_empty() && flags.registry_address.is_empty()),
         };
-        if !may_have_peers {
+        let is_fenced = identity.as_ref().and_then(Identity::takeover).is_some_and(|it| it.fences(cluster_id));
+        if !may_have_peers || is_fenced {
             return Ok(None);
         }
         if identity.as_ref().is_some_and(Identity::has_ring_data) && salvage::is_ring_lost(&flags.data_dir) {

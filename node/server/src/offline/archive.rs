@@ -187,7 +187,7 @@ async fn drop_branches(plan: &DropPlan, is_confirmed: bool, as_json: bool) -> Re
         let id = branch.timeline.id;
         match plan.remaining.ids().into_iter().rfind(|kept| kept.number < id.number && kept.cluster != id.cluster) {
             Some(kept) => format!(
-                "{}. Its cluster HAS REPLACED the cluster of timeline {}, so it may be the only backup of the writes since",
+                "{}. Its cluster MAY HAVE REPLACED the cluster of timeline {}, and this may be the only backup of its writes",
                 branch.describe(),
                 kept.number
             ),

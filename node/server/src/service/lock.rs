@@ -133,7 +133,7 @@ impl Keyspace {
         };
         let mut waiter = LockWaiter::new(self, request, lease);
         let locked = waiter.wait_for_lock(until).await;
-        let asks_elsewhere = request.wait.is_some() && self.is_stopping();
+        let asks_elsewhere = request.wait.is_some() && self.is_closed();
         if locked.is_ok() || asks_elsewhere {
             waiter.keep_key_in_queue();
         }

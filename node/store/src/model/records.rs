@@ -48,9 +48,6 @@ pub const RESTORED_FROM: ClusterRecord<RestoreId> =
     ClusterRecord::json("restored_from", "the admission of restored nodes");
 /// The restore or the recovery that has created the cluster.
 pub const RESTORATION: ClusterRecord<Restoration> = ClusterRecord::json("restoration", "reports of the last restore");
-/// Whether an operator has said that this cluster replaces the clusters in [`REPLACED`], which fences their nodes.
-pub const TAKEOVER_STATED: ClusterRecord<bool> =
-    ClusterRecord::json("takeover_stated", "the fencing of replaced clusters");
 /// The name of each node that was removed, by its id. No value is malformed.
 pub const REMOVED: ClusterRecord<String> = ClusterRecord {
     name: Cow::Borrowed("removed/"),
@@ -61,12 +58,13 @@ pub const REMOVED: ClusterRecord<String> = ClusterRecord {
 /// How this cluster has replaced another one, by that cluster's id.
 pub const REPLACED: ClusterRecord<Replacement> = ClusterRecord {
     name: Cow::Borrowed("replaced/"),
-    pauses: "the order in which replaced clusters are announced",
+    pauses: "the fencing of the replaced cluster",
     parse: |text| {
         let mut numbers = text.split(' ').map(|word| word.parse().ok());
-        Some(Replacement { time: numbers.next()??, revision: numbers.next()??, index: numbers.next()?? })
+        let is_stated = text.ends_with(" stated");
+        Some(Replacement { time: numbers.next()??, revision: numbers.next()??, index: numbers.next()??, is_stated })
     },
-    format: |it| format!("{} {} {}", it.time, it.revision, it.index),
+    format: |it| format!("{} {} {}{}", it.time, it.revision, it.index, if it.is_stated { " stated" } else { "" }),
 };
 
 /// The name and the encoding of a record. A name that ends with a slash stands for one record [per key](Self::of).
@@ -97,6 +95,8 @@ pub struct Replacement {
     pub revision: u64,
     /// The first log entry of the new cluster.
     pub index: u64,
+    /// Whether an operator has stated this takeover. Only then are the old nodes fenced.
+    pub is_stated: bool,
 }
 
 impl<T: Serialize + DeserializeOwned> ClusterRecord<T> {
@@ -166,7 +166,6 @@ pub fn find_malformed(configuration: &Configuration) -> Vec<MalformedRecord> {
         ASSEMBLING.check(configuration),
         RESTORED_FROM.check(configuration),
         RESTORATION.check(configuration),
-        TAKEOVER_STATED.check(configuration),
         REPLACED.check(configuration),
     ];
     numbers.iter().map(|record| record.check(configuration)).chain(others).filter_map(Result::err).collect()
@@ -202,7 +201,7 @@ mod tests {
         check(&RETENTION_PAUSED, "retention_paused", "17");
         check(&CREATED, "created", "17");
         check(&ASSEMBLING, "assembling", "true");
-        check(&TAKEOVER_STATED, "takeover_stated", "true");
+        check(&REPLACED.of(2), "replaced/2", "17 5 9 stated");
         check(&REMOVED.of(1), "removed/1", "n1");
         check(&REPLACED.of(1), "replaced/1", "17 5 9");
         check(&DIVERGED.of(1), "diverged/1", &with_id(r#"{"node":"ID","last_confirmed":1,"index":2}"#));

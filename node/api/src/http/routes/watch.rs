@@ -272,7 +272,7 @@ async fn long_poll_events(
         let next = tokio::select! {
             next = watcher.next_batch_or_empty() => next?,
             () = sleep_until(until.unwrap_or_else(Instant::now)), if until.is_some() => Vec::new(),
-            stopping = app.keyspace.wait_for_shutdown() => return Err(stopping.into()),
+            stopping = app.keyspace.wait_until_closed() => return Err(stopping.into()),
         };
         // Collect the events, stopping at a revision boundary once the response is large enough.
         for event in next {
@@ -363,7 +363,7 @@ impl SseStream {
         let read = async || app.keyspace.list(query.clone(), Freshness::default(), self.timeout).await;
         let page = tokio::select! {
             biased;
-            stopping = app.keyspace.wait_for_shutdown() => return Err(stopping.into()),
+            stopping = app.keyspace.wait_until_closed() => return Err(stopping.into()),
             page = app.event_budget.run_when_capacity_allows(self.client, read) => page?.data,
         };
         app.gate.check_read_access(&self.caller, keys)?;
@@ -393,7 +393,7 @@ impl SseStream {
         } else {
             tokio::select! {
                 biased;
-                stopping = keyspace.wait_for_shutdown() => return Err(stopping.into()),
+                stopping = keyspace.wait_until_closed() => return Err(stopping.into()),
                 events = self.app.event_budget
                     .run_when_capacity_allows(self.client, async || self.watcher.next_events().await) => Some(events?),
                 () = sleep_until(self.progress_at) => None,

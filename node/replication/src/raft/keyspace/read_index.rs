@@ -23,7 +23,6 @@ use uuid::Uuid;
 
 use super::rounds::{CoalescingReceiver, CoalescingSender, coalescing_channel};
 use crate::peers::rpc::RpcError;
-use crate::raft::store::Raft;
 use crate::raft::store::log_store::LogStore;
 use crate::raft::types::NodeId;
 use crate::raft::view::ClusterView;
@@ -73,7 +72,7 @@ impl ReadIndex {
         let (point, points) = coalescing_channel();
         let (here, asked_here) = coalescing_channel();
         let this = Self { reader_requests: point, leadership_checks: here.clone(), freshness: Arc::default() };
-        tasks::spawn(run_leadership_checks(view.raft.clone(), asked_here));
+        tasks::spawn(run_leadership_checks(view.clone(), asked_here));
         tasks::spawn(fetch_read_indexes(view, calls, log, here, points));
         this
     }
@@ -101,6 +100,7 @@ impl ReadIndex {
             return Err(LeaderRefusal::NotLeader(None));
         }
         if let Some(follower) = follower
+            && !view.is_fenced()
             && let Ok(Some(index)) =
                 timeout(ROUND_TIMEOUT, read_index_if_quorum_with_follower(view, NodeId(from), follower.term)).await
         {
@@ -194,9 +194,11 @@ impl ReadIndex {
 }
 
 /// Confirms this node's leadership with a quorum, once for all waiting requests.
-async fn run_leadership_checks(raft: Raft, mut rounds: CoalescingReceiver<u64>) {
+async fn run_leadership_checks(view: Arc<ClusterView>, mut rounds: CoalescingReceiver<u64>) {
     while let Some(round) = rounds.next_round().await {
-        let index = match timeout(ROUND_TIMEOUT, raft.get_read_linearizer(ReadPolicy::ReadIndex)).await {
+        let index = match timeout(ROUND_TIMEOUT, view.raft.get_read_linearizer(ReadPolicy::ReadIndex)).await {
+            // A fenced leader confirms no read and no renewal in the moment before it steps down.
+            _ if view.is_fenced() => Err(LeaderRefusal::NotLeader(None)),
             Ok(Ok(linearizer)) => Ok(linearizer.read_log_id().index()),
             Ok(Err(error)) => match error.forward_to_leader() {
                 Some(forward) => Err(LeaderRefusal::NotLeader(forward.leader_id.map(Uuid::from))),

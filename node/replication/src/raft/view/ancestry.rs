@@ -34,10 +34,16 @@ impl Ancestry {
         ids
     }
 
-    /// Whether an operator has said that this cluster replaces those clusters. After `--restore-if-empty`, nobody has.
-    pub(in crate::raft) fn is_takeover_stated(&self) -> bool {
-        let pending = records::TAKEOVER_STATED.get_valid(&self.pending_settings);
-        pending.or_else(|| records::TAKEOVER_STATED.get_valid(&self.configuration.borrow())) == Some(true)
+    /// Returns the announced clusters whose replacement an operator has stated. After `--restore-if-empty`, nobody has.
+    pub(in crate::raft) fn clusters_to_fence(&self) -> Vec<Uuid> {
+        let mut ids = self.announced_clusters();
+        ids.retain(|id| {
+            let record = records::REPLACED.of(id);
+            let replacement =
+                record.get_valid(&self.pending_settings).or_else(|| record.get_valid(&self.configuration.borrow()));
+            replacement.is_some_and(|it| it.is_stated)
+        });
+        ids
     }
 
     /// Returns when this cluster was bootstrapped or restored, in seconds since the Unix epoch.

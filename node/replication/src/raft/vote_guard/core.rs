@@ -188,7 +188,8 @@ impl GuardState {
                 }
             }
             Input::Replaced(takeover) => self.disqualify(Disqualification::Replaced(takeover)),
-            Input::Removed => self.eligibility.removed = true,
+            // A replaced cluster has no say over a fenced node, which must be able to return after `unfence`.
+            Input::Removed => self.eligibility.removed |= self.eligibility.takeover().is_none(),
         }
     }
 

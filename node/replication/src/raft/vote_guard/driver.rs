@@ -168,6 +168,7 @@ impl VoteGuard {
         let mut disk = self.context.storage.subscribe_disk_state();
         loop {
             let was_full = disk.borrow_and_update().is_full();
+            let was_fenced = view.is_fenced();
 
             // Query the peers until this node may campaign, and report to them from then on.
             self.check_if_duplicate_gone();
@@ -189,7 +190,7 @@ impl VoteGuard {
             let mut eligibility = self.eligibility.subscribe();
             let settled = {
                 let now = eligibility.borrow_and_update();
-                now.may_campaign || now.has_duplicate_id() || now.takeover().is_some()
+                now.may_campaign || now.has_duplicate_id() || was_fenced
             };
             tokio::select! {
                 () = tokio::time::sleep(REPORT_INTERVAL), if settled => {}

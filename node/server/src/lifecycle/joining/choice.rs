@@ -45,7 +45,7 @@ impl Choice {
         clusters.retain(|_, address| {
             nodes.iter().all(|node| node.address != *address || node.cluster == ReportedCluster::TimedOut)
         });
-        clusters.extend(nodes.iter().filter_map(|node| Some((node.cluster_id()?, node.address))));
+        clusters.extend(nodes.iter().filter_map(|node| Some((node.live_cluster_id()?, node.address))));
         match clusters.keys().next() {
             None => Self::None,
             Some(only) if clusters.len() == 1 => Self::Cluster(*only),
@@ -97,7 +97,8 @@ impl ClusterJoiner {
             return Choice::Cluster(recorded);
         }
         let mut nodes = self.probe_seeds(Some(recorded)).await;
-        let replaced = self.drop_replaced([&mut nodes]).await;
+        let replaced = self.replaced_clusters(&nodes).await;
+        nodes.retain(|node| !node.is_member_of_any(&replaced));
         if replaced.contains(&recorded) {
             nodes.retain(|node| node.replaces().contains(&recorded));
             return Choice::None.updated_with(&nodes);
@@ -107,14 +108,11 @@ impl ClusterJoiner {
         Choice::Cluster(former.filter(both_run).unwrap_or(recorded))
     }
 
-    /// Returns the clusters that were replaced according to these nodes or this node's disk, and removes their members.
-    async fn drop_replaced<const N: usize>(&self, lists: [&mut Vec<ProbedNode>; N]) -> Vec<Uuid> {
+    /// Returns the clusters that were replaced, according to these nodes or this node's disk.
+    async fn replaced_clusters(&self, nodes: &[ProbedNode]) -> Vec<Uuid> {
         let mut replaced =
             self.context.with_identity(|it| it.takeover().map(|it| it.replaces.clone()).unwrap_or_default()).await;
-        replaced.extend(lists.iter().flat_map(|nodes| nodes.iter()).flat_map(ProbedNode::replaces));
-        for nodes in lists {
-            nodes.retain(|node| node.cluster_id().is_none_or(|id| !replaced.contains(&id)));
-        }
+        replaced.extend(nodes.iter().flat_map(ProbedNode::replaces));
         replaced
     }
 
@@ -125,7 +123,9 @@ impl ClusterJoiner {
             if context.mode == Mode::Rejoining { context.saved_peer_addresses().await } else { Vec::new() };
         addresses.extend(self.addresses_in_clusters(former.as_slice()));
         let (mut nodes, mut remembered) = tokio::join!(self.probe_all(&context.flags.join), self.probe_all(&addresses));
-        let replaced = self.drop_replaced([&mut nodes, &mut remembered]).await;
+        let replaced = self.replaced_clusters(&[&nodes[..], &remembered].concat()).await;
+        nodes.retain(|node| !node.is_member_of_any(&replaced));
+        remembered.retain(|node| !node.is_member_of_any(&replaced));
         match former {
             Some(former) if count_members(&nodes, former) + count_members(&remembered, former) > 0 => {
                 return Choice::Cluster(former);
@@ -136,7 +136,7 @@ impl ClusterJoiner {
                 remembered
                     .iter()
                     .filter(|node| {
-                        node.cluster_id().is_some_and(|id| count_members(&remembered, id) * 2 > addresses.len())
+                        node.live_cluster_id().is_some_and(|id| count_members(&remembered, id) * 2 > addresses.len())
                     })
                     .cloned(),
             ),
@@ -155,7 +155,7 @@ impl ClusterJoiner {
 }
 
 fn count_members(nodes: &[ProbedNode], cluster: Uuid) -> usize {
-    nodes.iter().filter(|node| node.cluster_id() == Some(cluster)).count()
+    nodes.iter().filter(|node| node.live_cluster_id() == Some(cluster)).count()
 }
 
 /// Returns `None` if the registries leave the choice to the peers. `recorded` remembers their last cluster, which still

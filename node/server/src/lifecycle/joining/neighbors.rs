@@ -126,7 +126,7 @@ impl ClusterJoiner {
         if theirs.id == own || view.is_fenced() {
             return None;
         }
-        if theirs.is_takeover_stated && theirs.replaces.contains(&own) {
+        if theirs.fences.contains(&own) {
             let takeover = Takeover { successor: theirs.id, replaces: theirs.replaces, address };
             // Save it first, so that a node that was seen to be fenced is still fenced after a crash.
             let _: Result<_, _> = timeout(SAVE_TIMEOUT, self.save_takeover(takeover.clone())).await;

@@ -30,8 +30,12 @@ pub(super) struct ProbedNode {
 
 impl ProbedNode {
     /// Returns the node's cluster, unless the node is fenced, and so can neither serve that cluster nor admit a node to it.
-    pub(super) fn cluster_id(&self) -> Option<Uuid> {
+    pub(super) fn live_cluster_id(&self) -> Option<Uuid> {
         self.cluster.info().filter(|info| !info.is_fenced).map(|info| info.id)
+    }
+
+    pub(super) fn is_member_of_any(&self, clusters: &[Uuid]) -> bool {
+        self.live_cluster_id().is_some_and(|id| clusters.contains(&id))
     }
 
     /// Returns the clusters that the node's cluster has replaced.
@@ -211,7 +215,7 @@ fn detect_restore_conflict(
     // blocked until it restarts. So trust only direct responses and not gossip, which reports a dead node as alive for
     // a few more seconds.
     for contact in contacts {
-        let Some(cluster) = contact.cluster_id() else { continue };
+        let Some(cluster) = contact.live_cluster_id() else { continue };
         let has_same_data = list.restore_id_of_cluster(cluster).is_some_and(|theirs| theirs.has_same_data(own.id));
         let is_of_earlier_restore = has_same_data && own_entry.is_some() && !list.may_join_cluster(me, cluster);
         if own.predecessors.contains(&cluster) || is_of_earlier_restore {

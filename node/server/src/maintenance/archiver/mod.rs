@@ -185,7 +185,8 @@ impl Archiver {
         let lacks_ring = self.core.lock().usable_snapshot().is_some_and(|snapshot| snapshot.is_ring_stale);
         let requested = records::ARCHIVE_SNAPSHOT_AFTER.get_valid(&self.view.configuration());
         Facts {
-            leading_term: (leadership.leader == Some(self.view.me())).then_some(leadership.term),
+            leading_term: (leadership.leader == Some(self.view.me()) && !self.view.is_fenced())
+                .then_some(leadership.term),
             nodes: (self.view.voters().len() + self.view.learners().len()) as u32,
             wall_clock: self.view.clock.now(),
             version: self.view.cluster_version(),

@@ -78,14 +78,15 @@ impl Plan {
 
     /// Describes the log entries that make this node the only voter of the new cluster.
     pub(super) fn to_recovery_entries(&self) -> RecoveryEntries {
-        let replacement = records::Replacement { time: self.began, revision: self.revision, index: self.index };
+        let replacement =
+            records::Replacement { time: self.began, revision: self.revision, index: self.index, is_stated: true };
         let last_write_ms = self.last_write.map(|time| time.saturating_mul(1_000));
         let time_ms = self.began.saturating_mul(1_000);
         let restoration =
             Restoration { is_recovery: true, time_ms, kv_time_ms: last_write_ms, ring_time_ms: last_write_ms };
         let mut settings = vec![records::ASSEMBLING.set(false), records::RESTORATION.set(restoration)];
         if !self.is_isolated {
-            settings.extend([records::REPLACED.of(self.from).set(replacement), records::TAKEOVER_STATED.set(true)]);
+            settings.push(records::REPLACED.of(self.from).set(replacement));
         }
         let at = Position { term: self.term, index: self.index };
         RecoveryEntries { node: self.node, name: self.name.clone(), at, skipped: SKIPPED_REVISIONS, settings }

@@ -426,9 +426,13 @@ fn load_source(
     let inherited = settings::replaced_clusters(&storage.state().subscribe_configuration().borrow());
     predecessors.retain(|id| is_successor(how) && !inherited.contains(id));
     if is_successor(how) {
-        let note = records::Replacement { time: now.as_secs(), revision: head.revision, index: at.index };
+        let note = records::Replacement {
+            time: now.as_secs(),
+            revision: head.revision,
+            index: at.index,
+            is_stated: how.purpose.replace,
+        };
         notes.extend(predecessors.iter().map(|id| records::REPLACED.of(id).set(note)));
-        notes.push(records::TAKEOVER_STATED.set(how.purpose.replace));
         notes.extend(succession);
     }
     offline::force_single_voter(

@@ -231,7 +231,7 @@ impl Keyspace {
         tokio::select! {
             true = begun => return Ok(()),
             () = sleep_until(deadline) => {}
-            stopping = self.wait_for_shutdown() => return Err(stopping),
+            stopping = self.wait_until_closed() => return Err(stopping),
         }
         Err(ReadError::NotReady(format!("this node has no data yet: {}", self.view.leader_unavailable_reason())))
     }
@@ -242,7 +242,7 @@ impl Keyspace {
     }
 
     /// Returns whether [`Self::begin_shutdown`] was called, or this node is fenced.
-    pub(super) fn is_stopping(&self) -> bool {
+    pub(super) fn is_closed(&self) -> bool {
         self.closed.borrow().is_some()
     }
 
@@ -257,7 +257,7 @@ impl Keyspace {
     pub(super) fn spawn_cleanup(self: &Arc<Self>, cleanup: impl Future<Output = ()> + Send + 'static) {
         let keyspace = self.clone();
         let too_late = async move {
-            keyspace.wait_for_shutdown().await;
+            keyspace.wait_until_closed().await;
             sleep(CLEANUP_GRACE).await;
         };
         let task = async {
@@ -270,7 +270,7 @@ impl Keyspace {
     }
 
     /// Waits until shutdown begins or this node is fenced, and returns the error to give to waiting requests.
-    pub async fn wait_for_shutdown(&self) -> ReadError {
+    pub async fn wait_until_closed(&self) -> ReadError {
         let mut closed = self.closed.subscribe();
         let error = closed.wait_for(Option::is_some).await.ok().and_then(|error| error.clone());
         error.unwrap_or(ReadError::Stopping)
@@ -292,7 +292,7 @@ impl Keyspace {
             let leader = leadership.borrow_and_update().leader;
             let response = tokio::select! {
                 response = timeout_at(deadline, ask()) => response,
-                stopping = self.wait_for_shutdown() => return Err(stopping),
+                stopping = self.wait_until_closed() => return Err(stopping),
             };
             match response {
                 Err(_) => {
@@ -318,7 +318,7 @@ impl Keyspace {
             // The channel closes when Raft has stopped, for example after a disk failure. Retrying would then spin.
             changed = leadership.changed() => changed.map_err(|_| ReadError::Stopping),
             () = self.sleep_retry_delay(leader, deadline) => Ok(()),
-            closed = self.wait_for_shutdown() => Err(closed),
+            closed = self.wait_until_closed() => Err(closed),
         }
     }
 

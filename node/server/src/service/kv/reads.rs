@@ -187,7 +187,7 @@ impl Keyspace {
         let change = async { timeout_at(until, watcher.await?.next_events()).await.ok().transpose() };
         let change = tokio::select! {
             change = change => change,
-            stopping = self.wait_for_shutdown() => Err(stopping),
+            stopping = self.wait_until_closed() => Err(stopping),
         };
         match change {
             Ok(change) => Ok(change.is_some()),
@@ -211,7 +211,7 @@ impl Keyspace {
             // Poll `wait_for_read_index` first, because the entry is usually applied already.
             biased;
             applied = self.wait_for_read_index(point, deadline) => applied,
-            stopping = self.wait_for_shutdown() => Err(stopping),
+            stopping = self.wait_until_closed() => Err(stopping),
         }
     }
 
@@ -256,7 +256,7 @@ impl Keyspace {
         let _phase = trace::enter_phase(Phase::CatchUp);
         let reached = tokio::select! {
             reached = timeout_at(deadline, self.revision_waiters.wait_until_applied(revision)) => reached.is_ok(),
-            stopping = self.wait_for_shutdown() => return Err(stopping),
+            stopping = self.wait_until_closed() => return Err(stopping),
         };
         if reached {
             return Ok(());

@@ -466,10 +466,10 @@ impl RetryState {
             RingError::NotOwner | RingError::Moved(_) => {}
             // The owner tried, but did not reach a quorum.
             RingError::TooFew(_) => self.best_error = Some(error),
-            // The owner failed before it ran the request. Prefer any earlier error, which may be more informative.
             RingError::Fenced(_) => {
                 self.best_error.get_or_insert(RingError::NotReady("an owner of the key is fenced".to_owned()));
             }
+            // The owner failed before it ran the request. Prefer any earlier error, which may be more informative.
             RingError::NotReady(_) | RingError::Storage(_) => {
                 self.best_error.get_or_insert(error);
             }
