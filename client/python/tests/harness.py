@@ -200,6 +200,7 @@ class Proxy:
         cut_after: Closes a connection once it has forwarded this many bytes of responses.
         flowing: While it is clear, responses are held back, and the connections stay open.
         is_dropping_requests: While it is set, requests vanish, and the connections stay open.
+        has_backend: While it is false, each request gets a 502, and its connection stays open.
         faults: How often a connection was closed on purpose.
     """
 
@@ -212,6 +213,7 @@ class Proxy:
         self.flowing = threading.Event()
         self.flowing.set()
         self.is_dropping_requests = False
+        self.has_backend = True
         self.faults = 0
         self._silenced: list[socket.socket] = []
         self.requests = bytearray()
@@ -227,6 +229,15 @@ class Proxy:
         self.flowing.set()
         _disconnect(*self._sockets)
 
+    @property
+    def open_connections(self) -> int:
+        return sum(connection.fileno() >= 0 for connection in self._sockets[1:])
+
+    def lose_backend(self) -> None:
+        """Ends the open connections, and responds with 502 from now on, like a balancer whose nodes are gone."""
+        self.has_backend = False
+        _disconnect(*self._sockets[1:])
+
     def silence_open_connections(self) -> None:
         """Drops all further requests on the connections that are open now, like a balancer whose node has frozen."""
         self._silenced = list(self._sockets)
@@ -236,10 +247,20 @@ class Proxy:
             while True:
                 client, _ = self._listener.accept()
                 self._sockets.append(client)
+                if not self.has_backend:
+                    threading.Thread(target=self._refuse_requests, args=(client,), daemon=True).start()
+                    continue
                 node = socket.create_connection(self._target)
                 self._sockets.append(node)
                 threading.Thread(target=self._forward_requests, args=(client, node), daemon=True).start()
                 threading.Thread(target=self._forward_responses, args=(node, client), daemon=True).start()
+
+    def _refuse_requests(self, client: socket.socket) -> None:
+        with contextlib.suppress(OSError):
+            while data := client.recv(65536):
+                self.dropped += data
+                client.sendall(b"HTTP/1.1 502 Bad Gateway\r\ncontent-length: 0\r\n\r\n")
+        _disconnect(client)
 
     def _forward_requests(self, client: socket.socket, node: socket.socket) -> None:
         with contextlib.suppress(OSError):

@@ -43,22 +43,46 @@ except muster_client.MusterError as error:
     print(error, file=sys.stderr)
     sys.exit(6 if error.maybe_applied else 1)
 """
+WATCH = """
+import sys, muster_client
+for event in muster_client.Client().watch_key(sys.argv[1], start_revision=int(sys.argv[3])):
+    print(event.entry.text, flush=True)
+"""
 OUTCOME_UNKNOWN = 6
 
 
-class Writer:
-    """A program that writes a key. Its settings are the `MUSTER_*` variables."""
+class Program:
+    """A program that uses one of the clients. Its settings are the `MUSTER_*` variables."""
 
-    def __init__(self, command: list[str]) -> None:
-        self.command = command
+    def __init__(self, is_python: bool) -> None:
+        self.launcher: list[str] = []
+        self._is_python = is_python
 
     def put(self, key: str, value: str = "v", **settings: str) -> str:
         """Returns the error, which is empty after a success. The outcome must be known."""
-        settings = {"timeout": "30s", "no_discovery": "true", **settings}
-        environment = os.environ | {f"MUSTER_{name.upper()}": setting for name, setting in settings.items()}
-        ended = subprocess.run([*self.command, key], input=value, env=environment, text=True, capture_output=True)
+        command = [*self._command(PUT, "put"), key]
+        ended = subprocess.run(command, input=value, env=to_environment(settings), text=True, capture_output=True)
         assert ended.returncode != OUTCOME_UNKNOWN, ended.stderr
         return ended.stderr if ended.returncode else ""
+
+    @contextlib.contextmanager
+    def watch(self, key: str, start_revision: int, output: Path, **settings: str) -> Iterator[None]:
+        """Prints the values of a key to `output` during the block."""
+        command = [*self._command(WATCH, "watch"), key, "--start-revision", str(start_revision)]
+        with output.open("w") as file, subprocess.Popen(command, env=to_environment(settings), stdout=file) as process:
+            try:
+                yield
+            finally:
+                process.kill()
+
+    def _command(self, python: str, subcommand: str) -> list[str]:
+        program = [sys.executable, "-c", python] if self._is_python else [str(BIN_DIR / "muster"), subcommand]
+        return self.launcher + program
+
+
+def to_environment(settings: dict[str, str]) -> dict[str, str]:
+    settings = {"timeout": "30s", "no_discovery": "true", **settings}
+    return os.environ | {f"MUSTER_{name.upper()}": setting for name, setting in settings.items()}
 
 
 class NameServer(socketserver.ThreadingUDPServer):
@@ -66,11 +90,13 @@ class NameServer(socketserver.ThreadingUDPServer):
 
     daemon_threads = True
     delay = 0.0
+    lookups = 0
     addresses: tuple[str, ...] = ("127.0.0.1",)
 
     def finish_request(self, request: Any, client_address: Any) -> None:
         query, listener = request
         addresses = self.addresses if query.endswith(b"\0\1\0\1") else ()
+        self.lookups += bool(addresses)
         head = query[:2] + bytes([0x81, 0x80, 0, 1, 0, len(addresses), 0, 0, 0, 0])
         records = [bytes([0xC0, 12, 0, 1, 0, 1, 0, 0, 0, 0, 0, 4]) + socket.inet_aton(it) for it in addresses]
         time.sleep(self.delay)
@@ -79,19 +105,19 @@ class NameServer(socketserver.ThreadingUDPServer):
 
 
 @pytest.fixture(params=["python", "cli"])
-def writer(request: pytest.FixtureRequest) -> Writer:
-    return Writer([sys.executable, "-c", PUT] if request.param == "python" else [str(BIN_DIR / "muster"), "put"])
+def program(request: pytest.FixtureRequest) -> Program:
+    return Program(request.param == "python")
 
 
 @pytest.fixture
-def name_server(writer: Writer, tmp_path: Path) -> Iterator[NameServer]:
-    """The only name server of `writer`."""
+def name_server(program: Program, tmp_path: Path) -> Iterator[NameServer]:
+    """The only name server of `program`."""
     if subprocess.run(["unshare", "--mount", "true"]).returncode:
         pytest.skip("only root can replace resolv.conf")
     host = socket.inet_ntoa(b"\x7f\x35" + os.urandom(2))
     config = tmp_path / "resolv.conf"
     config.write_text(f"nameserver {host}\noptions timeout:30\n")
-    writer.command[:0] = ["unshare", "--mount", "sh", "-c", 'mount -B "$0" /etc/resolv.conf && exec "$@"', str(config)]
+    program.launcher = ["unshare", "--mount", "sh", "-c", 'mount -B "$0" /etc/resolv.conf && exec "$@"', str(config)]
     with NameServer((host, 53), socketserver.BaseRequestHandler) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         yield server
@@ -106,22 +132,54 @@ def start_named_node(servers: Servers) -> Server:
     return servers.start_node("--allowed-hosts", "db.test")
 
 
-def test_a_name_lookup_may_take_the_whole_timeout(writer: Writer, name_server: NameServer, servers: Servers) -> None:
+def test_a_name_lookup_may_take_the_whole_timeout(program: Program, name_server: NameServer, servers: Servers) -> None:
     endpoint = f"db.test:{port_of(start_named_node(servers))}"
     name_server.delay = 5
-    assert writer.put("k", endpoint=endpoint) == ""
-    assert "timed out looking up the name" in writer.put("k", endpoint=endpoint, timeout="3s")
+    assert program.put("k", endpoint=endpoint) == ""
+    assert "timed out looking up the name" in program.put("k", endpoint=endpoint, timeout="3s")
 
 
-def test_each_address_of_a_name_is_a_node(writer: Writer, name_server: NameServer, servers: Servers) -> None:
+def test_each_address_of_a_name_is_a_node(program: Program, name_server: NameServer, servers: Servers) -> None:
     node = start_named_node(servers)
     name_server.addresses = ("127.0.0.4", "127.0.0.5", "127.0.0.6")
     with contextlib.ExitStack() as stack:
         proxies = [stack.enter_context(closing(Proxy(node.address, it, port_of(node)))) for it in name_server.addresses]
         proxies[0].is_dropping_requests = proxies[1].is_dropping_requests = True
         # Two attempts in a row would take 4 s.
-        assert writer.put("k", endpoint=f"db.test:{port_of(node)}", timeout="3900ms") == ""
+        assert program.put("k", endpoint=f"db.test:{port_of(node)}", timeout="3900ms") == ""
         assert all(proxy.requests for proxy in proxies)
+
+
+@pytest.mark.parametrize("scene", ["before the watch", "during the watch"])
+def test_a_name_moves_while_its_old_address_responds_with_errors(
+    program: Program, name_server: NameServer, servers: Servers, tmp_path: Path, scene: str
+) -> None:
+    node = start_named_node(servers)
+    output = tmp_path / "output"
+    name_server.addresses = ("127.0.0.4",)
+    with (
+        Client(node.address, timeout=TIMEOUT) as client,
+        closing(Proxy(node.address, "127.0.0.4", port_of(node))) as old,
+        closing(Proxy(node.address, "127.0.0.5", port_of(node))),
+    ):
+        old.has_backend = scene == "during the watch"
+        with program.watch("k", client.put("k", "first").revision, output, endpoint=f"db.test:{port_of(node)}"):
+            if old.has_backend:
+                wait_until(lambda: "first" in output.read_text())
+                old.lose_backend()
+            wait_until(lambda: old.dropped)
+            lookups, started = name_server.lookups, time.monotonic()
+            wait_until(lambda: old.dropped.count(b"GET /watch") > 6)
+            assert name_server.lookups - lookups <= time.monotonic() - started + 2
+
+            name_server.addresses = ("127.0.0.5",)
+            moved = time.monotonic()
+            client.put("k", "second")
+            wait_until(lambda: "second" in output.read_text())
+            assert time.monotonic() - moved < 10
+            assert output.read_text().count("first") == 1
+            wait_until(lambda: old.open_connections == 0)
+            assert time.monotonic() - moved < 20, "the old connection has only expired"
 
 
 def test_the_last_good_addresses_are_kept(proxy: Proxy, key: str, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -137,6 +195,7 @@ def test_the_last_good_addresses_are_kept(proxy: Proxy, key: str, monkeypatch: p
         return real_lookup(host, *arguments, **options)
 
     monkeypatch.setattr(socket, "getaddrinfo", look_up)
+    monkeypatch.setattr("muster_client._engine.resolver.LOOKUP_INTERVAL", 0)
     proxy.lose_responses = 3
     with Client(f"localhost:{port_of(proxy)}", discovery=False) as client:
         client.put(key, "a")
@@ -168,17 +227,17 @@ def test_one_foreign_address_does_not_replace_the_cluster(
 
 @pytest.mark.parametrize("has_tls", [False, True])
 def test_a_slow_upload_is_sent_once(
-    writer: Writer, node: Server, secured: tuple[Server, Path], key: str, has_tls: bool
+    program: Program, node: Server, secured: tuple[Server, Path], key: str, has_tls: bool
 ) -> None:
     settings = {"profile_dir": str(secured[1])} if has_tls else {}
     address = (secured[0] if has_tls else node).address
     with closing(Proxy(address)) as one, closing(Proxy(address)) as other:
         one.upload_rate = other.upload_rate = 250_000
-        assert writer.put(key, "x" * 900_000, endpoint=f"{one.address},{other.address}", **settings) == ""
+        assert program.put(key, "x" * 900_000, endpoint=f"{one.address},{other.address}", **settings) == ""
         assert 900_000 < len(one.requests + other.requests) < 940_000
 
 
-def test_a_stalled_upload_moves_to_another_node(writer: Writer, name_server: NameServer, servers: Servers) -> None:
+def test_a_stalled_upload_moves_to_another_node(program: Program, name_server: NameServer, servers: Servers) -> None:
     node = start_named_node(servers)
     name_server.addresses = ("127.0.0.4", "127.0.0.5")
     with (
@@ -186,13 +245,13 @@ def test_a_stalled_upload_moves_to_another_node(writer: Writer, name_server: Nam
         closing(Proxy(node.address, "127.0.0.5", port_of(node))),
     ):
         # The timeout is shorter than the time that a live node gets for this upload.
-        assert writer.put("k", "x" * 900_000, endpoint=f"db.test:{port_of(node)}", timeout="1150ms") == ""
+        assert program.put("k", "x" * 900_000, endpoint=f"db.test:{port_of(node)}", timeout="1150ms") == ""
         frozen.accept()[0].close()
 
 
-def test_a_late_response_to_a_write_counts(writer: Writer, proxy: Proxy, key: str) -> None:
+def test_a_late_response_to_a_write_counts(program: Program, proxy: Proxy, key: str) -> None:
     proxy.delay = 2.5
-    assert writer.put(key, endpoint=proxy.address, timeout="4s") == ""
+    assert program.put(key, endpoint=proxy.address, timeout="4s") == ""
 
 
 def test_a_read_may_take_the_whole_timeout(proxy: Proxy, key: str) -> None:
@@ -202,33 +261,33 @@ def test_a_read_may_take_the_whole_timeout(proxy: Proxy, key: str) -> None:
         assert client.get(key)
 
 
-def test_a_registry_may_take_the_whole_timeout(writer: Writer, servers: Servers) -> None:
+def test_a_registry_may_take_the_whole_timeout(program: Program, servers: Servers) -> None:
     registry = servers.start_registry()
     servers.start_node("-r", f"http://{registry.address}")
     with closing(Proxy(registry.address)) as slow:
         slow.delay = 3
-        assert writer.put("k", registry_address=slow.address) == ""
+        assert program.put("k", registry_address=slow.address) == ""
         slow.is_dropping_requests = True
-        assert writer.put("k", registry_address=f"{slow.address},{registry.address}", timeout="5s") == ""
-        assert "timed out waiting for a response" in writer.put("k", registry_address=slow.address, timeout="2s")
+        assert program.put("k", registry_address=f"{slow.address},{registry.address}", timeout="5s") == ""
+        assert "timed out waiting for a response" in program.put("k", registry_address=slow.address, timeout="2s")
 
 
-def test_a_frozen_registry_does_not_hide_one_that_recovers(writer: Writer, servers: Servers) -> None:
+def test_a_frozen_registry_does_not_hide_one_that_recovers(program: Program, servers: Servers) -> None:
     registry = servers.start_registry()
     servers.start_node("-r", f"http://{registry.address}")
     with closing(Proxy(registry.address)) as frozen, closing(Proxy(registry.address)) as starting:
         frozen.is_dropping_requests = True
         starting.lose_responses = 2
-        assert writer.put("k", registry_address=f"{frozen.address},{starting.address}") == ""
+        assert program.put("k", registry_address=f"{frozen.address},{starting.address}") == ""
 
 
-def test_a_final_refusal_is_not_retried(writer: Writer) -> None:
+def test_a_final_refusal_is_not_retried(program: Program) -> None:
     with closing(FakeServer(http_response(413, "<html>"))) as proxy:
-        assert re.search(r"413.*size limit", writer.put("k", endpoint=proxy.address, timeout="1h"))
+        assert re.search(r"413.*size limit", program.put("k", endpoint=proxy.address, timeout="1h"))
 
 
 def test_a_rejected_certificate_is_not_retried(
-    writer: Writer, secured: tuple[Server, Path], servers: Servers, tmp_path: Path
+    program: Program, secured: tuple[Server, Path], servers: Servers, tmp_path: Path
 ) -> None:
     secret, profile = tmp_path / "secret", tmp_path / "profile"
     run_muster("secret", "new", secret)
@@ -236,7 +295,7 @@ def test_a_rejected_certificate_is_not_retried(
     run_muster("-e", other.address, "--secret", secret, "user", "profile", "root", profile)
     shutil.copy(secured[1] / "ca.pem", profile)
     for node in (secured[0], other):
-        assert "certificate" in writer.put("k", endpoint=node.address, profile_dir=str(profile), timeout="1h")
+        assert "certificate" in program.put("k", endpoint=node.address, profile_dir=str(profile), timeout="1h")
 
 
 def test_a_lock_that_does_not_wait_ends_within_one_attempt(servers: Servers) -> None:
@@ -307,22 +366,22 @@ def test_the_proxies_of_the_manual(program: str, servers: Servers, tmp_path: Pat
             assert lock.key.startswith("_locks/jobs%2F%2Fx/")
 
 
-def test_a_proxy_cannot_turn_a_key_into_another(writer: Writer, node: Server, key: str, tmp_path: Path) -> None:
+def test_a_proxy_cannot_turn_a_key_into_another(program: Program, node: Server, key: str, tmp_path: Path) -> None:
     with manuals_proxy("nginx", [node], tmp_path, suffix="/") as address, Client(address, discovery=False) as client:
-        assert writer.put(f"{key}ä %41?", endpoint=address) == ""
+        assert program.put(f"{key}ä %41?", endpoint=address) == ""
         for changed in (f"{key}/a", f"sessions/../{key}", "../unknown", f"../d/{key}"):
-            assert "a proxy has changed the path" in writer.put(changed, endpoint=address)
+            assert "a proxy has changed the path" in program.put(changed, endpoint=address)
             for call in (client.get, client.delete, client.lock, client.ring.siblings):
                 with pytest.raises(RefusedError, match="a proxy has changed the path"):
                     call(changed)
         assert [entry.key for entry in client.list(key)] == [f"{key}ä %41?"]
 
 
-def test_a_proxy_cannot_cut_a_request(writer: Writer, node: Server, client: Client, key: str, tmp_path: Path) -> None:
+def test_a_proxy_cannot_cut_a_request(program: Program, node: Server, client: Client, key: str, tmp_path: Path) -> None:
     with manuals_proxy("nginx", [node], tmp_path, suffix="$uri") as address, Client(address, discovery=False) as behind:
-        assert "a proxy has changed the query" in writer.put(key, endpoint=address)
+        assert "a proxy has changed the query" in program.put(key, endpoint=address)
         forged = f"{key} HTTP/1.1\r\nHost: localhost\r\nContent-Length: 0\r\n\r\n"
-        assert "a proxy has changed the path" in writer.put(forged, endpoint=address)
+        assert "a proxy has changed the path" in program.put(forged, endpoint=address)
         with pytest.raises(RefusedError, match="a proxy has changed the query"):
             list(behind.list(key))
     assert client.get(key) is None

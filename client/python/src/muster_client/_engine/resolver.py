@@ -14,6 +14,8 @@ from .tasks import TimeLimitError, now, spawn
 
 REFRESH_WAIT = 0.1
 """How long a connection waits for fresh addresses if it has older ones. A nearby name server needs much less."""
+LOOKUP_INTERVAL = 1.0
+"""The least time between the starts of two lookups."""
 
 
 class Resolver:
@@ -21,12 +23,14 @@ class Resolver:
 
     Attributes:
         addresses: The last good IP addresses, in the order in which they are tried.
+        has_failed: Whether an address has failed since the last lookup began, so that the name may have moved.
     """
 
     def __init__(self, endpoint: str) -> None:
         self._name = urlsplit(endpoint).hostname or ""
         self._lookup: asyncio.Task[OSError | None] | None = None
         self._started_at = -math.inf
+        self.has_failed = False
         try:
             self.addresses = [str(ipaddress.ip_address(self._name))]
         except ValueError:
@@ -37,14 +41,16 @@ class Resolver:
         """Updates `addresses`. Raises `OSError` or `TimeLimitError` if there are none to use."""
         if self._is_literal:
             return
-        if self._lookup is None or self._lookup.done():
+        if self._lookup is None or (self._lookup.done() and now() >= self._started_at + LOOKUP_INTERVAL):
+            self.has_failed = False
             self._started_at = now()
             self._lookup = spawn(self._look_up())
         lookup = self._lookup
         has_fallback = allow_stale and bool(self.addresses)
         if has_fallback:
             deadline = min(deadline, self._started_at + REFRESH_WAIT)
-        await asyncio.wait([lookup], timeout=deadline - now())
+        if not lookup.done():
+            await asyncio.wait([lookup], timeout=deadline - now())
         error = lookup.result() if lookup.done() else TimeLimitError()
         if error and not has_fallback:
             raise error
@@ -54,7 +60,8 @@ class Resolver:
         self.addresses.sort(key=lambda other: other != address)
 
     def avoid(self, address: str) -> None:
-        """Makes later requests try this address last."""
+        """Makes later requests try this address last, after a new lookup."""
+        self.has_failed = True
         self.addresses.sort(key=lambda other: other == address)
 
     async def _look_up(self) -> OSError | None:

@@ -55,6 +55,9 @@ class Transport:
             await resolver.refresh(now() + timeout, allow_stale=allow_stale)
         except (OSError, TimeLimitError) as error:
             raise _describe_failure(endpoint, Step.LOOKUP, error, was_sent=False) from error
+        for idle in self._idle:
+            if idle.endpoint == endpoint and idle.address not in resolver.addresses:
+                idle.close()
         return list(resolver.addresses)
 
     async def send(self, attempt: Attempt) -> tuple[Response, Connection | None]:
@@ -67,7 +70,8 @@ class Transport:
         deadline = now() + attempt.timeout
         authorization = self._settings.authorization
         addresses = self._rank_addresses(attempt)
-        if not addresses or not self._find_idle_connection(endpoint, addresses[0]):
+        has_idle_connection = addresses and self._find_idle_connection(endpoint, addresses[0])
+        if not has_idle_connection or self._resolver(endpoint).has_failed:
             await self.look_up(endpoint, min(attempt.step_timeout, attempt.timeout))
             addresses = self._rank_addresses(attempt)
         response, connection = await self._exchange(attempt, addresses, authorization, deadline)
