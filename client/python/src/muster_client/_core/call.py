@@ -239,6 +239,8 @@ class Call:
         """Schedules the next attempt, or raises the error of the call."""
         logger.debug("%s %s failed: %s", self._request.method, self._request.path, error)
         self._in_flight.remove(attempt)
+        if isinstance(error, NoResponseError) and error.cause is Cause.DESCRIPTORS:
+            error = UnavailableError(str(error))
         step = next_step(error, self._failures)
         if self._write_id and error.code == "conflict":
             if not self.maybe_applied and not error.maybe_applied:

@@ -44,6 +44,8 @@ class Cause(Enum):
     """The TCP handshake timed out, so the network is slow or the address is wrong."""
     CERTIFICATE = auto()
     """One side has rejected the other side's certificate."""
+    DESCRIPTORS = auto()
+    """This process has no file descriptor left, which is no node's fault."""
     OTHER = auto()
 
 

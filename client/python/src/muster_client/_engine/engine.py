@@ -29,6 +29,8 @@ T = TypeVar("T")
 
 MAX_CONCURRENT_CALLS = 64
 """How many of the application's calls are in flight. Others wait, within their timeout. Renewals never wait."""
+MAX_LOCK_POLLS = 4
+"""How many locks poll at the same time, when there are too few file descriptors for each to keep a connection."""
 
 
 class Engine:
@@ -49,6 +51,7 @@ class Engine:
         self.discovery = Discovery(self.cluster, self.transport)
         self.resources: set[Resource] = set()
         self.update_gates: weakref.WeakValueDictionary[str, asyncio.Semaphore] = weakref.WeakValueDictionary()
+        self.lock_polls = asyncio.Semaphore(MAX_LOCK_POLLS)
         self.is_closed = False
         self._credentials = credentials
         self._permits = asyncio.Semaphore(MAX_CONCURRENT_CALLS)

@@ -15,6 +15,7 @@ from .._core.txn import Condition, txn
 from .._core.watch import watch_key
 from ..errors import ConflictError, LockLostError, LockTimeoutError, MusterError, NotFoundError, ProtocolError
 from ..types import Duration, Holder, Key, TxnResult, Value
+from . import descriptors
 from .engine import Engine
 from .lease import RETRY_PAUSE, LeaseKeeper
 from .resource import CLEANUP_TIMEOUT
@@ -22,6 +23,9 @@ from .tasks import acquire_permit, now, spawn
 from .watch import EventStream
 
 logger = logging.getLogger("muster_client")
+
+POLL_PAUSE = 0.5
+"""The pause between the requests of a lock that cannot keep a connection."""
 
 
 class LockKeeper(LeaseKeeper):
@@ -77,8 +81,7 @@ class LockKeeper(LeaseKeeper):
             try:
                 if self.remaining == 0:
                     await self._replace_lease()
-                wait = min(max(deadline - now(), 0), leases.LOCK_POLL)
-                holder = await self._call_during_start(leases.acquire(self._name, self.grant, self._value, wait))
+                holder = await self._request_lock(min(max(deadline - now(), 0), leases.LOCK_POLL))
                 # The node's response has no revision. After this read, the client's reads on any node include the
                 # writes of the previous holders.
                 if (await self._call_during_start(_check_holder(holder))).succeeded and self.remaining > 0:
@@ -88,11 +91,23 @@ class LockKeeper(LeaseKeeper):
             except ConflictError:
                 if now() >= deadline:
                     raise self._timeout_error() from None
+                if not descriptors.has_room(descriptors.LOCK_SHARE):
+                    await asyncio.sleep(min(POLL_PAUSE, deadline - now()))
             except MusterError as error:
                 is_rejected = isinstance(error, ProtocolError) and not isinstance(error, TemporaryProxyError)
                 if not is_temporary(error) or is_rejected or now() >= deadline:
                     raise
                 await asyncio.sleep(RETRY_PAUSE)
+
+    async def _request_lock(self, wait: float) -> Holder:
+        if not descriptors.has_room(descriptors.LOCK_SHARE):
+            async with self.engine.lock_polls:
+                return await self._call_during_start(leases.acquire(self._name, self.grant, self._value, 0))
+        descriptors.waiting.add(self)
+        try:
+            return await self._call_during_start(leases.acquire(self._name, self.grant, self._value, wait))
+        finally:
+            descriptors.waiting.discard(self)
 
     async def _replace_lease(self) -> None:
         # The old lease's key may still be in the queue, where it would block the new lease's key until it expires.
@@ -110,6 +125,11 @@ class LockKeeper(LeaseKeeper):
                 self._mark_lost("its key was deleted")
 
     async def _wait_until_key_is_deleted(self) -> None:
+        while not descriptors.has_room(descriptors.LOCK_SHARE):
+            async with self.engine.lock_polls:
+                if not await self.engine.call(_check_holder(self.holder)):
+                    return
+            await asyncio.sleep(POLL_PAUSE)
         with EventStream(self.engine, watch_key(self.holder.key)) as stream:
             # The watch must be running before the check, or a delete between the two would go unnoticed.
             await stream.receive()

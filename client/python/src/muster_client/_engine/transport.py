@@ -1,5 +1,6 @@
 """Sends one request to one endpoint, without retries, over a pool of connections."""
 
+import errno
 import functools
 import re
 import ssl
@@ -11,6 +12,7 @@ from .._core.messages import Cause, NoResponseError, Request, Response
 from .._core.routes import MAX_ENDPOINTS
 from .._core.settings import Settings
 from .._version import __version__
+from . import descriptors
 from .connection import Connection, Step
 from .credentials import ANY_SERVER, Credentials
 from .resolver import Resolver
@@ -231,7 +233,8 @@ class Transport:
     def _return_connection(self, connection: Connection) -> None:
         connection.idle_since = now()
         self._idle.append(connection)
-        while len(self._idle) > MAX_IDLE_CONNECTIONS or self._idle[0].idle_since < connection.idle_since - KEEP_ALIVE:
+        max_idle = min(MAX_IDLE_CONNECTIONS, descriptors.IDLE_SHARE * descriptors.limit() + 1)
+        while len(self._idle) > max_idle or self._idle[0].idle_since < connection.idle_since - KEEP_ALIVE:
             self._idle.pop(0).close()
 
     def _close_idle_connections(self, endpoint: str, address: str) -> None:
@@ -273,4 +276,7 @@ def _describe_failure(endpoint: str, step: Step, error: Exception, *, was_sent: 
         was_sent = False
     elif isinstance(error, ConnectionRefusedError):
         reason = "connection refused"
+    elif isinstance(error, OSError) and error.errno in (errno.EMFILE, errno.ENFILE):
+        reason = f"this process has no file descriptor left for a connection; {descriptors.ADVICE}"
+        cause = Cause.DESCRIPTORS
     return NoResponseError(endpoint, reason, was_sent=was_sent, cause=cause)

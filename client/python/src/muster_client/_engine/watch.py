@@ -7,8 +7,9 @@ from collections import deque
 from .._core.messages import NoResponseError
 from .._core.retry import is_temporary
 from .._core.watch import IDLE_TIMEOUT, Message, WatchCursor
-from ..errors import ClosedError, ClusterReplacedError, MusterError
+from ..errors import ClosedError, ClusterReplacedError, MusterError, UnavailableError
 from ..types import Event
+from . import descriptors
 from .connection import Connection
 from .engine import Engine
 from .resource import Resource
@@ -70,11 +71,18 @@ class EventStream:
 
     def disconnect(self) -> None:
         """Closes the current connection."""
+        descriptors.waiting.discard(self)
         if self._connection:
             self._connection.close()
             self._connection = None
 
     async def _connect(self) -> Connection:
+        if not self._has_connected and not descriptors.has_room(descriptors.WATCH_SHARE):
+            limit = descriptors.limit()
+            raise UnavailableError(
+                f"too many watches for a process with {limit} file descriptors; {descriptors.ADVICE}"
+            )
+        descriptors.waiting.add(self)
         while self._has_connected:
             await asyncio.sleep(RECONNECT_PAUSE)
             try:
