@@ -13,9 +13,9 @@ from muster_client import AsyncClient, Client
 client = Client()
 config = client.cache("config/")
 config.ready()
-mutex = client.mutex("counter")
+lock = client.lock("counter")
 async_client = AsyncClient()
-async_mutex = async_client.mutex("counter")
+async_lock = async_client.lock("counter")
 
 
 def ping() -> str:
@@ -26,7 +26,7 @@ def work() -> dict[str, Any]:
     # Django refuses to use its database if it finds a running event loop.
     assert asyncio._get_running_loop() is None
     flag = config.snapshot()["config/flag"].text
-    with mutex:
+    with lock:
         entry = client.get("counter")
         client.put("counter", str(int(entry.value) + 1 if entry else 1))
     return {"pid": os.getpid(), "flag": flag, "visit": client.increment("visits")}
@@ -34,7 +34,7 @@ def work() -> dict[str, Any]:
 
 async def work_async() -> dict[str, Any]:
     flag = config.snapshot()["config/flag"].text
-    async with async_mutex:
+    async with async_lock:
         entry = await async_client.get("counter")
         await async_client.put("counter", str(int(entry.value) + 1 if entry else 1))
     return {"pid": os.getpid(), "flag": flag, "visit": await async_client.increment("visits")}

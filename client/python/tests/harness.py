@@ -14,6 +14,7 @@ from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any, TypeVar
 
+from muster_client import Client, HeldLock
 from muster_client._engine.thread import current_thread
 
 T = TypeVar("T")
@@ -31,6 +32,13 @@ def wait_until(condition: Callable[[], T | None]) -> T:
         assert time.monotonic() < deadline, "the condition did not come true"
         time.sleep(0.02)
     return result
+
+
+def hold(client: Client, name: str, **options: Any) -> HeldLock:
+    """Acquires a lock outside of a `with` block."""
+    lock = client.lock(name, **options)
+    assert lock.acquire()
+    return lock.held
 
 
 def free_address() -> str:

@@ -17,7 +17,7 @@ def test_the_whole_api(node: Server, key: str) -> None:
     async def main() -> None:
         async with AsyncClient(node.address, timeout=TIMEOUT) as client, client.cache(key) as cache:
             assert await cache.ready() == {}
-            async with client.watch(key) as events, client.register(key + "a", "1"), client.lease(60) as lease:
+            async with client.watch_prefix(key) as events, client.register(key + "a", "1"), client.lease(60) as lease:
                 written = await client.put(key + "b", "2", lease=lease)
                 assert [entry.text async for entry in client.list(key, page_size=1)] == ["1", "2"]
                 assert [(await anext(events)).value for _ in range(2)] == [b"1", b"2"]
@@ -30,32 +30,43 @@ def test_the_whole_api(node: Server, key: str) -> None:
                 assert await anext(leaders) == await election.leader()
                 assert (await client.txn(when=[lock.fencing_condition], then=[Operation.delete(key)])).succeeded
             await client.ring.put(key, "3")
-            assert (await client.ring.get(key)).value == b"3"
+            assert [entry.value for entry in await client.ring.siblings(key)] == [b"3"]
 
     asyncio.run(main())
 
 
-def test_tasks_share_a_mutex_although_some_are_cancelled(node: Server, key: str) -> None:
+def test_tasks_share_a_lock_although_some_are_cancelled(node: Server, key: str) -> None:
     async def main() -> None:
         async with AsyncClient(node.address, timeout=TIMEOUT) as client:
-            mutex = client.mutex(key, ttl=600)
+            lock = client.lock(key, ttl=600)
 
             async def increment() -> None:
-                async with mutex:
+                async with lock:
                     entry = await client.get(key)
                     await client.put(key, str(int(entry.value) + 1 if entry else 1))
 
-            async with mutex:
+            async with lock:
                 tasks = [asyncio.create_task(increment()) for _ in range(6)]
                 await client.get(key)
                 tasks[1].cancel()
             await asyncio.wait(tasks)
             assert [entry.text async for entry in client.list(key)] == ["5"]
 
-            lock = await client.lock(key, ttl=60)
-            await lock.release()
-            with pytest.raises(ClosedError, match="mutex"):
-                await lock.__aenter__()
+            with pytest.raises(TypeError):
+                await client.lock(key)  # type: ignore[misc]
+
+    asyncio.run(main())
+
+
+def test_a_watch_can_be_iterated_directly(node: Server, key: str) -> None:
+    async def main() -> None:
+        async with AsyncClient(node.address, timeout=TIMEOUT) as client:
+            written = await client.put(key, "a")
+            async for event in client.watch_key(key, start_revision=written.revision):
+                assert event.value == b"a"
+                break
+            while client._engine.resources:  # noqa: ASYNC110
+                await asyncio.sleep(0.01)
 
     asyncio.run(main())
 
@@ -80,12 +91,12 @@ def test_a_cancelled_acquisition_leaves_no_lock_behind(node: Server, key: str) -
             # Cancel a little later each time, until the cancellation comes after the acquisition.
             delay = 0.0001
             while True:
-                acquiring = asyncio.ensure_future(client.lock(key, ttl=600))
+                acquiring = asyncio.ensure_future(client.election(key).campaign("", ttl=600))
                 await asyncio.sleep(delay)
                 if not acquiring.cancel():
                     break
                 await asyncio.wait([acquiring])
-                async with client.lock(key, timeout=TIMEOUT):
+                async with client.lock(key, wait=TIMEOUT):
                     delay *= 1.3
             await acquiring.result().release()
 
@@ -95,7 +106,7 @@ def test_a_cancelled_acquisition_leaves_no_lock_behind(node: Server, key: str) -
 def test_a_lock_that_was_granted_but_not_yet_reported_is_released(client: Client, node: Server, key: str) -> None:
     async def main() -> None:
         async with AsyncClient(node.address, timeout=TIMEOUT) as cancelled:
-            acquiring = asyncio.ensure_future(cancelled.lock(key, ttl=600))
+            acquiring = asyncio.ensure_future(cancelled.lock(key, ttl=600).acquire())
             await asyncio.sleep(0)
             # This blocks the event loop, so the task cannot learn that it has the lock.
             wait_until(lambda: client.holder(key))
@@ -109,7 +120,7 @@ def test_a_lock_that_was_granted_but_not_yet_reported_is_released(client: Client
 
 def test_cancelled_waits_lose_no_event(node: Server, key: str) -> None:
     async def main() -> None:
-        async with AsyncClient(node.address, timeout=TIMEOUT) as client, client.watch(key) as events:
+        async with AsyncClient(node.address, timeout=TIMEOUT) as client, client.watch_prefix(key) as events:
             writes = asyncio.gather(*[client.put(f"{key}{number}", "a") for number in range(50)])
             keys: set[str] = set()
             while len(keys) < 50:
@@ -169,7 +180,7 @@ def test_the_loss_callback_runs_in_the_event_loop(node: Server, key: str) -> Non
     async def main() -> None:
         async with AsyncClient(node.address, timeout=TIMEOUT) as client:
             work = asyncio.ensure_future(asyncio.Event().wait())
-            lock = await client.lock(key, on_lost=work.cancel)
+            lock = await client.election(key).campaign("", on_lost=work.cancel)
             await client.delete(lock.key)
             await asyncio.wait([work])
             assert await lock.lost.wait()

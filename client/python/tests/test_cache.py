@@ -1,5 +1,6 @@
 """The cache and its file."""
 
+import base64
 import json
 import math
 import stat
@@ -96,6 +97,8 @@ def test_the_file_lets_a_cache_start_without_the_cluster(
     assert list(tmp_path.iterdir()) == [file]
     contents = json.loads(file.read_text())
     listing = get_json(node.address, f"/kv?prefix={key}")
+    for item in listing["items"]:
+        item["value"] = item.pop("base64", None) or base64.b64encode(item.pop("text").encode()).decode()
     assert contents.pop("saved_at_ms") > 0
     assert contents == {
         "format": 1,

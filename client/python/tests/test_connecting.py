@@ -20,7 +20,9 @@ def test_arguments_override_variables_which_override_the_file(monkeypatch: pytes
     assert Client().endpoints == ("http://file:1",)
     monkeypatch.setenv("MUSTER_ENDPOINT", "https://a:1, [::1]:2,")
     assert sorted(Client().endpoints) == ["https://[::1]:2", "https://a:1"]
-    assert Client("argument").endpoints == ("http://argument:80",)
+    assert Client("argument").endpoints == ("http://argument:8050",)
+    assert Client("https://argument").endpoints == ("https://argument:443",)
+    assert repr(Client(registries="registry")) == "<Client of http://registry:8080>"
     assert Client(trust_env=False).endpoints == ("http://127.0.0.1:8050",)
 
 
@@ -36,6 +38,7 @@ def test_the_secret_is_refused_with_advice(monkeypatch: pytest.MonkeyPatch) -> N
         *({"endpoints": wrong} for wrong in ("", "http://", "ftp://a:1", "a:1/kv", "a b", "a:99999", "u@a:1", "a:0")),
         {"cluster": "a/b"},
         {"timeout": 0},
+        {"consistency": "stale"},
         {"user": "alice"},
         {"password": "secret"},
         {"token": "a\nb"},
@@ -95,13 +98,24 @@ def test_passwords_and_tokens(servers: Servers, monkeypatch: pytest.MonkeyPatch)
         client.put("k", "a")
 
     token = run_muster("-e", node.address, "user", "login")
-    with Client(node.address, token=token) as client, client.watch() as events, client.cache("") as cache:
+    with Client(node.address, token=token) as client, client.watch_prefix() as events, client.cache("") as cache:
         cache.ready(TIMEOUT)
         run_muster("-e", node.address, "user", "logout", "root")
         # Neither goes silent once the token is no longer valid.
         with pytest.raises(AuthenticationError):
             next(events)
         assert isinstance(wait_until(lambda: cache.error), AuthenticationError)
+        client.set_token(run_muster("-e", node.address, "user", "login"))
+        assert client.get("k")
+        wait_until(lambda: cache.error is None)
+
+
+def test_the_key_of_a_certificate(secured: tuple[Server, Path], monkeypatch: pytest.MonkeyPatch) -> None:
+    node, profile = secured
+    for name, file in (("CA", "ca"), ("CERT", "cert"), ("CERT_KEY", "key")):
+        monkeypatch.setenv(f"MUSTER_{name}", str(profile / f"{file}.pem"))
+    with Client(node.address, timeout=TIMEOUT) as client:
+        assert client.get("absent") is None
 
 
 @pytest.mark.slow

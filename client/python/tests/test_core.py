@@ -95,7 +95,7 @@ def test_writes_follow_the_leader_and_return_to_a_node_after_its_backoff() -> No
     assert (routes.pick(0, to_leader=True), routes.pick(0, to_leader=False)) == ("b", "a")
     for _ in range(40):
         routes.record_failure("b", 0)
-    routes.record_response("a", "id-a", "id-b", to_leader=True)
+    routes.record_response("a", "id-a", "id-b", keeps_reads=False)
     assert (routes.pick(1, to_leader=True), routes.pick(MAX_PAUSE, to_leader=True)) == ("a", "b")
 
 
@@ -105,7 +105,7 @@ def test_a_watch_leaves_a_node_that_stays_without_a_leader() -> None:
     assert [message.completed for byte in progress for message in cursor.handle_data(bytes([byte]))] == [6]
     with pytest.raises(NoResponseError, match="no leader"):
         list(cursor.handle_data(progress))
-    assert cursor.connect_request(in_background=True).query["from"] == 7
+    assert cursor.connect_request(in_background=True).query["start_revision"] == 7
 
 
 def test_a_cache_does_not_go_back_in_time() -> None:

@@ -17,23 +17,23 @@ client = Client()
 def test_held_and_awaited_locks_leave_connections_for_renewals(node: Server, key: str) -> None:
     program = f"""{START}
 def take_turn(number):
-    with client.mutex({key!r} + str(number), ttl=6):
+    with client.lock({key!r} + str(number), ttl=6):
         pass
 
-locks = [client.mutex({key!r} + str(number), ttl=6) for number in range(90)]
+locks = [client.lock({key!r} + str(number), ttl=6) for number in range(90)]
 assert all(lock.acquire() for lock in locks)
 with ThreadPoolExecutor(70) as pool:
     turns = pool.map(take_turn, range(70))
     time.sleep(12)
-    print(sum(bool(lock._held.lost) for lock in locks))
+    print(sum(bool(lock.held.lost) for lock in locks))
     for lock in locks[:70]:
         lock.release()
     list(turns)
 
 # This lock came too late to get a watch.
 import logging; logging.disable()
-client.delete(locks[-1]._held.key)
-print(locks[-1]._held.lost.wait(30))
+client.delete(locks[-1].held.key)
+print(locks[-1].held.lost.wait(30))
 """
     assert run_program(node, program) == "0\nTrue\n"
 

@@ -36,7 +36,7 @@ def test_a_write_whose_responses_are_lost_is_applied_once(proxied: Client, proxy
 
 
 def test_a_ring_write_whose_response_is_lost_leaves_no_sibling(proxied: Client, proxy: Proxy, key: str) -> None:
-    absent = proxied.ring.get(key)
+    [absent] = proxied.ring.siblings(key)
     proxy.lose_responses = 1
     proxied.ring.put(key, "a", context=absent.context)
     assert b"sent_before=" in proxy.requests
@@ -153,7 +153,11 @@ def test_no_call_fails_and_no_event_is_lost_while_leaders_are_killed(servers: Se
             assert (entry.text, entry.version) == (str(writes), writes)
         return writes
 
-    with Client(nodes[0].address, timeout=TIMEOUT) as client, client.watch() as events, ThreadPoolExecutor() as pool:
+    with (
+        Client(nodes[0].address, timeout=TIMEOUT) as client,
+        client.watch_prefix() as events,
+        ThreadPoolExecutor() as pool,
+    ):
         client.get("any")
         wait_until(lambda: client.get("any") is None and len(client.endpoints) == 3)
         counters = [pool.submit(count, key) for key in "abc"]
@@ -177,7 +181,7 @@ def test_a_node_that_is_behind_does_not_hide_the_clients_own_write(servers: Serv
     nodes = servers.start_nodes(3)
     leader = find_leader(nodes)
     behind, other = [node for node in nodes if node is not leader]
-    with Client([behind.address, leader.address], discovery=False, timeout=TIMEOUT) as client:
+    with Client([behind.address, leader.address], discovery=False, consistency="local", timeout=TIMEOUT) as client:
         client.put("k", "old")
         with behind.paused():
             # This is more than the paused node's sockets hold, so it never receives the last write.
@@ -188,7 +192,7 @@ def test_a_node_that_is_behind_does_not_hide_the_clients_own_write(servers: Serv
             other.kill()
         with pytest.raises(UnavailableError):
             client.get("k", timeout=5)
-        with Client(behind.address) as stranger:
+        with Client(behind.address, consistency="local") as stranger:
             assert "new" not in [entry.text for entry in stranger.list("k")], "the node was not behind"
 
 
@@ -205,7 +209,7 @@ def test_closing_the_client_ends_a_call_in_another_thread(proxied: Client, proxy
 
 def test_a_read_requires_the_revision_that_the_client_has_seen(proxied: Client, proxy: Proxy, key: str) -> None:
     written = proxied.put(key, "a")
-    proxied.get(key)
+    proxied.get(key, consistency="local")
     assert f"min_revision={written.revision}".encode() in proxy.requests
 
 
@@ -213,7 +217,7 @@ def test_a_read_requires_the_revision_that_the_client_has_seen(proxied: Client, 
 def test_a_watch_leaves_a_silent_node_within_seven_seconds(servers: Servers) -> None:
     node = servers.start_node()
     with closing(Proxy(node.address)) as first, closing(Proxy(node.address)) as second, Client(node.address) as writer:
-        with Client([first.address, second.address], discovery=False) as client, client.watch() as events:
+        with Client([first.address, second.address], discovery=False) as client, client.watch_prefix() as events:
             silent = first if client.endpoints[0].endswith(first.address) else second
             silent.flowing.clear()
             began = time.monotonic()

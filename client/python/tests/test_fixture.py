@@ -45,7 +45,7 @@ from muster_client import Client, UnavailableError
 
 KEY = os.environ["KEY"]
 clients = [Client(), Client(os.environ["MUSTER_ENDPOINT"]), Client(trust_env=False), Client("localhost:8050")]
-mutex = clients[0].mutex(KEY)
+lock = clients[0].lock(KEY)
 cache = clients[0].cache(KEY)
 cache.ready(60)
 worker = ThreadPoolExecutor(1)
@@ -67,7 +67,7 @@ def test_with_the_fixture(wider, reset, muster_client, run):
     assert [client.increment(KEY) for client in clients] == [1, 2, 3, 4]
     assert cache.wait_for(clients[-1].revision, 60)[KEY].text == "4"
     assert worker.submit(clients[0].get, KEY).result().text == "4"
-    with mutex:
+    with lock:
         assert muster_client.holder(KEY)
 
 def in_new_thread(call):

@@ -25,13 +25,14 @@ client = Client({node.address.replace("127.0.0.1", "localhost")!r})
 client.get(key)
 asyncio.run(asyncio.sleep(0))
 
-with client.watch(key) as events:
+with client.watch_prefix(key) as events:
     gevent.spawn(client.put, key, "from a greenlet")
     print(next(events).entry.text)
 
 lost = gevent.event.AsyncResult()
 lock = client.lock(key, on_lost=lambda: lost.set((client.holder(key), gevent.get_hub())))
-client.delete(lock.key)
+lock.acquire()
+client.delete(lock.held.key)
 assert lost.get(timeout=60) == (None, gevent.get_hub())
 
 print(Client({secured[0].address!r}, profile={str(secured[1])!r}, attempt_timeout=60).get(key))

@@ -75,10 +75,10 @@ def test_an_application_survives_a_leader_kill(host: str, servers: Servers, tmp_
 
         assert {response["flag"] for response in responses} == {"before the kill", "after the kill"}
         assert sorted(response["visit"] for response in responses) == list(range(1, len(responses) + 1))
-        assert [int(entry.value) for entry in client.list("counter", linearizable=True)] == [len(responses)]
+        assert [int(entry.value) for entry in client.list("counter", consistency="linearizable")] == [len(responses)]
 
 
-@pytest.mark.parametrize("call", ["lock('l')", "register('k', 'v')"])
+@pytest.mark.parametrize("call", ["lock('l').acquire()", "register('k', 'v')"])
 def test_uwsgi_has_no_thread_until_it_has_forked(node: Server, call: str) -> None:
     program = f"""
 import os, muster_client

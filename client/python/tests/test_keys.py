@@ -12,6 +12,7 @@ from harness import PACKAGE_DIR, Proxy, wait_until
 
 import muster_client
 from muster_client import (
+    EMPTY_CONTEXT,
     AsyncClient,
     Client,
     ClosedError,
@@ -45,7 +46,7 @@ def test_put_get_and_delete(client: Client, key: str) -> None:
     assert entry.json() == {"a": "ü"}
     assert written.created
     assert client.revision >= written.revision
-    assert client.get(key, linearizable=True) == client.get(key, max_staleness=timedelta(seconds=1)) == entry
+    assert client.get(key, consistency="linearizable") == client.get(key, max_staleness=timedelta(seconds=1)) == entry
     assert client.delete(key).deleted == 1
     assert not client.delete(key)
     assert client.get(key, revision=written.revision) == entry
@@ -64,6 +65,14 @@ def test_any_bytes_survive_in_keys_and_values(client: Client, key: str, suffix: 
         assert next(events).entry == entry
     assert client.txn(then=[Operation.get(entry.key)]).results == (entry,)
     assert client.delete(entry.key).deleted == 1
+
+
+@pytest.mark.parametrize("content_type", [None, "application/octet-stream"])
+@pytest.mark.parametrize("value", ["", "ü\n", "\0"])
+def test_get_and_list_return_equal_entries(client: Client, key: str, value: str, content_type: str | None) -> None:
+    client.put(key, value, content_type=content_type)
+    [entry] = client.list(key)
+    assert (entry, entry.text, entry.content_type) == (client.get(key), value, None)
 
 
 def test_conditions(client: Client, key: str) -> None:
@@ -134,7 +143,7 @@ def test_transactions(client: Client, key: str) -> None:
         when=[
             Condition.exists(key + "a"),
             Condition.absent(key + "x", prefix=True),
-            Condition.revision(key + "a", "==", first.revision),
+            Condition.modify_revision(key + "a", "==", first.revision),
             Condition.create_revision(key, "<", first.revision + 1, prefix=True),
             Condition.version(key + "a", ">", 0),
             Condition.value(key + "a", "!=", "2"),
@@ -160,17 +169,20 @@ def test_transactions(client: Client, key: str) -> None:
 
 
 def test_the_ring_keeps_concurrent_writes_as_siblings(client: Client, key: str) -> None:
-    absent = client.ring.get(key)
-    assert absent.value is None
-    assert not absent
-    client.ring.put(key, "a", context=absent.context, ttl=600)
-    assert client.ring.put(key, b"\xff", context=absent.context).siblings == 2
+    assert client.ring.get(key) is None
+    client.ring.put(key, "a", context=EMPTY_CONTEXT, ttl=600)
+    assert client.ring.put(key, b"\xff", context=EMPTY_CONTEXT).siblings == 2
     siblings = client.ring.siblings(key, consistency="all")
-    assert [(entry.value, entry.ttl is None) for entry in siblings] == [(b"\xff", True), (b"a", False)]
+    assert [(entry.value, entry.ttl is None) for entry in siblings if entry] == [(b"\xff", True), (b"a", False)]
     assert client.ring.put(key, "merged", context=siblings[0].context).siblings == 1
-    assert client.ring.get(key, consistency=1).value == b"merged"
+    merged = client.ring.get(key, consistency=1)
+    assert merged
+    assert merged.text == "merged"
     client.ring.delete(key)
+    assert client.ring.get(key) is None
     assert [entry.value for entry in client.ring.siblings(key)] == [None]
+    client.ring.put(key, "", context=merged.context)
+    assert [(bool(entry), entry.value) for entry in client.ring.siblings(key)] == [(True, b""), (False, None)]
 
 
 @pytest.mark.parametrize(
@@ -181,6 +193,10 @@ def test_the_ring_keeps_concurrent_writes_as_siblings(client: Client, key: str) 
         (InvalidArgumentError, lambda client: client.get("k" * 1025)),
         (InvalidArgumentError, lambda client: client.get("k", revision=-1)),
         (InvalidArgumentError, lambda client: client.get("k", timeout=float("nan"))),
+        (InvalidArgumentError, lambda client: client.get("k", consistency="quorum")),
+        (TypeError, lambda client: client.get("k", linearizable=True)),
+        (TypeError, lambda client: client.lock("l", timeout=1)),
+        (AttributeError, lambda client: client.watch("k")),
         (TypeError, lambda client: client.get(7)),
         (TypeError, lambda client: client.put("k", 7)),
         (TypeError, lambda client: client.put("k")),

@@ -5,6 +5,7 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import Any
 
 import pytest
 from harness import (
@@ -13,13 +14,14 @@ from harness import (
     Server,
     Servers,
     find_leader,
+    hold,
     python_process,
     replace_cluster,
     run_muster,
     wait_until,
 )
 
-from muster_client import Client, ClosedError, LeaseLostError, LockLostError, LockTimeoutError, Operation
+from muster_client import Client, ClosedError, LeaseLostError, LockHeldError, LockLostError, Operation
 
 
 def test_threads_exclude_each_other_with_rising_tokens(client: Client, key: str) -> None:
@@ -37,22 +39,33 @@ def test_threads_exclude_each_other_with_rising_tokens(client: Client, key: str)
     assert tokens == sorted(set(tokens))
 
 
-def test_a_stored_lock_cannot_be_entered_twice(client: Client, key: str) -> None:
-    lock = client.lock(key, ttl=60)
-    with lock:
-        with pytest.raises(RuntimeError, match="mutex"), lock:
+def test_a_lock_that_was_not_acquired_fails_when_it_is_used(client: Client, key: str) -> None:
+    lock: Any = client.lock(key)
+    for name in ("token", "check", "lost", "fencing_condition"):
+        assert not hasattr(lock, name)
+    for use in (lock.release, lambda: lock.held):
+        with pytest.raises(RuntimeError, match="not held"):
+            use()
+    with pytest.raises(TypeError):
+        client.put(key, "a", lease=lock)
+
+
+def test_a_campaign_cannot_be_entered_twice(client: Client, key: str) -> None:
+    leadership = client.election(key).campaign("me", ttl=60)
+    with leadership:
+        with pytest.raises(RuntimeError, match="campaign again"), leadership:
             pass
         assert client.holder(key)
-    with pytest.raises(ClosedError, match="mutex"), lock:
+    with pytest.raises(ClosedError, match="campaign again"), leadership:
         pass
 
 
-def test_threads_share_a_mutex(client: Client, key: str) -> None:
-    mutex = client.mutex(key, ttl=60)
+def test_threads_share_a_lock(client: Client, key: str) -> None:
+    shared = client.lock(key, ttl=60)
     assert client.holder(key) is None
 
     def increment(_: int) -> None:
-        with mutex as lock:
+        with shared as lock:
             entry = client.get(key)
             count = str(int(entry.value) + 1 if entry else 1)
             assert client.txn(when=[lock.fencing_condition], then=[Operation.put(key, count)])
@@ -62,27 +75,27 @@ def test_threads_share_a_mutex(client: Client, key: str) -> None:
     assert [entry.text for entry in client.list(key)] == ["12"]
 
 
-def test_a_mutex_is_acquired_like_a_threading_lock(client: Client, key: str) -> None:
-    mutex = client.mutex(key, ttl=60, timeout=0)
+def test_a_lock_is_acquired_like_a_threading_lock(client: Client, key: str) -> None:
+    shared = client.lock(key, ttl=60, wait=0)
     with client.lock(key, ttl=60):
-        assert not mutex.acquire(blocking=False)
-        with pytest.raises(LockTimeoutError), mutex:
+        assert not shared.acquire(blocking=False)
+        with pytest.raises(LockHeldError), shared:
             pass
-    with mutex as lock:
+    with shared as lock:
         # Others stay out even without the lock, because this thread is still in its critical section.
         lock.release()
-        assert not mutex.acquire(timeout=0.01)
-    assert mutex.acquire()
+        assert not shared.acquire(wait=0.01)
+    assert shared.acquire()
     assert client.holder(key)
-    mutex.release()
+    shared.release()
     with pytest.raises(RuntimeError, match="not held"):
-        mutex.release()
+        shared.release()
 
 
 def test_a_timeout_leaves_the_queue(client: Client, key: str) -> None:
     with client.lock(key, ttl=60, value="me") as lock:
-        with pytest.raises(LockTimeoutError):
-            client.lock(key, timeout=0.1)
+        with pytest.raises(LockHeldError), client.lock(key, wait=0.1):
+            pass
         holder = client.holder(key)
         assert holder
         assert (holder.token, holder.value) == (lock.token, b"me")
@@ -92,7 +105,7 @@ def test_a_timeout_leaves_the_queue(client: Client, key: str) -> None:
 
 def test_a_deleted_key_is_a_lost_lock(client: Client, key: str) -> None:
     was_called = threading.Event()
-    lock = client.lock(key, ttl=60, on_lost=was_called.set)
+    lock = hold(client, key, ttl=60, on_lost=was_called.set)
     assert client.txn(when=[lock.fencing_condition], then=[Operation.put(key, "a")]).succeeded
     client.delete(lock.key)
     assert lock.lost.wait(TIMEOUT)
@@ -106,7 +119,7 @@ def test_a_deleted_key_is_a_lost_lock(client: Client, key: str) -> None:
 
 @pytest.mark.slow
 def test_a_lost_lock_is_not_renewed(client: Client, proxied: Client, proxy: Proxy, key: str) -> None:
-    lock = proxied.lock(key, ttl=15)
+    lock = hold(proxied, key, ttl=15)
     client.delete(lock.key)
     assert lock.lost.wait(TIMEOUT)
     time.sleep(6)
@@ -119,7 +132,7 @@ def test_leaving_the_block_reports_a_loss_that_was_not_yet_noticed(client: Clien
 
 
 def test_closing_the_client_releases_its_locks(client: Client, proxied: Client, key: str) -> None:
-    proxied.lock(key, ttl=600)
+    hold(proxied, key, ttl=600)
     proxied.close()
     assert client.holder(key) is None
 
@@ -142,7 +155,7 @@ def test_the_loss_is_reported_before_the_next_holder_although_renewals_hang(
     client: Client, proxied: Client, proxy: Proxy, key: str
 ) -> None:
     was_called = threading.Event()
-    lock = proxied.lock(key, ttl=5, on_lost=was_called.set)
+    lock = hold(proxied, key, ttl=5, on_lost=was_called.set)
     proxy.is_dropping_requests = True
     with client.lock(key, ttl=60):
         assert was_called.is_set()
@@ -165,7 +178,7 @@ def test_renewals_continue_while_the_thread_is_busy(client: Client, key: str) ->
 def test_a_paused_holder_knows_at_once_that_it_has_lost_the_lock(client: Client, node: Server, key: str) -> None:
     program = f"""
 from muster_client import Client
-lock = Client().lock({key!r}, ttl=2)
+lock = Client().election({key!r}).campaign("", ttl=2)
 print("held")
 input()
 lock.check()
@@ -183,7 +196,7 @@ lock.check()
 def test_a_waiter_whose_lease_is_revoked_queues_again(client: Client, node: Server) -> None:
     with ThreadPoolExecutor() as pool:
         with client.lock("requeue", ttl=60) as first:
-            waiter = pool.submit(client.lock, "requeue")
+            waiter = pool.submit(hold, client, "requeue")
             [queued] = wait_until(lambda: [entry for entry in client.list("_locks/requeue/") if entry.key != first.key])
             run_muster("-e", node.address, "lease", "revoke", str(queued.lease))
         with waiter.result(TIMEOUT) as second:
@@ -202,7 +215,7 @@ def test_a_lock_survives_a_frozen_leader(servers: Servers) -> None:
 def test_a_new_holder_sees_the_writes_of_the_previous_holder(client: Client, proxied: Client, key: str) -> None:
     with ThreadPoolExecutor() as pool:
         with client.lock(key, ttl=60):
-            waiter = pool.submit(proxied.lock, key, ttl=60)
+            waiter = pool.submit(hold, proxied, key, ttl=60)
             wait_until(lambda: len(list(client.list(f"_locks/{key[:-1]}"))) == 2)
             written = client.put(key, "a")
         with waiter.result(TIMEOUT):
@@ -226,16 +239,16 @@ def test_an_observer_sees_that_a_restored_cluster_has_no_leader(servers: Servers
 
 @pytest.mark.slow
 def test_a_dropped_lock_is_logged_and_stays_held(client: Client, key: str, caplog: pytest.LogCaptureFixture) -> None:
-    client.lock(key + "released").release()
-    client.lock(key, ttl=60)
+    hold(client, key + "released").release()
+    hold(client, key, ttl=60)
     wait_until(lambda: f"lock {key!r} is held, but nothing refers to it" in caplog.text)
     assert client.holder(key)
     assert key + "released" not in caplog.text
 
 
-def test_a_mutex_stands_in_for_a_threading_lock(client: Client, key: str) -> None:
-    mutex = client.mutex(key)
-    assert mutex.acquire(True, -1)
-    assert mutex.locked()
-    mutex.release()
-    assert not mutex.locked()
+def test_a_lock_stands_in_for_a_threading_lock(client: Client, key: str) -> None:
+    shared = client.lock(key)
+    assert shared.acquire(True, -1)
+    assert shared.locked()
+    shared.release()
+    assert not shared.locked()

@@ -307,11 +307,11 @@ def test_a_lock_that_does_not_wait_ends_within_one_attempt(servers: Servers) -> 
     with Client(survivor.address, timeout=TIMEOUT) as client:
         started = time.monotonic()
         with pytest.raises(UnavailableError, match="leader"):
-            client.lock("k", timeout=0)
+            client.lock("k", wait=0).acquire()
         with pytest.raises(UnavailableError):
-            client.election("k").campaign("me", timeout=0)
+            client.election("k").campaign("me", wait=0)
         with pytest.raises(UnavailableError):
-            client.mutex("k").acquire(blocking=False)
+            client.lock("k").acquire(blocking=False)
         with pytest.raises(subprocess.CalledProcessError):
             run_muster("-e", survivor.address, "lock", "k", "--wait", "0s", "--", "true")
         assert time.monotonic() - started < 4 * 3
@@ -355,7 +355,7 @@ def test_the_proxies_of_the_manual(program: str, servers: Servers, tmp_path: Pat
         manuals_proxy(program, nodes, tmp_path) as address,
         Client(address, discovery=False, timeout=TIMEOUT) as client,
     ):
-        with client.watch() as events:
+        with client.watch_prefix() as events:
             for key in keys:
                 client.put(key, bytes(50_000))
                 run_muster("-e", address, "--no-discovery", "del", key)
@@ -371,7 +371,7 @@ def test_a_proxy_cannot_turn_a_key_into_another(program: Program, node: Server, 
         assert program.put(f"{key}ä %41?", endpoint=address) == ""
         for changed in (f"{key}/a", f"sessions/../{key}", "../unknown", f"../d/{key}"):
             assert "a proxy has changed the path" in program.put(changed, endpoint=address)
-            for call in (client.get, client.delete, client.lock, client.ring.siblings):
+            for call in (client.get, client.delete, lambda name: client.lock(name).acquire(), client.ring.siblings):
                 with pytest.raises(RefusedError, match="a proxy has changed the path"):
                     call(changed)
         assert [entry.key for entry in client.list(key)] == [f"{key}ä %41?"]

@@ -42,11 +42,11 @@ import os, sys
 from muster_client import Client, ClosedError
 
 client = Client(attempt_timeout=60)
-lock = client.lock({key!r}, ttl=60)
-mutex = client.mutex({key!r} + "mutex", ttl=60)
-with mutex as held:
+lock = client.election({key!r}).campaign("", ttl=60)
+shared = client.lock({key!r} + "shared", ttl=60)
+with shared as held:
     if (child := os.fork()) == 0:
-        assert not mutex.acquire(blocking=False)
+        assert not shared.acquire(blocking=False)
         try:
             with lock:
                 print("entered")
@@ -85,7 +85,7 @@ import os, sys
 from muster_client import Client
 
 client = Client()
-client.lock({key!r}, ttl=2)
+client.lock({key!r}, ttl=2).acquire()
 if os.fork() == 0:
     client.get("any")
     print("forked")
@@ -106,7 +106,7 @@ from muster_client import Client
 signal.signal(signal.SIGINT, signal.default_int_handler)
 client = Client()
 try:
-    client.lock("interrupted", ttl=600)
+    client.lock("interrupted", ttl=600).acquire()
 except KeyboardInterrupt:
     print(client.holder("interrupted").value)
     os._exit(0)
@@ -125,7 +125,9 @@ from muster_client import Client
 
 key = {key!r}
 client = Client()
-held = [client.lock(key, ttl=600), client.watch(key), client.register(key, "a", ttl=600), client.cache(key)]
+lock = client.lock(key, ttl=600)
+lock.acquire()
+held = [client.watch_prefix(key), client.register(key, "a", ttl=600), client.cache(key)]
 held[-1].ready()
 client.put(key + "leased", "a", lease=client.lease(600))
 
@@ -185,7 +187,8 @@ next(cycle[0])
 cycle.append(cycle)
 del cycle
 current_thread().call_soon(gc.collect)
-client.lock({key!r}).release()
+with client.lock({key!r}):
+    pass
 """
     run_program(node, program)
 

@@ -3,13 +3,13 @@
 import asyncio
 
 import pytest
-from harness import TIMEOUT, Proxy, Server, blocked_io_thread
+from harness import TIMEOUT, Proxy, Server, blocked_io_thread, hold
 
 from muster_client import AsyncClient, Client, NotReadyError, UnavailableError
 
 
 def test_calls_end_although_the_io_thread_is_blocked(client: Client, node: Server, key: str) -> None:
-    with client.cache(key) as cache, client.watch(key) as events, blocked_io_thread():
+    with client.cache(key) as cache, client.watch_prefix(key) as events, blocked_io_thread():
         with pytest.raises(UnavailableError, match="background thread") as write:
             client.put(key, "a", timeout=0.01)
         assert write.value.maybe_applied
@@ -19,17 +19,17 @@ def test_calls_end_although_the_io_thread_is_blocked(client: Client, node: Serve
         with pytest.raises(NotReadyError):
             cache.wait_for(2**60, timeout=0)
         assert events.poll(0) is None
-    assert client.get(key, linearizable=True) is None, "the write was sent after its call had ended"
+    assert client.get(key, consistency="linearizable") is None, "the write was sent after its call had ended"
 
 
 def test_the_timeout_of_a_lock_includes_the_grant_of_its_lease(proxy: Proxy, key: str) -> None:
     proxy.is_dropping_requests = True
     with Client(proxy.address, timeout=3600, attempt_timeout=0.1) as client, pytest.raises(UnavailableError):
-        client.lock(key, timeout=0.1)
+        client.lock(key, wait=0.1).acquire()
 
 
 @pytest.mark.slow
 def test_a_loss_is_reported_although_the_io_thread_is_blocked(client: Client, key: str) -> None:
-    lock = client.lock(key, ttl=2)
+    lock = hold(client, key, ttl=2)
     with blocked_io_thread():
         assert lock.lost.wait(TIMEOUT * 100)

@@ -18,7 +18,7 @@ def test_json_values(client: Client, key: str) -> None:
         (None, "a/b+json"),
     ]
     client.ring.put(key, json=[1])
-    assert client.ring.get(key).json() == [1]
+    assert [entry and entry.json() for entry in client.ring.siblings(key)] == [[1]]
 
 
 def test_concurrent_increments_are_all_counted(client: Client, node: Server, key: str) -> None:

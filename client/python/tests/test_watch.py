@@ -33,7 +33,7 @@ def test_each_event_arrives_once_although_connections_break_within_revisions(
     ]
     # A connection carries about one revision and a half.
     proxy.cut_after = 6500
-    with proxied.watch(key, start_revision=results[0].revision) as events:
+    with proxied.watch_prefix(key, start_revision=results[0].revision) as events:
         assert [next(events).key for _ in names] == names
         client.put(key + "last", "a")
         assert next(events).key == key + "last"
@@ -42,7 +42,7 @@ def test_each_event_arrives_once_although_connections_break_within_revisions(
 
 def test_a_slow_consumer_loses_nothing(client: Client, key: str) -> None:
     names = [f"{key}{number:03}" for number in range(500)]
-    with client.watch(key) as events:
+    with client.watch_prefix(key) as events:
         for at in range(0, 500, 100):
             client.txn(then=[Operation.put(name, bytes(1000)) for name in names[at : at + 100]])
         assert [next(events).key for _ in names] == names
@@ -50,7 +50,7 @@ def test_a_slow_consumer_loses_nothing(client: Client, key: str) -> None:
 
 def test_closing_the_client_ends_the_iteration_in_another_thread(client: Client, key: str) -> None:
     with ThreadPoolExecutor() as pool:
-        consumer = pool.submit(list, client.watch(key))
+        consumer = pool.submit(list, client.watch_prefix(key))
         client.close()
         assert consumer.result(TIMEOUT) == []
 
@@ -59,7 +59,7 @@ def test_a_compacted_revision_is_an_error(client: Client, node: Server, key: str
     first, _, last = [client.put(key, "a").revision for _ in range(3)]
     run_muster("-e", node.address, "cluster", "compact", str(last))
     with pytest.raises(CompactedError) as compacted:
-        client.watch(key, start_revision=first)
+        client.watch_prefix(key, start_revision=first)
     assert compacted.value.oldest_revision > first
     with pytest.raises(CompactedError):
         client.get(key, revision=first)
@@ -68,7 +68,7 @@ def test_a_compacted_revision_is_an_error(client: Client, node: Server, key: str
 @pytest.mark.slow
 def test_a_watch_survives_a_restart_but_not_a_replacement(servers: Servers) -> None:
     node = servers.start_node()
-    with Client(node.address, timeout=TIMEOUT) as client, client.watch() as events:
+    with Client(node.address, timeout=TIMEOUT) as client, client.watch_prefix() as events:
         node.kill()
         node.start()
         client.put("k", "a")
@@ -81,7 +81,7 @@ def test_a_watch_survives_a_restart_but_not_a_replacement(servers: Servers) -> N
 
 @pytest.mark.slow
 def test_an_expiry_differs_from_a_delete(client: Client, key: str) -> None:
-    with client.watch(key) as watch:
+    with client.watch_prefix(key) as watch:
         client.put(key, "", ttl=600)
         client.delete(key)
         client.put(key, "", ttl=1)

@@ -4,7 +4,7 @@ import asyncio
 import warnings
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator
 from functools import partial
-from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, TypeVar, cast
 
 from . import _base, _handles, _update
 from ._base import EngineUser, document_as
@@ -21,10 +21,12 @@ from ._engine.registration import Registrar, open_registration
 from ._engine.resource import Resource
 from ._engine.watch import WatchBuffer
 from ._steps import Steps, call, call_in_loop, run_async
-from .types import Duration, Event, Holder, Key, Value
+from .types import Duration, Event, Holder, Key, PutResult, Value
 
 if TYPE_CHECKING:
     from typing_extensions import Self
+
+    from ._overloads import Put
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -56,7 +58,7 @@ class _Context(_handles.Handle[R]):
 
 
 class Opening(Generic[Handle]):
-    """A watch, lease, lock, cache or registration that has not yet started. Use it with `async with`, or await it."""
+    """A watch, lease, campaign, cache or registration that has not yet started. Use `async with`, or await it."""
 
     def __init__(self, resource: Resource, handle: type[Handle]) -> None:
         self._resource: Resource | None = resource
@@ -69,7 +71,7 @@ class Opening(Generic[Handle]):
     def __await__(self) -> Generator[Any, None, Handle]:
         resource, self._resource = self._resource, None
         if resource is None:
-            raise RuntimeError("this object was already awaited or entered; call the client's method again, or `mutex`")
+            raise RuntimeError("this object was already awaited or entered; call the client's method again")
         return (yield from run_async(self._handle_class._open(resource)).__await__())
 
     async def __aenter__(self) -> Handle:
@@ -78,6 +80,11 @@ class Opening(Generic[Handle]):
 
     async def __aexit__(self, *exception: Any) -> None:
         await self._handle.__aexit__(*exception)
+
+    async def __aiter__(self: "Opening[AsyncWatch]") -> AsyncGenerator[Event, None]:
+        async with self as watch:
+            async for event in watch:
+                yield event
 
 
 class AsyncListing(_base.BaseListing[T]):
@@ -130,23 +137,23 @@ class AsyncLease(_Held[LeaseKeeper]):
     revoke = _awaitable(_handles.BaseLease[LeaseKeeper]._close)
 
 
-class AsyncLock(_handles.BaseLock, _Held[LockKeeper]):
+class AsyncHeldLock(_handles.BaseHeldLock, _Held[LockKeeper]):
     """A held lock. Leaving its `async with` block releases it, and raises `LockLostError` if it was lost meanwhile.
 
     A paused process can lose a lock between a `check` and its next step. So pass `token` to the resource that the lock
     protects, or add `fencing_condition` to transactions. `put(lease=lock)` writes a key that ends with the lock.
     """
 
-    release = _awaitable(_handles.BaseLock._close)
+    release = _awaitable(_handles.BaseHeldLock._close)
 
 
-class AsyncMutex(_handles.BaseMutex[AsyncLock]):
-    """A lock that tasks can share and reuse, like `asyncio.Lock`. Each `async with` block gets a new `AsyncLock`."""
+class AsyncLock(_handles.BaseLock[AsyncHeldLock]):
+    """A lock that tasks can share and reuse, like `asyncio.Lock`. Each block gets a new `AsyncHeldLock`."""
 
-    acquire = _awaitable(_handles.BaseMutex[AsyncLock]._acquire)
-    release = _awaitable(_handles.BaseMutex[AsyncLock]._release)
+    acquire = _awaitable(_handles.BaseLock[AsyncHeldLock]._acquire)
+    release = _awaitable(_handles.BaseLock[AsyncHeldLock]._release)
 
-    async def __aenter__(self) -> AsyncLock:
+    async def __aenter__(self) -> AsyncHeldLock:
         return await run_async(self._enter())
 
     async def __aexit__(self, error_type: type[BaseException] | None, *_: object) -> None:
@@ -196,14 +203,15 @@ class AsyncElection:
         value: Value,
         *,
         ttl: Duration = 10,
-        timeout: Duration | None = None,
+        wait: Duration | None = None,
         on_lost: Callable[[], object] | None = None,
-    ) -> Opening[AsyncLock]:
+    ) -> Opening[AsyncHeldLock]:
         """Waits until this instance leads, and publishes `value`. It leads until it releases or loses the lock.
 
         The arguments and errors are those of `AsyncClient.lock`.
         """
-        return self._client.lock(self._name, value=value, ttl=ttl, timeout=timeout, on_lost=on_lost)
+        keeper = open_lock(self._client._engine, self._name, value=value, ttl=ttl, wait=wait, on_lost=on_lost)
+        return Opening(keeper, AsyncHeldLock)
 
     async def leader(self) -> Holder | None:
         """Returns the leader, if there is one."""
@@ -251,6 +259,14 @@ def _opening(
     return method
 
 
+def _locking(build: Callable[Concatenate[Engine, P], LockKeeper]) -> Callable[Concatenate[EngineUser, P], AsyncLock]:
+    @document_as(build, AsyncLock, skip=1)
+    def method(self: EngineUser, /, *args: P.args, **kwargs: P.kwargs) -> AsyncLock:
+        return AsyncLock(self._engine, lambda engine: build(engine, *args, **kwargs), AsyncHeldLock)
+
+    return method
+
+
 class AsyncRing(EngineUser):
     """The ring keyspace. Each key is on three nodes, which need no leader to read and write it."""
 
@@ -271,7 +287,7 @@ class AsyncClient(_base.BaseClient):
     """
 
     get = _calling(kv.get)
-    put = _calling(kv.put)
+    put = cast("Put[Coroutine[Any, Any, PutResult]]", _calling(kv.put))
     delete = _calling(kv.delete)
     delete_prefix = _calling(kv.delete_prefix)
     list = _listing(paging.list_prefix)
@@ -279,11 +295,11 @@ class AsyncClient(_base.BaseClient):
     update = _awaitable(_update.update)
     increment = _awaitable(_update.increment)
     txn = _calling(transaction)
-    watch = _watching(watches.watch_prefix)
+    watch_prefix = _watching(watches.watch_prefix)
     watch_key = _watching(watches.watch_key)
     watch_range = _watching(watches.watch_range)
     lease = _opening(open_lease, AsyncLease)
-    lock = _opening(open_lock, AsyncLock)
+    lock = _locking(open_lock)
     holder = _calling(leases.holder)
     cache = _opening(open_cache, AsyncCache)
     register = _opening(open_registration, AsyncRegistration)
@@ -299,20 +315,6 @@ class AsyncClient(_base.BaseClient):
     def ring(self) -> AsyncRing:
         """The ring keyspace, which suits large numbers of independent keys. All other calls use `/kv`."""
         return AsyncRing(self._engine)
-
-    def mutex(
-        self,
-        name: Key,
-        *,
-        ttl: Duration = 10,
-        timeout: Duration | None = None,
-        value: Value = b"",
-        on_lost: Callable[[], object] | None = None,
-    ) -> AsyncMutex:
-        """Returns a lock that is not yet acquired. Each `async with` block calls `lock` with these arguments."""
-        return AsyncMutex(
-            self._engine, name, {"ttl": ttl, "timeout": timeout, "value": value, "on_lost": on_lost}, AsyncLock
-        )
 
     def election(self, name: Key) -> AsyncElection:
         """Returns the election of this name, without sending anything."""

@@ -15,7 +15,7 @@ from ._core.settings import Settings
 from ._engine.credentials import Credentials
 from ._engine.engine import Engine
 from ._steps import Steps, call, clean_up
-from .types import Duration
+from .types import Duration, ReadConsistency
 
 T = TypeVar("T")
 Method = TypeVar("Method", bound=Callable[..., Any])
@@ -43,6 +43,7 @@ class BaseClient(EngineUser):
         cluster: str | None = None,
         discovery: bool | None = None,
         wait_for_ready: bool = False,
+        consistency: ReadConsistency | None = None,
         timeout: Duration | None = None,
         attempt_timeout: Duration = 2,
         user: str | None = None,
@@ -51,22 +52,25 @@ class BaseClient(EngineUser):
         profile: FilePath | None = None,
         ca: FilePath | None = None,
         cert: FilePath | None = None,
-        key: FilePath | None = None,
+        cert_key: FilePath | None = None,
         trust_env: bool = True,
     ) -> None:
         """Checks the settings, without connecting to anything.
 
         A setting that is left out comes from the variable in parentheses, or else from the file in `MUSTER_CONFIG`.
-        Changed certificate and token files take effect within a second.
+        Changed certificate files take effect within a second.
 
         Args:
             endpoints: The client addresses of any nodes, as `host:port` or URLs, in a list or separated by commas. One
-                is enough to discover the others (`MUSTER_ENDPOINT`). Default: `127.0.0.1:8050`.
+                is enough to discover the others (`MUSTER_ENDPOINT`). Default: `127.0.0.1:8050`. A host alone
+                means port 8050, or 8080 for a registry.
             registries: Registries to ask for nodes (`MUSTER_REGISTRY_ADDRESS`).
             cluster: The cluster's name in the registries (`MUSTER_CLUSTER`). Default: `muster`.
             discovery: Whether to also use the nodes that the known nodes list (`MUSTER_NO_DISCOVERY`). Default: yes.
             wait_for_ready: Whether calls wait, within their timeout, for a cluster that is still starting. By default
                 they fail at once while no node has ever been reached, because the address is probably wrong.
+            consistency: The default for `get`, `list` and `history` (`MUSTER_CONSISTENCY`, or else the file
+                `consistency` in the profile). Default: `"linearizable"`.
             timeout: The seconds for each call, including retries (`MUSTER_TIMEOUT`). Default: 10.
             attempt_timeout: How many seconds a node may take to begin its response. Connecting may take half of that.
             user: The user to log in as (`MUSTER_USER`).
@@ -76,14 +80,14 @@ class BaseClient(EngineUser):
             ca: A PEM file with the CAs that verify the servers (`MUSTER_CA`). Default: the system's CAs. With
                 `profile`, `ca` or `cert`, every connection to a node uses TLS, even to an `http://` address.
             cert: A PEM file with a client certificate (`MUSTER_CERT`).
-            key: A PEM file with the private key of `cert` (`MUSTER_KEY`).
+            cert_key: A PEM file with the private key of `cert` (`MUSTER_CERT_KEY`).
             trust_env: Whether to read the `MUSTER_*` variables. Proxy variables are never used.
 
         Raises:
             InvalidArgumentError: A setting is invalid, a file is unusable, or `MUSTER_SECRET` is set without a profile.
         """
         environment = _config.Environment(os.environ if trust_env else {})
-        ca, cert, key = _config.resolve_certificates(environment, profile, ca, cert, key)
+        profile, ca, cert, cert_key = _config.resolve_certificates(environment, profile, ca, cert, cert_key)
         has_implicit_addresses = endpoints is None and registries is None
         nodes, registries, scheme = _config.resolve_addresses(
             environment, endpoints, registries, needs_tls=bool(ca or cert)
@@ -102,12 +106,13 @@ class BaseClient(EngineUser):
             wait_for_ready=wait_for_ready,
             timeout=arguments.check_timeout(timeout),
             attempt_timeout=arguments.check_timeout(attempt_timeout, "attempt_timeout"),
-            authorization=_config.resolve_authorization(environment, user, password, token),
+            consistency=_config.resolve_consistency(environment, consistency, profile),
             ca=_config.to_path(ca),
             cert=_config.to_path(cert),
-            key=_config.to_path(key),
+            cert_key=_config.to_path(cert_key),
         )
-        super().__init__(Engine(settings, Credentials(settings)))
+        authorization = _config.resolve_authorization(environment, user, password, token)
+        super().__init__(Engine(settings, Credentials(settings, authorization)))
 
     def __repr__(self) -> str:
         settings = self._engine.cluster.settings
@@ -128,6 +133,10 @@ class BaseClient(EngineUser):
         """The known addresses of nodes, beginning with the one that serves reads."""
         return tuple(self._engine.cluster.routes.endpoints)
 
+    def set_token(self, token: str) -> None:
+        """Replaces the client's token or password for all later requests, including the renewals of its locks."""
+        self._first_engine.credentials.authorization = _config.format_bearer(token)
+
     def _close(self) -> Steps[None]:
         """Releases the client's locks, leases and registrations, ends its watches and caches, and disconnects."""
         yield from clean_up(self._engine, self._engine.close())
@@ -141,6 +150,7 @@ class BaseListing(EngineUser, Generic[T]):
         self._next_request: Request[Chunk[T]] | None = first
         self._items: deque[T] = deque()
         self._revision: int | None = None
+        self._staleness: float | None = None
 
     @property
     def revision(self) -> int:
@@ -149,12 +159,18 @@ class BaseListing(EngineUser, Generic[T]):
             raise RuntimeError("a listing has no revision until its iteration has begun")
         return self._revision
 
+    @property
+    def staleness(self) -> float | None:
+        """The most seconds by which the listing lagged behind the leader when its iteration began, if that is known."""
+        return self._staleness
+
     def _next_item(self) -> Steps[T | None]:
         while not self._items and self._next_request:
             page = yield from call(self._engine, self._next_request)
             self._items.extend(page.items)
             self._next_request = page.next
-            self._revision = self._revision or page.revision
+            if not self._revision:
+                self._revision, self._staleness = page.revision, page.staleness
         return self._items.popleft() if self._items else None
 
 

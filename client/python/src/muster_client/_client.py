@@ -5,7 +5,7 @@ in `Client` and `Ring` name, so that both clients share them.
 """
 
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar, cast
 
 from . import _base, _handles, _update
 from ._base import EngineUser, document_as
@@ -22,10 +22,12 @@ from ._engine.registration import Registrar, open_registration
 from ._engine.resource import Resource
 from ._engine.watch import WatchBuffer
 from ._steps import Steps, call, run
-from .types import Duration, Event, Holder, Key, Value
+from .types import Duration, Event, Holder, Key, PutResult, Value
 
 if TYPE_CHECKING:
     from typing_extensions import Self
+
+    from ._overloads import Put
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -101,23 +103,23 @@ class Lease(_Held[LeaseKeeper]):
     revoke = _blocking(_handles.BaseLease[LeaseKeeper]._close)
 
 
-class Lock(_handles.BaseLock, _Held[LockKeeper]):
+class HeldLock(_handles.BaseHeldLock, _Held[LockKeeper]):
     """A held lock. Leaving its `with` block releases it, and raises `LockLostError` if it was lost meanwhile.
 
     A paused process can lose a lock between a `check` and its next step. So pass `token` to the resource that the lock
     protects, or add `fencing_condition` to transactions. `put(lease=lock)` writes a key that ends with the lock.
     """
 
-    release = _blocking(_handles.BaseLock._close)
+    release = _blocking(_handles.BaseHeldLock._close)
 
 
-class Mutex(_handles.BaseMutex[Lock]):
-    """A lock that threads can share and reuse, like `threading.Lock`. Each `with` block gets a new `Lock`."""
+class Lock(_handles.BaseLock[HeldLock]):
+    """A lock that threads can share and reuse, like `threading.Lock`. Each `with` block gets a new `HeldLock`."""
 
-    acquire = _blocking(_handles.BaseMutex[Lock]._acquire)
-    release = _blocking(_handles.BaseMutex[Lock]._release)
+    acquire = _blocking(_handles.BaseLock[HeldLock]._acquire)
+    release = _blocking(_handles.BaseLock[HeldLock]._release)
 
-    def __enter__(self) -> Lock:
+    def __enter__(self) -> HeldLock:
         return run(self._enter())
 
     def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
@@ -167,14 +169,15 @@ class Election:
         value: Value,
         *,
         ttl: Duration = 10,
-        timeout: Duration | None = None,
+        wait: Duration | None = None,
         on_lost: Callable[[], object] | None = None,
-    ) -> Lock:
+    ) -> HeldLock:
         """Waits until this instance leads, and publishes `value`. It leads until it releases or loses the lock.
 
         The arguments and errors are those of `Client.lock`.
         """
-        return self._client.lock(self._name, value=value, ttl=ttl, timeout=timeout, on_lost=on_lost)
+        keeper = open_lock(self._client._engine, self._name, value=value, ttl=ttl, wait=wait, on_lost=on_lost)
+        return run(HeldLock._open(keeper))
 
     def leader(self) -> Holder | None:
         """Returns the leader, if there is one."""
@@ -222,6 +225,14 @@ def _opening(
     return method
 
 
+def _locking(build: Callable[Concatenate[Engine, P], LockKeeper]) -> Callable[Concatenate[EngineUser, P], Lock]:
+    @document_as(build, Lock, skip=1)
+    def method(self: EngineUser, /, *args: P.args, **kwargs: P.kwargs) -> Lock:
+        return Lock(self._engine, lambda engine: build(engine, *args, **kwargs), HeldLock)
+
+    return method
+
+
 class Ring(EngineUser):
     """The ring keyspace. Each key is on three nodes, which need no leader to read and write it."""
 
@@ -245,7 +256,7 @@ class Client(_base.BaseClient):
     """
 
     get = _calling(kv.get)
-    put = _calling(kv.put)
+    put = cast("Put[PutResult]", _calling(kv.put))
     delete = _calling(kv.delete)
     delete_prefix = _calling(kv.delete_prefix)
     list = _listing(paging.list_prefix)
@@ -253,11 +264,11 @@ class Client(_base.BaseClient):
     update = _blocking(_update.update)
     increment = _blocking(_update.increment)
     txn = _calling(transaction)
-    watch = _watching(watches.watch_prefix)
+    watch_prefix = _watching(watches.watch_prefix)
     watch_key = _watching(watches.watch_key)
     watch_range = _watching(watches.watch_range)
     lease = _opening(open_lease, Lease)
-    lock = _opening(open_lock, Lock)
+    lock = _locking(open_lock)
     holder = _calling(leases.holder)
     cache = _opening(open_cache, Cache)
     register = _opening(open_registration, Registration)
@@ -273,18 +284,6 @@ class Client(_base.BaseClient):
     def ring(self) -> Ring:
         """The ring keyspace, which suits large numbers of independent keys. All other calls use `/kv`."""
         return Ring(self._engine)
-
-    def mutex(
-        self,
-        name: Key,
-        *,
-        ttl: Duration = 10,
-        timeout: Duration | None = None,
-        value: Value = b"",
-        on_lost: Callable[[], object] | None = None,
-    ) -> Mutex:
-        """Returns a lock that is not yet acquired. Each `with` block on it calls `lock` with these arguments."""
-        return Mutex(self._engine, name, {"ttl": ttl, "timeout": timeout, "value": value, "on_lost": on_lost}, Lock)
 
     def election(self, name: Key) -> Election:
         """Returns the election of this name, without sending anything."""

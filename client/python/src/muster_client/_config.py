@@ -12,8 +12,9 @@ from pathlib import Path
 from typing import Any, TypeAlias
 
 from ._core import arguments
-from ._core.settings import parse_endpoint
+from ._core.settings import REGISTRY_PORT, parse_endpoint
 from .errors import InvalidArgumentError
+from .types import ReadConsistency
 
 if sys.version_info >= (3, 11):
     import tomllib
@@ -59,7 +60,7 @@ def resolve_addresses(
     if needs_tls:
         # An address from before the cluster was secured must not turn TLS off. Only a registry may lack it.
         endpoints = [endpoint.replace("http://", "https://") for endpoint in endpoints]
-    return tuple(endpoints), tuple(parse_endpoint(address, scheme) for address in registries), scheme
+    return tuple(endpoints), tuple(parse_endpoint(address, scheme, REGISTRY_PORT) for address in registries), scheme
 
 
 def _read_config_file(path: str) -> dict[str, Any]:
@@ -72,22 +73,41 @@ def _read_config_file(path: str) -> dict[str, Any]:
 
 def resolve_certificates(
     environment: Environment, profile: FilePath | None, ca: FilePath | None, cert: FilePath | None, key: FilePath | None
-) -> tuple[FilePath | None, FilePath | None, FilePath | None]:
-    """Returns the files of the CA, the client certificate and its key."""
+) -> tuple[FilePath | None, ...]:
+    """Returns the profile, and the files of the CA, the client certificate and its key."""
     if profile and (ca or cert or key):
-        raise InvalidArgumentError("a profile replaces ca, cert and key; pass one or the other")
+        raise InvalidArgumentError("a profile replaces ca, cert and cert_key; pass one or the other")
     if not (profile or ca or cert or key):
-        profile, ca, cert, key = map(environment.get, ("profile", "ca", "cert", "key"))
+        profile, ca, cert, key = map(environment.get, ("profile", "ca", "cert", "cert_key"))
         if environment.get("secret") and not profile:
             raise InvalidArgumentError(
                 "MUSTER_SECRET is set, but the cluster's secret is only for servers and administrators; create a "
                 "profile with `muster user profile USER DIR`, and pass profile=DIR or set MUSTER_PROFILE_DIR"
             )
     if profile:
-        return Path(profile, "ca.pem"), Path(profile, "cert.pem"), Path(profile, "key.pem")
+        return profile, Path(profile, "ca.pem"), Path(profile, "cert.pem"), Path(profile, "key.pem")
     if bool(cert) != bool(key):
-        raise InvalidArgumentError("a client certificate requires its private key; pass both cert and key")
-    return ca, cert, key
+        raise InvalidArgumentError("a client certificate requires its private key; pass both cert and cert_key")
+    return None, ca, cert, key
+
+
+def resolve_consistency(environment: Environment, consistency: str | None, profile: FilePath | None) -> ReadConsistency:
+    """Returns the consistency of reads. The file in the profile has the lowest precedence."""
+    if consistency is not None:
+        return arguments.check_consistency(consistency)
+    if consistency := environment.get("consistency"):
+        return arguments.check_consistency(consistency, "MUSTER_CONSISTENCY")
+    if not profile or not os.path.lexists(file := Path(profile, "consistency")):
+        return "linearizable"
+    try:
+        return arguments.check_consistency(file.read_text(errors="replace").strip(), str(file))
+    except OSError as error:
+        raise InvalidArgumentError(f"cannot use {file}: {error}") from error
+
+
+def format_bearer(token: str) -> str:
+    """Returns the `Authorization` header for a token."""
+    return f"Bearer {arguments.check_header('token', token, 4096)}"
 
 
 def resolve_authorization(
@@ -102,7 +122,7 @@ def resolve_authorization(
     if user is None:
         if password is not None:
             raise InvalidArgumentError("a password requires a user")
-        return None if token is None else f"Bearer {arguments.check_header('token', token, 4096)}"
+        return None if token is None else format_bearer(token)
 
     name, colon, attached_password = user.partition(":")
     if password is None:

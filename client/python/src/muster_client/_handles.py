@@ -10,7 +10,7 @@ import math
 import weakref
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Generic, TypeVar
 
 from ._core import arguments
 from ._core.cache import CacheState, Change, Snapshot
@@ -19,21 +19,21 @@ from ._core.txn import Condition
 from ._engine.cache import CacheFeeder
 from ._engine.engine import Engine
 from ._engine.lease import LeaseKeeper
-from ._engine.lock import LockKeeper, open_lock
+from ._engine.lock import LockKeeper
 from ._engine.registration import Registrar, Status
 from ._engine.resource import Resource
 from ._engine.tasks import now
 from ._engine.watch import WatchBuffer
 from ._steps import Steps, clean_up, run, start, wait_until
-from .errors import ClosedError, LockTimeoutError, MusterError, NotReadyError
-from .types import Duration, Event, Key
+from .errors import ClosedError, LockHeldError, MusterError, NotReadyError
+from .types import Duration, Event
 
 if TYPE_CHECKING:
     from typing_extensions import Self
 
 R = TypeVar("R", bound=Resource)
 Keeper = TypeVar("Keeper", bound=LeaseKeeper)
-Held = TypeVar("Held", bound="BaseLock")
+Held = TypeVar("Held", bound="BaseHeldLock")
 
 
 class Handle(Generic[R]):
@@ -140,10 +140,10 @@ class BaseLease(Handle[Keeper]):
             self._resource.check_not_lost()
 
 
-class BaseLock(BaseLease[LockKeeper]):
-    """The state of a lock."""
+class BaseHeldLock(BaseLease[LockKeeper]):
+    """The state of one acquisition of a lock."""
 
-    _advice = "for a lock that can be stored, shared and used repeatedly, call client.mutex(name)"
+    _advice = "campaign again, or enter the result of client.lock(name)"
 
     def __init__(self, resource: LockKeeper) -> None:
         super().__init__(resource)
@@ -165,37 +165,43 @@ class BaseLock(BaseLease[LockKeeper]):
         return Condition.create_revision(self.key, "==", self.token)
 
 
-class BaseMutex(Generic[Held]):
-    """Acquires a new lock for each use. A semaphore admits one local user at a time, even after a lost lock."""
+class BaseLock(Generic[Held]):
+    """Gets a new lease for each use. A semaphore admits one local user at a time, even after a lost lock."""
 
-    def __init__(self, engine: Engine, name: Key, options: dict[str, Any], handle: type[Held]) -> None:
-        open_lock(engine, name, **options)  # Only checks the arguments.
+    def __init__(self, engine: Engine, new_keeper: Callable[[Engine], LockKeeper], handle: type[Held]) -> None:
+        self._name = new_keeper(engine).name  # This also checks the arguments.
         self._engine = engine
-        self._name = name
-        self._options = options
+        self._new_keeper = new_keeper
         self._handle = handle
         # Each forked process has its own engine, and its own gate.
         self._gates: dict[Engine, asyncio.Semaphore] = {}
         self._held: Held | None = None
 
     def locked(self) -> bool:
-        """Returns whether this process has acquired this mutex. To ask about other processes, call `holder`."""
+        """Returns whether this process has acquired this object. To ask about other processes, call `holder`."""
         held = self._held
         return held is not None and not held._resource.engine.thread.is_inherited
 
-    def _enter(self, **options: Any) -> Steps[Held]:
+    @property
+    def held(self) -> Held:
+        """After `acquire`, what a `with` block would give: the fencing token, `check` and so on."""
+        if (held := self._held) is None:
+            raise RuntimeError(f"lock {self._name!r} is not held; use it in a `with` block, or call acquire()")
+        return held
+
+    def _enter(self, wait: float | None = None) -> Steps[Held]:
         engine = self._engine.in_this_process()
-        keeper = open_lock(engine, self._name, **self._options | options)
+        keeper = self._new_keeper(engine)
+        if wait is not None:
+            keeper.set_wait(wait)
         keeper.gate = self._gates.setdefault(engine, asyncio.Semaphore())
         held = self._held = yield from self._handle._open(keeper)
-        # Only the mutex opens the gate again, so that an early `release` of the lock itself admits nobody.
+        # Only this object opens the gate again, so that an early `release` of the held lock admits nobody.
         keeper.gate = None
         return held
 
     def _leave(self, release: Callable[[Held], Steps[None]]) -> Steps[None]:
-        held, self._held = self._held, None
-        if held is None:
-            raise RuntimeError(f"mutex {self._name!r} is not held")
+        held, self._held = self.held, None
         try:
             yield from release(held)
         finally:
@@ -203,24 +209,21 @@ class BaseMutex(Generic[Held]):
             if not engine.thread.is_inherited:
                 engine.thread.call_soon(self._gates[engine].release)
 
-    def _acquire(self, blocking: bool = True, timeout: Duration | None = None) -> Steps[bool]:
-        """Acquires the lock. Returns false if it is not free within `timeout`, or at once without `blocking`.
+    def _acquire(self, blocking: bool = True, wait: Duration | None = None) -> Steps[bool]:
+        """Acquires the lock. Returns false if it is not free within `wait`, or at once without `blocking`.
 
-        As for `threading.Lock`, a timeout of -1 means no limit.
+        By default, the wait is the lock's own. As for `threading.Lock`, -1 means no limit.
         """
-        if timeout is None:
-            timeout = self._options.get("timeout")
-        elif timeout == -1:
-            timeout = None
+        seconds = None if wait is None else arguments.check_wait(None if wait == -1 else wait, "wait")
         try:
-            yield from self._enter(timeout=timeout if blocking else 0)
-        except LockTimeoutError:
+            yield from self._enter(seconds if blocking else 0)
+        except LockHeldError:
             return False
         return True
 
     def _release(self) -> Steps[None]:
-        """Releases the lock, like `Lock.release`. Any thread may call it. If nobody holds it, that is an error."""
-        return self._leave(BaseLock._close)
+        """Releases the lock, like `HeldLock.release`. Any thread may call it. If nobody holds it, that is an error."""
+        return self._leave(BaseHeldLock._close)
 
 
 class BaseLossEvent:

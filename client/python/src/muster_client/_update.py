@@ -57,7 +57,7 @@ def update(
         failures = 0
         expires = False
         while True:
-            # Unlike `get`, a transaction tells a key without a content type from one with the default type.
+            # A transaction goes to the leader like the write, and is linearizable whatever the client's setting.
             read = yield from send(txn(then=[Operation.get(key)]))
             entry = cast(Entry | None, read.results[0])
             cluster_id = engine.cluster.id

@@ -106,8 +106,8 @@ class LockLostError(LeaseLostError):
     """The lock is lost or about to be lost, so another client may get it."""
 
 
-class LockTimeoutError(MusterError, TimeoutError):
-    """Another client held the lock for the whole timeout."""
+class LockHeldError(MusterError):
+    """Someone else held the lock for the whole wait."""
 
 
 class NotReadyError(MusterError):

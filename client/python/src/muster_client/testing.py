@@ -153,7 +153,7 @@ def _find_real_addresses() -> set[str]:
 def _is_ready(endpoint: str) -> bool:
     with Client(endpoint, wait_for_ready=True, timeout=1) as client:
         try:
-            client.get("ready", linearizable=True)
+            client.get("ready", consistency="linearizable")
         except UnavailableError:
             return False
     return True

@@ -1,7 +1,7 @@
 """The values that calls accept and return."""
 
 import json
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from typing import Any, Literal, TypeAlias
 
@@ -17,6 +17,12 @@ Duration: TypeAlias = float | timedelta
 Consistency: TypeAlias = Literal["one", "quorum", "all", 1, 2, 3]
 """How many owners of a ring key must take part in a read or a write."""
 
+ReadConsistency: TypeAlias = Literal["linearizable", "local"]
+"""Whether a quorum confirms that a read shows the latest state, or a node responds alone."""
+
+EMPTY_CONTEXT = "none"
+"""The context for writing a ring key that was read as absent. The write keeps all concurrent values."""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Entry:
@@ -31,6 +37,8 @@ class Entry:
         version: The number of writes since the key was created, starting at 1.
         lease: The id of the lease that the key is attached to.
         is_prefix: Whether this is a common prefix in a listing with `delimiter`. It has no value, and 0 as revisions.
+        staleness: The most seconds by which the result of `get` may lag behind the leader, or `None` if that is
+            unknown. For the entries of a listing, see the listing's `staleness`.
     """
 
     key: str
@@ -41,6 +49,7 @@ class Entry:
     version: int
     lease: str | None
     is_prefix: bool = False
+    staleness: float | None = field(default=None, compare=False)
 
     @property
     def text(self) -> str:
@@ -53,33 +62,50 @@ class Entry:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Event:
+class _Event:
     """A change of one key.
 
     Attributes:
-        type: Whether the key was written or deleted. The end of a lease deletes its keys.
         key: The key.
         revision: The revision of the change. The changes of one transaction share a revision.
-        entry: The key after a put, or `None` after a delete.
         previous: The key before the change, if it existed and the watch has `previous=True`.
         time: When the leader accepted the write. Only `history` fills it in, and only if it is known.
         author: Who made the change: a user's name, `(anonymous)` or `(lease expired)`. It is filled in like `time`.
         expired: Whether the key was deleted because its lease or TTL expired. A revoked lease does not count.
     """
 
-    type: Literal["put", "delete"]
     key: str
     revision: int
-    entry: Entry | None
     previous: Entry | None
     time: datetime | None
     author: str | None = None
     expired: bool = False
 
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PutEvent(_Event):
+    """A write of one key, whose new state is `entry`."""
+
+    type: Literal["put"] = "put"
+    entry: Entry
+
     @property
-    def value(self) -> bytes | None:
-        """The new value, or `None` after a delete."""
-        return self.entry.value if self.entry else None
+    def value(self) -> bytes:
+        """The new value."""
+        return self.entry.value
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DeleteEvent(_Event):
+    """A delete of one key. The end of a lease deletes its keys."""
+
+    type: Literal["delete"] = "delete"
+    entry: None = None
+    value: None = None
+
+
+Event: TypeAlias = PutEvent | DeleteEvent
+"""A change of one key. A check of its `type` tells a type checker which kind it is."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -163,11 +189,11 @@ class Holder:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RingEntry:
-    """A value of a ring key. It is false if `value` is `None`.
+    """A value of a ring key.
 
     Attributes:
         key: The key.
-        value: The value, or `None` if the key is absent or this sibling is a delete.
+        value: The value.
         content_type: The media type of the value.
         ttl: The seconds until the value expires. Only `siblings` fills it in.
         siblings: How many values the key has, including deletes. It is above 1 only after concurrent writes.
@@ -175,23 +201,32 @@ class RingEntry:
     """
 
     key: str
-    value: bytes | None
+    value: bytes
     content_type: str | None
     ttl: float | None
     siblings: int
     context: str
 
-    def __bool__(self) -> bool:
-        return self.value is not None
-
     @property
-    def text(self) -> str | None:
-        """The value, if there is one, decoded as UTF-8."""
-        return None if self.value is None else self.value.decode()
+    def text(self) -> str:
+        """The value, decoded as UTF-8."""
+        return self.value.decode()
 
     def json(self) -> Any:
-        """Parses the value, if there is one, as JSON."""
-        return None if self.value is None else json.loads(self.value)
+        """Parses the value as JSON."""
+        return json.loads(self.value)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RingTombstone:
+    """A sibling that is a delete, or the only sibling of an absent key. It is false, unlike a `RingEntry`."""
+
+    key: str
+    context: str
+    value: None = None
+
+    def __bool__(self) -> Literal[False]:
+        return False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -20,7 +20,6 @@ from muster_client import (
     CompactedError,
     Condition,
     ConditionFailedError,
-    LockTimeoutError,
     MusterError,
     NotReadyError,
     Operation,
@@ -100,7 +99,7 @@ class Worker:
         return "Stored"
 
     async def transact(self, prefix, expected, writes):
-        conditions = [Condition.revision(key, "==", revision) for key, revision in expected]
+        conditions = [Condition.modify_revision(key, "==", revision) for key, revision in expected]
         changes = [Operation.delete(key) if value is None else Operation.put(key, value) for key, value in writes]
         listing = Operation.list(prefix)
         txn = await self.call(self.client.txn, when=conditions, then=[listing, *changes], otherwise=[listing])
@@ -116,20 +115,20 @@ class Worker:
     async def lock(self, name, ttl, wait):
         # The short wait limits the whole call, but a failover gets as much time here as in all other calls.
         deadline = time.monotonic() + DEFAULT_TIMEOUT
+        lock = self.client.lock(name, ttl=ttl, wait=wait)
         while True:
             try:
-                lock = await self.call(self.client.lock, name, ttl=ttl, timeout=wait)
-            except LockTimeoutError as error:
-                return {"Failed": str(error)}
+                if not await self.call(lock.acquire):
+                    return {"Failed": f"lock {name} is held"}
             except UnavailableError:
                 if time.monotonic() >= deadline:
                     raise
             else:
-                self.locks[lock.token] = lock
-                return {"Locked": [lock.token, lock.id]}
+                self.locks[lock.held.token] = lock
+                return {"Locked": [lock.held.token, lock.held.id]}
 
     async def check_lock(self, lease):
-        [lock] = [lock for lock in self.locks.values() if lock.id == lease]
+        [lock] = [lock.held for lock in self.locks.values() if lock.held.id == lease]
         return {"Remaining": int(lock.remaining * 1e6)}
 
     async def unlock(self, token):
@@ -138,7 +137,7 @@ class Worker:
 
     async def watch(self, prefix, start):
         try:
-            watch = await self.call(self.client.watch, prefix, start_revision=start, previous=True)
+            watch = await self.call(self.client.watch_prefix, prefix, start_revision=start, previous=True)
             while True:
                 if event := await self.call(watch.poll, 0.2):
                     change = {"revision": event.revision, "key": event.key, "value": text(event.value)}
@@ -174,7 +173,7 @@ def write_options(write):
 def read_options(freshness):
     if isinstance(freshness, dict):
         return {"max_staleness": freshness["Within"] / 1e6}
-    return {"linearizable": freshness == "Linearizable"}
+    return {"consistency": "linearizable" if freshness == "Linearizable" else "local"}
 
 
 def found(entry):

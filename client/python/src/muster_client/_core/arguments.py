@@ -9,7 +9,7 @@ from typing import Protocol
 from urllib.parse import quote
 
 from ..errors import InvalidArgumentError
-from ..types import Duration, Key, Value
+from ..types import Duration, Key, ReadConsistency, Value
 
 MAX_KEY = 1024
 MAX_STORED_KEY = 16 << 10
@@ -97,9 +97,9 @@ def to_seconds(name: str, duration: Duration) -> float:
     return float(seconds)
 
 
-def check_wait(timeout: Duration | None) -> float:
+def check_wait(timeout: Duration | None, name: str = "timeout") -> float:
     """Returns how many seconds to wait for something. `None` means forever."""
-    return math.inf if timeout is None else to_seconds("timeout", timeout)
+    return math.inf if timeout is None else to_seconds(name, timeout)
 
 
 def check_timeout(timeout: Duration, name: str = "timeout") -> float:
@@ -125,6 +125,13 @@ def check_integer(name: str, number: int, minimum: int = 0, maximum: int = 2**63
     if not minimum <= number <= maximum:
         raise InvalidArgumentError(f"{name} is {number}, but must be between {minimum} and {maximum}")
     return number
+
+
+def check_consistency(consistency: str, source: str = "consistency") -> ReadConsistency:
+    """Returns `consistency` if a read of `/kv` can have it."""
+    if consistency not in ("linearizable", "local"):
+        raise InvalidArgumentError(f"invalid value {consistency!r} for {source}; write 'linearizable' or 'local'")
+    return "local" if consistency == "local" else "linearizable"
 
 
 def check_header(name: str, text: str, max_length: int) -> str:

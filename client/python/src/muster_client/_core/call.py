@@ -115,6 +115,8 @@ class Call:
     def __init__(
         self, request: Request[Any], cluster: Cluster, now: float, count_addresses: Callable[[str], int] = lambda _: 1
     ) -> None:
+        if request.query.get("consistency", "") is None:
+            request = replace(request, query={**request.query, "consistency": cluster.settings.consistency})
         self._count_addresses = count_addresses
         self._request = request
         self._cluster = cluster
@@ -215,7 +217,9 @@ class Call:
             self.handle_failure(attempt, self._foreign_node_error(response), now)
             return False
 
-        self._cluster.record_response(response, to_leader=self._request.to_leader)
+        # A late response of a node without a leader must not bring later reads back to that node.
+        lacks_leader = self._request.is_local_read and "muster-leader" not in response.headers
+        self._cluster.record_response(response, keeps_reads=not (self._request.to_leader or lacks_leader))
         if response.is_from_node and (response.is_success or (response.status == 404 and not writes)):
             # Avoid the nodes that were asked earlier. Those asked later had less time to respond.
             for slower in self._in_flight[: self._in_flight.index(attempt)]:
@@ -349,7 +353,7 @@ class Call:
         query["timeout"] = format_duration(
             min(max(head_timeout - _response_margin(head_timeout), 0.001), MAX_NODE_WAIT)
         )
-        if self._request.reads_own_writes:
+        if self._request.reads_own_writes or self._request.is_local_read:
             query["min_revision"] = max(int(query.get("min_revision") or 0), self._cluster.revision) or None
         first_sent_at = self._first_sent_at if self._request.kind is Kind.RING_WRITE and self._maybe_applied else None
         if self._write_id:
@@ -398,6 +402,9 @@ class Call:
         if error is None:
             reasons = "; ".join(self._silent_nodes.values()) or "the timeout left no time for an attempt"
             error = UnavailableError(f"no node responded: {reasons}")
+        is_linearizable = self._request.query.get("consistency") == "linearizable"
+        if is_linearizable and error.code in ("no_leader", "timeout") and not self._request.in_background:
+            error.args = (f'{error}; to read a node\'s own copy, which may be stale, pass consistency="local"',)
         # These are definite, because the cluster responds to a retry with the outcome of the first attempt.
         if isinstance(error, ConditionFailedError | CompactedError) or error.code == "invalid_value":
             return error

@@ -80,13 +80,13 @@ class Cluster:
         """Remembers a revision, so that later reads do not show an older state."""
         self.revision = max(self.revision, revision or 0)
 
-    def record_response(self, response: Response, *, to_leader: bool) -> None:
+    def record_response(self, response: Response, *, keeps_reads: bool) -> None:
         """Learns the leader and the revision from a response of the client's own cluster."""
         headers = response.headers
         self._was_served |= "muster-cluster" in headers
         self.has_responded |= response.is_from_node
         self.routes.record_response(
-            response.endpoint, headers.get("muster-node"), headers.get("muster-leader"), to_leader=to_leader
+            response.endpoint, headers.get("muster-node"), headers.get("muster-leader"), keeps_reads=keeps_reads
         )
         self.observe_revision(response.header_number("muster-revision"))
         if response.status == 412 and response.is_from_node:

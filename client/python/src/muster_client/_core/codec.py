@@ -5,7 +5,7 @@ from dataclasses import replace
 from datetime import datetime
 from typing import Any, TypeAlias
 
-from ..types import Entry, Event, Holder, Page
+from ..types import DeleteEvent, Entry, Event, Holder, Page, PutEvent
 
 Json: TypeAlias = dict[str, Any]
 
@@ -17,29 +17,34 @@ def key_to_json(key: bytes) -> str | Json:
     try:
         return key.decode()
     except UnicodeDecodeError:
-        return {"base64": value_to_json(key)}
+        return value_to_json(key)
 
 
 def key_from_json(key: str | Json) -> str:
     """Returns a key as text, with surrogate escapes for bytes that are not UTF-8."""
-    return key if isinstance(key, str) else value_from_json(key["base64"]).decode(errors="surrogateescape")
+    return key if isinstance(key, str) else value_from_json(key).decode(errors="surrogateescape")
 
 
-def value_to_json(value: bytes) -> str:
-    """Returns a value in base64."""
-    return base64.b64encode(value).decode()
+def value_to_json(value: bytes) -> dict[str, str]:
+    """Returns the field that carries a value."""
+    return {"base64": base64.b64encode(value).decode()}
 
 
-def value_from_json(value: str) -> bytes:
-    """Decodes a value from base64."""
-    return base64.b64decode(value, validate=True)
+def value_from_json(item: Json) -> bytes:
+    """Returns the value of an object, which is empty if the object has neither `base64` nor `text`."""
+    return base64.b64decode(item["base64"], validate=True) if "base64" in item else item.get("text", "").encode()
+
+
+def normalize_content_type(content_type: str | None) -> str | None:
+    """Returns `None` for the type that a node sends with a value that has no type."""
+    return None if content_type == "application/octet-stream" else content_type
 
 
 def entry_to_json(entry: Entry) -> Json:
-    """Returns an entry as it appears in a listing."""
+    """Returns an entry as it appears in a cache file."""
     fields = {
         "key": key_to_json(entry.key.encode(errors="surrogateescape")),
-        "value": value_to_json(entry.value),
+        "value": value_to_json(entry.value)["base64"],
         "content_type": entry.content_type,
         "create_revision": entry.create_revision,
         "modify_revision": entry.modify_revision,
@@ -53,8 +58,8 @@ def entry_from_json(item: Json) -> Entry:
     """Parses an item of a listing."""
     return Entry(
         key=key_from_json(item["key"]),
-        value=value_from_json(item.get("value", "")),
-        content_type=item.get("content_type"),
+        value=value_from_json(item),
+        content_type=normalize_content_type(item.get("content_type")),
         create_revision=int(item["create_revision"]),
         modify_revision=int(item["modify_revision"]),
         version=int(item["version"]),
@@ -83,17 +88,16 @@ def _prefix_from_json(prefix: str | Json) -> Entry:
 def event_from_json(event: Json) -> Event:
     """Parses an event of a watch or of a key's history."""
     entry = entry_from_json(event)
-    return Event(
-        type=event["type"],
-        key=entry.key,
-        revision=entry.modify_revision,
-        entry=entry if event["type"] == "put" else None,
-        previous=entry_from_json(event["previous"]) if "previous" in event else None,
+    fields: Json = {
+        "key": entry.key,
+        "revision": entry.modify_revision,
+        "previous": entry_from_json(event["previous"]) if "previous" in event else None,
         # Python 3.10 does not parse the suffix `Z`.
-        time=datetime.fromisoformat(event["time"].replace("Z", "+00:00")) if "time" in event else None,
-        author=event.get("author"),
-        expired=event.get("expired", False),
-    )
+        "time": datetime.fromisoformat(event["time"].replace("Z", "+00:00")) if "time" in event else None,
+        "author": event.get("author"),
+        "expired": event.get("expired", False),
+    }
+    return PutEvent(entry=entry, **fields) if event["type"] == "put" else DeleteEvent(**fields)
 
 
 def holder_from_json(holder: Json) -> Holder:
@@ -101,6 +105,6 @@ def holder_from_json(holder: Json) -> Holder:
     return Holder(
         token=int(holder["token"]),
         key=key_from_json(holder["key"]),
-        value=value_from_json(holder["value"]),
+        value=value_from_json(holder),
         lease=holder["lease"],
     )

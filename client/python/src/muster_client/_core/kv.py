@@ -1,8 +1,8 @@
 """The requests for single keys and prefixes. Both clients offer these functions as methods."""
 
 from ..errors import InvalidArgumentError
-from ..types import DeleteResult, Duration, Entry, Key, PutResult, Value
-from . import arguments
+from ..types import DeleteResult, Duration, Entry, Key, PutResult, ReadConsistency, Value
+from . import arguments, codec
 from .arguments import HasLeaseId
 from .messages import Kind, Request, Response
 
@@ -13,19 +13,19 @@ def get(
     key: Key,
     *,
     revision: int | None = None,
-    linearizable: bool = False,
+    consistency: ReadConsistency | None = None,
     max_staleness: Duration | None = None,
     min_revision: int | None = None,
     timeout: Duration | None = None,
 ) -> Request[Entry | None]:
     """Reads a key, and returns `None` if it is absent.
 
-    By default any node responds from its own copy, which includes everything that this client has written or seen.
-
     Args:
         key: The key, 1 to 1,024 bytes.
         revision: Reads the key as it was at this revision.
-        linearizable: Makes a quorum confirm that there is no newer state.
+        consistency: A `"linearizable"` read sees every acknowledged write. A `"local"` read needs no quorum, but may
+            miss writes that this client has not yet seen. The default is local with `revision`, `max_staleness` or
+            `min_revision`, and otherwise the client's setting.
         max_staleness: How many seconds the result may lag behind the leader.
         min_revision: Waits until the node has applied this revision, such as another client's `revision`.
 
@@ -42,18 +42,17 @@ def get(
         return Entry(
             key=name,
             value=response.body,
-            content_type=response.headers.get("content-type"),
+            content_type=codec.normalize_content_type(response.headers.get("content-type")),
             create_revision=int(response.headers["muster-create-revision"]),
             modify_revision=response.etag,
             version=response.header_number("muster-key-version") or 0,
             lease=response.headers.get("muster-lease"),
+            staleness=response.staleness,
         )
 
     return Request(
         path=f"/kv/{arguments.quote_key(key)}",
-        query=freshness_query(revision, linearizable, max_staleness, min_revision),
-        to_leader=linearizable,
-        reads_own_writes=not linearizable,
+        query=freshness_query(revision, consistency, max_staleness, min_revision),
         timeout=optional_timeout(timeout),
         decode=decode,
     )
@@ -142,16 +141,16 @@ def delete(
 
 
 def delete_prefix(
-    prefix: Key, *, everything: bool = False, idempotency_key: str | None = None, timeout: Duration | None = None
+    prefix: Key, *, all: bool = False, idempotency_key: str | None = None, timeout: Duration | None = None
 ) -> Request[DeleteResult]:
     """Deletes all keys that start with `prefix`, atomically.
 
     Args:
         prefix: The prefix.
-        everything: Confirms an empty prefix, which matches every key.
+        all: Confirms an empty prefix, which matches every key.
         idempotency_key: As for `put`.
     """
-    encoded = check_prefix_to_delete(prefix, everything)
+    encoded = check_prefix_to_delete(prefix, all)
     return Request(
         method="DELETE",
         path="/kv",
@@ -164,23 +163,24 @@ def delete_prefix(
     )
 
 
-def check_prefix_to_delete(prefix: Key, everything: bool) -> bytes:
-    """Returns the bytes of a prefix, which may be empty only with `everything`."""
+def check_prefix_to_delete(prefix: Key, all: bool) -> bytes:
+    """Returns the bytes of a prefix, which may be empty only with `all`."""
     encoded = arguments.encode_prefix(prefix)
-    if not encoded and not everything:
-        raise InvalidArgumentError("an empty prefix matches every key; confirm it with everything=True")
+    if not encoded and not all:
+        raise InvalidArgumentError("an empty prefix matches every key; confirm it with all=True")
     return encoded
 
 
 def freshness_query(
-    revision: int | None, linearizable: bool, max_staleness: Duration | None, min_revision: int | None
+    revision: int | None, consistency: ReadConsistency | None, max_staleness: Duration | None, min_revision: int | None
 ) -> dict[str, str | bytes | int | None]:
-    """Returns the parameters that say which state a read may show."""
-    query: dict[str, str | bytes | int | None] = {}
+    """Returns the parameters that say which state a read may show. The call fills in a `consistency` of `None`."""
+    is_bounded = (revision, max_staleness, min_revision) != (None, None, None)
+    query: dict[str, str | bytes | int | None] = {"consistency": "local" if is_bounded else None}
     if revision is not None:
         query["revision"] = arguments.check_integer("revision", revision, minimum=1)
-    if linearizable:
-        query["consistency"] = "linearizable"
+    if consistency is not None:
+        query["consistency"] = arguments.check_consistency(consistency)
     if max_staleness is not None:
         query["max_staleness"] = arguments.format_duration(arguments.to_seconds("max_staleness", max_staleness))
     if min_revision is not None:

@@ -88,7 +88,7 @@ def revoke(lease: Grant, timeout: float | None) -> Request[int]:
 
 def acquire(name: Key, lease: Grant, value: bytes, wait: float) -> Request[Holder]:
     """Joins the queue of a lock, or keeps the lease's position in it, and waits for `wait` seconds."""
-    body = {"lease": lease.id, "wait": arguments.format_duration(wait), "value": codec.value_to_json(value)}
+    body = {"lease": lease.id, "wait": arguments.format_duration(wait), **codec.value_to_json(value)}
     return Request(
         method="POST",
         path=f"/locks/{quote_lock_name(name)}",

@@ -25,6 +25,7 @@ _ERROR_CLASSES: dict[str, type[MusterError]] = {
     "conflict": errors.ConflictError,
     "idempotency_mismatch": errors.ConflictError,
     "invalid_value": errors.ConflictError,
+    "lock_held": errors.LockHeldError,
     "no_leader": errors.UnavailableError,
     "not_ready": errors.UnavailableError,
     "overloaded": errors.UnavailableError,
@@ -66,9 +67,11 @@ class Request(Generic[T_co]):
     """A request without the address of a node, and the function that decodes its response.
 
     Attributes:
-        query: The query parameters. Those that are `None` or `False` are left out.
+        query: The query parameters. Those that are `None` or `False` are left out, except that a `consistency` of
+            `None` stands for the client's setting.
         to_leader: Whether to prefer the leader, because any other node would have to contact it.
-        reads_own_writes: Whether the node must first reach the highest revision that the client has seen.
+        reads_own_writes: Whether the node must first reach the highest revision that the client has seen. A local
+            read always does.
         streams: Whether the body of a successful response is read piece by piece.
         in_background: Whether the client makes this request by itself, for a lease, a lock or a cache.
         cluster_id: The cluster that the request's revisions or leases belong to.
@@ -95,6 +98,11 @@ class Request(Generic[T_co]):
     def writes(self) -> bool:
         """Whether the request changes data."""
         return self.kind is not Kind.READ
+
+    @property
+    def is_local_read(self) -> bool:
+        """Whether a node may respond from its own copy of `/kv` without a quorum."""
+        return self.query.get("consistency") == "local"
 
     def target(self, now: float) -> str:
         """Returns the path and the query, escaped, for a request that is sent now."""
@@ -132,6 +140,12 @@ class Response:
         """The revision in the `ETag`, also in the forms that compressing proxies make of it."""
         match = re.fullmatch(r'(?:W/)?"([0-9]+)(?:-[a-z]+)?"', self.headers.get("etag", ""))
         return int(match[1]) if match else None
+
+    @property
+    def staleness(self) -> float | None:
+        """The most seconds by which a read may lag behind the leader, if the node knows."""
+        milliseconds = self.header_number("muster-staleness-ms")
+        return None if milliseconds is None else milliseconds / 1000
 
     def header_number(self, name: str) -> int | None:
         """Returns a header as a number, if it is one."""

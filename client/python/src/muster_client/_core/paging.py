@@ -1,9 +1,10 @@
 """Results that come in pages. Each page brings the request for the next one, which is tied to the same cluster."""
 
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Generic, TypeVar
 
-from ..types import Duration, Entry, Event, Key
+from ..types import Duration, Entry, Event, Key, ReadConsistency
 from . import arguments, codec
 from .kv import freshness_query, optional_timeout
 from .messages import Request, Response
@@ -13,7 +14,7 @@ T = TypeVar("T")
 MAX_PAGE_SIZE = 1000
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True)
 class Chunk(Generic[T]):
     """The items of one page, and the request for the next page if there is one.
 
@@ -23,6 +24,7 @@ class Chunk(Generic[T]):
 
     items: tuple[T, ...]
     revision: int
+    staleness: float | None
     cluster_id: str | None
     next: "Request[Chunk[T]] | None"
 
@@ -34,7 +36,7 @@ def list_prefix(
     start_after: Key | None = None,
     keys_only: bool = False,
     revision: int | None = None,
-    linearizable: bool = False,
+    consistency: ReadConsistency | None = None,
     max_staleness: Duration | None = None,
     min_revision: int | None = None,
     page_size: int = MAX_PAGE_SIZE,
@@ -51,8 +53,8 @@ def list_prefix(
         start_after: Starts after this key.
         keys_only: Leaves the values empty.
         revision: Lists the keys as they were at this revision.
-        linearizable: Makes a quorum confirm that there is no newer state.
-        max_staleness: How many seconds the result may lag behind the leader.
+        consistency: As for `get`.
+        max_staleness: As for `get`.
         min_revision: Waits until the node has applied this revision.
         page_size: The number of keys per request, 1 to 1,000.
         timeout: The seconds for each page, including retries. By default, the client's timeout.
@@ -63,7 +65,7 @@ def list_prefix(
         "keys_only": keys_only,
         "limit": arguments.check_integer("page_size", page_size, 1, MAX_PAGE_SIZE),
     }
-    freshness = freshness_query(revision, linearizable, max_staleness, min_revision)
+    freshness = freshness_query(revision, consistency, max_staleness, min_revision)
 
     def decode(response: Response) -> Chunk[Entry]:
         page = codec.page_from_json(response.json())
@@ -73,10 +75,12 @@ def list_prefix(
             # Every node has the same keys at the first page's revision. But a new or restored cluster cannot read old
             # revisions until it has begun its history, so its later pages may show a later state.
             has_history = "muster-oldest-revision" in response.headers
-            position = {"revision": page.revision} if has_history else freshness
+            position: Mapping[str, str | bytes | int | None] = (
+                {"revision": page.revision, "consistency": "local"} if has_history else freshness
+            )
             query = {**selection, **position, "start_after": arguments.encode_key(page.next)}
-            next_request = replace(first, query=query, cluster_id=cluster_id, reads_own_writes=True, to_leader=False)
-        return Chunk(items=page.entries, revision=page.revision, cluster_id=cluster_id, next=next_request)
+            next_request = replace(first, query=query, cluster_id=cluster_id)
+        return Chunk(page.entries, page.revision, response.staleness, cluster_id, next_request)
 
     first = Request(
         path="/kv",
@@ -85,15 +89,19 @@ def list_prefix(
             **freshness,
             "start_after": None if start_after is None else arguments.encode_key(start_after),
         },
-        to_leader=linearizable,
-        reads_own_writes=not linearizable,
         timeout=optional_timeout(timeout),
         decode=decode,
     )
     return first
 
 
-def history(key: Key, *, revision: int | None = None, timeout: Duration | None = None) -> Request[Chunk[Event]]:
+def history(
+    key: Key,
+    *,
+    revision: int | None = None,
+    consistency: ReadConsistency | None = None,
+    timeout: Duration | None = None,
+) -> Request[Chunk[Event]]:
     """Iterates over the changes of a key that the history still has, newest first.
 
     Pages are fetched as the iteration proceeds, so the iteration raises the errors of `get`.
@@ -101,23 +109,25 @@ def history(key: Key, *, revision: int | None = None, timeout: Duration | None =
     Args:
         key: The key.
         revision: Leaves out the changes after this revision.
+        consistency: As for `get`.
         timeout: The seconds for each page, including retries. By default, the client's timeout.
     """
 
     def decode(response: Response) -> Chunk[Event]:
         page = response.json()
         cluster_id = response.headers.get("muster-cluster")
+        next_query = {"revision": page["next"], "consistency": "local"}
         return Chunk(
             items=tuple(codec.event_from_json(event) for event in page["events"]),
             revision=response.header_number("muster-revision") or 0,
+            staleness=response.staleness,
             cluster_id=cluster_id,
-            next=replace(first, query={"revision": page["next"]}, cluster_id=cluster_id) if page["next"] else None,
+            next=replace(first, query=next_query, cluster_id=cluster_id) if page["next"] else None,
         )
 
     first = Request(
         path=f"/history/{arguments.quote_key(key)}",
-        query={"revision": None if revision is None else arguments.check_integer("revision", revision, minimum=1)},
-        reads_own_writes=True,
+        query=freshness_query(revision, consistency, None, None),
         timeout=optional_timeout(timeout),
         decode=decode,
     )

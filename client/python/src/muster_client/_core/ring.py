@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 from ..errors import InvalidArgumentError
-from ..types import Consistency, Duration, RingEntry, RingWriteResult, Value
+from ..types import Consistency, Duration, RingEntry, RingTombstone, RingWriteResult, Value
 from . import arguments, codec
 from .kv import optional_timeout
 from .messages import Kind, Request, Response
@@ -11,8 +11,8 @@ from .messages import Kind, Request, Response
 MAX_CONTEXT = 64 << 10
 
 
-def get(key: str, *, consistency: Consistency = "quorum", timeout: Duration | None = None) -> Request[RingEntry]:
-    """Reads the latest value of a key. For an absent key, the entry has a context, and its `value` is `None`.
+def get(key: str, *, consistency: Consistency = "quorum", timeout: Duration | None = None) -> Request[RingEntry | None]:
+    """Reads the latest value of a key, and returns `None` if it is absent.
 
     If there are concurrent values, a write with the entry's context keeps the others. `siblings` returns them all.
 
@@ -24,17 +24,17 @@ def get(key: str, *, consistency: Consistency = "quorum", timeout: Duration | No
         path=_key_path(key),
         query={"consistency": _check_consistency(consistency)},
         timeout=optional_timeout(timeout),
-        decode=lambda response: _decode_entry(key, response),
+        decode=lambda response: _decode_entry(key, response) if response.is_success else None,
     )
 
 
 def siblings(
     key: str, *, consistency: Consistency = "quorum", timeout: Duration | None = None
-) -> Request[list[RingEntry]]:
+) -> Request[list[RingEntry | RingTombstone]]:
     """Reads all concurrent values of a key, latest first. The arguments and errors are those of `get`.
 
     All entries have the same context, so a write with that context replaces them all. The list is never empty: an
-    absent key has one entry whose `value` is `None`.
+    absent key has one `RingTombstone`, whose context replaces the key's deletes.
     """
     return Request(
         path=_key_path(key),
@@ -62,7 +62,7 @@ def put(
         value: Any bytes, or text to store as UTF-8.
         json: An object to store as JSON, instead of `value`.
         context: Replaces only the values that this context of a read or a write identifies, and keeps the others as
-            siblings. By default, the write replaces all current values.
+            siblings. After a `get` of an absent key, pass `EMPTY_CONTEXT`. By default, the write replaces all values.
         ttl: Lets the value expire this many seconds after the write, at least 1.
         content_type: The media type that readers receive.
         consistency: How many owners must have the write on disk.
@@ -109,23 +109,26 @@ def _check_consistency(consistency: Consistency) -> str:
 def _decode_entry(key: str, response: Response) -> RingEntry:
     return RingEntry(
         key=key,
-        value=response.body if response.is_success else None,
-        content_type=response.headers.get("content-type") if response.is_success else None,
+        value=response.body,
+        content_type=codec.normalize_content_type(response.headers.get("content-type")),
         ttl=None,
         siblings=response.header_number("muster-siblings") or 1,
         context=response.headers["muster-context"],
     )
 
 
-def _decode_siblings(key: str, response: Response) -> list[RingEntry]:
+def _decode_siblings(key: str, response: Response) -> list[RingEntry | RingTombstone]:
     entry = _decode_entry(key, response)
+    tombstone = RingTombstone(key=key, context=entry.context)
     if response.status == 404:
-        return [entry]
+        return [tombstone]
     return [
-        replace(
+        tombstone
+        if sibling.get("deleted")
+        else replace(
             entry,
-            value=None if sibling["value"] is None else codec.value_from_json(sibling["value"]),
-            content_type=sibling["content_type"],
+            value=codec.value_from_json(sibling),
+            content_type=codec.normalize_content_type(sibling.get("content_type")),
             ttl=sibling["ttl_ms"] / 1000 if "ttl_ms" in sibling else None,
         )
         for sibling in response.json()["siblings"]

@@ -69,14 +69,14 @@ class Routes:
         node = self._find(endpoint)
         return node is not None and node.failures == 0
 
-    def record_response(self, endpoint: str, node_id: str | None, leader_id: str | None, *, to_leader: bool) -> None:
-        """Records a response, which ends the node's backoff. After a read, later reads stay with this node."""
+    def record_response(self, endpoint: str, node_id: str | None, leader_id: str | None, *, keeps_reads: bool) -> None:
+        """Records a response, which ends the node's backoff. With `keeps_reads`, later reads stay with this node."""
         self._leader_id = leader_id or self._leader_id
         if node := self._find(endpoint):
             node.id = node_id or node.id
             node.failures = 0
             node.avoid_until = -math.inf
-            if not to_leader:
+            if keeps_reads:
                 self._nodes = [node, *self._all_except(node)]
 
     def record_failure(self, endpoint: str, now: float) -> None:

@@ -1,10 +1,14 @@
 """The checked settings of a client."""
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 from urllib.parse import urlsplit
 
 from ..errors import InvalidArgumentError
+from ..types import ReadConsistency
+
+NODE_PORT = 8050
+REGISTRY_PORT = 8080
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -14,7 +18,6 @@ class Settings:
     Attributes:
         scheme: The scheme of discovered addresses.
         has_implicit_addresses: Whether the addresses come from the environment or are the default.
-        authorization: The `Authorization` header for nodes. Registries never get it.
     """
 
     endpoints: tuple[str, ...] = ()
@@ -27,10 +30,10 @@ class Settings:
     timeout: float = 10.0
     attempt_timeout: float = 2.0
     hedge_after: float = 0.3
-    authorization: str | None = field(default=None, repr=False)
+    consistency: ReadConsistency = "linearizable"
     ca: Path | None = None
     cert: Path | None = None
-    key: Path | None = None
+    cert_key: Path | None = None
 
 
 def parse_discovered_endpoint(address: str, scheme: str) -> str:
@@ -40,8 +43,11 @@ def parse_discovered_endpoint(address: str, scheme: str) -> str:
     return parse_endpoint(address, scheme)
 
 
-def parse_endpoint(address: str, default_scheme: str) -> str:
-    """Brings `host:port`, with or without a scheme, into the form `scheme://host:port`."""
+def parse_endpoint(address: str, default_scheme: str, default_port: int = NODE_PORT) -> str:
+    """Brings `host:port`, with or without a scheme, into the form `scheme://host:port`.
+
+    Without a port, an address with a scheme gets the scheme's port, and a host alone gets `default_port`.
+    """
     if "@" in address:
         raise InvalidArgumentError("an address cannot contain credentials; pass user and password instead")
     invalid = InvalidArgumentError(
@@ -49,7 +55,8 @@ def parse_endpoint(address: str, default_scheme: str) -> str:
     )
     try:
         url = urlsplit(address if "://" in address else f"{default_scheme}://{address}")
-        port = {"http": 80, "https": 443}[url.scheme] if url.port is None else url.port
+        usual_port = {"http": 80, "https": 443}[url.scheme] if "://" in address else default_port
+        port = usual_port if url.port is None else url.port
         host = (url.hostname or "").encode("idna").decode()
     except (ValueError, KeyError) as error:
         raise invalid from error

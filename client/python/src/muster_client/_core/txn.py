@@ -21,7 +21,7 @@ _RELATIONS = {"==": "equal", "!=": "not_equal", "<": "less", ">": "greater"}
 
 @dataclass(frozen=True, slots=True)
 class Condition:
-    """A condition of a transaction, such as `Condition.revision("stock", "==", 41)`.
+    """A condition of a transaction, such as `Condition.modify_revision("stock", "==", 41)`.
 
     The revisions and the version of an absent key are 0, and a condition on its value never holds. With `prefix=True`,
     the condition must hold for every key that starts with `key`.
@@ -40,9 +40,9 @@ class Condition:
         return _compare(key, prefix, "==", {"exists": False})
 
     @staticmethod
-    def revision(key: Key, relation: Relation, revision: int, *, prefix: bool = False) -> "Condition":
+    def modify_revision(key: Key, relation: Relation, revision: int, *, prefix: bool = False) -> "Condition":
         """Compares the revision that last wrote the key."""
-        return _compare(key, prefix, relation, {"revision": arguments.check_integer("revision", revision)})
+        return _compare(key, prefix, relation, {"modify_revision": arguments.check_integer("revision", revision)})
 
     @staticmethod
     def create_revision(key: Key, relation: Relation, revision: int, *, prefix: bool = False) -> "Condition":
@@ -57,7 +57,7 @@ class Condition:
     @staticmethod
     def value(key: Key, relation: Relation, value: Value, *, prefix: bool = False) -> "Condition":
         """Compares the value, in byte order."""
-        return _compare(key, prefix, relation, {"value": codec.value_to_json(arguments.encode_value(value))})
+        return _compare(key, prefix, relation, codec.value_to_json(arguments.encode_value(value)))
 
     @staticmethod
     def lease(key: Key, relation: Relation, lease: HasLeaseId | str, *, prefix: bool = False) -> "Condition":
@@ -83,7 +83,7 @@ class Operation:
     ) -> "Operation":
         """Writes a key, and gives a `PutResult`. No other operation of the branch may write or delete that key."""
         body, content_type = arguments.encode_content(value, json, content_type)
-        fields = {"key": _key_to_json(key), "value": codec.value_to_json(body)}
+        fields = {"key": _key_to_json(key), **codec.value_to_json(body)}
         if content_type:
             fields["content_type"] = content_type
         return Operation({"put": {**fields, **arguments.format_expiry(ttl, lease)}})
@@ -100,9 +100,9 @@ class Operation:
         return Operation({"delete": {"key": _key_to_json(key)}})
 
     @staticmethod
-    def delete_prefix(prefix: Key, *, everything: bool = False) -> "Operation":
+    def delete_prefix(prefix: Key, *, all: bool = False) -> "Operation":
         """Deletes all keys with a prefix, and gives a `DeleteResult`."""
-        encoded = check_prefix_to_delete(prefix, everything)
+        encoded = check_prefix_to_delete(prefix, all)
         return Operation({"delete_prefix": {"prefix": codec.key_to_json(encoded), "all": not encoded}})
 
     @staticmethod

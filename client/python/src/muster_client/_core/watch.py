@@ -51,9 +51,10 @@ class WatchCursor:
 
     def connect_request(self, *, in_background: bool) -> Request[None]:
         """Returns the request that starts or resumes the watch."""
+        options: dict[str, bool | str] = {"previous": self._previous, "progress": PROGRESS_INTERVAL}
         return Request(
             path="/watch",
-            query={**self._keys, "previous": self._previous, "progress": PROGRESS_INTERVAL, "from": self._resume_from},
+            query={**self._keys, **options, "start_revision": self._resume_from},
             reads_own_writes=self._resume_from is None,
             streams=True,
             in_background=in_background,
@@ -150,14 +151,14 @@ def watch_prefix(prefix: Key = "", *, start_revision: int | None = None, previou
 
 
 def watch_key(key: Key, *, start_revision: int | None = None, previous: bool = False) -> WatchCursor:
-    """Watches one key, like `watch`."""
+    """Watches one key, like `watch_prefix`."""
     return WatchCursor({"key": arguments.encode_key(key)}, start_revision, previous)
 
 
 def watch_range(
     start: Key, end: Key | None = None, *, start_revision: int | None = None, previous: bool = False
 ) -> WatchCursor:
-    """Watches the keys from `start` up to but excluding `end`, like `watch`."""
+    """Watches the keys from `start` up to but excluding `end`, like `watch_prefix`."""
     keys = {"start": arguments.encode_prefix(start)}
     if end is not None:
         keys["end"] = arguments.encode_prefix(end)

@@ -129,11 +129,11 @@ class CacheFeeder(Resource):
 
     async def _list_keys(self) -> Snapshot:
         # The first page is linearizable, so that a node that is behind cannot take the cache back in time.
-        first = page = await self.engine.call_in_background(paging.list_prefix(self.prefix, linearizable=True))
+        first = page = await self.engine.call_in_background(paging.list_prefix(self.prefix, consistency="linearizable"))
         entries = {entry.key: entry for entry in page.items}
         while page.next:
             # Insist on one revision, even while a new cluster has not yet begun its history.
-            request = replace(page.next, query={**page.next.query, "revision": first.revision, "consistency": None})
+            request = replace(page.next, query={**page.next.query, "revision": first.revision, "consistency": "local"})
             page = await self.engine.call_in_background(request)
             entries.update((entry.key, entry) for entry in page.items)
         return Snapshot(entries, first.revision, first.cluster_id)

@@ -70,9 +70,9 @@ class CacheFile:
         prefix = arguments.encode_prefix(self.prefix)
         entries = {}
         for item in contents["entries"]:
-            entry = codec.entry_from_json(item)
-            if "value" not in item or not arguments.encode_key(entry.key).startswith(prefix):
-                raise ValueError(f"the entry {entry.key} has no value or lacks the prefix")
+            entry = codec.entry_from_json({**item, "base64": item["value"]})
+            if not arguments.encode_key(entry.key).startswith(prefix):
+                raise ValueError(f"the entry {entry.key} lacks the prefix")
             entries[entry.key] = entry
         age = max(time.time() - contents["saved_at_ms"] / 1000, 0)
         return CacheState(Snapshot(entries, revision, contents["cluster"], is_stale=True), now() - age)

@@ -1,4 +1,4 @@
-"""The TLS settings. Their files are read again when they change."""
+"""The login and the TLS settings. The files are read again when they change."""
 
 import logging
 import ssl
@@ -22,15 +22,19 @@ RELOAD_INTERVAL = 1.0
 
 
 class Credentials:
-    """The credentials that come from files.
+    """The credentials of a client, which its forked successors share.
+
+    Attributes:
+        authorization: The `Authorization` header for nodes. Registries never get it.
 
     Raises:
         InvalidArgumentError: A file cannot be used.
     """
 
-    def __init__(self, settings: Settings) -> None:
+    def __init__(self, settings: Settings, authorization: str | None) -> None:
+        self.authorization = authorization
         self._settings = settings
-        self._contexts = _Reloading([settings.ca, settings.cert, settings.key], self._load_contexts)
+        self._contexts = _Reloading([settings.ca, settings.cert, settings.cert_key], self._load_contexts)
 
     @property
     def context(self) -> ssl.SSLContext:
@@ -62,7 +66,7 @@ class Credentials:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         if self._settings.cert:
             # Without a password, OpenSSL would prompt for one if the key is encrypted.
-            context.load_cert_chain(self._settings.cert, self._settings.key, password="")
+            context.load_cert_chain(self._settings.cert, self._settings.cert_key, password="")
         return context
 
 

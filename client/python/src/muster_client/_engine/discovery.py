@@ -98,6 +98,33 @@ class Discovery:
             search = partial(self._search_registries, min(self._settings.timeout, REFRESH_INTERVAL))
             self._start_search_when_due("registries", URGENT_REFRESH_INTERVAL, search)
 
+    async def read_elsewhere_when_due(self, attempt: Attempt, deadline: float) -> Response | None:
+        """Repeats a local read at the other nodes, and moves later reads to the first one that has a leader.
+
+        Returns that node's response if it comes soon. Otherwise the search continues in the background.
+        """
+        routes = self._cluster.routes
+        found: list[Response] = []
+
+        async def read(endpoint: str) -> Response:
+            if endpoint == attempt.endpoint:
+                self._transport.rotate_addresses(endpoint)
+            response = await self._fetch(endpoint, attempt.request)
+            if "muster-leader" not in response.headers or self._cluster.is_foreign(response):
+                raise UnavailableError(f"{endpoint} has no leader either")
+            return response
+
+        async def search() -> None:
+            with contextlib.suppress(MusterError):
+                found.append(await first_success(read, others, self._settings.hedge_after / 6))
+                if routes is self._cluster.routes:
+                    self._cluster.record_response(found[0], keeps_reads=True)
+
+        others = [it for it in routes.endpoints if it != attempt.endpoint or self._transport.count_addresses(it) > 1]
+        if others and (task := self._start_search_when_due("leader", URGENT_REFRESH_INTERVAL, search)):
+            await asyncio.wait([task], timeout=min(self._settings.hedge_after, deadline - now()))
+        return found[0] if found else None
+
     async def follow_registries(self) -> None:
         """Asks all registries. Follows the first record that the rules allow, and any record that replaces it."""
         asked = [spawn(self._fetch_cluster(registry, TIMEOUT)) for registry in self._settings.registries]
@@ -126,10 +153,12 @@ class Discovery:
 
     def _start_search_when_due(
         self, kind: str, interval: float, search: Callable[[], Coroutine[Any, Any, None]]
-    ) -> None:
+    ) -> asyncio.Task[None] | None:
         started_at, task = self._searches.get(kind, (-math.inf, None))
         if now() - started_at >= interval and (task is None or task.done()):
             self._searches[kind] = (now(), spawn(search()))
+            return self._searches[kind][1]
+        return None
 
     async def _find_cluster(self, timeout: float) -> None:
         """Pins the client to the recorded cluster, or else to the cluster of a majority of its endpoints."""

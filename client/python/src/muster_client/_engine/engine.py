@@ -53,7 +53,7 @@ class Engine:
         self.update_gates: weakref.WeakValueDictionary[str, asyncio.Semaphore] = weakref.WeakValueDictionary()
         self.lock_polls = asyncio.Semaphore(MAX_LOCK_POLLS)
         self.is_closed = False
-        self._credentials = credentials
+        self.credentials = credentials
         self._permits = asyncio.Semaphore(MAX_CONCURRENT_CALLS)
         self._closing: asyncio.Task[None] | None = None
         self._is_disconnected = False
@@ -73,7 +73,7 @@ class Engine:
             return self
         if current_thread() not in self._successors:
             latest = [self, *self._successors.values()][-1]
-            successor = Engine(self.cluster.settings, self._credentials)
+            successor = Engine(self.cluster.settings, self.credentials)
             successor.cluster.inherit(latest.cluster)
             successor.is_closed = latest.is_closed
             self._successors.setdefault(current_thread(), successor)
@@ -174,7 +174,10 @@ class Engine:
                 if isinstance(error, NoResponseError):
                     call.handle_failure(attempt, error, now())
                 elif self._handle_response(call, attempt, *task.result()):
-                    return task.result()
+                    response, stream = task.result()
+                    if attempt.request.is_local_read and "muster-leader" not in response.headers:
+                        response = await self.discovery.read_elsewhere_when_due(attempt, call.deadline) or response
+                    return response, stream
         finally:
             if watcher:
                 abandon(watcher)

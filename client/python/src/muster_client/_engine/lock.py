@@ -13,7 +13,7 @@ from .._core.messages import Request, TemporaryProxyError
 from .._core.retry import is_temporary
 from .._core.txn import Condition, txn
 from .._core.watch import watch_key
-from ..errors import ConflictError, LockLostError, LockTimeoutError, MusterError, NotFoundError, ProtocolError
+from ..errors import LockHeldError, LockLostError, MusterError, NotFoundError, ProtocolError
 from ..types import Duration, Holder, Key, TxnResult, Value
 from . import descriptors
 from .engine import Engine
@@ -33,21 +33,25 @@ class LockKeeper(LeaseKeeper):
 
     holder: Holder
     gate: asyncio.Semaphore | None = None
-    """For a mutex, lets one local user at a time wait for the lock. The mutex takes it back once the lock is held."""
+    """Lets one user of a `Lock` at a time wait for the lock. The `Lock` takes it back once the lock is held."""
 
     def __init__(
         self, engine: Engine, name: Key, ttl: Duration, wait: float, value: bytes, on_lost: Callable[[], object] | None
     ) -> None:
         super().__init__(engine, ttl, on_lost)
         leases.quote_lock_name(name)  # Raises for an invalid name, before a lease is granted.
-        self._name = name
-        self._wait = wait
+        self.name = name
+        self.set_wait(wait)
         self._value = value
         self._has_passed_gate = False
         # A daemon thread is still working while the process exits.
         self.closes_at_exit = not threading.current_thread().daemon
+
+    def set_wait(self, wait: float) -> None:
+        """Sets how many seconds the start waits for other holders."""
+        self._wait = wait
         # Even a lock that is free takes a few requests, so a short wait alone would be too short.
-        self.start_timeout = wait + engine.cluster.settings.attempt_timeout
+        self.start_timeout = wait + self.engine.cluster.settings.attempt_timeout
 
     def report_dropped(self) -> None:
         """Logs that the application has no way left to release the lock. Any thread may call it."""
@@ -58,7 +62,7 @@ class LockKeeper(LeaseKeeper):
             if self.remaining > 0:
                 logger.warning(
                     "lock %r is held, but nothing refers to it any more; it stays held until the client is closed",
-                    self._name,
+                    self.name,
                 )
 
         if not self.is_closed and not sys.is_finalizing():
@@ -70,7 +74,7 @@ class LockKeeper(LeaseKeeper):
         if self.gate:
             self._has_passed_gate = await acquire_permit(self.gate, self._wait)
             if not self._has_passed_gate:
-                raise self._timeout_error()
+                raise self._held_error()
         await self._grant_lease()
         self.holder = await self._poll_until_acquired(deadline)
         self._spawn(self._report_loss())
@@ -88,9 +92,9 @@ class LockKeeper(LeaseKeeper):
                     return holder
             except NotFoundError:
                 self._mark_lost("its lease has ended")
-            except ConflictError:
+            except LockHeldError:
                 if now() >= deadline:
-                    raise self._timeout_error() from None
+                    raise self._held_error() from None
                 if not descriptors.has_room(descriptors.LOCK_SHARE):
                     await asyncio.sleep(min(POLL_PAUSE, deadline - now()))
             except MusterError as error:
@@ -102,10 +106,10 @@ class LockKeeper(LeaseKeeper):
     async def _request_lock(self, wait: float) -> Holder:
         if not descriptors.has_room(descriptors.LOCK_SHARE):
             async with self.engine.lock_polls:
-                return await self._call_during_start(leases.acquire(self._name, self.grant, self._value, 0))
+                return await self._call_during_start(leases.acquire(self.name, self.grant, self._value, 0))
         descriptors.waiting.add(self)
         try:
-            return await self._call_during_start(leases.acquire(self._name, self.grant, self._value, wait))
+            return await self._call_during_start(leases.acquire(self.name, self.grant, self._value, wait))
         finally:
             descriptors.waiting.discard(self)
 
@@ -136,11 +140,11 @@ class LockKeeper(LeaseKeeper):
             while (await self.engine.call(_check_holder(self.holder))).succeeded:
                 await stream.wait_for_event()
 
-    def _timeout_error(self) -> LockTimeoutError:
-        return LockTimeoutError(f"timed out after {self._wait:g} s waiting for lock {self._name!r}")
+    def _held_error(self) -> LockHeldError:
+        return LockHeldError(f"lock {self.name!r} is still held after a wait of {self._wait:g} s", code="lock_held")
 
     def _loss_error(self, reason: str) -> LockLostError:
-        return LockLostError(f"lock {self._name!r} was lost: {reason}")
+        return LockLostError(f"lock {self.name!r} was lost: {reason}")
 
     async def _clean_up(self, timeout: float | None) -> None:
         try:
@@ -161,26 +165,25 @@ def open_lock(
     name: Key,
     *,
     ttl: Duration = 10,
-    timeout: Duration | None = None,
+    wait: Duration | None = None,
     value: Value = b"",
     on_lost: Callable[[], object] | None = None,
 ) -> LockKeeper:
-    """Waits for a lock, and holds it until it is released. Clients get the lock in the order in which they asked.
+    """Returns a lock without sending anything. A `with` block or `acquire` waits for it, and holds it.
 
-    The holder's reads include the writes of all earlier holders. The lock is not reentrant. If the wait is cancelled or
-    interrupted, the client leaves the lock's queue. The result serves one `with` block; to keep a lock for repeated
-    use, call `mutex`.
+    Clients get the lock in the order in which they asked, and the holder's reads include the writes of all earlier
+    holders. The lock is not reentrant. If the wait is cancelled or interrupted, the client leaves the lock's queue.
 
     Args:
         name: The name of the lock, 1 to 256 bytes.
         ttl: The seconds for which the lock outlives a holder that has died, at least 1.
-        timeout: How many seconds to wait. If the cluster is slow to respond, the call takes up to the client's
-            `attempt_timeout` longer. By default there is no limit, and 0 tries once.
+        wait: How many seconds to wait for other holders. If the cluster is slow to respond, acquiring takes up to
+            the client's `attempt_timeout` longer. By default there is no limit, and 0 tries once.
         value: Up to 2 KiB that other clients can read with `holder`, such as this process's address.
         on_lost: Called once if the lock is lost: in a new thread, or in the event loop of an `AsyncClient`.
 
     Raises:
-        LockTimeoutError: Another client still held the lock after `timeout`.
+        LockHeldError: At the start of a `with` block, someone else still held the lock after `wait`.
         UnavailableError: The cluster was unavailable at the start of the wait, or at its end.
     """
-    return LockKeeper(engine, name, ttl, arguments.check_wait(timeout), leases.check_lock_value(value), on_lost)
+    return LockKeeper(engine, name, ttl, arguments.check_wait(wait, "wait"), leases.check_lock_value(value), on_lost)

@@ -70,7 +70,7 @@ class Transport:
         """
         endpoint = attempt.endpoint
         deadline = now() + attempt.timeout
-        authorization = self._settings.authorization
+        authorization = self._credentials.authorization
         addresses = self._rank_addresses(attempt)
         has_idle_connection = addresses and self._find_idle_connection(endpoint, addresses[0])
         if not has_idle_connection or self._resolver(endpoint).has_failed:
@@ -107,6 +107,10 @@ class Transport:
     def avoid(self, connection: Connection) -> None:
         """Makes later requests prefer the other addresses of the connection's endpoint."""
         self._resolver(connection.endpoint).avoid(connection.address)
+
+    def rotate_addresses(self, endpoint: str) -> None:
+        """Makes later requests prefer the next address of the endpoint."""
+        self._resolver(endpoint).avoid(self.addresses(endpoint)[0])
 
     async def read_stream(self, connection: Connection, timeout: float) -> bytes:
         """Returns the next part of a streamed body.

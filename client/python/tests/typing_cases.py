@@ -1,0 +1,25 @@
+"""Never runs. mypy must accept each line without an ignore, and it reports an ignore that is not needed."""
+
+from muster_client import AsyncClient, Client
+
+
+def use_blocking_client(client: Client) -> list[str]:
+    client.put("k", "v", if_revision=1, ttl=5)
+    client.put("k", json=None, if_absent=True)
+    client.put("k")  # type: ignore[call-overload]
+    client.put("k", "v", json=1)  # type: ignore[call-overload]
+    client.put("k", "v", if_absent=True, if_revision=1)  # type: ignore[call-overload]
+    client.put("k", "v", if_absent=True, if_exists=True)  # type: ignore[call-overload]
+    client.put("k", "v", tll=5)  # type: ignore[call-overload]
+    client.lock("l").check()  # type: ignore[attr-defined]
+    texts = [event.entry.text for event in client.watch_key("k") if event.type == "put"]
+    if entry := client.ring.get("k"):
+        texts.append(entry.value.decode())
+    return texts + [sibling.value.decode() for sibling in client.ring.siblings("k") if sibling]
+
+
+async def use_async_client(client: AsyncClient) -> list[str]:
+    written = await client.put("k", "v")
+    await client.put("k")  # type: ignore[call-overload]
+    events = client.watch_prefix("k", start_revision=written.revision)
+    return [event.entry.text async for event in events if event.type == "put"]
