@@ -37,7 +37,10 @@ impl Archiver {
             return Ok(false);
         }
         if let (None, None, Some(newest)) = (own, inherited, ids.last()) {
-            return Err(ArchiveError::OtherCluster(newest.cluster));
+            let why =
+                format!("does not archive to {}: {}", self.bucket.location, ArchiveError::OtherCluster(newest.cluster));
+            self.report_message(Problem::Succession, Some(why));
+            return Ok(false);
         }
 
         // A record may be about another archive. The location also identifies an archive that was emptied.

@@ -12,6 +12,7 @@ use muster_store::model::records;
 
 use super::core::Finding;
 use super::status::Problem;
+use super::succession::describe_successor;
 use super::uploader::Uploader;
 use super::{Archiver, Outcome, has_matching_encryption, run_blocking};
 use crate::archive::{
@@ -72,6 +73,9 @@ impl Archiver {
         }
         let cursor = self.cursor().filter(|cursor| Some(cursor.timeline.cluster) == self.view.cluster_id());
         let cursor = cursor.ok_or_else(|| ArchiveError::local("this cluster has not uploaded anything yet"))?;
+        if let Some(successor) = self.find_successor(cursor.timeline, &Timeline::list(&self.bucket).await?) {
+            return Err(ArchiveError::local(describe_successor(successor)));
+        }
         let branches = Branch::read(self.bucket.clone(), cursor.timeline, &self.context.secrets()).await?;
         let own = branches.into_iter().find(|branch| branch.epoch.is_none_or(|epoch| epoch == cursor.epoch));
         let not_continued = || ArchiveError::local("this node's log does not continue the archived log");
