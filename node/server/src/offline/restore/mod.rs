@@ -404,7 +404,7 @@ fn load_source(
     // A wrong checksum explains any other error.
     let BackupSummary { description, checksum, ring_time, is_secured } =
         source.verify_and_summarize(head, how.without_ring)?;
-    let has_ring = loaded?;
+    let (has_ring, inherited) = loaded?;
     remove_path_if_exists(&dir.join(REPLAY))?;
     let id = RestoreId { checksum, has_ring, is_clone: how.purpose.clone, time: now.as_secs() };
 
@@ -423,7 +423,6 @@ fn load_source(
     if !how.purpose.isolated {
         notes.push(records::ASSEMBLING.set(true));
     }
-    let inherited = settings::replaced_clusters(&storage.state().subscribe_configuration().borrow());
     predecessors.retain(|id| is_successor(how) && !inherited.contains(id));
     if is_successor(how) {
         let note = records::Replacement {
@@ -452,7 +451,8 @@ fn is_successor(how: &Restore) -> bool {
     !how.purpose.clone && !how.purpose.isolated
 }
 
-/// Loads `/kv`, which continues at `revision`, and the ring. Returns whether the ring had any records.
+/// Loads `/kv`, which continues at `revision`, and the ring. Returns whether the ring had any records, and the clusters
+/// that the source had replaced.
 fn load_keyspaces(
     storage: &Storage,
     node: Uuid,
@@ -461,12 +461,18 @@ fn load_keyspaces(
     source: &mut Source,
     how: &Restore,
     flags: &Flags,
-) -> Result<bool, Box<dyn Error + Send + Sync>> {
+) -> Result<(bool, Vec<Uuid>), Box<dyn Error + Send + Sync>> {
     let now = world::wall_clock();
+    let mut inherited = Vec::new();
     storage.state().load_backup(LOADED_POSITION, revision, now.as_millis() as u64, |add| {
         let loaded = source.for_each_item(&mut |item| match item {
             Item::Setting(name, _) if !settings::is_kept_by_restore(&name, is_successor(how)) => Ok(()),
-            item => add(validate_backup_item(item, head)?).map_err(io::Error::other),
+            item => {
+                if let Item::Setting(name, _) = &item {
+                    inherited.extend(settings::parse_replaced_cluster(name));
+                }
+                add(validate_backup_item(item, head)?).map_err(io::Error::other)
+            }
         });
         loaded.map_err(StateError::io)
     })?;
@@ -482,7 +488,7 @@ fn load_keyspaces(
             ring::restore_ring_records(storage, node, &flags.name, head.made.min(now.as_secs()), records)?;
         }
     }
-    Ok(has_ring)
+    Ok((has_ring, inherited))
 }
 
 /// Returns `item`, or an error if it violates a limit that every write to a running cluster must satisfy.
