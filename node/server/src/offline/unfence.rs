@@ -3,20 +3,24 @@
 //! A fenced node has changed nothing but its identity, so it is enough to remove the takeover from there.
 
 use muster_store::datadir::identity::Identity;
-use muster_store::datadir::state::{Command, DirError};
+use muster_store::datadir::state::{Command, DirError, DirRefusal};
+use muster_store::storage;
 
 use crate::flags::Flags;
 
 /// Removes the takeover from the identity in `--data-dir`, and returns the text for the operator.
 ///
 /// # Errors
-/// Fails if the node is running, if the directory holds no node, or if its identity cannot be read or written.
+/// Fails if the node is running, if the directory holds no node or has been through `rejoin`, or if its identity cannot be read or written.
 pub fn run_unfence_command(flags: &Flags) -> Result<String, DirError> {
     let (locked, ..) = Command::Unfence.lock(&flags.data_dir)?;
     let (mut identity, _) = Identity::read(locked.path())?;
     let Some(successor) = identity.takeover().map(|takeover| takeover.successor) else {
         return Ok(format!("The node in {} is not fenced; nothing was changed.\n", flags.data_dir.display()));
     };
+    if identity.takeover().is_some_and(|it| !it.fences(storage::read_cluster_id(locked.path()).ok().flatten())) {
+        return Err(DirError::Refused(flags.data_dir.clone(), DirRefusal::HasRejoined));
+    }
     identity.clear_takeover()?;
     let name = identity.cluster_name().unwrap_or(&flags.cluster);
     Ok(format!(

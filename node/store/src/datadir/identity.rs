@@ -439,7 +439,6 @@ impl Identity {
     pub fn clear_takeover(&mut self) -> Result<(), IdentityError> {
         self.update_and_save(|content| {
             let Some(takeover) = content.takeover.take() else { return };
-            content.former_cluster.take_if(|id| *id == takeover.successor);
             content.peers.push(takeover.address.to_string());
         })
     }

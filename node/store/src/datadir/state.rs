@@ -114,6 +114,13 @@ pub enum DirRefusal {
     /// A restore would replace files that may be needed.
     #[error("it is not empty; nothing was changed. Move it away, or name another --data-dir")]
     NotEmpty,
+    /// The data of the replaced cluster is no longer in use.
+    #[error(
+        "it has been through `rejoin`, so the old cluster's data is in a set-aside-* subdirectory; nothing was changed. Do \
+         not start it for the old cluster. If it was never started, copy that subdirectory, add `ring` to the copy, and use \
+         the copy instead"
+    )]
+    HasRejoined,
     /// The last restore did not finish.
     #[error("it holds a partial backup, because a restore was interrupted or has failed; restore an intact backup")]
     PartialRestore,

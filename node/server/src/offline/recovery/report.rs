@@ -57,7 +57,7 @@ pub(super) fn describe_disk(dir: &Path, survivor: &Survivor) -> String {
 pub(super) fn format_recovery_advice(dir: &Path, survivor: &Survivor, is_isolated: bool) -> String {
     let Survivor { contents: found, cluster_id, node, reachable_members: reached, .. } = survivor;
     if is_isolated {
-        return format_isolation_advice(dir, *cluster_id, "", describe_ring_loss(dir, Some(&found.layout)));
+        return format_isolation_advice(dir, *cluster_id, "");
     }
     if survivor.is_only_voter() {
         let next = match survivor.identity.takeover().filter(|it| it.fences(Some(*cluster_id))) {
@@ -114,19 +114,13 @@ pub(super) fn format_recovery_advice(dir: &Path, survivor: &Survivor, is_isolate
 }
 
 /// Formats the preview of `recover --isolated`. `more_flags` are added to the command that it suggests.
-pub(super) fn format_isolation_advice(
-    dir: &Path,
-    cluster_id: Uuid,
-    more_flags: &str,
-    ring_loss: Option<String>,
-) -> String {
+pub(super) fn format_isolation_advice(dir: &Path, cluster_id: Uuid, more_flags: &str) -> String {
     format!(
         "Nothing was changed. To read this data on a node of its own, which replaces no cluster:\n\n  muster-node recover \
          --isolated --data-dir {} --confirm {cluster_id}{more_flags}\n\n\
          - Run this only on a copy. THE DIRECTORY CAN NEVER SERVE ITS CLUSTER AGAIN.\n\
-         - The copy lacks the writes that only other nodes have.\n{}",
+         - The copy lacks the writes and the ring keys (/d) that only other nodes have.\n",
         dir.display(),
-        ring_loss.map(|loss| format!("- {loss}\n")).unwrap_or_default()
     )
 }
 

@@ -166,7 +166,7 @@ fn format_advice(dir: &Path, identity: &Identity, cluster_id: Uuid, recover: &Re
     let contents = read_disk_contents(dir).ok();
     let ring_loss = report::describe_ring_loss(dir, contents.as_ref().map(|it| &it.layout));
     if recover.isolated {
-        return format!("\n{}", report::format_isolation_advice(dir, cluster_id, flag, ring_loss));
+        return format!("\n{}", report::format_isolation_advice(dir, cluster_id, flag));
     }
     let losses = report::describe_known_losses(identity, cluster_id).into_iter().chain(ring_loss);
     let losses = String::from_iter(losses.map(|loss| format!("- {loss}\n")));
