@@ -188,7 +188,7 @@ fn a_takeover_fences_a_running_quorum_and_can_be_undone() {
             machines.stop(2, false);
         }
         for machine in 0..2 {
-            machines.stop(machine, true);
+            machines.stop(machine, false);
             machines.unfence(machine);
             machines.start(machine);
         }

@@ -73,7 +73,9 @@ impl ClusterJoiner {
             names.extend(self.context.flags.join.iter().chain(&saved).chain(&sightings.addresses).cloned());
             // Check each name by itself, so that a slow lookup does not give the survivors time to elect a leader.
             let checks = names.iter().map(|name| self.check_neighbors_at(own, name, &sightings));
-            self.publish_neighbors(join_all(checks).await.concat());
+            let mut found = join_all(checks).await.concat();
+            found.extend(self.check_for_fenced_members().map(|warning| (own, warning)));
+            self.publish_neighbors(found);
             if !sightings.is_pending {
                 self.replication.guard.finish_search_for_successor();
             }
@@ -136,6 +138,20 @@ impl ClusterJoiner {
         let replaces = self.replication.ancestry.replaced_clusters();
         let ours = ClusterInfo { id: own, replaces, has_leader: view.leader().is_some(), ..ClusterInfo::default() };
         Some((theirs.id, describe_neighbor(&ours, &theirs, address, is_in_join)))
+    }
+
+    /// Reports a split brain if this cluster has a leader although a takeover has fenced some of its nodes.
+    fn check_for_fenced_members(&self) -> Option<Warning> {
+        let view = &self.replication.view;
+        let list = view.member_list();
+        let fenced = list.members.values().find(|member| member.state.is_live() && member.metadata.is_fenced)?;
+        let what = format!(
+            "split brain: another cluster has replaced this one and fenced {}, but this one has a leader",
+            fenced.metadata.name
+        );
+        let warning =
+            Warning { level: Level::Critical, ..Warning::new(WarningKind::SplitBrain, what, SPLIT_BRAIN_ADVICE) };
+        (view.leader().is_some() && !view.is_fenced()).then_some(warning)
     }
 
     async fn save_takeover(&self, takeover: Takeover) -> Result<(), IdentityError> {
