@@ -384,6 +384,11 @@ impl Client {
         if successor.is_none() && self.cluster_id() != Some(theirs) {
             let _: Result<_, _> = timeout_at(deadline, self.follow_registries()).await;
         }
+        let is_replaced = successor.is_some() || self.shared.pin.is_replaced(theirs);
+        if is_replaced && self.shared.settings.discovery && !self.shared.settings.registries.is_empty() {
+            // The configured endpoints may all belong to the old cluster.
+            let _: Result<_, _> = self.add_nodes_from_registries(deadline).await;
+        }
         if self.cluster_id() != request.cluster && !self.shared.settings.registries.is_empty() {
             // The client has just moved, and has not found its new nodes yet. That does not mean that its addresses are wrong.
             self.shared.has_any_node_responded.store(true, Ordering::Relaxed);

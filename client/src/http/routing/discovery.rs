@@ -87,7 +87,7 @@ impl Client {
     }
 
     /// Adds the nodes from the first registry that lists any. A slow registry does not hold up the next.
-    async fn add_nodes_from_registries(&self, deadline: Instant) -> Result<(), Error> {
+    pub(crate) async fn add_nodes_from_registries(&self, deadline: Instant) -> Result<(), Error> {
         let registries = &self.shared.settings.registries;
         let searches = registries.iter().map(|url| self.list_registered_nodes(url, deadline)).collect();
         // While one registry is frozen, another may start, or get its first node.

@@ -68,6 +68,10 @@ fn read_sighting(response: &Response) -> Option<Sighting> {
 }
 
 impl ClusterPin {
+    pub(crate) fn is_replaced(&self, cluster: Uuid) -> bool {
+        self.lock_state().lineage.is_replaced(cluster)
+    }
+
     fn lock_state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
