@@ -66,6 +66,8 @@ podAnnotations: {}
 # An existing ServiceAccount, for example one with a role for the archive's bucket.
 serviceAccountName: ""
 clusterDomain: cluster.local
+# Listen on [::], which also accepts IPv4. A cluster whose Services have IPv6 addresses needs this.
+ipv6: false
 # More flags of muster-node, such as {name: MUSTER_ARCHIVE_RETENTION, value: 30d}.
 extraEnv: []
 

@@ -6,6 +6,9 @@
 
 {{- /* These flags are variables, so that `kubectl exec` sees them. */}}
 {{- $env := dict "MUSTER_METRICS_HTTP" "0.0.0.0:8052" "MUSTER_SHUTDOWN_DELAY" "3s" }}
+{{- if .Values.ipv6 }}
+  {{- $env = mergeOverwrite $env (dict "MUSTER_HTTP" "[::]:8050" "MUSTER_PEER" "[::]:8051" "MUSTER_METRICS_HTTP" "[::]:8052") }}
+{{- end }}
 {{- if .Values.auth.enabled }}
   {{- $_ := set $env "MUSTER_SECRET" "/secret/secret" }}
 {{- end }}

@@ -3,7 +3,7 @@
 //! This module finds the address on this machine. Behind NAT, peers find an external one (`address_check`).
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use log::{info, warn};
@@ -29,6 +29,8 @@ const NETWORK_TIMEOUT: Duration = Duration::from_secs(2);
 const FIRST_RESOLVE_TIMEOUT: Duration = Duration::from_secs(30);
 /// A documentation address (RFC 5737), used to find the source address of the default route. Nothing is sent to it.
 const DEFAULT_ROUTE_PROBE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), 9);
+const DEFAULT_IPV6_ROUTE_PROBE: SocketAddr =
+    SocketAddr::new(IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)), 9);
 
 /// The name in `--advertise` does not resolve.
 #[derive(Debug, thiserror::Error)]
@@ -51,6 +53,7 @@ pub(crate) struct OwnAddress {
 impl NodeContext {
     /// Determines the address to advertise at startup.
     pub(crate) async fn determine_own_address(&self, bound: IpAddr) -> Result<OwnAddress, ResolveError> {
+        self.warn_if_network_lacks_ipv4(bound);
         let kept = self.with_identity(|identity| identity.advertised_host().and_then(|host| host.parse().ok())).await;
         let home = kept.filter(|home: &IpAddr| !home.is_loopback());
         let last = OwnAddress { host: home.unwrap_or(Ipv4Addr::LOCALHOST.into()), preferred_host: home };
@@ -74,6 +77,15 @@ impl NodeContext {
         };
         warn!(address:% = last.host, error:% = why; "{why}; advertising the previous address {} for now", last.host);
         Ok(last)
+    }
+
+    fn warn_if_network_lacks_ipv4(&self, bound: IpAddr) {
+        let names_ipv6 = self.flags.join.iter().chain(&self.flags.registry_address).any(|seed| seed.contains('['));
+        let has_ipv6 = names_ipv6 || route::source_ip_towards(DEFAULT_IPV6_ROUTE_PROBE).is_some();
+        if bound == Ipv4Addr::UNSPECIFIED && has_ipv6 && route::source_ip_towards(DEFAULT_ROUTE_PROBE).is_none() {
+            let message = "this node listens only on IPv4, but its network seems to have only IPv6; use --http '[::]:8050' and --peer '[::]:8051'";
+            warn!("{}", warnings::keep("IPv6", warnings::Severity::Warning, message.to_owned()));
+        }
     }
 
     /// Waits until this node's address differs from `before`, and returns it. That happens when the machine gets a new
