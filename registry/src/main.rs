@@ -21,6 +21,7 @@ fn main() -> ExitCode {
     muster_listener::make_new_files_private();
     let log_format = flags.log_format;
     logging::init_logger(log::LevelFilter::Info, log_format);
+    muster_common::variables::warn_about_unknown_variables(&Flags::command());
     match actix_web::rt::System::new().block_on(startup::run(flags)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) if log_format == LogFormat::Json && log::log_enabled!(log::Level::Error) => {

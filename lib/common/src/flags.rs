@@ -38,7 +38,8 @@ pub fn try_parse<T: CommandFactory + FromArgMatches>(
 /// Like [`try_parse`], for a node or a registry.
 ///
 /// # Errors
-/// Also if the arguments, the environment or the file still set a removed security flag.
+/// Also if the arguments, the environment or the file still set a removed security flag, or if the server has no secret
+/// but an unknown variable that begins with `MUSTER_SECRET`.
 pub fn try_parse_for_server<T: CommandFactory + FromArgMatches>(
     args: impl IntoIterator<Item = OsString>,
 ) -> Result<T, clap::Error> {
@@ -58,6 +59,15 @@ pub fn try_parse_for_server<T: CommandFactory + FromArgMatches>(
             "{setting} is no longer supported, and nothing was started. Replace it with --secret on every node and \
              registry. `muster secret new` creates the file. With a secret, each client needs TLS and a user; see \
              docs/operations/secret.md"
+        );
+        return Err(T::command().error(ErrorKind::UnknownArgument, why));
+    }
+    let unknown = crate::variables::find_unknown_variables(&T::command());
+    if let Some(name) = unknown.iter().find(|name| name.starts_with("MUSTER_SECRET"))
+        && !matches.try_contains_id("secret").unwrap_or(false)
+    {
+        let why = format!(
+            "unknown variable {name}, so this server would run without a secret. Set MUSTER_SECRET to the path of the secret file, or unset {name}"
         );
         return Err(T::command().error(ErrorKind::UnknownArgument, why));
     }

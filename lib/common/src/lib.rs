@@ -23,5 +23,7 @@ pub mod rate_limit;
 pub mod tasks;
 pub mod tls;
 pub mod upgrade;
+#[cfg(feature = "program")]
+pub mod variables;
 pub mod warnings;
 pub mod worker;

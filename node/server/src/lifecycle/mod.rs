@@ -68,6 +68,7 @@ pub fn run_node<P: ClientPort>(flags: Flags, open_port: OpenPort<P>) -> Result<(
     background.spawn(forward_stop_signals(signals, flags.leave_on_stop, stop, has_node.subscribe()));
 
     warn_about_etcd_variables();
+    muster_common::variables::warn_about_unknown_variables(&<Flags as clap::CommandFactory>::command());
     log_memory_limit(&flags);
     // Load the credentials only once, because the secret may come from a pipe.
     let tls = flags.tls.load_tls(&[flags.client_host_names(), flags.allowed_hosts.clone()].concat())?;

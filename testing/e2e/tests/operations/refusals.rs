@@ -456,3 +456,18 @@ async fn too_many_open_files_are_not_reported_as_corruption() {
     cluster.nodes[0].start().await;
     cluster.usable().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_misspelled_variable_is_named_and_a_misspelled_secret_starts_nothing() {
+    let mut cluster = Plan::new(1).lay();
+    for process in [&mut cluster.registry.process, &mut cluster.nodes[0].process] {
+        process.set_env("MUSTER_LOG_FORMT", "json");
+        process.spawn();
+        process.ready().await;
+        assert!(process.has_logged("MUSTER_LOG_FORMT; did you mean MUSTER_LOG_FORMAT?"));
+        process.kill();
+        process.set_env("MUSTER_SECRET_FILE", "/run/secrets/muster");
+        process.spawn();
+        assert_eq!(process.wait(SOON).await.code(), Some(2));
+    }
+}
