@@ -5,8 +5,9 @@
 //! ```
 #![allow(clippy::print_stdout, reason = "an example")]
 
+use futures_util::StreamExt;
+use muster_client::Change;
 use muster_client::Client;
-use muster_client::http::Change;
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -17,8 +18,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let registration = client.register(format!("services/web/{address}"), address).await?;
     let mut changes = client.cache("services/web/").await.changes();
     let print_instances = async {
-        loop {
-            match changes.next().await {
+        while let Some(change) = changes.next().await {
+            match change {
                 Change::Keys { snapshot, .. } | Change::ClusterReplaced { snapshot, .. } => {
                     let addresses: Vec<_> = snapshot.iter().map(|entry| &entry.value).collect();
                     println!("revision {}: {addresses:?}", snapshot.revision());

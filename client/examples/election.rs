@@ -19,7 +19,7 @@ async fn main() -> Result<(), Error> {
     // Every instance knows the leader, and could send it requests.
     let observe = election.observe().try_for_each(async |leader| {
         match leader {
-            Some(leader) => println!("the leader is {}", String::from_utf8_lossy(&leader.value.0)),
+            Some(leader) => println!("the leader is {}", String::from_utf8_lossy(&leader.value.unwrap_or_default().0)),
             None => println!("there is no leader"),
         }
         Ok(())

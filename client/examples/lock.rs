@@ -14,7 +14,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let client = Client::builder().endpoint(endpoint).build()?;
 
     let lock = client.lock("counter").await?;
-    let count: u64 = match client.get("counter").linearizable().await? {
+    let count: u64 = match client.get("counter").await? {
         Some(entry) => std::str::from_utf8(&entry.value)?.parse()?,
         None => 0,
     };

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use muster_client::api::session::WriteId;
 use muster_client::api::{ErrorCode, Outcome};
-use muster_client::http::{Builder, Retry};
+use muster_client::{Builder, Retry};
 use muster_client::{Client, Error};
 use muster_test_support::stand_in::{self, Action, StandIn, answer, error, id, nobody, put, ring, value};
 
@@ -19,6 +19,10 @@ fn builder() -> Builder {
 
 fn client<const N: usize>(nodes: [&StandIn; N]) -> Client {
     builder().endpoints(nodes.map(|node| node.address.as_str())).build().unwrap()
+}
+
+fn local_client(node: &StandIn) -> Client {
+    builder().endpoint(&node.address).consistency(muster_client::Consistency::Local).build().unwrap()
 }
 
 /// Does `first` for the first `/kv` request, and `then` for the others.
@@ -126,7 +130,10 @@ async fn reads_are_hedged_too() {
     // Each client begins with a random node.
     for _ in 0..8 {
         let client = hedging([&silent, &well]);
-        assert_eq!(client.get("k").linearizable().await.unwrap().unwrap().value, "v");
+        assert_eq!(
+            client.get("k").consistency(muster_client::Consistency::Linearizable).await.unwrap().unwrap().value,
+            "v"
+        );
         assert_eq!(client.get("k").await.unwrap().unwrap().value, "v");
     }
 }
@@ -168,7 +175,7 @@ async fn other_changes_are_not_hedged() {
         .endpoints([one.address.as_str(), other.address.as_str()])
         .build()
         .unwrap();
-    let failed = client.leave(uuid::Uuid::from_u128(3)).await.unwrap_err();
+    let failed = client.admin().leave(uuid::Uuid::from_u128(3)).await.unwrap_err();
     assert_eq!((failed.outcome(), one.all().len() + other.all().len()), (Outcome::Unknown, 1));
 }
 
@@ -306,9 +313,9 @@ async fn a_known_cluster_is_waited_for() {
 #[tokio::test]
 async fn reads_ask_for_the_revision_that_was_seen() {
     let node = StandIn::start(|request| if request.method == "PUT" { put(7) } else { value("v", 8) }).await;
-    let client = client([&node]);
+    let client = local_client(&node);
     let queries = || node.kv().iter().map(|request| request.target.clone()).collect::<Vec<_>>();
-    client.get("k").linearizable().await.unwrap();
+    client.get("k").consistency(muster_client::Consistency::Linearizable).await.unwrap();
     assert!(!queries()[0].contains("min_revision"), "{:?}", queries());
     client.put("k", "v").await.unwrap();
     client.clone().get("k").await.unwrap();
@@ -325,7 +332,7 @@ async fn a_rollback_resets_the_revision_that_was_seen() {
         _ => value("v", 12),
     })
     .await;
-    let client = client([&node]);
+    let client = local_client(&node);
     client.put("k", "v").await.unwrap();
     let failed = client.get("k").timeout(Duration::from_millis(300)).await.unwrap_err();
     assert_eq!(failed.code(), Some(ErrorCode::TooStale));
@@ -389,6 +396,28 @@ async fn a_new_client_follows_the_error_of_a_fenced_node() {
 }
 
 #[tokio::test]
+async fn a_local_read_leaves_a_node_without_a_leader() {
+    let node = |text: &'static str, leader: Option<String>| {
+        StandIn::start(move |_| {
+            let Action::Answer(status, mut headers, body) = value(text, 1) else { unreachable!() };
+            headers.retain(|(name, _)| *name != "Muster-Leader");
+            headers.extend(leader.clone().map(|id| ("Muster-Leader", id)));
+            Action::Answer(status, headers, body)
+        })
+    };
+    let (cut_off, healthy) = (node("old", None).await, node("new", Some(id(1))).await);
+    let read = async |client: &Client| {
+        client.get("k").consistency(muster_client::Consistency::Local).await.unwrap().unwrap().value
+    };
+    // Each client starts at a random node.
+    for _ in 0..10 {
+        let client = client([&cut_off, &healthy]);
+        assert_eq!([read(&client).await, read(&client).await], ["new", "new"]);
+    }
+    assert_eq!(read(&client([&cut_off])).await, "old");
+}
+
+#[tokio::test]
 async fn a_stale_node_does_not_reset_the_revision() {
     let node = StandIn::start(|request| match request.method.as_str() {
         "PUT" => put(5000),
@@ -396,7 +425,7 @@ async fn a_stale_node_does_not_reset_the_revision() {
         _ => error(503, "too_stale", "null"),
     })
     .await;
-    let client = client([&node]);
+    let client = local_client(&node);
     client.put("k", "v").await.unwrap();
     client.get("k").timeout(Duration::from_millis(500)).await.unwrap_err();
     assert!(node.kv().iter().any(|request| request.target.contains("linearizable")), "a majority was asked");
@@ -408,9 +437,9 @@ async fn cluster_changes_may_use_all_the_time() {
     let node = StandIn::start(|_| answer(200, 1, "{}")).await;
     let client = builder().timeout(Duration::from_secs(50)).endpoint(&node.address).build().unwrap();
     let member = uuid::Uuid::from_u128(3);
-    client.leave(member).await.unwrap();
-    client.remove(member).await.unwrap();
-    client.transfer_leader(None).await.unwrap();
+    client.admin().leave(member).await.unwrap();
+    client.admin().remove(member).await.unwrap();
+    client.admin().transfer_leader(None).await.unwrap();
     let wait = |request: &stand_in::Request| request.target.rsplit_once("?timeout=").unwrap().1.to_owned();
     let waits: Vec<_> = node.all().iter().map(wait).collect();
     // A tenth of the time is left for the answer.
@@ -434,7 +463,7 @@ async fn a_failed_condition_tells_the_current_revision() {
 #[tokio::test]
 async fn after_a_failed_condition_reads_are_as_new() {
     let node = StandIn::start(|request| if request.method == "PUT" { refused(57) } else { value("v", 57) }).await;
-    let client = client([&node]);
+    let client = local_client(&node);
     client.put("k", "v").if_revision(4).await.unwrap_err();
     assert_eq!(client.revision(), 57);
     client.get("k").await.unwrap();
@@ -445,7 +474,7 @@ async fn after_a_failed_condition_reads_are_as_new() {
 #[tokio::test]
 async fn other_changes_are_not_repeated() {
     let node = StandIn::start(|_| Action::BreakOff).await;
-    let failed = client([&node]).leave(uuid::Uuid::from_u128(3)).await.unwrap_err();
+    let failed = client([&node]).admin().leave(uuid::Uuid::from_u128(3)).await.unwrap_err();
     assert_eq!((failed.outcome(), node.all().len()), (Outcome::Unknown, 1));
 }
 
@@ -543,9 +572,8 @@ async fn writes_go_to_the_leader_once_it_is_discovered() {
 #[tokio::test]
 async fn a_listing_has_several_pages() {
     let node = StandIn::start(|request| {
-        let item = |key: &str| {
-            format!(r#"{{"key":"{key}","value":"dg==","create_revision":1,"modify_revision":2,"version":1}}"#)
-        };
+        let item =
+            |key: &str| format!(r#"{{"key":"{key}","text":"v","create_revision":1,"modify_revision":2,"version":1}}"#);
         let body = match request.target.contains("start_after=b%2F1") {
             false => format!(r#"{{"revision":5,"items":[{},{}],"next":"b/1"}}"#, item("a"), item("b/1")),
             true => format!(r#"{{"revision":6,"items":[{}],"next":null}}"#, item("c")),
@@ -556,7 +584,7 @@ async fn a_listing_has_several_pages() {
     let mut list = client([&node]).list("").await.unwrap();
     assert_eq!(list.revision(), 5);
     let mut keys = Vec::new();
-    while let Some(entry) = list.next().await.unwrap() {
+    while let Some(entry) = futures_util::TryStreamExt::try_next(&mut list).await.unwrap() {
         assert_eq!(entry.value, "v");
         keys.push(entry.key);
     }
@@ -621,13 +649,13 @@ async fn a_client_can_wait_for_a_cluster_that_is_starting() {
 
 #[tokio::test]
 async fn an_update_with_an_unknown_outcome_is_not_started_over() {
-    let node = StandIn::start(|request| match request.path() {
-        "/txn" => answer(200, 1, r#"{"succeeded":true,"revision":3,"results":[{"get":null}]}"#),
+    let node = StandIn::start(|request| match request.method.as_str() {
+        "GET" => value("old", 3),
         _ => Action::BreakOff,
     });
     let node = node.await;
     let client = builder().endpoint(&node.address).timeout(Duration::from_secs(1)).build().unwrap();
     let (updated, incremented) = tokio::join!(client.update("k", |_| Ok("v")), client.increment("n", 1));
     assert_eq!([updated.unwrap_err().outcome(), incremented.unwrap_err().outcome()], [Outcome::Unknown; 2]);
-    assert_eq!(node.all().iter().filter(|request| request.path() == "/txn").count(), 1, "only one read");
+    assert_eq!(node.kv().iter().filter(|request| request.method == "GET").count(), 1, "only one read");
 }

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use clap::Args;
 use muster_client::api::quantity::Span;
-use muster_client::http::{Builder, Credentials, Login, Registry, Source};
-use muster_client::{Client, Error};
+use muster_client::{Builder, Credentials, Login, Registry, Source};
+use muster_client::{Client, Consistency, Error};
 use muster_secret::SecretFile;
 
 use crate::output::shell_quote;
@@ -38,8 +38,8 @@ pub(crate) struct ConnectOptions {
     #[arg(long, global = true, value_name = "NAME", env = "MUSTER_CLUSTER", default_value = "muster")]
     cluster: String,
 
-    /// How long the command may take, such as 500ms or 1m. The default covers two elections and a slow disk [default:
-    /// 10s; for `wait`: 30s or more]
+    /// How long a request may take with its retries, such as 500ms or 1m. It also limits `wait`, but not the wait for a lock
+    /// [default: 10s; for `wait`: 30s or more]
     #[arg(long, global = true, value_name = "DURATION", env = "MUSTER_TIMEOUT")]
     timeout: Option<Span>,
 
@@ -47,7 +47,7 @@ pub(crate) struct ConnectOptions {
     #[arg(long, global = true, value_name = "FILE", env = "MUSTER_SECRET")]
     pub(crate) secret: Option<PathBuf>,
 
-    /// A directory written by `muster user profile`. It replaces --secret, --ca, --cert and --key
+    /// A directory written by `muster user profile`. It replaces --secret, --ca, --cert and --cert-key
     #[arg(long, global = true, value_name = "DIR", env = "MUSTER_PROFILE_DIR")]
     profile: Option<PathBuf>,
 
@@ -77,12 +77,20 @@ pub(crate) struct ConnectOptions {
     cert: Option<PathBuf>,
 
     /// The private key of --cert, in PEM
-    #[arg(long = "key", global = true, value_name = "FILE", env = "MUSTER_KEY")]
+    #[arg(long, global = true, value_name = "FILE", env = "MUSTER_CERT_KEY")]
     cert_key: Option<PathBuf>,
 
     /// Caches the login, so that the command prompts for a password only once.
     #[arg(skip)]
     login: OnceLock<Login>,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct ConsistencyArgs {
+    /// `linearizable` includes all earlier writes. `local` reads a node's own copy, even without a quorum [default:
+    /// linearizable]
+    #[arg(long, value_name = "LEVEL", env = "MUSTER_CONSISTENCY")]
+    consistency: Option<Consistency>,
 }
 
 /// Parses `NAME[:PASSWORD]`. A missing password comes from the environment `variable`, or from the terminal.
@@ -133,6 +141,11 @@ impl ConnectOptions {
         Self { secret: Some(file), profile: None, ..self }
     }
 
+    /// Returns the same settings, but without the registries if there are endpoints.
+    pub(crate) fn preferring_endpoints(self) -> Self {
+        if self.endpoint.is_empty() { self } else { Self { registry_address: Vec::new(), ..self } }
+    }
+
     pub(crate) fn load_credentials(&self) -> Result<Credentials, Error> {
         if let Some(user) = &self.as_user
             && self.login.get().is_none()
@@ -160,6 +173,11 @@ impl ConnectOptions {
     /// Builds a client that uses `timeout` for each call.
     pub(crate) fn build_client_with_timeout(&self, timeout: Duration) -> Result<Client, Error> {
         self.client_builder(timeout)?.build()
+    }
+
+    /// Builds a client for a command that has `--consistency`.
+    pub(crate) fn build_reading_client(&self, args: &ConsistencyArgs) -> Result<Client, Error> {
+        args.consistency.into_iter().fold(self.client_builder(self.timeout())?, Builder::consistency).build()
     }
 
     pub(crate) fn client_builder(&self, timeout: Duration) -> Result<Builder, Error> {
@@ -212,7 +230,7 @@ impl ConnectOptions {
             ("profile", &self.profile),
             ("ca", &self.ca),
             ("cert", &self.cert),
-            ("key", &self.cert_key),
+            ("cert-key", &self.cert_key),
         ];
         for (flag, path) in files {
             if let Some(Ok(path)) = path.as_ref().map(std::path::absolute) {

@@ -6,10 +6,13 @@ use std::path::Path;
 use std::process::{ExitCode, ExitStatus};
 
 use muster_client::Error;
+use muster_client::api::kv::LOCAL_READ_ADVICE;
 use muster_client::api::{ErrorCode, Outcome};
 use rustix::process::Signal;
 
 use crate::output::escape_control_chars;
+
+const NO_QUORUM_HINT: &str = "\nNothing was changed. Run `muster doctor` to find the cause.";
 
 /// Why a command failed. The message is empty if the command's output already explains the failure.
 #[derive(Debug)]
@@ -38,6 +41,11 @@ impl Failure {
         Self { status: status as u8, message: message.into() }
     }
 
+    /// Creates a failure with an exit status that the user has chosen.
+    pub(crate) fn with_status(status: u8, message: String) -> Self {
+        Self { status, message }
+    }
+
     /// Creates a failure with the exit status of a child program. If a signal killed the child, the status is 128 plus
     /// the signal number, as in a shell.
     pub(crate) fn from_exit_status(ended: ExitStatus, message: impl Into<String>) -> Self {
@@ -59,6 +67,14 @@ impl Failure {
     /// Prefixes the message with `context`, such as how far the command got before it failed.
     pub(crate) fn with_context(self, context: &str) -> Self {
         Self { message: format!("{context}; {}", self.message), ..self }
+    }
+
+    /// Says how to read without a quorum, if that is what a command with `--consistency` has lacked.
+    pub(crate) fn with_local_read_advice(mut self) -> Self {
+        if self.message.ends_with(NO_QUORUM_HINT) {
+            self.message += " To read a node's own copy, which may be stale, add --consistency local.";
+        }
+        self
     }
 
     /// Returns whether this is a usage error, so that repeating the command cannot succeed.
@@ -99,13 +115,14 @@ impl From<Error> for Failure {
             Status::Unavailable if matches!(error, Error::NoResponse { .. }) => {
                 "\nNothing was changed. Specify a running node with --endpoint, or a registry with --registry-address."
             }
-            Status::Unavailable => "\nNothing was changed. Run `muster doctor` to find the cause.",
+            Status::Unavailable => NO_QUORUM_HINT,
             _ if error.code() == Some(ErrorCode::Unauthenticated) => {
                 "\n`muster --help` lists the flags for users and certificates."
             }
             _ => "",
         };
-        Self::new(status, format!("{error}{hint}"))
+        // Only some commands have a flag for that, and give their own advice.
+        Self::new(status, format!("{error}{hint}").replace(&format!(". {LOCAL_READ_ADVICE}"), ""))
     }
 }
 

@@ -3,7 +3,7 @@
 //! | | `-h` | `--help` |
 //! |---|---|---|
 //! | `muster` | one screen, with the names of the commands by group | a line for each command, and all flags |
-//! | `muster put` | only the command's own options | the global flags too |
+//! | `muster put` | the command's own options, briefly | the same in full |
 //!
 //! clap cannot group subcommands, so this module renders their list itself. It changes a copy of the command tree that
 //! is used only to print help. Parsing, completions and manual pages use the original.
@@ -13,7 +13,7 @@ use clap::{Arg, Command, Id};
 
 /// The heading and the commands of each group, in the order of the help.
 const GROUPS: &[(&str, &[&str])] = &[
-    ("Data", &["put", "get", "del", "list", "watch", "txn", "ring"]),
+    ("Data", &["put", "get", "increment", "del", "list", "watch", "txn", "ring"]),
     ("History", &["history", "revert"]),
     ("Config files", &["apply", "render", "env"]),
     ("Coordination", &["lease", "lock", "register"]),
@@ -129,16 +129,17 @@ fn hide_rare_flag_from_short_help(flag: Arg) -> Arg {
     }
 }
 
-/// Hides the program's global flags from `-h` of a command and its subcommands. `--help` lists them under one heading.
+/// Hides the program's global flags from the help of a command and its subcommands, and says where they are listed.
 fn hide_global_flags(command: Command, global_flags: &[Id]) -> Command {
+    let examples = command.get_after_long_help().or(command.get_after_help()).map(|text| format!("{text}\n\n"));
+    let pointer = "`muster --help` lists the global options, such as --endpoint and --output.";
     command
-        .mut_args(|flag| {
-            if flag.is_global_set() && global_flags.contains(flag.get_id()) {
-                flag.hide_short_help(true).help_heading("Global options")
-            } else {
-                flag
-            }
-        })
+        .after_long_help(examples.unwrap_or_default() + pointer)
+        .mut_args(
+            |flag| {
+                if flag.is_global_set() && global_flags.contains(flag.get_id()) { flag.hide(true) } else { flag }
+            },
+        )
         .mut_subcommands(|subcommand| hide_global_flags(subcommand, global_flags))
 }
 
@@ -157,6 +158,6 @@ mod tests {
         commands.sort_unstable();
         grouped.sort_unstable();
         assert_eq!(grouped, commands);
-        assert!(commands.len() <= 32, "add a subcommand to an existing command instead");
+        assert!(commands.len() <= 33, "add a subcommand to an existing command instead");
     }
 }

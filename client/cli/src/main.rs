@@ -26,7 +26,7 @@ use commands::backups::{archive, backup, export, import};
 use commands::cluster::Cluster;
 use commands::configuration::{apply, env, render};
 use commands::coordination::{lease, lock, register};
-use commands::data::{del, get, history, list, put, revert, ring, txn, watch};
+use commands::data::{del, get, history, increment, list, put, revert, ring, txn, watch};
 use commands::monitoring::{dashboard, doctor, status, wait};
 use commands::security::{role, secret, user};
 use commands::tools::{bench, completions, up};
@@ -74,6 +74,7 @@ struct Cli {
 enum Command {
     Put(put::Put),
     Get(get::Get),
+    Increment(increment::Increment),
     #[command(visible_aliases = ["delete", "rm"])]
     Del(del::Del),
     List(list::List),
@@ -142,11 +143,21 @@ async fn run_command(cli: Cli) -> Result<(), Failure> {
     let client = || connect.build_client();
     match command {
         Command::Put(put) => put.run(&client()?, output).await,
-        Command::Get(get) => get.run(&client()?, output).await,
+        Command::Get(get) => {
+            let client = connect.build_reading_client(&get.consistency)?;
+            get.run(&client, output).await.map_err(Failure::with_local_read_advice)
+        }
+        Command::Increment(increment) => increment.run(&client()?, output).await,
         Command::Del(del) => del.run(&connect, output).await,
-        Command::List(list) => list.run(&client()?, output).await,
+        Command::List(list) => {
+            let client = connect.build_reading_client(&list.consistency)?;
+            list.run(&client, output).await.map_err(Failure::with_local_read_advice)
+        }
         Command::Watch(watch) => watch.run(&client()?, output).await,
-        Command::History(history) => history.run(&client()?, output).await,
+        Command::History(history) => {
+            let client = connect.build_reading_client(&history.consistency)?;
+            history.run(&client, output).await.map_err(Failure::with_local_read_advice)
+        }
         Command::Revert(revert) => revert.run(&client()?, output).await,
         Command::Apply(apply) => apply.run(&connect, output).await,
         Command::Render(render) => render.run(connect, output).await,
@@ -160,6 +171,10 @@ async fn run_command(cli: Cli) -> Result<(), Failure> {
         Command::Doctor(doctor) => doctor.run(&connect, output).await,
         Command::Dashboard(dashboard) => dashboard.run(client()?).await,
         Command::Ring(ring) => ring.run(&client()?, output).await,
+        // A registry would lead away from a node whose cluster was replaced, whose data is just what is wanted.
+        Command::Backup(backup) if backup.stale => {
+            backup.run(&connect.preferring_endpoints().build_client()?, output).await
+        }
         Command::Backup(backup) => backup.run(&client()?, output).await,
         Command::Verify(verify) => verify.run(&connect, output),
         Command::Restore(restore) => restore.run(&connect),
@@ -183,6 +198,15 @@ mod tests {
     #[test]
     fn the_command_line_is_consistent() {
         Cli::command().debug_assert();
+    }
+
+    #[test]
+    fn servers_know_the_variables_of_all_commands() {
+        use muster_common::variables::{CLIENT_VARIABLES, list_variables};
+        for name in list_variables(&Cli::command()) {
+            let mut known = CLIENT_VARIABLES.split(' ').chain(["CONFIG", "SECRET"]);
+            assert!(known.any(|known| name == format!("MUSTER_{known}")), "{name}");
+        }
     }
 
     #[test]

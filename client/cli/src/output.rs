@@ -5,6 +5,7 @@
 use std::io::{self, IsTerminal, Write};
 
 pub(crate) use muster_doctor::words::{format_age, format_count, format_size};
+use rustix::event::{PollFd, PollFlags};
 use serde::Serialize;
 
 /// Limits the padding of a column, so that one long key does not widen every row.
@@ -183,6 +184,19 @@ fn escape_if_unprintable(c: char) -> Vec<char> {
 pub(crate) fn shell_quote(arg: &str) -> String {
     let safe = |c: char| c.is_ascii_alphanumeric() || "-_./:=@%+,".contains(c);
     if !arg.is_empty() && arg.chars().all(safe) { arg.to_owned() } else { format!("'{}'", arg.replace('\'', r"'\''")) }
+}
+
+/// Waits until the reader of standard output has closed its pipe, as `head` does.
+pub(crate) async fn wait_until_stdout_is_closed() {
+    let is_closed = tokio::task::spawn_blocking(|| {
+        let stdout = io::stdout();
+        let mut polled = [PollFd::new(&stdout, PollFlags::empty())];
+        rustix::io::retry_on_intr(|| rustix::event::poll(&mut polled, None)).is_ok()
+            && polled[0].revents().intersects(PollFlags::ERR | PollFlags::HUP)
+    });
+    if !is_closed.await.unwrap_or(false) {
+        std::future::pending().await
+    }
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
-use muster_client::http::Credentials;
+use muster_client::Credentials;
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;

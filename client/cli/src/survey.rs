@@ -114,7 +114,7 @@ pub(crate) async fn query_through_peer(client: &Client, evidence: &mut Evidence,
     }
     let best = evidence.nodes.iter().max_by_key(|view| view.status.as_ref().ok().map(rank_as_source));
     let Some(Ok(peer)) = best.map(|view| client.at(&view.address)) else { return };
-    let Ok(Ok(health)) = timeout_at(deadline, peer.cluster_health()).await else { return };
+    let Ok(Ok(health)) = timeout_at(deadline, peer.admin().cluster_health()).await else { return };
     for member in health.members {
         let Some(status) = health.statuses.iter().find(|status| status.id == member.id).cloned() else {
             evidence.unresponsive_peers.extend(member.role.map(|_| member.id));
@@ -173,9 +173,9 @@ async fn query_node(client: &Client, address: &str, limit: TimeLimit) -> NodeVie
     // that must not discard its response to the health check.
     let (limit, ring) = (limit.for_next_step(), node.ring());
     let (status, members, health, ring) = tokio::join!(
-        within(limit, node.status()),
-        within(limit, node.members()),
-        within(limit, node.readiness()),
+        within(limit, node.admin().status()),
+        within(limit, node.admin().members()),
+        within(limit, node.admin().readiness()),
         within(limit, ring.layout())
     );
     let errors = [status.as_ref().err(), members.as_ref().err(), health.as_ref().err(), ring.as_ref().err()];

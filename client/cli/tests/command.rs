@@ -89,15 +89,11 @@ async fn help_is_as_reviewed() {
         "bench",
         "completions",
     ];
-    // Only `muster.txt` and `put.txt` have the global flags. A command in which they differ shows them in its own file.
-    let overview = String::from_utf8(run(&["put", "--help"]).await.stdout).unwrap();
-    let global_flags = &overview[overview.find("Global options").unwrap()..overview.find("\nExamples:").unwrap()];
     for command in commands {
         let words: Vec<&str> = command.split_whitespace().chain(["--help"]).collect();
         let output = run(&words).await;
         assert!(output.status.success(), "{command}");
         let help = String::from_utf8(output.stdout).unwrap();
-        let help = if command == "put" { help } else { help.replace(global_flags, "[global flags]\n") };
         let name = if command.is_empty() { "muster".to_owned() } else { command.replace(' ', "-") };
         let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/help").join(format!("{name}.txt"));
         muster_test_support::transcript::assert_matches(file, &help);
@@ -113,15 +109,15 @@ async fn short_help_fits_on_one_screen() {
 }
 
 #[tokio::test]
-async fn short_help_of_a_command_shows_only_its_own_options() {
-    let commands = [(&["get"][..], "--linearizable"), (&["ring", "get"], "--siblings")];
+async fn the_help_of_a_command_shows_only_its_own_options() {
+    let commands = [(&["get"][..], "--consistency"), (&["ring", "get"], "--siblings")];
     for (command, own_flag) in commands {
         let short = String::from_utf8(run(&[command, &["-h"]].concat()).await.stdout).unwrap();
         let long = String::from_utf8(run(&[command, &["--help"]].concat()).await.stdout).unwrap();
         assert!(short.contains(own_flag), "{short}");
         for global_flag in ["--endpoint <URL>", "--output <FORMAT>", "--secret <FILE>"] {
             assert!(!short.contains(global_flag), "{short}");
-            assert!(long.contains(global_flag), "{long}");
+            assert!(!long.contains(global_flag), "{long}");
         }
     }
 }
@@ -236,7 +232,7 @@ async fn get_prints_only_the_value() {
 #[tokio::test]
 async fn concurrent_values_are_mentioned_beside_the_value() {
     let all =
-        r#"{"context":"seen","siblings":[{"value":"cmVk","content_type":null},{"value":null,"content_type":null}]}"#;
+        r#"{"context":"seen","siblings":[{"text":"red","content_type":null},{"deleted":true,"content_type":null}]}"#;
     let node = StandIn::start(|request| match request.target.contains("siblings=all") {
         true => stand_in::ring(200, 2, all),
         false => stand_in::ring(200, 2, "red"),
@@ -280,9 +276,8 @@ async fn a_full_output_does_not_hide_the_write() {
 async fn a_long_key_does_not_widen_the_other_rows() {
     let long = "k".repeat(1024);
     let node = StandIn::start(move |_| {
-        let item = |key: &str| {
-            format!(r#"{{"key":"{key}","value":"dg==","create_revision":1,"modify_revision":2,"version":1}}"#)
-        };
+        let item =
+            |key: &str| format!(r#"{{"key":"{key}","text":"v","create_revision":1,"modify_revision":2,"version":1}}"#);
         stand_in::answer(200, 1, &format!(r#"{{"revision":2,"items":[{},{}],"next":null}}"#, item("a"), item(&long)))
     })
     .await;
@@ -321,7 +316,8 @@ async fn the_file_and_the_environment_set_endpoints() {
 #[tokio::test]
 async fn an_empty_variable_counts_as_unset() {
     let node = StandIn::start(|_| value("hello", 3)).await;
-    let help = String::from_utf8(run(&["bench", "--help"]).await.stdout).unwrap();
+    let help =
+        String::from_utf8([run(&["--help"]).await.stdout, run(&["bench", "--help"]).await.stdout].concat()).unwrap();
     let variables: Vec<&str> = help.split("[env: ").skip(1).filter_map(|rest| rest.split([']', '=']).next()).collect();
     assert!(variables.len() > 8, "{variables:?}");
     let empty = variables.iter().map(|name| (name, ""));

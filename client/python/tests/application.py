@@ -6,6 +6,7 @@ Like most applications, it sets up its client when it is imported, which may be 
 import asyncio
 import json
 import os
+import time
 from typing import Any
 
 from muster_client import AsyncClient, Client
@@ -20,6 +21,13 @@ async_lock = async_client.lock("counter")
 
 def ping() -> str:
     return "pong"
+
+
+def drain() -> str:
+    """Is still at work when the server is told to stop. Returns who holds the server's lock at the end."""
+    client.put("draining", "")
+    time.sleep(3)
+    return " ".join(entry.key.rpartition("/")[0] for entry in client.list("_locks/"))
 
 
 def work() -> dict[str, Any]:
@@ -41,7 +49,7 @@ async def work_async() -> dict[str, Any]:
 
 
 def wsgi(environment: dict[str, Any], start_response: Any) -> list[bytes]:
-    result = work() if environment["PATH_INFO"] == "/work" else ping()
+    result = {"/work": work, "/drain": drain}.get(environment["PATH_INFO"], ping)()
     start_response("200 OK", [])
     return [json.dumps(result).encode()]
 
@@ -57,4 +65,5 @@ if queue := os.environ.get("QUEUE_DIR"):
 
     celery = new_celery(queue)
     celery.task(name="work")(work)
+    celery.task(name="drain")(drain)
     celery.task(name="ping")(ping)

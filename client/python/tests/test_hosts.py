@@ -3,19 +3,20 @@
 import contextlib
 import importlib
 import os
+import pty
 import signal
 import subprocess
 import sys
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
 import pytest
-from harness import TIMEOUT, Server, Servers, find_leader, free_address, get_json, wait_until
+from harness import BIN_DIR, TIMEOUT, Server, Servers, find_leader, free_address, get_json, wait_until
 
 from muster_client import Client
 
@@ -93,8 +94,39 @@ client.{call}
     assert "start uWSGI with --py-call-uwsgi-fork-hooks" in result.stderr
 
 
+@pytest.mark.parametrize("parent", ["lock server --", "register server here --"])
+@pytest.mark.parametrize(("host", "script"), [("gunicorn sync", ""), ("gunicorn sync", '"$@"; exit'), ("celery", "")])
+def test_a_server_under_muster_finishes_its_work(
+    host: str, script: str, parent: str, servers: Servers, tmp_path: Path
+) -> None:
+    [node] = servers.start_nodes(1)
+    prefix = [str(BIN_DIR / "muster"), *parent.split(), *(["sh", "-c", script, "sh"] if script else [])]
+    with Client(node.address, timeout=TIMEOUT) as client, ThreadPoolExecutor(1) as pool:
+        with running(host, node.address, tmp_path, prefix) as request:
+            response = pool.submit(request, "drain")
+            wait_until(lambda: client.get("draining"))
+        assert response.result() == ("_locks/server" if parent.startswith("lock") else "")
+        assert [entry.key for entry in client.list("")] == ["draining"]
+
+
+@pytest.mark.parametrize("parent", ["lock terminal --", "register terminal here --", "watch terminal/k --initial --"])
+def test_ctrl_c_reaches_the_command_once(parent: str, client: Client, node: Server) -> None:
+    client.put("terminal/k", "")
+    program = "import signal, time; signal.signal(2, lambda *_: print('got it')); print('ready'); time.sleep(2)"
+    command = [str(BIN_DIR / "muster"), "-e", node.address, *parent.split(), sys.executable, "-u", "-c", program]
+    ours, theirs = pty.openpty()
+    # `setsid --ctty` makes this the command's controlling terminal.
+    with subprocess.Popen(["setsid", "--ctty", *command], stdin=theirs, stdout=subprocess.PIPE, text=True) as muster:
+        assert muster.stdout
+        assert muster.stdout.readline() == "ready\n"
+        os.write(ours, b"\x03")
+        assert muster.stdout.read() == "got it\n"
+    os.close(ours)
+    os.close(theirs)
+
+
 @contextlib.contextmanager
-def running(host: str, endpoints: str, directory: Path) -> Iterator[Callable[[str], Any]]:
+def running(host: str, endpoints: str, directory: Path, parent: Sequence[str] = ()) -> Iterator[Callable[[str], Any]]:
     """Starts a server, and yields a function that sends it a request. The server must stop without a traceback."""
     address = free_address()
     program, *arguments = HOSTS[host].format(address=address, port=address.partition(":")[2]).split()
@@ -116,7 +148,7 @@ def running(host: str, endpoints: str, directory: Path) -> Iterator[Callable[[st
     log = directory / "host.log"
     with log.open("wb") as output:
         server = subprocess.Popen(
-            [Path(sys.executable).with_name(program), *arguments],
+            [*parent, Path(sys.executable).with_name(program), *arguments],
             cwd=Path(__file__).parent,
             env=environment,
             stdout=output,

@@ -6,6 +6,7 @@ use super::client::{Client, FOREVER, Settings};
 use super::credentials::Credentials;
 use super::error::Error;
 use super::transport::Transport;
+use crate::api::kv::Consistency;
 
 /// The default timeout of a call, including retries. It is long enough for two leader elections of half a second each,
 /// plus the delay of a slow disk.
@@ -33,6 +34,7 @@ pub struct Builder {
     endpoints: Vec<String>,
     registries: Vec<String>,
     cluster: Option<String>,
+    consistency: Option<Consistency>,
     credentials: Credentials,
     settings: Settings,
     /// Whether to use [`LOCAL_ENDPOINT`] if there is no other address.
@@ -51,6 +53,7 @@ impl Default for Builder {
             dedup_window: DEDUP_WINDOW,
             discovery: true,
             read_your_writes: true,
+            consistency: Consistency::default(),
             waits_for_ready: false,
             inspects_one_node: false,
         };
@@ -58,6 +61,7 @@ impl Default for Builder {
             endpoints: Vec::new(),
             registries: Vec::new(),
             cluster: None,
+            consistency: None,
             credentials: Credentials::default(),
             settings,
             defaults_to_localhost: false,
@@ -66,7 +70,7 @@ impl Default for Builder {
 }
 
 impl Builder {
-    /// Adds a node's client address: `http://host:port`, `https://host:port` or `host:port`. One node is enough,
+    /// Adds a node's client address: `http://host:port`, `https://host:port`, `host:port`, or `host` for port 8050. One node is enough,
     /// because the client discovers the others through it. With a CA or a certificate, the client always uses TLS.
     pub fn endpoint(mut self, url: impl Into<String>) -> Self {
         self.endpoints.push(url.into());
@@ -146,6 +150,13 @@ impl Builder {
         self
     }
 
+    /// Sets how fresh reads and listings of `/kv` must be. The default is the consistency of
+    /// [the profile](Credentials::from_profile) if it has one, and otherwise [`Consistency::Linearizable`].
+    pub fn consistency(mut self, consistency: Consistency) -> Self {
+        self.consistency = Some(consistency);
+        self
+    }
+
     /// Sets whether local reads wait until the node has applied everything that this client and its clones have seen.
     /// This is on by default. If it is off, a read from another node may miss the client's own last write.
     pub fn read_your_writes(mut self, on: bool) -> Self {
@@ -191,9 +202,10 @@ impl Builder {
         let cluster = self.cluster.unwrap_or_else(|| CLUSTER.to_owned());
         crate::api::registry::check_name(&cluster)
             .map_err(|error| Error::Invalid(format!("invalid cluster name `{cluster}`: {error}")))?;
+        let consistency = self.consistency.or(self.credentials.read_consistency_of_profile()?).unwrap_or_default();
         Ok(Client::from_parts(
             transport,
-            Settings { registries, cluster, ..self.settings },
+            Settings { registries, cluster, consistency, ..self.settings },
             endpoints,
             Default::default(),
         ))
@@ -214,6 +226,9 @@ mod tests {
         assert_eq!(&*endpoint("127.0.0.1:8050").unwrap(), "http://127.0.0.1:8050");
         assert_eq!(&*endpoint("http://[::1]:8050/").unwrap(), "http://[::1]:8050");
         assert_eq!(&*endpoint("http://node").unwrap(), "http://node:80");
+        assert_eq!(&*endpoint("node").unwrap(), "http://node:8050");
+        assert_eq!(&*endpoint("[::1]").unwrap(), "http://[::1]:8050");
+        assert!(!endpoint("http://user:hunter2@node").unwrap_err().to_string().contains("hunter2"));
         let wrong =
             ["", "http://", "ftp://a:1", "http://a:1/kv", "http://a:1?x", "a b", "http://a:99999", "u@a:1", "a:0"];
         for wrong in wrong {

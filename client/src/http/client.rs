@@ -21,6 +21,7 @@ use super::routing::routes::{Destination, Endpoint, Routes};
 use super::routing::seen::SeenRevision;
 use super::routing::session::WriteSession;
 use super::transport::{AttemptTimeouts, Request, Response, ServerKind, Transport, time_reserved_for_response};
+use crate::api::kv::Consistency;
 use crate::api::{ErrorCode, FailureKind, Outcome, header};
 
 /// Stands in for "no timeout". A year is longer than any caller waits, and cannot overflow an `Instant`.
@@ -76,6 +77,7 @@ pub(crate) struct Settings {
     pub(crate) dedup_window: Duration,
     pub(crate) discovery: bool,
     pub(crate) read_your_writes: bool,
+    pub(crate) consistency: Consistency,
     pub(crate) waits_for_ready: bool,
     /// Whether [`Client::at`] created this client. Such a client accepts responses from a node of any cluster.
     pub(crate) inspects_one_node: bool,
@@ -147,6 +149,11 @@ impl Client {
     /// Returns whether node discovery is enabled (see [`Builder::discovery`]).
     pub fn discovers(&self) -> bool {
         self.shared.settings.discovery
+    }
+
+    /// Returns the default consistency of reads (see [`Builder::consistency`]).
+    pub fn consistency(&self) -> Consistency {
+        self.shared.settings.consistency
     }
 
     /// Returns the configured registries.

@@ -1,7 +1,7 @@
 //! How a client proves who it is, and which servers it trusts.
 
 use std::fmt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock};
 
 use base64::Engine;
@@ -16,13 +16,14 @@ use rustls::sign::CertifiedKey;
 use rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
 
 use super::error::Error;
+use crate::api::kv::Consistency;
 
 /// The credentials of a client. By default it is anonymous and trusts the system's CAs.
 ///
 /// Certificates and keys are in PEM format, and come from files or from memory:
 ///
 /// ```no_run
-/// # use muster_client::http::{Credentials, Source};
+/// # use muster_client::{Credentials, Source};
 /// # fn example(certificate: String, key: String) {
 /// let credentials = Credentials::default()
 ///     .with_ca(Source::file("/etc/muster/ca.pem"))
@@ -40,6 +41,8 @@ pub struct Credentials {
     pub login: Option<Login>,
     /// The cluster's secret, which only Muster's own programs have. If it is set, all connections use TLS.
     pub issuer: Option<Arc<dyn Issuer>>,
+    /// The directory that these credentials come from.
+    pub(super) profile: Option<PathBuf>,
 }
 
 /// The credentials of a user.
@@ -53,10 +56,22 @@ pub enum Login {
 }
 
 impl Credentials {
-    /// Returns the credentials in a directory written by `muster user profile`.
+    /// Returns the credentials in a directory written by `muster user profile`. If it has a file `consistency`, that sets
+    /// the default of [`Builder::consistency`](super::Builder::consistency).
     pub fn from_profile(directory: impl AsRef<Path>) -> Self {
         let file = |name| Source::File(directory.as_ref().join(name));
-        Self::default().with_ca(file("ca.pem")).with_identity(file("cert.pem"), file("key.pem"))
+        let this = Self { profile: Some(directory.as_ref().to_owned()), ..Self::default() };
+        this.with_ca(file("ca.pem")).with_identity(file("cert.pem"), file("key.pem"))
+    }
+
+    pub(super) fn read_consistency_of_profile(&self) -> Result<Option<Consistency>, Error> {
+        let Some(path) = self.profile.as_ref().map(|profile| profile.join("consistency")) else { return Ok(None) };
+        let invalid = |why: &dyn fmt::Display| Error::Invalid(format!("cannot use {}: {why}", path.display()));
+        match std::fs::read_to_string(&path) {
+            Ok(text) => text.trim().parse().map(Some).map_err(|why| invalid(&why)),
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(invalid(&error)),
+        }
     }
 
     /// Sets the CA certificates that verify servers, instead of the system's CAs.

@@ -14,8 +14,8 @@ impl Builder {
     /// | for | variables |
     /// |---|---|
     /// | addresses | `MUSTER_ENDPOINT`, `MUSTER_REGISTRY_ADDRESS`, `MUSTER_CLUSTER` |
-    /// | calls | `MUSTER_TIMEOUT`, `MUSTER_NO_DISCOVERY` |
-    /// | TLS | `MUSTER_PROFILE_DIR`, or `MUSTER_CA`, `MUSTER_CERT` and `MUSTER_KEY` |
+    /// | calls | `MUSTER_TIMEOUT`, `MUSTER_CONSISTENCY`, `MUSTER_NO_DISCOVERY` |
+    /// | TLS | `MUSTER_PROFILE_DIR`, or `MUSTER_CA`, `MUSTER_CERT` and `MUSTER_CERT_KEY` |
     /// | logins | `MUSTER_USER` and `MUSTER_PASSWORD`, or `MUSTER_TOKEN` |
     ///
     /// If the builder ends up without any address, it uses `127.0.0.1:8050`. A later call of [`Self::credentials`]
@@ -50,6 +50,9 @@ fn read_settings(variable: Variables<'_>) -> Result<Builder, Error> {
     if let Some(timeout) = variable("TIMEOUT")? {
         builder = builder.timeout(timeout.parse::<Span>().map_err(|error| invalid("TIMEOUT", error))?.0);
     }
+    if let Some(consistency) = variable("CONSISTENCY")? {
+        builder = builder.consistency(consistency.parse().map_err(|why| invalid("CONSISTENCY", why))?);
+    }
     match variable("NO_DISCOVERY")?.map(|text| text.to_lowercase()).as_deref() {
         None | Some("false" | "0" | "no" | "off") => Ok(builder),
         Some("true" | "1" | "yes" | "on") => Ok(builder.discovery(false)),
@@ -64,8 +67,10 @@ fn read_credentials(variable: Variables<'_>) -> Result<Credentials, Error> {
         None if variable("SECRET")?.is_some() => {
             return Err(invalid("SECRET", "an application needs a profile; see `muster user profile`"));
         }
-        None => match (file("CERT")?, file("KEY")?) {
-            (Some(_), None) | (None, Some(_)) => return Err(invalid("CERT", "set both it and MUSTER_KEY, or neither")),
+        None => match (file("CERT")?, file("CERT_KEY")?) {
+            (Some(_), None) | (None, Some(_)) => {
+                return Err(invalid("CERT", "set both it and MUSTER_CERT_KEY, or neither"));
+            }
             (cert, key) => Credentials { ca: file("CA")?, identity: cert.zip(key), ..Credentials::default() },
         },
     };
@@ -97,7 +102,8 @@ mod tests {
             ("ENDPOINT=http://a:1 CA=testdata/ca.pem", "https://a:1"),
             ("TIMEOUT=5", "cannot use MUSTER_TIMEOUT: invalid duration"),
             ("USER=u", "cannot use MUSTER_USER"),
-            ("KEY=key.pem", "cannot use MUSTER_CERT"),
+            ("CONSISTENCY=stale", "cannot use MUSTER_CONSISTENCY"),
+            ("CERT_KEY=key.pem", "cannot use MUSTER_CERT"),
             ("SECRET=secret", "cannot use MUSTER_SECRET"),
             ("CONFIG=muster.toml", "cannot use MUSTER_CONFIG"),
         ] {

@@ -70,6 +70,8 @@ pub enum ErrorCode {
     RequestTimeout,
     /// 409: the request conflicts with the current state, or the session of a write is unknown.
     Conflict,
+    /// 409: another client holds the lock.
+    LockHeld,
     /// 409: the idempotency key, or the session's sequence number, was used for another request.
     IdempotencyMismatch,
     /// 409: the value to increment, or the sum, is not a signed 64-bit integer.
@@ -119,7 +121,9 @@ impl ErrorCode {
             Self::NotFound => 404,
             Self::MethodNotAllowed => 405,
             Self::RequestTimeout => 408,
-            Self::Conflict | Self::IdempotencyMismatch | Self::InvalidValue | Self::UpgradePending => 409,
+            Self::Conflict | Self::LockHeld | Self::IdempotencyMismatch | Self::InvalidValue | Self::UpgradePending => {
+                409
+            }
             Self::Compacted => 410,
             Self::ConditionFailed => 412,
             Self::TooLarge => 413,

@@ -1,5 +1,8 @@
 //! The log keyspace, `/kv`.
 
+use std::fmt;
+use std::str::FromStr;
+
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
@@ -8,9 +11,41 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use crate::Key;
 use crate::lease::LeaseId;
 
-const NOT_BASE64: &str = "`value` is not base64; to send plain text, use `text` instead of `value`";
+const NOT_BASE64: &str = "invalid base64; to send a plain value, use `text` instead of `base64`";
 
-/// The bytes of a value. In JSON they are base64 (standard alphabet, with padding).
+/// The end of the message of a linearizable read that has found no leader.
+#[doc(hidden)]
+pub const LOCAL_READ_ADVICE: &str = "To read the node's own copy, which may be stale, use `consistency=local`";
+
+/// How fresh a read of `/kv` must be.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Consistency {
+    /// The read includes every write that was acknowledged before it began. It needs a quorum.
+    #[default]
+    Linearizable,
+    /// The node responds from its own copy at once, even without a quorum. The copy may be arbitrarily stale.
+    Local,
+}
+
+impl fmt::Display for Consistency {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(if *self == Self::Local { "local" } else { "linearizable" })
+    }
+}
+
+impl FromStr for Consistency {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        match text {
+            "linearizable" => Ok(Self::Linearizable),
+            "local" => Ok(Self::Local),
+            _ => Err("expected local or linearizable"),
+        }
+    }
+}
+
+/// The bytes of a value. By itself, it is serialized as base64 (standard alphabet, with padding).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Value(pub Bytes);
 
@@ -24,6 +59,37 @@ impl<'de> Deserialize<'de> for Value {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let bytes = STANDARD.decode(String::deserialize(deserializer)?);
         bytes.map(|bytes| Self(bytes.into())).map_err(|_| serde::de::Error::custom(NOT_BASE64))
+    }
+}
+
+/// Returns a value that is readable text: UTF-8 without control characters other than tabs and line breaks. Excluding
+/// those also keeps JSON's escapes from making a response six times as large.
+pub fn as_readable_text(value: &[u8]) -> Option<&str> {
+    let is_binary = value.iter().any(|byte| *byte < b' ' && !b"\t\n\r".contains(byte));
+    if is_binary { None } else { str::from_utf8(value).ok() }
+}
+
+/// Serializes a flattened `Option<Value>` as the field `text` if it is [readable](as_readable_text), or else as `base64`.
+#[doc(hidden)]
+pub mod text_or_base64 {
+    use super::{Deserialize, Deserializer, Serialize, Serializer, Value, as_readable_text};
+
+    #[derive(Serialize, Deserialize)]
+    struct Fields<T, V> {
+        #[serde(skip_serializing_if = "Option::is_none")]
+        text: Option<T>,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        base64: Option<V>,
+    }
+
+    pub fn serialize<S: Serializer>(value: &Option<Value>, serializer: S) -> Result<S::Ok, S::Error> {
+        let text = value.as_ref().and_then(|value| as_readable_text(&value.0));
+        Fields { text, base64: value.as_ref().filter(|_| text.is_none()) }.serialize(serializer)
+    }
+
+    pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Value>, D::Error> {
+        let Fields::<String, Value> { text, base64 } = Fields::deserialize(deserializer)?;
+        Ok(base64.or(text.map(|text| Value(text.into()))))
     }
 }
 
@@ -125,14 +191,10 @@ pub struct Page {
 pub struct Item {
     /// The key.
     pub key: Key,
-    /// The value; absent with `keys_only=true`, and if there is `text`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[cfg_attr(feature = "openapi", schema(value_type = Option<crate::openapi::Base64>, nullable = false))]
+    /// The value; absent with `keys_only=true`.
+    #[serde(flatten, with = "crate::kv::text_or_base64")]
+    #[cfg_attr(feature = "openapi", schema(value_type = crate::openapi::TextOrBase64, inline))]
     pub value: Option<Value>,
-    /// With `text=true`, the value if it is UTF-8 and has no control characters other than tabs and line breaks.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[cfg_attr(feature = "openapi", schema(nullable = false))]
-    pub text: Option<String>,
     /// The `Content-Type` that the value was written with.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(nullable = false))]

@@ -171,7 +171,7 @@ pub struct AcquireRequest {
     /// The node grants a lease with this time to live, and renews it during the wait.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ttl: Option<Span>,
-    /// An existing lease, which the client renews itself. If the wait times out (status 409), the client keeps its
+    /// An existing lease, which the client renews itself. If the wait times out (409 `lock_held`), the client keeps its
     /// position in the lock's queue, and can repeat the request with the same lease.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lease: Option<LeaseId>,
@@ -179,7 +179,7 @@ pub struct AcquireRequest {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wait: Option<Span>,
     /// A value that other clients can read from the holder, such as its address.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(default, rename = "base64", skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<crate::openapi::Base64>))]
     pub value: Option<Value>,
     /// The value as UTF-8 text.
@@ -206,8 +206,9 @@ pub struct Holder {
     /// The holder's key in `/kv`. Its create revision is the token, so a transaction can check that the lock is held.
     pub key: Key,
     /// The value that the holder supplied when it acquired the lock.
-    #[cfg_attr(feature = "openapi", schema(value_type = crate::openapi::Base64))]
-    pub value: Value,
+    #[serde(flatten, with = "crate::kv::text_or_base64")]
+    #[cfg_attr(feature = "openapi", schema(value_type = crate::openapi::TextOrBase64, inline))]
+    pub value: Option<Value>,
 }
 
 /// Returns the key prefix of the lock `name`. The holder and each waiting client have one key under this prefix.

@@ -25,6 +25,17 @@ const COMMON_RULES: &str = "\
 #[schema(content_encoding = "base64")]
 pub struct Base64(pub String);
 
+/// A value. It has at most one of these fields.
+#[derive(Debug, ToSchema)]
+pub struct TextOrBase64 {
+    /// The value, if it is UTF-8 without control characters other than tabs and line breaks.
+    #[schema(nullable = false)]
+    pub text: Option<String>,
+    /// Any other value.
+    #[schema(nullable = false)]
+    pub base64: Option<Base64>,
+}
+
 // This type stands in for a flattened `Option<BootstrapRecord>`, which utoipa cannot describe.
 /// The fields of a bootstrap record. They are absent if there is no record.
 #[derive(Debug, ToSchema)]

@@ -3,6 +3,8 @@
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use crate::kv::Value;
+
 /// All current values of a key: more than one if clients wrote at the same time.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -19,9 +21,13 @@ pub struct Siblings {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Sibling {
-    /// The value in base64; `null` if this sibling is a delete.
-    #[cfg_attr(feature = "openapi", schema(required))]
-    pub value: Option<String>,
+    /// The value; absent if this sibling is a delete.
+    #[serde(flatten, with = "crate::kv::text_or_base64")]
+    #[cfg_attr(feature = "openapi", schema(value_type = crate::openapi::TextOrBase64, inline))]
+    pub value: Option<Value>,
+    /// `true` if this sibling is a delete, and otherwise absent.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub deleted: bool,
     /// The `Content-Type` of the write, if it had one.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub content_type: Option<String>,

@@ -1,12 +1,10 @@
 //! Transactions: `POST /txn`.
 //!
 //! ```json
-//! {"if":   [{"key": "stock", "revision": 41}],
+//! {"if":   [{"key": "stock", "modify_revision": 41}],
 //!  "then": [{"put": {"key": "stock", "text": "6"}}, {"delete": {"key": "orders/17"}}],
 //!  "else": [{"get": {"key": "stock"}}]}
 //! ```
-
-use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -50,8 +48,8 @@ pub struct Condition {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub exists: Option<bool>,
     /// The revision that last wrote the key.
-    #[serde(skip_serializing_if = "Option::is_none", alias = "modify_revision")]
-    pub revision: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub modify_revision: Option<u64>,
     /// The revision that created the key.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub create_revision: Option<u64>,
@@ -62,7 +60,7 @@ pub struct Condition {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lease: Option<LeaseId>,
     /// The value. Values are ordered by their bytes.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "base64", skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<crate::openapi::Base64>))]
     pub value: Option<Value>,
     /// The value as UTF-8 text.
@@ -122,7 +120,7 @@ pub enum Operation {
     Increment(Increment),
 }
 
-/// The arguments of a put. It has `value` or `text`, and at most one of `ttl` and `lease`.
+/// The arguments of a put. It has `text` or `base64`, and at most one of `ttl` and `lease`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -131,7 +129,7 @@ pub struct Put {
     /// The key.
     pub key: Key,
     /// The value.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(default, rename = "base64", skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<crate::openapi::Base64>))]
     pub value: Option<Value>,
     /// The value as UTF-8 text.
@@ -246,9 +244,9 @@ impl Condition {
         Self { exists: Some(false), ..Self::for_key(key) }
     }
 
-    /// The key was last modified at this revision.
-    pub fn revision(key: impl Into<Key>, revision: u64) -> Self {
-        Self { revision: Some(revision), ..Self::for_key(key) }
+    /// The key was last modified at this revision. With 0, the key is absent.
+    pub fn modify_revision(key: impl Into<Key>, revision: u64) -> Self {
+        Self { modify_revision: Some(revision), ..Self::for_key(key) }
     }
 
     /// The key was created at this revision.
@@ -279,20 +277,22 @@ impl Put {
     }
 }
 
+impl Increment {
+    /// An increment without a TTL.
+    pub fn new(key: impl Into<Key>, by: i64) -> Self {
+        Self { key: key.into(), by: Some(by), ttl: None }
+    }
+}
+
 impl Operation {
     /// Writes a key. For a lease or a content type, fill in a [`Put`].
     pub fn put(key: impl Into<Key>, value: impl Into<Vec<u8>>) -> Self {
         Self::Put(Put::new(key, value))
     }
 
-    /// Adds `by` to the number in a key. An absent key counts as 0.
+    /// Adds `by` to the number in a key. An absent key counts as 0. For a TTL, fill in an [`Increment`].
     pub fn increment(key: impl Into<Key>, by: i64) -> Self {
-        Self::Increment(Increment { key: key.into(), by: Some(by), ttl: None })
-    }
-
-    /// Like [`Self::increment`], but creates an absent key with `ttl`, which must be one second or more.
-    pub fn increment_with_ttl(key: impl Into<Key>, by: i64, ttl: Duration) -> Self {
-        Self::Increment(Increment { key: key.into(), by: Some(by), ttl: Some(Span(ttl)) })
+        Self::Increment(Increment::new(key, by))
     }
 
     /// Deletes a key.

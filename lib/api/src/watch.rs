@@ -80,7 +80,7 @@ pub struct Progress {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Events {
-    /// The revision to pass as `from` in the next poll.
+    /// The revision to pass as `start_revision` in the next poll.
     pub next: u64,
     /// The events, oldest first. A revision is never split across responses. Empty if nothing changed within `wait`.
     pub events: Vec<Event>,

@@ -195,7 +195,7 @@ fn pages_follow_one_another_in_byte_order() {
     assert_eq!(first["next"], "p/b+x");
     assert_eq!(
         first["items"][0],
-        serde_json::json!({"key":"p/a","value":"cC9h","create_revision":3,"modify_revision":3,"version":1})
+        serde_json::json!({"key":"p/a","text":"p/a","create_revision":3,"modify_revision":3,"version":1})
     );
     let second = node.get("/kv?prefix=p%2F&limit=2&start_after=p/b%2Bx").json();
     assert_eq!((second["items"].as_array().unwrap().len(), &second["next"]), (1, &serde_json::Value::Null));

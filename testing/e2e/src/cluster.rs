@@ -10,7 +10,7 @@ use muster_api::ErrorCode;
 use muster_api::cluster::{MemberState, Status};
 use muster_api::kv::Page;
 use muster_client::Client;
-use muster_client::http::Credentials;
+use muster_client::Credentials;
 use uuid::Uuid;
 
 use crate::http::Http;
@@ -374,10 +374,15 @@ impl Cluster {
         self.nodes.iter().map(Node::endpoint).collect()
     }
 
-    /// A client of the client library that knows every node.
+    /// A client of the client library that knows every node. Its reads are local.
     pub fn client(&self) -> Client {
         let credentials = self.credentials.clone().unwrap_or_default();
-        Client::builder().endpoints(self.endpoints()).credentials(credentials).build().expect("a client")
+        Client::builder()
+            .endpoints(self.endpoints())
+            .credentials(credentials)
+            .consistency(muster_client::Consistency::Local)
+            .build()
+            .expect("a client")
     }
 
     /// Reads every key under a prefix through a node, with linearizable reads.

@@ -5,7 +5,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
 use muster_api::{ErrorBody, ErrorDetail, header};
-use muster_client::http::{Credentials, Login};
+use muster_client::{Credentials, Login};
 use reqwest::header::{AUTHORIZATION, HeaderMap};
 use reqwest::{Client, Method, RequestBuilder};
 use serde::de::DeserializeOwned;
@@ -125,10 +125,11 @@ impl Call {
         self.map(|request| request.timeout(limit))
     }
 
-    /// Sends the request.
+    /// Sends the request. Tests mostly examine one node's copy, so a read of `/kv` is local unless it has a `consistency`.
     pub async fn send(self) -> Result<Response, Lost> {
         let lost = |error: reqwest::Error| Lost { unsent: error.is_connect(), reason: error_chain(&error) };
-        let response = self.request.send().await.map_err(lost)?;
+        let (client, request) = self.request.build_split();
+        let response = client.execute(keep_read_local(request.map_err(lost)?)).await.map_err(lost)?;
         let status = response.status().as_u16();
         let headers = response.headers().clone();
         let body =
@@ -161,6 +162,15 @@ impl Call {
             Err(lost) => panic!("{shown}: expected success, got no answer: {}", lost.reason),
         }
     }
+}
+
+fn keep_read_local(mut request: reqwest::Request) -> reqwest::Request {
+    let (url, method) = (request.url(), request.method());
+    let reads_keys = matches!(url.path().split('/').nth(1), Some("kv" | "history")) && method.is_safe();
+    if reads_keys && url.query_pairs().all(|(name, _)| name != "consistency") {
+        request.url_mut().query_pairs_mut().append_pair("consistency", "local");
+    }
+    request
 }
 
 fn error_chain(error: &dyn std::error::Error) -> String {

@@ -1,5 +1,12 @@
 //! Supervises the command that `lock`, `register`, `render` or `watch` runs, along with all its descendants.
 //!
+//! | what happens | the command | its descendants |
+//! |---|---|---|
+//! | this program gets a signal | gets that signal | get nothing: a server stops or reloads its own workers |
+//! | the command exits after SIGTERM, SIGINT or SIGQUIT | | get SIGTERM, and SIGKILL after the grace period |
+//! | the command exits otherwise | | keep running |
+//! | the lock is lost, or this program is killed | gets SIGTERM, and soon SIGKILL | get the same |
+//!
 //! The command stays in this program's process group, because only the foreground group may read a terminal. So signals
 //! are sent to each descendant individually instead of to a process group. On Linux, this program is a subreaper, so it
 //! still finds a descendant whose parent has exited. macOS has no subreapers, so on macOS this program can find an
@@ -16,6 +23,8 @@ use std::task::Poll;
 use std::time::Duration;
 use std::{future, io};
 
+use clap::Args;
+use muster_client::api::quantity::Span;
 use processes::Process;
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal, WaitOptions, getpid, kill_process, wait};
@@ -23,10 +32,34 @@ use tokio::signal::unix::{self, SignalKind};
 use tokio::time::{Instant, sleep};
 pub(crate) use watchdog::Watchdog;
 
-/// The default grace period between SIGTERM and SIGKILL.
+/// The time between SIGTERM and SIGKILL in an emergency.
 pub(crate) const KILL_GRACE_PERIOD: Duration = Duration::from_secs(1);
 /// How often [`SupervisedCommand::stop`] checks whether any of the command's processes are still running.
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+#[derive(Debug, Args)]
+pub(crate) struct GracePeriod {
+    /// After SIGTERM, SIGINT or SIGQUIT, how long the processes that outlive the command may take to stop
+    #[arg(long, value_name = "DURATION", default_value = "30s")]
+    grace_period: Span,
+}
+
+/// The times between SIGTERM and SIGKILL.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Grace {
+    /// After a signal has asked this program to stop.
+    pub(crate) orderly: Duration,
+    /// After this program was killed.
+    pub(crate) if_killed: Duration,
+}
+
+impl GracePeriod {
+    pub(crate) fn to_grace(&self) -> Grace {
+        // A day is as good as forever, and cannot overflow an instant.
+        let orderly = self.grace_period.0.min(Duration::from_secs(24 * 60 * 60));
+        Grace { orderly, if_killed: orderly }
+    }
+}
 
 /// Listens for the termination signals SIGTERM, SIGINT, SIGHUP and SIGQUIT.
 pub(crate) struct TerminationSignals(Vec<(Signal, unix::Signal)>);
@@ -34,8 +67,11 @@ pub(crate) struct TerminationSignals(Vec<(Signal, unix::Signal)>);
 impl TerminationSignals {
     /// Installs the signal handlers. A signal that was ignored at startup stays ignored, as `nohup` expects.
     pub(crate) fn install_handlers() -> io::Result<Self> {
-        let is_handled = |signal: &Signal| !processes::is_signal_ignored(*signal);
-        let signals = [Signal::TERM, Signal::INT, Signal::HUP, Signal::QUIT].into_iter().filter(is_handled);
+        Self::listen_for(&[Signal::TERM, Signal::INT, Signal::HUP, Signal::QUIT])
+    }
+
+    fn listen_for(signals: &[Signal]) -> io::Result<Self> {
+        let signals = signals.iter().copied().filter(|signal| !processes::is_signal_ignored(*signal));
         let caught = signals.map(|signal| Ok((signal, unix::signal(SignalKind::from_raw(signal.as_raw()))?)));
         caught.collect::<io::Result<_>>().map(Self)
     }
@@ -68,11 +104,16 @@ fn spawn_command(words: &[OsString], prepare: impl Fn(&mut Command)) -> io::Resu
     started.map_err(|error| io::Error::other(format!("failed to start {}: {error}", program.display())))
 }
 
-/// A running child command. A watchdog sends it SIGTERM if this program is killed.
+/// A running child command. A watchdog stops it and its descendants if this program is killed.
 pub(crate) struct SupervisedCommand {
     pub(crate) child: Child,
     /// The last termination signal that this program received while the command was running.
     pub(crate) signal: Option<Signal>,
+    /// Whether any of those signals has asked this program to stop. SIGHUP does not, because servers reload on it.
+    is_stopping: bool,
+    grace_period: Duration,
+    /// The signals that mean something only to the command.
+    other_signals: TerminationSignals,
     /// Whether signals spare the daemons that the command has started.
     pub(crate) spares_daemons: bool,
     /// The children of this program that existed before the command started.
@@ -86,31 +127,51 @@ pub(crate) struct SupervisedCommand {
 
 impl SupervisedCommand {
     /// Starts a command. `prepare` sets its environment and its input.
-    pub(crate) fn start(words: &[OsString], prepare: impl Fn(&mut Command)) -> io::Result<Self> {
+    pub(crate) fn start(words: &[OsString], grace: Grace, prepare: impl Fn(&mut Command)) -> io::Result<Self> {
         #[cfg(target_os = "linux")]
         rustix::process::set_child_subreaper(Some(getpid()))?;
         let mut watchdog = Watchdog::start();
         let children = processes::list_all().into_iter().filter(|process| process.parent == Some(getpid()));
         let unrelated = children.map(|process| process.id).collect();
         let exits = unix::signal(SignalKind::child())?;
+        let other_signals = TerminationSignals::listen_for(&[Signal::USR1, Signal::USR2, Signal::WINCH])?;
         let child = spawn_command(words, prepare)?;
-        watchdog.set_child_pid(child.id());
-        Ok(Self { child, signal: None, spares_daemons: false, unrelated, signalled: Vec::new(), exits, watchdog })
+        watchdog.guard(child.id(), grace.if_killed);
+        Ok(Self {
+            child,
+            signal: None,
+            is_stopping: false,
+            grace_period: grace.orderly,
+            other_signals,
+            spares_daemons: false,
+            unrelated,
+            signalled: Vec::new(),
+            exits,
+            watchdog,
+        })
     }
 
-    /// Waits for the command to exit, and forwards termination signals to it. Cancel-safe.
+    /// Waits for the command to exit, and forwards signals to it. Cancel-safe.
     pub(crate) async fn wait(&mut self, signals: &mut TerminationSignals) -> io::Result<ExitStatus> {
+        self.wait_with(signals, async |_| {}).await
+    }
+
+    /// Like [`Self::wait`], but awaits `before_forwarding` with each termination signal first.
+    pub(crate) async fn wait_with(
+        &mut self,
+        signals: &mut TerminationSignals,
+        mut before_forwarding: impl AsyncFnMut(Signal),
+    ) -> io::Result<ExitStatus> {
         loop {
             tokio::select! {
                 biased;
                 signal = signals.recv() => {
                     self.signal = Some(signal);
-                    // Do not forward SIGINT or SIGQUIT if this program runs in the foreground, because the terminal has
-                    // already sent the signal to the command too.
-                    if !([Signal::INT, Signal::QUIT].contains(&signal) && processes::is_in_foreground()) {
-                        self.signal_descendants(signal);
-                    }
+                    self.is_stopping |= signal != Signal::HUP;
+                    before_forwarding(signal).await;
+                    self.forward(signal);
                 }
+                signal = self.other_signals.recv() => self.forward(signal),
                 // On SIGCHLD, reap all exited children, including adopted orphans.
                 _ = self.exits.recv() => while let Some((pid, status)) = wait(WaitOptions::NOHANG)? {
                     if pid == Pid::from_child(&self.child) {
@@ -122,18 +183,41 @@ impl SupervisedCommand {
         }
     }
 
+    fn forward(&self, signal: Signal) {
+        let command = Pid::from_child(&self.child);
+        // A terminal sends these signals to its whole foreground group, so the command already has it.
+        if !([Signal::INT, Signal::QUIT, Signal::WINCH].contains(&signal) && processes::is_in_foreground(command)) {
+            // The command is not reaped yet, so its id is still its own.
+            let _: Result<_, _> = kill_process(command, signal);
+        }
+    }
+
+    /// Once the command has exited, stops its descendants if a signal has asked for that. Another signal ends the grace period.
+    pub(crate) async fn finish(&mut self, signals: &mut TerminationSignals) {
+        if !self.is_stopping {
+            return;
+        }
+        let impatience = async { while signals.recv().await == Signal::HUP {} };
+        tokio::select! {
+            () = self.stop(self.grace_period) => {}
+            () = impatience => self.stop(Duration::ZERO).await,
+        }
+    }
+
     /// Stops all remaining processes with SIGTERM, and with SIGKILL after `grace`.
     pub(crate) async fn stop(&mut self, grace: Duration) {
         let kill_at = Instant::now() + grace;
-        if self.signal != Some(Signal::TERM) {
-            self.signal_descendants(Signal::TERM);
+        self.signal_descendants(Signal::TERM);
+        while !self.list_descendants().is_empty() && Instant::now() < kill_at {
+            sleep(POLL_INTERVAL).await;
+        }
+        if !self.list_descendants().is_empty() {
+            log::warn!("killing the processes that did not stop within {} of SIGTERM", Span(grace));
         }
         // Stop waiting shortly after SIGKILL, because a descendant that runs as another user cannot be killed and might
         // never exit.
         while !self.list_descendants().is_empty() && Instant::now() < kill_at + KILL_GRACE_PERIOD {
-            if Instant::now() >= kill_at {
-                self.signal_descendants(Signal::KILL);
-            }
+            self.signal_descendants(Signal::KILL);
             sleep(POLL_INTERVAL).await;
         }
     }

@@ -36,21 +36,18 @@ pub(super) fn list_all() -> Vec<Process> {
     listed.unwrap_or_default()
 }
 
-/// Returns whether this program is in its terminal's foreground group, and so receives signals such as Ctrl-C.
-pub(super) fn is_in_foreground() -> bool {
-    list_all().iter().any(|process| process.id == getpid() && process.in_foreground)
+/// Returns whether this program and `command` are both in their terminal's foreground group, which Ctrl-C reaches.
+pub(super) fn is_in_foreground(command: Pid) -> bool {
+    list_all().iter().filter(|process| [getpid(), command].contains(&process.id) && process.in_foreground).count() == 2
 }
 
 /// Selects the descendants of `root` among `candidates`, parents first. Processes in `earlier`, the result of a
-/// previous call, still count as descendants if init has adopted them since.
+/// previous call, still count as descendants if they have lost their parents since.
 pub(super) fn select_descendants(root: Pid, earlier: &[Process], mut candidates: Vec<Process>) -> Vec<Process> {
     // The process group distinguishes an orphan from a new process that has reused its id.
-    let is_orphan = |process: &Process| {
-        process.parent == Some(Pid::INIT)
-            && earlier.iter().any(|old| old.id == process.id && old.group == process.group)
-    };
+    let is_known = |process: &Process| earlier.iter().any(|old| old.id == process.id && old.group == process.group);
     let mut found: Vec<_> =
-        candidates.extract_if(.., |process| process.parent == Some(root) || is_orphan(process)).collect();
+        candidates.extract_if(.., |process| process.parent == Some(root) || is_known(process)).collect();
     let mut searched = 0;
     while let Some(&parent) = found.get(searched) {
         found.extend(candidates.extract_if(.., |process| process.parent == Some(parent.id)));

@@ -1,27 +1,31 @@
-//! Stops a child process when this program ends, even after SIGKILL.
+//! Stops a child process and its descendants when this program ends, even after SIGKILL.
 //!
 //! ```text
-//! muster ── pipe ──> /bin/sh ── SIGTERM, once the pipe closes ──> child
+//! muster ── pipe ──> /bin/sh ── once the pipe closes ──> muster --watchdog ── SIGTERM, SIGKILL ──> the child's tree
 //! ```
 //!
 //! The kernel closes the pipe no matter how this program exits. The watchdog is a shell and not a second `muster`, so
-//! that it survives `killall -9 muster`. If there is no shell, as in the Docker images, a second `muster` process acts
-//! as the watchdog.
+//! that it survives `killall -9 muster`. If there is no shell, as in the Docker images, the second `muster` process reads
+//! the pipe itself.
 
 use std::io::{self, Write};
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, ExitCode, Stdio};
+use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 
-/// The watchdog's shell script. It reads the child's process id, and kills the child if its input ends before a second
-/// line arrives.
-const SCRIPT: &str = r#"read child && ! read dismissed && kill "$child""#;
+use super::{POLL_INTERVAL, processes};
 
-/// The hidden flag that makes this program do what [`SCRIPT`] does.
+/// The watchdog's shell script. It reads the child's process id and its grace period in milliseconds, and hands them to this
+/// program (`$0`) if its input ends before a second line arrives. If the program was deleted, it stops at least the child.
+const SCRIPT: &str =
+    r#"read child grace && ! read dismissed && { echo "$child $grace" | "$0" --watchdog || kill "$child"; }"#;
+
+/// The hidden flag that makes this program read the same input as [`SCRIPT`].
 const FLAG: &str = "--watchdog";
 
-/// Sends SIGTERM to a child when this value is dropped, or when this program ends.
+/// Stops a child and its descendants when this value is dropped, or when this program ends.
 #[derive(Debug)]
 pub(crate) struct Watchdog {
     process: Option<Child>,
@@ -31,8 +35,9 @@ impl Watchdog {
     /// Starts the watchdog. Call this before starting the child, to minimize the time in which the child runs without a
     /// watchdog.
     pub(crate) fn start() -> Self {
-        let shell = spawn_detached(Command::new("/bin/sh").args(["-c", SCRIPT]));
-        let process = shell.or_else(|_| spawn_detached(Command::new(std::env::current_exe()?).arg(FLAG)));
+        let program = std::env::current_exe().unwrap_or_default();
+        let shell = spawn_detached(Command::new("/bin/sh").args(["-c", SCRIPT]).arg(&program));
+        let process = shell.or_else(|_| spawn_detached(Command::new(program).arg(FLAG)));
         if let Err(error) = &process {
             log::warn!(
                 "failed to start the watchdog, so the child process will keep running if muster is killed: {error}"
@@ -48,18 +53,20 @@ impl Watchdog {
             return None;
         }
         let mut lines = io::stdin().lines().map_while(Result::ok);
-        let id = lines.next().and_then(|line| line.parse::<i32>().ok());
+        let order = lines.next().and_then(|line| {
+            let (id, grace) = line.split_once(' ')?;
+            Some((Pid::from_raw(id.parse().ok().filter(|id| *id > 1)?)?, Duration::from_millis(grace.parse().ok()?)))
+        });
         let is_dismissed = lines.next().is_some();
-        if !is_dismissed && let Some(child) = id.filter(|id| *id > 0).and_then(Pid::from_raw) {
-            // The child may have ended already.
-            let _: Result<_, _> = kill_process(child, Signal::TERM);
+        if !is_dismissed && let Some((child, grace)) = order {
+            stop_tree(child, grace);
         }
         Some(ExitCode::SUCCESS)
     }
 
-    /// Tells the watchdog which child to stop.
-    pub(crate) fn set_child_pid(&mut self, pid: u32) {
-        self.write_line(&format!("{pid}\n"));
+    /// Tells the watchdog which child to stop, and how long to wait between SIGTERM and SIGKILL.
+    pub(crate) fn guard(&mut self, pid: u32, grace: Duration) {
+        self.write_line(&format!("{pid} {}\n", grace.as_millis()));
     }
 
     /// Makes the watchdog exit without killing the child. Call this once the child is reaped, because its process id
@@ -78,7 +85,7 @@ impl Watchdog {
 
     fn close_and_wait(&mut self) {
         if let Some(mut process) = self.process.take() {
-            // `wait` first closes the pipe, so the watchdog ends at once.
+            // `wait` first closes the pipe, so a dismissed watchdog ends at once.
             let _: Result<_, _> = process.wait();
         }
     }
@@ -88,6 +95,27 @@ impl Drop for Watchdog {
     fn drop(&mut self) {
         self.close_and_wait();
     }
+}
+
+/// Sends SIGTERM to `root` and its descendants, and SIGKILL to those that are left after `grace`.
+fn stop_tree(root: Pid, grace: Duration) {
+    let mut tree = processes::list_all();
+    tree.retain(|process| process.id == root);
+    let mut signal_tree = |signal: Option<Signal>| {
+        tree = processes::select_descendants(root, &tree, processes::list_all());
+        if let Some(signal) = signal {
+            // A process may have ended already.
+            tree.iter().for_each(|process| _ = kill_process(process.id, signal));
+        }
+        !tree.is_empty()
+    };
+    let kill_at = Instant::now() + grace;
+    let mut is_alive = signal_tree(Some(Signal::TERM));
+    while is_alive && Instant::now() < kill_at {
+        std::thread::sleep(POLL_INTERVAL);
+        is_alive = signal_tree(None);
+    }
+    signal_tree(Some(Signal::KILL));
 }
 
 fn spawn_detached(command: &mut Command) -> io::Result<Child> {
@@ -113,7 +141,7 @@ mod tests {
     fn signal_after(end: impl FnOnce(Watchdog)) -> Option<i32> {
         let mut watchdog = Watchdog::start();
         let mut child = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
-        watchdog.set_child_pid(child.id());
+        watchdog.guard(child.id(), Duration::ZERO);
         end(watchdog);
         child.wait().unwrap().signal()
     }

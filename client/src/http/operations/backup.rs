@@ -6,10 +6,10 @@ use std::time::Duration;
 use muster_common::checksum::Verifier;
 use tokio::time::timeout;
 
+use super::cluster::Admin;
 #[cfg(doc)]
 use crate::api::ErrorCode;
 use crate::api::backup::Summary;
-use crate::http::client::Client;
 use crate::http::error::Error;
 use crate::http::routing::routes::Destination;
 use crate::http::transport::Request;
@@ -54,7 +54,7 @@ impl BackupOptions {
     }
 }
 
-impl Client {
+impl Admin<'_> {
     /// Writes a backup of both keyspaces to `to`, verifies its checksum, and returns a summary of its contents.
     ///
     /// This needs the role `root`. The client's timeout limits only the wait for the first byte. The backup contains
@@ -66,7 +66,7 @@ impl Client {
     ///   another of the [common errors](Error#common-errors).
     /// - [`BackupError::Incomplete`] if the download was interrupted or its checksum is wrong.
     /// - [`BackupError::Io`] if writing to `to` failed.
-    pub async fn backup(&self, to: impl Write) -> Result<Summary, BackupError> {
+    pub async fn backup(self, to: impl Write) -> Result<Summary, BackupError> {
         self.backup_with(BackupOptions::default(), to).await
     }
 
@@ -74,7 +74,7 @@ impl Client {
     ///
     /// # Errors
     /// As for [`Self::backup`].
-    pub async fn backup_with(&self, options: BackupOptions, mut to: impl Write) -> Result<Summary, BackupError> {
+    pub async fn backup_with(self, options: BackupOptions, mut to: impl Write) -> Result<Summary, BackupError> {
         let target = RequestTarget::new("/backup")
             .with_optional_query("without_ring", options.without_ring.then_some(true))
             .with_optional_query("stale", options.allow_stale.then_some(true));
@@ -85,7 +85,7 @@ impl Client {
             ignores_attempt_timeout: true,
             ..Request::get(target.into_string())
         };
-        let mut response = self.send_with_retries(&request, Destination::Any, None).await?;
+        let mut response = self.client.send_with_retries(&request, Destination::Any, None).await?;
         let mut body = response
             .body_stream
             .take()

@@ -63,7 +63,7 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// As for [`Self::grant`]. A failed renewal is not an error: see [`Lease::lost`].
+    /// As for [`Self::grant_lease`]. A failed renewal is not an error: see [`Lease::lost`].
     pub async fn lease(&self, ttl: Duration) -> Result<Lease, Error> {
         self.lease_within(ttl, self.shared.settings.timeout).await
     }
@@ -74,7 +74,7 @@ impl Client {
         if asked.elapsed() > ttl / 3 {
             // The grant was slow, perhaps because of a name lookup, so the lease would start with little time left.
             let (asked_again, client) = (ClockReading::now(), self.for_background_task());
-            let renewal = tokio::time::timeout(timeout.saturating_sub(asked.elapsed()), client.renew(id));
+            let renewal = tokio::time::timeout(timeout.saturating_sub(asked.elapsed()), client.renew_lease(id));
             if let Ok(Ok(Some(_))) = renewal.await {
                 asked = asked_again;
             }
@@ -95,12 +95,12 @@ impl Client {
         })
     }
 
-    /// Grants a lease without renewing it automatically. The caller must call [`Self::renew`].
+    /// Grants a lease without renewing it automatically. The caller must call [`Self::renew_lease`].
     ///
     /// # Errors
     /// [`ErrorCode::BadRequest`] unless `ttl` is between one second and ten years, and the
     /// [common errors](Error#common-errors).
-    pub async fn grant(&self, ttl: Duration) -> Result<GrantResponse, Error> {
+    pub async fn grant_lease(&self, ttl: Duration) -> Result<GrantResponse, Error> {
         self.grant_within(ttl, self.shared.settings.timeout).await
     }
 
@@ -116,7 +116,7 @@ impl Client {
     /// # Errors
     /// [`ErrorCode::Forbidden`] unless the user may write all keys of the lease, and the
     /// [common errors](Error#common-errors).
-    pub async fn renew(&self, id: LeaseId) -> Result<Option<GrantResponse>, Error> {
+    pub async fn renew_lease(&self, id: LeaseId) -> Result<Option<GrantResponse>, Error> {
         let request =
             Request { method: Method::POST, may_wait_on_node: true, ..Request::get(format!("/leases/{id}/renew")) };
         self.send_with_retries(&request, Destination::Leader, None).await?.parse_json_if_found()
@@ -127,7 +127,7 @@ impl Client {
     /// # Errors
     /// [`ErrorCode::NotFound`] if the lease has ended, [`ErrorCode::Forbidden`] unless the user may write all of its
     /// keys, and the [common errors](Error#common-errors).
-    pub async fn revoke(&self, id: LeaseId) -> Result<RevokeResponse, Error> {
+    pub async fn revoke_lease(&self, id: LeaseId) -> Result<RevokeResponse, Error> {
         WriteBuilder::new(self, Method::DELETE, Ok(format!("/leases/{id}")), Bytes::new())
             .send()
             .await?
@@ -162,7 +162,7 @@ async fn keep_lease_alive(
         sleep((ttl / 3).saturating_sub(last.elapsed()).max(MIN_RENEWAL_INTERVAL)).await;
         let asked = ClockReading::now();
         let renewed = match client.check_cluster_not_replaced(&mut cluster) {
-            Ok(()) => client.renew(id).await,
+            Ok(()) => client.renew_lease(id).await,
             Err(replaced) => Err(replaced),
         };
         match renewed {
@@ -212,13 +212,13 @@ impl Lease {
     /// Ends the lease and deletes its keys.
     ///
     /// # Errors
-    /// As for [`Client::revoke`]. The renewals stop in any case, so the lease expires. In a forked child of the process
+    /// As for [`Client::revoke_lease`]. The renewals stop in any case, so the lease expires. In a forked child of the process
     /// that owns the lease, this fails with [`Error::Invalid`] and changes nothing.
     pub async fn revoke(mut self) -> Result<RevokeResponse, Error> {
         if self.is_inherited() {
             return Err(Error::Invalid(format!("lease {} belongs to the parent of this process", self.id)));
         }
-        let revoked = self.client.revoke(self.id).await;
+        let revoked = self.client.revoke_lease(self.id).await;
         self.revokes_on_drop = false;
         revoked
     }
@@ -243,7 +243,7 @@ impl Drop for Lease {
         if self.revokes_on_drop {
             let client = self.client.for_background_task();
             let id = self.id;
-            self.runtime.spawn(async move { client.revoke(id).await });
+            self.runtime.spawn(async move { client.revoke_lease(id).await });
         }
     }
 }

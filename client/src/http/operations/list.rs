@@ -1,21 +1,21 @@
 //! Listings, which the client fetches page by page.
 
 use std::collections::VecDeque;
-use std::future::IntoFuture;
+use std::future::{IntoFuture, poll_fn};
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use futures_util::Stream;
-use futures_util::stream::try_unfold;
 
-use super::read::{Entry, Freshness, ReadInfo, read_options};
+use super::read::{Entry, Freshness, ReadInfo, read_options, unless_default};
 use super::write::CallFuture;
 #[cfg(doc)]
 use crate::api::ErrorCode;
-use crate::api::kv::{Item, Page};
-use crate::api::{Key, header};
+use crate::api::Key;
+use crate::api::kv::{Consistency, Item, Page};
 use crate::http::client::Client;
 use crate::http::error::Error;
-use crate::http::transport::Request;
 use crate::http::transport::target::RequestTarget;
 
 /// The options of a listing; await it to fetch the first page. See [`Client::list`].
@@ -26,19 +26,14 @@ pub struct ListBuilder {
     prefix: Key,
     delimiter: Option<Key>,
     start_after: Option<Key>,
-    revision: Option<u64>,
     keys_only: bool,
     freshness: Freshness,
     page_size: Option<usize>,
     timeout: Option<Duration>,
 }
 
-/// A listing in byte order of the keys. All pages are read at the revision of the first page, so the listing is one
-/// consistent snapshot. The client keeps one page in memory.
-///
-/// The exception is a new or restored cluster that does not record its history yet. There, later pages may be read at a
-/// later revision.
-#[derive(Debug, Clone)]
+/// A [`Stream`] of entries in byte order of the keys. All pages are read at the revision of the first page, so the listing is
+/// one consistent snapshot. The client keeps one page in memory. After an error, polling it again repeats the request.
 pub struct List {
     revision: u64,
     /// The entries of the last fetched page that have not been returned yet.
@@ -48,6 +43,8 @@ pub struct List {
     is_at_start: bool,
     /// The request for the following page; `None` after the last page.
     next_request: Option<ListBuilder>,
+    /// That request, while it is in flight.
+    pending: Option<CallFuture<List>>,
 }
 
 read_options!(ListBuilder);
@@ -66,7 +63,6 @@ impl Client {
             prefix: prefix.into(),
             delimiter: None,
             start_after: None,
-            revision: None,
             keys_only: false,
             freshness: Freshness::default(),
             page_size: None,
@@ -107,29 +103,27 @@ impl ListBuilder {
             .with_query_bytes("prefix", Some(self.prefix.as_bytes()).filter(|prefix| !prefix.is_empty()))
             .with_query_bytes("delimiter", self.delimiter.as_ref())
             .with_query_bytes("start_after", self.start_after.as_ref())
-            .with_optional_query("revision", self.revision)
             .with_optional_query("keys_only", self.keys_only.then_some(true))
             .with_optional_query("limit", self.page_size);
-        let target = self.freshness.add_to_query(target, &self.client);
-        let request = Request { may_wait_on_node: true, ..Request::get(target.into_string()) };
-        let response = self.client.send_with_retries(&request, self.freshness.destination(), self.timeout).await?;
+        let response = self.client.read_keys(target, self.freshness, self.timeout).await?;
         let read = ReadInfo::from_response(&response);
-        let has_history = response.header_text(header::OLDEST_REVISION).is_some();
         let Page { revision, items, prefixes, next, .. } = response.into_json()?;
         self.client.observe_revision(Some(revision));
-        if has_history {
-            // Read the remaining pages at this page's revision. Every node has the same keys at that revision, so those
-            // reads need no freshness check.
-            self.revision = Some(revision);
-            self.freshness = Freshness::default();
-        }
+        // Read the remaining pages at this page's revision. Every node has the same keys there, so that needs no quorum.
+        self.freshness = Freshness { revision: Some(revision), ..Freshness::LOCAL };
         let to_entry = |item| entry_from_item(item, ReadInfo { revision, ..read });
         let mut rest: VecDeque<Entry> = items.into_iter().map(to_entry).collect();
         if let Some(prefixes) = prefixes {
             rest.extend(prefixes.into_iter().map(|key| Entry { key, is_prefix: true, ..to_entry(Item::default()) }));
             rest.make_contiguous().sort_by(|left, right| left.key.as_bytes().cmp(right.key.as_bytes()));
         }
-        Ok(List { revision, rest, is_at_start: true, next_request: next.map(|key| self.start_after(key)) })
+        Ok(List {
+            revision,
+            rest,
+            is_at_start: true,
+            pending: None,
+            next_request: next.map(|key| self.start_after(key)),
+        })
     }
 }
 
@@ -154,33 +148,42 @@ impl List {
     /// [`Error::Compacted`] if the history has dropped the revision of the snapshot meanwhile, and the
     /// [common errors](Error#common-errors).
     pub async fn next_page(&mut self) -> Result<Option<Vec<Entry>>, Error> {
-        if self.rest.is_empty() && !self.is_at_start {
-            let Some(request) = self.next_request.clone() else { return Ok(None) };
-            *self = Self { revision: self.revision, ..request.fetch_page().await? };
+        if self.rest.is_empty() && !self.is_at_start && !poll_fn(|cx| self.poll_next_page(cx)).await? {
+            return Ok(None);
         }
         self.is_at_start = false;
         Ok(Some(self.rest.drain(..).collect()))
     }
 
-    /// Returns the next entry, or `None` after the last.
-    ///
-    /// # Errors
-    /// As for [`Self::next_page`].
-    #[allow(clippy::should_implement_trait, reason = "an asynchronous method cannot implement it")]
-    pub async fn next(&mut self) -> Result<Option<Entry>, Error> {
-        self.is_at_start = false;
-        while self.rest.is_empty() {
-            match self.next_page().await? {
-                Some(page) => self.rest = page.into(),
-                None => return Ok(None),
-            }
-        }
-        Ok(self.rest.pop_front())
+    /// Fetches the next page into `rest`. Returns false if there is none.
+    fn poll_next_page(&mut self, cx: &mut Context<'_>) -> Poll<Result<bool, Error>> {
+        let Some(request) = &self.next_request else { return Poll::Ready(Ok(false)) };
+        let fetched = ready!(self.pending.get_or_insert_with(|| request.clone().into_future()).as_mut().poll(cx));
+        self.pending = None;
+        List { rest: self.rest, next_request: self.next_request, .. } = fetched?;
+        Poll::Ready(Ok(true))
     }
+}
 
-    /// Turns the listing into a stream, which ends with the first error.
-    pub fn into_stream(self) -> impl Stream<Item = Result<Entry, Error>> + Send {
-        try_unfold(self, async |mut list| Ok(list.next().await?.map(|entry| (entry, list))))
+impl Stream for List {
+    type Item = Result<Entry, Error>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        self.is_at_start = false;
+        while self.rest.is_empty() && ready!(self.poll_next_page(cx))? {}
+        Poll::Ready(self.rest.pop_front().map(Ok))
+    }
+}
+
+impl Clone for List {
+    fn clone(&self) -> Self {
+        Self { rest: self.rest.clone(), next_request: self.next_request.clone(), pending: None, ..*self }
+    }
+}
+
+impl std::fmt::Debug for List {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("List").field("revision", &self.revision).finish_non_exhaustive()
     }
 }
 
@@ -189,7 +192,7 @@ pub(super) fn entry_from_item(item: Item, read: ReadInfo) -> Entry {
     Entry {
         key,
         value: value.unwrap_or_default().0,
-        content_type,
+        content_type: unless_default(content_type),
         create_revision,
         modify_revision,
         version,

@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures_util::stream::try_unfold;
 use futures_util::{Stream, TryStreamExt};
 use reqwest::Method;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::lease::Lease;
 use super::watch::Watch;
@@ -21,8 +21,8 @@ use crate::api::{ErrorCode, Key};
 use crate::http::client::{Client, FOREVER};
 use crate::http::error::Error;
 use crate::http::routing::routes::Destination;
-use crate::http::transport::Request;
 use crate::http::transport::target::RequestTarget;
+use crate::http::transport::{Request, descriptors};
 
 /// The default TTL of a lock's lease. It is long enough to survive several leader elections, and short enough that a
 /// dead holder does not block other clients for long.
@@ -34,6 +34,8 @@ const LONG_POLL_DURATION: Duration = Duration::from_secs(5);
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The pause after a request that failed.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// How often a lock is checked if it cannot have a connection of its own.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A request for a lock; await it. See [`Client::lock`].
 #[derive(Debug, Clone)]
@@ -74,7 +76,7 @@ impl Client {
     /// `client/examples/lock.rs` shows both.
     ///
     /// # Errors
-    /// - [`ErrorCode::Conflict`] if another client still holds the lock after [`LockBuilder::wait`], or
+    /// - [`ErrorCode::LockHeld`] if another client still holds the lock after [`LockBuilder::wait`], or
     ///   [`ErrorCode::NotFound`] if the lease of this request expired at the end of the wait.
     /// - [`Error::Invalid`] if the name is not a valid key, and [`ErrorCode::BadRequest`] if it has more than 256 bytes
     ///   or the TTL is invalid.
@@ -116,7 +118,7 @@ impl LockBuilder {
         Self { ttl, ..self }
     }
 
-    /// Gives up after this time with [`ErrorCode::Conflict`], if another client holds the lock. Default: never.
+    /// Gives up after this time with [`ErrorCode::LockHeld`], if another client holds the lock. Default: never.
     ///
     /// With zero, the call tries once, and ends within the client's attempt timeout even if the cluster has no quorum.
     pub fn wait(self, wait: Duration) -> Self {
@@ -173,7 +175,9 @@ impl LockBuilder {
         loop {
             // Join the lock's queue, or keep waiting in it. If the node grants the lock, accept it only if this
             // client's lease is certain to be still alive.
-            let wait = until.saturating_duration_since(Instant::now()).min(LONG_POLL_DURATION);
+            let connection = descriptors::reserve_for_lock();
+            let longest = if connection.is_some() { LONG_POLL_DURATION } else { Duration::ZERO };
+            let wait = until.saturating_duration_since(Instant::now()).min(longest);
             let mut body = AcquireRequest::with_lease(lease.id());
             body.wait = Some(Span(wait));
             body.value = Some(self.value.clone());
@@ -193,10 +197,10 @@ impl LockBuilder {
                 response => response.err(),
             };
 
-            // `Conflict` means that the lock is still taken, and `NotFound` that the lease has ended.
+            // `LockHeld` means that the lock is still taken, and `NotFound` that the lease has ended.
             let code = error.as_ref().and_then(Error::code);
             if let Some(error) = error {
-                let may_help = error.is_temporary() || matches!(code, Some(ErrorCode::Conflict | ErrorCode::NotFound));
+                let may_help = error.is_temporary() || matches!(code, Some(ErrorCode::LockHeld | ErrorCode::NotFound));
                 // A proxy's temporary error is retried for the whole poll, so an early one is final.
                 let is_rejected = matches!(error, Error::InvalidResponse { .. }) && started.elapsed() < wait;
                 if !may_help || is_rejected || Instant::now() >= until {
@@ -204,10 +208,11 @@ impl LockBuilder {
                 }
             }
 
-            // Pause before retrying. `Conflict` needs no pause, because the node has already waited for a whole long
-            // poll before returning it.
-            if code != Some(ErrorCode::Conflict) {
-                sleep(RETRY_DELAY).await;
+            // Pause before retrying, unless the node has already waited for a whole long poll.
+            match (code, connection) {
+                (Some(ErrorCode::LockHeld), Some(_)) => {}
+                (Some(ErrorCode::LockHeld), None) => sleep_until(until.min(Instant::now() + POLL_INTERVAL)).await,
+                _ => sleep(RETRY_DELAY).await,
             }
             if lease.remaining().is_zero() || code == Some(ErrorCode::NotFound) {
                 // Rejoin the queue with a new lease. If the grant fails temporarily, the next iteration retries it.
@@ -265,14 +270,18 @@ impl Lock {
             let Holder { key, token, .. } = &self.holder;
             let client = self.client.for_background_task();
             loop {
-                if let Ok(mut changes) = client.watch_key(key).await {
-                    match client.get(key).min_revision(changes.completed().unwrap_or(0).max(*token)).await {
-                        Ok(found) if found.as_ref().is_none_or(|found| found.create_revision != *token) => return,
-                        Ok(_) if changes.try_next().await.is_ok() => continue,
-                        Ok(_) | Err(_) => {}
+                let may_watch = descriptors::reserve_for_lock().is_some();
+                let changes = if may_watch { client.watch_key(key).await.ok() } else { None };
+                let since = changes.as_ref().and_then(Watch::completed).unwrap_or(0).max(*token);
+                match (client.get(key).min_revision(since).await, changes) {
+                    (Ok(found), _) if found.as_ref().is_none_or(|found| found.create_revision != *token) => return,
+                    (Ok(_), Some(mut changes)) => {
+                        if changes.try_next().await.is_err() {
+                            sleep(RETRY_DELAY).await;
+                        }
                     }
+                    (Ok(_) | Err(_), _) => sleep(POLL_INTERVAL).await,
                 }
-                sleep(RETRY_DELAY).await;
             }
         };
         tokio::select! {
@@ -316,7 +325,7 @@ impl Election {
     /// immediately.
     ///
     /// # Errors
-    /// The stream continues through a compaction or a restore. It ends after any other error of [`Client::watch`] or of
+    /// The stream continues through a compaction or a restore. It ends after any other error of [`Client::watch_prefix`] or of
     /// the running [`Watch`], or a permanent error of [`Client::holder`].
     pub fn observe(&self) -> impl Stream<Item = Result<Option<Holder>, Error>> + Send + use<> {
         // The application must still learn from its next call that the cluster was replaced.
@@ -340,7 +349,7 @@ impl Election {
     ) -> Result<Option<Holder>, Error> {
         let changes = match changes {
             Some(changes) => changes,
-            None => changes.insert(self.client.watch(lock_prefix(&self.name)).await?),
+            None => changes.insert(self.client.watch_prefix(lock_prefix(&self.name)).await?),
         };
         loop {
             match self.leader().await {

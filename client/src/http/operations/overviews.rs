@@ -2,6 +2,7 @@
 
 use serde::de::DeserializeOwned;
 
+use super::cluster::Admin;
 #[cfg(doc)]
 use crate::api::ErrorCode;
 use crate::api::Key;
@@ -9,19 +10,18 @@ use crate::api::kv::MAX_PAGE;
 use crate::api::lease::{LeaseId, LeasePage, LockPage};
 use crate::api::usage::{Traffic, Usage};
 use crate::api::users::KeyspaceKind;
-use crate::http::client::Client;
 use crate::http::error::Error;
 use crate::http::routing::routes::Destination;
 use crate::http::transport::Request;
 use crate::http::transport::target::RequestTarget;
 
-impl Client {
+impl Admin<'_> {
     /// Counts keys and bytes by directory, 1 to 32 levels below a prefix. The node scans the keys, so allow a long
     /// timeout.
     ///
     /// # Errors
     /// [`ErrorCode::BadRequest`] for an invalid depth or prefix, and the [common errors](Error#common-errors).
-    pub async fn usage(&self, keyspace: KeyspaceKind, prefix: &Key, depth: usize) -> Result<Usage, Error> {
+    pub async fn usage(self, keyspace: KeyspaceKind, prefix: &Key, depth: usize) -> Result<Usage, Error> {
         let target = RequestTarget::new("/usage").with_query_bytes("prefix", Some(prefix)).with_query("depth", depth);
         self.fetch_overview(target.with_optional_query("keyspace", (keyspace == KeyspaceKind::Ring).then_some("ring")))
             .await
@@ -32,7 +32,7 @@ impl Client {
     ///
     /// # Errors
     /// [`ErrorCode::BadRequest`] for an invalid depth, and the [common errors](Error#common-errors).
-    pub async fn traffic(&self, depth: usize) -> Result<Traffic, Error> {
+    pub async fn traffic(self, depth: usize) -> Result<Traffic, Error> {
         self.fetch_overview(RequestTarget::new("/cluster/traffic").with_query("depth", depth)).await
     }
 
@@ -40,12 +40,12 @@ impl Client {
     ///
     /// # Errors
     /// Only the [common errors](Error#common-errors).
-    pub async fn leases(&self, start_after: Option<LeaseId>) -> Result<LeasePage, Error> {
+    pub async fn leases(self, start_after: Option<LeaseId>) -> Result<LeasePage, Error> {
         let target =
             RequestTarget::new("/leases").with_query("limit", MAX_PAGE).with_optional_query("start_after", start_after);
         let request =
             Request { ignores_attempt_timeout: true, may_wait_on_node: true, ..Request::get(target.into_string()) };
-        self.send_with_retries(&request, Destination::Leader, None).await?.into_json()
+        self.client.send_with_retries(&request, Destination::Leader, None).await?.into_json()
     }
 
     /// Lists up to 1,000 locks and elections from any node's local copy. To continue a listing, pass the previous
@@ -53,16 +53,16 @@ impl Client {
     ///
     /// # Errors
     /// Only the [common errors](Error#common-errors).
-    pub async fn locks(&self, start_after: Option<&Key>) -> Result<LockPage, Error> {
+    pub async fn locks(self, start_after: Option<&Key>) -> Result<LockPage, Error> {
         self.fetch_overview(
             RequestTarget::new("/locks").with_query("limit", MAX_PAGE).with_query_bytes("start_after", start_after),
         )
         .await
     }
 
-    async fn fetch_overview<T: DeserializeOwned>(&self, target: RequestTarget) -> Result<T, Error> {
+    async fn fetch_overview<T: DeserializeOwned>(self, target: RequestTarget) -> Result<T, Error> {
         let request =
             Request { ignores_attempt_timeout: true, waits_for_quorum: false, ..Request::get(target.into_string()) };
-        self.send_with_retries(&request, Destination::Any, None).await?.into_json()
+        self.client.send_with_retries(&request, Destination::Any, None).await?.into_json()
     }
 }

@@ -1,18 +1,20 @@
 //! Reads of one key, and how fresh a read must be.
 
 use std::future::IntoFuture;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use reqwest::StatusCode;
 use reqwest::header::CONTENT_TYPE;
+use tokio::time::Instant;
 use uuid::Uuid;
 
 use super::write::CallFuture;
 #[cfg(doc)]
 use crate::api::ErrorCode;
 use crate::api::cluster::Revision;
-use crate::api::kv::PauseRetentionRequest;
+use crate::api::kv::Consistency;
 use crate::api::lease::LeaseId;
 use crate::api::quantity::Span;
 use crate::api::time::Time;
@@ -20,9 +22,13 @@ use crate::api::watch::History;
 use crate::api::{Key, header};
 use crate::http::client::Client;
 use crate::http::error::Error;
-use crate::http::routing::routes::Destination;
+use crate::http::race::first_success;
+use crate::http::routing::routes::{Destination, Endpoint};
 use crate::http::transport::target::RequestTarget;
 use crate::http::transport::{Request, Response};
+
+/// How much longer a local read may take, while the client looks for a node that has a leader.
+const SEARCH_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A key's value and its revisions.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -32,7 +38,7 @@ pub struct Entry {
     pub key: Key,
     /// The value; empty in a listing without values.
     pub value: Bytes,
-    /// The content type of the value.
+    /// The content type of the value. It is `None` for `application/octet-stream`, which is the default.
     pub content_type: Option<String>,
     /// The revision that created the key.
     pub create_revision: u64,
@@ -56,6 +62,8 @@ pub struct Entry {
 pub struct ReadInfo {
     /// The node that responded.
     pub node: Option<Uuid>,
+    /// The leader that it follows. A node without a leader may be cut off from the cluster.
+    pub leader: Option<Uuid>,
     /// The revision that the node had applied.
     pub revision: u64,
     /// An upper bound on how stale the result is, or `None` if the node cannot give one.
@@ -66,6 +74,7 @@ impl ReadInfo {
     pub(crate) fn from_response(response: &Response) -> Self {
         Self {
             node: response.header_uuid(header::NODE),
+            leader: response.header_uuid(header::LEADER),
             revision: response.header_number(header::REVISION).unwrap_or_default(),
             staleness: response.header_number(header::STALENESS_MS).map(Duration::from_millis),
         }
@@ -75,28 +84,33 @@ impl ReadInfo {
 /// How fresh a read must be.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Freshness {
-    pub(crate) linearizable: bool,
+    pub(crate) consistency: Option<Consistency>,
     pub(crate) max_staleness: Option<Duration>,
     pub(crate) min_revision: Option<u64>,
+    /// The revision to read at, instead of the latest.
+    pub(crate) revision: Option<u64>,
 }
 
 impl Freshness {
+    pub(crate) const LOCAL: Self =
+        Self { consistency: Some(Consistency::Local), max_staleness: None, min_revision: None, revision: None };
+
+    fn consistency(self, client: &Client) -> Consistency {
+        let is_bounded = self.max_staleness.is_some() || self.min_revision.is_some() || self.revision.is_some();
+        self.consistency.unwrap_or(if is_bounded { Consistency::Local } else { client.consistency() })
+    }
+
     /// Adds the freshness requirements to `target` as query parameters. With read-your-writes, a local read also
     /// requires the highest revision that the client has seen.
     pub(crate) fn add_to_query(self, target: RequestTarget, client: &Client) -> RequestTarget {
-        let session = client.shared.settings.read_your_writes && !self.linearizable;
-        let seen = if session { client.revision() } else { 0 };
+        let (settings, consistency) = (&client.shared.settings, self.consistency(client));
+        let seen = if settings.read_your_writes && consistency == Consistency::Local { client.revision() } else { 0 };
         let least = self.min_revision.unwrap_or(0).max(seen);
         target
-            .with_optional_query("consistency", self.linearizable.then_some("linearizable"))
+            .with_optional_query("revision", self.revision)
+            .with_query("consistency", consistency)
             .with_optional_query("max_staleness", self.max_staleness.map(Span))
             .with_optional_query("min_revision", (least > 0).then_some(least))
-    }
-
-    /// Returns where to send the read. Linearizable reads go to the leader, because any other node would have to
-    /// contact the leader first.
-    pub(crate) fn destination(self) -> Destination {
-        if self.linearizable { Destination::Leader } else { Destination::Any }
     }
 }
 
@@ -104,21 +118,22 @@ impl Freshness {
 macro_rules! read_options {
     ($type:ident) => {
         impl $type {
-            /// Makes the read linearizable: a quorum confirms that there is no newer state.
-            pub fn linearizable(mut self) -> Self {
-                self.freshness.linearizable = true;
+            /// Overrides [the client's consistency](crate::Builder::consistency) for this read.
+            pub fn consistency(mut self, consistency: Consistency) -> Self {
+                self.freshness.consistency = Some(consistency);
                 self
             }
 
-            /// Limits how stale the data may be. A node that cannot prove that it is fresh enough checks with a quorum.
+            /// Makes this a local read that is at most this stale. A node that cannot prove that checks with a quorum.
             pub fn max_staleness(mut self, age: Duration) -> Self {
                 self.freshness.max_staleness = Some(age);
                 self
             }
 
-            /// Reads the state as of this revision. Fails with [`Error::Compacted`] if the history no longer has it.
+            /// Reads the state as of this revision, which needs no quorum. Fails with [`Error::Compacted`] if the history
+            /// no longer has it.
             pub fn revision(mut self, revision: u64) -> Self {
-                self.revision = Some(revision);
+                self.freshness.revision = Some(revision);
                 self
             }
 
@@ -141,14 +156,12 @@ read_options!(Get);
 pub struct Get {
     client: Client,
     key: Result<Key, Error>,
-    revision: Option<u64>,
     freshness: Freshness,
     timeout: Option<Duration>,
 }
 
 impl Client {
-    /// Reads a key. Any node responds from its own copy, which includes everything that this client has written or
-    /// seen.
+    /// Reads a key. By default, the read includes every write that was acknowledged to any client before it began.
     ///
     /// # Errors
     /// A missing key is not an error.
@@ -159,7 +172,7 @@ impl Client {
     /// - The [common errors](Error#common-errors).
     pub fn get(&self, key: impl Into<Key>) -> Get {
         let key = Key::new(key).map_err(Error::from);
-        Get { client: self.clone(), key, revision: None, freshness: Freshness::default(), timeout: None }
+        Get { client: self.clone(), key, freshness: Freshness::default(), timeout: None }
     }
 
     /// Returns a page of the changes of a key, newest first, up to `revision` or the latest. For the next page, pass
@@ -171,9 +184,8 @@ impl Client {
     ///   is in the future.
     /// - The [common errors](Error#common-errors).
     pub async fn history(&self, key: impl Into<Key>, revision: Option<u64>) -> Result<History, Error> {
-        let target = RequestTarget::new(format!("/history/{}", Key::new(key)?.to_path()))
-            .with_optional_query("revision", revision);
-        self.send_read(Freshness::default().add_to_query(target, self), Destination::Any).await?.into_json()
+        let target = RequestTarget::new(format!("/history/{}", Key::new(key)?.to_path()));
+        self.read_keys(target, Freshness { revision, ..Freshness::default() }, None).await?.into_json()
     }
 
     /// Returns the last revision before `time`, or the latest revision if `time` is `None`.
@@ -188,13 +200,34 @@ impl Client {
         response.into_json().map(|Revision { revision, .. }| revision)
     }
 
-    /// Pauses automatic compaction for the next hour, during which the history may grow to four times its size limit.
-    /// The client needs permission to read and write the keys with `prefix`.
-    ///
-    /// # Errors
-    /// Only the [common errors](Error#common-errors).
-    pub async fn pause_retention(&self, prefix: impl Into<Key>) -> Result<(), Error> {
-        self.post_admin_request("/retention/pause".to_owned(), &PauseRetentionRequest::new(prefix)).await
+    /// Sends a read of `/kv` to any node. A node without a leader may be cut off, so a local read then also asks the others.
+    pub(crate) async fn read_keys(
+        &self,
+        target: RequestTarget,
+        freshness: Freshness,
+        within: Option<Duration>,
+    ) -> Result<Response, Error> {
+        let request =
+            Request { may_wait_on_node: true, ..Request::get(freshness.add_to_query(target, self).into_string()) };
+        let response = self.send_with_retries(&request, Destination::Any, within).await?;
+        if freshness.consistency(self) == Consistency::Linearizable || response.header_text(header::LEADER).is_some() {
+            return Ok(response);
+        }
+        Ok(Box::pin(self.read_from_node_with_leader(request, &response.endpoint)).await.unwrap_or(response))
+    }
+
+    /// Repeats a read on the nodes other than `leaderless`, and moves the client to the first one that has a leader.
+    async fn read_from_node_with_leader(&self, request: Request, leaderless: &str) -> Option<Response> {
+        let others = self.lock_routes().begin_search_for_leader(leaderless, Instant::now());
+        let (request, deadline) = (Request { cluster: self.cluster_id(), ..request }, Instant::now() + SEARCH_TIMEOUT);
+        let ask = async |node: &Endpoint| {
+            let request = Request { activity: Arc::default(), ..request.clone() };
+            let response = self.send_attempt(node, &request, Destination::Leader, deadline).await.ok();
+            response.filter(|response| response.header_text(header::LEADER).is_some()).ok_or(())
+        };
+        let found = first_success(others.iter().map(ask).collect(), SEARCH_TIMEOUT / 10).await.ok()?;
+        self.lock_routes().record_response(&found.endpoint, Destination::Any, None, None);
+        Some(found)
     }
 
     /// Sends a read that may wait for a leader or a revision.
@@ -209,7 +242,7 @@ impl Client {
 }
 
 impl Get {
-    /// Waits until the responding node has applied this revision.
+    /// Makes this a local read that waits until the responding node has applied this revision.
     pub fn min_revision(mut self, revision: u64) -> Self {
         self.freshness.min_revision = Some(revision);
         self
@@ -217,11 +250,8 @@ impl Get {
 
     async fn send(self) -> Result<Option<Entry>, Error> {
         let key = self.key?;
-        let target =
-            RequestTarget::new(format!("/kv/{}", key.to_path())).with_optional_query("revision", self.revision);
-        let target = self.freshness.add_to_query(target, &self.client);
-        let request = Request { may_wait_on_node: true, ..Request::get(target.into_string()) };
-        let response = self.client.send_with_retries(&request, self.freshness.destination(), self.timeout).await?;
+        let target = RequestTarget::new(format!("/kv/{}", key.to_path()));
+        let response = self.client.read_keys(target, self.freshness, self.timeout).await?;
         if response.status == StatusCode::NOT_FOUND {
             return Ok(None);
         }
@@ -233,7 +263,7 @@ impl Get {
         Ok(Some(Entry {
             is_prefix: false,
             key,
-            content_type: response.header_text(CONTENT_TYPE.as_str()).map(str::to_owned),
+            content_type: unless_default(response.header_text(CONTENT_TYPE.as_str()).map(str::to_owned)),
             create_revision: created,
             modify_revision: modified,
             version: response.header_number(header::KEY_VERSION).unwrap_or_default(),
@@ -242,6 +272,11 @@ impl Get {
             value: response.body,
         }))
     }
+}
+
+/// A read of one key cannot tell the default content type from none, so no entry does.
+pub(super) fn unless_default(content_type: Option<String>) -> Option<String> {
+    content_type.filter(|it| it != "application/octet-stream")
 }
 
 impl IntoFuture for Get {
@@ -269,17 +304,15 @@ mod tests {
     }
 
     #[test]
-    fn a_local_read_asks_for_what_was_seen_before() {
-        let local = Freshness::default();
-        assert_eq!(target(&client(true), local), "/?min_revision=7");
-        assert_eq!(target(&client(true).clone(), Freshness { min_revision: Some(9), ..local }), "/?min_revision=9");
-        assert_eq!(target(&client(false), local), "/");
-    }
-
-    #[test]
-    fn a_linearizable_read_needs_no_revision() {
-        let freshness = Freshness { linearizable: true, ..Freshness::default() };
-        assert_eq!(target(&client(true), freshness), "/?consistency=linearizable");
-        assert_eq!(freshness.destination(), Destination::Leader);
+    fn every_read_names_its_consistency_and_a_local_one_asks_for_what_was_seen_before() {
+        let unset = Freshness::default();
+        for (session, freshness, query) in [
+            (true, unset, "consistency=linearizable"),
+            (true, Freshness::LOCAL, "consistency=local&min_revision=7"),
+            (true, Freshness { min_revision: Some(9), ..unset }, "consistency=local&min_revision=9"),
+            (false, Freshness::LOCAL, "consistency=local"),
+        ] {
+            assert_eq!(target(&client(session), freshness), format!("/?{query}"));
+        }
     }
 }

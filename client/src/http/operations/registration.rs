@@ -296,11 +296,11 @@ impl Registrar {
             }
         }
         if let Some((lease, _)) = self.lease
-            && self.client.renew(lease).await?.is_some()
+            && self.client.renew_lease(lease).await?.is_some()
         {
             return Ok(lease);
         }
-        let lease = self.client.grant(self.ttl).await?.id;
+        let lease = self.client.grant_lease(self.ttl).await?.id;
         self.lease = Some((lease, self.client.cluster_id()));
         Ok(lease)
     }
@@ -345,7 +345,7 @@ impl Registrar {
     }
 
     async fn wait_for_change(&self, key: &Key, revision: u64) -> Result<(), Error> {
-        self.client.watch_key(key).from(revision.saturating_add(1)).await?.try_next().await?;
+        self.client.watch_key(key).start_revision(revision.saturating_add(1)).await?.try_next().await?;
         Ok(())
     }
 
@@ -357,7 +357,7 @@ impl Registrar {
             self.check_lease_cluster_not_replaced()?;
             // Time out the renewal well before the TTL, so that the status changes to `Pending` before the lease can
             // expire.
-            match timeout(interval, self.client.renew(lease)).await {
+            match timeout(interval, self.client.renew_lease(lease)).await {
                 Ok(Ok(Some(_))) => {}
                 Ok(Err(error)) => return Err(error),
                 Ok(Ok(None)) | Err(_) => {
@@ -370,7 +370,7 @@ impl Registrar {
 
     async fn revoke_lease(&self) -> Result<(), Error> {
         let (Some((lease, _)), Ok(())) = (self.lease, self.check_lease_cluster_not_replaced()) else { return Ok(()) };
-        match self.client.revoke(lease).await {
+        match self.client.revoke_lease(lease).await {
             Err(error) if !matches!(error.code(), Some(ErrorCode::NotFound | ErrorCode::ClusterReplaced)) => Err(error),
             Ok(_) | Err(_) => Ok(()),
         }

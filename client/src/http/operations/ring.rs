@@ -5,8 +5,6 @@ use std::future::IntoFuture;
 use std::str::FromStr;
 use std::time::Duration;
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use reqwest::header::{CONTENT_TYPE, HeaderName};
 use reqwest::{Method, StatusCode};
@@ -54,7 +52,7 @@ pub struct RingClient {
 /// How many owners of a key must take part in a read or write.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum Consistency {
+pub enum RingConsistency {
     /// Any one owner is enough, even while the others are down. A read may then miss their writes.
     One,
     /// A majority of the owners. A quorum read sees every acknowledged quorum write.
@@ -66,7 +64,7 @@ pub enum Consistency {
     Count(usize),
 }
 
-impl Consistency {
+impl RingConsistency {
     /// Returns the value of the `consistency` query parameter, or `None` for the default.
     fn to_query_value(self) -> Option<String> {
         match self {
@@ -158,7 +156,7 @@ pub struct RingWriteResult {
 pub struct RingGet {
     client: Client,
     key: Result<Key, Error>,
-    consistency: Consistency,
+    consistency: RingConsistency,
     timeout: Option<Duration>,
 }
 
@@ -168,7 +166,7 @@ pub struct RingGet {
 pub struct RingWrite {
     pub(super) write: WriteBuilder,
     key: String,
-    consistency: Consistency,
+    consistency: RingConsistency,
 }
 
 impl Client {
@@ -199,11 +197,11 @@ impl RingClient {
     ///
     /// - [`Error::Invalid`] if the key is empty, too long, `.` or `..`.
     /// - [`ErrorCode::TooFewCopies`] if too few owners are available for the consistency.
-    /// - [`ErrorCode::BadRequest`] if [`Consistency::Count`] is not 1 to 3.
+    /// - [`ErrorCode::BadRequest`] if [`RingConsistency::Count`] is not 1 to 3.
     /// - The [common errors](Error#common-errors).
     pub fn get(&self, key: impl Into<String>) -> RingGet {
         let key = Key::new(key.into()).map_err(|error| Error::Invalid(error.to_string()));
-        RingGet { client: self.client.clone(), key, consistency: Consistency::default(), timeout: None }
+        RingGet { client: self.client.clone(), key, consistency: RingConsistency::default(), timeout: None }
     }
 
     /// Writes a key. The value can be any bytes. It replaces all current values, unless there is a
@@ -232,7 +230,7 @@ impl RingClient {
 
     fn new_write(&self, method: Method, key: String, body: Bytes) -> RingWrite {
         let write = WriteBuilder::for_key(&self.client, method, "d", key.clone().into(), body);
-        RingWrite { write, key, consistency: Consistency::default() }
+        RingWrite { write, key, consistency: RingConsistency::default() }
     }
 
     /// Returns a page of the keys that begin with `prefix` and have a value, after `start_after`. For the next page,
@@ -292,7 +290,7 @@ impl RingClient {
 
 impl RingGet {
     /// Sets how many owners must respond. Default: a quorum.
-    pub fn consistency(mut self, consistency: Consistency) -> Self {
+    pub fn consistency(mut self, consistency: RingConsistency) -> Self {
         self.consistency = consistency;
         self
     }
@@ -314,15 +312,14 @@ impl RingGet {
             return Ok(vec![latest]);
         }
         let all: Siblings = response.parse_json(false)?;
-        let entries = all.siblings.into_iter().map(|sibling| {
-            let value = sibling.value.map(|text| STANDARD.decode(text)).transpose()?.map(Bytes::from);
-            let ttl = sibling.ttl_ms.map(Duration::from_millis);
-            Ok(RingEntry { value, content_type: sibling.content_type, ttl, ..latest.clone() })
-        });
-        match entries.collect::<Result<Vec<_>, base64::DecodeError>>() {
-            Ok(entries) if !entries.is_empty() => Ok(entries),
-            _ => Err(response.invalid_response_error(false, "the siblings are missing or not valid base64".to_owned())),
+        if all.siblings.is_empty() {
+            return Err(response.invalid_response_error(false, "the siblings are missing".to_owned()));
         }
+        let entries = all.siblings.into_iter().map(|sibling| {
+            let (value, ttl) = (sibling.value.map(|value| value.0), sibling.ttl_ms.map(Duration::from_millis));
+            RingEntry { value, content_type: sibling.content_type, ttl, ..latest.clone() }
+        });
+        Ok(entries.collect())
     }
 
     /// Reads the key. If the key has several concurrent values, replaces them with the result of `merge` and returns
@@ -425,7 +422,7 @@ impl RingWrite {
     }
 
     /// Sets how many owners must have the write on disk. Default: a quorum.
-    pub fn consistency(mut self, consistency: Consistency) -> Self {
+    pub fn consistency(mut self, consistency: RingConsistency) -> Self {
         self.consistency = consistency;
         self
     }
@@ -494,10 +491,10 @@ mod tests {
     async fn a_write_names_what_was_read() {
         let node = StandIn::start(|_| ring(200, 2, "red")).await;
         let client = client(&node).await;
-        let entry = client.get("a/b").consistency(Consistency::One).await.unwrap();
+        let entry = client.get("a/b").consistency(RingConsistency::One).await.unwrap();
         assert_eq!((entry.value.as_deref(), entry.siblings), (Some(&b"red"[..]), 2));
         let stored =
-            client.put("a/b", "blue").context(&entry.context).consistency(Consistency::Count(3)).await.unwrap();
+            client.put("a/b", "blue").context(&entry.context).consistency(RingConsistency::Count(3)).await.unwrap();
         assert_eq!((stored.copies, stored.owners, stored.siblings), (2, 3, 2));
         let [read, written] = &node.all()[..] else { panic!("{:?}", node.all()) };
         assert!(read.target.starts_with("/d/a%2Fb?consistency=one&timeout="), "{read:?}");
@@ -507,7 +504,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_delete_can_be_a_sibling() {
-        let versions = r#"{"value":null,"content_type":null},{"value":"cmVk","content_type":"a/b"}"#;
+        let versions = r#"{"deleted":true,"content_type":null},{"text":"red","content_type":"a/b"}"#;
         let node = StandIn::start(move |request| match request.target.contains("siblings=all") {
             true => ring(200, 2, &format!(r#"{{"context":"seen","siblings":[{versions}]}}"#)),
             false => ring(404, 2, "{}"),

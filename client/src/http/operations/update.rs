@@ -5,16 +5,15 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use reqwest::Method;
 use tokio::sync::Mutex as AsyncMutex;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::list::entry_from_item;
-use super::read::{Entry, ReadInfo};
-use super::write::{Put, WriteBuilder};
-use crate::api::kv::{IncrementResponse, PutResponse};
+use super::read::Entry;
+use super::write::{CallFuture, Put, WriteBuilder};
+use crate::api::kv::{Consistency, IncrementResponse, PutResponse};
 use crate::api::quantity::Span;
-use crate::api::txn::{Operation, OperationResult};
 use crate::api::{FailureKind, Key, Outcome};
 use crate::http::client::{Client, FOREVER};
 use crate::http::error::{Error, FailedAttempt};
@@ -34,6 +33,60 @@ impl UpdateGates {
         let gate = gates.get(key).and_then(Weak::upgrade).unwrap_or_default();
         gates.insert(key.clone(), Arc::downgrade(&gate));
         gate
+    }
+}
+
+/// An atomic update of a key; await it. See [`Client::update`].
+#[derive(Debug)]
+#[must_use = "nothing is sent until it is awaited"]
+pub struct Update<'a, F> {
+    client: &'a Client,
+    key: Key,
+    ttl: Option<Duration>,
+    function: F,
+}
+
+/// An increment; await it for the sum. See [`Client::increment`].
+#[derive(Debug, Clone)]
+#[must_use = "nothing is sent until it is awaited"]
+pub struct Increment {
+    pub(super) write: WriteBuilder,
+}
+
+impl<F> Update<'_, F> {
+    /// Creates the key with this TTL if it is absent, or expires during the call. An existing key keeps its expiry.
+    pub fn ttl(self, ttl: Duration) -> Self {
+        Self { ttl: Some(ttl), ..self }
+    }
+}
+
+impl<'a, V, F> IntoFuture for Update<'a, F>
+where
+    V: Into<Vec<u8>> + Send + 'a,
+    F: FnMut(Option<&Entry>) -> Result<V, Error> + Send + 'a,
+{
+    type Output = Result<PutResponse, Error>;
+    type IntoFuture = BoxFuture<'a, Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(self.client.compare_and_swap(self.key, self.ttl, self.function))
+    }
+}
+
+impl Increment {
+    /// Creates the key with this TTL if it is absent, as for one window of a rate limiter. An existing key keeps its expiry.
+    pub fn ttl(mut self, ttl: Duration) -> Self {
+        self.write.add_query_param("ttl", Span(ttl));
+        self
+    }
+}
+
+impl IntoFuture for Increment {
+    type Output = Result<i64, Error>;
+    type IntoFuture = CallFuture<i64>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(async { self.write.send().await?.parse_json(true).map(|IncrementResponse { sum, .. }| sum) })
     }
 }
 
@@ -57,57 +110,27 @@ impl Client {
     /// # Errors
     /// - An error of `function`, such as [`Error::InvalidValue`]. Nothing was written.
     /// - [`Error::ConditionFailed`] if other clients kept changing the key for the client's whole timeout, or
-    ///   if the key had a TTL or a lease and vanished during the call. See [`Self::update_with_ttl`].
+    ///   if the key had a TTL or a lease and vanished during the call. See [`Update::ttl`].
     /// - The errors of [`Self::put`].
-    pub async fn update<V: Into<Vec<u8>>>(
-        &self,
-        key: impl Into<Key>,
-        function: impl FnMut(Option<&Entry>) -> Result<V, Error>,
-    ) -> Result<PutResponse, Error> {
-        self.compare_and_swap(key.into(), None, function).await
-    }
-
-    /// Like [`Self::update`], but creates the key with `ttl` if it is absent or expires during the call.
-    ///
-    /// # Errors
-    /// As for [`Self::update`].
-    pub async fn update_with_ttl<V: Into<Vec<u8>>>(
-        &self,
-        key: impl Into<Key>,
-        ttl: Duration,
-        function: impl FnMut(Option<&Entry>) -> Result<V, Error>,
-    ) -> Result<PutResponse, Error> {
-        self.compare_and_swap(key.into(), Some(ttl), function).await
+    pub fn update<V, F>(&self, key: impl Into<Key>, function: F) -> Update<'_, F>
+    where
+        V: Into<Vec<u8>>,
+        F: FnMut(Option<&Entry>) -> Result<V, Error>,
+    {
+        Update { client: self, key: key.into(), ttl: None, function }
     }
 
     /// Adds `by` to the decimal integer in a key, and returns the sum. An absent key counts as 0, and an existing key
     /// keeps its expiry and its content type.
     ///
-    /// The cluster does the addition, so concurrent increments do not conflict. For an idempotency key of your own,
-    /// use [`Operation::increment`].
+    /// The cluster does the addition, so concurrent increments do not conflict.
     ///
     /// # Errors
     /// As for [`Self::put`], and [`Error::InvalidValue`] if the value or the sum is not a signed 64-bit integer.
-    pub async fn increment(&self, key: impl Into<Key>, by: i64) -> Result<i64, Error> {
-        self.add(key.into(), by, None).await
-    }
-
-    /// Like [`Self::increment`], but creates the key with `ttl` if it is absent or expires during the call. This counts
-    /// the requests in one window of a rate limiter.
-    ///
-    /// # Errors
-    /// As for [`Self::increment`].
-    pub async fn increment_with_ttl(&self, key: impl Into<Key>, by: i64, ttl: Duration) -> Result<i64, Error> {
-        self.add(key.into(), by, Some(ttl)).await
-    }
-
-    async fn add(&self, key: Key, by: i64, ttl: Option<Duration>) -> Result<i64, Error> {
-        let mut write = WriteBuilder::for_key(self, Method::POST, "increment", key, Bytes::new());
+    pub fn increment(&self, key: impl Into<Key>, by: i64) -> Increment {
+        let mut write = WriteBuilder::for_key(self, Method::POST, "increment", key.into(), Bytes::new());
         write.add_query_param("by", by);
-        if let Some(ttl) = ttl {
-            write.add_query_param("ttl", Span(ttl));
-        }
-        write.send().await?.parse_json(true).map(|IncrementResponse { sum, .. }| sum)
+        Increment { write }
     }
 
     async fn compare_and_swap<V: Into<Vec<u8>>>(
@@ -130,7 +153,7 @@ impl Client {
         let mut failures = 0;
         let mut expires = false;
         loop {
-            let entry = self.read_for_update(&key, deadline).await?;
+            let entry = self.get(&key).consistency(Consistency::Linearizable).timeout(time_until(deadline)).await?;
             if entry.is_none() && expires && ttl.is_none() {
                 return Err(Error::ConditionFailed { current: None });
             }
@@ -143,13 +166,6 @@ impl Client {
             }
             failures += 1;
         }
-    }
-
-    /// Reads through a transaction, which unlike `get` tells a key without a content type from one with the default.
-    async fn read_for_update(&self, key: &Key, deadline: Instant) -> Result<Option<Entry>, Error> {
-        let mut read = self.txn().then(Operation::get(key)).timeout(time_until(deadline)).await?;
-        let Some(OperationResult::Get(Some(item))) = read.results.pop() else { return Ok(None) };
-        Ok(Some(entry_from_item(item, ReadInfo { revision: read.revision, ..ReadInfo::default() })))
     }
 }
 

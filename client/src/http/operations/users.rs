@@ -4,21 +4,23 @@ use std::time::Duration;
 
 use reqwest::Method;
 
+use super::cluster::Admin;
 #[cfg(doc)]
 use crate::api::ErrorCode;
 use crate::api::users::{Change, Token, TokenRequest, Users};
 use crate::http::client::Client;
+use crate::http::credentials::Login;
 use crate::http::error::Error;
 use crate::http::routing::routes::Destination;
 use crate::http::transport::Request;
 
-impl Client {
+impl Admin<'_> {
     /// Returns the users and roles. Without the role `root`, it returns only this client's user and that user's roles.
     ///
     /// # Errors
     /// Only the [common errors](Error#common-errors).
-    pub async fn users(&self) -> Result<Users, Error> {
-        self.get_json("/users").await
+    pub async fn users(self) -> Result<Users, Error> {
+        self.client.get_json("/users").await
     }
 
     /// Changes a user or a role. It needs the role `root`, and is not repeated after an unknown outcome.
@@ -29,8 +31,18 @@ impl Client {
     /// - [`ErrorCode::Conflict`] if the user or role already exists, or the change would leave the cluster without a
     ///   `root` user.
     /// - [`ErrorCode::Forbidden`] without the role `root`, and the [common errors](Error#common-errors).
-    pub async fn change_users(&self, change: &Change) -> Result<(), Error> {
-        self.post_admin_request("/users".to_owned(), change).await
+    pub async fn change_users(self, change: &Change) -> Result<(), Error> {
+        self.client.post_admin_request("/users".to_owned(), change).await
+    }
+}
+
+impl Client {
+    /// Makes this client and its clones use another token from now on, also for their locks, leases and watches.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] if the token has characters that no token has.
+    pub fn set_token(&self, token: impl Into<String>) -> Result<(), Error> {
+        self.shared.transport.set_login(&Login::Token(token.into()))
     }
 
     /// Exchanges this client's password for a token that is valid for `ttl`; `None`: for 12 hours.

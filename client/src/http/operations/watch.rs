@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::BytesMut;
 use futures_util::stream::{BoxStream, try_unfold};
 use futures_util::{Stream, StreamExt};
+use tokio::sync::SemaphorePermit;
 use tokio::time::{Instant, sleep, timeout};
 use uuid::Uuid;
 
@@ -22,7 +23,7 @@ use crate::http::client::Client;
 use crate::http::error::Error;
 use crate::http::routing::routes::Destination;
 use crate::http::transport::target::RequestTarget;
-use crate::http::transport::{Request, ResponseBody, ServerKind};
+use crate::http::transport::{Request, ResponseBody, ServerKind, descriptors};
 
 /// How often the node is asked to send a progress notification. These notifications let the client notice a node that
 /// is down or has no leader.
@@ -32,7 +33,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(6);
 /// The pause before the client connects again.
 const RECONNECT_DELAY: Duration = Duration::from_millis(50);
 
-/// The options of a watch; await it to connect. See [`Client::watch`].
+/// The options of a watch; await it to connect. See [`Client::watch_prefix`].
 #[derive(Debug, Clone)]
 #[must_use = "nothing is sent until it is awaited"]
 pub struct WatchBuilder {
@@ -53,7 +54,7 @@ pub struct WatchBuilder {
 /// use futures_util::TryStreamExt;
 ///
 /// let written = client.put("config/mode", "green").await?;
-/// let mut changes = client.watch("config/").from(written.revision).await?;
+/// let mut changes = client.watch_prefix("config/").start_revision(written.revision).await?;
 /// while let Some(event) = changes.try_next().await? {
 ///     println!("{} is now {:?}", event.item.key, event.value());
 /// }
@@ -65,7 +66,7 @@ pub struct WatchBuilder {
 ///
 /// ```compile_fail
 /// # async fn example(client: muster_client::Client) -> Result<(), muster_client::Error> {
-/// let changes = client.watch("config/").await?.from(5);
+/// let changes = client.watch_prefix("config/").await?.start_revision(5);
 /// # Ok(())
 /// # }
 /// ```
@@ -93,6 +94,7 @@ struct ReconnectingWatch {
     /// The id of the watched cluster, used to detect that the cluster was replaced.
     cluster: Option<Uuid>,
     connection: Option<WatchConnection>,
+    _permit: SemaphorePermit<'static>,
 }
 
 struct WatchConnection {
@@ -128,17 +130,18 @@ impl Client {
     /// and returns a [`Watch`] that yields every later write.
     ///
     /// # Errors
-    /// - [`Error::Compacted`] if the history no longer has the revision of [`WatchBuilder::from`].
+    /// - [`Error::Compacted`] if the history no longer has the revision of [`WatchBuilder::start_revision`].
     /// - [`ErrorCode::BadRequest`] if that revision is beyond the next one, or the prefix is longer than a key.
+    /// - [`Error::Invalid`] if this process has too few file descriptors for another watch.
     /// - The [common errors](Error#common-errors).
-    pub fn watch(&self, prefix: impl Into<Key>) -> WatchBuilder {
+    pub fn watch_prefix(&self, prefix: impl Into<Key>) -> WatchBuilder {
         self.new_watch_builder(vec![("prefix", prefix.into())])
     }
 
     /// Watches one key.
     ///
     /// # Errors
-    /// As for [`Self::watch`], and [`ErrorCode::BadRequest`] or [`ErrorCode::TooLarge`] for an invalid key.
+    /// As for [`Self::watch_prefix`], and [`ErrorCode::BadRequest`] or [`ErrorCode::TooLarge`] for an invalid key.
     pub fn watch_key(&self, key: impl Into<Key>) -> WatchBuilder {
         self.new_watch_builder(vec![("key", key.into())])
     }
@@ -146,7 +149,7 @@ impl Client {
     /// Watches the keys from `start` (inclusive) to `end` (exclusive).
     ///
     /// # Errors
-    /// As for [`Self::watch`], and [`ErrorCode::BadRequest`] unless `end` is after `start`.
+    /// As for [`Self::watch_prefix`], and [`ErrorCode::BadRequest`] unless `end` is after `start`.
     pub fn watch_range(&self, start: impl Into<Key>, end: Option<Key>) -> WatchBuilder {
         self.new_watch_builder([("start", start.into())].into_iter().chain(end.map(|end| ("end", end))).collect())
     }
@@ -159,7 +162,7 @@ impl Client {
 impl WatchBuilder {
     /// Starts the watch at `revision` instead of the next write. To follow a read without a gap, pass the read's
     /// revision plus one.
-    pub fn from(self, revision: u64) -> Self {
+    pub fn start_revision(self, revision: u64) -> Self {
         Self { from: Some(revision), ..self }
     }
 
@@ -179,6 +182,7 @@ impl WatchBuilder {
             has_connected: false,
             cluster: None,
             connection: None,
+            _permit: descriptors::reserve_for_watch()?,
         };
         // Wait for the node's first message. It carries no event, only the revision at which the watch begins.
         let (_, completed) = source.next_message().await?;
@@ -270,8 +274,8 @@ impl ReconnectingWatch {
                 .with_optional_query("previous", self.previous.then_some(true))
                 .with_query("progress", Span(PROGRESS_INTERVAL));
             let target = match self.from {
-                Some(from) => target.with_query("from", from),
-                None => Freshness::default().add_to_query(target, &self.client),
+                Some(from) => target.with_query("start_revision", from),
+                None => Freshness::LOCAL.add_to_query(target, &self.client),
             };
             let request =
                 Request { may_wait_on_node: true, streams_response: true, ..Request::get(target.into_string()) };

@@ -14,9 +14,10 @@ use reqwest::header::{CONTENT_TYPE, Entry, HeaderMap, HeaderName, HeaderValue, I
 use tokio::time::Instant;
 use uuid::Uuid;
 
+use super::update::Increment;
 #[cfg(doc)]
 use crate::api::ErrorCode;
-use crate::api::kv::{CompactRequest, CompactResponse, DeletePrefixResponse, DeleteResponse, PutResponse};
+use crate::api::kv::{DeletePrefixResponse, DeleteResponse, PutResponse};
 use crate::api::lease::LeaseId;
 use crate::api::quantity::Span;
 use crate::api::txn::{self, TxnResponse};
@@ -200,6 +201,7 @@ pub struct Txn {
 
 write_options!(Txn);
 write_options!(Put);
+write_options!(Increment);
 write_options!(Delete);
 write_options!(DeletePrefix);
 
@@ -291,23 +293,6 @@ impl Client {
             write: WriteBuilder::new(self, Method::POST, Ok("/txn".to_owned()), Bytes::new()),
             txn: txn::Txn::default(),
         }
-    }
-
-    /// Drops the history before a revision, and returns the oldest revision that is left.
-    ///
-    /// # Errors
-    /// [`ErrorCode::BadRequest`] for a future revision, [`ErrorCode::Forbidden`] without the role `root`, and the
-    /// [common errors](Error#common-errors).
-    pub async fn compact(&self, revision: u64) -> Result<u64, Error> {
-        let request = Request::new_json_write(Method::POST, "/compact".to_owned(), &CompactRequest::new(revision))?;
-        let response = self
-            .send_with_retries(
-                &Request { is_idempotent: true, may_wait_on_node: true, ..request },
-                Destination::Leader,
-                None,
-            )
-            .await?;
-        response.parse_json(true).map(|CompactResponse { oldest_revision, .. }| oldest_revision)
     }
 }
 

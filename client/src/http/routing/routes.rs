@@ -20,6 +20,9 @@ pub(crate) const MAX_ENDPOINTS: usize = 1024;
 const INITIAL_BACKOFF: Duration = Duration::from_millis(250);
 /// The maximum time for which a failed node is avoided. A node that recovers is used again within this time.
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
+/// How often, and at how many nodes, a client whose node has no leader looks for one. In a full outage, that is in vain.
+const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
+const MAX_SEARCHED: usize = 8;
 
 /// Which node a request should be sent to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -43,6 +46,8 @@ pub(crate) struct Routes {
     unreachable_leader: Option<Uuid>,
     /// The index of the address that is asked first.
     current: usize,
+    /// When the client may next look for a node that has a leader.
+    next_search: Option<Instant>,
 }
 
 #[derive(Debug)]
@@ -65,7 +70,7 @@ impl Routes {
     /// Starts with the configured addresses. `random` picks the address to try first.
     pub(crate) fn new(given: impl IntoIterator<Item = Endpoint>, random: usize) -> Self {
         let known: Vec<_> = given.into_iter().take(MAX_ENDPOINTS).map(KnownEndpoint::new_configured).collect();
-        Self { current: random.checked_rem(known.len()).unwrap_or(0), known, leader: None, unreachable_leader: None }
+        Self { current: random.checked_rem(known.len()).unwrap_or(0), known, ..Self::default() }
     }
 
     /// Whether no address is known.
@@ -111,6 +116,16 @@ impl Routes {
         let fit = |known: &&KnownEndpoint| known.is_backoff_over(now) && !asked.contains(&known.endpoint);
         let best = self.find_leader_or_owner(destination, fit).or_else(|| self.iter_round_robin().find(fit));
         best.map(|known| known.endpoint.clone())
+    }
+
+    /// Returns the nodes to ask, because the node at `leaderless` has no leader. There are none if it is too soon.
+    pub(crate) fn begin_search_for_leader(&mut self, leaderless: &str, now: Instant) -> Vec<Endpoint> {
+        if self.known.len() < 2 || self.next_search.is_some_and(|next| now < next) {
+            return Vec::new();
+        }
+        self.next_search = Some(now + SEARCH_INTERVAL);
+        let others = self.iter_round_robin().filter(|known| &*known.endpoint != leaderless);
+        others.take(MAX_SEARCHED).map(|known| known.endpoint.clone()).collect()
     }
 
     /// Returns the leader or owner that can serve `destination` without forwarding, among the nodes that `fit` accepts.

@@ -1,6 +1,7 @@
 //! Sends one request to one endpoint, without retries.
 
 mod activity;
+pub(crate) mod descriptors;
 mod failure;
 mod incoming;
 mod outgoing;
@@ -41,6 +42,9 @@ use crate::http::routing::routes::{Endpoint, MAX_ENDPOINTS};
 
 /// The largest value that a node accepts for the `timeout` query parameter.
 const MAX_WAIT: Duration = Duration::from_secs(60);
+/// The ports of an address that has neither a scheme nor a port.
+const NODE_PORT: u16 = 8050;
+const REGISTRY_PORT: u16 = 8080;
 
 /// The HTTP connection pools and the credentials for sending requests.
 #[derive(Debug, Clone)]
@@ -57,7 +61,7 @@ pub(crate) struct Transport {
     /// The same for registries, which may lack TLS unless the cluster has a secret.
     registries_need_tls: bool,
     /// The value of the `Authorization` header.
-    authorization: Option<HeaderValue>,
+    authorization: Arc<Mutex<Option<HeaderValue>>>,
 }
 
 /// A request, without the address of a node.
@@ -210,18 +214,23 @@ impl Transport {
             scheme: credentials.scheme(first),
             nodes_need_tls: credentials.requires_tls(),
             registries_need_tls: credentials.issuer.is_some(),
-            authorization: credentials.login.as_ref().map(Login::to_header_value).transpose()?,
+            authorization: Arc::new(credentials.login.as_ref().map(Login::to_header_value).transpose()?.into()),
         })
     }
 
     /// Returns a transport that shares these connections, but does not send the user's password or token.
     pub(crate) fn without_login(&self) -> Self {
-        Self { authorization: None, ..self.clone() }
+        Self { authorization: Arc::default(), ..self.clone() }
+    }
+
+    pub(crate) fn set_login(&self, login: &Login) -> Result<(), Error> {
+        *self.authorization.lock().unwrap_or_else(PoisonError::into_inner) = Some(login.to_header_value()?);
+        Ok(())
     }
 
     /// Parses a node's address that the user has configured.
     pub(crate) fn parse_endpoint(&self, url: &str) -> Result<Endpoint, Error> {
-        self.parse_address(url, self.nodes_need_tls)
+        self.parse_address(url, self.nodes_need_tls, NODE_PORT)
     }
 
     /// Parses a node's address that a registry or another node has listed. They do not get to choose the scheme.
@@ -230,18 +239,25 @@ impl Transport {
     }
 
     pub(crate) fn parse_registry(&self, url: &str) -> Result<Endpoint, Error> {
-        self.parse_address(url, self.registries_need_tls)
+        self.parse_address(url, self.registries_need_tls, REGISTRY_PORT)
     }
 
     /// Parses `host:port`, with or without a scheme, into the form `scheme://host:port`.
-    fn parse_address(&self, url: &str, needs_tls: bool) -> Result<Endpoint, Error> {
-        let whole = if url.contains("://") { url.to_owned() } else { format!("{}://{url}", self.scheme) };
-        let refuse = |why: &str| Error::Invalid(format!("invalid address `{url}`: {why}; expected http://HOST:PORT"));
+    fn parse_address(&self, url: &str, needs_tls: bool, default_port: u16) -> Result<Endpoint, Error> {
+        let host = url.trim_end_matches('/');
+        let whole = match url.contains("://") {
+            true => url.to_owned(),
+            false if host.contains(':') && !host.ends_with(']') => format!("{}://{url}", self.scheme),
+            false => format!("{}://{host}:{default_port}", self.scheme),
+        };
+        // What precedes an `@` may be a password.
+        let shown = url.rsplit_once('@').map_or(url.to_owned(), |(_, host)| format!("...@{host}"));
+        let refuse = |why: &str| Error::Invalid(format!("invalid address `{shown}`: {why}; expected http://HOST:PORT"));
         let parsed = reqwest::Url::parse(&whole).map_err(|error| refuse(&error.to_string()))?;
         let scheme @ ("http" | "https") = parsed.scheme() else {
             return Err(refuse("only http and https are supported"));
         };
-        if !matches!(parsed.path(), "" | "/") || parsed.query().is_some() || !parsed.username().is_empty() {
+        if !matches!(parsed.path(), "" | "/") || parsed.query().is_some() || url.contains('@') {
             return Err(refuse("must consist of a host and a port"));
         }
         let scheme = if needs_tls { "https" } else { scheme };
@@ -468,7 +484,7 @@ impl Transport {
         let url = format!("{endpoint}{target}");
         let mut call =
             http.request(request.method.clone(), url).header(header::PATH, target).headers(request.headers.clone());
-        if let Some(authorization) = &self.authorization {
+        if let Some(authorization) = &*self.authorization.lock().unwrap_or_else(PoisonError::into_inner) {
             call = call.header(AUTHORIZATION, authorization);
         }
         if let Some(cluster) = request.cluster {

@@ -2,8 +2,9 @@
 
 use std::io;
 use std::pin::{Pin, pin};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
+use std::thread::{self, ThreadId};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -34,9 +35,15 @@ pub(super) async fn send(
     // The send buffers hide the end of an upload, so assume that it moves, until the kernel or a probe knows better.
     let drain_time = (Duration::from_secs(request.body.len() as u64) / SLOW_LINK_RATE).min(3 * limits.delivery);
     let drain_time = request.is_large().then_some(drain_time);
-    let body = OutgoingBody { rest: request.body.clone(), drain_time, exchange: exchange.clone() };
+    let dropped_by = Arc::new(OnceLock::new());
+    let body = OutgoingBody {
+        rest: request.body.clone(),
+        drain_time,
+        exchange: exchange.clone(),
+        dropped_by: dropped_by.clone(),
+    };
     body.advance_to(Step::Connect);
-    let mut response = pin!(call.body(reqwest::Body::wrap(body)).send());
+    let mut response = Box::pin(call.body(reqwest::Body::wrap(body)).send());
 
     // reqwest has one limit and one error for the TCP and TLS handshakes. If they are slow, a plain connection tells a
     // slow server from an unreachable address.
@@ -83,9 +90,13 @@ pub(super) async fn send(
         Some(error) if error.is_connect() => Step::Connect.failed(&error),
         Some(error) => step.max(Step::Send).failed(&error),
         None => {
-            // Without a body to withhold, a connection may be sending the whole request at this moment.
+            // Without a body to withhold, a connection may be sending the whole request at this moment. But if the body
+            // goes down with the call, no connection has ever had it.
+            let was_alive = dropped_by.get().is_none();
+            drop(response);
+            let is_withdrawn = was_alive && dropped_by.get() == Some(&thread::current().id());
             let mut error = step.max(connect_step).timed_out();
-            error.unsent &= !request.body.is_empty();
+            error.unsent &= is_withdrawn || !request.body.is_empty();
             error
         }
     })
@@ -97,6 +108,7 @@ struct OutgoingBody {
     /// How long a large body may take to leave the send buffers.
     drain_time: Option<Duration>,
     exchange: Arc<Exchange>,
+    dropped_by: Arc<OnceLock<ThreadId>>,
 }
 
 impl OutgoingBody {
@@ -134,6 +146,7 @@ impl Body for OutgoingBody {
 /// A connection drops a body when it has taken all of it. It never polls an empty body.
 impl Drop for OutgoingBody {
     fn drop(&mut self) {
+        self.dropped_by.get_or_init(|| thread::current().id());
         if self.rest.is_empty() {
             self.advance_to(Step::Wait);
         }

@@ -74,6 +74,9 @@ impl Pool {
         #[cfg(target_os = "linux")]
         let builder = builder.tcp_user_timeout(limits.delivery);
         let http = builder.build()?;
+        // The name may have moved here, and its former addresses need no idle connections.
+        let addresses = self.resolver.addresses();
+        clients.retain(|known, _| addresses.contains(known));
         clients.insert(address, AddressClient { http: http.clone(), connect_timeout, last_used: Instant::now() });
         Ok(http)
     }

@@ -14,6 +14,8 @@ use super::failure::{SendError, Step};
 
 /// How long a connection waits for fresh addresses if it has older ones. A nearby name server needs much less.
 const REFRESH_WAIT: Duration = Duration::from_millis(100);
+/// The shortest time between two lookups that failed responses cause.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Looks up `host:port`, and blocks meanwhile.
 pub(crate) type Lookup = fn(&str) -> io::Result<Vec<SocketAddr>>;
@@ -37,6 +39,8 @@ struct State {
     addresses: Vec<SocketAddr>,
     /// When the running lookup began.
     running_since: Option<Instant>,
+    /// When the latest lookup began.
+    last_started: Option<Instant>,
     /// Why the latest lookup failed.
     failure: Option<SendError>,
 }
@@ -77,16 +81,20 @@ impl Resolver {
         self.modify_silently(|state| state.addresses.sort_by_key(|other| *other != address));
     }
 
-    /// Makes later requests try this address last.
+    /// Makes later requests try this address last. The name may have moved, so this also looks it up again.
     pub(super) fn avoid(&self, address: SocketAddr) {
         self.modify_silently(|state| state.addresses.sort_by_key(|other| *other == address));
+        let is_due = self.state.borrow().last_started.is_none_or(|started| started.elapsed() >= REFRESH_INTERVAL);
+        if let Some(name) = self.name.as_ref().filter(|_| is_due) {
+            self.start_lookup(name.clone());
+        }
     }
 
     fn start_lookup(&self, name: String) {
         let mut is_running = false;
         self.modify_silently(|state| {
             is_running = state.running_since.is_some();
-            state.running_since.get_or_insert_with(Instant::now);
+            state.last_started = Some(*state.running_since.get_or_insert_with(Instant::now));
         });
         if is_running {
             return;

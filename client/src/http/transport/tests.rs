@@ -17,7 +17,7 @@ fn ports_in_name(authority: &str) -> io::Result<Vec<SocketAddr>> {
 
 fn client_of_name(nodes: &[&StandIn], lookup: Lookup) -> Client {
     let ports: Vec<_> = nodes.iter().map(|node| node.address.split_once(':').unwrap().1).collect();
-    let builder = Client::builder().endpoint(format!("p{}.test", ports.join("-"))).discovery(false);
+    let builder = Client::builder().endpoint(format!("http://p{}.test", ports.join("-"))).discovery(false);
     let mut client = builder.attempt_timeout(Duration::MAX).build().unwrap();
     Arc::get_mut(&mut client.shared).unwrap().transport.lookup = lookup;
     client
@@ -32,6 +32,29 @@ async fn a_call_moves_to_the_next_address_of_a_name() {
         client_of_name(&[&faulty, &healthy], ports_in_name).get("k").await.unwrap();
         assert!(!faulty.kv().is_empty());
     }
+}
+
+#[tokio::test]
+async fn a_name_is_looked_up_again_while_its_old_address_responds_with_errors() {
+    static LOOKUPS: AtomicUsize = AtomicUsize::new(0);
+    let lookup = |authority: &str| Ok(vec![ports_in_name(authority)?[LOOKUPS.fetch_add(1, Ordering::SeqCst).min(1)]]);
+    let old_balancer = StandIn::start(|_| Action::Answer(502, Vec::new(), String::new())).await;
+    let new_balancer = StandIn::start(|_| value("v", 1)).await;
+    client_of_name(&[&old_balancer, &new_balancer], lookup).get("k").await.unwrap();
+    assert!(old_balancer.kv().len() > LOOKUPS.load(Ordering::SeqCst), "not after each failure");
+}
+
+#[tokio::test]
+#[cfg(target_os = "linux")]
+async fn a_delete_that_never_had_a_connection_was_not_applied() {
+    // Linux drops the handshakes that exceed the backlog.
+    let socket = tokio::net::TcpSocket::new_v4().unwrap();
+    socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let listener = socket.listen(0).unwrap();
+    let address = listener.local_addr().unwrap();
+    let _first = tokio::net::TcpStream::connect(address).await.unwrap();
+    let client = Client::builder().endpoint(address.to_string()).timeout(Duration::from_millis(300)).build().unwrap();
+    assert_eq!(client.delete("k").await.unwrap_err().outcome(), Outcome::NotApplied);
 }
 
 #[tokio::test]

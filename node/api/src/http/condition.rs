@@ -2,7 +2,7 @@
 //!
 //! Our entity tags are `"<revision>"`. A proxy that compresses a response changes its tag, for example to `W/"5"`, and
 //! clients send that back. It still identifies revision 5, so `If-Match` accepts it, although the RFC says that weak
-//! tags never match there. A tag without a revision matches nothing. A header that is not a list of tags is rejected.
+//! tags never match there. A tag without a revision matches nothing, and `"0"` matches an absent key. A header that is not a list of tags is rejected.
 
 use actix_web::http::header::{HeaderMap, IF_MATCH, IF_NONE_MATCH};
 use muster_api::header::tag_revision;
@@ -84,7 +84,8 @@ impl ReadPreconditions {
             (Tags::Any, Some(_)) => true,
             (Tags::Revisions(revisions), Some(current)) => revisions.contains(&current),
         };
-        if self.if_match.as_ref().is_some_and(|tags| !listed(tags)) {
+        let allows_absent = |tags: &Tags| matches!(tags, Tags::Revisions(revisions) if revisions.contains(&0));
+        if self.if_match.as_ref().is_some_and(|tags| !(listed(tags) || (current.is_none() && allows_absent(tags)))) {
             return PreconditionResult::Failed;
         }
         if self.if_none_match.as_ref().is_some_and(listed) {

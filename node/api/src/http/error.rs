@@ -118,6 +118,12 @@ impl ApiError {
         Self::new(ErrorCode::UnsupportedEncoding, message)
     }
 
+    /// Converts the error of a read that has the parameter `consistency`.
+    pub(super) fn failed_read(error: ReadError) -> Self {
+        let ReadError::NoLeader(why) = error else { return error.into() };
+        Self::new(ErrorCode::NoLeader, format!("{why}. {}", muster_api::kv::LOCAL_READ_ADVICE))
+    }
+
     /// Creates the error for a node that currently knows no leader.
     pub(super) fn no_leader(reason: &str) -> Self {
         Self::new(ErrorCode::NoLeader, format!("no known leader: {reason}"))

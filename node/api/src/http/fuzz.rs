@@ -15,7 +15,7 @@ pub(crate) fn request<'a>(query: &str, values: impl Iterator<Item = &'a str>) {
     let _ = Route::match_path(query);
     if let Ok(mut query) = Query::parse(query) {
         let _ = (
-            query.take_freshness(),
+            query.take_read_freshness(None),
             query.take_timeout(),
             query.take_number("limit"),
             query.take_bool("all"),
@@ -49,10 +49,10 @@ pub(crate) fn transaction(body: &[u8]) {
 
 pub(crate) fn transaction_samples() -> Vec<Vec<u8>> {
     let samples = [
-        r#"{"if":[{"key":"a","revision":7,"is":"less"}],"then":[{"put":{"key":"a","text":"1","ttl":"10s"}}]}"#,
+        r#"{"if":[{"key":"a","modify_revision":7,"is":"less"}],"then":[{"put":{"key":"a","text":"1","ttl":"10s"}}]}"#,
         r#"{"if":[{"prefix":"a/","exists":false}],"else":[{"list":{"prefix":"a/","start_after":"a/1","limit":9}}]}"#,
-        r#"{"if":[{"key":"a","value":"MQ=="}],"then":[{"delete":{"key":"a"}},{"delete_prefix":{"prefix":"b"}}]}"#,
-        r#"{"then":[{"put":{"key":"a","value":"","lease":"00000000000000ff","content_type":"a/b"}},{"get":{"key":"a"}}]}"#,
+        r#"{"if":[{"key":"a","base64":"MQ=="}],"then":[{"delete":{"key":"a"}},{"delete_prefix":{"prefix":"b"}}]}"#,
+        r#"{"then":[{"put":{"key":"a","base64":"","lease":"00000000000000ff","content_type":"a/b"}},{"get":{"key":"a"}}]}"#,
     ];
     let is_valid = |body: &&str| serde_json::from_str(body).is_ok_and(|given| txn::validate_txn(given, LIMITS).is_ok());
     assert_eq!(samples.iter().find(|body| !is_valid(body)), None);

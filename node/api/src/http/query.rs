@@ -7,14 +7,13 @@ use std::time::Duration;
 use actix_web::HttpRequest;
 use muster_api::Key;
 use muster_api::key::{MAX_KEY, MAX_STORED_KEY};
-use muster_api::kv::{DEFAULT_PAGE, MAX_PAGE};
+use muster_api::kv::{Consistency, DEFAULT_PAGE, MAX_PAGE};
 use muster_api::quantity::Span;
 use muster_api::time::Time;
 use muster_store::model::Freshness;
 use percent_encoding::percent_decode;
 
 use super::error::ApiError;
-use super::response::Encoding;
 
 /// The timeout for a request without a `timeout` parameter. It is long enough to outlast an election.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -90,11 +89,6 @@ impl<'a> Query<'a> {
             Some("true") => Ok(true),
             Some(other) => Err(invalid_parameter(name, other, "expected true or false")),
         }
-    }
-
-    /// Removes and parses the `text` parameter.
-    pub(super) fn take_encoding(&mut self) -> Result<Encoding, ApiError> {
-        Ok(if self.take_bool("text")? { Encoding::Text } else { Encoding::Base64 })
     }
 
     /// Removes the parameter `name` and parses it as a node id.
@@ -193,15 +187,21 @@ impl<'a> Query<'a> {
         Ok(timeout)
     }
 
-    /// Removes and parses `consistency`, `max_staleness` and `min_revision`, which say how fresh a read must be.
-    pub(super) fn take_freshness(&mut self) -> Result<Freshness, ApiError> {
-        let linearizable = match self.take_text("consistency").as_deref() {
-            None | Some("local") => false,
-            Some("linearizable") => true,
-            Some(other) => return Err(invalid_parameter("consistency", other, "expected local or linearizable")),
-        };
-        let max_staleness = self.take_duration("max_staleness")?;
-        Ok(Freshness { linearizable, max_staleness, min_revision: self.take_number("min_revision")? })
+    /// Removes and parses `consistency`, `max_staleness` and `min_revision`, which say how fresh a read must be. Without
+    /// `consistency`, a request that has one of the others is local, and any other request gets `default`.
+    pub(super) fn take_freshness(&mut self, default: Consistency) -> Result<Freshness, ApiError> {
+        let given = self.take_text("consistency");
+        let given = given.map(|text| text.parse().map_err(|why| invalid_parameter("consistency", &text, why)));
+        let (max_staleness, min_revision) = (self.take_duration("max_staleness")?, self.take_number("min_revision")?);
+        let default = if max_staleness.is_some() || min_revision.is_some() { Consistency::Local } else { default };
+        let linearizable = given.transpose()?.unwrap_or(default) == Consistency::Linearizable;
+        Ok(Freshness { linearizable, max_staleness, min_revision })
+    }
+
+    /// Like [`Self::take_freshness`], for a read of `/kv`. A read at a given `revision` has the same result on every node, so it
+    /// needs no quorum.
+    pub(super) fn take_read_freshness(&mut self, revision: Option<u64>) -> Result<Freshness, ApiError> {
+        self.take_freshness(if revision.is_some() { Consistency::Local } else { Consistency::Linearizable })
     }
 
     /// Fails if any parameter is left that the handler has not consumed.
@@ -301,14 +301,24 @@ mod tests {
         assert!(refusal(Query::parse("n").unwrap().take_number("n")).contains("whole number"));
         assert!(refusal(Query::parse("f=yes").unwrap().take_bool("f")).contains("true or false"));
         assert!(refusal(Query::parse("timeout=61s").unwrap().take_timeout()).contains("1m"));
-        assert!(refusal(Query::parse("consistency=strong").unwrap().take_freshness()).contains("linearizable"));
+        assert!(
+            refusal(Query::parse("consistency=strong").unwrap().take_read_freshness(None)).contains("linearizable")
+        );
     }
 
     #[test]
-    fn the_defaults_are_a_local_read_and_five_seconds() {
-        let mut query = Query::parse("").unwrap();
-        assert_eq!(query.take_freshness().unwrap(), Freshness::default());
-        assert_eq!(query.take_timeout().unwrap(), Duration::from_secs(5));
+    fn a_read_is_linearizable_unless_it_says_how_stale_it_may_be() {
+        for (query, is_linearizable) in [
+            ("", true),
+            ("consistency=local", false),
+            ("min_revision=3", false),
+            ("max_staleness=1s", false),
+            ("consistency=linearizable&min_revision=3", true),
+        ] {
+            let freshness = Query::parse(query).unwrap().take_read_freshness(None).unwrap();
+            assert_eq!(freshness.linearizable, is_linearizable, "{query}");
+        }
+        assert_eq!(Query::parse("").unwrap().take_timeout().unwrap(), Duration::from_secs(5));
     }
 
     #[test]

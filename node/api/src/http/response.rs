@@ -88,28 +88,11 @@ pub(super) fn set_version_headers(headers: &mut HeaderMap, found: &Versioned) {
     }
 }
 
-/// How a JSON response represents values.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Encoding {
-    Base64,
-    /// As `text` where possible.
-    Text,
-}
-
-/// Returns a value that is readable text. Excluding control characters also keeps JSON's escapes from making a response
-/// six times as large.
-pub(super) fn as_readable_text(value: &[u8]) -> Option<&str> {
-    let is_binary = value.iter().any(|byte| *byte < b' ' && !b"\t\n\r".contains(byte));
-    if is_binary { None } else { str::from_utf8(value).ok() }
-}
-
 /// Converts a key and its value to the JSON type.
-pub(super) fn to_api_item(key: &Bytes, found: &Versioned, encoding: Encoding) -> Item {
-    let text = if encoding == Encoding::Text { as_readable_text(&found.value) } else { None };
+pub(super) fn to_api_item(key: &Bytes, found: &Versioned) -> Item {
     Item {
         key: key.clone().into(),
-        value: text.is_none().then(|| Value(found.value.clone())),
-        text: text.map(str::to_owned),
+        value: Some(Value(found.value.clone())),
         content_type: found.content_type.as_ref().map(|text| String::from_utf8_lossy(text).into_owned()),
         create_revision: found.create_revision,
         modify_revision: found.modify_revision,
@@ -119,9 +102,9 @@ pub(super) fn to_api_item(key: &Bytes, found: &Versioned, encoding: Encoding) ->
 }
 
 /// Converts a page to the JSON type.
-pub(super) fn to_api_page(page: &Page, keys_only: bool, encoding: Encoding) -> kv::Page {
-    let items = page.items.iter().map(|(key, found)| to_api_item(key, found, encoding));
-    let items = items.map(|item| if keys_only { Item { value: None, text: None, ..item } } else { item });
+pub(super) fn to_api_page(page: &Page, keys_only: bool) -> kv::Page {
+    let items = page.items.iter().map(|(key, found)| to_api_item(key, found));
+    let items = items.map(|item| if keys_only { Item { value: None, ..item } } else { item });
     kv::Page {
         revision: page.revision,
         items: items.collect(),
@@ -136,17 +119,16 @@ pub(super) fn to_api_event(
     revision: u64,
     current: Option<&Versioned>,
     previous: Option<&Versioned>,
-    encoding: Encoding,
 ) -> Event {
     let (kind, now) = match current {
-        Some(found) => (EventKind::Put, to_api_item(key, found, encoding)),
+        Some(found) => (EventKind::Put, to_api_item(key, found)),
         None => (EventKind::Delete, Item { key: key.clone().into(), modify_revision: revision, ..Item::default() }),
     };
     Event {
         kind,
         item: now,
         expired: false,
-        previous: previous.map(|found| to_api_item(key, found, encoding)),
+        previous: previous.map(|found| to_api_item(key, found)),
         time: None,
         author: None,
     }

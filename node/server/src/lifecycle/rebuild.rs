@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use muster_client::http::{Credentials, Registry};
+use muster_client::{Credentials, Registry};
 use muster_cluster::world;
 use muster_common::tasks::join_all;
 use muster_replication::peers::Peers;

@@ -19,7 +19,7 @@ use std::time::Duration;
 use futures_util::future::OptionFuture;
 use log::{error, info, warn};
 use muster_api::registry::Registration;
-use muster_client::http::{Credentials, Source};
+use muster_client::{Credentials, Source};
 use muster_common::data_dir::LockedDir;
 use muster_common::logging;
 use muster_replication::peers::port;

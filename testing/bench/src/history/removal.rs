@@ -23,7 +23,8 @@ pub(crate) async fn leases(options: &Options) -> Section {
     let end = Instant::now() + options.duration(40);
     // Each key with a TTL has a lease of its own.
     Target { keys: leases, ..setup.target.clone() }.each_once(Operation::LeasedWrite(end)).await;
-    let events = setup.cluster.client().watch("leased/").from(setup.revision().await + 1).await.unwrap();
+    let events =
+        setup.cluster.client().watch_prefix("leased/").start_revision(setup.revision().await + 1).await.unwrap();
     assert!(Instant::now() < end, "leases ended before all keys were written: raise --duration");
     let watch = async {
         let deletes = events.take(leases as usize).try_for_each(async |event| {
@@ -64,7 +65,7 @@ pub(crate) async fn compact(options: &Options) -> Section {
     sleep(period).await;
     let mut phases = vec![("writes before", writes.take_tally()), ("reads before", reads.take_tally())];
     let began = Instant::now();
-    setup.cluster.client().compact(revision).await.unwrap();
+    setup.cluster.client().admin().compact(revision).await.unwrap();
     let freed = until(6 * period, async || (history_bytes(&setup) < size / 10).then(|| began.elapsed())).await;
     sleep_until((began + period).into()).await;
     phases.extend([("writes meanwhile", writes.stop().await), ("reads meanwhile", reads.stop().await)]);

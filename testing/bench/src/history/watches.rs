@@ -147,7 +147,7 @@ pub(crate) async fn stalled(options: &Options) -> Section {
     };
     let before = measure("Before").await;
     let mut next = setup.revision().await + 1;
-    let mut stream = BufReader::with_capacity(256 << 10, open(setup.node(0), &format!("from={next}")).await);
+    let mut stream = BufReader::with_capacity(256 << 10, open(setup.node(0), &format!("start_revision={next}")).await);
     let meanwhile = measure("Meanwhile").await;
     section.latencies(&[("writes before", before), ("writes meanwhile", meanwhile)]);
 

@@ -208,7 +208,7 @@ impl KeyWorker {
             }
             Api::Ring if is_local => format!("/d/{key}?consistency=one"),
             Api::Ring => format!("/d/{key}"),
-            Api::Http if is_local => format!("/kv/{key}"),
+            Api::Http if is_local => format!("/kv/{key}?consistency=local"),
             Api::Http => format!("/kv/{key}?consistency=linearizable"),
         };
         http::encode_get_request(&mut self.request, path, HEADERS);

@@ -58,14 +58,14 @@ impl Key {
         with_retries(async || {
             let call = value.map_or_else(|| world.http.delete(&url), |value| world.http.put(&url, value));
             let call = if let Some(context) = context { call.header(header::CONTEXT, context) } else { call };
-            self.send(call.query("w", w), &[200, 201]).await.map(drop)
+            self.send(call.query("consistency", w), &[200, 201]).await.map(drop)
         })
         .await
     }
 
     /// Checks that the first response of `r` owners has exactly these values. Returns its context.
     pub(super) async fn has(&self, world: &World, node: usize, r: &str, values: &[&str]) -> Result<String, String> {
-        let read = || world.http.get(self.url(world, node)).query("siblings", "all").query("r", r);
+        let read = || world.http.get(self.url(world, node)).query("siblings", "all").query("consistency", r);
         let response = with_retries(async || self.send(read(), &[200, 404]).await).await?;
         let siblings = if response.is_ok() { response.json::<Siblings>().siblings } else { Vec::new() };
         // A write that was sent again after a time-out may be there twice.

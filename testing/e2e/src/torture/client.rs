@@ -8,6 +8,7 @@ use std::time::Duration;
 use muster_api::kv::{DeletePrefixResponse, DeleteResponse, Page, PutResponse};
 use muster_api::{Outcome, header};
 use muster_client::Client;
+use muster_client::Consistency;
 use muster_test_support::history::control::Control;
 use muster_test_support::history::operation::{Call, Condition, Found, Freshness, Micros, Seen, type_of};
 use muster_test_support::history::record::Recorder;
@@ -250,9 +251,9 @@ async fn library(client: &Client, call: &Call) -> Seen {
         Call::Get { key, freshness } => {
             let get = client.get(key).timeout(GIVE_UP);
             let get = match freshness {
-                Freshness::Local => get,
+                Freshness::Local => get.consistency(Consistency::Local),
                 Freshness::Within(age) => get.max_staleness(Duration::from_micros(age)),
-                Freshness::Linearizable => get.linearizable(),
+                Freshness::Linearizable => get,
             };
             get.await.map(|entry| {
                 let staleness = entry.as_ref().and_then(|entry| entry.read.staleness).map(|by| by.as_millis() as u64);
@@ -263,9 +264,9 @@ async fn library(client: &Client, call: &Call) -> Seen {
         Call::List { prefix, freshness } => {
             let list = client.list(prefix).page_size(1000).timeout(GIVE_UP);
             let list = match freshness {
-                Freshness::Local => list,
+                Freshness::Local => list.consistency(Consistency::Local),
                 Freshness::Within(age) => list.max_staleness(Duration::from_micros(age)),
-                Freshness::Linearizable => list.linearizable(),
+                Freshness::Linearizable => list,
             };
             let page = async { list.await?.next_page().await };
             page.await.map(|page| {
@@ -291,6 +292,6 @@ pub(super) fn reason(error: &muster_client::Error) -> String {
     format!("{status}{error}")
 }
 
-pub(super) fn found_in(entry: &muster_client::http::Entry) -> Found {
+pub(super) fn found_in(entry: &muster_client::Entry) -> Found {
     Found { value: String::from_utf8_lossy(&entry.value).into_owned(), revision: entry.modify_revision }
 }

@@ -9,12 +9,10 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
 use muster_api::ring::{Sibling, Siblings};
 use muster_api::{Outcome, header};
 use muster_client::Client;
-use muster_client::http::Consistency;
+use muster_client::RingConsistency;
 use muster_ring_core::{Actor, Dot, Version, VersionVector};
 use muster_test_support::history::control::Control;
 use muster_test_support::history::operation::Micros;
@@ -72,7 +70,7 @@ impl RingWorker {
     async fn send(&self, asked: usize, key: &str, write: Option<&RingWrite>) -> Reply {
         // A server that skips the majority would answer like a single owner.
         let reads_one = write.is_none() && self.worker.control == Some(Control::StaleReads);
-        let consistency = if reads_one { Consistency::One } else { Consistency::Quorum };
+        let consistency = if reads_one { RingConsistency::One } else { RingConsistency::Quorum };
         let context = write.filter(|write| write.context.is_some()).map(|_| self.context(key));
         match &self.worker.way {
             Way::Plain(http, _) => {
@@ -161,7 +159,7 @@ async fn plain(
     key: &str,
     write: Option<&RingWrite>,
     context: Option<String>,
-    consistency: Consistency,
+    consistency: RingConsistency,
 ) -> Reply {
     let url = format!("{endpoint}/d/{key}");
     let mut request = match write.map(|write| &write.value) {
@@ -172,7 +170,7 @@ async fn plain(
     if let Some(context) = context {
         request = request.header(header::CONTEXT, context);
     }
-    if consistency == Consistency::One {
+    if consistency == RingConsistency::One {
         request = request.query("consistency", "one");
     }
     let result = request.query("timeout", SERVER_TIMEOUT).within(GIVE_UP).send().await;
@@ -193,7 +191,7 @@ async fn plain(
 
 /// The value of a sibling, or `None` for a delete.
 pub(crate) fn value(sibling: Sibling) -> Option<String> {
-    let bytes = sibling.value.map(|value| STANDARD.decode(value).expect("base64"));
+    let bytes = sibling.value.map(|value| value.0);
     bytes.map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
 }
 
@@ -202,7 +200,7 @@ async fn library(
     key: &str,
     write: Option<&RingWrite>,
     context: Option<String>,
-    consistency: Consistency,
+    consistency: RingConsistency,
 ) -> Reply {
     let ring = client.ring();
     let result = match write.map(|write| &write.value) {
@@ -248,7 +246,7 @@ pub(super) async fn read_all(world: &mut World) -> Result<(), String> {
                 let http = &world.http;
                 let endpoint = world.addresses.of(node);
                 // An owner answers from its own copy.
-                let copy = match plain(http, &endpoint, key, None, None, Consistency::One).await {
+                let copy = match plain(http, &endpoint, key, None, None, RingConsistency::One).await {
                     // Each owner removes old deletes by itself, and sooner or later than the others.
                     Reply::Read(_, values) => Ok(values.into_iter().flatten().collect::<Vec<String>>()),
                     reply => Err(reply),

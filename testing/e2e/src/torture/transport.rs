@@ -99,7 +99,8 @@ impl Transport for HttpTransport {
                     Some(value) => Operation::put(key, value.clone()),
                     None => Operation::delete(key),
                 };
-                let conditions = expected.iter().map(|(key, revision)| Condition::revision(key, *revision)).collect();
+                let conditions =
+                    expected.iter().map(|(key, revision)| Condition::modify_revision(key, *revision)).collect();
                 let then = [Operation::list(ACCOUNTS)].into_iter().chain(writes.iter().map(write)).collect();
                 http.post(url("/txn"), &json!(Txn { conditions, then, otherwise: vec![Operation::list(ACCOUNTS)] }))
             }
@@ -159,7 +160,7 @@ impl Transport for HttpTransport {
             self.watch_plainly(url, from, emit).await;
             return;
         };
-        let mut events = match library.watch(prefix).from(from).previous().await {
+        let mut events = match library.watch_prefix(prefix).start_revision(from).previous().await {
             Ok(events) => events,
             Err(Error::Compacted { oldest }) => return emit(Message::Compacted(oldest)),
             Err(_) => return,

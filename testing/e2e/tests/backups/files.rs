@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use muster_api::lease::LeaseInfo;
-use muster_client::http::RingContext;
+use muster_client::RingContext;
 use muster_e2e::cli::{muster, muster_reading, run};
 use muster_e2e::cluster::SOON;
 use muster_e2e::etcd::{Etcd, connect, etcdctl, prefix, program, put, range, revision};
@@ -62,7 +62,7 @@ async fn a_restore_has_keys_users_and_leases_and_never_goes_back() {
     assert!(refused.contains("backups does not exist"), "{refused}");
     fs::create_dir_all(&dir).unwrap();
     fill(&connect(&url).await.unwrap()).await;
-    cluster.client().set_config("history_keep", "3h").await.unwrap();
+    cluster.client().admin().set_config("history_keep", "3h").await.unwrap();
     muster_reading(&["-e", &url, "user", "add", "root"], b"secret\n").await.exits(0);
     let client = log_in(&url, "root").await;
 

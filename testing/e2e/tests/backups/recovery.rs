@@ -68,7 +68,7 @@ async fn a_cluster_continues_from_one_of_three_disks() {
     let before = before.stop().await;
     cluster.same_everywhere("before/").await;
     let client = cluster.client();
-    let mut watch = client.watch("after/").await.unwrap();
+    let mut watch = client.watch_prefix("after/").await.unwrap();
     let lock = client.lock("job").ttl(Duration::from_secs(3)).await.unwrap();
     // Kill the nodes under load, so that the survivor's log ends at an arbitrary point.
     let during = Load::plain(&cluster.http, &cluster.endpoints(), "during", 3);

@@ -187,13 +187,13 @@ async fn a_restored_copy_leaves_the_running_cluster_alone() {
     cluster.nodes[copy].start().await;
     cluster.nodes[isolated].start().await;
     refuses(&cluster, copy, "still running at").await;
-    assert_eq!(muster(&["-e", &cluster.endpoint(isolated), "get", "k", "--linearizable"]).await.exits(0).line(), "old");
+    assert_eq!(muster(&["-e", &cluster.endpoint(isolated), "get", "k"]).await.exits(0).line(), "old");
 
     // The copy does not take over while the real node is down.
     cluster.nodes[0].kill();
     cluster.http.put(cluster.nodes[copy].url("/kv/k?timeout=3s"), "").expect(503).await;
     cluster.nodes[0].start().await;
-    assert_eq!(muster(&["-r", &cluster.registry.url(), "get", "k", "--linearizable"]).await.exits(0).line(), "new");
+    assert_eq!(muster(&["-r", &cluster.registry.url(), "get", "k"]).await.exits(0).line(), "new");
     assert_eq!(record(&cluster).await, id);
     let status = cluster.status(0).await;
     assert_eq!((status.voters.len(), status.learners.len()), (1, 0));
@@ -211,7 +211,7 @@ async fn a_client_reports_a_replaced_cluster_and_then_follows() {
         client.put("k", "lost").await.unwrap();
         assert_eq!(client.cluster_id(), Some(old));
     }
-    let mut watch = clients[0].watch("k").await.unwrap();
+    let mut watch = clients[0].watch_prefix("k").await.unwrap();
 
     for node in &mut cluster.nodes {
         node.set_http(node.http());
@@ -346,4 +346,17 @@ async fn two_restores_of_the_same_file_report_each_other() {
     for node in [0, 4] {
         assert_eq!(cluster.status(node).await.replaced_by, None);
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow in a debug build"]
+async fn a_restore_takes_over_the_record_of_an_earlier_predecessor() {
+    let mut cluster = Cluster::start(1).await;
+    let file = back_up(&cluster, "first").await;
+    destroy(&mut cluster.nodes);
+    let mut elsewhere = Plan::new(1).without_registry().lay();
+    restore(&elsewhere.nodes[0], &file, "--replace").await;
+    elsewhere.start_all().await;
+    restore(&cluster.nodes[0], &back_up(&elsewhere, "second").await, "--replace").await;
+    start_one_cluster(&mut cluster, "second").await;
 }

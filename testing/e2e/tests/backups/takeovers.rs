@@ -161,6 +161,11 @@ async fn a_site_fails_over_returns_with_its_own_writes_and_takes_the_votes_back(
     })
     .await;
     assert!(!report.contains("archive drop"), "{report}");
+    // Its last upload before a clean stop must not fork the archive either.
+    for node in A {
+        it.all.nodes[node].stop().await;
+        it.all.nodes[node].start().await;
+    }
     it.pause_b(false);
     it.wait_until_fenced(successor).await;
 
@@ -181,9 +186,10 @@ async fn a_site_fails_over_returns_with_its_own_writes_and_takes_the_votes_back(
     assert!(report.contains("has replaced this cluster") && !report.contains("archive drop"), "{report}");
     assert_eq!(client.get("db").await.unwrap().unwrap().value, "new");
     let both = it.all.endpoints().join(",");
-    for [flag, value] in [["-r", &it.registries[0].url()], ["-r", &it.registries[1].url()], ["-e", &both]] {
+    let [a, b] = it.registries.each_ref().map(RegistryServer::url);
+    for flags in [&["-r", &a][..], &["-r", &b], &["-e", &both], &["-e", &it.all.endpoint(0), "-r", &b]] {
         eventually("a new client finds the successor", SOON, async || {
-            let read = muster(&[flag, value, "get", "db"]).await;
+            let read = muster(&[flags, &["get", "db"]].concat()).await;
             assert_ne!(read.out, "old");
             (read.out == "new").then_some(())
         })
@@ -193,6 +199,19 @@ async fn a_site_fails_over_returns_with_its_own_writes_and_takes_the_votes_back(
     muster(&["restore", &it.archive, "--isolated", "--data-dir", &restored]).await.exits(0);
 
     // When the first site returns.
+    let stale = muster(&[
+        "-e",
+        &it.all.endpoint(0),
+        "-r",
+        &b,
+        "backup",
+        "--stale",
+        &format!("{restored}.backup"),
+        "-o",
+        "json",
+    ])
+    .await;
+    assert!(stale.exits(0).out.contains(&it.first_id.to_string()));
     it.follow(0, "muster backup --stale --endpoint NODE_IN_A site-a.backup").await;
     it.follow(0, "muster restore site-a.backup --isolated --data-dir site-a").await;
     let args = ["--http".to_owned(), format!("{}:9050", own_loopback())];
@@ -208,6 +227,7 @@ async fn a_site_fails_over_returns_with_its_own_writes_and_takes_the_votes_back(
     for node in A {
         it.all.nodes[node].stop().await;
         it.follow(node, "muster-node rejoin --data-dir DIR").await;
+        run("muster-node", &["unfence", "--data-dir", it.all.nodes[node].dir().to_str().unwrap()], b"").await.exits(1);
         it.all.nodes[node].start().await;
     }
     it.cli(B.start, "wait members=6").await.exits(0);
@@ -225,9 +245,7 @@ async fn a_site_fails_over_returns_with_its_own_writes_and_takes_the_votes_back(
     })
     .await;
     it.all.nodes[B].iter_mut().for_each(Node::kill);
-    for (command, value) in
-        [("get db --linearizable", "new"), ("get only-in-a --linearizable", "1"), ("ring get db", "old")]
-    {
+    for (command, value) in [("get db", "new"), ("get only-in-a", "1"), ("ring get db", "old")] {
         assert_eq!(it.cli(0, command).await.exits(0).out, value);
     }
 }
@@ -261,8 +279,8 @@ async fn a_mistaken_takeover_is_undone_without_loss() {
             .await;
     }
     for registry in &it.registries {
-        for command in [["get", "db", "--linearizable"], ["ring", "get", "db"]] {
-            let read = async || Some(muster(&[&["-r", &registry.url()], &command[..]].concat()).await.out);
+        for command in [&["get", "db"][..], &["ring", "get", "db"]] {
+            let read = async || Some(muster(&[&["-r", &registry.url()], command].concat()).await.out);
             eventually("the old data", LATER, async || read().await.filter(|value| value == "old")).await;
         }
     }

@@ -6,9 +6,10 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use futures_util::StreamExt;
 use muster_api::ErrorCode;
 use muster_api::txn::Operation;
-use muster_client::http::{Cache, CacheError, Change, Changes, Snapshot};
+use muster_client::{Cache, CacheError, Change, Changes, Snapshot};
 use muster_client::{Client, Error};
 use muster_e2e::cli::{muster, muster_reading};
 use muster_e2e::cluster::SOON;
@@ -24,7 +25,7 @@ async fn wait_for(cache: &Cache, revision: u64) -> Snapshot {
 }
 
 async fn next(changes: &mut Changes) -> Change {
-    timeout(SOON, changes.next()).await.expect("a notification in time")
+    timeout(SOON, changes.next()).await.expect("a notification in time").unwrap()
 }
 
 async fn next_keys(changes: &mut Changes) -> Vec<String> {
@@ -182,7 +183,7 @@ async fn a_cache_keeps_its_contents_through_an_outage_and_reports_what_a_compact
     client.delete("c/deleted").await.unwrap();
     client.put("c/created", "new").await.unwrap();
     let last = client.put("c/written", "new").await.unwrap().revision;
-    client.compact(last).await.unwrap();
+    client.admin().compact(last).await.unwrap();
     eventually("the cache is stale", SOON, async || cache.snapshot()?.is_stale().then_some(())).await;
     assert_eq!(pairs(&cache.snapshot().unwrap()), pairs(&before));
     assert!(killed.elapsed() <= cache.age().unwrap() && cache.error().is_none());
@@ -193,7 +194,7 @@ async fn a_cache_keeps_its_contents_through_an_outage_and_reports_what_a_compact
     cluster.start_all().await;
     let direct = client.at(cluster.endpoint(follower)).unwrap();
     eventually("the node has compacted", SOON, async || {
-        let watch = direct.watch("c/").from(before.revision() + 1).await;
+        let watch = direct.watch_prefix("c/").start_revision(before.revision() + 1).await;
         matches!(watch, Err(Error::Compacted { .. })).then_some(())
     })
     .await;

@@ -20,7 +20,7 @@ async fn data() {
     let cluster = Cluster::start(3).await;
     let put = at(&cluster, 0, &["put", "greeting", "hello world"]).await.exits(0);
     assert!(put.line().starts_with("created greeting at revision "), "{}", put.out);
-    let got = at(&cluster, 1, &["get", "greeting", "--linearizable"]).await.exits(0);
+    let got = at(&cluster, 1, &["get", "greeting"]).await.exits(0);
     assert_eq!(got.out, "hello world");
     let put = at(&cluster, 2, &["put", "greeting", "again", "-o", "json"]).await.exits(0).json();
     let revision = put["revision"].as_u64().unwrap().to_string();
@@ -28,7 +28,7 @@ async fn data() {
     at(&cluster, 0, &["put", "greeting", "x", "--if-revision", "1"]).await.exits(4);
     at(&cluster, 0, &["put", "greeting", "x", "--if-absent"]).await.exits(4);
     at(&cluster, 0, &["put", "greeting", "conditional", "--if-revision", &revision]).await.exits(0);
-    let json = at(&cluster, 1, &["get", "greeting", "-o", "json", "--linearizable"]).await.exits(0).json();
+    let json = at(&cluster, 1, &["get", "greeting", "-o", "json"]).await.exits(0).json();
     assert_eq!(json["text"], "conditional");
     assert_eq!(json["create_revision"].as_u64().unwrap() + 2, json["modify_revision"].as_u64().unwrap());
 
@@ -41,20 +41,20 @@ async fn data() {
     for n in 0..5 {
         at(&cluster, 0, &["put", &format!("dir/{n}"), &format!("v{n}")]).await.exits(0);
     }
-    let keys = at(&cluster, 1, &["list", "dir/", "--keys", "-o", "plain", "--linearizable"]).await.exits(0);
+    let keys = at(&cluster, 1, &["list", "dir/", "--keys", "-o", "plain"]).await.exits(0);
     assert_eq!(keys.out, "dir/0\ndir/1\ndir/2\ndir/3\ndir/4\n");
-    let some = at(&cluster, 1, &["list", "dir/", "--limit", "2", "-o", "plain", "--linearizable"]).await.exits(0);
+    let some = at(&cluster, 1, &["list", "dir/", "--limit", "2", "-o", "plain"]).await.exits(0);
     assert_eq!(some.out, "dir/0\tv0\ndir/1\tv1\n");
-    let table = at(&cluster, 1, &["list", "dir/", "--linearizable"]).await.exits(0);
+    let table = at(&cluster, 1, &["list", "dir/"]).await.exits(0);
     assert!(table.out.starts_with("KEY"), "{}", table.out);
     assert_eq!(table.out.lines().count(), 6);
     assert!(at(&cluster, 1, &["get", "dir/"]).await.exits(3).err.contains("muster list"));
     assert!(at(&cluster, 1, &["list", "dir/*"]).await.exits(0).err.contains("not a wildcard"));
     let txn = muster_reading(&["--endpoint", &endpoint, "txn"], br#"{"if":[{"key":"k","value":"true"}]}"#).await;
-    assert!(txn.exits(4).err.contains(r#"write "text":"true""#));
+    assert!(txn.exits(2).err.contains("`base64`, `text`"));
     at(&cluster, 2, &["del", "dir/0"]).await.exits(0);
     at(&cluster, 2, &["del", "dir/0"]).await.exits(3);
-    let absent = at(&cluster, 2, &["get", "dir/0", "--linearizable"]).await.exits(3);
+    let absent = at(&cluster, 2, &["get", "dir/0"]).await.exits(3);
     assert!(absent.err.contains("dir/0"), "{}", absent.err);
     assert!(absent.out.is_empty());
     at(&cluster, 0, &["get", "greeting", "--max-staleness", "5s"]).await.exits(0);
@@ -173,7 +173,7 @@ async fn the_cluster() {
         (said.status == Some(5)).then_some(())
     })
     .await;
-    muster(&["--endpoint", &endpoint, "--timeout", "1s", "get", "k", "--linearizable"]).await.exits(5);
+    muster(&["--endpoint", &endpoint, "--timeout", "1s", "get", "k"]).await.exits(5);
     let why = muster(&["--endpoint", &endpoint, "--timeout", "1s", "doctor"]).await.exits(1);
     assert!(why.out.contains("lead") || why.out.contains("majority"), "{}", why.out);
 }
@@ -189,7 +189,7 @@ async fn start_with_ring_data(nodes: usize) -> Cluster {
     run(&cluster, "wait safe-to-stop").await.exits(0);
     wait_for_ring_moves(&cluster).await;
     for key in 0..30 {
-        cluster.http.put(cluster.nodes[0].url(&format!("/d/{key}?w=all&timeout=20s")), "value").ok().await;
+        cluster.http.put(cluster.nodes[0].url(&format!("/d/{key}?consistency=all&timeout=20s")), "value").ok().await;
     }
     cluster
 }
@@ -221,7 +221,7 @@ async fn one_command_retires_a_node_that_is_up_or_down() {
     let refused = run(&cluster, "cluster retire n4 --abandon-data").await.exits(1);
     assert!(refused.err.contains("n4 is still up"), "{refused:?}");
     let id = cluster.nodes[3].id(&cluster.http).await;
-    assert_eq!(cluster.client().remove(id).await.unwrap_err().code(), Some(ErrorCode::Conflict));
+    assert_eq!(cluster.client().admin().remove(id).await.unwrap_err().code(), Some(ErrorCode::Conflict));
     run(&cluster, &format!("cluster retire {}", &id.to_string()[..3])).await.exits(2);
     run(&cluster, "cluster transfer-leader n4").await.exits(0);
     assert!(run(&cluster, "cluster retire n4").await.exits(0).out.contains("has left the cluster"));

@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a panic is the verdict of a test")]
 
 use std::pin::pin;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use futures_util::{Stream, StreamExt};
@@ -21,7 +22,7 @@ async fn next<T>(stream: &mut (impl Stream<Item = Result<T, Error>> + Unpin)) ->
 async fn a_watch_yields_each_event_once_while_every_node_is_killed_in_turn() {
     let mut cluster = Cluster::start(3).await;
     let client = cluster.client();
-    let mut events = client.watch("k/").previous().await.unwrap();
+    let mut events = client.watch_prefix("k/").previous().await.unwrap();
     // Each revision is larger than the buffers of a socket, so a kill ends the connection in the middle of one.
     let keys: Vec<String> = (0..100).map(|key| format!("k/{key:02}")).collect();
     let value = |round: usize| vec![round as u8; 10_000];
@@ -45,9 +46,9 @@ async fn a_watch_yields_each_event_once_while_every_node_is_killed_in_turn() {
 
     let oldest = client.put("k/last", "").await.unwrap().revision;
     assert_eq!(next(&mut events).await.revision(), oldest);
-    client.compact(oldest).await.unwrap();
+    client.admin().compact(oldest).await.unwrap();
     eventually("a watch from before the compaction is refused", SOON, async || {
-        let first = client.watch("k/").from(2).await;
+        let first = client.watch_prefix("k/").start_revision(2).await;
         matches!(first, Err(Error::Compacted { oldest: named }) if named == oldest).then_some(())
     })
     .await;
@@ -60,7 +61,7 @@ async fn a_leader_keeps_its_office_when_a_node_dies_and_loses_it_when_it_stops_r
     let mut cluster = Cluster::start(3).await;
     let client = cluster.client();
     let election = client.election("scheduler");
-    let mut leaders = pin!(election.observe().map(|leader| Ok(leader?.map(|leader| leader.value.0.to_vec()))));
+    let mut leaders = pin!(election.observe().map(|leader| Ok(leader?.map(|leader| leader.value.unwrap().0.to_vec()))));
     assert_eq!(next(&mut leaders).await, None);
     let alices_runtime = tokio::runtime::Runtime::new().unwrap();
     let campaign = cluster.client().election("scheduler").campaign("alice").ttl(TTL);
@@ -85,7 +86,7 @@ async fn a_leader_keeps_its_office_when_a_node_dies_and_loses_it_when_it_stops_r
     assert!(Instant::now() >= earliest && bob.token() > token);
     assert_eq!(next(&mut leaders).await.unwrap(), b"bob");
     assert_eq!(next(&mut address).await.kind, EventKind::Delete);
-    assert_eq!(client.renew(lease).await.unwrap(), None);
+    assert_eq!(client.renew_lease(lease).await.unwrap(), None);
     assert!(!client.txn().when(fence).then(Operation::put("late", "")).await.unwrap().succeeded);
 
     bob.release().await.unwrap();
@@ -102,7 +103,7 @@ async fn dropping_frees_a_lock_but_not_a_lease() {
     // This thread has no runtime.
     std::thread::spawn(|| drop(lock)).join().unwrap();
     client.lock("job").wait(SOON).await.unwrap().release().await.unwrap();
-    assert!(client.renew(lease).await.unwrap().is_some());
+    assert!(client.renew_lease(lease).await.unwrap().is_some());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -111,7 +112,7 @@ async fn updates_are_atomic_and_keep_the_lifetime_and_the_type_of_a_key() {
     let cluster = Cluster::start(1).await;
     let client = muster_client::Client::builder().endpoint(cluster.endpoint(0)).timeout(SOON).build().unwrap();
     let increments = (0..8).map(|_| client.increment("count", 2));
-    let mut sums = futures_util::future::try_join_all(increments).await.unwrap();
+    let mut sums = futures_util::future::try_join_all(increments.map(IntoFuture::into_future)).await.unwrap();
     sums.sort();
     assert_eq!(sums, [2, 4, 6, 8, 10, 12, 14, 16]);
     assert!(matches!(client.increment("count", i64::MAX).await, Err(Error::InvalidValue(_))));
@@ -131,13 +132,13 @@ async fn updates_are_atomic_and_keep_the_lifetime_and_the_type_of_a_key() {
     }
 
     // The client's own updates do not make each other start over.
-    let rounds = std::cell::Cell::new(0);
-    let updates = (0..8).map(|_| client.update("rounds", |_| Ok(rounds.replace(rounds.get() + 1).to_string())));
-    futures_util::future::try_join_all(updates).await.unwrap();
-    assert_eq!(rounds.get(), 8);
+    let rounds = AtomicUsize::new(0);
+    let updates = (0..8).map(|_| client.update("rounds", |_| Ok(rounds.fetch_add(1, Ordering::Relaxed).to_string())));
+    futures_util::future::try_join_all(updates.map(IntoFuture::into_future)).await.unwrap();
+    assert_eq!(rounds.into_inner(), 8);
 
     // A key that vanishes between the read and the write returns only with a TTL.
-    let vanish = |entry: Option<&muster_client::http::Entry>| {
+    let vanish = |entry: Option<&muster_client::Entry>| {
         if let Some(entry) = entry {
             let delete = client.delete(&entry.key).into_future();
             tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(delete))?;
@@ -145,8 +146,8 @@ async fn updates_are_atomic_and_keep_the_lifetime_and_the_type_of_a_key() {
         Ok("new")
     };
     assert_eq!(client.update("expiring", vanish).await.unwrap_err(), Error::ConditionFailed { current: None });
-    assert_eq!(client.increment_with_ttl("expiring", 1, LONG).await, Ok(1));
-    assert!(client.update_with_ttl("expiring", LONG, vanish).await.unwrap().created);
+    assert_eq!(client.increment("expiring", 1).ttl(LONG).await, Ok(1));
+    assert!(client.update("expiring", vanish).ttl(LONG).await.unwrap().created);
     assert!(client.get("expiring").await.unwrap().unwrap().lease.is_some());
 }
 
@@ -176,7 +177,7 @@ async fn a_mirror_gets_whole_pages_resumes_and_starts_over_after_a_compaction() 
     client.delete("k/000").await.unwrap();
     assert_eq!(read(&id, "delete").await.0, "progress delete");
 
-    client.compact(client.delete("k/001").await.unwrap().revision).await.unwrap();
+    client.admin().compact(client.delete("k/001").await.unwrap().revision).await.unwrap();
     assert_eq!(read(&id, "synced").await.0, format!("reset {}synced", "put ".repeat(298)));
 }
 
@@ -208,9 +209,9 @@ async fn commands_run_for_each_change_and_under_a_lock() {
     let delete = client.delete("jobs/1").await.unwrap().revision;
     let script = r#"echo "$MUSTER_WATCH_REVISION $MUSTER_WATCH_TYPE $MUSTER_WATCH_KEY $(cat)."
                     [ "$MUSTER_WATCH_TYPE" = put ] || exit 42"#;
-    let said = run(&["watch", "--prefix", "jobs/", "--from", "1"], script).await.exits(42);
+    let said = run(&["watch", "--prefix", "jobs/", "--start-revision", "1"], script).await.exits(42);
     assert_eq!(said.out, format!("{put} put jobs/1 first.\n{delete} delete jobs/1 .\n"));
-    assert!(said.err.contains(&format!("--from {delete}")), "{}", said.err);
+    assert!(said.err.contains(&format!("--start-revision {delete}")), "{}", said.err);
 
     // `mkdir` fails if another holder is running.
     let directory = cluster.directory("held").display().to_string();
@@ -224,7 +225,7 @@ async fn commands_run_for_each_change_and_under_a_lock() {
         eventually("the command runs", SOON, async || cluster.directory("held").exists().then_some(())).await;
         let holder = client.holder("backup").await.unwrap().unwrap();
         run(&["lock", "backup", "--wait", "0s"], "true").await.exits(4);
-        client.revoke(holder.lease).await.unwrap();
+        client.revoke_lease(holder.lease).await.unwrap();
     };
     let script = format!("mkdir {directory}; sleep 50; echo finished");
     let (said, ()) = tokio::join!(run(&["lock", "backup"], &script), revoke_lock);
@@ -241,8 +242,11 @@ async fn a_signal_ends_a_command_and_its_children() {
     let script = |signal| {
         format!(r#"setsid -f sh -c "trap '' {signal}; kill -{signal} $PPID; sleep 9; echo survived"; sleep 9"#)
     };
-    for (signal, status) in [("HUP", 129), ("TERM", 143)] {
-        assert_eq!(run(&["lock", "backup", "--ttl", "1h"], &script(signal)).await.exits(status).out, "");
+    for (signal, status) in [("QUIT", 131), ("TERM", 143)] {
+        assert_eq!(
+            run(&["lock", "backup", "--ttl", "1h", "--grace-period", "1s"], &script(signal)).await.exits(status).out,
+            ""
+        );
         assert_eq!(client.holder("backup").await.unwrap(), None);
     }
 
@@ -252,8 +256,11 @@ async fn a_signal_ends_a_command_and_its_children() {
     let pid = cluster.directory("pid").display().to_string();
     let leave_child = format!("exec 3<&0; sleep 50 <&3 >&- 2>&- & echo $! >{pid}; exit");
     let idle = format!("[ $MUSTER_WATCH_REVISION = {second} ] || {{ {leave_child}; }}; kill $(cat {pid}) || exit 9");
-    let said = run(&["watch", "job", "--from", "1"], &format!("{idle}; {}", script("TERM"))).await.exits(143);
-    assert!(said.out.is_empty() && said.err.contains(&format!("--from {second}")), "{}", said.err);
+    let said =
+        run(&["watch", "job", "--start-revision", "1", "--grace-period", "1s"], &format!("{idle}; {}", script("TERM")))
+            .await
+            .exits(143);
+    assert!(said.out.is_empty() && said.err.contains(&format!("--start-revision {second}")), "{}", said.err);
 
     // A client that gives up leaves the queue.
     let _held = client.lock("backup").await.unwrap();

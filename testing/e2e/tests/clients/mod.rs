@@ -6,6 +6,8 @@ mod configuration;
 mod coordination;
 mod limits;
 mod own_writes;
+mod parents;
+mod reads;
 mod registration;
 mod renewals;
 mod ring;

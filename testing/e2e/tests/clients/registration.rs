@@ -5,8 +5,8 @@ use std::fs;
 use std::time::Duration;
 
 use futures_util::TryStreamExt;
-use muster_client::http::{Entry, Registration, RegistrationStatus};
 use muster_client::{Client, Error};
+use muster_client::{Entry, Registration, RegistrationStatus};
 use muster_e2e::cli::muster;
 use muster_e2e::cluster::SOON;
 use muster_e2e::{Cluster, Process, binaries, eventually};
@@ -42,7 +42,7 @@ async fn keys_return_after_a_delete_or_a_lost_lease_and_go_with_their_registrati
     assert_eq!(wait_for_value(&client, "s/port", "80").await.lease, host.lease);
     assert_eq!(client.get("s/host").await.unwrap().unwrap().version, 1);
 
-    client.revoke(host.lease.unwrap()).await.unwrap();
+    client.revoke_lease(host.lease.unwrap()).await.unwrap();
     let lease = wait_for_value(&client, "s/host", "a").await.lease;
     assert!(lease.is_some() && lease != host.lease);
     assert_eq!(client.get("s/port").await.unwrap().unwrap().lease, lease);

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
 use muster_api::users::Token;
-use muster_client::http::Login;
+use muster_client::Login;
 use muster_e2e::etcd::{connect, put};
 use muster_e2e::figures::{figure, summary};
 use muster_e2e::http::Http;

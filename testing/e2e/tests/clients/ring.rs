@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use muster_api::ring::{KeyOwners, Repair, Ring, Siblings};
 use muster_client::Client;
-use muster_client::http::{RingContext, RingEntry};
+use muster_client::{RingContext, RingEntry};
 use muster_e2e::cli::run;
 use muster_e2e::cluster::SOON;
 use muster_e2e::figures::{figure, summary};
@@ -69,14 +69,14 @@ async fn every_node_reads_and_writes_every_key() {
     assert_eq!((listed.keys.len(), listed.complete), (0, true), "all are deleted");
     let owners = owners(&cluster, "key0").await;
     assert_eq!((owners.owners.len(), owners.next.len(), owners.silent.len()), (3, 0, 0));
-    let everywhere = cluster.http.put(at(&cluster, 0, "/d/key0"), "x").query("w", "3").ok().await;
+    let everywhere = cluster.http.put(at(&cluster, 0, "/d/key0"), "x").query("consistency", "3").ok().await;
     assert_eq!(everywhere.header("muster-copies"), Some("3/3"));
     let foreign = cluster.http.put(at(&cluster, 0, "/d/key1"), "x");
     let foreign = foreign.header("muster-context", everywhere.needs("muster-context")).send().await.unwrap();
     assert!(foreign.status == 400 && foreign.text().contains("the same key"), "{foreign:?}");
     let repeated = cluster.http.put(at(&cluster, 0, "/d/key0"), "x").query("sent_before", "2s").send().await.unwrap();
     assert!(repeated.status == 400 && repeated.text().contains("Idempotency-Key"), "{repeated:?}");
-    let too_many = cluster.http.get(at(&cluster, 0, "/d/key0")).query("r", "5").send().await.unwrap();
+    let too_many = cluster.http.get(at(&cluster, 0, "/d/key0")).query("consistency", "5").send().await.unwrap();
     assert!(too_many.status == 400 && too_many.text().contains("a key has 3 owners"), "{too_many:?}");
 }
 
@@ -141,7 +141,7 @@ async fn a_complete_list_has_the_writes_that_an_owner_missed() {
     let mut cluster = Cluster::start(3).await;
     let keys = |prefix: &'static str| (10..30).map(move |number| format!("{prefix}{number}"));
     for key in keys("deleted") {
-        cluster.http.put(at(&cluster, 0, &format!("/d/{key}?w=all&timeout=20s")), "x").ok().await;
+        cluster.http.put(at(&cluster, 0, &format!("/d/{key}?consistency=all&timeout=20s")), "x").ok().await;
     }
     cluster.nodes[2].kill();
     for (old, new) in keys("deleted").zip(keys("new")) {
@@ -274,10 +274,10 @@ async fn a_read_moves_no_value_between_equal_owners() {
     let value = "x".repeat(500_000);
     put(&cluster, 0, "key", "first").await;
     settled(&cluster, 3).await;
-    cluster.http.put(at(&cluster, 0, "/d/photo"), value.as_str()).query("w", "all").ok().await;
+    cluster.http.put(at(&cluster, 0, "/d/photo"), value.as_str()).query("consistency", "all").ok().await;
     let before = total(&cluster, "muster_peer_bytes_received_total").await;
     for node in 0..3 {
-        let read = cluster.http.get(at(&cluster, node, "/d/photo")).query("r", "all").ok().await;
+        let read = cluster.http.get(at(&cluster, node, "/d/photo")).query("consistency", "all").ok().await;
         assert!(read.body == value.as_bytes() && read.header("muster-copies") == Some("3/3"));
     }
     let moved = total(&cluster, "muster_peer_bytes_received_total").await - before;
@@ -370,7 +370,7 @@ async fn no_zone_has_two_copies_of_a_key() {
 #[ignore = "slow in a debug build"]
 async fn a_repeated_write_avoids_the_first_owner() {
     let cluster = Cluster::start(3).await;
-    cluster.http.put(at(&cluster, 0, "/d/key?w=all&timeout=30s"), "old").ok().await;
+    cluster.http.put(at(&cluster, 0, "/d/key?consistency=all&timeout=30s"), "old").ok().await;
     let owners = owners(&cluster, "key").await.owners;
     let last = cluster.nodes.iter().find(|node| node.name() == owners[2]).unwrap();
     let forwarded = async || last.metric::<u64>(&cluster.http, "muster_ring_forwarded_requests_total").await.unwrap();
@@ -454,7 +454,7 @@ async fn a_distant_owner_causes_no_unknown_outcome_or_duplicate() {
     for number in 0..40 {
         let url = at(&cluster, number % 4, &format!("/d/far{number}"));
         cluster.http.put(&url, vec![b'v'; number % 3 * 200_000]).header("muster-context", "none").ok().await;
-        assert_eq!(cluster.http.get(&url).query("r", "all").ok().await.header("muster-siblings"), None);
+        assert_eq!(cluster.http.get(&url).query("consistency", "all").ok().await.header("muster-siblings"), None);
     }
 }
 
@@ -534,7 +534,7 @@ async fn slots_continue_from_their_last_copy() {
     let mut cluster = Cluster::start(5).await;
     let keys = || (0..50).map(|number| format!("key{number}"));
     for key in keys() {
-        cluster.http.put(at(&cluster, 0, &format!("/d/{key}")), "kept").query("w", "all").ok().await;
+        cluster.http.put(at(&cluster, 0, &format!("/d/{key}")), "kept").query("consistency", "all").ok().await;
     }
     let endpoint = cluster.endpoint(0);
     let muster = async |args: &[&str]| run("muster", &[&["--endpoint", &endpoint], args].concat(), b"").await;
@@ -550,7 +550,7 @@ async fn slots_continue_from_their_last_copy() {
     }
     settled(&cluster, 3).await;
     for key in keys() {
-        let read = cluster.http.get(at(&cluster, 1, &format!("/d/{key}"))).query("r", "all").ok().await;
+        let read = cluster.http.get(at(&cluster, 1, &format!("/d/{key}"))).query("consistency", "all").ok().await;
         assert_eq!(read.body, b"kept");
     }
 }

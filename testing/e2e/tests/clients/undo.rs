@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use muster_api::time::Time;
 use muster_client::Client;
-use muster_client::http::RingContext;
+use muster_client::RingContext;
 use muster_e2e::cli::{muster, muster_reading};
 use muster_e2e::cluster::SOON;
 use muster_e2e::{Cluster, Plan, binaries, etcd, eventually};
@@ -35,7 +35,7 @@ async fn a_time_finds_the_state_before_it() {
     assert_eq!((found.text(), found.needs("muster-read-revision").parse()), ("old".to_owned(), Ok(before)));
     assert_eq!(read("/kv", &time).ok().await.json::<muster_api::kv::Page>().revision, before);
 
-    client.compact(deleted).await.unwrap();
+    client.admin().compact(deleted).await.unwrap();
     for (time, why) in [(&*time, "before the history"), ("2999-01-01T00:00Z", "future"), ("09:30", "ambiguous")] {
         assert!(read("/kv/a", time).expect(400).await.error().message.contains(why), "{time}");
         let refused = muster(&["-e", &cluster.endpoint(0), "revert", "", "--yes", "--to", time]).await;
@@ -49,12 +49,12 @@ async fn a_revert_leaves_later_writes_and_ended_leases_alone() {
     let cluster = Plan::new(1).args(&["--max-txn-ops", "4"]).start().await;
     let client = cluster.client();
     client.delete_prefix("harness/").await.unwrap();
-    let lease = client.grant(Duration::from_secs(600)).await.unwrap().id;
+    let lease = client.grant_lease(Duration::from_secs(600)).await.unwrap().id;
     for key in ["p/changed", "p/deleted", "p/raced", "p/same", "q"] {
         client.put(key, "old").content_type("text/old").await.unwrap();
     }
     let target = client.put("p/leased", "old").lease(lease).await.unwrap().revision.to_string();
-    client.revoke(lease).await.unwrap();
+    client.revoke_lease(lease).await.unwrap();
     client.delete("p/deleted").await.unwrap();
     for key in ["p/changed", "p/created", "p/raced", "q"] {
         client.put(key, "new").await.unwrap();
@@ -93,7 +93,7 @@ async fn a_large_revert_does_not_push_its_source_out() {
     let client = cluster.client();
     let url = cluster.endpoint(0);
     // The delete takes about 20 MiB of history, and so does the revert.
-    client.set_config("history_size", "30MiB").await.unwrap();
+    client.admin().set_config("history_size", "30MiB").await.unwrap();
     let line = |number| format!("{{\"key\":\"k/{number}\",\"value\":\"{number:0160}\"}}\n");
     muster_reading(&["-e", &url, "import", "-"], (0..100_000).map(line).collect::<String>().as_bytes()).await.exits(0);
     let before = muster(&["-e", &url, "export"]).await.exits(0).out;
@@ -196,7 +196,7 @@ async fn a_revert_goes_on_after_a_lease_of_another_user() {
     let cluster = Cluster::start_empty().await;
     let client = cluster.client();
     let url = cluster.endpoint(0);
-    let lease = client.grant(Duration::from_secs(600)).await.unwrap().id;
+    let lease = client.grant_lease(Duration::from_secs(600)).await.unwrap().id;
     client.put("p/own", "old").await.unwrap();
     for key in ["p/shared", "other"] {
         client.put(key, "old").lease(lease).await.unwrap();
@@ -220,7 +220,7 @@ async fn a_revert_takes_the_keys_of_etcd_but_no_locks() {
     let client = cluster.client();
     let url = cluster.endpoint(0);
     let etcd = etcd::connect(&url).await.unwrap();
-    let lease = client.grant(Duration::from_secs(600)).await.unwrap().id;
+    let lease = client.grant_lease(Duration::from_secs(600)).await.unwrap().id;
     let long_key = format!("p/{}", "k".repeat(2_000));
     etcd::put(&etcd, long_key.clone(), "v".repeat(1_200_000), 0).await;
     client.put(format!("p/lock/{:x}", lease.0), "").lease(lease).await.unwrap();
@@ -236,7 +236,7 @@ async fn no_key_is_skipped_or_overwritten_silently() {
     let cluster = Cluster::start_empty().await;
     let client = cluster.client();
     let run = async |args: &[&str]| muster(&[&["-e", &cluster.endpoint(0)], args].concat()).await;
-    let lease = client.grant(Duration::from_secs(600)).await.unwrap().id;
+    let lease = client.grant_lease(Duration::from_secs(600)).await.unwrap().id;
     let like_a_lock = format!("p/web/{:x}", lease.0);
     for number in 0..30 {
         client.put(format!("p/{number:02}"), "old").await.unwrap();

@@ -26,7 +26,7 @@ async fn filled(mut cluster: Cluster) -> Cluster {
     }
     stop_all(&mut cluster).await;
     cluster.start_all().await;
-    cluster.http.put(cluster.nodes[0].url("/d/later?w=all"), "").query("timeout", "20s").ok().await;
+    cluster.http.put(cluster.nodes[0].url("/d/later?consistency=all"), "").query("timeout", "20s").ok().await;
     cluster
 }
 

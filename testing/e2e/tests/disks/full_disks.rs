@@ -226,7 +226,7 @@ async fn the_ring_bears_one_full_disk_and_reads_with_two() {
     let url = |node: usize, key: usize| cluster.nodes[node % 3].url(&format!("/d/{key}"));
     let write_all = async |value: &str, w: &str| {
         for key in 0..KEYS {
-            cluster.http.put(url(key, key), value).query("w", w).ok().await;
+            cluster.http.put(url(key, key), value).query("consistency", w).ok().await;
         }
     };
     let read_all = async |value: &str| {
@@ -235,7 +235,14 @@ async fn the_ring_bears_one_full_disk_and_reads_with_two() {
         }
     };
     eventually("all owners have created their files of the ring", SOON, async || {
-        cluster.http.get(url(0, 0)).query("r", "all").send().await.ok().filter(|response| response.status == 404)
+        cluster
+            .http
+            .get(url(0, 0))
+            .query("consistency", "all")
+            .send()
+            .await
+            .ok()
+            .filter(|response| response.status == 404)
     })
     .await;
     write_all("before", "all").await;
@@ -259,7 +266,7 @@ async fn the_ring_bears_one_full_disk_and_reads_with_two() {
     }
     for key in 0..KEYS {
         eventually("the first full node has the write that it missed", SOON, async || {
-            let own = cluster.http.get(url(0, key)).query("r", "one").send().await.ok()?;
+            let own = cluster.http.get(url(0, key)).query("consistency", "one").send().await.ok()?;
             (own.text() == "one full").then_some(())
         })
         .await;

@@ -94,7 +94,7 @@ pub(crate) async fn fill(cluster: &Cluster) {
         run(cluster, "wait safe-to-stop").await.exits(0);
     }
     for number in 0..3 {
-        for path in [format!("/kv/{number}"), format!("/d/{number}?w=all")] {
+        for path in [format!("/kv/{number}"), format!("/d/{number}?consistency=all")] {
             cluster.http.put(cluster.nodes[0].url(&path), vec![number + 1; LARGE]).query("timeout", "20s").ok().await;
         }
     }
@@ -104,7 +104,7 @@ pub(crate) async fn fill(cluster: &Cluster) {
 pub(crate) async fn assert_has_all_data(cluster: &Cluster) {
     for node in &cluster.nodes {
         for number in 0..3 {
-            for path in [format!("/kv/{number}?consistency=linearizable"), format!("/d/{number}?r=all")] {
+            for path in [format!("/kv/{number}?consistency=linearizable"), format!("/d/{number}?consistency=all")] {
                 let read = cluster.http.get(node.url(&path)).query("timeout", "20s").ok().await;
                 assert!(read.body == vec![number + 1; LARGE], "{path}");
             }
@@ -186,7 +186,7 @@ async fn a_corrupt_ring_record_that_has_missed_a_write_is_replaced() {
     cluster.start_all().await;
     run(&cluster, "cluster check").await.exits(0);
     assert!(cluster.nodes[2].process.has_logged(&format!("repaired {RING_VALUE_FILE}")));
-    assert_eq!(cluster.http.get(cluster.nodes[2].url("/d/0?r=all")).ok().await.text(), "newer");
+    assert_eq!(cluster.http.get(cluster.nodes[2].url("/d/0?consistency=all")).ok().await.text(), "newer");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -476,7 +476,7 @@ pub(crate) async fn wait_for_finding(cluster: &Cluster, text: &str, count: usize
 #[ignore = "waits for two rebuilds"]
 async fn two_of_five_nodes_with_intact_ring_files_rebuild_and_lose_no_write() {
     let mut cluster = Cluster::start(5).await;
-    write_ring_keys(&cluster, "&w=all", "old").await;
+    write_ring_keys(&cluster, "&consistency=all", "old").await;
     // For some keys, only n4 and n5 have the new value. n3 must keep its vote meanwhile, however long that takes.
     run(&cluster, "cluster config min-voters 5").await.exits(0);
     cluster.nodes[2].kill();
@@ -501,13 +501,13 @@ async fn two_of_five_nodes_with_intact_ring_files_rebuild_and_lose_no_write() {
 #[ignore = "waits for two rebuilds"]
 async fn owners_with_outdated_and_lost_ring_files_wait_until_the_advice_is_followed() {
     let mut cluster = Cluster::start(5).await;
-    write_ring_keys(&cluster, "&w=all", "old").await;
+    write_ring_keys(&cluster, "&consistency=all", "old").await;
     let (dir, copy) = (cluster.nodes[3].dir().to_owned(), cluster.directory("copy"));
     cluster.nodes[3].kill();
     assert!(Command::new("cp").arg("-a").args([&dir, &copy]).status().unwrap().success());
     cluster.start_all().await;
     run(&cluster, "cluster check").await.exits(0);
-    write_ring_keys(&cluster, "&w=all", "new").await;
+    write_ring_keys(&cluster, "&consistency=all", "new").await;
 
     // n4 is too corrupt to notice that its disk is an old copy, and n5 has lost a file of the ring.
     cluster.nodes[3].kill();

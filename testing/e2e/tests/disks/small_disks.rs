@@ -167,7 +167,7 @@ async fn write_and_delete(space: &str, directory: &str) {
         assert_eq!(delete(&cluster, &format!("{space}/{number}")).await, 200);
     }
     if space == "kv" {
-        cluster.client().compact(cluster.status(0).await.revision).await.unwrap();
+        cluster.client().admin().compact(cluster.status(0).await.revision).await.unwrap();
     }
     // The open file of the value log stays, and the last segment of the history keeps its values.
     let left = eventually("the space is freed", 2 * SOON, async || {
@@ -289,7 +289,7 @@ async fn follower_behind(free: u64) -> (Disk, Cluster, usize, usize) {
     }
     let leader = cluster.settled().await;
     eventually("all owners have opened the ring and stored the key", SOON, async || {
-        let call = cluster.http.put(cluster.nodes[leader].url("/d/ring"), "kept").query("w", "all");
+        let call = cluster.http.put(cluster.nodes[leader].url("/d/ring"), "kept").query("consistency", "all");
         call.send().await.ok().filter(|response| response.is_ok())
     })
     .await;

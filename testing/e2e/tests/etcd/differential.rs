@@ -49,7 +49,7 @@ async fn etcd_and_muster_give_the_same_responses() {
     let seed = setting("MUSTER_ETCD_SEED").unwrap_or(1);
     let (etcd, cluster) = tokio::join!(Etcd::single(), super::empty(1));
     // The test compacts by itself.
-    cluster.client().set_config("history_keep", "1000h").await.unwrap();
+    cluster.client().admin().set_config("history_keep", "1000h").await.unwrap();
     let servers = [Server::new(etcd.endpoint()).await, Server::new(cluster.endpoint(0)).await];
     let generator = Generator { random: StdRng::seed_from_u64(seed), revision: 1 };
     let mut trial = Trial { servers, generator, seed, compacted: 0, seen: BTreeMap::new() };

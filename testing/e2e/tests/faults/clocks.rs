@@ -120,7 +120,7 @@ async fn with_sessions() -> (Cluster, Clock) {
     cluster.registry.start().await;
     cluster.start_all().await;
     for key in 0..20 {
-        cluster.http.put(cluster.nodes[0].url(&format!("/d/{key}?ttl=30m&w=all")), "v").ok().await;
+        cluster.http.put(cluster.nodes[0].url(&format!("/d/{key}?ttl=30m&consistency=all")), "v").ok().await;
     }
     // A node learns its offset in its first seconds, and only then can it tell a jump from a correction.
     for node in 0..3 {
@@ -162,7 +162,7 @@ async fn no_node_takes_a_ttl_while_no_majority_of_the_clocks_agrees() {
         wait_for_offset(&cluster, node, 0.0).await;
     }
     for key in 0..20 {
-        cluster.http.get(cluster.nodes[0].url(&format!("/d/{key}?r=all"))).ok().await;
+        cluster.http.get(cluster.nodes[0].url(&format!("/d/{key}?consistency=all"))).ok().await;
     }
 }
 
@@ -212,7 +212,7 @@ async fn a_wrong_clock_neither_hides_nor_shortens_sessions() {
 async fn a_clock_that_is_a_year_behind_stops_no_cleanup() {
     let (cluster, clock) = with_sessions().await;
     clock.set(Shift::Behind(YEAR));
-    cluster.http.put(cluster.nodes[0].url("/d/short?ttl=1s&w=all"), "v").ok().await;
+    cluster.http.put(cluster.nodes[0].url("/d/short?ttl=1s&consistency=all"), "v").ok().await;
     for node in 0..3 {
         eventually("the expired value becomes a tombstone", 3 * SOON, async || {
             let age: f64 = cluster.nodes[node].metric(&cluster.http, "muster_ring_oldest_delete_seconds").await?;

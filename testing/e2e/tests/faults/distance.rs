@@ -26,7 +26,7 @@ async fn a_retried_ring_write_and_a_backup_take_few_round_trips() {
     eventually("the ring takes a write", SOON, put).await;
     for node in &cluster.nodes {
         // Connect first, which takes more round trips.
-        cluster.http.get(node.url("/d/k?r=all&timeout=10s")).ok().await;
+        cluster.http.get(node.url("/d/k?consistency=all&timeout=10s")).ok().await;
     }
     let retry = cluster.http.put(cluster.nodes[0].url("/d/k?sent_before=1ms&timeout=2s"), "v");
     retry.header("Idempotency-Key", "retry").ok().await;

@@ -56,7 +56,7 @@ async fn a_leader_without_a_majority_refuses_writes() {
     assert!(refused.err.contains("majority") || refused.err.contains("lead"), "the reason: {}", refused.err);
     let stale = muster_on(&alone, &[&endpoint[..], &["get", "before"]].concat()).await.exits(0);
     assert_eq!(stale.line(), "1", "local reads still work");
-    muster_on(&alone, &[&endpoint[..], &["get", "before", "--linearizable"]].concat()).await.exits(5);
+    muster_on(&alone, &[&endpoint[..], &["get", "before"]].concat()).await.exits(5);
     cluster.http.put(cluster.nodes[others[0]].url("/kv/before"), "2").ok().await;
 
     net.heal(leader);

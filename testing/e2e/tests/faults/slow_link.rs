@@ -154,7 +154,7 @@ async fn a_snapshot_gets_through_a_slow_link() {
     }
     // The snapshot would have the earlier values too.
     let last = cluster.http.put(cluster.nodes[leader].url("/kv/short"), "").ok().await.revision();
-    cluster.client().compact(last).await.unwrap();
+    cluster.client().admin().compact(last).await.unwrap();
     net.narrow(away, 256, 200).expect("this test needs tc");
     let began = Instant::now();
     cluster.nodes[away].spawn();

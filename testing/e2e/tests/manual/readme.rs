@@ -34,7 +34,7 @@ async fn three_nodes_survive_the_loss_of_one_and_doctor_names_it() {
         (is_named && doctor.status == Some(1) && status.err.contains("is down")).then_some(())
     })
     .await;
-    assert!(!cluster.client().safe_to_stop().await.unwrap().ok);
+    assert!(!cluster.client().admin().safe_to_stop().await.unwrap().ok);
 
     cluster.nodes[0].start().await;
     run(&cluster, "wait safe-to-stop").await.exits(0);
@@ -51,7 +51,7 @@ async fn commands_write_several_keys_read_old_values_and_let_keys_expire() {
     assert_eq!(run(&cluster, "get b").await.out, "too");
     assert_eq!(run(&cluster, &format!("get --revision {} a", first["revision"])).await.out, "old");
 
-    assert_eq!(run(&cluster, "put a/n --increment -2").await.out.trim(), "-2");
+    assert_eq!(run(&cluster, "increment a/n -2").await.out.trim(), "-2");
     assert_eq!(run(&cluster, "list a --delimiter / --keys -o plain").await.out.trim(), "a\na/");
 
     run(&cluster, "put --ttl 1s b brief").await.exits(0);

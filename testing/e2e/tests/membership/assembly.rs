@@ -113,7 +113,10 @@ async fn a_fourth_node_joins_later_and_receives_all_data() {
     cluster.settled().await;
     // Write through the new node. A different client reads the key, so it must request a linearizable read.
     cluster.http.put(cluster.nodes[late].url("/kv/by/newcomer"), "x").expect(201).await;
-    assert_eq!(client.get("by/newcomer").linearizable().await.unwrap().unwrap().value, "x");
+    assert_eq!(
+        client.get("by/newcomer").consistency(muster_client::Consistency::Linearizable).await.unwrap().unwrap().value,
+        "x"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -64,7 +64,7 @@ impl Site {
     }
 
     async fn assert_serves(&self, node: &Node, value: &str) {
-        for command in ["get k --linearizable", "ring get k"] {
+        for command in ["get k", "ring get k"] {
             assert_eq!(self.succeed(node, command).await.line(), value, "{command} at {}", node.name());
         }
     }

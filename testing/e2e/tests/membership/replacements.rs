@@ -66,7 +66,7 @@ async fn a_node_cannot_leave_right_after_another_has_died() {
     cluster.nodes[(leader + 1) % 3].kill();
     let refused = ask(&cluster, leader, &["cluster", "retire", cluster.nodes[(leader + 2) % 3].name()]).await.exits(1);
     assert!(refused.err.contains("Nothing was changed"), "{}", refused.err);
-    assert!(!cluster.client().safe_to_stop().await.unwrap().ok);
+    assert!(!cluster.client().admin().safe_to_stop().await.unwrap().ok);
     cluster.usable().await;
 }
 
@@ -104,7 +104,7 @@ async fn a_node_leaves_on_sigterm_or_stays_a_member() {
     assert_eq!(cluster.nodes[3].id(&cluster.http).await, first);
 
     assert!(cluster.nodes[3].process.terminate(LATER).await.success());
-    assert!(cluster.client().safe_to_stop().await.unwrap().ok);
+    assert!(cluster.client().admin().safe_to_stop().await.unwrap().ok);
     start_until_ready(&mut cluster, 3).await;
     assert_ne!(cluster.nodes[3].id(&cluster.http).await, first);
     cluster.nodes[0].kill();

@@ -159,7 +159,17 @@ async fn a_clone_neither_stops_its_source_nor_takes_its_clients() {
     production.usable().await;
     production.client().put("k", "production").await.unwrap();
     for _ in 0..20 {
-        assert_eq!(production.client().get("k").linearizable().await.unwrap().unwrap().value, "production");
+        assert_eq!(
+            production
+                .client()
+                .get("k")
+                .consistency(muster_client::Consistency::Linearizable)
+                .await
+                .unwrap()
+                .unwrap()
+                .value,
+            "production"
+        );
     }
 }
 

@@ -1,7 +1,7 @@
 //! The dashboard of real clusters in a real browser, and web pages of other sites.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a panic is the verdict of a test")]
 
-use muster_client::http::RingContext;
+use muster_client::RingContext;
 use muster_e2e::browser::Browser;
 use muster_e2e::cli::muster;
 use muster_e2e::{Cluster, Plan};

@@ -100,7 +100,7 @@ async fn a_corrupt_leader_hands_over_and_is_replaced_as_advised() {
         (list.json::<Value>()["alarms"][0]["alarm"] == "CORRUPT").then_some(())
     })
     .await;
-    assert!(!cluster.client().safe_to_stop().await.unwrap().ok);
+    assert!(!cluster.client().admin().safe_to_stop().await.unwrap().ok);
 
     // While another node is down, the advice keeps the corrupt voter, and a new node can join.
     cluster.nodes[killed].kill();
@@ -137,7 +137,7 @@ async fn three_corrupt_nodes_stay_ready_and_none_may_stop() {
     for node in 0..3 {
         wait_for_readiness(&cluster, node, 200).await;
         let id = cluster.nodes[node].id(&cluster.http).await;
-        assert!(!cluster.client().safe_to_stop_node(id).await.unwrap().ok);
+        assert!(!cluster.client().admin().safe_to_stop_node(id).await.unwrap().ok);
     }
     let problems = problems(&cluster, 0).await;
     assert!(problems.len() == 3 && problems.iter().all(|finding| finding.advice.starts_with("Keep the node running")));
@@ -155,7 +155,7 @@ async fn a_voter_behind_a_slow_link_is_no_spare() {
     for key in 0..150 {
         cluster.http.put(cluster.nodes[leader].url(&format!("/kv/{key}")), vec![7; 100_000]).ok().await;
     }
-    assert!(!cluster.client().safe_to_stop().await.unwrap().ok);
+    assert!(!cluster.client().admin().safe_to_stop().await.unwrap().ok);
     let finding =
         only_problem(&cluster, leader, "behind the leader, because the leader's data reaches it too slowly").await;
     assert!(began.elapsed() < Duration::from_secs(15), "{:?}", began.elapsed());

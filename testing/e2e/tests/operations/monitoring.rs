@@ -68,17 +68,17 @@ async fn leases_and_locks_come_in_pages() {
     let client = cluster.client();
     let mut leases = Vec::new();
     for name in ["one", "one", "one/nested"] {
-        let lease = client.grant(Duration::from_secs(600)).await.unwrap().id;
+        let lease = client.grant_lease(Duration::from_secs(600)).await.unwrap().id;
         client.put(format!("{name}/{:x}", lease.0), "").lease(lease).await.unwrap();
         leases.push(lease);
     }
     let first: LockPage = cluster.http.get(cluster.nodes[0].url("/locks?limit=1")).ok().await.json();
     assert_eq!((first.locks[0].lease, first.locks[0].waiting), (leases[0], 1));
-    let rest = client.locks(first.next.as_ref()).await.unwrap();
+    let rest = client.admin().locks(first.next.as_ref()).await.unwrap();
     assert_eq!((rest.locks[0].name.as_bytes(), rest.next), (&b"one/nested"[..], None));
 
     let first: LeasePage = cluster.http.get(cluster.nodes[0].url("/leases?limit=2")).ok().await.json();
-    let rest = client.leases(first.next).await.unwrap();
+    let rest = client.admin().leases(first.next).await.unwrap();
     leases.sort();
     assert_eq!(Vec::from_iter(first.leases.iter().chain(&rest.leases).map(|lease| lease.id)), leases);
 }

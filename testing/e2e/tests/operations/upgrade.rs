@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use muster_api::lease::Holder;
 use muster_client::Client;
-use muster_client::http::{Credentials, Login};
+use muster_client::{Credentials, Login};
 use muster_e2e::cli::{muster, system};
 use muster_e2e::cluster::SOON;
 use muster_e2e::figures::figure;
@@ -332,7 +332,7 @@ async fn a_held_upgrade_is_rolled_back_with_all_writes_or_finalized() {
     let mut histories = roll(&mut cluster, true, "up").await;
     serves(&cluster, "held").await;
     let written = cluster.http.put(cluster.nodes[0].url("/kv/brief?ttl=1s"), "").ok().await.revision();
-    let expiry = format!("/watch?key=brief&wait=20s&from={}", written + 1);
+    let expiry = format!("/watch?key=brief&wait=20s&start_revision={}", written + 1);
     assert!(cluster.http.get(cluster.nodes[0].url(&expiry)).ok().await.text().contains(r#""expired":true"#));
     serves_grpc_and_backups(&cluster, 0, 1).await;
     for path in ["/kv/large", "/d/large"] {
@@ -355,7 +355,7 @@ async fn a_held_upgrade_is_rolled_back_with_all_writes_or_finalized() {
     assert!(cluster.http.get(cluster.nodes[0].url(&expiry)).ok().await.text().contains(r#""type":"delete""#));
     cluster.http.get(cluster.nodes[0].url("/kv/brief")).query("revision", written).ok().await;
     for node in &cluster.nodes {
-        for path in ["/kv/large", "/d/large?r=all"] {
+        for path in ["/kv/large", "/d/large?consistency=all"] {
             assert_eq!(cluster.http.get(node.url(path)).ok().await.body.len(), 500_000);
         }
     }

@@ -5,7 +5,7 @@ use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
 
 use muster_api::users::Token;
-use muster_client::http::{Credentials, Login};
+use muster_client::{Credentials, Login};
 use muster_e2e::cluster::SOON;
 use muster_e2e::etcd::{connect, put};
 use muster_e2e::http::{self, Http};

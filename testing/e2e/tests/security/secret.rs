@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use muster_api::users::Token;
 use muster_client::Client;
-use muster_client::http::{Credentials, Login, Source};
+use muster_client::{Credentials, Login, Source};
 use muster_e2e::browser::Browser;
 use muster_e2e::cli::{CommandOutput, muster, muster_reading, system};
 use muster_e2e::cluster::SOON;
@@ -98,7 +98,10 @@ async fn a_secret_closes_nodes_and_the_registry_from_the_start() {
     let builder = Client::builder().endpoint(site.url("")).discovery(false);
     let credentials = trusting.clone().with_ca(in_memory("ca")).with_identity(in_memory("cert"), in_memory("key"));
     let client = builder.clone().credentials(credentials).build().unwrap();
-    assert_eq!(client.get("k").linearizable().await.unwrap().unwrap().value, "v");
+    assert_eq!(
+        client.get("k").consistency(muster_client::Consistency::Linearizable).await.unwrap().unwrap().value,
+        "v"
+    );
     let without_key = trusting.with_identity(in_memory("cert"), in_memory("ca"));
     let error = builder.credentials(without_key).build().unwrap_err().to_string();
     assert!(error.contains("in memory") && error.contains("no unencrypted private key"), "{error}");

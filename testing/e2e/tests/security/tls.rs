@@ -8,7 +8,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use muster_client::http::{Credentials, Source};
+use muster_client::{Credentials, Source};
 use muster_e2e::cli::{muster, muster_reading, run};
 use muster_e2e::cluster::SOON;
 use muster_e2e::etcd::etcdctl;
@@ -68,7 +68,7 @@ async fn certificates_guard_nodes_and_registry_and_can_be_renewed() {
     let by = async |user: &str, command: &[&str]| {
         let cert = file(&format!("{user}.pem"));
         let key = file(&format!("{user}.key"));
-        let flags = ["-r", &registry, "--ca", &ca, "--cert", &cert, "--key", &key];
+        let flags = ["-r", &registry, "--ca", &ca, "--cert", &cert, "--cert-key", &key];
         muster_reading(&[&flags, command].concat(), b"").await
     };
     eventually("a write over TLS", SOON, async || {
@@ -108,7 +108,7 @@ async fn certificates_guard_nodes_and_registry_and_can_be_renewed() {
         (&["-XPUT", "-dvalue", &key_url], 201, "\"created\":true"),
         (&["-d", r#"{"key":"aDI="}"#, &format!("{url}/v3/kv/range")], 200, "dmFsdWU="),
         (&["--head", &key_url], 200, "content-length: 5"),
-        (&[&format!("{url}/watch?key=h2&from=2")], 200, "event: put"),
+        (&[&format!("{url}/watch?key=h2&start_revision=2")], 200, "event: put"),
         (&["-d", r#"{"create_request":{"key":"aDI="}}"#, &format!("{url}/v3/watch")], 200, "\"created\":true"),
         (&["-HHost: evil.example", &key_url], 403, "add it to --allowed-hosts"),
         (&[&format!("{registry}/nodes")], 200, "\"n1\""),

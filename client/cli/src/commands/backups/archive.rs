@@ -63,12 +63,12 @@ impl Archive {
             }
             Command::Snapshot => take_snapshot(connect, format).await,
             Command::Resume => {
-                connect.build_client()?.resume_archiving().await?;
+                connect.build_client()?.admin().resume_archiving().await?;
                 output::print_to_stderr("the cluster begins to archive; `muster doctor` shows when it has a snapshot");
                 Ok(())
             }
             Command::Forget => {
-                connect.build_client()?.forget_archive().await?;
+                connect.build_client()?.admin().forget_archive().await?;
                 output::print_to_stderr("the cluster has no archive any more");
                 Ok(())
             }
@@ -82,6 +82,7 @@ async fn print_leaders_summary(connect: &ConnectOptions, age: AgeFlags, format: 
     let client = connect.build_client()?;
     // Without a node or a leader, exit with the same status as other commands.
     client
+        .admin()
         .leader()
         .await
         .map_err(|error| Failure::from(error).with_context("without a URL, this needs a running cluster"))?;
@@ -116,7 +117,7 @@ async fn print_leaders_summary(connect: &ConnectOptions, age: AgeFlags, format: 
 
 async fn take_snapshot(connect: &ConnectOptions, format: Format) -> Result<(), Failure> {
     let client = connect.build_client()?;
-    let after_index = client.request_archive_snapshot().await?.after_index;
+    let after_index = client.admin().request_archive_snapshot().await?.after_index;
     let mut problem = None;
     let waiting = async {
         loop {
@@ -149,7 +150,7 @@ async fn take_snapshot(connect: &ConnectOptions, format: Format) -> Result<(), F
 
 /// Asks any node for the leader's status, because this command may be able to reach only one forwarded port.
 async fn leaders_archive_status(client: &Client) -> Result<ArchiveStatus, String> {
-    let statuses = client.cluster_health().await.map_err(|error| format!("cannot be asked: {error}"))?.statuses;
+    let statuses = client.admin().cluster_health().await.map_err(|error| format!("cannot be asked: {error}"))?.statuses;
     let leader = statuses.into_iter().filter(|status| status.leader == Some(status.id)).max_by_key(|it| it.term);
     leader.ok_or("is not known")?.archive.ok_or_else(|| "runs without --archive".to_owned())
 }

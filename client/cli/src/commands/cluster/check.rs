@@ -43,7 +43,7 @@ impl Check {
             return offline::exec(offline::node_command(connect)?.arg("--data-dir").arg(dir).arg("check"));
         }
         let client = connect.build_client()?;
-        let before = client.check_report().await?;
+        let before = client.admin().check_report().await?;
         let mut progress = Progress { bar: ProgressBar::new_spinner(), printed: BTreeSet::new() };
         let report = run_rounds(&client, &mut progress).await;
         progress.bar.finish_and_clear();
@@ -72,12 +72,12 @@ async fn run_rounds(client: &Client, progress: &mut Progress) -> Result<CheckRep
     let mut rounds = 0;
     loop {
         rounds += 1;
-        let mut report = client.start_check().await?;
+        let mut report = client.admin().start_check().await?;
         let round = report.nodes.iter().map(|node| node.round).fold(1, u64::max);
         while report.nodes.iter().any(|node| node.activity.is_some()) {
             progress.show(&report);
             tokio::time::sleep(POLL_INTERVAL).await;
-            report = client.check_report().await?;
+            report = client.admin().check_report().await?;
         }
         let mut is_complete = true;
         for node in report.nodes.iter_mut().filter(|node| node.integrity.is_some() && node.round < round) {

@@ -32,7 +32,7 @@ impl Compact {
             Some(revision) => revision,
             None => client.txn().await?.revision,
         };
-        let oldest_revision = client.compact(revision).await?;
+        let oldest_revision = client.admin().compact(revision).await?;
         match format {
             Format::Json => output::print_json(&CompactResponse { oldest_revision })?,
             Format::Plain => output::print_line(&oldest_revision.to_string())?,

@@ -42,12 +42,12 @@ impl Config {
     pub(crate) async fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
         let one = match (self.name.map(|name| name.replace('-', "_")), self.value) {
             (Some(name), Some(value)) => {
-                client.set_config(&name, value).await?;
+                client.admin().set_config(&name, value).await?;
                 None
             }
             (name, _) => name,
         };
-        let config = client.config().await?;
+        let config = client.admin().config().await?;
         if format == Format::Json {
             return Ok(output::print_json(&config)?);
         }

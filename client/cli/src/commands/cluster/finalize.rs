@@ -17,7 +17,7 @@ pub(crate) struct FinalizeUpgrade {}
 
 impl FinalizeUpgrade {
     pub(crate) async fn run(self, client: &Client) -> Result<(), Failure> {
-        client.finalize_upgrade().await?;
+        client.admin().finalize_upgrade().await?;
         output::print_to_stderr("the upgrade is finalized");
         Ok(())
     }

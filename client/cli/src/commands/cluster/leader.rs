@@ -20,16 +20,16 @@ pub(crate) struct Transfer {
 impl Transfer {
     pub(crate) async fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
         let to = match self.node {
-            Some(text) => Some(node::find_by_name_or_id(&text, &client.members().await?.members)?.id),
+            Some(text) => Some(node::find_by_name_or_id(&text, &client.admin().members().await?.members)?.id),
             None => None,
         };
-        client.transfer_leader(to).await?;
+        client.admin().transfer_leader(to).await?;
         print_leader(client, format).await
     }
 }
 
 pub(crate) async fn print_leader(client: &Client, format: Format) -> Result<(), Failure> {
-    let leader = client.leader().await?;
+    let leader = client.admin().leader().await?;
     match format {
         Format::Json => output::print_json(&leader)?,
         Format::Plain => {

@@ -54,7 +54,7 @@ pub(crate) struct Retire {
 
 impl Retire {
     pub(crate) async fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
-        let members = client.members().await?.members;
+        let members = client.admin().members().await?.members;
         let ring = client.ring().layout().await?.nodes;
         let candidates = self.list_candidates(&members, &ring);
         let &Candidate { id, name, is_in_use, .. } = node::find_by_name_or_id(&self.node, &candidates)?;
@@ -85,7 +85,7 @@ impl Retire {
         // request if the node is up.
         if is_in_use
             && let Some(member) = members.iter().find(|member| member.id == id)
-            && let Err(error) = client.remove(id).await
+            && let Err(error) = client.admin().remove(id).await
         {
             if error.code() != Some(ErrorCode::Conflict) {
                 return Err(error.into());
@@ -143,7 +143,7 @@ impl NamedNode for Candidate<'_> {
 async fn responds_to_probe(client: &Client, id: Uuid) -> Result<bool, Error> {
     // The status has the results of the periodic probes, which may be older than the node's failure or return.
     sleep(PROBE_ROUND).await;
-    Ok(client.status().await?.health_of(id).is_some_and(|health| health.up))
+    Ok(client.admin().status().await?.health_of(id).is_some_and(|health| health.up))
 }
 
 /// Removes a member that is up, and waits until it has handed over its data.
@@ -152,7 +152,7 @@ async fn leave(client: &Client, member: &Member, format: Format) -> Result<(), F
         let name = output::escape_bytes(member.name.as_bytes());
         return Err(Failure::new(Status::Failed, format!("{name} has already left the cluster")));
     }
-    if let Err(error) = client.leave(member.id).await
+    if let Err(error) = client.admin().leave(member.id).await
         && !(error.outcome() == Outcome::Unknown && check_member_has_left(client, member.id).await)
     {
         // The request may have timed out while data was still moving. In that case, keep waiting.
@@ -166,7 +166,7 @@ async fn leave(client: &Client, member: &Member, format: Format) -> Result<(), F
         output::print_to_stderr(&format!(
             "muster: waiting for other nodes to copy the data of {name}; `muster status ring` shows the progress"
         ));
-        while client.members().await?.members.iter().any(|now| now.id == member.id && now.role.is_some()) {
+        while client.admin().members().await?.members.iter().any(|now| now.id == member.id && now.role.is_some()) {
             sleep(POLL_INTERVAL).await;
         }
     }
@@ -194,12 +194,12 @@ async fn report_removal(client: &Client, name: &str, id: Uuid, format: Format) -
 /// closes its connections.
 async fn check_member_has_left(client: &Client, id: Uuid) -> bool {
     sleep(POLL_INTERVAL).await;
-    match client.members().await {
+    match client.admin().members().await {
         Ok(list) => list.members.iter().all(|member| member.id != id || member.role.is_none()),
         // The client may know only the node that has just left, so ask that node directly.
         Err(Error::Refused { code: ErrorCode::NotReady, endpoint, .. }) => {
             let Ok(node) = client.at(&endpoint) else { return false };
-            node.readiness().await.is_ok_and(|health| health.has_left_cluster())
+            node.admin().readiness().await.is_ok_and(|health| health.has_left_cluster())
         }
         Err(_) => false,
     }

@@ -8,8 +8,8 @@ use std::process::Command;
 
 use clap::{ArgGroup, Args};
 use muster_client::Client;
+use muster_client::Entry;
 use muster_client::api::Key;
-use muster_client::http::Entry;
 
 use super::{PrefixContents, directory_prefix_parser};
 use crate::failure::{Failure, Status};
@@ -23,7 +23,7 @@ const CREDENTIALS: [&str; 8] = [
     "MUSTER_SECRET",
     "MUSTER_PROFILE_DIR",
     "MUSTER_CERT",
-    "MUSTER_KEY",
+    "MUSTER_CERT_KEY",
     "MUSTER_CONFIG",
 ];
 /// Linux starts no program with a longer `NAME=VALUE`.

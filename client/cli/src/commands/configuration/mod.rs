@@ -8,10 +8,11 @@ use std::collections::BTreeMap;
 use std::os::unix::ffi::OsStringExt;
 
 use clap::builder::{OsStringValueParser, TypedValueParser};
+use muster_client::Consistency;
 use muster_client::api::Key;
 use muster_client::api::kv::MAX_PAGE;
-use muster_client::http::{Entry, ListBuilder};
 use muster_client::{Client, Error};
+use muster_client::{Entry, ListBuilder};
 
 /// The keys with a prefix at one revision.
 struct PrefixContents {
@@ -32,7 +33,7 @@ impl PrefixContents {
 
     /// Reads the latest revision.
     async fn fetch(client: &Client, prefix: &Key) -> Result<Self, Error> {
-        Self::collect(prefix, client.list(prefix).linearizable()).await
+        Self::collect(prefix, client.list(prefix).consistency(Consistency::Linearizable)).await
     }
 
     async fn collect(prefix: &Key, list: ListBuilder) -> Result<Self, Error> {

@@ -55,11 +55,11 @@ impl Lease {
         };
         match self.command {
             LeaseCommand::Grant { ttl } => {
-                let granted = client.grant(ttl.0).await?;
+                let granted = client.grant_lease(ttl.0).await?;
                 print_result(format, &granted, granted.id, format!("granted the lease {} for {ttl}", granted.id))
             }
             LeaseCommand::Renew { id, keep } => {
-                let renewed = client.renew(id).await?.ok_or_else(|| ended(id))?;
+                let renewed = client.renew_lease(id).await?.ok_or_else(|| ended(id))?;
                 print_result(format, &renewed, renewed.ttl, format!("renewed the lease {id} for {}", renewed.ttl))?;
                 if !keep {
                     return Ok(());
@@ -67,7 +67,7 @@ impl Lease {
                 let mut pause = renewed.ttl.0 / 3;
                 loop {
                     tokio::time::sleep(pause).await;
-                    pause = match client.renew(id).await {
+                    pause = match client.renew_lease(id).await {
                         Ok(renewed) => renewed.ok_or_else(|| ended(id))?.ttl.0 / 3,
                         Err(error) => {
                             log::warn!("failed to renew lease {id}: {error}");
@@ -96,7 +96,7 @@ impl Lease {
             }
             LeaseCommand::List => print_leases(client, format).await,
             LeaseCommand::Revoke { id } => {
-                let revoked = client.revoke(id).await?;
+                let revoked = client.revoke_lease(id).await?;
                 let keys = output::format_count(revoked.deleted as usize, "key", "keys");
                 print_result(format, &revoked, revoked.deleted, format!("revoked the lease {id} and deleted {keys}"))
             }
@@ -117,7 +117,7 @@ async fn print_leases(client: &Client, format: Format) -> Result<(), Failure> {
     };
     let mut after = None;
     loop {
-        let page = client.leases(after).await?;
+        let page = client.admin().leases(after).await?;
         output::print_page(format, ["LEASE", "TTL", "LEFT", "KEYS"], &page.leases, row, after.is_none())?;
         after = page.next;
         if after.is_none() {

@@ -10,7 +10,7 @@ use muster_client::Client;
 use muster_client::api::quantity::Span;
 use muster_client::api::{ErrorCode, Key};
 
-use crate::child::{KILL_GRACE_PERIOD, SupervisedCommand, TerminationSignals};
+use crate::child::{Grace, GracePeriod, KILL_GRACE_PERIOD, SupervisedCommand, TerminationSignals};
 use crate::failure::{Failure, Status};
 
 /// Run a command while holding a lock
@@ -22,9 +22,9 @@ use crate::failure::{Failure, Status};
   muster lock backup -- ./backup.sh
   muster lock migration --wait 0s -- ./migrate      exits with 4 if the lock is taken
 
-The command gets the fencing token in MUSTER_LOCK_TOKEN. Each holder has a higher one than all before
-it. A paused holder notices too late that it has lost the lock, so a resource should refuse old tokens.
-MUSTER_LOCK_KEY names the holder's key, whose create revision is the token.")]
+The command gets the fencing token in MUSTER_LOCK_TOKEN. Each holder has a higher one than all
+before it. A paused holder notices too late that it has lost the lock, so a resource should refuse
+old tokens. MUSTER_LOCK_KEY names the holder's key, whose create revision is the token.")]
 pub(crate) struct Lock {
     /// The name of the lock
     #[arg(value_parser = crate::key_parser())]
@@ -34,9 +34,16 @@ pub(crate) struct Lock {
     #[arg(long, value_name = "DURATION", default_value = "10s")]
     ttl: Span,
 
-    /// Exit with 4 if the lock is still taken after this time [default: no limit]
+    /// Give up if the lock is still taken after this time [default: no limit]
     #[arg(long, value_name = "DURATION")]
     wait: Option<Span>,
+
+    /// The exit status if the lock is taken, to tell that from the command's own status
+    #[arg(long, value_name = "STATUS", default_value_t = Status::ConditionNotMet as u8)]
+    lock_held_status: u8,
+
+    #[command(flatten)]
+    grace: GracePeriod,
 
     /// The command to run
     #[arg(required = true, last = true)]
@@ -46,6 +53,10 @@ pub(crate) struct Lock {
 impl Lock {
     pub(crate) async fn run(self, client: &Client) -> Result<(), Failure> {
         let wait = self.wait.map_or(Duration::MAX, |wait| wait.0);
+        let mut flags = std::env::args_os().take_while(|arg| arg != "--");
+        if self.wait.is_none() && flags.any(|arg| arg.as_bytes().starts_with(b"--timeout")) {
+            log::warn!("--timeout limits each request, but not the wait for the lock; use --wait for that");
+        }
         // A slow name lookup or registry must not use up a short `--wait`.
         client.resolve(None).await?;
         let mut signals = TerminationSignals::install_handlers()?;
@@ -53,8 +64,8 @@ impl Lock {
             format!("process {} on {}", std::process::id(), rustix::system::uname().nodename().to_string_lossy());
         let locked = client.lock(&self.name).value(holder).ttl(self.ttl.0).wait(wait).unless(signals.recv()).await;
         let locked = locked.map_err(|error| match error.code() {
-            Some(ErrorCode::Conflict) => {
-                Failure::new(Status::ConditionNotMet, format!("another client holds the lock {}", self.name))
+            Some(ErrorCode::LockHeld) => {
+                Failure::with_status(self.lock_held_status, format!("another client holds the lock {}", self.name))
             }
             _ => error.into(),
         })?;
@@ -75,23 +86,30 @@ impl Lock {
     /// Runs the command, passes signals on to it, and stops it if the lock is lost.
     async fn run_command_under_lock(
         &self,
-        lock: &muster_client::http::Lock,
+        lock: &muster_client::Lock,
         signals: &mut TerminationSignals,
     ) -> Result<(), Failure> {
-        let started = SupervisedCommand::start(&self.command, |command| {
-            command.env("MUSTER_LOCK_TOKEN", lock.token().to_string());
-            command.env("MUSTER_LOCK_KEY", OsStr::from_bytes(lock.key().as_bytes()));
-        });
-        let mut running = started.map_err(|error| Failure::new(Status::SpawnFailed, error.to_string()))?;
+        // Without the lock, the command must be gone before the next holder starts.
         let grace = KILL_GRACE_PERIOD.min(self.ttl.0 / 4);
+        let started =
+            SupervisedCommand::start(&self.command, Grace { if_killed: grace, ..self.grace.to_grace() }, |command| {
+                command.env("MUSTER_LOCK_TOKEN", lock.token().to_string());
+                command.env("MUSTER_LOCK_KEY", OsStr::from_bytes(lock.key().as_bytes()));
+            });
+        let mut running = started.map_err(|error| Failure::new(Status::SpawnFailed, error.to_string()))?;
+        let supervise = async {
+            let ended = running.wait(signals).await;
+            running.finish(signals).await;
+            ended
+        };
         let ended = tokio::select! {
-            ended = running.wait(signals) => Some(ended?),
+            ended = supervise => Some(ended?),
             () = lock.lost() => None,
             // Stop the command shortly before the lease can expire, so that it has exited before the next holder
             // starts.
             () = lock.lease().ends_within(grace + grace / 4) => None,
         };
-        if ended.is_none() || running.signal.is_some() {
+        if ended.is_none() {
             running.stop(grace).await;
         }
         match ended {

@@ -2,17 +2,16 @@
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt;
-use std::pin::pin;
 
 use clap::Args;
+use futures_util::FutureExt;
 use muster_client::Client;
+use muster_client::RegistrationBuilder;
 use muster_client::api::quantity::Span;
-use muster_client::http::RegistrationBuilder;
 use rustix::process::Signal;
-use tokio::sync::Notify;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
-use crate::child::{KILL_GRACE_PERIOD, SupervisedCommand, TerminationSignals};
+use crate::child::{GracePeriod, KILL_GRACE_PERIOD, SupervisedCommand, TerminationSignals};
 use crate::failure::{Failure, Status};
 
 /// Keep keys registered while a command runs
@@ -25,7 +24,7 @@ use crate::failure::{Failure, Status};
   muster register services/web/1 10.0.0.7:80 -- ./server
   muster register web/1/host 10.0.0.7 web/1/port 80 -- ./server
 
-SIGTERM and SIGINT remove the keys at once, while the command is still shutting down.
+SIGTERM and SIGINT remove the keys first, and are then passed on to the command.
 If several processes register the same key, the last one to start holds it.")]
 pub(crate) struct Register {
     /// One or more keys, each followed by its value
@@ -36,6 +35,9 @@ pub(crate) struct Register {
     #[arg(long, value_name = "DURATION", default_value = "10s")]
     ttl: Span,
 
+    #[command(flatten)]
+    grace: GracePeriod,
+
     /// The command to run
     #[arg(required = true, last = true)]
     command: Vec<OsString>,
@@ -44,36 +46,22 @@ pub(crate) struct Register {
 impl Register {
     pub(crate) async fn run(self, client: &Client) -> Result<(), Failure> {
         let registering = self.build_registration(client)?;
-        // Use two signal listeners, each of which receives every signal. One forwards signals to the command, and the
-        // other triggers the removal of the keys.
-        let mut shutdown_signals = TerminationSignals::install_handlers()?;
         let mut signals = TerminationSignals::install_handlers()?;
         let registration = tokio::select! {
             registration = registering.into_future() => registration?,
             signal = signals.recv() => return Err(Failure::from_signal(signal, "")),
         };
 
-        // Remove the keys when the command has ended, or as soon as a shutdown signal arrives, so that the command gets
-        // no new clients while it drains its requests.
-        let has_ended = Notify::new();
-        let mut deregistering = pin!(async {
-            tokio::select! {
-                () = wait_for_shutdown_signal(&mut shutdown_signals) => {}
-                () = has_ended.notified() => {}
-            }
+        let ttl = self.ttl;
+        let deregister = async move {
             if let Err(error) = registration.deregister().await {
-                log::warn!("failed to deregister the keys, which will expire within {}: {error}", self.ttl);
+                log::warn!("failed to deregister the keys, which will expire within {ttl}: {error}");
             }
-        });
-        let mut supervising = pin!(self.run_command(&mut signals));
-        let ran = tokio::select! {
-            ran = &mut supervising => ran,
-            () = &mut deregistering => return supervising.await,
         };
-
-        has_ended.notify_one();
+        let deregister = deregister.shared();
+        let ran = self.run_command(&mut signals, deregister.clone()).await;
         tokio::select! {
-            () = deregistering => {}
+            () = deregister => {}
             // After a further signal, don't make the user wait long for an unreachable cluster.
             Ok(()) = wait_for_signal_then_grace_period() => {
                 log::warn!("exiting without deregistering; the keys will expire within {}", self.ttl);
@@ -95,21 +83,26 @@ impl Register {
         Ok(builder)
     }
 
-    /// Runs the command, and passes signals on to it.
-    async fn run_command(&self, signals: &mut TerminationSignals) -> Result<(), Failure> {
-        let started = SupervisedCommand::start(&self.command, |_| {});
+    /// Runs the command, and passes signals on to it. `deregister` removes the keys.
+    async fn run_command(
+        &self,
+        signals: &mut TerminationSignals,
+        deregister: impl Future<Output = ()> + Clone + Send + 'static,
+    ) -> Result<(), Failure> {
+        let started = SupervisedCommand::start(&self.command, self.grace.to_grace(), |_| {});
         let mut running = started.map_err(|error| Failure::new(Status::SpawnFailed, error.to_string()))?;
-        let ended = running.wait(signals).await?;
-        if running.signal.is_some() {
-            running.stop(KILL_GRACE_PERIOD).await;
-        }
+        // Remove the keys first, so that the command gets no new clients while it drains its requests. SIGHUP and SIGQUIT
+        // do not count, because many servers keep running after them. An unreachable cluster delays the signal only briefly.
+        let ended = running.wait_with(signals, async |signal| {
+            if [Signal::TERM, Signal::INT].contains(&signal) {
+                let _: Result<_, _> = timeout(KILL_GRACE_PERIOD, tokio::spawn(deregister.clone())).await;
+            }
+        });
+        let ended = ended.await?;
+        tokio::spawn(deregister);
+        running.finish(signals).await;
         if ended.success() { Ok(()) } else { Err(Failure::from_exit_status(ended, "")) }
     }
-}
-
-/// Waits for SIGTERM or SIGINT. SIGHUP and SIGQUIT do not count, because many servers keep running after them.
-async fn wait_for_shutdown_signal(signals: &mut TerminationSignals) {
-    while ![Signal::TERM, Signal::INT].contains(&signals.recv().await) {}
 }
 
 /// Waits for the next termination signal, and then for the grace period.

@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use clap::Args;
+use futures_util::TryStreamExt;
+use muster_client::Consistency;
 use muster_client::api::Key;
 use muster_client::api::kv::MAX_PAGE;
 use muster_client::{Client, Error};
@@ -102,7 +104,7 @@ async fn delete_prefix(
         (false, false) => client.delete_prefix(prefix),
     };
     // Report a wrong endpoint after the usual timeout, not after the long one.
-    if let Err(error @ Error::NoResponse { .. }) = client.members().await {
+    if let Err(error @ Error::NoResponse { .. }) = client.admin().members().await {
         return Err(error.into());
     }
     let done = delete.timeout(connect.timeout_or(PREFIX_TIMEOUT)).idempotency_key(Uuid::new_v4()).await?;
@@ -122,9 +124,9 @@ async fn delete_prefix(
 }
 
 async fn print_keys_to_delete(client: &Client, prefix: Key, format: Format) -> Result<(), Failure> {
-    let mut keys = client.list(prefix).keys_only().linearizable().page_size(MAX_PAGE).await?;
+    let mut keys = client.list(prefix).keys_only().consistency(Consistency::Linearizable).page_size(MAX_PAGE).await?;
     let mut count = 0;
-    while let Some(entry) = keys.next().await? {
+    while let Some(entry) = keys.try_next().await? {
         count += 1;
         match format {
             Format::Json => output::print_json(&serde_json::json!({ "key": entry.key }))?,

@@ -2,18 +2,18 @@
 
 use std::time::Duration;
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
 use clap::Args;
-use muster_client::Client;
 use muster_client::api::Key;
-use muster_client::api::lease::LeaseId;
+use muster_client::api::kv::Item;
 use muster_client::api::quantity::Span;
+use muster_client::{Client, Consistency};
 use serde::Serialize;
 use tokio::time::timeout;
 use uuid::Uuid;
 
 use crate::commands::data::history::ReadRevisionArgs;
+use crate::commands::data::list::{to_item, warn_if_stale};
+use crate::connect::ConsistencyArgs;
 use crate::failure::{Failure, Status};
 use crate::output::{self, Format};
 
@@ -27,11 +27,9 @@ const HINT_TIMEOUT: Duration = Duration::from_millis(500);
 #[command(after_help = "Examples:
   muster get greeting
   muster get backup.tar > backup.tar
-  muster get config/mode --linearizable
+  muster get config/mode --consistency local     works without a quorum
   muster get config/mode --revision 41
-  muster get greeting -o json | jq .modify_revision
-
-By default, any node responds from its own copy, which may be slightly stale.")]
+  muster get greeting -o json | jq .modify_revision")]
 pub(crate) struct Get {
     #[arg(value_parser = crate::key_parser())]
     key: Key,
@@ -43,29 +41,19 @@ pub(crate) struct Get {
     #[arg(long, hide = true)]
     prefix: bool,
 
-    /// Confirm with a quorum that there is no newer value
-    #[arg(long, conflicts_with = "max_staleness")]
-    linearizable: bool,
+    #[command(flatten)]
+    pub(crate) consistency: ConsistencyArgs,
 
-    /// Limit how stale the value may be, such as 500ms
+    /// Read a node's own copy if it is at most this stale, such as 500ms
     #[arg(long, value_name = "DURATION")]
     max_staleness: Option<Span>,
 }
 
-/// The result as JSON. `value` is in base64; `text` is present if the value is UTF-8.
+/// The result as JSON.
 #[derive(Serialize)]
-struct EntryJson<'a> {
-    key: &'a Key,
-    value: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    text: Option<&'a str>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    content_type: Option<&'a str>,
-    create_revision: u64,
-    modify_revision: u64,
-    version: u64,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    lease: Option<LeaseId>,
+struct EntryJson {
+    #[serde(flatten)]
+    item: Item,
     /// The responding node, the revision that it had applied, and how stale that may be (`null` if unknown).
     node: Option<Uuid>,
     revision: u64,
@@ -85,9 +73,6 @@ impl Get {
         if let Some(revision) = revision {
             get = get.revision(revision);
         }
-        if self.linearizable {
-            get = get.linearizable();
-        }
         if let Some(Span(age)) = self.max_staleness {
             get = get.max_staleness(age);
         }
@@ -99,16 +84,10 @@ impl Get {
             };
             return Err(Failure::new(Status::NotFound, format!("key {key} not found{hint}")));
         };
+        warn_if_stale(client, entry.read);
         match format {
             Format::Json => output::print_json(&EntryJson {
-                key: &entry.key,
-                value: STANDARD.encode(&entry.value),
-                text: std::str::from_utf8(&entry.value).ok(),
-                content_type: entry.content_type.as_deref(),
-                create_revision: entry.create_revision,
-                modify_revision: entry.modify_revision,
-                version: entry.version,
-                lease: entry.lease,
+                item: to_item(&entry),
                 node: entry.read.node,
                 revision: entry.read.revision,
                 staleness_ms: entry.read.staleness.map(|behind| behind.as_millis()),
@@ -125,8 +104,10 @@ impl Get {
             let prefix = output::shell_quote(name.trim_end_matches('*'));
             return format!("; to read all keys with a prefix, run `muster list {prefix}`");
         }
-        let is_absent =
-            async { self.linearizable || matches!(client.get(self.key.clone()).linearizable().await, Ok(None)) };
+        let is_absent = async {
+            (client.consistency() == Consistency::Linearizable && self.max_staleness.is_none())
+                || matches!(client.get(&self.key).consistency(Consistency::Linearizable).await, Ok(None))
+        };
         let is_in_ring = async {
             // A read would create the ring, so check first that it exists.
             let ring = client.ring();
@@ -139,7 +120,7 @@ impl Get {
                 format!(" in /kv, but the ring has it; run `muster ring get {}`", output::shell_quote(&name))
             }
             (Ok(true), _) => String::new(),
-            _ => " in this node's copy; use --linearizable to check with a quorum".to_owned(),
+            _ => " in this node's copy, which may be stale".to_owned(),
         }
     }
 }

@@ -10,13 +10,14 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use muster_client::api::Key;
 use muster_client::api::time::Time;
 use muster_client::api::watch::Event;
-use muster_client::http::{Watch, WatchBuilder};
 use muster_client::{Client, Error};
+use muster_client::{Watch, WatchBuilder};
 use muster_common::flags;
 use tokio::time::timeout;
 
 use crate::commands::backups::export::MAX_CONCURRENT;
 use crate::commands::data::watch;
+use crate::connect::ConsistencyArgs;
 use crate::diff;
 use crate::failure::{Failure, Status};
 use crate::output::{self, Cell, Format};
@@ -49,6 +50,9 @@ pub(crate) struct History {
     /// Show each change as a diff. Other output formats get the previous value
     #[arg(long)]
     diff: bool,
+
+    #[command(flatten)]
+    pub(crate) consistency: ConsistencyArgs,
 }
 
 impl History {
@@ -108,7 +112,7 @@ async fn print_prefix_history(
     as_diff: bool,
     format: Format,
 ) -> Result<(), Failure> {
-    let watch = if as_diff { client.watch(prefix).previous() } else { client.watch(prefix) };
+    let watch = if as_diff { client.watch_prefix(prefix).previous() } else { client.watch_prefix(prefix) };
     let (mut events, omitted) = fetch_newest_events(client, &watch, limit).await?;
     if events.is_empty() {
         return Err(Failure::new(Status::NotFound, "no changes of keys with this prefix found in the history"));
@@ -166,7 +170,7 @@ async fn fetch_newest_events(
 /// Watches a prefix from the oldest revision that the history still has, but not before `from`.
 async fn watch_retained_history(watch: &WatchBuilder, mut from: u64) -> Result<Watch, Error> {
     loop {
-        match watch.clone().from(from).await {
+        match watch.clone().start_revision(from).await {
             Err(Error::Compacted { oldest }) => from = oldest,
             started => return started,
         }

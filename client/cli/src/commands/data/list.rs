@@ -6,10 +6,11 @@ use clap::Args;
 use muster_client::Client;
 use muster_client::api::Key;
 use muster_client::api::kv::{Item, MAX_PAGE, Value};
-use muster_client::http::Entry;
+use muster_client::{Consistency, Entry, ReadInfo};
 use muster_common::flags::parse_positive_count;
 
 use crate::commands::data::history::ReadRevisionArgs;
+use crate::connect::ConsistencyArgs;
 use crate::failure::Failure;
 use crate::output::{self, Format};
 
@@ -24,7 +25,7 @@ use crate::output::{self, Format};
   muster list -o json | jq -r .key
 
 Tables shorten long values. Tables and plain text escape control characters. JSON has one line
-for each key, with the exact value in base64, and with `text` if it is UTF-8. The line of a
+for each key, with the exact value as `text`, or as `base64` if it is binary. The line of a
 common prefix has only the field `prefix`.")]
 pub(crate) struct List {
     /// List only keys that start with this prefix
@@ -50,9 +51,8 @@ pub(crate) struct List {
     #[arg(long, value_name = "N", value_parser = parse_positive_count::<NonZeroUsize>)]
     limit: Option<NonZeroUsize>,
 
-    /// Confirm with a quorum that the listing is up to date
-    #[arg(long)]
-    linearizable: bool,
+    #[command(flatten)]
+    pub(crate) consistency: ConsistencyArgs,
 }
 
 impl List {
@@ -70,9 +70,6 @@ impl List {
         if self.keys {
             list = list.keys_only();
         }
-        if self.linearizable {
-            list = list.linearizable();
-        }
         let mut pages = list.await?;
         let mut first = true;
         while left > 0 {
@@ -83,6 +80,7 @@ impl List {
             };
             page.truncate(left);
             left -= page.len();
+            page.first().filter(|_| first).inspect(|entry| warn_if_stale(client, entry.read));
             print_page(&page, self.keys, format, first)?;
             first = false;
             is_unmatched_pattern &= page.is_empty();
@@ -91,6 +89,21 @@ impl List {
             output::print_to_stderr("No keys found. `*` is not a wildcard: pass only the prefix before it.");
         }
         Ok(())
+    }
+}
+
+/// Converts an entry to the JSON of the HTTP API.
+pub(super) fn to_item(entry: &Entry) -> Item {
+    let Entry { key, value, content_type, create_revision, modify_revision, version, lease, .. } = entry.clone();
+    Item { key, value: Some(Value(value)), content_type, create_revision, modify_revision, version, lease }
+}
+
+/// Tells people about the result of a local read on a node that has lost its leader.
+pub(super) fn warn_if_stale(client: &Client, read: ReadInfo) {
+    if client.consistency() == Consistency::Local && read.leader.is_none() {
+        let age =
+            read.staleness.map_or("an unknown time".to_owned(), |age| format!("up to {}", output::format_age(age)));
+        log::warn!("this node has no leader, so its copy may be stale by {age}");
     }
 }
 
@@ -105,17 +118,8 @@ fn print_page(page: &[Entry], keys: bool, format: Format, first: bool) -> std::i
             if entry.is_prefix {
                 return output::print_json(&serde_json::json!({ "prefix": entry.key }));
             }
-            let item = Item {
-                key: entry.key.clone(),
-                value: (!keys).then(|| Value(entry.value.clone())),
-                text: entry.text().ok().filter(|_| !keys).map(str::to_owned),
-                content_type: entry.content_type.clone(),
-                version: entry.version,
-                lease: entry.lease,
-                create_revision: entry.create_revision,
-                modify_revision: entry.modify_revision,
-            };
-            output::print_json(&item)
+            let item = to_item(entry);
+            output::print_json(&if keys { Item { value: None, ..item } } else { item })
         }),
         Format::Plain if keys => page.iter().try_for_each(|entry| output::print_line(&key(entry))),
         Format::Plain => page.iter().try_for_each(|entry| {

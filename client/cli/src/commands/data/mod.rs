@@ -3,6 +3,7 @@
 pub(crate) mod del;
 pub(crate) mod get;
 pub(crate) mod history;
+pub(crate) mod increment;
 pub(crate) mod list;
 pub(crate) mod put;
 pub(crate) mod revert;

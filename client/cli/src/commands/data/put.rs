@@ -1,6 +1,8 @@
 //! `muster put`
 
+use std::ffi::OsString;
 use std::io::{self, IsTerminal, Read, Write};
+use std::os::unix::ffi::OsStringExt;
 
 use clap::Args;
 use muster_client::Client;
@@ -24,7 +26,6 @@ use crate::output::{self, Format};
   muster put config/mode green --if-revision 41
   muster put owner me --if-absent
   muster put sessions/41 alice --ttl 30m
-  muster put visits --increment 1         prints the sum
   muster put options -- --verbose         a value that begins with a hyphen")]
 pub(crate) struct Put {
     /// 1 to 1,024 bytes. Slashes have no special meaning
@@ -34,27 +35,30 @@ pub(crate) struct Put {
     /// The value. If it is absent or `-`, the value is read from standard input
     // Hyphens are not accepted in general: a misspelt condition would become the value of an unconditional write.
     #[arg(allow_negative_numbers = true)]
-    value: Option<String>,
+    value: Option<OsString>,
 
-    /// Add N to the number in the key, and print the sum. An absent key counts as 0, and only then does --ttl apply
-    #[arg(long, value_name = "N", allow_negative_numbers = true)]
-    #[arg(conflicts_with_all = ["value", "if_revision", "if_absent", "lease", "content_type"])]
-    increment: Option<i64>,
-
-    /// Write only if the key was last modified at this revision; otherwise exit with 4
-    #[arg(long, value_name = "REVISION", conflicts_with = "if_absent")]
+    /// Write only if the key was last modified at this revision, where 0 means absent; otherwise exit with 4
+    #[arg(long, value_name = "REVISION", group = "condition")]
     if_revision: Option<u64>,
 
     /// Write only if the key is absent; otherwise exit with 4
-    #[arg(long)]
+    #[arg(long, group = "condition")]
     if_absent: bool,
 
+    /// Write only if the key exists; otherwise exit with 4
+    #[arg(long, group = "condition")]
+    if_exists: bool,
+
     /// Delete the key this long after the write, such as 30s
-    #[arg(long, value_name = "DURATION", conflicts_with = "lease")]
+    #[arg(long, value_name = "DURATION", group = "expiry")]
     ttl: Option<Span>,
 
+    /// Keep the TTL or the lease of the key, which must exist. By default, a write removes them
+    #[arg(long, group = "expiry")]
+    keep_ttl: bool,
+
     /// Delete the key when this lease ends; see `muster lease`
-    #[arg(long, value_name = "ID")]
+    #[arg(long, value_name = "ID", group = "expiry")]
     lease: Option<LeaseId>,
 
     /// The value's media type, such as application/json. Readers receive it as the Content-Type
@@ -64,9 +68,6 @@ pub(crate) struct Put {
 
 impl Put {
     pub(crate) async fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
-        if let Some(by) = self.increment {
-            return self.increment_key(by, client, format).await;
-        }
         let value = read_value_from_arg_or_stdin(self.value, "muster put")?;
         // An idempotency key is cheaper than opening a session for a single write.
         let mut put = client.put(self.key, value).idempotency_key(Uuid::new_v4());
@@ -75,6 +76,12 @@ impl Put {
         }
         if self.if_absent {
             put = put.if_absent();
+        }
+        if self.if_exists {
+            put = put.if_exists();
+        }
+        if self.keep_ttl {
+            put = put.keep_ttl();
         }
         if let Some(Span(ttl)) = self.ttl {
             put = put.ttl(ttl);
@@ -97,24 +104,12 @@ impl Put {
         }
         Ok(())
     }
-
-    async fn increment_key(self, by: i64, client: &Client, format: Format) -> Result<(), Failure> {
-        let sum = match self.ttl {
-            Some(Span(ttl)) => client.increment_with_ttl(&self.key, by, ttl).await?,
-            None => client.increment(&self.key, by).await?,
-        };
-        match format {
-            Format::Json => output::print_json(&serde_json::json!({ "key": self.key, "sum": sum }))?,
-            Format::Plain | Format::Table => output::print_line(&sum.to_string())?,
-        }
-        Ok(())
-    }
 }
 
 /// Returns the value from the command line, or reads it from standard input if `given` is `None` or `-`.
-pub(crate) fn read_value_from_arg_or_stdin(given: Option<String>, command: &str) -> Result<Vec<u8>, Failure> {
+pub(crate) fn read_value_from_arg_or_stdin(given: Option<OsString>, command: &str) -> Result<Vec<u8>, Failure> {
     match given {
-        Some(text) if text != "-" => Ok(text.into_bytes()),
+        Some(text) if text != "-" => Ok(text.into_vec()),
         _ => read_value_from_stdin(command),
     }
 }

@@ -16,8 +16,8 @@ use muster_client::api::lease::{LeaseId, lock_of};
 use muster_client::api::time::{Time, TimeError};
 use muster_client::api::txn::{Condition, Put};
 use muster_client::api::{ErrorCode, Key};
-use muster_client::http::{Entry, List};
 use muster_client::{Client, Error};
+use muster_client::{Entry, List};
 use muster_common::progress::Progress;
 use serde_json::json;
 use uuid::Uuid;
@@ -112,7 +112,7 @@ impl Revert {
 
         // Keep the target revision from being compacted while the user reads the preview.
         if !self.dry_run {
-            client.pause_retention(&self.prefix).await?;
+            client.admin().pause_retention(&self.prefix).await?;
         }
         let heading = format!("from revision {current} back to revision {target}:");
         print_line_or_json(format, &heading, json!({ "from": current, "to": target }))?;
@@ -241,7 +241,7 @@ impl Revert {
         let mut skipped = 0;
         loop {
             if Instant::now() >= next_pause {
-                client.pause_retention(&self.prefix).await?;
+                client.admin().pause_retention(&self.prefix).await?;
                 next_pause = Instant::now() + RETENTION_PAUSE / 10;
             }
             let mut left_alone = Vec::new();
@@ -454,7 +454,7 @@ impl Difference {
 
     fn into_write(self) -> KeyWrite {
         let condition = match self.current {
-            Some(current) => Condition::revision(&self.key, current.modify_revision),
+            Some(current) => Condition::modify_revision(&self.key, current.modify_revision),
             None => Condition::absent(&self.key),
         };
         let put = self.old.map(|Entry { key, value, content_type, lease, .. }| Put {
@@ -480,7 +480,7 @@ impl Differences {
     async fn new(client: &Client, prefix: &Key, target: u64, current: u64, only_missing: bool) -> Result<Self, Error> {
         let list = async |revision| {
             let mut rest = client.list(prefix).revision(revision).page_size(MAX_PAGE).await?;
-            rest.next().await.map(|next| PeekableListing { next, rest })
+            rest.try_next().await.map(|next| PeekableListing { next, rest })
         };
         Ok(Self { old: list(target).await?, current: list(current).await?, only_missing })
     }
@@ -509,7 +509,7 @@ impl PeekableListing {
     async fn next_if_key(&mut self, key: &Key) -> Result<Option<Entry>, Error> {
         let taken = self.next.take_if(|next| next.key == *key);
         if taken.is_some() {
-            self.next = self.rest.next().await?;
+            self.next = self.rest.try_next().await?;
         }
         Ok(taken)
     }

@@ -1,16 +1,16 @@
 //! `muster ring` and `muster status ring`: the ring keyspace and its layout.
 
 use std::collections::BTreeSet;
+use std::ffi::OsString;
 use std::io::{self, Write};
 use std::time::Duration;
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
 use clap::{Args, Subcommand};
 use muster_client::Client;
+use muster_client::api::kv::{Value, text_or_base64};
 use muster_client::api::quantity::Span;
 use muster_client::api::ring::{KeyOwners, Ring as Layout, RingNode};
-use muster_client::http::{Consistency, RingClient, RingContext, RingEntry, RingWrite};
+use muster_client::{RingClient, RingConsistency, RingContext, RingEntry, RingWrite};
 use muster_doctor::views;
 use muster_doctor::words::describe_tombstones;
 use serde::Serialize;
@@ -68,7 +68,7 @@ struct Get {
     /// How many owners of the key must respond: one, quorum (a majority), all, or a number. With less than a majority,
     /// recent writes may be missing
     #[arg(long, value_name = "OWNERS", default_value = "quorum", value_parser = parse_consistency)]
-    consistency: Consistency,
+    consistency: RingConsistency,
 }
 
 /// Write a key of the ring
@@ -89,7 +89,7 @@ struct Put {
 
     /// The value. If it is absent or `-`, the value is read from standard input
     #[arg(allow_negative_numbers = true)]
-    value: Option<String>,
+    value: Option<OsString>,
 
     /// The value's media type, such as application/json. Readers receive it as the Content-Type
     #[arg(long, value_name = "TYPE")]
@@ -139,15 +139,15 @@ struct WriteOptions {
 
     /// How many owners of the key must have the write on disk: one, quorum (a majority), all, or a number
     #[arg(long, value_name = "OWNERS", default_value = "quorum", value_parser = parse_consistency)]
-    consistency: Consistency,
+    consistency: RingConsistency,
 }
 
-fn parse_consistency(text: &str) -> Result<Consistency, String> {
+fn parse_consistency(text: &str) -> Result<RingConsistency, String> {
     match text {
-        "one" => Ok(Consistency::One),
-        "quorum" => Ok(Consistency::Quorum),
-        "all" => Ok(Consistency::All),
-        _ => text.parse().map(Consistency::Count).map_err(|_| "expected one, quorum, all or a number".to_owned()),
+        "one" => Ok(RingConsistency::One),
+        "quorum" => Ok(RingConsistency::Quorum),
+        "all" => Ok(RingConsistency::All),
+        _ => text.parse().map(RingConsistency::Count).map_err(|_| "expected one, quorum, all or a number".to_owned()),
     }
 }
 
@@ -359,14 +359,14 @@ async fn print_keys(ring: &RingClient, prefix: &str, format: Format) -> Result<(
     Ok(())
 }
 
-/// A value as JSON. `value` is in base64; `text` is present if the value is UTF-8.
+/// A value as JSON.
 #[derive(Serialize)]
 struct RingEntryJson<'a> {
     key: &'a str,
-    /// The value in base64, or `null` if the key was deleted.
-    value: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    text: Option<&'a str>,
+    #[serde(flatten, with = "text_or_base64")]
+    value: Option<Value>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    deleted: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     content_type: Option<&'a str>,
     siblings: usize,
@@ -377,8 +377,8 @@ impl<'a> From<&'a RingEntry> for RingEntryJson<'a> {
     fn from(entry: &'a RingEntry) -> Self {
         Self {
             key: &entry.key,
-            value: entry.value.as_ref().map(|value| STANDARD.encode(value)),
-            text: entry.value.as_ref().and_then(|value| std::str::from_utf8(value).ok()),
+            value: entry.value.clone().map(Value),
+            deleted: entry.value.is_none(),
             content_type: entry.content_type.as_deref(),
             siblings: entry.siblings,
             context: entry.context.as_str(),

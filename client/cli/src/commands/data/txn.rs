@@ -2,12 +2,10 @@
 
 use std::io::{self, IsTerminal, Write};
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
 use clap::Args;
 use muster_client::Client;
 use muster_client::api::kv::Item;
-use muster_client::api::txn::{self, Operation, OperationResult};
+use muster_client::api::txn::OperationResult;
 use uuid::Uuid;
 
 use crate::failure::{Failure, Status};
@@ -25,8 +23,8 @@ use crate::output::{self, Format};
    "else": [{"get": {"key": "stock"}}]}
   END
 
-A condition has "key" or "prefix", and one of "exists", "revision", "create_revision", "version",
-"lease", "text" and "value" (base64). "is" may be equal, not_equal, less or greater.
+A condition has "key" or "prefix", and one of "exists", "modify_revision", "create_revision",
+"version", "lease", "text" and "base64". "is" may be equal, not_equal, less or greater.
 The operations are "put", "increment", "delete", "delete_prefix", "get" and "list"."#)]
 pub(crate) struct Txn {}
 
@@ -37,7 +35,6 @@ impl Txn {
         }
         let invalid = |error| Failure::new(Status::Usage, format!("invalid transaction on standard input: {error}"));
         let txn = serde_json::from_reader(io::stdin().lock()).map_err(invalid)?;
-        warn_about_text_in_value(&txn);
         // An idempotency key is cheaper than opening a session for a single write.
         let done = client.txn().extend(txn).idempotency_key(Uuid::new_v4()).await?;
         if format == Format::Json {
@@ -56,23 +53,6 @@ impl Txn {
                 .try_for_each(|line| output::print_line(&line))?;
         }
         if done.succeeded { Ok(()) } else { Err(Failure::new(Status::ConditionNotMet, "")) }
-    }
-}
-
-/// Warns about a `value` that is valid base64 only by accident, such as `true` or `8080`.
-fn warn_about_text_in_value(txn: &txn::Txn) {
-    let written = txn.then.iter().chain(&txn.otherwise).filter_map(|operation| match operation {
-        Operation::Put(put) => put.value.as_ref(),
-        _ => None,
-    });
-    for value in txn.conditions.iter().filter_map(|condition| condition.value.as_ref()).chain(written) {
-        let given = STANDARD.encode(&value.0);
-        let is_word = given.bytes().skip(1).all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit());
-        if is_word && std::str::from_utf8(&value.0).is_err() {
-            output::print_to_stderr(&format!(
-                r#"muster: "value":"{given}" is base64 for binary data; for plain text, write "text":"{given}""#
-            ));
-        }
     }
 }
 

@@ -6,16 +6,20 @@ use std::os::unix::ffi::OsStrExt;
 use std::process::Stdio;
 
 use clap::Args;
-use futures_util::TryStreamExt;
+use futures_util::stream::{self, BoxStream};
+use futures_util::{StreamExt, TryStreamExt};
 use muster_client::api::Key;
+use muster_client::api::kv::MAX_PAGE;
 use muster_client::api::watch::{Event, EventKind};
-use muster_client::http::{Watch as Events, WatchBuilder};
-use muster_client::{Client, Error};
+use muster_client::{Client, Entry, Error, WatchBuilder};
 use tokio::io::AsyncWriteExt;
 
-use crate::child::{KILL_GRACE_PERIOD, SupervisedCommand, TerminationSignals};
+use crate::child::{GracePeriod, SupervisedCommand, TerminationSignals};
+use crate::commands::data::list::to_item;
 use crate::failure::{Failure, Status};
 use crate::output::{self, Format};
+
+type Events = BoxStream<'static, Result<Event, Error>>;
 
 /// Print changes of a key or prefix, or run a command for each
 ///
@@ -23,7 +27,7 @@ use crate::output::{self, Format};
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   muster watch config/mode
-  muster watch --prefix jobs/ --from 41 -o json
+  muster watch --prefix jobs/ --start-revision 41 -o json
   muster watch --prefix config/ -- systemctl reload app
 
 The command runs for one change at a time. It gets the new value on standard input, and the
@@ -48,11 +52,18 @@ pub(crate) struct Watch {
 
     /// Start with the changes of this past revision, not with the next write
     #[arg(long, value_name = "REVISION")]
-    from: Option<u64>,
+    start_revision: Option<u64>,
+
+    /// Begin with a put for each key that exists now
+    #[arg(long, conflicts_with_all = ["start_revision", "start", "end"])]
+    initial: bool,
 
     /// Also print the value before each change (not with a command)
     #[arg(long, conflicts_with = "command")]
     previous: bool,
+
+    #[command(flatten)]
+    grace: GracePeriod,
 
     /// The command to run for each change
     #[arg(last = true)]
@@ -61,16 +72,21 @@ pub(crate) struct Watch {
 
 impl Watch {
     pub(crate) async fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
-        let mut watch = self.build_watch(client);
-        if let Some(revision) = self.from {
-            watch = watch.from(revision);
+        if let Some(key) =
+            self.key.as_ref().filter(|key| key.as_bytes().ends_with(b"/") || key.as_bytes().ends_with(b"*"))
+        {
+            let prefix = output::shell_quote(key.to_string().trim_end_matches('*'));
+            output::print_to_stderr(&format!("Watching one key. For all keys with a prefix, use --prefix {prefix}."));
         }
-        let mut events = watch.await?;
+        let mut events = self.start_watch(client, self.start_revision).await?;
         if self.command.is_empty() {
-            while let Some(event) = self.next_event(client, &mut events).await? {
-                print_event(&event, format)?;
-            }
-            return Ok(());
+            let print = async {
+                while let Some(event) = self.next_event(client, &mut events).await? {
+                    print_event(&event, format)?;
+                }
+                Ok(())
+            };
+            return tokio::select! { printed = print => printed, () = output::wait_until_stdout_is_closed() => Ok(()) };
         }
         let mut signals = TerminationSignals::install_handlers()?;
         loop {
@@ -80,17 +96,50 @@ impl Watch {
                 event = self.next_event(client, &mut events) => event?,
             };
             let Some(event) = event else { return Ok(()) };
-            run_command_for_event(&self.command, &event, &mut signals).await?;
+            self.run_command_for_event(&event, &mut signals).await?;
         }
     }
 
-    fn build_watch(&self, client: &Client) -> WatchBuilder {
-        let watch = match (&self.key, &self.prefix) {
+    async fn start_watch(&self, client: &Client, mut start_revision: Option<u64>) -> Result<Events, Error> {
+        let mut current = stream::empty().boxed();
+        if self.initial {
+            let revision;
+            (current, revision) = self.read_current_keys(client).await?;
+            start_revision = Some(revision + 1);
+        }
+        let mut watch = match (&self.key, &self.prefix) {
             (Some(key), _) => client.watch_key(key),
-            (None, Some(prefix)) => client.watch(prefix),
+            (None, Some(prefix)) => client.watch_prefix(prefix),
             (None, None) => client.watch_range(self.start.clone().unwrap_or_default(), self.end.clone()),
         };
-        if self.previous { watch.previous() } else { watch }
+        if self.previous {
+            watch = watch.previous();
+        }
+        let changes = start_revision.into_iter().fold(watch, WatchBuilder::start_revision).await?;
+        let to_event = |entry| Event {
+            kind: EventKind::Put,
+            item: to_item(&entry),
+            expired: false,
+            previous: None,
+            time: None,
+            author: None,
+        };
+        Ok(current.map_ok(to_event).chain(changes).boxed())
+    }
+
+    /// Returns the watched keys, and the revision at which they were read.
+    async fn read_current_keys(
+        &self,
+        client: &Client,
+    ) -> Result<(BoxStream<'static, Result<Entry, Error>>, u64), Error> {
+        if let Some(key) = &self.key {
+            let entry = client.get(key).await?;
+            let revision = entry.as_ref().map_or(client.revision(), |entry| entry.read.revision);
+            return Ok((stream::iter(entry.map(Ok)).boxed(), revision));
+        }
+        let list = client.list(self.prefix.clone().unwrap_or_default()).page_size(MAX_PAGE).await?;
+        let revision = list.revision();
+        Ok((list.boxed(), revision))
     }
 
     /// Returns the next event. If the cluster is replaced, this reports it and watches the new cluster from then on.
@@ -98,7 +147,7 @@ impl Watch {
         loop {
             match events.try_next().await {
                 Err(error @ Error::ClusterReplaced { .. }) => {
-                    *events = self.build_watch(client).await?;
+                    *events = self.start_watch(client, None).await?;
                     output::print_to_stderr(&format!(
                         "{error}. Keys may have changed without events; watching the new cluster"
                     ));
@@ -107,40 +156,39 @@ impl Watch {
             }
         }
     }
-}
 
-async fn run_command_for_event(
-    words: &[OsString],
-    event: &Event,
-    signals: &mut TerminationSignals,
-) -> Result<(), Failure> {
-    let revision = event.revision();
-    // Escape zero bytes in the key, because an environment variable cannot contain them.
-    let key = event.item.key.as_bytes().split(|byte| *byte == 0).collect::<Vec<_>>().join(&b"\\0"[..]);
-    let resume = format!("To start again with all changes of this revision, add --from {revision}.");
-    let started = SupervisedCommand::start(words, |command| {
-        command.stdin(Stdio::piped()).env("MUSTER_WATCH_TYPE", event_kind_name(event));
-        command.env("MUSTER_WATCH_KEY", OsStr::from_bytes(&key)).env("MUSTER_WATCH_REVISION", revision.to_string());
-        command.env("MUSTER_WATCH_EXPIRED", event.expired.to_string());
-    });
-    let mut running = started.map_err(|error| Failure::new(Status::SpawnFailed, format!("{error}\n{resume}")))?;
-    let input = running.child.stdin.take().map(tokio::process::ChildStdin::from_std).transpose()?;
-    let feed = async {
-        if let Some(mut input) = input {
-            // Ignore write errors, because the command need not read its standard input.
-            let _: Result<_, _> = input.write_all(event.value().unwrap_or_default()).await;
+    async fn run_command_for_event(&self, event: &Event, signals: &mut TerminationSignals) -> Result<(), Failure> {
+        let revision = event.revision();
+        // Escape zero bytes in the key, because an environment variable cannot contain them.
+        let key = event.item.key.as_bytes().split(|byte| *byte == 0).collect::<Vec<_>>().join(&b"\\0"[..]);
+        let resume = match self.initial {
+            true => "To start again, run the same command.".to_owned(),
+            false => format!("To start again with all changes of this revision, add --start-revision {revision}."),
+        };
+        let started = SupervisedCommand::start(&self.command, self.grace.to_grace(), |command| {
+            command.stdin(Stdio::piped()).env("MUSTER_WATCH_TYPE", event_kind_name(event));
+            command.env("MUSTER_WATCH_KEY", OsStr::from_bytes(&key)).env("MUSTER_WATCH_REVISION", revision.to_string());
+            command.env("MUSTER_WATCH_EXPIRED", event.expired.to_string());
+        });
+        let mut running = started.map_err(|error| Failure::new(Status::SpawnFailed, format!("{error}\n{resume}")))?;
+        let input = running.child.stdin.take().map(tokio::process::ChildStdin::from_std).transpose()?;
+        let feed = async {
+            if let Some(mut input) = input {
+                // Ignore write errors, because the command need not read its standard input.
+                let _: Result<_, _> = input.write_all(event.value().unwrap_or_default()).await;
+            }
+            std::future::pending().await
+        };
+        let ended = tokio::select! { ended = running.wait(signals) => ended?, never = feed => never };
+        if let Some(signal) = running.signal {
+            running.finish(signals).await;
+            return Err(Failure::from_signal(signal, format!("the command was interrupted\n{resume}")));
         }
-        std::future::pending().await
-    };
-    let ended = tokio::select! { ended = running.wait(signals) => ended?, never = feed => never };
-    if let Some(signal) = running.signal {
-        running.stop(KILL_GRACE_PERIOD).await;
-        return Err(Failure::from_signal(signal, format!("the command was interrupted\n{resume}")));
-    }
-    if ended.success() {
-        Ok(())
-    } else {
-        Err(Failure::from_exit_status(ended, format!("the command failed ({ended})\n{resume}")))
+        if ended.success() {
+            Ok(())
+        } else {
+            Err(Failure::from_exit_status(ended, format!("the command failed ({ended})\n{resume}")))
+        }
     }
 }
 

@@ -82,7 +82,7 @@ struct Proxy {
 impl Dashboard {
     pub(crate) async fn run(self, client: Client) -> Result<(), Failure> {
         // Report wrong credentials or addresses now, rather than in the browser.
-        client.members().await?;
+        client.admin().members().await?;
         let mut signals = TerminationSignals::install_handlers()?;
         let listeners = bind_with_loopback(self.listen)
             .map_err(|error| Failure::new(Status::Failed, format!("failed to listen on {}: {error}", self.listen)))?;

@@ -49,10 +49,10 @@ pub(crate) struct Du {
 impl Du {
     pub(crate) async fn run(self, connect: &ConnectOptions, format: Format) -> Result<(), Failure> {
         // Fail within the normal timeout if no node is reachable, before starting the long scan.
-        connect.build_client()?.members().await?;
+        connect.build_client()?.admin().members().await?;
         let client = connect.build_client_with_timeout(connect.timeout_or(SCAN_TIMEOUT))?;
         let keyspace = if self.ring { KeyspaceKind::Ring } else { KeyspaceKind::Kv };
-        let mut usage = client.usage(keyspace, &self.prefix, self.depth.into()).await?;
+        let mut usage = client.admin().usage(keyspace, &self.prefix, self.depth.into()).await?;
         usage.groups.truncate(self.limit.into());
         let mut rows = Vec::from_iter(
             usage.groups.iter().map(|group| (output::escape_bytes(group.prefix.as_bytes()), group.stored)),

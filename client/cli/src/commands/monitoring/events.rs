@@ -32,7 +32,7 @@ pub(crate) struct Events {
 
 impl Events {
     pub(crate) async fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
-        let ClusterEvents { mut events, silent, .. } = client.events().await?;
+        let ClusterEvents { mut events, silent, .. } = client.admin().events().await?;
         let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
         let since = self.since.map_or(0, |time| time.second(now));
         events.retain(|event| {

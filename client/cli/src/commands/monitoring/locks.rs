@@ -26,12 +26,12 @@ impl Locks {
                 output::escape_bytes(key.as_bytes()),
             ]
         };
-        if client.members().await?.leader.is_none() {
+        if client.admin().members().await?.leader.is_none() {
             output::print_to_stderr("The node has no leader, so this list may be outdated.");
         }
         let mut after = None;
         loop {
-            let page = client.locks(after.as_ref()).await?;
+            let page = client.admin().locks(after.as_ref()).await?;
             output::print_page(
                 format,
                 ["LOCK", "WAITING", "TOKEN", "LEASE", "KEY"],

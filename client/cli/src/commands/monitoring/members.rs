@@ -24,7 +24,7 @@ pub(crate) struct Members {}
 
 impl Members {
     pub(crate) async fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
-        let members = client.members().await?;
+        let members = client.admin().members().await?;
         match format {
             Format::Json => output::print_json(&members)?,
             Format::Plain => {

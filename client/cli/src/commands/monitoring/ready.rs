@@ -39,14 +39,14 @@ pub(crate) struct Live {
 impl Ready {
     pub(crate) async fn run(self, connect: &ConnectOptions, format: Format) -> Result<(), Failure> {
         let at = self.at.as_deref().unwrap_or(connect.endpoint());
-        print_verdict(at, "ready", &build_client(connect, at)?.readiness().await?, format)
+        print_verdict(at, "ready", &build_client(connect, at)?.admin().readiness().await?, format)
     }
 }
 
 impl Live {
     pub(crate) async fn run(self, connect: &ConnectOptions, format: Format) -> Result<(), Failure> {
         let at = self.at.as_deref().unwrap_or(connect.endpoint());
-        print_verdict(at, "live", &build_client(connect, at)?.liveness().await?, format)
+        print_verdict(at, "live", &build_client(connect, at)?.admin().liveness().await?, format)
     }
 }
 

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use clap::Args;
 use muster_client::Error;
+use muster_client::Registry as RegistryClient;
 use muster_client::api::registry::{Cluster, Node};
-use muster_client::http::Registry as RegistryClient;
 use muster_doctor::views::Registered;
 use uuid::Uuid;
 

@@ -84,7 +84,7 @@ impl Status {
             return view.run(connect, format).await;
         }
         let client = &connect.build_client()?;
-        let members = client.members().await?;
+        let members = client.admin().members().await?;
         let views = query_all_nodes(client, []).await;
         if let Some(text) = self.node {
             let member = node::find_by_name_or_id(&text, &members.members)?;

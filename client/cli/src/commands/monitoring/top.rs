@@ -48,7 +48,7 @@ impl Top {
     pub(crate) async fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
         let refreshes = !self.once && format == Format::Table && io::stdout().is_terminal();
         loop {
-            let mut traffic = client.traffic(self.depth.into()).await?;
+            let mut traffic = client.admin().traffic(self.depth.into()).await?;
             let is_cut = traffic.prefixes.len().max(traffic.clients.len()) > usize::from(self.limit);
             traffic.prefixes.truncate(self.limit.into());
             traffic.clients.truncate(self.limit.into());

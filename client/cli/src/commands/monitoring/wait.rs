@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use clap::Args;
 use muster_client::Client;
+use muster_client::Consistency;
 use muster_client::api::Key;
 use muster_client::api::cluster::MemberState;
 use muster_client::api::health::{Level, WarningKind};
@@ -131,7 +132,7 @@ impl Wait {
 
 /// Returns why nodes cannot join a cluster that has a leader. Without a leader, the failed call has the reason.
 async fn explain_missing_nodes(client: &Client) -> Option<String> {
-    let status = tokio::time::timeout(POLL_TIMEOUT / 4, client.status()).await.ok()?.ok()?;
+    let status = tokio::time::timeout(POLL_TIMEOUT / 4, client.admin().status()).await.ok()?.ok()?;
     status.leader?;
     let mut warnings = status.warnings.iter().filter(|it| matches!(it.kind, WarningKind::Address | WarningKind::Peer));
     let problem = warnings
@@ -146,22 +147,22 @@ impl Condition {
         let (holds, seen) = match self {
             Self::Leader(node) => {
                 let wanted = match node {
-                    Some(node) => Some(node::find_by_name_or_id(node, &client.members().await?.members)?.id),
+                    Some(node) => Some(node::find_by_name_or_id(node, &client.admin().members().await?.members)?.id),
                     None => None,
                 };
-                let leader = client.leader().await?;
+                let leader = client.admin().leader().await?;
                 (wanted.is_none_or(|id| id == leader.id), format!("{} leads", leader.name))
             }
             Self::Members(number) => {
-                let mut members = client.members().await?.members;
+                let mut members = client.admin().members().await?.members;
                 members.retain(|member| !is_down(member.state));
                 let names: Vec<&str> = members.iter().map(|member| member.name.as_str()).collect();
                 let alive = output::format_count(names.len(), "member is up", "members are up");
                 (names.len() == *number, format!("{alive}: {}", names.join(", ")))
             }
             Self::Voters(number) => {
-                client.leader().await?;
-                let status = client.status().await?;
+                client.admin().leader().await?;
+                let status = client.admin().status().await?;
                 let names: Vec<&str> = status.voters.iter().map(|voter| voter.name.as_str()).collect();
                 let vote = output::format_count(names.len(), "member votes", "members vote");
                 let spare = status.failures_tolerated as usize;
@@ -177,7 +178,7 @@ impl Condition {
                 (complete, format!("{vote}: {}; {tolerated}", names.join(", ")))
             }
             Self::Down(node) => {
-                let members = client.members().await?.members;
+                let members = client.admin().members().await?.members;
                 let member = node::find_by_name_or_id(node, &members)?;
                 (is_down(member.state), format!("{} is {}", member.name, node::member_state_name(member.state)))
             }
@@ -185,14 +186,17 @@ impl Condition {
                 let check = match node {
                     Some(node) => {
                         client
-                            .safe_to_stop_node(node::find_by_name_or_id(node, &client.members().await?.members)?.id)
+                            .admin()
+                            .safe_to_stop_node(
+                                node::find_by_name_or_id(node, &client.admin().members().await?.members)?.id,
+                            )
                             .await?
                     }
-                    None => client.safe_to_stop().await?,
+                    None => client.admin().safe_to_stop().await?,
                 };
                 (check.ok, check.message)
             }
-            Self::Key(key, wanted) => match client.get(key).linearizable().await? {
+            Self::Key(key, wanted) => match client.get(key).consistency(Consistency::Linearizable).await? {
                 Some(entry) => {
                     let holds = wanted.as_ref().is_none_or(|wanted| entry.value == wanted.as_bytes());
                     (holds, format!("the value of {key} is {}", output::format_value_preview(&entry.value)))

@@ -124,7 +124,7 @@ impl KeyScopeArgs {
 }
 
 async fn print_roles(client: &Client, format: Format) -> Result<(), Failure> {
-    let roles = client.users().await?.roles;
+    let roles = client.admin().users().await?.roles;
     let mut rows = roles.iter().flat_map(|(name, permissions)| {
         let texts =
             permissions.iter().map(Permission::to_string).chain(permissions.is_empty().then(|| "nothing".to_owned()));

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
+use muster_client::Registry;
 use muster_client::api::health::ClusterHealth;
-use muster_client::http::Registry;
 use muster_client::{Client, Error};
 use muster_secret::{CertificateAuthority, SecretFile, Secrets, Stage};
 use tempfile::NamedTempFile;
@@ -145,7 +145,7 @@ async fn wait_until_nodes_have_secret(client: &Client, secrets: &Secrets, timeou
     let deadline = Instant::now() + timeout;
     loop {
         // Let one node collect the others' statuses, because this command may be able to reach only one forwarded port.
-        let ClusterHealth { members, statuses, .. } = client.cluster_health().await?;
+        let ClusterHealth { members, statuses, .. } = client.admin().cluster_health().await?;
         let has_file = |id| {
             let status = statuses.iter().find(|status| status.id == id);
             // Ignore the status of a node that has no leader. Without a leader, the member list may be incomplete, so
@@ -181,7 +181,7 @@ pub(crate) async fn write_profile(connect: &ConnectOptions, user: &str, director
     let no_secret = || Error::Invalid("only the cluster's secret can sign a profile; add --secret FILE".to_owned());
     let secrets = connect.open_secret_file()?.ok_or_else(no_secret)?.current();
     let missing = || Failure::new(Status::NotFound, format!("user {user} not found; create it with `muster user add`"));
-    let generation = connect.build_client()?.users().await?.users.remove(user).ok_or_else(missing)?.generation;
+    let generation = connect.build_client()?.admin().users().await?.users.remove(user).ok_or_else(missing)?.generation;
     let (certificate, key) =
         secrets.newest_ca().issue_user_certificate(user, &generation).map_err(command_failure)?.to_pem();
     let extra_cas = match connect.credentials_without_login()?.ca {
@@ -207,7 +207,7 @@ fn read_secret_file(file: &Path) -> Result<SecretFile, Failure> {
 
 /// Writes a file atomically. A new file is private, and an existing file keeps its owner and mode so that a server can
 /// still read it.
-fn write_private_file(path: &Path, content: &str) -> Result<(), Failure> {
+pub(super) fn write_private_file(path: &Path, content: &str) -> Result<(), Failure> {
     let write = || -> io::Result<()> {
         let path = path.canonicalize().or_else(|_| std::path::absolute(path))?;
         let directory = path.parent().unwrap_or(&path);

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use muster_client::Client;
+use muster_client::Consistency;
 use muster_client::api::Key;
 use muster_client::api::quantity::Span;
 use muster_client::api::users::{Access, Change, KeyspaceKind, Permission, Scope};
@@ -65,6 +66,9 @@ enum UserCommand {
     Profile {
         name: String,
         directory: PathBuf,
+        /// The default for the reads of clients with this profile: linearizable or local
+        #[arg(long, value_name = "LEVEL")]
+        consistency: Option<Consistency>,
     },
     Login(Login),
     /// Revoke all profiles and tokens of a user
@@ -106,8 +110,11 @@ impl User {
         let (done, change) = match self.command.unwrap_or(UserCommand::List) {
             UserCommand::List => return print_users(client, format).await,
             UserCommand::Login(login) => return login.run(client, format).await,
-            UserCommand::Profile { name, directory } => {
+            UserCommand::Profile { name, directory, consistency } => {
                 secret::write_profile(connect, &name, &directory).await?;
+                if let Some(consistency) = consistency {
+                    secret::write_private_file(&directory.join("consistency"), &format!("{consistency}\n"))?;
+                }
                 return print_confirmation(&format!("wrote the profile of {name} to {}", directory.display()), format);
             }
             UserCommand::Logout { name } => {
@@ -149,7 +156,7 @@ impl NewUser {
     /// Adds the user with its role and profile, and returns a description of what was done.
     async fn add(self, connect: &ConnectOptions, client: &Client, format: Format) -> Result<String, Failure> {
         let Self { name, no_password, permissions, profile } = self;
-        let existing = client.users().await?;
+        let existing = client.admin().users().await?;
         let has_secret = connect.open_secret_file()?.is_some();
         if profile.is_some() && !has_secret {
             return Err(Failure::new(Status::Usage, "only the cluster's secret can sign a profile; add --secret FILE"));
@@ -163,21 +170,21 @@ impl NewUser {
         }
 
         let password = if no_password || profile.is_some() { None } else { Some(read_new_password(&name)?) };
-        client.change_users(&Change::AddUser { user: name.clone(), password }).await?;
+        client.admin().change_users(&Change::AddUser { user: name.clone(), password }).await?;
         let mut done = format!("added {name}");
         if existing.users.is_empty() && !has_secret {
             done += "; from now on, every request needs a user";
         }
         if !permissions.is_empty() {
-            client.change_users(&Change::AddRole { role: name.clone() }).await?;
+            client.admin().change_users(&Change::AddRole { role: name.clone() }).await?;
             let hides_ring = format != Format::Json && client.ring().layout().await.is_ok_and(|ring| ring.version == 0);
             for permission in permissions {
                 if permission.keyspace == KeyspaceKind::Kv || !hides_ring {
                     done += &format!("\n  may {permission}");
                 }
-                client.change_users(&Change::Allow { role: name.clone(), permission }).await?;
+                client.admin().change_users(&Change::Allow { role: name.clone(), permission }).await?;
             }
-            client.change_users(&Change::GrantRole { user: name.clone(), role: name.clone() }).await?;
+            client.admin().change_users(&Change::GrantRole { user: name.clone(), role: name.clone() }).await?;
         }
         if let Some(directory) = profile {
             let context =
@@ -215,7 +222,7 @@ pub(crate) async fn apply_auth_change(
     done: &str,
     format: Format,
 ) -> Result<(), Failure> {
-    client.change_users(change).await?;
+    client.admin().change_users(change).await?;
     print_confirmation(done, format)
 }
 
@@ -229,7 +236,7 @@ fn print_confirmation(done: &str, format: Format) -> Result<(), Failure> {
 }
 
 async fn print_users(client: &Client, format: Format) -> Result<(), Failure> {
-    let all = client.users().await?;
+    let all = client.admin().users().await?;
     let mut rows = all.users.iter().map(|(name, user)| {
         let roles = user.roles.iter().map(String::as_str).collect::<Vec<_>>().join(",");
         [name.as_str(), &roles, if user.has_password { "yes" } else { "no" }]

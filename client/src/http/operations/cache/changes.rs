@@ -1,24 +1,29 @@
 //! Notifications of a cache's changes.
 
-use futures_util::Stream;
-use futures_util::stream::unfold;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use futures_util::stream::{BoxStream, unfold};
+use futures_util::{Stream, StreamExt};
 
 use super::{Cache, CacheError, Snapshot};
 use crate::api::Key;
 
-/// A subscription to the changes of a [`Cache`]. The cache keeps running while the subscription exists.
+/// A [`Stream`] of the changes of a [`Cache`], which never ends. The cache keeps running while the stream exists.
 ///
 /// There is no queue. Each notification lists the keys that have changed since the previous notification. So a slow
 /// consumer never delays the cache, holds only one snapshot, and gets several revisions merged into one notification. A
 /// key that is created and deleted between two notifications is not reported. To see every single event, use
-/// [`Client::watch`](crate::Client::watch).
+/// [`Client::watch_prefix`](crate::Client::watch_prefix).
 ///
 /// ```no_run
-/// # use muster_client::http::{Cache, Change};
+/// # use muster_client::{Cache, Change};
 /// # async fn example(cache: Cache) {
+/// use futures_util::StreamExt;
+///
 /// let mut changes = cache.changes();
-/// loop {
-///     match changes.next().await {
+/// while let Some(change) = changes.next().await {
+///     match change {
 ///         Change::Keys { keys, snapshot } => println!("{keys:?} changed up to revision {}", snapshot.revision()),
 ///         Change::ClusterReplaced { snapshot, .. } => println!("starting over with {} keys", snapshot.len()),
 ///         Change::Failed(error) => println!("the cache is stale: {error}"),
@@ -26,8 +31,10 @@ use crate::api::Key;
 /// }
 /// # }
 /// ```
-#[derive(Debug)]
-pub struct Changes {
+#[must_use = "changes arrive only while it is polled"]
+pub struct Changes(BoxStream<'static, Change>);
+
+struct Subscription {
     cache: Cache,
     /// The snapshot of the last notification, against which the next changes are computed.
     reported: Option<Snapshot>,
@@ -59,12 +66,27 @@ pub enum Change {
 
 impl Changes {
     pub(super) fn new(cache: Cache) -> Self {
-        Self { cache, reported: None, reported_error: None }
+        let subscription = Subscription { cache, reported: None, reported_error: None };
+        Self(unfold(subscription, async |mut it| Some((it.next_change().await, it))).boxed())
     }
+}
 
-    /// Waits for the next notification. Cancel-safe.
-    #[allow(clippy::should_implement_trait, reason = "an asynchronous method cannot implement it")]
-    pub async fn next(&mut self) -> Change {
+impl Stream for Changes {
+    type Item = Change;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Change>> {
+        self.0.poll_next_unpin(cx)
+    }
+}
+
+impl std::fmt::Debug for Changes {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Changes").finish_non_exhaustive()
+    }
+}
+
+impl Subscription {
+    async fn next_change(&mut self) -> Change {
         let mut updates = self.cache.state.subscribe();
         loop {
             // Compare the snapshots without holding the state's lock, which would block the task that updates the
@@ -75,11 +97,6 @@ impl Changes {
             // The channel cannot close, because `self.cache` holds a sender.
             let _: Result<_, _> = updates.changed().await;
         }
-    }
-
-    /// Turns the subscription into a stream, which never ends.
-    pub fn into_stream(self) -> impl Stream<Item = Change> + Send {
-        unfold(self, async |mut changes| Some((changes.next().await, changes)))
     }
 
     fn take_unreported_change(&mut self) -> Option<Change> {

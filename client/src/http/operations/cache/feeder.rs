@@ -95,7 +95,8 @@ impl CacheFeeder {
 
     /// Watches the keys from the revision of `snapshot` on, and publishes each revision once it is complete.
     async fn watch_and_apply_events(&self, mut snapshot: Snapshot) -> Result<Infallible, Error> {
-        let mut watch = self.client.watch(&self.prefix).from(snapshot.revision.saturating_add(1)).await?;
+        let mut watch =
+            self.client.watch_prefix(&self.prefix).start_revision(snapshot.revision.saturating_add(1)).await?;
         let mut pending = Vec::new();
         loop {
             pending.extend(watch.next_event_or_progress().await?);

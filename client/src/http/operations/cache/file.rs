@@ -20,6 +20,7 @@ use uuid::Uuid;
 use super::{CacheState, Snapshot, StalenessBound, wait_for_state};
 use crate::api::Key;
 use crate::api::kv::{Item, Value};
+use crate::api::lease::LeaseId;
 use crate::http::clock::ClockReading;
 use crate::http::operations::read::Entry;
 
@@ -44,7 +45,21 @@ struct Contents {
     revision: u64,
     /// When the entries were last known to be current, which is shortly before they were saved.
     saved_at_ms: u64,
-    entries: Vec<Item>,
+    entries: Vec<SavedItem>,
+}
+
+/// An item whose value is always in base64, as `value`.
+#[derive(Debug, Serialize, Deserialize)]
+struct SavedItem {
+    key: Key,
+    value: Option<Value>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    content_type: Option<String>,
+    create_revision: u64,
+    modify_revision: u64,
+    version: u64,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    lease: Option<LeaseId>,
 }
 
 /// Why a file cannot be loaded.
@@ -122,10 +137,13 @@ impl CacheFile {
         }
         let mut snapshot = Snapshot::new(contents.cluster, contents.revision);
         snapshot.is_stale = true;
-        for item in contents.entries {
-            if item.value.is_none() || !item.key.as_bytes().starts_with(self.prefix.as_bytes()) {
-                return Err(LoadError::Entry(item.key));
-            }
+        for saved in contents.entries {
+            let Some(value) = saved.value.filter(|_| saved.key.as_bytes().starts_with(self.prefix.as_bytes())) else {
+                return Err(LoadError::Entry(saved.key));
+            };
+            let mut item = Item::new(saved.key, value);
+            (item.content_type, item.lease, item.version) = (saved.content_type, saved.lease, saved.version);
+            (item.create_revision, item.modify_revision) = (saved.create_revision, saved.modify_revision);
             snapshot.insert(item);
         }
         let lag = unix_time().saturating_sub(Duration::from_millis(contents.saved_at_ms));
@@ -167,14 +185,9 @@ fn needs_saving(current: &Snapshot, saved: &Snapshot, since_saved: Duration) -> 
         || since_saved > REFRESH_INTERVAL
 }
 
-fn item_from_entry(entry: &Entry) -> Item {
-    let mut item = Item::new(entry.key.clone(), Value(entry.value.clone()));
-    item.content_type = entry.content_type.clone();
-    item.create_revision = entry.create_revision;
-    item.modify_revision = entry.modify_revision;
-    item.version = entry.version;
-    item.lease = entry.lease;
-    item
+fn item_from_entry(entry: &Entry) -> SavedItem {
+    let Entry { key, value, content_type, create_revision, modify_revision, version, lease, .. } = entry.clone();
+    SavedItem { key, value: Some(Value(value)), content_type, create_revision, modify_revision, version, lease }
 }
 
 fn unix_time() -> Duration {

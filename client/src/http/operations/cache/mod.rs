@@ -121,7 +121,7 @@ impl Client {
     /// Awaiting the result starts the cache without waiting for the cluster. Use [`Cache::ready`] to wait for the keys.
     ///
     /// ```no_run
-    /// # async fn example(client: muster_client::Client) -> Result<(), muster_client::http::CacheError> {
+    /// # async fn example(client: muster_client::Client) -> Result<(), muster_client::CacheError> {
     /// let cache = client.cache("config/").await;
     /// let config = cache.ready().await?;
     /// if let Some(mode) = config.get("config/mode") {

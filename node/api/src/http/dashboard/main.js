@@ -42,6 +42,7 @@ function showView() {
   for (const link of document.querySelectorAll("nav a")) {
     link.ariaCurrent = link.hash === tab ? "page" : null;
   }
+  document.getElementById("stale").hidden = true;
   viewController?.abort();
   viewController = new AbortController();
   setChildren(document.querySelector("main"), view(parseQuery(query), viewController.signal));

@@ -24,7 +24,7 @@ pub(crate) struct RingKeyPath {
 #[into_params(parameter_in = Header)]
 pub(crate) struct Conditions {
     /// `*` requires that the key exists. A list such as `"5", "7"` requires that the key's modify revision is in the
-    /// list. Compressing proxies may rewrite `"5"` as `W/"5"` or `"5-gzip"`, so those forms also mean revision 5.
+    /// list, where `"0"` stands for an absent key. Compressing proxies may rewrite `"5"` as `W/"5"` or `"5-gzip"`, so those forms also mean revision 5.
     #[param(
         rename = "If-Match",
         nullable = false,
@@ -71,8 +71,10 @@ pub(crate) struct Session {
 #[derive(IntoParams)]
 #[into_params(parameter_in = Query)]
 pub(crate) struct Freshness {
-    /// `linearizable`: the read includes every write that was acknowledged before it.
-    #[param(inline, default = "local")]
+    /// `linearizable`: the read includes every write that was acknowledged before it. `local`: the node responds from its
+    /// own copy, even without a quorum. The default is `linearizable`, except for a watch and with `min_revision`,
+    /// `max_staleness` or `revision`.
+    #[param(inline)]
     consistency: Option<Consistency>,
     /// The maximum age of the returned data. If the node cannot guarantee this bound, it performs a linearizable read.
     #[param(pattern = "^[0-9]{1,9}(ms|s|m|h|d)$")]
@@ -121,14 +123,6 @@ pub(crate) struct Listing {
 
 #[derive(IntoParams)]
 #[into_params(parameter_in = Query)]
-pub(crate) struct Text {
-    /// Return each value that is readable text as `text`, instead of in base64 as `value`.
-    #[param(default = false)]
-    text: Option<bool>,
-}
-
-#[derive(IntoParams)]
-#[into_params(parameter_in = Query)]
 pub(crate) struct PrefixDelete {
     /// An empty prefix is refused without `all=true`.
     #[param(default = "")]
@@ -167,9 +161,6 @@ pub(crate) struct RingRead {
     /// Return all values: as `multipart/mixed` if `Accept` prefers that, and otherwise as JSON.
     #[param(inline)]
     siblings: Option<AllSiblings>,
-    /// An alias for `consistency` in a read. Do not send both.
-    #[param(pattern = "^(one|quorum|all|[123])$")]
-    r: Option<String>,
 }
 
 #[derive(IntoParams)]
@@ -199,9 +190,6 @@ pub(crate) struct RingWrite {
     /// they have already applied the write. Requires the `Idempotency-Key` of the first attempt.
     #[param(pattern = "^[0-9]+(ms|s|m|h|d)$", example = "2s")]
     sent_before: Option<String>,
-    /// An alias for `consistency` in a write. Do not send both.
-    #[param(pattern = "^(one|quorum|all|[123])$")]
-    w: Option<String>,
 }
 
 #[derive(IntoParams)]

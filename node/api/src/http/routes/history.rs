@@ -24,7 +24,7 @@ use crate::http::{body, caller, response};
     method(get, head), path = "/history/{key}", tag = "kv", operation_id = "getHistory",
     params(
         ("limit" = Option<u64>, Query, minimum = 1, maximum = 1000, description = "1 to 1,000 changes."),
-        params::KeyPath, params::Freshness, params::Timeout, params::Revision, params::Text,
+        params::KeyPath, params::Freshness, params::Timeout, params::Revision,
     ),
     responses(
         (status = 200, body = History, description = "The changes, newest first."),
@@ -40,14 +40,17 @@ pub(super) async fn get_key_history(
     let mut query = Query::parse(request.query_string())?;
     let revision = query.take_number("revision")?;
     let limit = query.take_page_limit()?;
-    let encoding = query.take_encoding()?;
-    let freshness = query.take_freshness()?;
+    let freshness = query.take_read_freshness(revision)?;
     let timeout = query.take_timeout()?;
     query.reject_unknown_parameters()?;
     let allow = || app.gate.check_read_access(&caller(request), &Keys::One(key.clone()));
     allow()?;
     let permit = acquire_revision_wait_permit(app, request, freshness)?;
-    let reading = app.keyspace.list_key_versions(key.clone(), revision, limit, freshness, timeout).await?;
+    let reading = app
+        .keyspace
+        .list_key_versions(key.clone(), revision, limit, freshness, timeout)
+        .await
+        .map_err(ApiError::failed_read)?;
     drop(permit);
     allow()?;
     let (versions, more) = &reading.data;
@@ -55,7 +58,7 @@ pub(super) async fn get_key_history(
         expired: author.as_deref() == Some(Write::EXPIRY_LABEL),
         author: author.clone(),
         time: time.map(|time| time.to_string()),
-        ..response::to_api_event(&key, *revision, found.as_ref(), None, encoding)
+        ..response::to_api_event(&key, *revision, found.as_ref(), None)
     });
     let next = match versions.last() {
         Some(((revision, _), ..)) if *more => Some(revision - 1),

@@ -63,8 +63,8 @@ pub(in crate::http) async fn get_key(
 ) -> Result<HttpResponse, ApiError> {
     let key = Key::from_path(raw_key)?;
     let mut query = Query::parse(request.query_string())?;
-    let freshness = query.take_freshness()?;
     let (mut revision, time) = query.take_revision_or_time()?;
+    let freshness = query.take_read_freshness(revision)?;
     let wait = query.take_wait_duration("wait")?;
     let timeout = query.take_timeout()?;
     query.reject_unknown_parameters()?;
@@ -83,7 +83,7 @@ pub(in crate::http) async fn get_key(
         }
         (_, None) => {
             let _permit = acquire_revision_wait_permit(app, request, freshness)?;
-            app.keyspace.get(key.as_bytes(), revision, freshness, timeout).await?
+            app.keyspace.get(key.as_bytes(), revision, freshness, timeout).await.map_err(ApiError::failed_read)?
         }
     };
     allow()?;
@@ -123,7 +123,8 @@ async fn long_poll_key(
     app.keyspace.catch_up_to_revision(conditions.newest_client_revision(), Instant::now() + timeout).await?;
     let mut is_over = false;
     loop {
-        let reading = app.keyspace.get(key.as_bytes(), None, freshness, timeout).await?;
+        let reading =
+            app.keyspace.get(key.as_bytes(), None, freshness, timeout).await.map_err(ApiError::failed_read)?;
         if is_over || !conditions.matches_client_copy(reading.data.as_ref().map(|found| found.modify_revision)) {
             return Ok(reading);
         }
@@ -146,7 +147,7 @@ pub(super) fn display_type<'a>(request: &HttpRequest, value: &[u8], stored: Opti
     let is_navigation = request.headers().contains_key(header::UPGRADE_INSECURE_REQUESTS)
         || request.headers().get("sec-fetch-dest").is_some_and(|destination| destination == "document");
     let is_shown = |stored: &[u8]| stored.starts_with(b"application/json") || stored.starts_with(b"image/");
-    if is_navigation && !stored.is_some_and(is_shown) && response::as_readable_text(value).is_some() {
+    if is_navigation && !stored.is_some_and(is_shown) && muster_api::kv::as_readable_text(value).is_some() {
         return Some(b"text/plain; charset=utf-8");
     }
     stored
@@ -256,7 +257,7 @@ pub(super) async fn delete_key(app: &AppState, request: &HttpRequest, raw_key: &
         ("delimiter" = Option<String>, Query,
             description = "List one level: keys that contain this text after `prefix` are replaced by their common \
                 prefix in `prefixes`. For `limit` and `start_after`, a common prefix counts as a key."),
-        params::Freshness, params::Timeout, params::Revision, params::Time, params::Listing, params::Text,
+        params::Freshness, params::Timeout, params::Revision, params::Time, params::Listing,
     ),
     responses(
         (status = 200, body = muster_api::kv::Page,
@@ -269,7 +270,6 @@ pub(super) async fn list_keys(app: &AppState, request: &HttpRequest) -> Result<H
     let mut query = Query::parse(request.query_string())?;
     let keys_only = query.take_bool("keys_only")?;
     let delimiter = query.take_key("delimiter")?;
-    let encoding = query.take_encoding()?;
     let (revision, time) = query.take_revision_or_time()?;
     let mut wanted = PageQuery {
         keys: Keys::Prefix(query.take_key("prefix")?.unwrap_or_default().into()),
@@ -278,7 +278,7 @@ pub(super) async fn list_keys(app: &AppState, request: &HttpRequest) -> Result<H
         keys_only,
         revision,
     };
-    let freshness = query.take_freshness()?;
+    let freshness = query.take_read_freshness(revision)?;
     let timeout = query.take_timeout()?;
     query.reject_unknown_parameters()?;
     let keys = wanted.keys.clone();
@@ -289,14 +289,18 @@ pub(super) async fn list_keys(app: &AppState, request: &HttpRequest) -> Result<H
     }
     let permit = acquire_revision_wait_permit(app, request, freshness)?;
     let reading = match delimiter.clone() {
-        Some(delimiter) => app.keyspace.list_level(wanted, delimiter.into(), freshness, timeout).await?,
-        None => app.keyspace.list(wanted, freshness, timeout).await?,
+        Some(delimiter) => app
+            .keyspace
+            .list_level(wanted, delimiter.into(), freshness, timeout)
+            .await
+            .map_err(ApiError::failed_read)?,
+        None => app.keyspace.list(wanted, freshness, timeout).await.map_err(ApiError::failed_read)?,
     };
     drop(permit);
     allow()?;
     // Check the memory budget before encoding the page as JSON, because encoding is much more expensive than reading.
     app.response_budget.check_capacity(request.peer_addr(), reading.data.size() / 3 * 4)?;
-    let mut page = response::to_api_page(&reading.data, keys_only, encoding);
+    let mut page = response::to_api_page(&reading.data, keys_only);
     page.prefixes = delimiter.map(|_| reading.data.prefixes.iter().cloned().map(Key::from).collect());
     let mut response = response::ok_json(&page);
     response::set_freshness_headers(response.headers_mut(), &reading);

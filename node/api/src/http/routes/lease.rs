@@ -167,7 +167,7 @@ pub(super) async fn acquire_lock(
         cancel_on_disconnect(request, app.gate.run_while_authorized(allow, app.keyspace.acquire_lock(&wanted))).await?;
     match locked?? {
         Some(holder) => Ok(holder_response(app, holder)),
-        None => Err(ApiError::new(ErrorCode::Conflict, format!("another client holds the lock `{name}`"))),
+        None => Err(ApiError::new(ErrorCode::LockHeld, format!("another client holds the lock `{name}`"))),
     }
 }
 
@@ -241,7 +241,7 @@ fn authorize_lock(app: &AppState, request: &HttpRequest, name: &Key, access: Acc
 /// `min_revision`, so that a read on any node sees all writes of earlier holders. The fencing token is too old for
 /// this: it is the revision at which the holder joined the queue.
 fn holder_response(app: &AppState, Contender { token, lease, key, value, .. }: Contender) -> HttpResponse {
-    let mut response = response::ok_json(&lease::Holder { token, lease, key: key.into(), value: Value(value) });
+    let mut response = response::ok_json(&lease::Holder { token, lease, key: key.into(), value: Some(Value(value)) });
     response::set_revision_header(response.headers_mut(), app.keyspace.revision());
     response
 }

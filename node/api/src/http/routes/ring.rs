@@ -6,10 +6,9 @@ use actix_web::http::StatusCode;
 use actix_web::http::header::{self, Accept, Header as _, HeaderMap, HeaderName, HeaderValue, Quality};
 use actix_web::web::Payload;
 use actix_web::{HttpRequest, HttpResponse};
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use muster_api::error::ErrorCode;
+use muster_api::kv::Value;
 use muster_api::ring::{RingKeys, RingWriteResponse, Sibling, Siblings};
 use muster_api::users::{Access, KeyspaceKind};
 use muster_api::{Key, header as muster};
@@ -62,7 +61,7 @@ pub(super) async fn get_ring_key(
         Some("all") => true,
         Some(other) => return Err(invalid_parameter("siblings", other, "the only valid value is `all`")),
     };
-    let (consistency, timeout) = take_consistency_and_timeout(&mut query, "r")?;
+    let (consistency, timeout) = take_consistency_and_timeout(&mut query)?;
     query.reject_unknown_parameters()?;
     reject_conditional_request(request)?;
     let key = Bytes::from(key);
@@ -100,7 +99,8 @@ pub(super) async fn get_ring_key(
 
 fn build_json_siblings_response(versions: &[Version], context: String, now: u64) -> HttpResponse {
     let sibling = |version: &Version| Sibling {
-        value: version.value.as_ref().map(|value| STANDARD.encode(value)),
+        value: version.value.clone().map(Value),
+        deleted: version.value.is_none(),
         content_type: version.metadata.content_type.clone(),
         ttl_ms: version.metadata.expires.map(|expires| timestamp_to_millis(expires.saturating_sub(now))),
     };
@@ -296,7 +296,7 @@ fn parse_write_options(
     mut query: Query<'_>,
     key: &str,
 ) -> Result<RingWriteOptions, ApiError> {
-    let (consistency, timeout) = take_consistency_and_timeout(&mut query, "w")?;
+    let (consistency, timeout) = take_consistency_and_timeout(&mut query)?;
     let sent_before = query.take_duration("sent_before")?;
     query.reject_unknown_parameters()?;
     reject_conditional_request(request)?;
@@ -319,26 +319,14 @@ fn parse_write_options(
     Ok(RingWriteOptions { id, sent_before, seen, consistency, timeout })
 }
 
-/// Removes and parses the `consistency` and `timeout` parameters. `short` is the accepted alias for `consistency`: `r`
-/// in a read, `w` in a write.
-fn take_consistency_and_timeout(
-    query: &mut Query<'_>,
-    short: &'static str,
-) -> Result<(Consistency, Duration), ApiError> {
-    let consistency = match (query.take_text("consistency"), query.take_text(short)) {
-        (None, None) => Consistency::Quorum,
-        (Some(text), None) => parse_consistency("consistency", &text)?,
-        (None, Some(text)) => parse_consistency(short, &text)?,
-        (Some(_), Some(_)) => {
-            let message = format!("`consistency` and `{short}` mean the same; leave one of them out");
-            return Err(ApiError::bad_request(message));
-        }
-    };
+/// Removes and parses the `consistency` and `timeout` parameters.
+fn take_consistency_and_timeout(query: &mut Query<'_>) -> Result<(Consistency, Duration), ApiError> {
+    let consistency =
+        query.take_text("consistency").map_or(Ok(Consistency::Quorum), |text| parse_consistency(&text))?;
     Ok((consistency, query.take_timeout()?))
 }
 
-/// Parses a consistency level. `name` is the query parameter, for the error message.
-fn parse_consistency(name: &str, text: &str) -> Result<Consistency, ApiError> {
+fn parse_consistency(text: &str) -> Result<Consistency, ApiError> {
     match (text, text.parse::<usize>()) {
         ("one", _) => Ok(Consistency::Count(1)),
         ("quorum", _) => Ok(Consistency::Quorum),
@@ -349,7 +337,7 @@ fn parse_consistency(name: &str, text: &str) -> Result<Consistency, ApiError> {
                 "a key has {REPLICATION_FACTOR} owners; expected a number from 1 to {REPLICATION_FACTOR}, one, \
                  quorum or all"
             );
-            Err(invalid_parameter(name, text, &hint))
+            Err(invalid_parameter("consistency", text, &hint))
         }
     }
 }
@@ -376,24 +364,25 @@ mod tests {
 
     #[test]
     fn owners_are_named_or_counted() {
-        let taken = |query| {
-            take_consistency_and_timeout(&mut Query::parse(query).unwrap(), "r").map(|(consistency, _)| consistency)
-        };
+        let taken =
+            |query| take_consistency_and_timeout(&mut Query::parse(query).unwrap()).map(|(consistency, _)| consistency);
         for (query, consistency) in [
             ("", Consistency::Quorum),
             ("consistency=one", Consistency::Count(1)),
             ("consistency=3", Consistency::Count(3)),
-            ("r=quorum", Consistency::Quorum),
-            ("r=all", Consistency::All),
-            ("r=2", Consistency::Count(2)),
+            ("consistency=quorum", Consistency::Quorum),
+            ("consistency=all", Consistency::All),
+            ("consistency=2", Consistency::Count(2)),
         ] {
             assert_eq!(taken(query).unwrap(), consistency, "{query}");
         }
         for (query, why) in [
-            ("r=5", "`5` for query parameter `r`: a key has 3 owners; expected a number from 1 to 3"),
-            ("r=0", "from 1 to 3"),
+            (
+                "consistency=5",
+                "`5` for query parameter `consistency`: a key has 3 owners; expected a number from 1 to 3",
+            ),
+            ("consistency=0", "from 1 to 3"),
             ("consistency=linearizable", "`linearizable` for query parameter `consistency`: a key"),
-            ("r=2&consistency=one", "mean the same"),
         ] {
             let refused = format!("{:?}", taken(query).unwrap_err());
             assert!(refused.contains(why), "{query}: {refused}");

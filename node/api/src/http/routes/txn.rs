@@ -32,7 +32,7 @@ use crate::state::WriteLimits;
 /// Run a transaction.
 #[cfg_attr(test, utoipa::path(
     post, path = "/txn", tag = "kv", operation_id = "txn",
-    params(params::IdempotencyKey, params::Session, params::Timeout, params::Text),
+    params(params::IdempotencyKey, params::Session, params::Timeout),
     request_body = muster_api::txn::Txn,
     responses(
         (status = 200, body = TxnResponse, description = "One of the branches ran."),
@@ -46,7 +46,6 @@ pub(super) async fn handle_txn(
 ) -> Result<HttpResponse, ApiError> {
     let mut query = Query::parse(request.query_string())?;
     let options = WriteOptions::take_from_query(&mut query)?;
-    let encoding = query.take_encoding()?;
     query.reject_unknown_parameters()?;
     let longest = app.gate.request_size_limit(&caller(request), app.max_request_size() / 3 * 4);
     let (body, _share) = body::read_request_body(app, request, payload, longest).await?;
@@ -67,11 +66,11 @@ pub(super) async fn handle_txn(
             (_, StepResult::Sum(sum)) => OperationResult::Increment { sum: *sum },
             (_, StepResult::Existed(count)) => OperationResult::DeletePrefix { deleted: *count },
             (Step::Read(PageQuery { keys: Keys::One(_), .. }), StepResult::Read(page)) => {
-                OperationResult::Get(page.items.first().map(|(key, found)| response::to_api_item(key, found, encoding)))
+                OperationResult::Get(page.items.first().map(|(key, found)| response::to_api_item(key, found)))
             }
             (step, StepResult::Read(page)) => {
                 let keys_only = matches!(step, Step::Read(query) if query.keys_only);
-                OperationResult::List(response::to_api_page(page, keys_only, encoding))
+                OperationResult::List(response::to_api_page(page, keys_only))
             }
         });
     let succeeded = done.path.first() == Some(&true);
@@ -172,8 +171,18 @@ pub(in crate::http) fn validate_txn(given: json::Txn, limits: WriteLimits) -> Re
 }
 
 fn translate_condition(condition: json::Condition) -> Result<Compare, ApiError> {
-    let json::Condition { key, prefix, exists, revision, create_revision, version, lease, value: bytes, text, is } =
-        condition;
+    let json::Condition {
+        key,
+        prefix,
+        exists,
+        modify_revision,
+        create_revision,
+        version,
+        lease,
+        value: bytes,
+        text,
+        is,
+    } = condition;
     let keys = match (key, prefix) {
         (Some(key), None) => validate_single_key(key)?,
         (None, Some(prefix)) => Keys::Prefix(query::validate_key_bound("prefix", prefix)?.into()),
@@ -186,7 +195,7 @@ fn translate_condition(condition: json::Condition) -> Result<Compare, ApiError> 
     };
     let fields = [
         exists.map(|_| Field::Create(0)),
-        revision.map(Field::Modify),
+        modify_revision.map(Field::Modify),
         create_revision.map(Field::Create),
         version.map(Field::Version),
         lease.map(|id| Field::Lease(id.0.get())),
@@ -196,8 +205,8 @@ fn translate_condition(condition: json::Condition) -> Result<Compare, ApiError> 
     match (fields.next(), fields.next()) {
         (Some(field), None) => Ok(Compare { keys, relation, field }),
         _ => Err(ApiError::bad_request(
-            "a condition needs exactly one of `exists`, `revision`, `create_revision`, `version`, `lease`, `value` \
-             and `text`",
+            "a condition needs exactly one of `exists`, `modify_revision`, `create_revision`, `version`, `lease`, \
+             `text` and `base64`",
         )),
     }
 }
@@ -206,7 +215,7 @@ fn translate_operation(operation: json::Operation, max_value: usize) -> Result<S
     Ok(match operation {
         json::Operation::Put(json::Put { key, value: bytes, text, content_type, ttl, lease }) => {
             let value = bytes_from_value_or_text(bytes, text)?
-                .ok_or_else(|| ApiError::bad_request("a put needs `value` or `text`"))?;
+                .ok_or_else(|| ApiError::bad_request("a put needs `text` or `base64`"))?;
             if value.len() > max_value {
                 return Err(ApiError::body_too_large(max_value));
             }
@@ -245,10 +254,10 @@ fn validate_single_key(key: Key) -> Result<Keys, ApiError> {
     Ok(Keys::One(Key::stored(key)?.into()))
 }
 
-/// Returns the bytes from either the `value` or the `text` field of a body.
+/// Returns the bytes from either the `base64` or the `text` field of a body.
 pub(super) fn bytes_from_value_or_text(value: Option<Value>, text: Option<String>) -> Result<Option<Bytes>, ApiError> {
     match (value, text) {
-        (Some(_), Some(_)) => Err(ApiError::bad_request("`value` and `text` cannot be combined")),
+        (Some(_), Some(_)) => Err(ApiError::bad_request("`text` and `base64` cannot be combined")),
         (value, text) => Ok(value.map(|value| value.0).or(text.map(Into::into))),
     }
 }

@@ -29,7 +29,7 @@ use actix_web::http::{StatusCode, header};
 use actix_web::{HttpRequest, HttpResponse};
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
-use muster_api::kv::DEFAULT_PAGE;
+use muster_api::kv::{Consistency, DEFAULT_PAGE};
 use muster_api::watch::{
     Events, Progress, {self as json},
 };
@@ -47,7 +47,6 @@ use crate::http::error::ApiError;
 #[cfg(test)]
 use crate::http::openapi::{params, responses::*};
 use crate::http::query::{self, Query};
-use crate::http::response::Encoding;
 use crate::http::{begin_long_wait, caller, response};
 
 /// The default interval between `progress` events. It is short enough to stop proxies from closing the connection as
@@ -82,17 +81,17 @@ const RESET_ID: &str = "reset";
         ("prefix" = Option<String>, Query, description = "The keys with this prefix."),
         ("start" = Option<String>, Query, description = "The keys from this one on."),
         ("end" = Option<String>, Query, description = "The keys before this one."),
-        ("from" = Option<u64>, Query,
+        ("start_revision" = Option<u64>, Query,
             description = "The first revision, at most the latest plus one. Default: the next write."),
-        ("initial" = Option<bool>, Query, description = "Begin with the current values. Excludes `from` and `wait`."),
+        ("initial" = Option<bool>, Query, description = "Begin with the current values. Excludes `start_revision` and `wait`."),
         ("Last-Event-ID" = Option<String>, Header, nullable = false,
-            description = "Resume after the event with this `id`. It overrides `from`."),
+            description = "Resume after the event with this `id`. It overrides `start_revision`."),
         ("previous" = Option<bool>, Query, description = "Include the key before each change."),
         ("progress" = Option<String>, Query,
             description = "The time between two `progress` events, 100ms to 1m. Default: 10s."),
         ("wait" = Option<String>, Query,
             description = "A long poll: return JSON after the first events, or after this time (1m at most)."),
-        params::Freshness, params::Timeout, params::Text,
+        params::Freshness, params::Timeout,
     ),
     responses(
         (status = 200, description = "A stream of events. With `wait`, the first events as JSON.",
@@ -118,12 +117,12 @@ fn should_send_as_sse_event(error: &ApiError) -> bool {
 async fn start_watch(app: &Arc<AppState>, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     let mut query = Query::parse(request.query_string())?;
     let keys = take_watched_keys(&mut query)?;
-    let format = EventFormat { previous: query.take_bool("previous")?, encoding: query.take_encoding()? };
+    let with_previous = query.take_bool("previous")?;
     let wait = query.take_wait_duration("wait")?;
     let is_mirror = query.take_bool("initial")?;
-    let from = query.take_number("from")?;
+    let from = query.take_number("start_revision")?;
     let every = query.take_wait_duration("progress")?.unwrap_or(DEFAULT_PROGRESS);
-    let freshness = query.take_freshness()?;
+    let freshness = query.take_freshness(Consistency::Local)?;
     let timeout = query.take_timeout()?;
     query.reject_unknown_parameters()?;
     if every < MIN_PROGRESS {
@@ -131,7 +130,7 @@ async fn start_watch(app: &Arc<AppState>, request: &HttpRequest) -> Result<HttpR
     }
     let from = match is_mirror {
         true if from.is_some() || wait.is_some() => {
-            return Err(ApiError::bad_request("`initial` cannot be combined with `from` or `wait`"));
+            return Err(ApiError::bad_request("`initial` cannot be combined with `start_revision` or `wait`"));
         }
         true => None,
         false => revision_after_last_event_id(request)?.or(from),
@@ -147,7 +146,7 @@ async fn start_watch(app: &Arc<AppState>, request: &HttpRequest) -> Result<HttpR
     }
     if let Some(wait) = wait {
         let keys = watcher.keys().clone();
-        let polled = long_poll_events(app, request, watcher, format, began + wait).await;
+        let polled = long_poll_events(app, request, watcher, with_previous, began + wait).await;
         app.gate.check_read_access(&caller, &keys)?;
         return polled;
     }
@@ -163,7 +162,7 @@ async fn start_watch(app: &Arc<AppState>, request: &HttpRequest) -> Result<HttpR
         app: app.clone(),
         caller,
         watcher,
-        format,
+        with_previous,
         progress_interval: every,
         progress_at: began,
         client: request.peer_addr(),
@@ -251,7 +250,7 @@ async fn long_poll_events(
     app: &AppState,
     request: &HttpRequest,
     mut watcher: Watcher,
-    format: EventFormat,
+    with_previous: bool,
     until: Instant,
 ) -> Result<HttpResponse, ApiError> {
     let _permit = begin_long_wait(app, request)?;
@@ -281,8 +280,8 @@ async fn long_poll_events(
             {
                 return long_poll_response(app, request, Events { next: event.at.revision, events });
             }
-            bytes += encode_event_cached(app, request.peer_addr(), &event, format).len();
-            events.push(to_api_watch_event(&event, format));
+            bytes += encode_event_cached(app, request.peer_addr(), &event, with_previous).len();
+            events.push(to_api_watch_event(&event, with_previous));
         }
         // If the last revision is too large, return the earlier ones, or fail if there are none.
         if bytes > MAX_POLL_BYTES
@@ -307,7 +306,7 @@ struct SseStream {
     app: Arc<AppState>,
     caller: Caller,
     watcher: Watcher,
-    format: EventFormat,
+    with_previous: bool,
     /// The time between two `progress` events.
     progress_interval: Duration,
     progress_at: Instant,
@@ -370,7 +369,7 @@ impl SseStream {
 
         let mut parts = Vec::with_capacity(2 * page.items.len() + 2);
         for (key, found) in &page.items {
-            let event = response::to_api_event(key, found.modify_revision, Some(found), None, self.format.encoding);
+            let event = response::to_api_event(key, found.modify_revision, Some(found), None);
             let lines = app.event_budget.charge_shared_buffer_once(self.client, encode_sse_lines("put", &event).into());
             parts.extend([lines, self.end_event(None)]);
         }
@@ -416,7 +415,7 @@ impl SseStream {
         for (at, event) in events.iter().enumerate() {
             let revision = event.at.revision;
             let is_last = events.get(at + 1).map_or(revision <= progress, |next| next.at.revision > revision);
-            parts.push(encode_event_cached(&self.app, self.client, event, self.format).clone());
+            parts.push(encode_event_cached(&self.app, self.client, event, self.with_previous).clone());
             parts.push(self.end_event(is_last.then_some(revision)));
         }
         Ok(self.app.event_budget.assemble_message(self.client, &parts))
@@ -439,27 +438,20 @@ impl SseStream {
     }
 }
 
-/// What a client wants its events to contain.
-#[derive(Debug, Clone, Copy)]
-struct EventFormat {
-    previous: bool,
-    encoding: Encoding,
-}
-
-fn to_api_watch_event(event: &KeyEvent, format: EventFormat) -> json::Event {
-    let previous = if format.previous { event.previous.as_ref() } else { None };
+fn to_api_watch_event(event: &KeyEvent, with_previous: bool) -> json::Event {
+    let previous = if with_previous { event.previous.as_ref() } else { None };
     json::Event {
         expired: event.expired,
-        ..response::to_api_event(&event.key, event.at.revision, event.current.as_ref(), previous, format.encoding)
+        ..response::to_api_event(&event.key, event.at.revision, event.current.as_ref(), previous)
     }
 }
 
 /// Encodes the `event` and `data` lines of an event. The result is cached and shared by all watches.
-fn encode_event_cached<'a>(app: &AppState, client: RemoteAddr, event: &'a KeyEvent, format: EventFormat) -> &'a Bytes {
-    event.as_text[format.encoding as usize][usize::from(format.previous)].get_or_init(|| {
+fn encode_event_cached<'a>(app: &AppState, client: RemoteAddr, event: &'a KeyEvent, with_previous: bool) -> &'a Bytes {
+    event.as_text[usize::from(with_previous)].get_or_init(|| {
         let name = if event.current.is_some() { "put" } else { "delete" };
         app.event_budget
-            .charge_shared_buffer_once(client, encode_sse_lines(name, &to_api_watch_event(event, format)).into())
+            .charge_shared_buffer_once(client, encode_sse_lines(name, &to_api_watch_event(event, with_previous)).into())
     })
 }
 

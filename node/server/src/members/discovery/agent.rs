@@ -10,7 +10,7 @@ use log::{debug, info, warn};
 use muster_api::FailureKind;
 use muster_api::registry::{Registration, Seed};
 use muster_client::Error;
-use muster_client::http::{Credentials, Registry};
+use muster_client::{Credentials, Registry};
 use muster_common::tasks::join_all;
 use parking_lot::Mutex;
 use tokio::sync::watch;

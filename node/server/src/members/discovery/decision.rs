@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use log::warn;
 use muster_api::registry::{self, BootstrapRecord};
-use muster_client::http::{RecordOutcome, Registry};
+use muster_client::{RecordOutcome, Registry};
 use muster_common::tasks::join_all;
 use uuid::Uuid;
 

@@ -59,9 +59,7 @@ mod tests {
 
     #[test]
     fn members_reach_a_wiped_registry_before_it_offers_a_bootstrap() {
-        assert!(
-            muster_client::http::Registry::TIMEOUT + MAX_RETRY_DELAY < muster_registry::registrations::QUIET_PERIOD
-        );
+        assert!(muster_client::Registry::TIMEOUT + MAX_RETRY_DELAY < muster_registry::registrations::QUIET_PERIOD);
     }
 
     #[test]

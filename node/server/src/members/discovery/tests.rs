@@ -5,7 +5,7 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use muster_api::registry::{BootstrapRecord, Registration};
-use muster_client::http::{RecordOutcome, Registry};
+use muster_client::{RecordOutcome, Registry};
 use muster_registry::flags::Flags;
 use muster_registry::startup::{RunningRegistry, StartError};
 use muster_registry::store::StoreError;

@@ -210,8 +210,8 @@ impl Condition {
             Self::Always => true,
             Self::Exists => current.is_some(),
             Self::Absent => current.is_none(),
-            Self::ModifiedAt(revisions) => current.is_some_and(|revision| revisions.contains(&revision)),
-            Self::NotModifiedAt(revisions) => !current.is_some_and(|revision| revisions.contains(&revision)),
+            Self::ModifiedAt(revisions) => revisions.contains(&current.unwrap_or(0)),
+            Self::NotModifiedAt(revisions) => !revisions.contains(&current.unwrap_or(0)),
         }
     }
 }

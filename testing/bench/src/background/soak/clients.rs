@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use muster_client::http::Credentials;
+use muster_client::Credentials;
 use muster_client::{Client, Error};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout_at};
@@ -117,7 +117,12 @@ struct Worker {
 
 impl Worker {
     fn new(endpoints: &[String], credentials: &Credentials) -> Self {
-        let client = Client::builder().endpoints(endpoints).credentials(credentials.clone()).build().expect("a client");
+        let client = Client::builder()
+            .endpoints(endpoints)
+            .credentials(credentials.clone())
+            .consistency(muster_client::Consistency::Local)
+            .build()
+            .expect("a client");
         Self { client, endpoints: endpoints.to_vec(), credentials: credentials.clone(), watched: None }
     }
 
@@ -139,7 +144,7 @@ impl Worker {
                 Ok(3)
             }
             Activity::Lease => {
-                let lease = client.grant(LEASE_TTL).await?;
+                let lease = client.grant_lease(LEASE_TTL).await?;
                 client.put(format!("lease/{number}"), random_value(100)).lease(lease.id).await?;
                 Ok(2)
             }
@@ -167,8 +172,8 @@ impl Worker {
         self.endpoints.rotate_left(1);
         *self = Self::new(&self.endpoints, &self.credentials);
         let mut watch = match watched {
-            Some(revision) => self.client.watch(prefix).from(revision + 1).await?,
-            None => self.client.watch(prefix).await?,
+            Some(revision) => self.client.watch_prefix(prefix).start_revision(revision + 1).await?,
+            None => self.client.watch_prefix(prefix).await?,
         };
         let deadline = Instant::now() + WATCH_LIFETIME;
         while let Ok(Some(event)) = timeout_at(deadline, watch.next()).await {

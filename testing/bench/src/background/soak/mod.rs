@@ -15,7 +15,7 @@ use std::fs;
 use std::time::Duration;
 
 use clients::Clients;
-use muster_client::http::Credentials;
+use muster_client::Credentials;
 use muster_e2e::cli::{CommandOutput, muster_reading};
 use muster_e2e::{Cluster, Node, Plan, until};
 use resources::Resources;

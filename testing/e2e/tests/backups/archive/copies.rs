@@ -170,7 +170,7 @@ async fn a_clone_never_writes_to_the_archive_of_its_source() {
     clone.put("test-data", "1").await;
     clone.wait_for_status("a refusal", |status| status.error.is_some()).await;
     clone.run("archive resume").await;
-    assert!(clone.run("archive snapshot --timeout 3s").await.err.contains("has not replaced"));
+    assert!(clone.run("archive snapshot").await.exits(1).err.contains("has not replaced"));
     clone.cluster.nodes[0].stop().await;
     assert_eq!(it.objects(""), before);
 }

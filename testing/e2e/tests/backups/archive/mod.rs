@@ -180,7 +180,7 @@ async fn survives_a_failover_and_the_loss_of_all_disks(server: Option<&S3Server>
     it.cluster.nodes[0].stop().await;
     assert!(!it.restore("").await.exits(0).out.contains("the ring"), "this cluster has never used the ring");
     it.cluster.start_all().await;
-    assert_eq!(it.run("get color --linearizable").await.exits(0).out, "blue");
+    assert_eq!(it.run("get color").await.exits(0).out, "blue");
     let last = it.put("color", "black").await;
     it.wait_until_archived().await;
     assert_eq!(it.verified_revision("").await, last);

@@ -13,7 +13,7 @@ use muster_client::Client;
 use muster_client::api::ErrorCode;
 use muster_client::api::backup::{Summary, read_header};
 use muster_client::api::time::Time;
-use muster_client::http::{BackupError, BackupOptions};
+use muster_client::{BackupError, BackupOptions};
 use muster_common::archive::{AgeFlags, PointFlags, PurposeFlags, is_archive};
 use muster_common::checksum::Verifier;
 use muster_common::flags;
@@ -56,7 +56,7 @@ pub(crate) struct Backup {
 
     /// Without a quorum, save what the node can reach, and mark the file as possibly stale
     #[arg(long)]
-    stale: bool,
+    pub(crate) stale: bool,
 }
 
 /// Check a backup or an archive, and show what it holds
@@ -191,7 +191,10 @@ impl Backup {
 
     async fn download(&self, client: &Client, to: impl Write) -> Result<Summary, BackupError> {
         let to = Progress::wrap_stream("backing up", None, to);
-        client.backup_with(BackupOptions::default().without_ring(self.without_ring).allow_stale(self.stale), to).await
+        client
+            .admin()
+            .backup_with(BackupOptions::default().without_ring(self.without_ring).allow_stale(self.stale), to)
+            .await
     }
 }
 

@@ -15,7 +15,7 @@ pub(crate) struct ClusterClock {
 impl ClusterClock {
     /// Asks a node for the current time.
     pub(crate) async fn fetch(client: &Client) -> Result<Self, Error> {
-        let time_ms = client.status().await?.time_ms;
+        let time_ms = client.admin().status().await?.time_ms;
         Ok(Self { time_ms, read_at: Instant::now() })
     }
 

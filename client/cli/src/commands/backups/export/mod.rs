@@ -11,12 +11,13 @@ use clap::Args;
 use clock::ClusterClock;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use lines::{ExportedValue, KeyLine, LineWriter};
+use muster_client::Consistency;
 use muster_client::api::Key;
 use muster_client::api::kv::{MAX_PAGE, Value};
 use muster_client::api::lease::{LeaseId, lock_of};
 use muster_client::api::users::KeyspaceKind;
-use muster_client::http::{Entry, RingEntry};
 use muster_client::{Client, Error};
+use muster_client::{Entry, RingEntry};
 use muster_common::progress::Progress;
 
 use crate::commands::data::history::ReadRevisionArgs;
@@ -79,7 +80,7 @@ impl Export {
     async fn export_kv_keys(&self, client: &Client, file: &mut Output) -> Result<usize, Failure> {
         let mut skipped = 0;
         let clock = ClusterClock::fetch(client).await?;
-        let mut list = client.list(&self.prefix).linearizable().page_size(MAX_PAGE);
+        let mut list = client.list(&self.prefix).consistency(Consistency::Linearizable).page_size(MAX_PAGE);
         if let Some(revision) = self.as_of.resolve_revision(client).await? {
             list = list.revision(revision);
         }

@@ -20,7 +20,7 @@ use bytes::Bytes;
 use clap::Args;
 use futures_util::FutureExt;
 use leases::LeaseCopier;
-use muster_client::http::{Credentials, Source};
+use muster_client::{Credentials, Source};
 use muster_etcd_wire::messages::{
     DeleteRangeRequest, DeleteRangeResponse, Event, EventType, KeyValue, RangeRequest, RangeResponse, TxnRequest,
     TxnResponse, WatchCreateRequest, WatchRequest, WatchResponse,
@@ -124,7 +124,7 @@ impl Import {
         credentials.ca = self.etcd_ca.map(Source::File);
         let mut etcd = RetryingClient::for_etcd(self.from_etcd, credentials);
         let client = connect.build_client()?;
-        client.members().await?;
+        client.admin().members().await?;
         let mut muster = RetryingClient::for_muster(client.endpoints(), connect.load_credentials()?);
 
         // Before changing anything, check that etcd and Muster are different clusters, and that Muster is empty unless
@@ -149,7 +149,7 @@ impl Import {
 
         // Raise Muster's revision above etcd's, and delete its old keys and leases.
         let start = header_revision(&source);
-        client.raise_revision(start as u64 + REVISION_OFFSET).await?;
+        client.admin().raise_revision(start as u64 + REVISION_OFFSET).await?;
         let everything = DeleteRangeRequest { key: ALL_KEYS, range_end: ALL_KEYS, prev_kv: false };
         muster.call::<DeleteRangeResponse>(Method::DeleteRange, &everything).await?;
 

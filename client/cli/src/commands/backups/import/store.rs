@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use muster_client::http::{Credentials, Login};
+use muster_client::{Credentials, Login};
 use muster_etcd_wire::messages::{AuthenticateRequest, AuthenticateResponse};
 use muster_etcd_wire::{Client, Code, Message, Method, Stream};
 use tokio::time::{Instant, sleep, timeout};

@@ -12,10 +12,10 @@ use std::path::PathBuf;
 use bytes::Bytes;
 use clap::Args;
 use muster_client::Client;
+use muster_client::Entry;
 use muster_client::api::Key;
 use muster_client::api::kv::Value;
 use muster_client::api::txn::{Condition, Put, Relation};
-use muster_client::http::Entry;
 use serde_json::json;
 
 use self::source::{Filter, Source};
@@ -178,15 +178,15 @@ impl Apply {
     fn conditions(&self, guard: Guard, source: &Source, stored: &PrefixContents, changes: &[Change]) -> Vec<Condition> {
         let mut conditions = Vec::new();
         if guard >= Guard::Prefix {
-            let (prefix, revision) = (Some(self.prefix.clone()), Some(stored.revision + 1));
-            conditions.push(Condition { prefix, revision, is: Relation::Less, ..Condition::default() });
+            let (prefix, modify_revision) = (Some(self.prefix.clone()), Some(stored.revision + 1));
+            conditions.push(Condition { prefix, modify_revision, is: Relation::Less, ..Condition::default() });
         }
         // The condition on the prefix already keeps absent keys absent.
         let guarded = changes.iter().filter(|change| guard < Guard::Prefix || change.current.is_some());
         conditions.extend(guarded.map(Change::condition));
         if guard >= Guard::Files {
             let unchanged = stored.entries.iter().filter(|(name, entry)| source.files.get(*name) == Some(&entry.value));
-            conditions.extend(unchanged.map(|(_, it)| Condition::revision(&it.key, it.modify_revision)));
+            conditions.extend(unchanged.map(|(_, it)| Condition::modify_revision(&it.key, it.modify_revision)));
         }
         conditions.truncate(changes.len().max(batch::MAX_WRITES));
         conditions
@@ -256,7 +256,7 @@ impl Change {
 
     fn condition(&self) -> Condition {
         match &self.current {
-            Some(current) => Condition::revision(&self.key, current.modify_revision),
+            Some(current) => Condition::modify_revision(&self.key, current.modify_revision),
             None => Condition::absent(&self.key),
         }
     }

@@ -9,7 +9,7 @@ use std::{fs, io};
 use bytes::Bytes;
 use clap::Args;
 use glob::{MatchOptions, Pattern, PatternError};
-use muster_client::http::Entry;
+use muster_client::Entry;
 
 use super::git::IgnoredFiles;
 use crate::commands::configuration::PrefixContents;

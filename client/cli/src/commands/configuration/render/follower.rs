@@ -2,9 +2,11 @@
 
 use std::time::Duration;
 
+use futures_util::{StreamExt, TryStreamExt};
+use muster_client::Consistency;
 use muster_client::api::quantity::Span;
 use muster_client::api::{FailureKind, Key};
-use muster_client::http::{Cache, CacheError, Change, Snapshot};
+use muster_client::{Cache, CacheError, Change, Snapshot};
 use muster_client::{Client, Error};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
@@ -30,7 +32,7 @@ impl Follower {
         let mut reported = None;
         let mut refused_since = None;
         loop {
-            if let Ok(Change::Keys { snapshot, .. } | Change::ClusterReplaced { snapshot, .. }) =
+            if let Ok(Some(Change::Keys { snapshot, .. } | Change::ClusterReplaced { snapshot, .. })) =
                 timeout(CONTACT_CHECK_INTERVAL, changes.next()).await
             {
                 self.latest.send_replace(Some(snapshot));
@@ -68,8 +70,9 @@ impl Follower {
     async fn reconnect(&mut self) -> Result<Client, Error> {
         self.connect.reread_login();
         let client = self.connect.build_client()?;
-        let mut list = client.list(&self.prefix).linearizable().keys_only().page_size(1).await?;
-        let is_empty = list.next().await?.is_none();
+        let mut list =
+            client.list(&self.prefix).consistency(Consistency::Linearizable).keys_only().page_size(1).await?;
+        let is_empty = list.try_next().await?.is_none();
         // A cache refuses to follow a cluster that has lost its data, but a new cache would not notice the loss.
         let has_lost_data = self.latest.borrow().as_ref().is_some_and(|seen| {
             let is_same_cluster = seen.cluster_id() == client.cluster_id();

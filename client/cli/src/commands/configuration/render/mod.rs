@@ -17,9 +17,9 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use clap::Args;
+use muster_client::Snapshot;
 use muster_client::api::Key;
 use muster_client::api::quantity::Span;
-use muster_client::http::Snapshot;
 use rustix::process::Signal;
 use serde_json::json;
 use tokio::sync::watch;
@@ -30,7 +30,7 @@ use self::content::Templates;
 use self::directory::{Directory, Files};
 use self::follower::Follower;
 use super::{PrefixContents, directory_prefix_parser};
-use crate::child::{self, KILL_GRACE_PERIOD, SupervisedCommand, TerminationSignals};
+use crate::child::{self, Grace, KILL_GRACE_PERIOD, SupervisedCommand, TerminationSignals};
 use crate::connect::ConnectOptions;
 use crate::failure::{Failure, Status};
 use crate::output::{self, Format};
@@ -286,11 +286,13 @@ impl Renderer {
         let prepare = |command: &mut Command| {
             command.env("MUSTER_RENDER_DIR", version).stdin(Stdio::null());
         };
-        let mut running = SupervisedCommand::start(&["/bin/sh".into(), "-c".into(), command.into()], prepare)?;
+        let grace = Grace { orderly: KILL_GRACE_PERIOD, if_killed: KILL_GRACE_PERIOD };
+        let mut running = SupervisedCommand::start(&["/bin/sh".into(), "-c".into(), command.into()], grace, prepare)?;
         running.spares_daemons = true;
         let limit = self.options.command_timeout;
         let ended = timeout(limit.0, running.wait(&mut self.signals)).await;
         self.stop_signal = self.stop_signal.or(running.signal);
+        running.finish(&mut self.signals).await;
         let problem = match ended {
             Ok(Ok(status)) if status.success() => return Ok(()),
             Ok(status) => format!("failed ({})", status?),

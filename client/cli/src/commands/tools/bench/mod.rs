@@ -10,9 +10,9 @@ use std::time::{Duration, Instant};
 use clap::{Args, ValueEnum};
 use indicatif::{ProgressBar, ProgressStyle};
 use muster_client::Client;
+use muster_client::Credentials;
 use muster_client::api::quantity::{Size, Span};
 use muster_client::api::session::Session;
-use muster_client::http::Credentials;
 use muster_common::flags::parse_positive_count;
 use muster_load::Load;
 use report::Report;
@@ -40,7 +40,7 @@ const BUILD_ADVICE: &str = "for meaningful results, use `cargo build --profile d
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   muster bench
-  muster bench --mix read --consistency linearizable --connections 32
+  muster bench --mix read --consistency local --connections 32
   muster bench --duration 1m -o json
 
 Run it on a separate machine: on a node's machine, it takes processor time from the node.
@@ -90,9 +90,9 @@ pub(crate) enum Mix {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Consistency {
     /// From the node's own copy
-    #[default]
     Local,
     /// Confirmed by a quorum
+    #[default]
     Linearizable,
 }
 
@@ -138,7 +138,7 @@ impl Bench {
 
     /// Builds the benchmark plan from the flags and the nodes that this machine can reach.
     async fn build_plan(&self, client: &Client, credentials: &Credentials) -> Result<BenchPlan, Failure> {
-        client.members().await?;
+        client.admin().members().await?;
         let views = query_all_nodes(client, []).await;
         let scheme = credentials.scheme(client.endpoints().first().map(String::as_str));
         let login = credentials.login.as_ref().map(|login| format!("Authorization: {}\r\n", login.authorization()));

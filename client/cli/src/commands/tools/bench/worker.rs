@@ -4,9 +4,9 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use muster_client::Credentials;
 use muster_client::api::session::{PARAMETER, Session, Ticket};
 use muster_client::api::{ErrorBody, ErrorCode};
-use muster_client::http::Credentials;
 use muster_load::{Connection, Outcome, Worker, http};
 use tokio::time::timeout;
 
@@ -76,7 +76,7 @@ impl BenchPlan {
 
     fn encode_get(&self, key: u64, request: &mut Vec<u8>) {
         let query = match self.consistency {
-            Consistency::Local => "",
+            Consistency::Local => "?consistency=local",
             Consistency::Linearizable => "?consistency=linearizable",
         };
         http::encode_get_request(request, format_args!("/kv/muster-bench%2F{key:08}{query}"), &self.headers);

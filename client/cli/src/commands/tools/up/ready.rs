@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressStyle};
 use muster_client::Client;
-use muster_client::http::Registry;
+use muster_client::Registry;
 
 use super::layout::ClusterSpec;
 use super::process::{self, Child};
@@ -61,7 +61,7 @@ async fn poll_until_ready(layout: &ClusterSpec, show: bool) -> Result<Vec<String
             waiting.push("the registry".to_owned());
         }
         for (name, client) in &nodes {
-            match client.readiness().await {
+            match client.admin().readiness().await {
                 Ok(health) if health.ok => {}
                 // A node that has left its cluster never becomes ready, so do not wait for it.
                 Ok(health) if health.has_left_cluster() => left.push((*name).to_owned()),

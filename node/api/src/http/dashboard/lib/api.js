@@ -1,6 +1,6 @@
 // Calls the HTTP API of the node that served the page.
 
-import { toHex } from "./bytes.js";
+import { parseJson, toHex } from "./bytes.js";
 
 const DEFAULT_TIMEOUT_MS = 8000;
 
@@ -26,6 +26,10 @@ export async function request(path, options) {
       }
     });
   }
+  // The dashboard matters most during an outage, so it reads the node's own copy, and says if that may be stale.
+  if (!options?.method && /^\/(kv|history)\b/.test(path)) {
+    path += `${path.includes("?") ? "&" : "?"}consistency=local`;
+  }
   // With this header, the node notices if a proxy has turned the path into that of another key, or dropped the query.
   const headers = { ...options?.headers, "Muster-Path": path };
   if (clusterId) {
@@ -35,6 +39,9 @@ export async function request(path, options) {
   // A relative URL would inherit any password in the page's URL, and `fetch` rejects URLs with credentials.
   const response = await fetch(location.origin + path, { signal, ...options, headers });
   clusterId ??= response.headers.get("Muster-Cluster");
+  if (response.headers.has("Muster-Staleness-Ms")) {
+    document.getElementById("stale").hidden = response.headers.has("Muster-Leader");
+  }
   if (!response.ok) {
     const body = await response.json();
     throw new ApiError(response.status, body.error);
@@ -44,7 +51,7 @@ export async function request(path, options) {
 
 export async function requestJson(path, options) {
   const response = await request(path, options);
-  return response.json();
+  return parseJson(await response.text());
 }
 
 /** Appends a query to a path. Parameters are byte strings, numbers or `true`. Falsy parameters are left out. */

@@ -3,11 +3,11 @@
 
 const PREVIEW_CHARACTERS = 80;
 
-/** This much base64 decodes to more than PREVIEW_CHARACTERS, even if each character takes four bytes. */
-const PREVIEW_BASE64_LENGTH = 440;
+/** These bytes have more than PREVIEW_CHARACTERS, even if each character takes four. */
+const PREVIEW_BYTES = 330;
 
 export function encodeUtf8(text) {
-  return String.fromCharCode(...new TextEncoder().encode(text));
+  return Array.from(new TextEncoder().encode(text), (byte) => String.fromCharCode(byte)).join("");
 }
 
 /** Returns the text in a byte string, or null if it is not valid UTF-8. */
@@ -24,6 +24,17 @@ export function parseKey(key) {
   return typeof key === "string" ? encodeUtf8(key) : atob(key.base64);
 }
 
+/** Parses a JSON response. Each version of a key that has `text` or `base64` gets that as the byte string `value`. */
+export function parseJson(json) {
+  return JSON.parse(json, (_, it) => {
+    const isVersion = it?.modify_revision !== undefined || it?.content_type !== undefined;
+    if (isVersion && (it.text ?? it.base64) !== undefined) {
+      it.value = it.text === undefined ? atob(it.base64) : encodeUtf8(it.text);
+    }
+    return it;
+  });
+}
+
 export function toUint8Array(bytes) {
   return Uint8Array.from(bytes, (byte) => byte.charCodeAt(0));
 }
@@ -37,9 +48,9 @@ export function printable(bytes) {
   return decodeUtf8(bytes) ?? bytes.replace(/[^ -~]/g, (byte) => `\\x${toHex(byte)}`);
 }
 
-/** Returns the first characters of a base64-encoded value. */
-export function previewValue(base64) {
-  const bytes = atob((base64 ?? "").slice(0, PREVIEW_BASE64_LENGTH));
+/** Returns the first characters of a value. */
+export function previewValue(value) {
+  const bytes = (value ?? "").slice(0, PREVIEW_BYTES);
   const text = new TextDecoder().decode(toUint8Array(bytes));
   return text.length > PREVIEW_CHARACTERS ? `${text.slice(0, PREVIEW_CHARACTERS)}…` : text;
 }

@@ -14,7 +14,7 @@ const MAX_DIFF_LINES = 2000;
 const DIFF_CONTEXT_LINES = 3;
 
 export function formatValue(version) {
-  const bytes = atob(version.value ?? "");
+  const bytes = version.value ?? "";
   const text = decodeUtf8(bytes);
   if (text !== null) {
     return indentJson(text);
@@ -47,7 +47,7 @@ export function renderDiff(before, after) {
     return small("The value is the same.");
   }
   // Compare the bytes if formatting would hide a change, as it does with the end of a binary value or spaces in JSON.
-  const values = [before, after].map((version) => atob(version.value ?? ""));
+  const values = [before, after].map((version) => version.value ?? "");
   const texts = [before, after].map(formatValue);
   const comparesBytes = texts[0] === texts[1] || values.some((bytes) => decodeUtf8(bytes) === null);
   const [oldLines, newLines] = (comparesBytes ? values : texts).map((value) => (value ? value.split("\n") : []));

@@ -26,15 +26,15 @@ export function keyEditor(target, version) {
 /** Returns a button that brings back the last version of a deleted key. */
 export function restoreButton(target, version) {
   const errorArea = div("");
-  const restore = button("Restore", () => saveValue(target, version, toUint8Array(atob(version.value)), errorArea));
+  const restore = button("Restore", () => saveValue(target, version, toUint8Array(version.value), errorArea));
   const note = version.lease && small("The key had a lease or a TTL. It comes back without one.");
   return [div("tools", restore, note), errorArea];
 }
 
 function describeVersion({ key, otherSiblings = [] }, version) {
-  const bytes = atob(version.value);
+  const bytes = version.value;
   // Count what /usage counts, so that the key has the same size here as in the listings.
-  const size = otherSiblings.reduce((sum, other) => sum + atob(other.value ?? "").length, key.length + bytes.length);
+  const size = otherSiblings.reduce((sum, other) => sum + (other.value ?? "").length, key.length + bytes.length);
   const details = [`${formatSize(size)} of name and ${otherSiblings.length > 0 ? "values" : "value"}`];
   if (decodeUtf8(bytes) === null) {
     details.push("binary");
@@ -51,7 +51,7 @@ function describeVersion({ key, otherSiblings = [] }, version) {
 }
 
 function showEditForm(target, version, content, errorArea) {
-  const bytes = atob(version?.value ?? "");
+  const bytes = version?.value ?? "";
   const text = decodeUtf8(bytes);
   // A textarea would alter binary data and carriage returns, so such values can only be saved unchanged.
   const readOnly = text === null || text.includes("\r");

@@ -152,7 +152,7 @@ export function valuePreview(keyspace, key, signal) {
     if (response.headers.get("Content-Length") > MAX_PREVIEW_BYTES) {
       return response.body.cancel();
     }
-    preview.textContent = previewValue(btoa(String.fromCharCode(...new Uint8Array(await response.arrayBuffer()))));
+    preview.textContent = previewValue(String.fromCharCode(...new Uint8Array(await response.arrayBuffer())));
   };
   // The key's own page explains any error.
   load().catch(() => {});

@@ -85,7 +85,7 @@ async function* findDeletedKeys(prefix) {
 
 async function pollHistory(prefix, from) {
   try {
-    return await requestJson(withQuery("/watch", { prefix, from, previous: true, wait: "100ms" }));
+    return await requestJson(withQuery("/watch", { prefix, start_revision: from, previous: true, wait: "100ms" }));
   } catch (error) {
     if (error.oldestRevision > from) {
       return { events: [], next: error.oldestRevision };

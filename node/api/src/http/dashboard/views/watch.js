@@ -1,7 +1,7 @@
 // A live list of the changes under a prefix of /kv.
 
 import { withQuery } from "../lib/api.js";
-import { parseKey, previewValue } from "../lib/bytes.js";
+import { parseJson, parseKey, previewValue } from "../lib/bytes.js";
 import { button, element, loadEvery, section, setChildren, span, table } from "../lib/dom.js";
 import { keyLink, prefixForm } from "../lib/navigation.js";
 
@@ -40,7 +40,7 @@ class Watch {
   }
 
   #handleChange(message) {
-    const event = JSON.parse(message.data);
+    const event = parseJson(message.data);
     this.events.unshift({ ...event, value: previewValue(event.value) });
     if (this.events.length > MAX_EVENTS) {
       this.events.pop();
