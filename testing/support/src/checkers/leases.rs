@@ -77,8 +77,9 @@ pub fn check(record: &Record) -> Vec<String> {
             uses.iter().filter(|done| done.reply == Reply::Gone && done.began > started).map(|done| done.ended);
         let seen = deleted.get(key.as_str()).copied();
         let earliest_end = if lease_of(done).is_some() { deadline(record, started) } else { started + LIFE };
+        // The simulation's clock has whole milliseconds. Its recorder adds microseconds only to order the events.
         if let Some(ended) = refused.chain(seen.filter(|at| !is_released(*at))).min()
-            && ended < earliest_end
+            && ended / 1_000 < earliest_end / 1_000
         {
             wrong.push(format!("the lease of {key} had ended at {ended}, although it had time until {earliest_end}"));
         }
