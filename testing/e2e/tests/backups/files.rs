@@ -178,7 +178,7 @@ async fn a_snapshot_of_etcd_is_restored_with_its_users() {
 
     // A file that etcdctl saves from Muster can be restored too.
     etcdctl(&url, &["--user", "root:secret", "snapshot", "save", &file]).await.exits(0);
-    muster(&["restore", &file, "--data-dir", &format!("{data}-again")]).await.exits(0);
+    muster(&["restore", &file, "--clone", "--data-dir", &format!("{data}-again")]).await.exits(0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -478,7 +478,7 @@ async fn a_survivor_makes_stale_backups_that_evict_no_others() {
     etcdctl(&url, &["snapshot", "save", &snapshot]).await.exits(0);
     assert_eq!(muster(&["verify", &snapshot, "-o", "json"]).await.exits(0).json()["stale"], true);
     let mut restored = Plan::new(1).without_registry().lay();
-    muster(&["restore", &snapshot, "--data-dir", restored.nodes[0].dir().to_str().unwrap()]).await.exits(0);
+    muster(&["restore", &snapshot, "--clone", "--data-dir", restored.nodes[0].dir().to_str().unwrap()]).await.exits(0);
     restored.start_all().await;
     assert_eq!(restored.everything(0, "k").await["k"], b"v");
 }

@@ -332,9 +332,10 @@ async fn two_restores_of_the_same_file_report_each_other() {
     start_one_cluster(&mut cluster, "saved").await;
 
     // A majority of the first attempt returns.
-    let join = cluster.nodes[0].peer().to_string();
-    for kept in first_attempt {
-        let node = add_node(&mut cluster, own_loopback(), &join);
+    let addresses = [own_loopback(), own_loopback()];
+    let join = format!("{},{}:8051", cluster.nodes[0].peer(), addresses[0]);
+    for (kept, address) in first_attempt.into_iter().zip(addresses) {
+        let node = add_node(&mut cluster, address, &join);
         fs::rename(kept, cluster.nodes[node].dir()).unwrap();
         cluster.nodes[node].start().await;
     }

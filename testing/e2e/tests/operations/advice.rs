@@ -59,12 +59,12 @@ async fn the_advice_of_recover_keeps_the_ring_data_of_all_survivors() {
     cluster.nodes[0].start().await;
     succeed(&cluster, "wait leader").await;
 
-    // One disk is lost. The other nodes start unchanged, and give the same advice.
+    // One disk is lost. The other nodes start unchanged, are fenced, and then need no flag.
     for node in &mut cluster.nodes[1..4] {
         node.start().await;
-        eventually(command, LATER, async || node.process.has_logged(command).then_some(())).await;
+        eventually("a fence", LATER, async || node.process.has_logged("run `muster-node rejoin`").then_some(())).await;
         node.stop().await;
-        run_in(node.dir(), &["rejoin", "--even-if-no-quorum"]).await.exits(0);
+        run_in(node.dir(), &["rejoin"]).await.exits(0);
         node.start().await;
     }
     wait_for_ring(&cluster, |ring| ring.nodes.iter().all(|node| node.alive || node.name == "n5")).await;

@@ -182,11 +182,10 @@ async fn a_drill_yields_to_production_that_has_returned_even_if_the_archive_is_e
     it.cluster.nodes[0].stop().await;
     let mut drill = it.lay_copy();
     drill.restore("").await.exits(0);
-    for side in [&mut drill, &mut it] {
-        side.cluster.start_all().await;
-        side.wait_for_log("archived a snapshot").await;
-        side.cluster.nodes[0].stop().await;
-    }
+    it.cluster.start_all().await;
+    it.put("returned", "1").await;
+    it.wait_until_archived().await;
+    it.cluster.nodes[0].stop().await;
     for is_emptied in [false, true] {
         if is_emptied {
             std::fs::remove_dir_all(&it.url).and_then(|()| std::fs::create_dir(&it.url)).unwrap();

@@ -298,7 +298,10 @@ impl Mover {
 async fn run_slot_moves(moves: Vec<impl Future<Output = Result<bool, StateError>>>) -> bool {
     let results: Vec<_> = stream::iter(moves).buffer_unordered(MAX_CONCURRENT_SLOTS).collect().await;
     let result = results.into_iter().try_fold(true, |is_complete, result| result.map(|is_done| is_complete && is_done));
-    warnings::track_task("move a ring slot", &result);
+    // A node that must not use its ring files, such as a fenced one, has already said why.
+    if !matches!(result, Err(StateError::RingOutdated)) {
+        warnings::track_task("move a ring slot", &result);
+    }
     result.unwrap_or(false)
 }
 
