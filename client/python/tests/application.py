@@ -14,9 +14,9 @@ from muster_client import AsyncClient, Client
 client = Client()
 config = client.cache("config/")
 config.ready()
-lock = client.lock("counter")
+lock = client.new_lock("counter")
 async_client = AsyncClient()
-async_lock = async_client.lock("counter")
+async_lock = async_client.new_lock("counter")
 
 
 def ping() -> str:

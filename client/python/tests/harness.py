@@ -36,7 +36,7 @@ def wait_until(condition: Callable[[], T | None]) -> T:
 
 def hold(client: Client, name: str, **options: Any) -> HeldLock:
     """Acquires a lock outside of a `with` block."""
-    lock = client.lock(name, **options)
+    lock = client.new_lock(name, **options)
     assert lock.acquire()
     return lock.held
 

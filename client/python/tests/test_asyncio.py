@@ -38,7 +38,7 @@ def test_the_whole_api(node: Server, key: str) -> None:
 def test_tasks_share_a_lock_although_some_are_cancelled(node: Server, key: str) -> None:
     async def main() -> None:
         async with AsyncClient(node.address, timeout=TIMEOUT) as client:
-            lock = client.lock(key, ttl=600)
+            lock = client.new_lock(key, ttl=600)
 
             async def increment() -> None:
                 async with lock:
@@ -53,7 +53,7 @@ def test_tasks_share_a_lock_although_some_are_cancelled(node: Server, key: str) 
             assert [entry.text async for entry in client.list(key)] == ["5"]
 
             with pytest.raises(TypeError):
-                await client.lock(key)  # type: ignore[misc]
+                await client.new_lock(key)  # type: ignore[misc]
 
     asyncio.run(main())
 
@@ -96,7 +96,7 @@ def test_a_cancelled_acquisition_leaves_no_lock_behind(node: Server, key: str) -
                 if not acquiring.cancel():
                     break
                 await asyncio.wait([acquiring])
-                async with client.lock(key, wait=TIMEOUT):
+                async with client.new_lock(key, wait=TIMEOUT):
                     delay *= 1.3
             await acquiring.result().release()
 
@@ -106,7 +106,7 @@ def test_a_cancelled_acquisition_leaves_no_lock_behind(node: Server, key: str) -
 def test_a_lock_that_was_granted_but_not_yet_reported_is_released(client: Client, node: Server, key: str) -> None:
     async def main() -> None:
         async with AsyncClient(node.address, timeout=TIMEOUT) as cancelled:
-            acquiring = asyncio.ensure_future(cancelled.lock(key, ttl=600).acquire())
+            acquiring = asyncio.ensure_future(cancelled.new_lock(key, ttl=600).acquire())
             await asyncio.sleep(0)
             # This blocks the event loop, so the task cannot learn that it has the lock.
             wait_until(lambda: client.holder(key))
@@ -173,7 +173,7 @@ def test_closing_the_client_does_not_look_like_a_cancellation(node: Server, monk
 
 def test_an_async_loss_callback_is_rejected_because_it_would_never_run() -> None:
     with pytest.raises(TypeError, match="async function"):
-        AsyncClient().lock("l", on_lost=asyncio.Event().wait)
+        AsyncClient().new_lock("l", on_lost=asyncio.Event().wait)
 
 
 def test_the_loss_callback_runs_in_the_event_loop(node: Server, key: str) -> None:
@@ -193,7 +193,7 @@ def test_the_loss_callback_runs_in_the_event_loop(node: Server, key: str) -> Non
 @pytest.mark.slow
 def test_renewals_continue_while_the_event_loop_is_blocked(node: Server, key: str) -> None:
     async def main() -> None:
-        async with AsyncClient(node.address, timeout=TIMEOUT) as client, client.lock(key, ttl=3) as lock:
+        async with AsyncClient(node.address, timeout=TIMEOUT) as client, client.new_lock(key, ttl=3) as lock:
             time.sleep(7)  # noqa: ASYNC251
             assert (await client.txn(when=[lock.fencing_condition])).succeeded
 

@@ -17,10 +17,10 @@ client = Client()
 def test_held_and_awaited_locks_leave_connections_for_renewals(node: Server, key: str) -> None:
     program = f"""{START}
 def take_turn(number):
-    with client.lock({key!r} + str(number), ttl=6):
+    with client.new_lock({key!r} + str(number), ttl=6):
         pass
 
-locks = [client.lock({key!r} + str(number), ttl=6) for number in range(90)]
+locks = [client.new_lock({key!r} + str(number), ttl=6) for number in range(90)]
 assert all(lock.acquire() for lock in locks)
 with ThreadPoolExecutor(70) as pool:
     turns = pool.map(take_turn, range(70))

@@ -45,7 +45,7 @@ from muster_client import Client, UnavailableError
 
 KEY = os.environ["KEY"]
 clients = [Client(), Client(os.environ["MUSTER_ENDPOINT"]), Client(trust_env=False), Client("localhost:8050")]
-lock = clients[0].lock(KEY)
+lock = clients[0].new_lock(KEY)
 cache = clients[0].cache(KEY)
 cache.ready(60)
 worker = ThreadPoolExecutor(1)

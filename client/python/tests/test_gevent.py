@@ -30,7 +30,7 @@ with client.watch_prefix(key) as events:
     print(next(events).entry.text)
 
 lost = gevent.event.AsyncResult()
-lock = client.lock(key, on_lost=lambda: lost.set((client.holder(key), gevent.get_hub())))
+lock = client.new_lock(key, on_lost=lambda: lost.set((client.holder(key), gevent.get_hub())))
 lock.acquire()
 client.delete(lock.held.key)
 assert lost.get(timeout=60) == (None, gevent.get_hub())
@@ -45,7 +45,7 @@ print(Client({secured[0].address!r}, profile={str(secured[1])!r}, attempt_timeou
 def test_renewals_continue_while_a_greenlet_computes(node: Server, key: str) -> None:
     program = f"""{PATCH + USE}
 import time
-with Client().lock({key!r}, ttl=3):
+with Client().new_lock({key!r}, ttl=3):
     until = time.monotonic() + 5
     while time.monotonic() < until:
         pass

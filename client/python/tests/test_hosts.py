@@ -79,7 +79,7 @@ def test_an_application_survives_a_leader_kill(host: str, servers: Servers, tmp_
         assert [int(entry.value) for entry in client.list("counter", consistency="linearizable")] == [len(responses)]
 
 
-@pytest.mark.parametrize("call", ["lock('l').acquire()", "register('k', 'v')"])
+@pytest.mark.parametrize("call", ["new_lock('l').acquire()", "register('k', 'v')"])
 def test_uwsgi_has_no_thread_until_it_has_forked(node: Server, call: str) -> None:
     program = f"""
 import os, muster_client

@@ -28,7 +28,7 @@ def test_threads_exclude_each_other_with_rising_tokens(client: Client, key: str)
     tokens: list[int] = []
 
     def increment(_: int) -> None:
-        with client.lock(key, ttl=60) as lock:
+        with client.new_lock(key, ttl=60) as lock:
             tokens.append(lock.token)
             entry = client.get(key)
             client.put(key, str(int(entry.value) + 1 if entry else 1))
@@ -40,7 +40,7 @@ def test_threads_exclude_each_other_with_rising_tokens(client: Client, key: str)
 
 
 def test_a_lock_that_was_not_acquired_fails_when_it_is_used(client: Client, key: str) -> None:
-    lock: Any = client.lock(key)
+    lock: Any = client.new_lock(key)
     for name in ("token", "check", "lost", "fencing_condition"):
         assert not hasattr(lock, name)
     for use in (lock.release, lambda: lock.held):
@@ -61,7 +61,7 @@ def test_a_campaign_cannot_be_entered_twice(client: Client, key: str) -> None:
 
 
 def test_threads_share_a_lock(client: Client, key: str) -> None:
-    shared = client.lock(key, ttl=60)
+    shared = client.new_lock(key, ttl=60)
     assert client.holder(key) is None
 
     def increment(_: int) -> None:
@@ -76,8 +76,8 @@ def test_threads_share_a_lock(client: Client, key: str) -> None:
 
 
 def test_a_lock_is_acquired_like_a_threading_lock(client: Client, key: str) -> None:
-    shared = client.lock(key, ttl=60, wait=0)
-    with client.lock(key, ttl=60):
+    shared = client.new_lock(key, ttl=60, wait=0)
+    with client.new_lock(key, ttl=60):
         assert not shared.acquire(blocking=False)
         with pytest.raises(LockHeldError), shared:
             pass
@@ -93,8 +93,8 @@ def test_a_lock_is_acquired_like_a_threading_lock(client: Client, key: str) -> N
 
 
 def test_a_timeout_leaves_the_queue(client: Client, key: str) -> None:
-    with client.lock(key, ttl=60, value="me") as lock:
-        with pytest.raises(LockHeldError), client.lock(key, wait=0.1):
+    with client.new_lock(key, ttl=60, value="me") as lock:
+        with pytest.raises(LockHeldError), client.new_lock(key, wait=0.1):
             pass
         holder = client.holder(key)
         assert holder
@@ -157,7 +157,7 @@ def test_the_loss_is_reported_before_the_next_holder_although_renewals_hang(
     was_called = threading.Event()
     lock = hold(proxied, key, ttl=5, on_lost=was_called.set)
     proxy.is_dropping_requests = True
-    with client.lock(key, ttl=60):
+    with client.new_lock(key, ttl=60):
         assert was_called.is_set()
         assert lock.lost.is_set()
     proxy.is_dropping_requests = False
@@ -167,7 +167,7 @@ def test_the_loss_is_reported_before_the_next_holder_although_renewals_hang(
 
 @pytest.mark.slow
 def test_renewals_continue_while_the_thread_is_busy(client: Client, key: str) -> None:
-    with client.lock(key, ttl=3) as lock:
+    with client.new_lock(key, ttl=3) as lock:
         until = time.monotonic() + 7
         while time.monotonic() < until:
             pass
@@ -187,7 +187,7 @@ lock.check()
         assert process.stdout
         assert process.stdout.readline() == "held\n"
         process.send_signal(signal.SIGSTOP)
-        with client.lock(key):
+        with client.new_lock(key):
             process.send_signal(signal.SIGCONT)
             assert "LockLostError" in process.communicate("\n")[1]
 
@@ -195,7 +195,7 @@ lock.check()
 @pytest.mark.slow
 def test_a_waiter_whose_lease_is_revoked_queues_again(client: Client, node: Server) -> None:
     with ThreadPoolExecutor() as pool:
-        with client.lock("requeue", ttl=60) as first:
+        with client.new_lock("requeue", ttl=60) as first:
             waiter = pool.submit(hold, client, "requeue")
             [queued] = wait_until(lambda: [entry for entry in client.list("_locks/requeue/") if entry.key != first.key])
             run_muster("-e", node.address, "lease", "revoke", str(queued.lease))
@@ -206,7 +206,7 @@ def test_a_waiter_whose_lease_is_revoked_queues_again(client: Client, node: Serv
 @pytest.mark.slow
 def test_a_lock_survives_a_frozen_leader(servers: Servers) -> None:
     nodes = servers.start_nodes(3)
-    with Client([node.address for node in nodes], timeout=TIMEOUT) as client, client.lock("l", ttl=10) as lock:
+    with Client([node.address for node in nodes], timeout=TIMEOUT) as client, client.new_lock("l", ttl=10) as lock:
         with find_leader(nodes).paused():
             assert not lock.lost.wait(12)
             assert client.txn(when=[lock.fencing_condition]).succeeded
@@ -214,7 +214,7 @@ def test_a_lock_survives_a_frozen_leader(servers: Servers) -> None:
 
 def test_a_new_holder_sees_the_writes_of_the_previous_holder(client: Client, proxied: Client, key: str) -> None:
     with ThreadPoolExecutor() as pool:
-        with client.lock(key, ttl=60):
+        with client.new_lock(key, ttl=60):
             waiter = pool.submit(hold, proxied, key, ttl=60)
             wait_until(lambda: len(list(client.list(f"_locks/{key[:-1]}"))) == 2)
             written = client.put(key, "a")
@@ -247,7 +247,7 @@ def test_a_dropped_lock_is_logged_and_stays_held(client: Client, key: str, caplo
 
 
 def test_a_lock_stands_in_for_a_threading_lock(client: Client, key: str) -> None:
-    shared = client.lock(key)
+    shared = client.new_lock(key)
     assert shared.acquire(True, -1)
     assert shared.locked()
     shared.release()

@@ -307,11 +307,11 @@ def test_a_lock_that_does_not_wait_ends_within_one_attempt(servers: Servers) -> 
     with Client(survivor.address, timeout=TIMEOUT) as client:
         started = time.monotonic()
         with pytest.raises(UnavailableError, match="leader"):
-            client.lock("k", wait=0).acquire()
+            client.new_lock("k", wait=0).acquire()
         with pytest.raises(UnavailableError):
             client.election("k").campaign("me", wait=0)
         with pytest.raises(UnavailableError):
-            client.lock("k").acquire(blocking=False)
+            client.new_lock("k").acquire(blocking=False)
         with pytest.raises(subprocess.CalledProcessError):
             run_muster("-e", survivor.address, "lock", "k", "--wait", "0s", "--", "true")
         assert time.monotonic() - started < 4 * 3
@@ -362,7 +362,7 @@ def test_the_proxies_of_the_manual(program: str, servers: Servers, tmp_path: Pat
                 assert [next(events).key, next(events).key] == [key, key]
         wait_until(lambda: http_get(address, "/cluster/members")[1].count(b'"voter"') == 2)
         nodes[0].kill()
-        with client.lock("jobs//x", ttl=60) as lock:
+        with client.new_lock("jobs//x", ttl=60) as lock:
             assert lock.key.startswith("_locks/jobs%2F%2Fx/")
 
 
@@ -371,7 +371,7 @@ def test_a_proxy_cannot_turn_a_key_into_another(program: Program, node: Server, 
         assert program.put(f"{key}ä %41?", endpoint=address) == ""
         for changed in (f"{key}/a", f"sessions/../{key}", "../unknown", f"../d/{key}"):
             assert "a proxy has changed the path" in program.put(changed, endpoint=address)
-            for call in (client.get, client.delete, lambda name: client.lock(name).acquire(), client.ring.siblings):
+            for call in (client.get, client.delete, lambda name: client.new_lock(name).acquire(), client.ring.siblings):
                 with pytest.raises(RefusedError, match="a proxy has changed the path"):
                     call(changed)
         assert [entry.key for entry in client.list(key)] == [f"{key}ä %41?"]

@@ -13,7 +13,7 @@ import os, sys
 from muster_client import Client, ClosedError
 
 key = {key!r}
-with Client() as client, client.lock(key, ttl=60) as lock, client.register(key + "service", "a", ttl=60):
+with Client() as client, client.new_lock(key, ttl=60) as lock, client.register(key + "service", "a", ttl=60):
     with client.watch_key(key) as events, client.cache(key) as cache:
         cache.wait_for(client.put(key, "same").revision)
         child = os.fork()
@@ -43,7 +43,7 @@ from muster_client import Client, ClosedError
 
 client = Client(attempt_timeout=60)
 lock = client.election({key!r}).campaign("", ttl=60)
-shared = client.lock({key!r} + "shared", ttl=60)
+shared = client.new_lock({key!r} + "shared", ttl=60)
 with shared as held:
     if (child := os.fork()) == 0:
         assert not shared.acquire(blocking=False)
@@ -85,7 +85,7 @@ import os, sys
 from muster_client import Client
 
 client = Client()
-client.lock({key!r}, ttl=2).acquire()
+client.new_lock({key!r}, ttl=2).acquire()
 if os.fork() == 0:
     client.get("any")
     print("forked")
@@ -106,12 +106,12 @@ from muster_client import Client
 signal.signal(signal.SIGINT, signal.default_int_handler)
 client = Client()
 try:
-    client.lock("interrupted", ttl=600).acquire()
+    client.new_lock("interrupted", ttl=600).acquire()
 except KeyboardInterrupt:
     print(client.holder("interrupted").value)
     os._exit(0)
 """
-    with client.lock("interrupted", ttl=60, value="first"), python_process(node.address, "-c", program) as process:
+    with client.new_lock("interrupted", ttl=60, value="first"), python_process(node.address, "-c", program) as process:
         wait_until(lambda: len(list(client.list("_locks/interrupted/"))) == 2)
         process.send_signal(signal.SIGINT)
         assert process.communicate() == ("b'first'\n", "")
@@ -125,7 +125,7 @@ from muster_client import Client
 
 key = {key!r}
 client = Client()
-lock = client.lock(key, ttl=600)
+lock = client.new_lock(key, ttl=600)
 lock.acquire()
 held = [client.watch_prefix(key), client.register(key, "a", ttl=600), client.cache(key)]
 held[-1].ready()
@@ -133,7 +133,7 @@ client.put(key + "leased", "a", lease=client.lease(600))
 
 is_held = threading.Event()
 def work():
-    with client.lock(key + "daemon", ttl=600):
+    with client.new_lock(key + "daemon", ttl=600):
         is_held.set()
         threading.Event().wait()
 
@@ -177,7 +177,7 @@ from muster_client import Client
 from muster_client._engine.thread import current_thread
 
 def hold():
-    with client.lock({key!r}, ttl=600):
+    with client.new_lock({key!r}, ttl=600):
         yield
 
 gc.disable()
@@ -187,7 +187,7 @@ next(cycle[0])
 cycle.append(cycle)
 del cycle
 current_thread().call_soon(gc.collect)
-with client.lock({key!r}):
+with client.new_lock({key!r}):
     pass
 """
     run_program(node, program)
@@ -226,7 +226,7 @@ key = {key!r}
 client = Client(attempt_timeout=60)
 cache = client.cache(key)
 cache.wait_for(client.put(key, "old").revision)
-with client.lock(key, ttl=60) as lock:
+with client.new_lock(key, ttl=60) as lock:
     # Python itself does not survive such a fork while another thread is waiting for the GIL.
     sys.setswitchinterval(60)
     is_parked, has_forked = threading.Event(), threading.Event()

@@ -60,7 +60,7 @@ import time, freezegun, responses, respx
 from muster_client import Client
 
 key = {key!r}
-with Client() as client, client.cache(key) as cache, client.register(key, "a", ttl=3), client.lock(key, ttl=3):
+with Client() as client, client.cache(key) as cache, client.register(key, "a", ttl=3), client.new_lock(key, ttl=3):
     with respx.mock, responses.RequestsMock(), freezegun.freeze_time("2024-01-01"):
         time.sleep(4)
         print(list(cache.wait_for(client.put(key + "b", "b").revision, 60)) == [key, key + "b"])

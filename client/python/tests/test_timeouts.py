@@ -25,7 +25,7 @@ def test_calls_end_although_the_io_thread_is_blocked(client: Client, node: Serve
 def test_the_timeout_of_a_lock_includes_the_grant_of_its_lease(proxy: Proxy, key: str) -> None:
     proxy.is_dropping_requests = True
     with Client(proxy.address, timeout=3600, attempt_timeout=0.1) as client, pytest.raises(UnavailableError):
-        client.lock(key, wait=0.1).acquire()
+        client.new_lock(key, wait=0.1).acquire()
 
 
 @pytest.mark.slow

@@ -11,7 +11,7 @@ def use_blocking_client(client: Client) -> list[str]:
     client.put("k", "v", if_absent=True, if_revision=1)  # type: ignore[call-overload]
     client.put("k", "v", if_absent=True, if_exists=True)  # type: ignore[call-overload]
     client.put("k", "v", tll=5)  # type: ignore[call-overload]
-    client.lock("l").check()  # type: ignore[attr-defined]
+    client.new_lock("l").check()  # type: ignore[attr-defined]
     texts = [event.entry.text for event in client.watch_key("k") if event.type == "put"]
     if entry := client.ring.get("k"):
         texts.append(entry.value.decode())

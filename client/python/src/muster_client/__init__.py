@@ -4,7 +4,7 @@
 
     with Client("127.0.0.1:8050") as client:
         client.put("greeting", "hello")
-        with client.lock("nightly-report") as lock:
+        with client.new_lock("nightly-report") as lock:
             print("fencing token:", lock.token)
 
 `AsyncClient` has the same methods for asyncio. The package logs to the logger `muster_client`.

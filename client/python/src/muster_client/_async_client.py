@@ -208,7 +208,7 @@ class AsyncElection:
     ) -> Opening[AsyncHeldLock]:
         """Waits until this instance leads, and publishes `value`. It leads until it releases or loses the lock.
 
-        The arguments and errors are those of `AsyncClient.lock`.
+        The arguments and errors are those of `AsyncClient.new_lock`.
         """
         keeper = open_lock(self._client._engine, self._name, value=value, ttl=ttl, wait=wait, on_lost=on_lost)
         return Opening(keeper, AsyncHeldLock)
@@ -299,7 +299,7 @@ class AsyncClient(_base.BaseClient):
     watch_key = _watching(watches.watch_key)
     watch_range = _watching(watches.watch_range)
     lease = _opening(open_lease, AsyncLease)
-    lock = _locking(open_lock)
+    new_lock = _locking(open_lock)
     holder = _calling(leases.holder)
     cache = _opening(open_cache, AsyncCache)
     register = _opening(open_registration, AsyncRegistration)

@@ -174,7 +174,7 @@ class Election:
     ) -> HeldLock:
         """Waits until this instance leads, and publishes `value`. It leads until it releases or loses the lock.
 
-        The arguments and errors are those of `Client.lock`.
+        The arguments and errors are those of `Client.new_lock`.
         """
         keeper = open_lock(self._client._engine, self._name, value=value, ttl=ttl, wait=wait, on_lost=on_lost)
         return run(HeldLock._open(keeper))
@@ -268,7 +268,7 @@ class Client(_base.BaseClient):
     watch_key = _watching(watches.watch_key)
     watch_range = _watching(watches.watch_range)
     lease = _opening(open_lease, Lease)
-    lock = _locking(open_lock)
+    new_lock = _locking(open_lock)
     holder = _calling(leases.holder)
     cache = _opening(open_cache, Cache)
     register = _opening(open_registration, Registration)

@@ -143,7 +143,7 @@ class BaseLease(Handle[Keeper]):
 class BaseHeldLock(BaseLease[LockKeeper]):
     """The state of one acquisition of a lock."""
 
-    _advice = "campaign again, or enter the result of client.lock(name)"
+    _advice = "campaign again, or enter the result of client.new_lock(name)"
 
     def __init__(self, resource: LockKeeper) -> None:
         super().__init__(resource)

@@ -115,7 +115,7 @@ class Worker:
     async def lock(self, name, ttl, wait):
         # The short wait limits the whole call, but a failover gets as much time here as in all other calls.
         deadline = time.monotonic() + DEFAULT_TIMEOUT
-        lock = self.client.lock(name, ttl=ttl, wait=wait)
+        lock = self.client.new_lock(name, ttl=ttl, wait=wait)
         while True:
             try:
                 if not await self.call(lock.acquire):

@@ -111,7 +111,7 @@ class Cluster:
             )
         return (
             f"{node} has a new owner: it belongs to cluster {theirs}, which is no successor of the client's cluster "
-            f"{self.id}; if that cluster is gone for good, restart the client"
+            f"{self.id}; if that cluster is permanently lost, restart the client"
         )
 
     def follow(self, sighting: Sighting) -> None:
