@@ -124,7 +124,8 @@ impl KnownCluster {
         let recorded = self.recorded.as_ref().map(|record| record.cluster_id);
         let is_heir = |id: &Uuid| recorded.is_none_or(|old| old == *id || self.predecessors_of(*id).contains(&old));
         let mut candidates = (&self.cluster_ids() - &self.replaced_ids()).into_iter().filter(is_heir);
-        candidates.next().filter(|_| candidates.next().is_none())
+        let first = candidates.next();
+        if candidates.next().is_none() { first } else { None }
     }
 
     /// Returns the ids of the clusters with this name if there are several. Otherwise the list is empty.
@@ -214,7 +215,7 @@ impl KnownCluster {
     /// Returns the cluster that the record should name, unless an operator has deleted the record. Without a record, the
     /// registry would forget a cluster when all its members are down, and the next new node would bootstrap a second one.
     pub fn cluster_id_to_record(&self) -> Option<Uuid> {
-        self.current_cluster_id().filter(|_| !self.record_deleted)
+        if self.record_deleted { None } else { self.current_cluster_id() }
     }
 
     /// Whether the node `id` is registered and has no cluster yet.

@@ -117,7 +117,7 @@ impl Member {
 
     /// Returns the cluster that the node keeps alive. A fenced node keeps none alive.
     pub fn live_cluster_id(&self) -> Option<Uuid> {
-        self.cluster_id.filter(|_| !self.fenced)
+        if self.fenced { None } else { self.cluster_id }
     }
 
     /// Returns the source IP of the node's last request combined with its client port, for log messages.

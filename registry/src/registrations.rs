@@ -193,7 +193,7 @@ impl Registrations {
 
     /// Returns the id of the cluster that new nodes should join. Clients get the same answer from the record.
     fn cluster_for_new_nodes(&self, cluster: &KnownCluster) -> Option<Uuid> {
-        cluster.current_cluster_id().filter(|_| !self.is_disputed(cluster))
+        if self.is_disputed(cluster) { None } else { cluster.current_cluster_id() }
     }
 
     /// All registered nodes, or those of one cluster, in order of their ids.

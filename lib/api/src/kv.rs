@@ -84,7 +84,7 @@ pub mod text_or_base64 {
 
     pub fn serialize<S: Serializer>(value: &Option<Value>, serializer: S) -> Result<S::Ok, S::Error> {
         let text = value.as_ref().and_then(|value| as_readable_text(&value.0));
-        Fields { text, base64: value.as_ref().filter(|_| text.is_none()) }.serialize(serializer)
+        Fields { text, base64: if text.is_some() { None } else { value.as_ref() } }.serialize(serializer)
     }
 
     pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Value>, D::Error> {

@@ -262,7 +262,8 @@ impl<'a> Report<'a> {
         // A foreign node at a member's address is merely its new owner. Any other was named by the user or a registry.
         for node in evidence.nodes.iter().filter(|node| self.members.iter().all(|member| member.http != node.address)) {
             if let Some(status) = &node.foreign
-                && let Some(id) = status.cluster_id.filter(|_| status.replaced_by.is_none())
+                && status.replaced_by.is_none()
+                && let Some(id) = status.cluster_id
             {
                 clusters.entry(id).or_default().push(status);
             }

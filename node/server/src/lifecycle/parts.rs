@@ -206,7 +206,7 @@ impl NodeParts {
 
     /// Returns the archiver, unless this node is fenced. Its last entries could then fork the successor's archive.
     pub(super) fn archiver_for_shutdown(&self) -> Option<&Archiver> {
-        self.archiver.as_deref().filter(|_| !self.replication.view.is_fenced())
+        if self.replication.view.is_fenced() { None } else { self.archiver.as_deref() }
     }
 
     /// Returns the ring keyspace, for simulations that bypass HTTP.

@@ -154,9 +154,10 @@ impl ClusterJoiner {
         {
             return Some(Obstacle::Survivor { cluster, address });
         }
-        restored
-            .filter(|_| self.context.restored().is_none())
-            .map(|peer| Obstacle::RestoredPeer(peer.metadata.name.clone()))
+        if self.context.restored().is_some() {
+            return None;
+        }
+        restored.map(|peer| Obstacle::RestoredPeer(peer.metadata.name.clone()))
     }
 
     /// Returns the responding nodes that concern this node: those in `--join` or in a registry, and the members of the

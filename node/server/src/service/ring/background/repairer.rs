@@ -82,7 +82,10 @@ impl Repairer {
     /// Runs one round of anti-entropy with every node that shares a slot with this node.
     async fn run_repair_round(&self) -> Result<(), StateError> {
         let layout = self.shared.layout();
-        let Some(me) = layout.node_number(self.shared.me).filter(|_| !self.shared.view.is_fenced()) else {
+        if self.shared.view.is_fenced() {
+            return Ok(());
+        }
+        let Some(me) = layout.node_number(self.shared.me) else {
             return Ok(());
         };
         let shares_a_slot = |peer: &NodeNumber| {

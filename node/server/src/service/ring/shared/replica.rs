@@ -210,7 +210,7 @@ impl Replica {
     async fn load_or_reset_member_metadata(&self, layout: &Layout, me: NodeNumber) -> Result<RingMember, StateError> {
         let new = RingMember::new(layout, me);
         let Some(before) = self.storage.read_ring_member()? else { return Ok(new) };
-        let former = layout.members.get(&before.number).filter(|_| before.ring == layout.ring);
+        let former = if before.ring == layout.ring { layout.members.get(&before.number) } else { None };
         let is_remembered = former.is_some_and(|member| member.has_data);
         // Quorums rely on the files of a member, so it cannot go on with empty ones. If they are old, it is rebuilt.
         if is_remembered && before.number == me {
