@@ -6,8 +6,7 @@
 #![allow(clippy::print_stdout, reason = "an example")]
 
 use futures_util::StreamExt;
-use muster_client::Change;
-use muster_client::Client;
+use muster_client::{Change, Client};
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {

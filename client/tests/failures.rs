@@ -8,8 +8,7 @@ use std::time::{Duration, Instant};
 
 use muster_client::api::session::WriteId;
 use muster_client::api::{ErrorCode, Outcome};
-use muster_client::{Builder, Retry};
-use muster_client::{Client, Error};
+use muster_client::{Builder, Client, Error, Retry};
 use muster_test_support::stand_in::{self, Action, StandIn, answer, error, id, nobody, put, ring, value};
 
 /// A client with short time-outs that uses only the given nodes.

@@ -6,8 +6,7 @@ use std::time::Duration;
 
 use clap::Args;
 use muster_client::api::quantity::Span;
-use muster_client::{Builder, Credentials, Login, Registry, Source};
-use muster_client::{Client, Consistency, Error};
+use muster_client::{Builder, Client, Consistency, Credentials, Error, Login, Registry, Source};
 use muster_secret::SecretFile;
 
 use crate::output::shell_quote;
@@ -177,7 +176,11 @@ impl ConnectOptions {
 
     /// Builds a client for a command that has `--consistency`.
     pub(crate) fn build_reading_client(&self, args: &ConsistencyArgs) -> Result<Client, Error> {
-        args.consistency.into_iter().fold(self.client_builder(self.timeout())?, Builder::consistency).build()
+        let builder = self.client_builder(self.timeout())?;
+        match args.consistency {
+            Some(consistency) => builder.consistency(consistency).build(),
+            None => builder.build(),
+        }
     }
 
     pub(crate) fn client_builder(&self, timeout: Duration) -> Result<Builder, Error> {

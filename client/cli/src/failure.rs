@@ -5,9 +5,9 @@ use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 use std::process::{ExitCode, ExitStatus};
 
-use muster_client::Error;
 use muster_client::api::kv::LOCAL_READ_ADVICE;
 use muster_client::api::{ErrorCode, Outcome};
+use muster_client::{Client, Consistency, Error};
 use rustix::process::Signal;
 
 use crate::output::escape_control_chars;
@@ -70,8 +70,8 @@ impl Failure {
     }
 
     /// Says how to read without a quorum, if that is what a command with `--consistency` has lacked.
-    pub(crate) fn with_local_read_advice(mut self) -> Self {
-        if self.message.ends_with(NO_QUORUM_HINT) {
+    pub(crate) fn with_local_read_advice(mut self, client: &Client) -> Self {
+        if client.consistency() == Consistency::Linearizable && self.message.ends_with(NO_QUORUM_HINT) {
             self.message += " To read a node's own copy, which may be stale, add --consistency local.";
         }
         self
@@ -136,7 +136,9 @@ fn exit_status_for(error: &Error) -> Status {
         Error::NoResponse { .. } => Status::Unavailable,
         _ => match error.code() {
             Some(ErrorCode::NotFound) => Status::NotFound,
-            Some(ErrorCode::NoLeader | ErrorCode::NotReady | ErrorCode::TooFewCopies) => Status::Unavailable,
+            Some(ErrorCode::NoLeader | ErrorCode::NotReady | ErrorCode::TooFewCopies | ErrorCode::TooStale) => {
+                Status::Unavailable
+            }
             _ => Status::Failed,
         },
     }

@@ -145,23 +145,29 @@ async fn run_command(cli: Cli) -> Result<(), Failure> {
         Command::Put(put) => put.run(&client()?, output).await,
         Command::Get(get) => {
             let client = connect.build_reading_client(&get.consistency)?;
-            get.run(&client, output).await.map_err(Failure::with_local_read_advice)
+            get.run(&client, output).await.map_err(|failure| failure.with_local_read_advice(&client))
         }
         Command::Increment(increment) => increment.run(&client()?, output).await,
         Command::Del(del) => del.run(&connect, output).await,
         Command::List(list) => {
             let client = connect.build_reading_client(&list.consistency)?;
-            list.run(&client, output).await.map_err(Failure::with_local_read_advice)
+            list.run(&client, output).await.map_err(|failure| failure.with_local_read_advice(&client))
         }
-        Command::Watch(watch) => watch.run(&client()?, output).await,
+        Command::Watch(watch) => {
+            let client = connect.build_reading_client(&watch.consistency)?;
+            watch.run(&client, output).await
+        }
         Command::History(history) => {
             let client = connect.build_reading_client(&history.consistency)?;
-            history.run(&client, output).await.map_err(Failure::with_local_read_advice)
+            history.run(&client, output).await.map_err(|failure| failure.with_local_read_advice(&client))
         }
         Command::Revert(revert) => revert.run(&client()?, output).await,
         Command::Apply(apply) => apply.run(&connect, output).await,
         Command::Render(render) => render.run(connect, output).await,
-        Command::Env(env) => env.run(&client()?).await,
+        Command::Env(env) => {
+            let client = connect.build_reading_client(&env.consistency)?;
+            env.run(&client).await.map_err(|failure| failure.with_local_read_advice(&client))
+        }
         Command::Txn(txn) => txn.run(&client()?, output).await,
         Command::Lease(lease) => lease.run(&client()?, output).await,
         Command::Lock(lock) => lock.run(&client()?).await,

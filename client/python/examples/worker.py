@@ -10,7 +10,7 @@ def work(client: Client, name: str, rounds: int) -> None:
     with client.register(f"workers/{name}", "ready"), client.cache("workers/") as workers:
         workers.ready()
         for _ in range(rounds):
-            with client.lock("counter") as lock:
+            with client.new_lock("counter") as lock:
                 counter = client.get("counter")
                 count = int(counter.value) + 1 if counter else 1
                 # The condition rejects the write if this process was paused for so long that it lost the lock.

@@ -110,7 +110,8 @@ def test_a_server_under_muster_finishes_its_work(
 
 
 @pytest.mark.parametrize("parent", ["lock terminal --", "register terminal here --", "watch terminal/k --initial --"])
-def test_ctrl_c_reaches_the_command_once(parent: str, client: Client, node: Server) -> None:
+@pytest.mark.parametrize("sender", ["terminal", "process"])
+def test_sigint_in_a_terminal_reaches_the_command_once(sender: str, parent: str, client: Client, node: Server) -> None:
     client.put("terminal/k", "")
     program = "import signal, time; signal.signal(2, lambda *_: print('got it')); print('ready'); time.sleep(2)"
     command = [str(BIN_DIR / "muster"), "-e", node.address, *parent.split(), sys.executable, "-u", "-c", program]
@@ -119,7 +120,10 @@ def test_ctrl_c_reaches_the_command_once(parent: str, client: Client, node: Serv
     with subprocess.Popen(["setsid", "--ctty", *command], stdin=theirs, stdout=subprocess.PIPE, text=True) as muster:
         assert muster.stdout
         assert muster.stdout.readline() == "ready\n"
-        os.write(ours, b"\x03")
+        if sender == "terminal":
+            os.write(ours, b"\x03")
+        else:
+            muster.send_signal(signal.SIGINT)
         assert muster.stdout.read() == "got it\n"
     os.close(ours)
     os.close(theirs)

@@ -125,7 +125,7 @@ impl Source {
     }
 
     fn file_error(&self, why: impl Into<Box<dyn Error + Send + Sync>>) -> FileError {
-        FileError { origin: self.to_string(), source: why.into().into() }
+        FileError::new(self.to_string().as_ref(), why)
     }
 }
 
@@ -306,7 +306,12 @@ fn read_certificates(source: &Source) -> Result<Vec<CertificateDer<'static>>, Fi
 impl FileError {
     /// Creates an error that says why the file at `path` cannot be used.
     pub fn new(path: &Path, why: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
-        Self { origin: path.display().to_string(), source: Arc::from(why.into()) }
+        let mut origin = path.display().to_string();
+        // Each line of a secret file has this between the key and its checksum.
+        if origin.contains("= # ") {
+            "a path that looks like the contents of a secret file".clone_into(&mut origin);
+        }
+        Self { origin, source: Arc::from(why.into()) }
     }
 }
 

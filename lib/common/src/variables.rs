@@ -34,17 +34,20 @@ pub fn list_variables(program: &Command) -> Vec<String> {
 fn is_meant_for_server(name: &str, value: &str) -> bool {
     let Some(rest) = name.strip_prefix("MUSTER_") else { return false };
     // Kubernetes injects these for each service, and Docker for each link, whose name begins with `muster`.
-    let is_injected = ["_SERVICE_HOST", "_SERVICE_PORT", "_ENV_"].iter().any(|part| name.contains(part))
+    let is_of_link = name.contains("_ENV_") || (name.ends_with("_NAME") && value.starts_with('/'));
+    let is_injected = ["_SERVICE_HOST", "_SERVICE_PORT"].iter().any(|part| name.contains(part))
         || name.split("_PORT_").skip(1).any(|port| port.starts_with(|first: char| first.is_ascii_digit()))
         || (name.ends_with("_PORT") && value.contains("://"))
-        || (name.ends_with("_NAME") && value.starts_with('/'));
+        || (is_of_link && !rest.starts_with("SECRET"));
     !is_injected && !value.trim().is_empty() && !CLIENT_VARIABLES.split(' ').any(|client| client == rest)
 }
 
 fn find_nearest<'a>(name: &str, known: &'a [String]) -> &'a str {
     // A missing or an extra word at the end is more likely than many wrong letters.
     let distance = |known: &&String| {
-        (!(known.starts_with(name) || name.starts_with(*known)), strsim::damerau_levenshtein(name, known))
+        let has_same_end = name.ends_with(&known["MUSTER".len()..]);
+        let is_related = has_same_end || known.starts_with(name) || name.starts_with(*known);
+        (!is_related, !has_same_end, strsim::damerau_levenshtein(name, known))
     };
     known.iter().min_by_key(distance).map_or("", String::as_str)
 }
@@ -57,7 +60,8 @@ mod tests {
     fn the_variables_of_clients_kubernetes_and_docker_are_no_mistakes() {
         let quiet = "ENDPOINT=n1 SERVICE_HOST=10.0.0.1 PEERS_SERVICE_PORT_HTTP=8050 PORT=tcp://10.0.0.1:8050 \
             PORT_8050_TCP_PROTO=tcp SECRETS_PORT_443_TCP_PORT=443 REGISTRY_NAME=/n1/muster-registry REGISTRY_ENV_PATH=/ JOIM=";
-        for (variables, expected) in [(quiet, false), ("PORT=8050 REGISTRY=http://r SECRET_FILE=/s NODE_NAME=n1", true)]
+        for (variables, expected) in
+            [(quiet, false), ("PORT=8050 REGISTRY=http://r SECRET_FILE=/s SECRET_NAME=/s NODE_NAME=n1", true)]
         {
             for (name, value) in variables.split(' ').filter_map(|variable| variable.split_once('=')) {
                 assert_eq!(is_meant_for_server(&format!("MUSTER_{name}"), value), expected, "{name}");

@@ -9,8 +9,7 @@ use std::time::{Duration, Instant};
 use muster_api::ErrorCode;
 use muster_api::cluster::{MemberState, Status};
 use muster_api::kv::Page;
-use muster_client::Client;
-use muster_client::Credentials;
+use muster_client::{Client, Credentials};
 use uuid::Uuid;
 
 use crate::http::Http;

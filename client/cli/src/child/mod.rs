@@ -3,7 +3,7 @@
 //! | what happens | the command | its descendants |
 //! |---|---|---|
 //! | this program gets a signal | gets that signal | get nothing: a server stops or reloads its own workers |
-//! | the command exits after SIGTERM, SIGINT or SIGQUIT | | get SIGTERM, and SIGKILL after the grace period |
+//! | the command exits after SIGTERM, SIGINT or SIGQUIT, or dies of another such signal | | get SIGTERM, and SIGKILL after the grace period |
 //! | the command exits otherwise | | keep running |
 //! | the lock is lost, or this program is killed | gets SIGTERM, and soon SIGKILL | get the same |
 //!
@@ -28,6 +28,8 @@ use muster_client::api::quantity::Span;
 use processes::Process;
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal, WaitOptions, getpid, kill_process, wait};
+use signal_hook::iterator::SignalsInfo;
+use signal_hook::iterator::exfiltrator::WithRawSiginfo;
 use tokio::signal::unix::{self, SignalKind};
 use tokio::time::{Instant, sleep};
 pub(crate) use watchdog::Watchdog;
@@ -62,7 +64,12 @@ impl GracePeriod {
 }
 
 /// Listens for the termination signals SIGTERM, SIGINT, SIGHUP and SIGQUIT.
-pub(crate) struct TerminationSignals(Vec<(Signal, unix::Signal)>);
+pub(crate) struct TerminationSignals {
+    streams: Vec<(Signal, unix::Signal)>,
+    senders: SignalsInfo<WithRawSiginfo>,
+    /// Whether a process is known to have sent the last signal, rather than a terminal.
+    is_from_process: bool,
+}
 
 impl TerminationSignals {
     /// Installs the signal handlers. A signal that was ignored at startup stays ignored, as `nohup` expects.
@@ -70,20 +77,32 @@ impl TerminationSignals {
         Self::listen_for(&[Signal::TERM, Signal::INT, Signal::HUP, Signal::QUIT])
     }
 
+    /// Listens for the signals that mean something only to a command. From then on, they no longer end this program.
+    pub(crate) fn listen_for_commands() -> io::Result<Self> {
+        Self::listen_for(&[Signal::USR1, Signal::USR2, Signal::WINCH])
+    }
+
     fn listen_for(signals: &[Signal]) -> io::Result<Self> {
         let signals = signals.iter().copied().filter(|signal| !processes::is_signal_ignored(*signal));
+        // Handlers run in the order of their registration, so the sender is known by the time that a stream wakes up.
+        let senders = SignalsInfo::new(signals.clone().map(Signal::as_raw))?;
         let caught = signals.map(|signal| Ok((signal, unix::signal(SignalKind::from_raw(signal.as_raw()))?)));
-        caught.collect::<io::Result<_>>().map(Self)
+        Ok(Self { streams: caught.collect::<io::Result<_>>()?, senders, is_from_process: false })
     }
 
     /// Waits for the next signal. Cancel-safe.
     pub(crate) async fn recv(&mut self) -> Signal {
-        future::poll_fn(|cx| {
-            let mut caught = self.0.iter_mut();
+        let signal = future::poll_fn(|cx| {
+            let mut caught = self.streams.iter_mut();
             let first = caught.find_map(|(signal, stream)| stream.poll_recv(cx).is_ready().then_some(*signal));
             first.map_or(Poll::Pending, Poll::Ready)
         })
-        .await
+        .await;
+        // Only Linux gives the kernel's own signals a positive code.
+        let from_processes =
+            self.senders.pending().filter(|info| info.si_signo == signal.as_raw() && info.si_code <= 0);
+        self.is_from_process = from_processes.count() > 0 && cfg!(target_os = "linux");
+        signal
     }
 }
 
@@ -111,7 +130,9 @@ pub(crate) struct SupervisedCommand {
     pub(crate) signal: Option<Signal>,
     /// Whether any of those signals has asked this program to stop. SIGHUP does not, because servers reload on it.
     is_stopping: bool,
-    grace_period: Duration,
+    /// The last signal of any kind that was meant for the command.
+    forwarded: Option<Signal>,
+    grace: Grace,
     /// The signals that mean something only to the command.
     other_signals: TerminationSignals,
     /// Whether signals spare the daemons that the command has started.
@@ -134,14 +155,15 @@ impl SupervisedCommand {
         let children = processes::list_all().into_iter().filter(|process| process.parent == Some(getpid()));
         let unrelated = children.map(|process| process.id).collect();
         let exits = unix::signal(SignalKind::child())?;
-        let other_signals = TerminationSignals::listen_for(&[Signal::USR1, Signal::USR2, Signal::WINCH])?;
+        let other_signals = TerminationSignals::listen_for_commands()?;
         let child = spawn_command(words, prepare)?;
-        watchdog.guard(child.id(), grace.if_killed);
+        watchdog.guard([Pid::from_child(&child)], grace.if_killed);
         Ok(Self {
             child,
             signal: None,
             is_stopping: false,
-            grace_period: grace.orderly,
+            forwarded: None,
+            grace,
             other_signals,
             spares_daemons: false,
             unrelated,
@@ -169,24 +191,43 @@ impl SupervisedCommand {
                     self.signal = Some(signal);
                     self.is_stopping |= signal != Signal::HUP;
                     before_forwarding(signal).await;
-                    self.forward(signal);
+                    self.forward(signal, signals.is_from_process);
                 }
-                signal = self.other_signals.recv() => self.forward(signal),
+                signal = self.other_signals.recv() => self.forward(signal, self.other_signals.is_from_process),
                 // On SIGCHLD, reap all exited children, including adopted orphans.
                 _ = self.exits.recv() => while let Some((pid, status)) = wait(WaitOptions::NOHANG)? {
                     if pid == Pid::from_child(&self.child) {
-                        self.watchdog.disarm();
-                        return Ok(ExitStatus::from_raw(status.as_raw()));
+                        return Ok(self.record_exit(ExitStatus::from_raw(status.as_raw())));
                     }
                 },
             }
         }
     }
 
-    fn forward(&self, signal: Signal) {
+    fn record_exit(&mut self, status: ExitStatus) -> ExitStatus {
+        // A start script that dies of SIGHUP has not chosen to leave its server running.
+        self.is_stopping |= self.forwarded.is_some_and(|signal| status.signal() == Some(signal.as_raw()));
+        if self.is_stopping {
+            self.guard_descendants();
+        } else {
+            self.watchdog.disarm();
+        }
+        status
+    }
+
+    /// Tells the watchdog about the descendants, which it cannot find once their parents are gone. Returns whether there are any.
+    fn guard_descendants(&mut self) -> bool {
+        let descendants = self.list_descendants();
+        self.watchdog.guard(descendants.iter().map(|process| process.id), self.grace.if_killed);
+        !descendants.is_empty()
+    }
+
+    fn forward(&mut self, signal: Signal, is_from_process: bool) {
+        self.forwarded = Some(signal);
         let command = Pid::from_child(&self.child);
         // A terminal sends these signals to its whole foreground group, so the command already has it.
-        if !([Signal::INT, Signal::QUIT, Signal::WINCH].contains(&signal) && processes::is_in_foreground(command)) {
+        let may_be_from_terminal = !is_from_process && [Signal::INT, Signal::QUIT, Signal::WINCH].contains(&signal);
+        if !(may_be_from_terminal && processes::is_in_foreground(command)) {
             // The command is not reaped yet, so its id is still its own.
             let _: Result<_, _> = kill_process(command, signal);
         }
@@ -199,7 +240,7 @@ impl SupervisedCommand {
         }
         let impatience = async { while signals.recv().await == Signal::HUP {} };
         tokio::select! {
-            () = self.stop(self.grace_period) => {}
+            () = self.stop(self.grace.orderly) => {}
             () = impatience => self.stop(Duration::ZERO).await,
         }
     }
@@ -208,7 +249,7 @@ impl SupervisedCommand {
     pub(crate) async fn stop(&mut self, grace: Duration) {
         let kill_at = Instant::now() + grace;
         self.signal_descendants(Signal::TERM);
-        while !self.list_descendants().is_empty() && Instant::now() < kill_at {
+        while self.guard_descendants() && Instant::now() < kill_at {
             sleep(POLL_INTERVAL).await;
         }
         if !self.list_descendants().is_empty() {
@@ -220,11 +261,15 @@ impl SupervisedCommand {
             self.signal_descendants(Signal::KILL);
             sleep(POLL_INTERVAL).await;
         }
+        self.watchdog.disarm();
     }
 
     fn signal_descendants(&mut self, signal: Signal) {
-        self.signalled = self.list_descendants();
-        for process in &self.signalled {
+        let descendants = self.list_descendants();
+        let earlier = std::mem::replace(&mut self.signalled, descendants);
+        // Many servers take a second SIGTERM as an order to quit at once.
+        let is_due = |process: &&Process| signal == Signal::KILL || earlier.iter().all(|it| it.id != process.id);
+        for process in self.signalled.iter().filter(is_due) {
             // Ignore errors, because the process may have just exited.
             let _: Result<_, _> = kill_process(process.id, signal);
         }

@@ -13,14 +13,14 @@ use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, ExitCode, Stdio};
 use std::time::{Duration, Instant};
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, getpid, kill_process};
 
 use super::{POLL_INTERVAL, processes};
 
-/// The watchdog's shell script. It reads the child's process id and its grace period in milliseconds, and hands them to this
-/// program (`$0`) if its input ends before a second line arrives. If the program was deleted, it stops at least the child.
-const SCRIPT: &str =
-    r#"read child grace && ! read dismissed && { echo "$child $grace" | "$0" --watchdog || kill "$child"; }"#;
+/// The watchdog's shell script. Each line of its input is a grace period in milliseconds and the ids of the processes to stop,
+/// or empty. Once the input ends, it hands the last line to this program (`$0`). If that was deleted, it stops at least those processes.
+const SCRIPT: &str = r#"while read line; do order=$line; done
+[ -z "$order" ] || echo "$order" | "$0" --watchdog || kill ${order#* }"#;
 
 /// The hidden flag that makes this program read the same input as [`SCRIPT`].
 const FLAG: &str = "--watchdog";
@@ -52,21 +52,18 @@ impl Watchdog {
         if std::env::args_os().nth(1)? != FLAG {
             return None;
         }
-        let mut lines = io::stdin().lines().map_while(Result::ok);
-        let order = lines.next().and_then(|line| {
-            let (id, grace) = line.split_once(' ')?;
-            Some((Pid::from_raw(id.parse().ok().filter(|id| *id > 1)?)?, Duration::from_millis(grace.parse().ok()?)))
-        });
-        let is_dismissed = lines.next().is_some();
-        if !is_dismissed && let Some((child, grace)) = order {
-            stop_tree(child, grace);
+        let order = io::stdin().lines().map_while(Result::ok).last().unwrap_or_default();
+        if let Some((grace, ids)) = order.split_once(' ') {
+            let roots = ids.split(' ').filter_map(|id| Pid::from_raw(id.parse().ok().filter(|id| *id > 1)?));
+            stop_trees(&Vec::from_iter(roots), Duration::from_millis(grace.parse().unwrap_or(0)));
         }
         Some(ExitCode::SUCCESS)
     }
 
-    /// Tells the watchdog which child to stop, and how long to wait between SIGTERM and SIGKILL.
-    pub(crate) fn guard(&mut self, pid: u32, grace: Duration) {
-        self.write_line(&format!("{pid} {}\n", grace.as_millis()));
+    /// Tells the watchdog which processes to stop instead of any earlier ones, and how long to wait between SIGTERM and SIGKILL.
+    pub(crate) fn guard(&mut self, ids: impl IntoIterator<Item = Pid>, grace: Duration) {
+        let ids = String::from_iter(ids.into_iter().map(|id| format!(" {}", id.as_raw_nonzero())));
+        self.write_line(&format!("{}{ids}\n", grace.as_millis()));
     }
 
     /// Makes the watchdog exit without killing the child. Call this once the child is reaped, because its process id
@@ -97,12 +94,12 @@ impl Drop for Watchdog {
     }
 }
 
-/// Sends SIGTERM to `root` and its descendants, and SIGKILL to those that are left after `grace`.
-fn stop_tree(root: Pid, grace: Duration) {
+/// Sends SIGTERM to `roots` and their descendants, and SIGKILL to those that are left after `grace`.
+fn stop_trees(roots: &[Pid], grace: Duration) {
     let mut tree = processes::list_all();
-    tree.retain(|process| process.id == root);
+    tree.retain(|process| roots.contains(&process.id));
     let mut signal_tree = |signal: Option<Signal>| {
-        tree = processes::select_descendants(root, &tree, processes::list_all());
+        tree = processes::select_descendants(getpid(), &tree, processes::list_all());
         if let Some(signal) = signal {
             // A process may have ended already.
             tree.iter().for_each(|process| _ = kill_process(process.id, signal));
@@ -141,7 +138,7 @@ mod tests {
     fn signal_after(end: impl FnOnce(Watchdog)) -> Option<i32> {
         let mut watchdog = Watchdog::start();
         let mut child = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
-        watchdog.guard(child.id(), Duration::ZERO);
+        watchdog.guard([Pid::from_child(&child)], Duration::ZERO);
         end(watchdog);
         child.wait().unwrap().signal()
     }

@@ -187,6 +187,7 @@ impl LockBuilder {
                 may_wait_on_node: true,
                 ..Request::new_json_write(Method::POST, path.to_owned(), &body)?
             };
+            let poll = if connection.is_none() { descriptors::reserve_for_poll().await } else { None };
             let started = Instant::now();
             let error = match self
                 .client
@@ -196,6 +197,7 @@ impl LockBuilder {
                 Ok(response) if !lease.remaining().is_zero() => return response.parse_json(true),
                 response => response.err(),
             };
+            drop(poll);
 
             // `LockHeld` means that the lock is still taken, and `NotFound` that the lease has ended.
             let code = error.as_ref().and_then(Error::code);
@@ -273,7 +275,10 @@ impl Lock {
                 let may_watch = descriptors::reserve_for_lock().is_some();
                 let changes = if may_watch { client.watch_key(key).await.ok() } else { None };
                 let since = changes.as_ref().and_then(Watch::completed).unwrap_or(0).max(*token);
-                match (client.get(key).min_revision(since).await, changes) {
+                let poll = if may_watch { None } else { descriptors::reserve_for_poll().await };
+                let found = client.get(key).min_revision(since).await;
+                drop(poll);
+                match (found, changes) {
                     (Ok(found), _) if found.as_ref().is_none_or(|found| found.create_revision != *token) => return,
                     (Ok(_), Some(mut changes)) => {
                         if changes.try_next().await.is_err() {

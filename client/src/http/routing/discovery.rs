@@ -149,11 +149,11 @@ impl Client {
         let published = timeout_at(deadline, self.find_node_on_docker_port(url, &listed)).await;
         listed.splice(..0, published.unwrap_or_default());
         if listed.is_empty() {
-            let reason = match recorded.filter(|_| has_nodes) {
-                Some(id) => {
+            let reason = match recorded {
+                Some(id) if has_nodes => {
                     format!("the name `{}` has nodes there, but none that can serve cluster {id}", settings.cluster)
                 }
-                None => format!("no nodes are registered for cluster `{}`", settings.cluster),
+                _ => format!("no nodes are registered for cluster `{}`", settings.cluster),
             };
             return Err(failure(FailureKind::Other, reason));
         }

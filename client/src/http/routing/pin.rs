@@ -162,7 +162,7 @@ impl Client {
         } else {
             format!(
                 "the address has a new owner: this node belongs to cluster {theirs}, which is no successor of the \
-                 client's cluster {ours}; if that cluster is gone for good, restart the client"
+                 client's cluster {ours}; if that cluster is permanently lost, restart the client"
             )
         }
     }

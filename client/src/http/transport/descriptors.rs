@@ -31,5 +31,11 @@ pub(crate) fn reserve_for_watch() -> Result<SemaphorePermit<'static>, Error> {
 
 /// Reserves a connection for a lock, unless connections are scarce.
 pub(crate) fn reserve_for_lock() -> Option<SemaphorePermit<'static>> {
-    PERMITS.try_acquire().ok().filter(|_| PERMITS.available_permits() >= *SHARE / 2)
+    if PERMITS.available_permits() > *SHARE / 2 { PERMITS.try_acquire().ok() } else { None }
+}
+
+/// Waits for one of the few connections that all polling locks share.
+pub(crate) async fn reserve_for_poll() -> Option<SemaphorePermit<'static>> {
+    static POLLS: Semaphore = Semaphore::const_new(4);
+    POLLS.acquire().await.ok()
 }

@@ -85,7 +85,7 @@ impl Resolver {
     pub(super) fn avoid(&self, address: SocketAddr) {
         self.modify_silently(|state| state.addresses.sort_by_key(|other| *other == address));
         let is_due = self.state.borrow().last_started.is_none_or(|started| started.elapsed() >= REFRESH_INTERVAL);
-        if let Some(name) = self.name.as_ref().filter(|_| is_due) {
+        if is_due && let Some(name) = &self.name {
             self.start_lookup(name.clone());
         }
     }

@@ -7,8 +7,7 @@ use std::time::Duration;
 
 use muster_api::kv::{DeletePrefixResponse, DeleteResponse, Page, PutResponse};
 use muster_api::{Outcome, header};
-use muster_client::Client;
-use muster_client::Consistency;
+use muster_client::{Client, Consistency};
 use muster_test_support::history::control::Control;
 use muster_test_support::history::operation::{Call, Condition, Found, Freshness, Micros, Seen, type_of};
 use muster_test_support::history::record::Recorder;

@@ -11,8 +11,7 @@ use std::time::Duration;
 
 use muster_api::ring::{Sibling, Siblings};
 use muster_api::{Outcome, header};
-use muster_client::Client;
-use muster_client::RingConsistency;
+use muster_client::{Client, RingConsistency};
 use muster_ring_core::{Actor, Dot, Version, VersionVector};
 use muster_test_support::history::control::Control;
 use muster_test_support::history::operation::Micros;

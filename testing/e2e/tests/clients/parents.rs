@@ -79,11 +79,15 @@ async fn signals_reach_the_command_alone_and_its_server_may_drain() {
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
 async fn a_server_that_never_stops_does_not_outlive_its_lock() {
     let cluster = Cluster::start(1).await;
-    for (name, signal) in [("killed", Signal::KILL), ("lost", Signal::TERM)] {
+    let scenes =
+        [("killed", Signal::KILL), ("lost", Signal::TERM), ("killed-later", Signal::TERM), ("unhandled", Signal::USR2)];
+    for (name, signal) in scenes {
         let parent = Parent::start(&cluster, &format!("lock {name} --grace-period 1h")).await;
         parent.signal(signal);
         parent.wait_for_log("server TERM").await;
-        if name == "lost" {
+        if name == "killed-later" {
+            parent.signal(Signal::KILL);
+        } else if name != "killed" {
             let client = cluster.client();
             client.revoke_lease(client.holder(name).await.unwrap().unwrap().lease).await.unwrap();
         }

@@ -5,8 +5,7 @@ use std::fs;
 use std::time::Duration;
 
 use futures_util::TryStreamExt;
-use muster_client::{Client, Error};
-use muster_client::{Entry, Registration, RegistrationStatus};
+use muster_client::{Client, Entry, Error, Registration, RegistrationStatus};
 use muster_e2e::cli::muster;
 use muster_e2e::cluster::SOON;
 use muster_e2e::{Cluster, Process, binaries, eventually};

@@ -6,8 +6,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use muster_api::ring::{KeyOwners, Repair, Ring, Siblings};
-use muster_client::Client;
-use muster_client::{RingContext, RingEntry};
+use muster_client::{Client, RingContext, RingEntry};
 use muster_e2e::cli::run;
 use muster_e2e::cluster::SOON;
 use muster_e2e::figures::{figure, summary};

@@ -5,8 +5,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use muster_api::time::Time;
-use muster_client::Client;
-use muster_client::RingContext;
+use muster_client::{Client, RingContext};
 use muster_e2e::cli::{muster, muster_reading};
 use muster_e2e::cluster::SOON;
 use muster_e2e::{Cluster, Plan, binaries, etcd, eventually};

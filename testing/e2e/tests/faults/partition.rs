@@ -54,7 +54,8 @@ async fn a_leader_without_a_majority_refuses_writes() {
     // there.
     let refused = muster_on(&alone, &[&endpoint[..], &["put", "minority", "x"]].concat()).await.exits(5);
     assert!(refused.err.contains("majority") || refused.err.contains("lead"), "the reason: {}", refused.err);
-    let stale = muster_on(&alone, &[&endpoint[..], &["get", "before"]].concat()).await.exits(0);
+    let stale =
+        muster_on(&alone, &[&endpoint[..], &["get", "before", "--consistency", "local"]].concat()).await.exits(0);
     assert_eq!(stale.line(), "1", "local reads still work");
     muster_on(&alone, &[&endpoint[..], &["get", "before"]].concat()).await.exits(5);
     cluster.http.put(cluster.nodes[others[0]].url("/kv/before"), "2").ok().await;

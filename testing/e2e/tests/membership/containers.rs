@@ -8,8 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use muster_client::RingContext;
-use muster_client::{Client, Error};
+use muster_client::{Client, Error, RingContext};
 use muster_e2e::cli::{muster, system};
 use muster_e2e::figures::figure;
 use muster_e2e::{binaries, eventually};

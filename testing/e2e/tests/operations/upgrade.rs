@@ -8,8 +8,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use muster_api::lease::Holder;
-use muster_client::Client;
-use muster_client::{Credentials, Login};
+use muster_client::{Client, Credentials, Login};
 use muster_e2e::cli::{muster, system};
 use muster_e2e::cluster::SOON;
 use muster_e2e::figures::figure;

@@ -7,8 +7,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use muster_api::users::Token;
-use muster_client::Client;
-use muster_client::{Credentials, Login, Source};
+use muster_client::{Client, Credentials, Login, Source};
 use muster_e2e::browser::Browser;
 use muster_e2e::cli::{CommandOutput, muster, muster_reading, system};
 use muster_e2e::cluster::SOON;

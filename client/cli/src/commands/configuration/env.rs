@@ -7,11 +7,12 @@ use std::os::unix::process::CommandExt;
 use std::process::Command;
 
 use clap::{ArgGroup, Args};
-use muster_client::Client;
-use muster_client::Entry;
 use muster_client::api::Key;
+use muster_client::{Client, Entry};
 
 use super::{PrefixContents, directory_prefix_parser};
+use crate::commands::configuration::trim_single_line;
+use crate::connect::ConsistencyArgs;
 use crate::failure::{Failure, Status};
 use crate::output;
 
@@ -61,6 +62,9 @@ pub(crate) struct Env {
     #[arg(long)]
     pass_credentials: bool,
 
+    #[command(flatten)]
+    pub(crate) consistency: ConsistencyArgs,
+
     /// The program and its arguments
     #[arg(last = true, required = true)]
     command: Vec<OsString>,
@@ -68,7 +72,7 @@ pub(crate) struct Env {
 
 impl Env {
     pub(crate) async fn run(self, client: &Client) -> Result<(), Failure> {
-        let contents = PrefixContents::fetch(client, &self.prefix).await?;
+        let contents = PrefixContents::collect(&self.prefix, client.list(&self.prefix)).await?;
         let mut command = Command::new(&self.command[0]);
         if !self.pass_credentials {
             for name in CREDENTIALS {
@@ -121,12 +125,6 @@ impl Env {
         }
         Ok(variables)
     }
-}
-
-/// Removes the line ending of a single line. Longer texts keep theirs, because formats such as SSH keys need it.
-fn trim_single_line(value: &[u8]) -> &[u8] {
-    let line = value.strip_suffix(b"\r\n").or(value.strip_suffix(b"\n"));
-    line.filter(|line| !line.contains(&b'\n')).unwrap_or(value)
 }
 
 /// Parses `NAME` or `NAME=KEY` into the variable and the key.

@@ -8,11 +8,9 @@ use std::collections::BTreeMap;
 use std::os::unix::ffi::OsStringExt;
 
 use clap::builder::{OsStringValueParser, TypedValueParser};
-use muster_client::Consistency;
 use muster_client::api::Key;
 use muster_client::api::kv::MAX_PAGE;
-use muster_client::{Client, Error};
-use muster_client::{Entry, ListBuilder};
+use muster_client::{Client, Consistency, Entry, Error, ListBuilder};
 
 /// The keys with a prefix at one revision.
 struct PrefixContents {
@@ -44,6 +42,12 @@ impl PrefixContents {
         }
         Ok(Self::new(prefix, list.revision(), entries))
     }
+}
+
+/// Removes the line ending of a single line. Longer texts keep theirs, because formats such as SSH keys need it.
+pub(crate) fn trim_single_line(value: &[u8]) -> &[u8] {
+    let line = value.strip_suffix(b"\r\n").or(value.strip_suffix(b"\n"));
+    line.filter(|line| !line.contains(&b'\n')).unwrap_or(value)
 }
 
 /// Parses a prefix that ends with a slash. Without one, `app` would also cover the keys of `app-dev`.

@@ -5,9 +5,8 @@ use std::os::unix::ffi::OsStrExt;
 
 use clap::Args;
 use futures_util::FutureExt;
-use muster_client::Client;
-use muster_client::RegistrationBuilder;
 use muster_client::api::quantity::Span;
+use muster_client::{Client, RegistrationBuilder};
 use rustix::process::Signal;
 use tokio::time::{sleep, timeout};
 
@@ -24,7 +23,7 @@ use crate::failure::{Failure, Status};
   muster register services/web/1 10.0.0.7:80 -- ./server
   muster register web/1/host 10.0.0.7 web/1/port 80 -- ./server
 
-SIGTERM and SIGINT remove the keys first, and are then passed on to the command.
+SIGTERM, SIGINT and SIGQUIT remove the keys first, and are then passed on to the command.
 If several processes register the same key, the last one to start holds it.")]
 pub(crate) struct Register {
     /// One or more keys, each followed by its value
@@ -91,10 +90,10 @@ impl Register {
     ) -> Result<(), Failure> {
         let started = SupervisedCommand::start(&self.command, self.grace.to_grace(), |_| {});
         let mut running = started.map_err(|error| Failure::new(Status::SpawnFailed, error.to_string()))?;
-        // Remove the keys first, so that the command gets no new clients while it drains its requests. SIGHUP and SIGQUIT
-        // do not count, because many servers keep running after them. An unreachable cluster delays the signal only briefly.
+        // Remove the keys first, so that the command gets no new clients while it drains its requests. SIGHUP
+        // does not count, because servers reload on it. An unreachable cluster delays the signal only briefly.
         let ended = running.wait_with(signals, async |signal| {
-            if [Signal::TERM, Signal::INT].contains(&signal) {
+            if signal != Signal::HUP {
                 let _: Result<_, _> = timeout(KILL_GRACE_PERIOD, tokio::spawn(deregister.clone())).await;
             }
         });

@@ -4,10 +4,9 @@ use std::time::Duration;
 
 use clap::Args;
 use futures_util::TryStreamExt;
-use muster_client::Consistency;
 use muster_client::api::Key;
 use muster_client::api::kv::MAX_PAGE;
-use muster_client::{Client, Error};
+use muster_client::{Client, Consistency, Error};
 use uuid::Uuid;
 
 use crate::connect::ConnectOptions;

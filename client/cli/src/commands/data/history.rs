@@ -10,8 +10,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use muster_client::api::Key;
 use muster_client::api::time::Time;
 use muster_client::api::watch::Event;
-use muster_client::{Client, Error};
-use muster_client::{Watch, WatchBuilder};
+use muster_client::{Client, Consistency, Error, Watch, WatchBuilder};
 use muster_common::flags;
 use tokio::time::timeout;
 
@@ -148,7 +147,10 @@ async fn fetch_newest_events(
     watch: &WatchBuilder,
     limit: usize,
 ) -> Result<(Vec<Event>, usize), Error> {
-    let latest = client.revision_at(None).await?;
+    let latest = match client.consistency() {
+        Consistency::Linearizable => client.revision_at(None).await?,
+        Consistency::Local => watch.clone().await?.completed().unwrap_or(0),
+    };
     let mut replay = watch_retained_history(watch, 1).await?;
     let mut events = VecDeque::new();
     let mut omitted = 0;

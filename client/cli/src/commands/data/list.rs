@@ -3,10 +3,9 @@
 use std::num::NonZeroUsize;
 
 use clap::Args;
-use muster_client::Client;
 use muster_client::api::Key;
 use muster_client::api::kv::{Item, MAX_PAGE, Value};
-use muster_client::{Consistency, Entry, ReadInfo};
+use muster_client::{Client, Consistency, Entry, ReadInfo};
 use muster_common::flags::parse_positive_count;
 
 use crate::commands::data::history::ReadRevisionArgs;
@@ -80,7 +79,9 @@ impl List {
             };
             page.truncate(left);
             left -= page.len();
-            page.first().filter(|_| first).inspect(|entry| warn_if_stale(client, entry.read));
+            if first && let Some(entry) = page.first() {
+                warn_if_stale(client, entry.read);
+            }
             print_page(&page, self.keys, format, first)?;
             first = false;
             is_unmatched_pattern &= page.is_empty();

@@ -6,11 +6,10 @@ use std::io::{self, Write};
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use muster_client::Client;
 use muster_client::api::kv::{Value, text_or_base64};
 use muster_client::api::quantity::Span;
 use muster_client::api::ring::{KeyOwners, Ring as Layout, RingNode};
-use muster_client::{RingClient, RingConsistency, RingContext, RingEntry, RingWrite};
+use muster_client::{Client, RingClient, RingConsistency, RingContext, RingEntry, RingWrite};
 use muster_doctor::views;
 use muster_doctor::words::describe_tombstones;
 use serde::Serialize;

@@ -11,11 +11,12 @@ use futures_util::{StreamExt, TryStreamExt};
 use muster_client::api::Key;
 use muster_client::api::kv::MAX_PAGE;
 use muster_client::api::watch::{Event, EventKind};
-use muster_client::{Client, Entry, Error, WatchBuilder};
+use muster_client::{Client, Entry, Error};
 use tokio::io::AsyncWriteExt;
 
 use crate::child::{GracePeriod, SupervisedCommand, TerminationSignals};
 use crate::commands::data::list::to_item;
+use crate::connect::ConsistencyArgs;
 use crate::failure::{Failure, Status};
 use crate::output::{self, Format};
 
@@ -63,6 +64,9 @@ pub(crate) struct Watch {
     previous: bool,
 
     #[command(flatten)]
+    pub(crate) consistency: ConsistencyArgs,
+
+    #[command(flatten)]
     grace: GracePeriod,
 
     /// The command to run for each change
@@ -89,6 +93,7 @@ impl Watch {
             return tokio::select! { printed = print => printed, () = output::wait_until_stdout_is_closed() => Ok(()) };
         }
         let mut signals = TerminationSignals::install_handlers()?;
+        let _ignored_between_commands = TerminationSignals::listen_for_commands()?;
         loop {
             let event = tokio::select! {
                 biased;
@@ -115,7 +120,10 @@ impl Watch {
         if self.previous {
             watch = watch.previous();
         }
-        let changes = start_revision.into_iter().fold(watch, WatchBuilder::start_revision).await?;
+        if let Some(revision) = start_revision {
+            watch = watch.start_revision(revision);
+        }
+        let changes = watch.await?;
         let to_event = |entry| Event {
             kind: EventKind::Put,
             item: to_item(&entry),

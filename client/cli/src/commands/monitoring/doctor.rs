@@ -6,10 +6,9 @@ use std::time::Duration;
 
 use clap::Args;
 use futures_util::future::join_all;
-use muster_client::Client;
 use muster_client::api::FailureKind;
 use muster_client::api::health::{Finding, Level};
-use muster_client::{Credentials, Registry};
+use muster_client::{Client, Credentials, Registry};
 use muster_doctor::views::RegistryView;
 use muster_doctor::{Evidence, diagnose};
 use tokio::time::{Instant, sleep};

@@ -6,15 +6,15 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use clap::Args;
-use muster_client::Client;
-use muster_client::Consistency;
 use muster_client::api::Key;
 use muster_client::api::cluster::MemberState;
 use muster_client::api::health::{Level, WarningKind};
 use muster_client::api::quantity::Span;
+use muster_client::{Client, Consistency};
 use muster_common::flags;
 use tokio::time::{Instant, sleep, timeout_at};
 
+use crate::commands::configuration::trim_single_line;
 use crate::connect::ConnectOptions;
 use crate::failure::{Failure, Status};
 use crate::node;
@@ -198,7 +198,9 @@ impl Condition {
             }
             Self::Key(key, wanted) => match client.get(key).consistency(Consistency::Linearizable).await? {
                 Some(entry) => {
-                    let holds = wanted.as_ref().is_none_or(|wanted| entry.value == wanted.as_bytes());
+                    let holds = wanted.as_ref().is_none_or(|wanted| {
+                        [&entry.value[..], trim_single_line(&entry.value)].contains(&wanted.as_bytes())
+                    });
                     (holds, format!("the value of {key} is {}", output::format_value_preview(&entry.value)))
                 }
                 None => (false, format!("key {key} not found")),

@@ -8,9 +8,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
-use muster_client::Registry;
 use muster_client::api::health::ClusterHealth;
-use muster_client::{Client, Error};
+use muster_client::{Client, Error, Registry};
 use muster_secret::{CertificateAuthority, SecretFile, Secrets, Stage};
 use tempfile::NamedTempFile;
 

@@ -4,11 +4,10 @@ use std::io::{self, IsTerminal};
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-use muster_client::Client;
-use muster_client::Consistency;
 use muster_client::api::Key;
 use muster_client::api::quantity::Span;
 use muster_client::api::users::{Access, Change, KeyspaceKind, Permission, Scope};
+use muster_client::{Client, Consistency};
 
 use crate::commands::security::secret;
 use crate::connect::ConnectOptions;

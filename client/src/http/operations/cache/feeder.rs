@@ -86,6 +86,7 @@ impl CacheFeeder {
             }
             let Some(after) = page.next else { return Ok(listed) };
             let target = self.build_list_path_and_query(MAX_PAGE).with_query("revision", listed.revision);
+            let target = target.with_query("consistency", "local");
             let (next, cluster_id) =
                 self.fetch_page(target.with_query_bytes("start_after", Some(&after)), Destination::Any).await?;
             check_same_cluster(listed.cluster_id, cluster_id)?;

@@ -9,11 +9,10 @@ use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use muster_client::Client;
 use muster_client::api::ErrorCode;
 use muster_client::api::backup::{Summary, read_header};
 use muster_client::api::time::Time;
-use muster_client::{BackupError, BackupOptions};
+use muster_client::{BackupError, BackupOptions, Client};
 use muster_common::archive::{AgeFlags, PointFlags, PurposeFlags, is_archive};
 use muster_common::checksum::Verifier;
 use muster_common::flags;

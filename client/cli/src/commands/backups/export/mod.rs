@@ -11,13 +11,11 @@ use clap::Args;
 use clock::ClusterClock;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use lines::{ExportedValue, KeyLine, LineWriter};
-use muster_client::Consistency;
 use muster_client::api::Key;
 use muster_client::api::kv::{MAX_PAGE, Value};
 use muster_client::api::lease::{LeaseId, lock_of};
 use muster_client::api::users::KeyspaceKind;
-use muster_client::{Client, Error};
-use muster_client::{Entry, RingEntry};
+use muster_client::{Client, Consistency, Entry, Error, RingEntry};
 use muster_common::progress::Progress;
 
 use crate::commands::data::history::ReadRevisionArgs;

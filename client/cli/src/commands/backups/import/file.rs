@@ -11,14 +11,13 @@ use std::path::Path;
 
 use futures_util::TryStreamExt;
 use futures_util::stream::FuturesUnordered;
-use muster_client::RingContext;
 use muster_client::api::Key;
 use muster_client::api::backup::{END, RingRecord, RingSibling, read_frame, read_header};
 use muster_client::api::kv::{Value, checked_content_type};
 use muster_client::api::quantity::Span;
 use muster_client::api::txn::Put;
 use muster_client::api::users::KeyspaceKind;
-use muster_client::{Client, Error};
+use muster_client::{Client, Error, RingContext};
 use muster_common::progress::Progress;
 use serde_json::json;
 

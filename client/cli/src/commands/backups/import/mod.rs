@@ -122,6 +122,9 @@ impl Import {
             self.etcd_user.as_deref().map(|user| connect::parse_login(user, "ETCDCTL_PASSWORD")).transpose()?;
         credentials.identity = connect::pair_cert_and_key(&self.etcd_cert, &self.etcd_key)?;
         credentials.ca = self.etcd_ca.map(Source::File);
+        if self.from_etcd.iter().any(|url| url.contains('@')) {
+            return Err(Failure::new(Status::Usage, "a URL of etcd cannot contain a user; use --etcd-user"));
+        }
         let mut etcd = RetryingClient::for_etcd(self.from_etcd, credentials);
         let client = connect.build_client()?;
         client.admin().members().await?;

@@ -11,11 +11,10 @@ use std::path::PathBuf;
 
 use bytes::Bytes;
 use clap::Args;
-use muster_client::Client;
-use muster_client::Entry;
 use muster_client::api::Key;
 use muster_client::api::kv::Value;
 use muster_client::api::txn::{Condition, Put, Relation};
+use muster_client::{Client, Entry};
 use serde_json::json;
 
 use self::source::{Filter, Source};

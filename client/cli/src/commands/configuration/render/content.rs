@@ -10,7 +10,7 @@ use minijinja::value::{Rest, Serde, ValueKind, ValueOrKwargs};
 use minijinja::{AutoEscape, Environment, ErrorKind, Output, State, UndefinedBehavior, Value};
 
 use super::directory::Files;
-use crate::commands::configuration::PrefixContents;
+use crate::commands::configuration::{PrefixContents, trim_single_line};
 use crate::failure::{Failure, Status};
 
 /// The most parts that a path may have. Each directory takes a block on every machine, but only two bytes of a key.
@@ -90,8 +90,8 @@ impl Templates {
 
     pub(super) fn render(&self, contents: &PrefixContents) -> Result<Files, Failure> {
         let to_value = |bytes: &[u8]| str::from_utf8(bytes).map_or_else(|_| Value::from(bytes), Value::from);
-        let keys =
-            Value::from_pairs(contents.entries.iter().map(|(name, entry)| (to_value(name), to_value(&entry.value))));
+        let values = contents.entries.iter().map(|(name, entry)| (name, trim_single_line(&entry.value)));
+        let keys = Value::from_pairs(values.map(|(name, value)| (to_value(name), to_value(value))));
         let context = Value::from_pairs([("keys", keys)]);
         let render = |(name, template): (&str, minijinja::Template<'_, '_>)| {
             Ok((name.into(), template.render(&context).map_err(template_failure)?.into()))

@@ -3,11 +3,9 @@
 use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt};
-use muster_client::Consistency;
 use muster_client::api::quantity::Span;
 use muster_client::api::{FailureKind, Key};
-use muster_client::{Cache, CacheError, Change, Snapshot};
-use muster_client::{Client, Error};
+use muster_client::{Cache, CacheError, Change, Client, Consistency, Error, Snapshot};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 

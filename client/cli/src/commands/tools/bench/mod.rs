@@ -9,10 +9,9 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, ValueEnum};
 use indicatif::{ProgressBar, ProgressStyle};
-use muster_client::Client;
-use muster_client::Credentials;
 use muster_client::api::quantity::{Size, Span};
 use muster_client::api::session::Session;
+use muster_client::{Client, Credentials};
 use muster_common::flags::parse_positive_count;
 use muster_load::Load;
 use report::Report;

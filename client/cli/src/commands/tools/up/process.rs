@@ -49,7 +49,7 @@ impl<'a> Child<'a> {
         })?;
         let pid =
             process.id().ok_or_else(|| Failure::new(Status::Failed, format!("{} has no process id", spec.name)))?;
-        watchdog.guard(pid, std::time::Duration::from_secs(60));
+        watchdog.guard(rustix::process::Pid::from_raw(pid.cast_signed()), std::time::Duration::from_secs(60));
         Ok(Self { spec, pid, process, watchdog, ended: false })
     }
 

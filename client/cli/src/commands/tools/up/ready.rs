@@ -3,8 +3,7 @@
 use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressStyle};
-use muster_client::Client;
-use muster_client::Registry;
+use muster_client::{Client, Registry};
 
 use super::layout::ClusterSpec;
 use super::process::{self, Child};

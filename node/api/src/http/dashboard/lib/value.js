@@ -1,4 +1,4 @@
-// Formats and compares the versions of a key. A version has its value in base64, or no value if it is a delete.
+// Formats and compares the versions of a key. A version has no value if it is a delete.
 
 import Diff from "../vendor/diff.js";
 import { decodeUtf8, printable } from "./bytes.js";
