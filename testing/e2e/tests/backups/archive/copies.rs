@@ -5,7 +5,7 @@ use std::path::Path;
 use muster_e2e::s3::S3Server;
 use muster_e2e::{Plan, directory};
 
-use super::{Archived, next_second};
+use super::Archived;
 
 /// Runs a copy of the node's disk for a moment. `writes_first` decides whether it can continue the node's timeline.
 async fn run_clone(it: &Archived, writes_first: bool) -> Archived {
@@ -133,19 +133,11 @@ async fn a_drill_is_harmless(server: &S3Server) {
     drill.wait_until_archived().await;
     assert_eq!(it.verified_revision("").await, last);
 
-    // If production comes back after all, neither cluster wins by itself, whichever of them covers the time.
+    // If production comes back after all, it leaves the archive to its successor.
     it.cluster.start_all().await;
-    it.wait_until_archived().await;
-    next_second().await;
-    let time = next_second().await;
-    next_second().await;
     it.put("production", "2").await;
-    it.wait_until_archived().await;
-    drill.put("promoted", "2").await;
-    drill.wait_until_archived().await;
-    for flags in [String::new(), format!("--to {time}")] {
-        assert!(it.offline(&format!("verify URL {flags}")).await.exits(1).err.contains("it has forked"));
-    }
+    it.wait_for_log("has taken the archive over").await;
+    assert_eq!(it.verified_revision("").await, last);
 }
 
 #[tokio::test(flavor = "multi_thread")]

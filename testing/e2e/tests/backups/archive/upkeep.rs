@@ -241,7 +241,7 @@ async fn a_restore_avoids_the_snapshots_of_a_wrong_replica() {
     let revision = it.put("other", "value").await;
     it.put("other", "later").await;
 
-    it.run("--timeout 50s check").await.exits(0);
+    it.run("--timeout 50s cluster check").await.exits(0);
     assert!(has_quarantine(&it.cluster, 0));
     it.wait_for_status("a new snapshot", |status| status.snapshot_index.is_some()).await;
     let status = it.offline("archive status").await.exits(0).out;
