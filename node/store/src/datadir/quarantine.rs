@@ -7,7 +7,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, Write};
-use std::path::{Component, Path, PathBuf};
+use std::path::{Component, Path};
 
 use uuid::Uuid;
 
@@ -22,8 +22,6 @@ const CORRUPT: &str = "-corrupt";
 const CORRUPT_WITH_RING: &str = "-corrupt-with-ring";
 /// The suffix for data with committed writes that the cluster lacks.
 pub const DIVERGED: &str = "-diverged";
-/// The suffix for ring files that may hold the last copy of some keys.
-pub const LAST_COPY: &str = "-last-copy";
 
 /// Quarantines the node's data in `dir`, and creates the identity of a new node that joins the same cluster. The caller
 /// must hold the lock on `dir`.
@@ -86,14 +84,6 @@ pub fn finish_quarantine(dir: &Path) -> io::Result<()> {
 /// Moves the node's data and the ring out of the way of a restore, which has its own marker file and identity.
 pub(super) fn quarantine_for_restore(dir: &Path) -> io::Result<()> {
     move_entries(dir, &dir.join(format!("{QUARANTINE_PREFIX}{}", Uuid::new_v4())), true)
-}
-
-/// Quarantines only the ring's files, and returns their new path.
-pub(crate) fn quarantine_ring_files(dir: &Path, may_be_last_copy: bool) -> io::Result<PathBuf> {
-    let suffix = if may_be_last_copy { LAST_COPY } else { "" };
-    let into = dir.join(format!("{QUARANTINE_PREFIX}{RING}-{}{suffix}", muster_cluster::world::uuid()));
-    fs::rename(dir.join(RING), &into)?;
-    Ok(into)
 }
 
 fn move_entries(dir: &Path, into: &Path, includes_ring: bool) -> io::Result<()> {

@@ -7,6 +7,8 @@ use std::path::Path;
 
 /// The start of the name of each quarantine directory.
 pub const QUARANTINE_PREFIX: &str = "set-aside-";
+/// The end of that name for ring files that may hold the last copy of some keys.
+pub const LAST_COPY: &str = "-last-copy";
 
 /// The file that the owner of the directory locks.
 pub(crate) const LOCK: &str = "lock";

@@ -36,7 +36,7 @@ use self::deleted::DeletedFiles;
 use self::maintenance::Maintenance;
 pub use self::offline::{StoppedReplica, lock_for_reading, verify_offline};
 use crate::error::StateError;
-use crate::files::layout::{FORMAT, LOG, RING, STATE};
+use crate::files::layout::{FORMAT, LAST_COPY, LOG, QUARANTINE_PREFIX, RING, STATE};
 use crate::format::{FIRST_FORMAT, Format, FormatFile, read_format, write_format};
 use crate::log::{Log, LogOptions};
 use crate::ring::{RingMember, RingSpace, RingStore, RingStoreFailure};
@@ -240,7 +240,10 @@ impl Storage {
     /// When the directory cannot be renamed.
     pub fn quarantine_ring(&self, may_be_last_copy: bool) -> Result<PathBuf, StateError> {
         self.ring_space.forget_store();
-        crate::datadir::quarantine::quarantine_ring_files(&self.dir, may_be_last_copy).map_err(StateError::io)
+        let suffix = if may_be_last_copy { LAST_COPY } else { "" };
+        let into = self.dir.join(format!("{QUARANTINE_PREFIX}{RING}-{}{suffix}", muster_cluster::world::uuid()));
+        std::fs::rename(self.dir.join(RING), &into).map_err(StateError::io)?;
+        Ok(into)
     }
 
     /// Returns the cluster that the data belongs to, or `None` until the node has bootstrapped or joined one.

@@ -8,6 +8,7 @@ use muster_common::metrics::MetricsPage;
 use muster_common::tasks::join_all;
 use muster_replication::member_list::Phase;
 use muster_store::datadir::quarantine;
+use muster_store::files::layout::LAST_COPY;
 use muster_store::model::{Author, WriteError};
 use uuid::Uuid;
 
@@ -220,7 +221,7 @@ impl Healer {
             let dir = self.context.flags.data_dir.clone();
             let measure = move |_: &_| {
                 let list = |suffix| quarantine::list_quarantines(&dir, suffix);
-                Ok((quarantine::quarantined_bytes(&dir), list(quarantine::DIVERGED), list(quarantine::LAST_COPY)))
+                Ok((quarantine::quarantined_bytes(&dir), list(quarantine::DIVERGED), list(LAST_COPY)))
             };
             if let Ok((bytes, diverged, last_copies)) = self.with_storage(measure).await {
                 let mut progress = self.progress.lock();
