@@ -64,7 +64,7 @@ async fn ten_thousand_idle_connections_do_no_harm() {
     let at_rest = node.process.resident_bytes();
     // Each connection has sent one request, like those in a client's pool. So no limit applies except the idle timeout.
     let ask = |path: &str| format!("GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n").into_bytes();
-    let mut idle = connect(node.http(), MANY, &ask("/kv/none")).await;
+    let mut idle = connect(node.http(), MANY, &ask("/kv/none?consistency=local")).await;
     let during = works(&cluster.http, &node.endpoint(), 30).await;
     assert_eq!(ended(&mut idle).await, 0, "no connection is closed");
     let held = node.process.resident_bytes();
