@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures_util::stream::try_unfold;
 use futures_util::{Stream, TryStreamExt};
 use reqwest::Method;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 use super::lease::Lease;
 use super::watch::Watch;
@@ -187,7 +187,11 @@ impl LockBuilder {
                 may_wait_on_node: true,
                 ..Request::new_json_write(Method::POST, path.to_owned(), &body)?
             };
-            let poll = if connection.is_none() { descriptors::reserve_for_poll().await } else { None };
+            // The polls of other locks must not delay the last attempt beyond the caller's deadline.
+            let poll = match connection {
+                Some(_) => None,
+                None => timeout_at(until, descriptors::reserve_for_poll()).await.ok().flatten(),
+            };
             let started = Instant::now();
             let error = match self
                 .client
