@@ -63,7 +63,7 @@ impl GracePeriod {
     }
 }
 
-/// Listens for the termination signals SIGTERM, SIGINT, SIGHUP and SIGQUIT.
+/// Listens for SIGTERM, SIGINT, SIGHUP and SIGQUIT, or for the other signals that are passed on to a command.
 pub(crate) struct TerminationSignals {
     streams: Vec<(Signal, unix::Signal)>,
     senders: SignalsInfo<WithRawSiginfo>,
@@ -84,7 +84,8 @@ impl TerminationSignals {
 
     fn listen_for(signals: &[Signal]) -> io::Result<Self> {
         let signals = signals.iter().copied().filter(|signal| !processes::is_signal_ignored(*signal));
-        // Handlers run in the order of their registration, so the sender is known by the time that a stream wakes up.
+        // Handlers run in the order of their registration. So for the first listener of a signal, the sender is known by
+        // the time that its stream wakes up.
         let senders = SignalsInfo::new(signals.clone().map(Signal::as_raw))?;
         let caught = signals.map(|signal| Ok((signal, unix::signal(SignalKind::from_raw(signal.as_raw()))?)));
         Ok(Self { streams: caught.collect::<io::Result<_>>()?, senders, is_from_process: false })

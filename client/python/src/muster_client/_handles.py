@@ -196,7 +196,7 @@ class BaseLock(Generic[Held]):
             keeper.set_wait(wait)
         keeper.gate = self._gates.setdefault(engine, asyncio.Semaphore())
         held = self._held = yield from self._handle._open(keeper)
-        # Only this object opens the gate again, so that an early `release` of the held lock admits nobody.
+        # Only this object opens the gate again, so an early `release` of the held lock admits no waiter.
         keeper.gate = None
         return held
 
@@ -222,7 +222,7 @@ class BaseLock(Generic[Held]):
         return True
 
     def _release(self) -> Steps[None]:
-        """Releases the lock, like `HeldLock.release`. Any thread may call it. If nobody holds it, that is an error."""
+        """Releases the lock, like `HeldLock.release`. Any thread may call it. Releasing a free lock is an error."""
         return self._leave(BaseHeldLock._close)
 
 

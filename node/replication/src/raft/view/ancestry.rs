@@ -34,7 +34,7 @@ impl Ancestry {
         ids
     }
 
-    /// Returns the announced clusters whose replacement an operator has stated. After `--restore-if-empty`, nobody has.
+    /// Returns the announced clusters whose replacement an operator has stated. `--restore-if-empty` is no such statement.
     pub(in crate::raft) fn clusters_to_fence(&self) -> Vec<Uuid> {
         let mut ids = self.announced_clusters();
         ids.retain(|id| {
