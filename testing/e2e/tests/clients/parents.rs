@@ -10,10 +10,10 @@ use rustix::process::{Pid, Signal, kill_process};
 
 /// The script and the server log their signals. The server drains until the file `drained` exists.
 const SCRIPT: &str = r#"cd "$0"
-sh -c 'trap "echo server HUP >> log" HUP; trap "echo server TERM >> log; until [ -e drained ]; do sleep 0.05; done; exit" TERM
-       echo $$ > pid; echo started >> log; while :; do sleep 0.05; done' &
 trap 'echo script HUP >> log' HUP
 trap 'echo script USR1 >> log' USR1
+sh -c 'trap "echo server HUP >> log" HUP; trap "echo server TERM >> log; until [ -e drained ]; do sleep 0.05; done; exit" TERM
+       echo $$ > pid; echo started >> log; while :; do sleep 0.05; done' &
 while :; do sleep 0.05; done"#;
 
 struct Parent {
