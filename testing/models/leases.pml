@@ -6,18 +6,24 @@
    - A renewal that is sent after the lease has ended does not succeed.
 
    Bounds: two nodes that can lead, TICKS ticks of time, one outage that is longer than the TTL, RENEWALS renewals, one
-   revocation, WRITES other writes, ELECTIONS changes of the leader and RESTARTS restarts. IS_LOGGED selects a long lease or a
-   key with a TTL, instead of a short lease.
+   revocation, WRITES other writes, ELECTIONS changes of the leader and RESTARTS restarts. IS_LOGGED selects a long lease
+   instead of a short one. IS_KEY also takes its timer away: a key with a TTL expires by the log time alone.
 
    Left out: clocks that run at different speeds, and Raft itself. There is one log, which commits an entry at once, and
    only the latest leader is confirmed or can append. No step has to happen, which covers pauses of any length.
 
    small: IS_LOGGED=0 TICKS=2 RENEWALS=1 WRITES=0 ELECTIONS=1 RESTARTS=0
    small: IS_LOGGED=1 TICKS=2 RENEWALS=0 WRITES=1 ELECTIONS=1 RESTARTS=1
+   small: IS_LOGGED=1 IS_KEY TICKS=2 RENEWALS=1 WRITES=0 ELECTIONS=1 RESTARTS=0
    full: IS_LOGGED=0 TICKS=2 RENEWALS=1 WRITES=0 ELECTIONS=2 RESTARTS=0
    full: IS_LOGGED=0 TICKS=2 RENEWALS=1 WRITES=0 ELECTIONS=1 RESTARTS=1
    full: IS_LOGGED=1 TICKS=2 RENEWALS=1 WRITES=0 ELECTIONS=2 RESTARTS=0
    full: IS_LOGGED=1 TICKS=2 RENEWALS=0 WRITES=1 ELECTIONS=2 RESTARTS=1
+   full: IS_LOGGED=1 IS_KEY TICKS=2 RENEWALS=1 WRITES=1 ELECTIONS=1 RESTARTS=0
+   full: IS_LOGGED=1 IS_KEY TICKS=2 RENEWALS=1 WRITES=0 ELECTIONS=2 RESTARTS=0
+   full: IS_LOGGED=1 IS_KEY TICKS=2 RENEWALS=0 WRITES=1 ELECTIONS=2 RESTARTS=1
+   small-broken: IS_LOGGED=1 IS_KEY TICKS=2 RENEWALS=1 WRITES=0 ELECTIONS=0 RESTARTS=0 IGNORES_LATER_RENEWALS
+   full-broken: IS_LOGGED=1 IS_KEY TICKS=0 RENEWALS=0 WRITES=0 ELECTIONS=0 RESTARTS=0 LOG_TIME_COUNTS_OUTAGES
    small-broken: IS_LOGGED=0 TICKS=2 RENEWALS=1 WRITES=0 ELECTIONS=1 RESTARTS=0 KEEPS_SHORT_DEADLINES
    full-broken: IS_LOGGED=0 TICKS=2 RENEWALS=1 WRITES=0 ELECTIONS=2 RESTARTS=0 IGNORES_TERM_OF_EXPIRY
    small-broken: IS_LOGGED=0 TICKS=0 RENEWALS=1 WRITES=0 ELECTIONS=0 RESTARTS=0 OVERTAKES_THE_END
@@ -44,7 +50,7 @@ typedef Node {
     /* The term in which this node believes that it leads or 0, and the index of that term's first entry. */
     byte leads_in, own_first_index;
     /* `Lessor` */
-    bool has_lease, was_extended;
+    bool has_lease;
     byte deadline, renewed_at_log_time, last_contact, paused_time, prepared_term;
     /* `LogClock` */
     bool has_reference; byte reference_at, reference_log_time
@@ -62,7 +68,7 @@ bool had_outage, has_revoked, has_proposed_expiry;
 byte promised = TTL, pending;
 bool has_ended, has_expired;
 
-hidden byte i, gap;
+hidden byte i;
 hidden byte found;
 
 inline pass_time(length_of_time, counted) {
@@ -72,53 +78,61 @@ inline pass_time(length_of_time, counted) {
 }
 
 #define OPEN_PAUSE(n) (now - nodes[n].last_contact > MAX_GAP -> now - nodes[n].last_contact - MAX_GAP : 0)
+/* `Lessor::unpaused` */
+#define UNPAUSED(n) (now - nodes[n].paused_time - OPEN_PAUSE(n))
 #ifdef LOG_TIME_COUNTS_OUTAGES
-#define CLOCK(n) now
+#define LOG_CLOCK(n) now
 #else
-/* `Lessor::paused_time` */
-#define CLOCK(n) (now - nodes[n].paused_time - OPEN_PAUSE(n))
+#define LOG_CLOCK(n) UNPAUSED(n)
+#endif
+#ifdef IGNORES_OUTAGES
+#define TIMER_CLOCK(n) now
+#else
+#define TIMER_CLOCK(n) UNPAUSED(n)
 #endif
 
-/* `append_as_leader`, with `LogClock::next_log_time_ms` */
-inline append(me, what) {
+/* `LogClock::next_log_time_ms`. LOG_TIME has the result. */
+#define LOG_TIME(n) (nodes[n].reference_log_time + LOG_CLOCK(n) - nodes[n].reference_at)
+inline read_log_clock(me) {
     if
-    :: IS_LOGGED && !ME.has_reference -> ME.has_reference = true; ME.reference_at = CLOCK(me); ME.reference_log_time = ME.log_time
+    :: IS_LOGGED && (!ME.has_reference || LOG_TIME(me) < ME.log_time) ->
+        ME.has_reference = true; ME.reference_at = LOG_CLOCK(me); ME.reference_log_time = ME.log_time
     :: else
-    fi;
+    fi
+}
+
+/* `append_as_leader` */
+inline append(me, what) {
+    read_log_clock(me);
     log[length].kind = what;
-    log[length].time = (IS_LOGGED -> ME.reference_log_time + CLOCK(me) - ME.reference_at : 0);
+    log[length].time = (IS_LOGGED -> LOG_TIME(me) : 0);
     length++
 }
 
 /* `Lessor::record_quorum_contact` */
-inline record_contact(me) {
-    gap = now - ME.last_contact;
-    ME.paused_time = (IS_LOGGED -> ME.paused_time + OPEN_PAUSE(me) : 0);
-#ifndef IGNORES_OUTAGES
-    if
-    :: gap > MAX_GAP && ME.deadline > ME.last_contact ->
-        ME.deadline = MIN(ME.deadline + gap - (ME.was_extended -> MAX_GAP : 0), now + TTL);
-        ME.was_extended = true
-    :: else
-    fi;
-#endif
-    ME.last_contact = now
-}
+inline record_contact(me) { ME.paused_time = ME.paused_time + OPEN_PAUSE(me); ME.last_contact = now }
+
+#ifdef IS_KEY
+inline restart_timer(me) { skip }
+inline prepare_lessor(me) { read_log_clock(me) }
+#define IS_UNEXPIRED(n) (nodes[n].has_lease && LOG_TIME(n) < nodes[n].renewed_at_log_time + TTL)
+#else
+inline restart_timer(me) { ME.deadline = TIMER_CLOCK(me) + TTL }
 
 /* `Lessor::handle_became_leader` */
 inline prepare_lessor(me) {
     if
     :: ME.prepared_term < ME.leads_in && IS_LOGGED ->
-        ME.deadline = MIN(ME.deadline, now + TTL - MIN(TTL, ME.log_time - ME.renewed_at_log_time))
+        ME.deadline = MIN(ME.deadline, TIMER_CLOCK(me) + TTL - MIN(TTL, ME.log_time - ME.renewed_at_log_time))
 #ifndef KEEPS_SHORT_DEADLINES
-    :: ME.prepared_term < ME.leads_in && !IS_LOGGED -> ME.deadline = now + TTL
+    :: ME.prepared_term < ME.leads_in && !IS_LOGGED -> restart_timer(me)
 #endif
     :: else
     fi;
     ME.prepared_term = ME.leads_in
 }
-
-inline restart_timer(me) { ME.deadline = now + TTL; ME.was_extended = false }
+#define IS_UNEXPIRED(n) (nodes[n].has_lease && TIMER_CLOCK(n) < nodes[n].deadline)
+#endif
 
 /* Whether an entry from `start` on may end the lease: `LeaseEnds::last_index` */
 #define ENDS(at, start) (at >= start && at < length && (log[at].kind == revoke || log[at].kind == expire))
@@ -126,7 +140,6 @@ inline find_end(start) { found = false; for (i : 0 .. ENTRIES - 1) { found = fou
 
 /* `last_applied_as_leader` */
 #define HAS_APPLIED_OWN_ENTRY(n) (nodes[n].leads_in > 0 && nodes[n].applied >= nodes[n].own_first_index)
-#define IS_UNEXPIRED(n) (nodes[n].has_lease && now < nodes[n].deadline)
 
 proctype world() {
 end: do
@@ -165,12 +178,15 @@ end: do
     }
     /* `Leases::run` */
     :: d_step { leader != NOBODY && ME.last_contact < now; record_contact(me) }
-    /* `expire_due_leases` decides. Its leader may have been deposed since it was confirmed. */
+    /* `expire_due_leases` or `expire_due_keys` decides. Its leader may have been deposed since it was confirmed. */
     :: d_step {
         HAS_APPLIED_OWN_ENTRY(me) && expiry_term == 0;
-        record_contact(me); prepare_lessor(me);
+#ifndef IS_KEY
+        record_contact(me);
+#endif
+        prepare_lessor(me);
         if
-        :: ME.has_lease && ME.deadline <= now -> expiry_term = ME.leads_in; expiry_node = me; expiry_seen = ME.applied
+        :: ME.has_lease && !IS_UNEXPIRED(me) -> expiry_term = ME.leads_in; expiry_node = me; expiry_seen = ME.applied
         :: else
         fi
     }
@@ -180,7 +196,9 @@ end: do
         printf("n%d proposes the expiry that it has decided in term %d\n", me, expiry_term);
         has_proposed_expiry = true;
         found = has_ended;
+#ifndef IGNORES_LATER_RENEWALS
         for (i : 0 .. ENTRIES - 1) { found = found || i >= expiry_seen && i < length && log[i].kind == renew }
+#endif
 #ifndef IGNORES_TERM_OF_EXPIRY
         found = found || expiry_term != term;
 #endif
