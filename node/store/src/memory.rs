@@ -1,7 +1,8 @@
 //! Fits caches and budgets to the memory limit of the container.
 //!
 //! The default sizes assume 1 GiB and shrink proportionally under a lower limit. For example, a limit of 128 MiB
-//! shrinks a 64 MiB cache to 8 MiB.
+//! shrinks a 64 MiB cache to 8 MiB. The limits on connections and watches also [grow](scale_to_all_memory) with more
+//! memory. The tables that are replicated have [constant limits](crate::model::quota).
 
 use std::path::Path;
 use std::sync::LazyLock;
@@ -10,6 +11,8 @@ use std::sync::LazyLock;
 const REFERENCE_MEMORY_BYTES: u64 = 1 << 30;
 /// The least memory that a node needs. Smaller budgets would not hold the largest requests.
 pub const MIN_MEMORY_BYTES: u64 = 128 << 20;
+/// The memory that a node needs apart from its clients.
+const BASE_MEMORY_BYTES: u64 = 64 << 20;
 
 macro_rules! budgets {
     ($($(#[$doc:meta])+ $name:ident = $count:literal x $mib:literal MiB;)+) => {
@@ -28,7 +31,11 @@ budgets! {
     /// Large responses that clients have not read yet: fifty maximum-size pages or sixteen maximum-size values.
     RESPONSES = 1 x 256 MiB;
     /// Watch events that clients have not read yet.
-    EVENTS = 1 x 256 MiB;
+    EVENTS = 1 x 112 MiB;
+    /// The watches themselves. See [`Budget::growing_bytes`].
+    WATCHES = 1 x 128 MiB;
+    /// The indexes by which watches find their events in the history.
+    HISTORY_INDEX = 1 x 32 MiB;
     /// Batches of writes in flight. Further requests wait in the proposer's queue.
     PROPOSALS = 1 x 16 MiB;
     /// Entries in flight to a follower, which holds them all if its disk is slow. A single request may exceed this.
@@ -58,15 +65,36 @@ impl Budget {
     pub fn bytes(&self) -> usize {
         scale_to_memory_limit(self.unscaled)
     }
+
+    /// Like [`Self::bytes`], but also grows beyond 1 GiB of memory.
+    pub fn growing_bytes(&self) -> usize {
+        scale_to_all_memory(self.unscaled)
+    }
 }
 
 /// Returns the memory limit of this process's cgroup in bytes, or `None` unless the limit is below 1 GiB.
 pub fn cgroup_limit() -> Option<u64> {
+    any_cgroup_limit().filter(|limit| *limit < REFERENCE_MEMORY_BYTES)
+}
+
+fn any_cgroup_limit() -> Option<u64> {
     static LIMIT: LazyLock<Option<u64>> = LazyLock::new(|| {
         let groups = std::fs::read_to_string("/proc/self/cgroup").ok()?;
-        lowest_cgroup_limit(&groups, Path::new("/sys/fs/cgroup")).filter(|limit| *limit < REFERENCE_MEMORY_BYTES)
+        lowest_cgroup_limit(&groups, Path::new("/sys/fs/cgroup"))
     });
     if cfg!(any(test, simulated)) { None } else { *LIMIT }
+}
+
+/// Scales an amount for 1 GiB in proportion to the memory limit, or to the machine's memory if that is less. The
+/// first [`BASE_MEMORY_BYTES`] do not count, so 128 MiB get a fifteenth.
+pub fn scale_to_all_memory(per_gib: usize) -> usize {
+    let machine = std::fs::read_to_string("/proc/meminfo").ok().and_then(|text| {
+        let kib = text.strip_prefix("MemTotal:")?.split_whitespace().next()?;
+        Some(kib.parse::<u64>().ok()? << 10)
+    });
+    let memory = machine.unwrap_or(REFERENCE_MEMORY_BYTES).min(any_cgroup_limit().unwrap_or(u64::MAX));
+    let available = u128::from(memory.max(MIN_MEMORY_BYTES) - BASE_MEMORY_BYTES);
+    (per_gib as u128 * available / u128::from(REFERENCE_MEMORY_BYTES - BASE_MEMORY_BYTES)) as usize
 }
 
 /// Scales the size `usual`, which assumes 1 GiB of memory, down in proportion to the memory limit, if there is one.

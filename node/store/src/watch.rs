@@ -14,6 +14,7 @@
 //! - There is no gap between old and live events, because both come from one cursor.
 //! - The revision that a watch reports as delivered comes from its cursor, so it is never ahead of the delivered
 //!   events.
+//! - Watches that are far behind share an index of the history's keys, so each reads little more than its own events.
 //! - A client that stops reading holds one batch in memory, and uses no CPU time.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -49,6 +50,8 @@ const OLDER_BYTES: usize = 8 << 20;
 /// The number of watches that may read from disk concurrently, so that thousands of watches do not start a thread each.
 /// The dispatcher is exempt.
 const MAX_DISK_READERS: usize = 2;
+/// A watch that is at most this many revisions behind reads the history on its own thread, if that needs no disk.
+const MAX_INLINE_REVISIONS: u64 = 256;
 
 /// All watches of a node.
 #[derive(Debug)]
@@ -199,7 +202,7 @@ impl Watches {
             }
 
             // Read the next events once, and wake the idle watches that match them.
-            let piece = self.read_events(&Keys::ALL, position).await;
+            let piece = self.read_events(&Keys::ALL, position, true).await;
             {
                 let mut table = self.table.lock();
                 match piece {
@@ -236,7 +239,8 @@ impl Watches {
         if let Some(piece) = self.table.lock().find_cached_older_events(&keys, next.at) {
             return Ok(piece);
         }
-        let piece = Arc::new(self.read_events(&keys, next).await?);
+        let is_near_end = self.history_end().revision.saturating_sub(next.at.revision) <= MAX_INLINE_REVISIONS;
+        let piece = Arc::new(self.read_events(&keys, next, is_near_end).await?);
         // Don't cache a batch that stopped at the end of the history. The history may have grown since, so a later
         // watch would get its past events in several batches instead of one.
         if !piece.is_at_end_of_history() && piece.bytes <= OLDER_BYTES {
@@ -251,9 +255,9 @@ impl Watches {
         Ok(piece)
     }
 
-    async fn read_events(&self, keys: &Keys, from: HistoryPosition) -> Result<EventBatch, ReadError> {
-        if self.state.has_events_in_memory(from.at.revision) {
-            return self.state.read_events(keys, from);
+    async fn read_events(&self, keys: &Keys, from: HistoryPosition, may_inline: bool) -> Result<EventBatch, ReadError> {
+        if may_inline && let Some(batch) = self.state.read_events_if_in_memory(keys, from) {
+            return batch;
         }
         let state = self.state.clone();
         let keys = keys.clone();

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! A record's address is its offset from the start of the log, including deleted segments. Each row stores the address
-//! of its event, so the log needs no index.
+//! of its event, so the log needs no index on disk. Watches that resume share [an index in memory](key_index).
 //!
 //! - The applier appends chunks of records to memory. The chunks are written to disk in groups, and an engine thread
 //!   fsyncs them.
@@ -18,6 +18,7 @@
 //! - A record *pins* the large value that it replaced, which the value log must then keep. All sizes here include the
 //!   pinned bytes.
 
+mod key_index;
 pub(crate) mod record;
 
 use std::collections::VecDeque;
@@ -26,15 +27,20 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
+use tokio::time::Instant;
 
+pub(crate) use self::key_index::KeyIndex;
+use self::key_index::KeyIndexBuilder;
 use crate::corruption;
 use crate::corruption::{CorruptData, CorruptionMarks};
 use crate::error::StateError;
 use crate::files::media::{Retries, evict_from_page_cache};
 use crate::files::pin::FilePin;
 use crate::files::{Access, OpenError, media, path_exists, recreate_subdir, sync_dir};
+use crate::memory;
 use crate::rows::History;
 use crate::threads::Mutex;
 use crate::values::len_in_value_log;
@@ -42,6 +48,10 @@ use crate::values::len_in_value_log;
 /// The number of unsynced segment files that forces an fsync. Files stay open until they are fsynced, so this bounds
 /// the number of file descriptors.
 const MAX_UNSYNCED_FILES: usize = 16;
+/// How many bytes of a segment are read at a time to index it.
+const INDEX_READ_BYTES: usize = 256 << 10;
+/// An index that was not used for this long gives way to a new one.
+const STALE_INDEX_AGE: Duration = Duration::from_secs(10);
 
 /// The event log of one engine.
 #[derive(Debug)]
@@ -98,6 +108,10 @@ struct Segment {
     delete_on_drop: AtomicBool,
     /// Whether the next records must go to a new segment, even if this one is not full.
     is_sealed: AtomicBool,
+    /// The index, and when it was last used.
+    key_index: Mutex<Option<(Arc<KeyIndex>, Instant)>>,
+    /// How many bytes watches have read in vain since `key_index` was built.
+    wasted_bytes: AtomicU64,
 }
 
 /// Where the records at an address are stored.
@@ -320,6 +334,71 @@ impl EventLog {
         location.read(address, bytes)
     }
 
+    /// Returns the index that covers the record at `address`, if there is one.
+    pub(crate) fn find_key_index(&self, address: u64) -> Option<Arc<KeyIndex>> {
+        let (segment, _) = self.contents.lock().find_segment(address)?;
+        let mut cached = segment.key_index.lock();
+        let (index, used_at) = cached.as_mut().filter(|(index, _)| address < index.end)?;
+        *used_at = Instant::now();
+        Some(index.clone())
+    }
+
+    /// Frees the indexes that no watch has used for `time`.
+    pub(crate) fn drop_key_indexes_unused_for(&self, time: Duration) {
+        for segment in &self.contents.lock().segments {
+            segment.key_index.lock().take_if(|(_, used_at)| used_at.elapsed() >= time);
+        }
+    }
+
+    /// Records that a watch has read `bytes` of other keys' records at `address`, which no index covers. Returns
+    /// whether it has indexed that segment in response. Blocks.
+    ///
+    /// A segment is indexed once such reads have cost more than reading all of it. So a single watch builds no index,
+    /// and a growing segment is indexed again only when that pays.
+    pub(crate) fn record_wasted_read(&self, address: u64, bytes: u64) -> bool {
+        let Some((segment, end)) = self.contents.lock().find_segment(address) else { return false };
+        let start = segment.start.address;
+        let length = (end - start).min(i32::MAX as u64);
+        if segment.wasted_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes <= length {
+            return false;
+        }
+        segment.wasted_bytes.store(0, Ordering::Relaxed);
+
+        // The index ends before an unreadable record, so that only the watches that need the record get its error.
+        let mut builder = KeyIndexBuilder::default();
+        while u64::from(builder.bytes) < length
+            && let Ok(Some(records)) = self.read(start + u64::from(builder.bytes), INDEX_READ_BYTES)
+            && !records.is_empty()
+        {
+            record::parse_records_unchecked(&records).for_each(|record| builder.push(&record));
+        }
+
+        let max_bytes = self.make_room_for_index(start);
+        let index = builder.finish(start, self.segment_bytes, max_bytes);
+        *segment.key_index.lock() = index.map(|index| (Arc::new(index), Instant::now()));
+        true
+    }
+
+    /// Returns how large the index of the segment at `start` may be, and drops the indexes that are too large by now.
+    ///
+    /// A watch that needs this segment also needs all later ones, so these share what the earlier ones have left of the
+    /// budget. If that is less than an equal share, all segments get an equal share.
+    fn make_room_for_index(&self, start: u64) -> usize {
+        self.drop_key_indexes_unused_for(STALE_INDEX_AGE);
+        let segments = Vec::from(self.contents.lock().segments.clone());
+        let (earlier, later) = segments.split_at(segments.partition_point(|segment| segment.start.address < start));
+        let size =
+            |segment: &Arc<Segment>| segment.key_index.lock().as_ref().map_or(0, |(index, _)| index.memory_bytes());
+        let budget = memory::HISTORY_INDEX.bytes();
+        let left = budget.saturating_sub(earlier.iter().map(size).sum()) / later.len().max(1);
+        let equal = budget / segments.len().max(1);
+        let (max_bytes, limited) = if left > equal { (left, later) } else { (equal, &segments[..]) };
+        for segment in limited {
+            segment.key_index.lock().take_if(|(index, _)| index.memory_bytes() > max_bytes);
+        }
+        max_bytes
+    }
+
     /// Returns the position from which to read in order to get all events of `revision` and later, or `None` if some of
     /// them were deleted.
     pub(crate) fn find_revision(&self, revision: u64) -> Option<EventLogPosition> {
@@ -462,6 +541,13 @@ impl EventLogView {
         }
     }
 
+    /// Returns the segment that contains `address`, and its end. Unwritten records count as part of the last segment.
+    fn find_segment(&self, address: u64) -> Option<(Arc<Segment>, u64)> {
+        let next = self.segments.partition_point(|segment| segment.start.address <= address);
+        let end = self.segments.get(next).map_or(self.end, |next| next.start.address);
+        Some((self.segments[next.checked_sub(1)?].clone(), end))
+    }
+
     fn segment_end_address(&self, segment: usize) -> u64 {
         self.segments.get(segment + 1).map_or(self.written, |next| next.start.address)
     }
@@ -513,6 +599,8 @@ impl Segment {
             marks: log.marks.clone(),
             delete_on_drop: AtomicBool::new(false),
             is_sealed: AtomicBool::new(false),
+            key_index: Mutex::default(),
+            wasted_bytes: AtomicU64::new(0),
         })
     }
 
@@ -521,7 +609,7 @@ impl Segment {
     fn read(&self, address: u64, end: u64, wanted: usize) -> Result<Bytes, StateError> {
         let offset = address - self.start.address;
         let left = (end - address) as usize;
-        let mut bytes = self.read_bytes(offset, wanted.min(left))?;
+        let mut bytes = self.read_bytes(offset, wanted.max(record::HEAD).min(left))?;
         if let Some(first) = record::first_record_len(&bytes).filter(|first| *first > bytes.len()) {
             bytes = self.read_bytes(offset, first.min(left))?;
         }

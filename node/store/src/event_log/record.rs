@@ -23,7 +23,7 @@ use crate::model::{Cursor, KeyEvent};
 use crate::rows;
 use crate::values::{ValueLogView, len_in_value_log};
 
-const HEAD: usize = 33;
+pub(super) const HEAD: usize = 33;
 /// Marks a delete as an expiry.
 pub(crate) const EXPIRED: u8 = 1;
 

@@ -14,7 +14,8 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
 use muster_ring_core::Layout;
@@ -68,6 +69,9 @@ pub use reader::{KeyRow, Reader, RevisionView, Version};
 use crate::engine::Engine;
 use crate::error::StateError;
 use crate::rows::{APPLIED, AppliedState, History, LANDMARKS, MEMBERSHIP};
+
+/// How long the index of a part of the history stays in memory without use.
+const KEY_INDEX_LIFETIME: Duration = Duration::from_secs(60);
 
 /// The state machine's data on disk. Share it in an [`Arc`].
 #[derive(Debug)]
@@ -494,6 +498,7 @@ impl State {
     /// contain enough garbage. Call it every few seconds. Blocks.
     pub(crate) fn reclaim_space(&self, disk: DiskState) -> Result<(), StateError> {
         let generation = self.healthy_generation()?;
+        generation.engine()?.event_log().drop_key_indexes_unused_for(KEY_INDEX_LIFETIME);
         if disk.space != DiskSpace::Ok {
             generation.sync_directories()?;
         }

@@ -4,6 +4,7 @@ pub(super) mod authors;
 pub(super) mod times;
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -12,9 +13,11 @@ use parking_lot::MutexGuard;
 use super::apply::{Applier, ApplierState};
 use super::{ApplyProgress, State, to_apply_progress};
 use crate::error::StateError;
+use crate::event_log::EventLog;
 use crate::event_log::record::parse_records;
 use crate::model::{Cursor, KeyEvent, Keys, ReadError, Rejection};
 use crate::threads::Mutex;
+use crate::values::ValueLogView;
 
 /// A position in the history, optionally with its cached address in the event log.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -22,7 +25,8 @@ pub struct HistoryPosition {
     /// The revision, and the event's number within that revision.
     pub at: Cursor,
     /// The cached location of `at`, as `(generation number, address in the event log)`. The address becomes invalid
-    /// when a snapshot installs a new generation of the state.
+    /// when a snapshot installs a new generation of the state. It may be after `at`, if the events in between are of
+    /// other keys than those that were read.
     address: Option<(u64, u64)>,
 }
 
@@ -50,6 +54,89 @@ impl EventBatch {
     /// Returns whether the batch is small because the read reached the end of the history.
     pub(crate) fn is_at_end_of_history(&self) -> bool {
         self.bytes < self.max_bytes / 2
+    }
+}
+
+/// Fills a batch from the event log.
+struct BatchReader<'a> {
+    log: &'a EventLog,
+    values: ValueLogView,
+    keys: &'a Keys,
+    /// The position after the latest applied revision.
+    end: Cursor,
+    /// The address of the next record to read.
+    address: u64,
+    batch: EventBatch,
+    /// The error for events that were deleted.
+    compacted: &'a dyn Fn() -> Rejection,
+}
+
+impl BatchReader<'_> {
+    fn is_done(&self) -> bool {
+        self.batch.to.at >= self.end || self.batch.bytes >= self.batch.max_bytes / 2
+    }
+
+    /// Reads until the batch is done. Uses the index of each segment that has one, and builds one if `may_index`.
+    fn read_batch(&mut self, may_index: bool) -> Result<(), ReadError> {
+        while !self.is_done() {
+            let from = self.address;
+            let Some(index) = self.log.find_key_index(from) else {
+                let wasted = self.read_records(from..u64::MAX)?;
+                // Indexing takes as long as many batches, so let the other watches go first afterwards.
+                if may_index && self.log.record_wasted_read(from, wasted) {
+                    self.batch.bytes = self.batch.bytes.max(self.batch.max_bytes);
+                }
+                continue;
+            };
+            for range in index.find_records(self.keys, from, self.batch.to.at.revision) {
+                self.address = self.address.max(range.start);
+                while self.address < range.end {
+                    self.read_records(self.address..range.end)?;
+                    if self.is_done() {
+                        return Ok(());
+                    }
+                }
+            }
+            // The rest of the indexed records are of other keys.
+            self.address = self.address.max(index.end);
+            self.batch.to.at = self.batch.to.at.max(index.end_cursor).min(self.end);
+        }
+        Ok(())
+    }
+
+    /// Reads the first records of `range` into the batch. Returns the size of the records that it did not need.
+    fn read_records(&mut self, range: Range<u64>) -> Result<u64, ReadError> {
+        let batch = &mut self.batch;
+        let wanted = (range.end - range.start).min(batch.max_bytes as u64) as usize;
+        let bytes = self.log.read(range.start, wanted)?.ok_or_else(self.compacted)?;
+        if bytes.is_empty() {
+            batch.to.at = self.end;
+        }
+        let mut wasted = 0;
+        for record in parse_records(&bytes, range.start) {
+            let record = record.ok_or_else(|| self.log.corrupt_event_error(self.address))?;
+            if record.at >= self.end {
+                batch.to.at = self.end;
+                break;
+            }
+            if batch.bytes >= batch.max_bytes {
+                break;
+            }
+            // The start address may lie before the requested position, so skip any earlier records.
+            let is_new = record.at >= batch.from.at;
+            if is_new && self.keys.contains(record.key) {
+                batch.events.push(Arc::new(record.decode_event(&bytes, &self.values)?));
+                batch.bytes += record.len_in_value_log();
+            } else {
+                wasted += record.size() as u64;
+            }
+            if is_new {
+                batch.to.at = Cursor { index: record.at.index + 1, ..record.at };
+                batch.bytes += record.size();
+            }
+            self.address += record.size() as u64;
+        }
+        Ok(wasted)
     }
 }
 
@@ -88,11 +175,24 @@ impl State {
         earlier.history.oldest_watchable_revision().min(held)
     }
 
-    /// Reads the next events of `keys`, up to the latest applied revision. Blocks unless `Self::has_events_in_memory`
-    /// is true.
+    /// Reads the next events of `keys`, up to the latest applied revision. Blocks.
     ///
     /// Compacted events are returned as long as this node still has them.
     pub fn read_events(&self, keys: &Keys, from: HistoryPosition) -> Result<EventBatch, ReadError> {
+        self.read_event_batch(keys, from, true)
+    }
+
+    /// Like [`Self::read_events`], but returns `None` unless the events are in memory.
+    pub(crate) fn read_events_if_in_memory(
+        &self,
+        keys: &Keys,
+        from: HistoryPosition,
+    ) -> Option<Result<EventBatch, ReadError>> {
+        let is_in_memory = self.current_generation().engine().ok()?.event_log().has_events_in_memory(from.at.revision);
+        is_in_memory.then(|| self.read_event_batch(keys, from, false))
+    }
+
+    fn read_event_batch(&self, keys: &Keys, from: HistoryPosition, may_index: bool) -> Result<EventBatch, ReadError> {
         let progress = *self.progress.borrow();
         let generation = self.current_generation();
         let history = progress.history;
@@ -101,9 +201,9 @@ impl State {
         // the large values that those events point to.
         let values = generation.engine()?.value_log().view();
         let max_bytes = self.options.thresholds.event_batch_bytes;
-        let mut piece = EventBatch { from, to: from, events: Vec::new(), bytes: 0, max_bytes };
+        let batch = EventBatch { from, to: from, events: Vec::new(), bytes: 0, max_bytes };
         if from.at.revision > progress.revision {
-            return Ok(piece);
+            return Ok(batch);
         }
         // Find the address to start from. A cached address is invalid if a snapshot has replaced the state since.
         let compacted =
@@ -112,45 +212,15 @@ impl State {
             Some((number, address)) if number == generation.number => Some(address),
             _ => log.find_revision(from.at.revision).map(|start| start.address),
         };
-        let mut address = match start {
+        let address = match start {
             Some(address) if from.at.revision >= history.complete_from => address,
             _ => return Err(compacted().into()),
         };
-        // Read until the latest applied revision is reached or the batch is large enough.
         let end = Cursor::start_of_revision(progress.revision + 1);
-        while piece.to.at < end && piece.bytes < max_bytes / 2 {
-            let bytes = log.read(address, max_bytes)?.ok_or_else(compacted)?;
-            if bytes.is_empty() {
-                piece.to.at = end;
-            }
-            for record in parse_records(&bytes, address) {
-                let record = record.ok_or_else(|| log.corrupt_event_error(address))?;
-                if record.at >= end {
-                    piece.to.at = end;
-                    break;
-                }
-                if piece.bytes >= max_bytes {
-                    break;
-                }
-                // The start address may lie before the requested position, so skip any earlier records.
-                if record.at >= from.at {
-                    if keys.contains(record.key) {
-                        piece.events.push(Arc::new(record.decode_event(&bytes, &values)?));
-                        piece.bytes += record.len_in_value_log();
-                    }
-                    piece.to.at = Cursor { index: record.at.index + 1, ..record.at };
-                    piece.bytes += record.size();
-                }
-                address += record.size() as u64;
-            }
-        }
-        piece.to.address = Some((generation.number, address));
-        Ok(piece)
-    }
-
-    /// Returns whether the events from this revision on can be read without the disk.
-    pub(crate) fn has_events_in_memory(&self, revision: u64) -> bool {
-        self.current_generation().engine().is_ok_and(|engine| engine.event_log().has_events_in_memory(revision))
+        let mut reader = BatchReader { log, values, keys, end, address, batch, compacted: &compacted };
+        reader.read_batch(may_index)?;
+        reader.batch.to.address = Some((generation.number, reader.address));
+        Ok(reader.batch)
     }
 
     /// Returns the size of the history in bytes.

@@ -161,3 +161,29 @@ async fn watches_of_the_same_keys_share_old_events() {
     assert_eq!((first[0].at.revision, later[0].at.revision), (2, 3));
     assert!(Arc::ptr_eq(&first[1], &later[0]));
 }
+
+#[test]
+fn watches_that_resume_read_little_more_than_their_own_events() {
+    let dir = tempfile::tempdir().unwrap();
+    let state = open_started(&dir);
+    // The watched keys lie between the busy ones, and their events are spread over the history.
+    let key = |n: u64| format!("{}/{}", n / 20 % 100, if n.is_multiple_of(20) { "config" } else { "status" });
+    let writes = (0..4_000).map(|n| entry(n + 1, 0, vec![plain(put(&key(n), "v"))]));
+    state.apply(&Vec::from_iter(writes)).unwrap();
+    let mut bytes = 0;
+    for n in 0..100 {
+        let start = Bytes::from(format!("{n}/c"));
+        let range = Keys::Range { start: start.clone(), end: Some(format!("{n}/d").into()) };
+        for keys in [Keys::One(key(20 * n).into()), Keys::Prefix(start), range] {
+            let mut next = HistoryPosition::from(Cursor::start_of_revision(2 + 10 * n));
+            let mut revisions = Vec::new();
+            while next.at.revision < 4_002 {
+                let batch = state.read_events(&keys, next).unwrap();
+                revisions.extend(batch.events.iter().map(|event| event.at.revision));
+                (next, bytes) = (batch.to, bytes + batch.bytes as u64);
+            }
+            assert_eq!(revisions, [2 + 20 * n, 2_002 + 20 * n], "{keys:?}");
+        }
+    }
+    assert!(bytes < 5 * state.history_bytes(), "300 watches have read {bytes} of {} bytes", state.history_bytes());
+}
