@@ -94,11 +94,12 @@ impl AppliedState {
         Self { position: Some(position), ..Self::default() }
     }
 
-    /// Skips ahead to `revision`, and restarts the history from there.
+    /// Skips ahead to `revision`, and restarts the history from there. That revision has no events, so a watch can
+    /// start at it, as a client does that takes it from a response.
     pub(crate) fn skip_to_revision(&mut self, revision: u64) {
         self.revision = revision;
         self.history.floor = revision;
-        self.history.complete_from = revision.saturating_add(1);
+        self.history.complete_from = self.history.complete_from.max(revision);
     }
 
     /// Returns whether a write is partially applied, so that some rows are newer than [`Self::revision`].

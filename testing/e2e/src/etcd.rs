@@ -2,7 +2,7 @@
 
 use std::io;
 use std::net::{SocketAddr, TcpListener};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
@@ -14,12 +14,13 @@ use muster_etcd_wire::messages::{
 };
 use muster_etcd_wire::{Client, Code, Method, Status};
 use serde_json::{Value, json};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use crate::cli::{self, CommandOutput};
 use crate::cluster::own_loopback;
 use crate::tap::Tap;
-use crate::{Http, Process, TestDir, eventually};
+use crate::{Http, Process, TestDir, eventually, until};
 
 /// 20 s to elect a leader, which takes a second on an idle machine.
 const SOON: Duration = Duration::from_secs(20);
@@ -49,8 +50,20 @@ pub async fn etcdctl(endpoint: &str, args: &[&str]) -> CommandOutput {
     cli::finish(tokio::process::Command::new(program("etcdctl")), "etcdctl", &args, b"").await
 }
 
-/// Opens a gRPC connection to `host:port`, which may follow `http://`.
+/// Like [`connect_once`], but first waits while the server refuses HTTP/2, as a node does until it has caught up.
 pub async fn connect(address: impl ToString) -> Result<Client, Status> {
+    let address = address.to_string().replace("http://", "");
+    let is_refused = async || {
+        let Ok(mut socket) = TcpStream::connect(&address).await else { return false };
+        let _: Result<_, _> = socket.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await;
+        socket.read_u8().await.is_err()
+    };
+    until(SOON, async || (!is_refused().await).then_some(())).await;
+    connect_once(address).await
+}
+
+/// Opens a gRPC connection to `host:port`, which may follow `http://`.
+pub async fn connect_once(address: impl ToString) -> Result<Client, Status> {
     let address = address.to_string().replace("http://", "");
     let socket = TcpStream::connect(&address).await.and_then(|socket| socket.set_nodelay(true).map(|()| socket));
     let socket = socket.map_err(|error| Status::new(Code::Unavailable, error.to_string()))?;
@@ -149,6 +162,19 @@ impl Etcd {
         let etcd = Self { members, clients: clients.to_vec(), _taps: taps, dir };
         etcd.targets().await;
         Ok(etcd)
+    }
+
+    /// Replaces the data of a single member with a snapshot, and starts it again.
+    pub async fn restore(&mut self, snapshot: &Path) {
+        self.members[0].kill();
+        std::fs::remove_dir_all(self.data_dir()).expect("the data directory exists");
+        let is_shared = |arg: &&String| ["--name", "--data-dir", "--initial"].iter().any(|flag| arg.starts_with(flag));
+        let mut etcdutl = Command::new(program("etcdutl"));
+        etcdutl.args(["snapshot", "restore"]).arg(snapshot).args(self.members[0].args_mut().iter().filter(is_shared));
+        let output = etcdutl.output().expect("etcdutl runs");
+        assert!(output.status.success(), "{output:?}");
+        self.members[0].spawn();
+        self.targets().await;
     }
 
     /// The process ids of the members.

@@ -35,7 +35,7 @@ pub enum NodeCommand {
     Restore(Restore),
     /// Reads all data of a stopped node and reports any corruption. Changes nothing
     Check,
-    /// Rehearses a restore from an archive, in TMPDIR
+    /// Rehearses a restore from an archive or an etcd snapshot, in TMPDIR
     Verify(Verify),
     /// Inspects an archive
     Archive {
@@ -98,7 +98,7 @@ pub struct Restore {
 /// The arguments of `verify`.
 #[derive(Args, Debug, Clone)]
 pub struct Verify {
-    /// The archive: s3://BUCKET/PATH or a directory
+    /// The archive (s3://BUCKET/PATH or a directory), or the snapshot
     pub(crate) url: String,
 
     /// The point to restore.

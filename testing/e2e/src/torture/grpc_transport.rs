@@ -16,7 +16,7 @@ use tokio::time::{interval, timeout};
 
 use super::client::GIVE_UP;
 use super::transport::HttpTransport;
-use crate::etcd::{connect, prefix, revision};
+use crate::etcd::{connect_once, prefix, revision};
 
 /// A client of the nodes. Each request has a connection of its own.
 #[derive(Debug, Clone)]
@@ -24,7 +24,7 @@ pub(super) struct GrpcTransport(pub(super) HttpTransport);
 
 impl GrpcTransport {
     async fn connect(&self, node: usize) -> Option<Client> {
-        let mut client = timeout(GIVE_UP, connect(self.0.url(node, ""))).await.ok()?.ok()?;
+        let mut client = timeout(GIVE_UP, connect_once(self.0.url(node, ""))).await.ok()?.ok()?;
         client.metadata.insert("grpc-timeout", "2S".parse().ok()?);
         Some(client)
     }

@@ -6,13 +6,15 @@
 
 use std::collections::BTreeMap;
 
-use muster_e2e::etcd::{Etcd, connect};
-use muster_e2e::http;
+use muster_e2e::cli::muster;
+use muster_e2e::etcd::{Etcd, connect, etcdctl, prefix, put, range, revision};
+use muster_e2e::{Plan, http};
 use muster_etcd_wire::json::Json;
 use muster_etcd_wire::messages::*;
 use muster_etcd_wire::{Client, Code, Message, Method, Status, Stream};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
+use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
@@ -62,6 +64,71 @@ async fn etcd_and_muster_give_the_same_responses() {
     }
 }
 
+/// Both stores restore the same snapshot, and continue at the same revision.
+#[tokio::test]
+#[ignore = "needs etcd"]
+async fn etcd_and_muster_give_the_same_responses_after_a_restore() {
+    let mut etcd = Etcd::single().await;
+    let client = connect(etcd.endpoint()).await.unwrap();
+    let mut last = 0;
+    for key in ["a", "a/1", "a", "b", "bumped"] {
+        last = put(&client, key, "value", 0).await;
+    }
+    client.call_unary::<Done>(Method::Compact, &CompactionRequest { revision: last, physical: true }).await.unwrap();
+    let mut cluster = Plan::new(1).lay();
+    let file = cluster.directory("etcd.db");
+    let (name, dir) = (file.display().to_string(), cluster.nodes[0].dir().display().to_string());
+    etcdctl(&etcd.endpoint(), &["snapshot", "save", &name]).await.exits(0);
+    let saved = std::fs::read(&file).unwrap();
+
+    std::fs::write(&file, bump_revision(&saved, last, 1_000_000)).unwrap();
+    assert!(muster(&["verify", &name]).await.exits(0).out.contains("revision 1000000 of etcd"));
+    muster(&["restore", &name, "--data-dir", &dir]).await.exits(0);
+    cluster.registry.start().await;
+    cluster.nodes[0].start().await;
+    cluster.settled().await;
+    cluster.client().admin().set_config("history_keep", "1000h").await.unwrap();
+    let muster = Server::new(cluster.endpoint(0)).await;
+    let restored = revision(&range(&muster.grpc, prefix("a")).await.header);
+    std::fs::write(&file, bump_revision(&saved, last, restored)).unwrap();
+    etcd.restore(&file).await;
+
+    let generator = Generator { random: StdRng::seed_from_u64(1), revision: restored };
+    let servers = [Server::new(etcd.endpoint()).await, muster];
+    let mut trial = Trial { servers, generator, seed: 1, compacted: restored, seen: BTreeMap::new() };
+    let mut watches = Vec::new();
+    for revision in [0, last - 1, restored - 1, restored, restored + 1] {
+        let read = RangeRequest { revision, ..prefix("a") };
+        trial.both::<RangeResponse>(Method::Range, read.clone()).await;
+        trial.both::<TxnResponse>(Method::Txn, TxnRequest { success: vec![read.into()], ..Default::default() }).await;
+        trial.both::<Done>(Method::Compact, CompactionRequest { revision, physical: true }).await;
+        let create =
+            WatchCreateRequest { key: "a".into(), start_revision: revision, prev_kv: true, ..Default::default() };
+        watches.extend(trial.watch(create).await);
+    }
+    assert_eq!(watches.len(), 3);
+    trial.finish_watches(watches).await;
+    trial.round().await;
+}
+
+/// Does what `etcdutl snapshot restore --bump-revision --mark-compacted` does, which the packaged etcdutl lacks. The
+/// row of the last write and the compaction at that revision get the revision `to`, and that row loses its value.
+fn bump_revision(snapshot: &[u8], last: i64, to: i64) -> Vec<u8> {
+    let encode = |revision: i64| [&revision.to_be_bytes()[..], b"_", &[0; 8]].concat();
+    let mut database = snapshot[..snapshot.len() - SHA256.output_len()].to_vec();
+    for at in (0..database.len()).filter(|at| snapshot[*at..].starts_with(&encode(last))) {
+        database[at..at + 17].copy_from_slice(&encode(to));
+        // A leaf element has the distance to its key, the length of the key and the length of the value.
+        let points_here = |from: &usize| {
+            snapshot[from + 4..].starts_with([(at - from) as u32, 17].map(u32::to_le_bytes).as_flattened())
+        };
+        if let Some(element) = (at.saturating_sub(4_096)..at).find(points_here) {
+            database[element + 12..element + 16].fill(0);
+        }
+    }
+    [&database[..], digest(&SHA256, &database).as_ref()].concat()
+}
+
 impl Trial {
     async fn round(&mut self) {
         let mut watches = Vec::new();
@@ -75,6 +142,15 @@ impl Trial {
         for _ in 0..ROUND {
             self.request().await;
         }
+        self.finish_watches(watches).await;
+        let revision = self.generator.revision();
+        let compacted = self.both::<Done>(Method::Compact, CompactionRequest { revision, physical: true }).await;
+        if compacted.get("code").is_none() {
+            self.compacted = revision;
+        }
+    }
+
+    async fn finish_watches(&mut self, watches: Vec<(WatchCreateRequest, [Responses; 2])>) {
         for (create, [mut etcd, mut muster]) in watches {
             // With any filter, one of these is the last event that the watch must get.
             let key = create.key.clone();
@@ -85,11 +161,6 @@ impl Trial {
             let last = before + if create.filters == [Filter::NODELETE] { 1 } else { 2 };
             let events = tokio::join!(etcd.events(last), muster.events(last));
             self.compare(Method::Watch, &create, [events.0, events.1]);
-        }
-        let revision = self.generator.revision();
-        let compacted = self.both::<Done>(Method::Compact, CompactionRequest { revision, physical: true }).await;
-        if compacted.get("code").is_none() {
-            self.compacted = revision;
         }
     }
 

@@ -56,6 +56,10 @@ pub(super) fn for_each_item(
     file.for_each_in_bucket("key", |revision_key, value| {
         let kv: KeyValue = decode_protobuf(value)?;
         let key = kv.key.clone();
+        // `etcdutl snapshot restore --bump-revision` records the new revision as a row with an empty value.
+        if key.is_empty() {
+            return Ok(());
+        }
         let is_delete = revision_key.len() > 17;
         // An old version of a key may refer to an expired lease. Skip that version's value, because a later change
         // replaces or deletes the key anyway.

@@ -254,17 +254,26 @@ fn restore_into_data_dir(
     Ok(loaded)
 }
 
-/// Restores an archive into a temporary directory. Returns the text for the operator.
+/// Restores an archive or an etcd snapshot into a temporary directory. Returns the text for the operator.
 ///
 /// # Errors
 /// Fails if any object that the restore needs is missing or corrupt.
 pub fn rehearse_restore(how: &Verify, flags: &Flags) -> Result<String, RestoreError> {
-    let (location, secrets) = open_archive(&how.url, flags)?;
-    let failed = |error| RestoreError::archive(&location, error);
-    let restore = Restore { point: how.point.clone(), store: how.store, ..Restore::default() };
-    let plan = ArchivePlan::new(&location, &secrets, &restore).map_err(failed)?;
+    let restore =
+        Restore { file: how.url.clone().into(), point: how.point.clone(), store: how.store, ..Restore::default() };
     let dir = create_temp_dir().map_err(|source| RestoreError::DataDir { dir: std::env::temp_dir(), source })?;
     let flags = Flags { data_dir: dir.path().into(), ..flags.clone() };
+    if restore.file.is_file() {
+        let file = || restore.file.clone();
+        let (head, source) =
+            open_restore_source(&restore).map_err(|source| RestoreError::File { file: file(), source })?;
+        let loaded = load_source(&head, source, Uuid::new_v4(), &restore, &flags);
+        let loaded = loaded.map_err(|source| RestoreError::Load { file: file(), source })?;
+        return Ok(format!("The file can be restored: {}.\n", loaded.description));
+    }
+    let (location, secrets) = open_archive(&how.url, &flags)?;
+    let failed = |error| RestoreError::archive(&location, error);
+    let plan = ArchivePlan::new(&location, &secrets, &restore).map_err(failed)?;
     let meant = if how.point.timeline.is_some() { std::slice::from_ref(&plan.branch) } else { &plan.catalog.branches };
     super::archive::check_age(meant, how.age).map_err(failed)?;
     let loaded = load_archive(&location, plan, Uuid::new_v4(), &flags)?;

@@ -171,7 +171,7 @@ impl Model {
             ClusterOperation::SkipRevisions { count } => {
                 self.revision += count;
                 self.floor = self.revision;
-                self.complete_from = self.revision + 1;
+                self.complete_from = self.complete_from.max(self.revision);
             }
             ClusterOperation::Expire { term, seen, leases } if *term == position.term => {
                 for id in leases {

@@ -58,16 +58,16 @@ pub(crate) struct Backup {
     pub(crate) stale: bool,
 }
 
-/// Check a backup or an archive, and show what it holds
+/// Check a backup, an archive or an etcd snapshot, and show what it holds
 ///
-/// This needs no cluster, and exits with 1 if the data is incomplete or corrupt. For an archive, it rehearses a restore
-/// in TMPDIR, which needs room for two copies of the data.
+/// This needs no cluster, and exits with 1 if the data is incomplete or corrupt. For an archive or a snapshot, it
+/// rehearses a restore in TMPDIR, which needs room for two copies of the data.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   muster verify today.backup
   muster verify s3://backups/muster")]
 pub(crate) struct Verify {
-    /// An archive, a file from `muster backup`, or - for standard input
+    /// An archive, a file from `muster backup` or `etcdctl snapshot save`, or - for standard input
     #[arg(value_name = "SOURCE")]
     file: PathBuf,
 
@@ -225,11 +225,11 @@ impl Verify {
             let message = "--max-age, --to and --timeline need an archive, but this is a backup file";
             return Err(Failure::new(Status::Failed, message));
         }
-        if is_archive(&self.file) || !flags.is_empty() {
+        if is_archive(&self.file) || is_etcd_snapshot(&self.file) || !flags.is_empty() {
             if format == Format::Json {
                 return Err(Failure::new(
                     Status::Usage,
-                    "verifying an archive has no JSON output; use the exit status",
+                    "verifying an archive or an etcd snapshot has no JSON output; use the exit status",
                 ));
             }
             flags.extend(connect.timeout_arg());
@@ -250,6 +250,14 @@ impl Verify {
             }
         }?)
     }
+}
+
+/// Returns whether a regular file has the magic number of etcd's database, which follows the first page's header.
+fn is_etcd_snapshot(path: &Path) -> bool {
+    let mut start = [0; 20];
+    path.is_file()
+        && File::open(path).and_then(|mut file| file.read_exact(&mut start)).is_ok()
+        && start.ends_with(&0xED0C_DAED_u32.to_le_bytes())
 }
 
 /// Verifies a whole backup and returns its summary.
