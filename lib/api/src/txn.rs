@@ -157,7 +157,7 @@ pub struct Increment {
     /// The number to add, which may be negative. Default: 1.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub by: Option<i64>,
-    /// The key's TTL if the increment creates it: one second or more.
+    /// The key's TTL, unless it already has a TTL or a lease: one second or more.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ttl: Option<Span>,
 }

@@ -99,7 +99,7 @@ def increment(
 ) -> Steps[int]:
     """Adds `by` to the decimal integer in a key, and returns the sum.
 
-    An absent key counts as 0, and is created with `ttl`. An existing key keeps its expiry and its content type.
+    An absent key counts as 0. The key keeps its expiry and its content type, and gets `ttl` if it has no expiry.
 
     The cluster does the addition, so concurrent increments do not conflict. For an idempotency key of your own, use
     `Operation.increment`.

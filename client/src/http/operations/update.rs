@@ -74,7 +74,7 @@ where
 }
 
 impl Increment {
-    /// Creates the key with this TTL if it is absent, as for one window of a rate limiter. An existing key keeps its expiry.
+    /// Gives the key this TTL unless it already has a TTL or a lease, as for one window of a rate limiter.
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.write.add_query_param("ttl", Span(ttl));
         self

@@ -24,7 +24,7 @@ pub(crate) struct Increment {
     #[arg(default_value_t = 1, allow_negative_numbers = true)]
     by: i64,
 
-    /// If this creates the key, delete it after this time, such as 30s
+    /// Delete the key after this time, such as 30s, unless it already has a TTL or a lease
     #[arg(long, value_name = "DURATION")]
     ttl: Option<Span>,
 }

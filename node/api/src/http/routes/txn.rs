@@ -94,7 +94,7 @@ pub(super) async fn handle_txn(
     post, path = "/increment/{key}", tag = "kv", operation_id = "incrementKey",
     params(
         ("by" = Option<i64>, Query, description = "The number to add, which may be negative. Default: 1."),
-        ("ttl" = Option<String>, Query, description = "The key's TTL if this call creates it, such as 30s."),
+        ("ttl" = Option<String>, Query, description = "The key's TTL, such as 30s, unless it has a TTL or a lease."),
         params::KeyPath, params::IdempotencyKey, params::Session, params::Timeout,
     ),
     responses(

@@ -12,7 +12,8 @@ pub struct Increment {
     pub key: Bytes,
     /// The number to add.
     pub by: i64,
-    /// The key's TTL in milliseconds, if the increment creates the key.
+    /// The TTL in milliseconds that the key gets unless it already has a TTL or a lease. Otherwise a counter that was
+    /// once written without a TTL would never expire.
     pub ttl_ms: Option<u64>,
 }
 
@@ -35,9 +36,13 @@ impl Increment {
 
     /// Returns the sum and the put that stores it. `current` is `None` for an absent key.
     pub(crate) fn to_put(&self, current: Option<Versioned>) -> Result<(i64, Put), IncrementError> {
-        let (number, content_type, lifetime) = match current {
-            Some(found) => (parse_number(&found.value)?, found.content_type, Lifetime::Unchanged),
-            None => (0, None, self.ttl_ms.map_or(Lifetime::Unlimited, Lifetime::Ttl)),
+        let lifetime = match current.as_ref().and_then(|found| found.lease) {
+            Some(_) => Lifetime::Unchanged,
+            None => self.ttl_ms.map_or(Lifetime::Unlimited, Lifetime::Ttl),
+        };
+        let (number, content_type) = match current {
+            Some(found) => (parse_number(&found.value)?, found.content_type),
+            None => (0, None),
         };
         let sum = number.checked_add(self.by).ok_or(IncrementError::Overflow(number))?;
         Ok((sum, Put { content_type, lifetime, ..Put::new(self.key.clone(), sum.to_string()) }))

@@ -286,8 +286,9 @@ impl Model {
     fn increment(&mut self, increment: &Increment) -> i64 {
         let sum = self.sum(increment).expect("that was checked");
         let mut put = Put::new(increment.key.clone(), sum.to_string());
-        if let Some(old) = self.next.0.get(&increment.key) {
-            put.content_type = old.content_type.clone();
+        let old = self.next.0.get(&increment.key);
+        put.content_type = old.and_then(|old| old.content_type.clone());
+        if old.is_some_and(|old| old.lease.is_some()) {
             put.lifetime = Lifetime::Unchanged;
         } else if let Some(ttl_ms) = increment.ttl_ms {
             put.lifetime = Lifetime::Ttl(ttl_ms);
