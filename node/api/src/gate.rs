@@ -25,6 +25,7 @@ use muster_server::service::kv::Keyspace;
 use muster_store::model::auth::access::RequiredPermissions;
 use muster_store::model::auth::users::{Permission, UserChange, UserError, Users};
 use muster_store::model::kv::keys::{KeySet, Span};
+use muster_store::model::quota::Owner;
 use muster_store::model::{
     AccessError, Author, Freshness, Keys, LeaseId, Operation, Origin, ReadError, Rejection, Rights, WriteError,
 };
@@ -97,6 +98,14 @@ impl Caller {
     /// The name of the user.
     pub(super) fn name(&self) -> Option<&str> {
         self.author.name()
+    }
+
+    /// Returns who is charged for this caller's leases: its user, or else its address.
+    pub(super) fn owner(&self) -> Owner {
+        match (self.name(), self.address) {
+            (Some(name), _) => Owner::User(name.to_owned()),
+            (None, address) => address.map_or(Owner::Unknown, |address| Owner::Address(address.ip())),
+        }
     }
 
     /// Returns the [`Origin`] for a write by this caller that has neither a session nor an idempotency key.

@@ -4,6 +4,8 @@
 //! ```text
 //! a <u64 !(revision / 64)>     the authors of these revisions (postcard), see `history/authors.rs`
 //! c <name>                     a value of the replicated configuration
+//! e <u64 log time> <u64 lease> empty: the leases of the keys with a TTL, by their deadlines
+//! g <u64 lease>                empty: all other leases, which a node loads at its start
 //! i <idempotency key>          digest, outcome and log time of its write (postcard)
 //! k <key>                      the latest version of a key, see `encode_key_row`; or its stub
 //! l <u64 lease>                a lease (postcard)
@@ -24,20 +26,21 @@
 
 use std::num::NonZeroU64;
 use std::ops::Range;
-use std::time::Duration;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use tokio::time::Instant;
 
 use crate::error::StateError;
-use crate::model::lessor::Timer;
+use crate::model::lessor::TimerStart;
+use crate::model::quota::Owner;
 use crate::model::{Keys, LeaseId, Position, Rejection, Versioned};
 use crate::values::{Stub, full_row_len};
 
 /// The prefix of configuration rows. Each constant in this group is the first byte of the names in one row family.
 pub(crate) const CONFIGURATION: u8 = b'c';
 pub(crate) const AUTHORS: u8 = b'a';
+pub(crate) const DEADLINE: u8 = b'e';
+pub(crate) const GRANTED: u8 = b'g';
 pub(crate) const IDEMPOTENCY: u8 = b'i';
 pub(crate) const KEY: u8 = b'k';
 pub(crate) const LEASE: u8 = b'l';
@@ -78,13 +81,15 @@ pub(crate) struct AppliedState {
     /// How much of the next entry has been applied, if that entry is too large for one batch and is partially applied.
     pub(crate) part: Option<PartialEntry>,
     pub(crate) history: History,
+    /// The number of keys with a TTL.
+    pub(crate) key_ttls: u64,
 }
 
 impl Default for AppliedState {
     /// Returns the state of an empty store, which is at revision 1, as in etcd.
     fn default() -> Self {
         let history = History { floor: 1, complete_from: 1, ..History::default() };
-        Self { position: None, revision: 1, log_time_ms: 0, part: None, history }
+        Self { position: None, revision: 1, log_time_ms: 0, part: None, history, key_ttls: 0 }
     }
 }
 
@@ -185,12 +190,27 @@ pub(crate) struct Lease {
     /// Whether a put with a TTL created the lease. Such a lease ends when its key is replaced or deleted.
     pub(crate) is_key_ttl: bool,
     pub(crate) keys: LeaseKeys,
+    /// Who was granted the lease.
+    pub(crate) owner: Owner,
 }
 
 impl Lease {
-    /// Starts a timer for this lease and returns it.
-    pub(crate) fn start_timer(&self) -> Timer {
-        Timer::new(Duration::from_millis(self.ttl_ms), self.is_key_ttl, self.log_time_ms, Instant::now())
+    /// Returns the log time after which the lease of a key with a TTL may expire.
+    pub(crate) fn deadline_ms(&self) -> u64 {
+        self.log_time_ms.saturating_add(self.ttl_ms)
+    }
+
+    /// Returns the name of the row that indexes this lease.
+    pub(crate) fn index_row_name(&self, id: LeaseId) -> Vec<u8> {
+        if self.is_key_ttl {
+            deadline_row_name((self.deadline_ms(), id))
+        } else {
+            row_name(GRANTED, id.0.get().to_be_bytes())
+        }
+    }
+
+    pub(crate) fn timer_start(&self, term: Option<u64>) -> TimerStart {
+        TimerStart { ttl_ms: self.ttl_ms, log_time_ms: self.log_time_ms, term }
     }
 }
 
@@ -244,6 +264,17 @@ pub(crate) fn lease_row_name(id: LeaseId) -> Vec<u8> {
 /// Parses a name built by [`lease_row_name`].
 pub(crate) fn parse_lease_row_name(row: &[u8]) -> Option<LeaseId> {
     NonZeroU64::new(u64::from_be_bytes(row.get(1..)?.try_into().ok()?)).map(LeaseId)
+}
+
+/// Returns the name of the row that indexes the lease of a key by its deadline, which is a log time.
+pub(crate) fn deadline_row_name((deadline_ms, id): (u64, LeaseId)) -> Vec<u8> {
+    row_name(DEADLINE, [deadline_ms, id.0.get()].map(u64::to_be_bytes).as_flattened())
+}
+
+/// Parses a name built by [`deadline_row_name`].
+pub(crate) fn parse_deadline_row_name(row: &[u8]) -> Option<(u64, LeaseId)> {
+    let (deadline_ms, id) = row.get(1..)?.split_first_chunk()?;
+    Some((u64::from_be_bytes(*deadline_ms), LeaseId(NonZeroU64::new(u64::from_be_bytes(id.try_into().ok()?))?)))
 }
 
 /// Returns the prefix of the rows that list a lease's keys.

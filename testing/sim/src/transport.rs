@@ -7,6 +7,7 @@ use muster_api::txn::Relation;
 use muster_server::service::kv::Keyspace;
 use muster_server::service::lock::{LockLease, LockName, LockRequest};
 use muster_sim_runtime::disk;
+use muster_store::model::quota::Owner;
 use muster_store::model::{
     Author, Compare, Field, Freshness, Keys, Lifetime, Origin, Page, PageQuery, Put, ReadError, Rejection, Step,
     StepResult, Txn, WriteError,
@@ -103,7 +104,7 @@ async fn try_to_perform(keyspace: &Arc<Keyspace>, invocation: Invocation) -> Res
         Invocation::Compact(revision) => {
             keyspace.compact(revision, &Author::Node, TIMEOUT).await.map(|()| Reply::Done)?
         }
-        Invocation::Grant => Reply::Granted(keyspace.grant_lease(None, TTL, Origin::NODE, TIMEOUT).await?),
+        Invocation::Grant => Reply::Granted(keyspace.grant_lease(None, TTL, Owner::Node, Origin::NODE, TIMEOUT).await?),
         Invocation::Attach(key, lease) => {
             let lifetime = lease.map_or(Lifetime::Ttl(TTL.as_millis() as u64), Lifetime::Lease);
             keyspace
@@ -117,7 +118,9 @@ async fn try_to_perform(keyspace: &Arc<Keyspace>, invocation: Invocation) -> Res
             None => Reply::Failed("the lock is taken".to_owned()),
         },
         Invocation::Unlock(token) => unlock(keyspace, LOCK, token).await?,
-        Invocation::GrantLasting => Reply::Granted(keyspace.grant_lease(None, LASTING, Origin::NODE, TIMEOUT).await?),
+        Invocation::GrantLasting => {
+            Reply::Granted(keyspace.grant_lease(None, LASTING, Owner::Node, Origin::NODE, TIMEOUT).await?)
+        }
         Invocation::LockWithin(name, lease, time_limit) => {
             // Both APIs drop the future when their client hangs up.
             let request = lock_request(&name, LockLease::Given(lease), None);
@@ -129,7 +132,15 @@ async fn try_to_perform(keyspace: &Arc<Keyspace>, invocation: Invocation) -> Res
 }
 
 fn lock_request(name: &str, lease: LockLease, wait: Option<Duration>) -> LockRequest {
-    LockRequest { name: LockName::new(&name.into()), author: Author::Node, lease, value: None, wait, timeout: TIMEOUT }
+    LockRequest {
+        name: LockName::new(&name.into()),
+        author: Author::Node,
+        owner: Owner::Node,
+        lease,
+        value: None,
+        wait,
+        timeout: TIMEOUT,
+    }
 }
 
 async fn unlock(keyspace: &Keyspace, name: &str, token: u64) -> Result<Reply, WriteError> {

@@ -160,6 +160,7 @@ async fn acquire_lock(call: &Call, request: &CampaignRequest, value: Option<Byte
     let request = LockRequest {
         name: name.clone(),
         author: call.caller.author.clone(),
+        owner: call.caller.owner(),
         lease,
         value,
         wait: None,

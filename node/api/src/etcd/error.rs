@@ -113,6 +113,7 @@ impl ToStatus for Rejection {
             Rejection::TooManyKeys | Rejection::LeaseOfAKey(_) | Rejection::Increment { .. } => {
                 Status::new(Code::FailedPrecondition, self.to_string())
             }
+            Rejection::TooManyLeases => Status::new(Code::ResourceExhausted, self.to_string()),
             Rejection::Users(error) => error.to_status(),
             Rejection::Denied(error) => error.to_status(),
         }

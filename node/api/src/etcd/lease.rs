@@ -41,7 +41,13 @@ pub(super) async fn grant_lease(call: &Call, request: LeaseGrantRequest) -> Resu
     let granted = call
         .app
         .keyspace
-        .grant_lease(to_lease_id(request.id), Duration::from_secs(ttl as u64), call.caller.origin(), call.timeout)
+        .grant_lease(
+            to_lease_id(request.id),
+            Duration::from_secs(ttl as u64),
+            call.caller.owner(),
+            call.caller.origin(),
+            call.timeout,
+        )
         .await
         .map_err(to_status)?;
     Ok(LeaseResponse { header: call.current_header(), id: granted.0.get() as i64, ttl })

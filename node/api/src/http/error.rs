@@ -221,6 +221,7 @@ impl From<Rejection> for ApiError {
             Rejection::Users(UserError::InvalidName | UserError::NoKeys) => (ErrorCode::BadRequest, None),
             Rejection::Increment { .. } => (ErrorCode::InvalidValue, None),
             Rejection::Users(_) => (ErrorCode::Conflict, None),
+            Rejection::TooManyLeases => (ErrorCode::Overloaded, None),
             Rejection::Denied(AccessError::Anonymous | AccessError::Unproven) => (ErrorCode::Unauthenticated, None),
             Rejection::Denied(_) => (ErrorCode::Forbidden, None),
             Rejection::Compacted { oldest } => (ErrorCode::Compacted, Some(oldest)),

@@ -63,7 +63,7 @@ pub(crate) fn frame_samples() -> Vec<Vec<u8>> {
         to_frame_bytes(&call(ControlCall::Election { message: "123".into() })),
         to_frame_bytes(&call(ControlCall::Admin { call: AdminCall::Leave(id), author: Author::Node })),
         to_frame_bytes(&call(ControlCall::Report(DiskReport { mark: Default::default(), full: true }))),
-        to_frame_bytes(&Call::Write(sample_writes())),
+        to_frame_bytes(&Call::Write(sample_writes(), Default::default())),
         to_frame_bytes(&response(ControlResponse::Recall(record.into()))),
         to_frame_bytes(&Response::ReadIndex(Err(LeaderRefusal::NotLeader(Some(id))))),
         to_frame_bytes(&snapshot_stream::sample_message()),

@@ -86,11 +86,11 @@ async fn handle_call(this: &Replication, from: Uuid, call: Call) -> Response {
         Call::ReadIndex(follower) => {
             Response::ReadIndex(this.reads.get_read_index_for_follower(&this.view, from, follower).await)
         }
-        Call::Write(writes) => {
+        Call::Write(writes, clients) => {
             if this.stopping.load(Ordering::Relaxed) && !this.view.is_active_leader() {
                 return Response::Write(Err(LeaderRefusal::NotLeader(this.view.leader())), None);
             }
-            let outcomes = this.proposer.propose_forwarded(from, writes).await;
+            let outcomes = this.proposer.propose_forwarded(from, writes, clients).await;
             Response::Write(outcomes, this.log_store.last_applied_entry_and_vote(this.view.run_id))
         }
         Call::Lease(call) => Response::Lease(this.leases.handle_lease_call(ClientId::Node(from.as_u128()), call).await),

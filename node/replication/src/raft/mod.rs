@@ -62,6 +62,7 @@ pub use membership::requests::{MembershipRequests, RemovalRule};
 use muster_cluster::election::{Activity, Config, Election};
 use muster_cluster::world;
 use muster_common::tasks;
+use muster_store::disk::reads::DiskReads;
 use muster_store::storage::Storage;
 use openraft::async_runtime::WatchReceiver;
 pub use options::Options;
@@ -248,6 +249,7 @@ impl Replication {
             proposer: proposer.clone(),
             reads: reads.clone(),
             state: storage.state().clone(),
+            disk: DiskReads::new(storage.state().clone()),
         };
         let controller = MembershipController::new(calls.clone(), transfer.clone(), reads.clone(), proposer.clone());
         let snapshot_space = SnapshotSpace::new(view.clone(), storage.clone());

@@ -98,10 +98,11 @@ impl Reporter {
         let oldest = self.keyspace.history_range().oldest_readable_revision();
         into.add_gauge("muster_oldest_revision", "Oldest revision that can be read.", oldest);
         into.add_gauge("muster_watches", "Open watches, long polls and waits for a lock.", self.keyspace.watch_count());
+        let key_ttls = self.storage.state().subscribe_progress().borrow().key_ttls;
         into.add_gauge(
             "muster_leases",
             "Leases, including those of keys with a TTL.",
-            self.storage.state().lock_lessor().count(),
+            self.storage.state().lock_lessor().count() as u64 + key_ttls,
         );
         into.add_gauge("muster_sessions", "Retry sessions of clients and nodes.", self.storage.state().session_count());
     }

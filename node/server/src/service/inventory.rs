@@ -141,11 +141,9 @@ pub async fn list_leases(
     limit: usize,
     timeout: Duration,
 ) -> Result<LeasePage, ReadError> {
-    let mut ids = keyspace.local_lease_ids();
-    ids.retain(|id| Some(*id) > after);
-    ids.sort_unstable();
     let select = move |reader: &Reader| {
-        let visible = ids.iter().filter_map(|id| read_lease_if_visible(reader, *id, &readable).transpose());
+        let read = |id: Result<_, _>| read_lease_if_visible(reader, id?, &readable);
+        let visible = reader.lease_ids(after).filter_map(|id| read(id).transpose());
         visible.take(limit + 1).collect::<Result<Vec<_>, _>>()
     };
     let mut page = keyspace.read_with_freshness(None, Freshness::default(), timeout, select).await?.data;

@@ -32,6 +32,7 @@ use bytes::Bytes;
 use muster_api::Key;
 use muster_api::lease::lock_prefix;
 use muster_api::txn::Relation;
+use muster_store::model::quota::Owner;
 use muster_store::model::{
     Author, Compare, Condition, Field, Freshness, Keys, LeaseId, Lifetime, Operation, Origin, PageQuery, Put,
     ReadError, Step, Txn, WriteError,
@@ -70,6 +71,8 @@ pub struct LockRequest {
     /// The client's identity. The cleanup of an abandoned request uses the node's identity instead, because the client
     /// may have lost its permissions by then.
     pub author: Author,
+    /// Who is charged for a lease that the request creates.
+    pub owner: Owner,
     /// The lease of the client's key.
     pub lease: LockLease,
     /// The value to store in the client's key. With `None`, a new key is empty and an existing key keeps its value.
@@ -182,11 +185,11 @@ impl Keyspace {
         ttl: Duration,
     ) -> Result<(LeaseId, UndoGuard), WriteError> {
         let keyspace = self.clone();
-        let origin = Origin::from(&request.author);
+        let (owner, origin) = (request.owner.clone(), Origin::from(&request.author));
         let timeout = request.timeout;
         let (result_tx, result_rx) = oneshot::channel();
         let revoke = UndoGuard::spawn(self, async move {
-            let granted = keyspace.grant_lease(None, ttl, origin, timeout).await;
+            let granted = keyspace.grant_lease(None, ttl, owner, origin, timeout).await;
             let _: Result<_, _> = result_tx.send(granted.clone());
             granted.ok().map(Operation::Revoke)
         });

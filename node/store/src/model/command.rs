@@ -15,6 +15,7 @@ use muster_ring_core::LayoutChange;
 use serde::{Deserialize, Serialize, Serializer};
 
 use super::auth::users::UserChange;
+use super::quota::Owner;
 use super::retry::session::WriteId;
 use super::{Author, ClusterVersion, Condition, Idempotency, LeaseId, Lifetime, Operation, Put, StoredReads, Txn};
 
@@ -106,7 +107,7 @@ pub enum ClusterOperation {
         /// The leases.
         leases: Vec<LeaseId>,
     },
-    /// Renews a lease with a long TTL. Renewals of short leases are not written to the log.
+    /// Renews a lease with a long TTL, or the lease of a key. Renewals of short leases are not written to the log.
     Renew(LeaseId),
     /// Applies these changes to users and roles atomically.
     ChangeUsers(Vec<UserChange>),
@@ -210,7 +211,7 @@ enum Encoded<B = Bytes> {
     ChangeLayout { change: LayoutChange },
     Put(Put, Condition),
     Txn(Arc<Txn>),
-    Grant { id: Option<LeaseId>, ttl_ms: u64 },
+    Grant { id: Option<LeaseId>, ttl_ms: u64, owner: Owner },
     Revoke(LeaseId),
     Compact(u64),
     Expire { term: u64, seen: u64, leases: Vec<LeaseId> },
@@ -233,7 +234,7 @@ impl From<Encoded> for Command {
             Encoded::Delete(key, condition) => Self::Kv(Operation::Delete(key, condition)),
             Encoded::DeletePrefix(prefix) => Self::Kv(Operation::DeletePrefix(prefix)),
             Encoded::Txn(txn) => Self::Kv(Operation::Txn(txn)),
-            Encoded::Grant { id, ttl_ms } => Self::Kv(Operation::Grant { id, ttl_ms }),
+            Encoded::Grant { id, ttl_ms, owner } => Self::Kv(Operation::Grant { id, ttl_ms, owner }),
             Encoded::Revoke(lease) => Self::Kv(Operation::Revoke(lease)),
             Encoded::Compact(revision) => Self::Kv(Operation::Compact(revision)),
             Encoded::Configure { name, value } => Self::Cluster(ClusterOperation::Configure { name, value }),
@@ -269,7 +270,7 @@ impl<'a> From<&'a Command> for Encoded<&'a Bytes> {
             Command::Kv(Operation::Delete(key, condition)) => Self::Delete(key, condition),
             Command::Kv(Operation::DeletePrefix(prefix)) => Self::DeletePrefix(prefix),
             Command::Kv(Operation::Txn(txn)) => Self::Txn(txn),
-            Command::Kv(Operation::Grant { id, ttl_ms }) => Self::Grant { id, ttl_ms },
+            Command::Kv(Operation::Grant { id, ttl_ms, owner }) => Self::Grant { id, ttl_ms, owner },
             Command::Kv(Operation::Revoke(lease)) => Self::Revoke(lease),
             Command::Kv(Operation::Compact(revision)) => Self::Compact(revision),
             Command::Cluster(ClusterOperation::Configure { name, value }) => Self::Configure { name, value },

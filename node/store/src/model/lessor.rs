@@ -1,4 +1,4 @@
-//! Tracks the deadlines of leases. The current time is always passed in as an argument.
+//! Tracks the deadlines of granted leases. The current time is always passed in as an argument.
 //!
 //! Every node has a lessor, which starts a lease's timer when the node applies the grant. Only the leader's lessor sees
 //! all renewals, and only the leader expires leases.
@@ -6,19 +6,22 @@
 //! | lease | a renewal | a new leader |
 //! |---|---|---|
 //! | short | is known to the leader alone | starts the whole time to live again |
-//! | long, or of a key with a TTL | is also written to the log | keeps its deadline |
+//! | long | is also written to the log | keeps its deadline |
+//! | of a key with a TTL | is only written to the log | continues the log time, by which the key expires |
 //!
-//! As a result, no lease expires early, and frequent elections cannot keep a long lease alive forever.
+//! As a result, no lease expires early, and frequent elections cannot keep a long lease alive forever. A key with a TTL
+//! has no timer, because there may be millions of such keys. Its deadline is on disk.
 //!
-//! All timers are paused while the cluster cannot accept renewals. The lessor detects such an outage as a gap between
-//! two calls of [`Lessor::record_quorum_contact`].
+//! The timers and the log time follow a clock that is paused while the cluster cannot accept renewals. The lessor
+//! detects such an outage as a gap between two calls of [`Lessor::record_quorum_contact`].
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use tokio::time::Instant;
 
 use super::LeaseId;
+use super::quota::Quota;
 
 /// Leases with at least this TTL count as long leases. Clients renew long leases so rarely that every renewal can be
 /// written to the log.
@@ -27,101 +30,86 @@ const LONG_TTL: Duration = Duration::from_secs(300);
 const MAX_TTL: Duration = Duration::from_secs(300 * 365 * 24 * 60 * 60);
 /// How often the caller of [`Lessor::record_quorum_contact`] checks that a leader with a quorum is available.
 pub const CONTACT_INTERVAL: Duration = Duration::from_millis(200);
-/// If two calls of [`Lessor::record_quorum_contact`] are further apart than this, the gap counts as an outage. The
-/// value is [`CONTACT_INTERVAL`] plus 300 ms for a round trip to the voters.
+/// If two calls of [`Lessor::record_quorum_contact`] are further apart than this, the rest of the gap is an outage.
+/// The value is [`CONTACT_INTERVAL`] plus 300 ms for a round trip to the voters.
 const MAX_GAP: Duration = Duration::from_millis(500);
 
-/// The deadlines of all leases.
+/// The deadlines of all granted leases.
 #[derive(Debug, Default)]
 pub struct Lessor {
-    timers: HashMap<LeaseId, Timer>,
+    timers: BTreeMap<LeaseId, Timer>,
     by_deadline: BTreeSet<(Instant, LeaseId)>,
+    /// How many leases each owner has. Unlike the timers, it includes the batch that is being applied.
+    pub quota: Quota,
     /// The last term in which this node became the leader.
     term: Option<u64>,
     /// When the cluster was last known to accept renewals.
     last_quorum_contact: Option<Instant>,
-    /// [`Self::paused_time`] at the last contact.
+    /// The total length of the outages up to that contact.
     paused_time: Duration,
 }
 
 /// The timer of one lease.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Timer {
-    /// The time to live.
-    pub ttl: Duration,
-    /// Whether every renewal is written to the log.
-    pub is_logged: bool,
-    /// The earliest time at which the lease may expire.
-    pub deadline: Instant,
-    /// The log time of the entry that granted or last renewed the lease, in milliseconds.
-    log_time_ms: u64,
-    /// The term in which the lease was granted, if this process applied the grant.
-    pub(crate) granted_in_term: Option<u64>,
-    /// Whether an outage has moved the deadline since the last renewal.
-    was_extended: bool,
+#[derive(Debug, Clone, Copy)]
+struct Timer {
+    start: TimerStart,
+    /// The earliest time at which the lease may expire, by the [unpaused](Lessor::unpaused) clock.
+    deadline: Instant,
 }
 
-impl Timer {
-    /// Starts the timer of a lease whose latest log entry has the log time `log_time_ms`.
-    pub(crate) fn new(ttl: Duration, is_key_ttl: bool, log_time_ms: u64, now: Instant) -> Self {
-        let ttl = ttl.min(MAX_TTL);
-        Self {
-            ttl,
-            is_logged: is_key_ttl || ttl >= LONG_TTL,
-            deadline: now + ttl,
-            log_time_ms,
-            granted_in_term: None,
-            was_extended: false,
-        }
+/// The log entry that granted a lease, or last renewed it.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct TimerStart {
+    pub(crate) ttl_ms: u64,
+    pub(crate) log_time_ms: u64,
+    /// The entry's term, if this process has applied the entry.
+    pub(crate) term: Option<u64>,
+}
+
+/// The times of a lease that has not reached its deadline.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct LiveLease {
+    /// The time to live.
+    pub ttl: Duration,
+    /// The time until the deadline.
+    pub remaining: Duration,
+    /// Whether every renewal is written to the log.
+    pub is_logged: bool,
+}
+
+impl TimerStart {
+    fn ttl(self) -> Duration {
+        Duration::from_millis(self.ttl_ms).min(MAX_TTL)
     }
 
-    /// Extends the deadline by the length of an outage that has just ended. A second extension since the last renewal
-    /// is shortened by [`MAX_GAP`]. Otherwise, in a cluster so slow that every check looks like an outage, an abandoned
-    /// lease would never expire.
-    fn extend_deadline(&mut self, outage: Duration, now: Instant) {
-        let credit = if self.was_extended { outage - MAX_GAP } else { outage };
-        self.deadline = (self.deadline + credit).min(now + self.ttl);
-        self.was_extended = true;
+    fn is_logged(self) -> bool {
+        self.ttl() >= LONG_TTL
     }
 }
 
 impl Lessor {
-    /// Sets the timer of a lease, or removes it if `timer` is `None`.
-    pub(crate) fn set_timer(&mut self, id: LeaseId, timer: Option<Timer>) {
-        let old = match timer {
-            Some(timer) => self.timers.insert(id, timer),
-            None => self.timers.remove(&id),
-        };
-        if let Some(old) = old {
+    /// Starts the timer of a lease, or removes it if `start` is `None`.
+    pub(crate) fn set_timer(&mut self, id: LeaseId, start: Option<TimerStart>, now: Instant) {
+        if let Some(old) = self.timers.remove(&id) {
             self.by_deadline.remove(&(old.deadline, id));
         }
-        if let Some(timer) = timer {
-            self.by_deadline.insert((timer.deadline, id));
+        if let Some(start) = start {
+            let deadline = self.unpaused(now) + start.ttl();
+            self.timers.insert(id, Timer { start, deadline });
+            self.by_deadline.insert((deadline, id));
         }
     }
 
-    /// Records that the cluster can accept renewals at `now`, and extends the deadlines if there was an outage since
-    /// the previous call. Call this before any decision about a lease.
+    /// Records that the cluster can accept renewals at `now`, which ends an outage.
     pub fn record_quorum_contact(&mut self, now: Instant) {
-        self.paused_time = self.paused_time(now);
-        let Some(last) = self.last_quorum_contact.replace(now) else { return };
-        let gap = now - last;
-        if gap <= MAX_GAP {
-            return;
-        }
-        // Don't extend a lease that had reached its deadline before the outage, because its expiry may already be in
-        // the log.
-        for timer in self.timers.values_mut().filter(|timer| timer.deadline > last) {
-            timer.extend_deadline(gap, now);
-        }
-        self.rebuild_deadline_index();
+        self.paused_time = now - self.unpaused(now);
+        self.last_quorum_contact = Some(now);
     }
 
-    /// Returns the total length of the outages up to `now`, each without its first `MAX_GAP`. An outage counts even
-    /// before it has ended. The result grows no faster than `now`.
-    pub fn paused_time(&self, now: Instant) -> Duration {
-        let gap = self.last_quorum_contact.map_or(Duration::ZERO, |last| now - last);
-        self.paused_time + gap.saturating_sub(MAX_GAP)
+    /// Returns `now` minus all outages, including one that has not ended yet. The result never decreases, so a lease
+    /// that has reached its deadline stays due. Its expiry may already be in the log.
+    pub fn unpaused(&self, now: Instant) -> Instant {
+        self.last_quorum_contact.map_or(now, |last| now.min(last + MAX_GAP)) - self.paused_time
     }
 
     /// Adjusts the deadlines when this node becomes the leader, at most once per term. `log_time_ms` is the log time of
@@ -131,55 +119,49 @@ impl Lessor {
             return;
         }
         self.term = Some(term);
+        let now = self.unpaused(now);
         // Skip the leases that were granted in this term, because no earlier leader can have renewed them.
-        for timer in self.timers.values_mut().filter(|timer| timer.granted_in_term != Some(term)) {
-            let age = Duration::from_millis(log_time_ms.saturating_sub(timer.log_time_ms));
-            timer.deadline = if timer.is_logged {
+        for Timer { start, deadline } in self.timers.values_mut().filter(|timer| timer.start.term != Some(term)) {
+            let age = Duration::from_millis(log_time_ms.saturating_sub(start.log_time_ms));
+            *deadline = if start.is_logged() {
                 // If this node restarted, its timer began long after the lease was last granted or renewed, so subtract
                 // the log time that has passed since then. This cannot expire the lease early, because log time never
                 // advances faster than real time, and stands still during outages.
-                timer.deadline.min(now + timer.ttl.saturating_sub(age))
+                Instant::min(*deadline, now + start.ttl().saturating_sub(age))
             } else {
                 // The previous leader may have just renewed the lease without logging it, so restart the full TTL.
-                now + timer.ttl
+                now + start.ttl()
             };
         }
-        self.rebuild_deadline_index();
-    }
-
-    fn rebuild_deadline_index(&mut self) {
         self.by_deadline = self.timers.iter().map(|(id, timer)| (timer.deadline, *id)).collect();
     }
 
-    /// Returns the timer of a lease that has not reached its deadline.
-    pub fn unexpired_timer(&self, id: LeaseId, now: Instant) -> Option<Timer> {
-        self.timers.get(&id).copied().filter(|timer| now < timer.deadline)
+    /// Returns the times of a granted lease, unless it has reached its deadline.
+    pub fn find_live_lease(&self, id: LeaseId, now: Instant) -> Option<LiveLease> {
+        let Timer { start, deadline } = *self.timers.get(&id)?;
+        let remaining = deadline - self.unpaused(now);
+        (!remaining.is_zero()).then_some(LiveLease { ttl: start.ttl(), remaining, is_logged: start.is_logged() })
     }
 
     /// Restarts the timer of a lease. Returns `None` after the deadline, because the expiry may already be in the log.
-    pub fn renew(&mut self, id: LeaseId, now: Instant) -> Option<Timer> {
-        let running = self.unexpired_timer(id, now)?;
-        let timer = Timer { deadline: now + running.ttl, was_extended: false, ..running };
-        self.set_timer(id, Some(timer));
-        Some(timer)
+    pub fn renew(&mut self, id: LeaseId, now: Instant) -> Option<LiveLease> {
+        let lease = self.find_live_lease(id, now)?;
+        self.set_timer(id, self.timers.get(&id).map(|timer| timer.start), now);
+        Some(LiveLease { remaining: lease.ttl, ..lease })
     }
 
     /// Returns the leases that have reached their deadline, earliest first.
     pub fn expired_leases(&self, now: Instant) -> impl Iterator<Item = LeaseId> {
+        let now = self.unpaused(now);
         self.by_deadline.iter().take_while(move |(deadline, _)| *deadline <= now).map(|(_, id)| *id)
     }
 
-    /// Returns the earliest deadline.
-    pub fn first_deadline(&self) -> Option<Instant> {
-        self.by_deadline.first().map(|(deadline, _)| *deadline)
+    /// Returns the time until the earliest deadline.
+    pub fn time_to_first_deadline(&self, now: Instant) -> Option<Duration> {
+        self.by_deadline.first().map(|(deadline, _)| *deadline - self.unpaused(now))
     }
 
-    /// Returns all leases, ordered by deadline.
-    pub fn ids(&self) -> Vec<LeaseId> {
-        self.by_deadline.iter().map(|(_, id)| *id).collect()
-    }
-
-    /// Returns the number of leases.
+    /// Returns the number of granted leases.
     pub fn count(&self) -> usize {
         self.timers.len()
     }
@@ -203,21 +185,24 @@ mod tests {
         for line in written.lines().filter(|line| line.starts_with(['>', '#'])) {
             given += &format!("{line}\n");
             match line.split(' ').collect::<Vec<_>>()[..] {
-                [">", "at", time] => now = start + seconds(time),
+                [">", "at", time] => {
+                    while now < start + seconds(time) {
+                        lessor.record_quorum_contact(now);
+                        now += CONTACT_INTERVAL;
+                    }
+                    lessor.record_quorum_contact(now);
+                }
+                [">", "outage", "until", time] => now = start + seconds(time),
                 [">", "stamp", time] => log_time_ms = seconds(time).as_millis() as u64,
-                [">", kind @ ("grant" | "ttl"), id, ttl] => {
-                    lessor.set_timer(
-                        id.parse().unwrap(),
-                        Some(Timer::new(seconds(ttl), kind == "ttl", log_time_ms, now)),
-                    );
+                [">", "grant", id, ttl] => {
+                    let start = TimerStart { ttl_ms: seconds(ttl).as_millis() as u64, log_time_ms, term: None };
+                    lessor.set_timer(id.parse().unwrap(), Some(start), now);
                 }
                 [">", "contact"] => lessor.record_quorum_contact(now),
-                [">", "end", id] => lessor.set_timer(id.parse().unwrap(), None),
+                [">", "end", id] => lessor.set_timer(id.parse().unwrap(), None, now),
                 [">", "lead", term] => lessor.handle_became_leader(term.parse().unwrap(), log_time_ms, now),
                 [">", "renew", id] => match lessor.renew(id.parse().unwrap(), now) {
-                    Some(timer) => {
-                        given += &format!("until {:?}, in the log: {}\n", timer.deadline - start, timer.is_logged)
-                    }
+                    Some(lease) => given += &format!("for {:?}, in the log: {}\n", lease.remaining, lease.is_logged),
                     None => given += "refused\n",
                 },
                 [">", "due"] => {

@@ -12,6 +12,7 @@ pub mod kv;
 mod landmarks;
 pub mod lessor;
 mod position;
+pub mod quota;
 pub mod rebuild;
 pub mod records;
 pub mod retry;

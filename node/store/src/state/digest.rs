@@ -27,7 +27,8 @@ use crate::error::StateError;
 use crate::model::{IdempotencyRecord, Versioned};
 use crate::rows;
 use crate::rows::{
-    AUTHORS, AppliedState, CONFIGURATION, IDEMPOTENCY, KEY, LAYOUT, LEASE, LEASED, MEMBERSHIP, TIME, USERS,
+    AUTHORS, AppliedState, CONFIGURATION, DEADLINE, GRANTED, IDEMPOTENCY, KEY, LAYOUT, LEASE, LEASED, MEMBERSHIP, TIME,
+    USERS,
 };
 use crate::values::{Stub, hash_value};
 
@@ -142,7 +143,7 @@ impl Checkpoint {
     fn hash_row(&mut self, name: &[u8], stored: &[u8]) -> Result<(), StateError> {
         let part = match name {
             [KEY, key @ ..] => return self.hash_key(key, stored),
-            [LEASE | LEASED, ..] => &mut self.digest.leases,
+            [LEASE | LEASED | GRANTED | DEADLINE, ..] => &mut self.digest.leases,
             USERS => &mut self.digest.users,
             [CONFIGURATION, ..] | LAYOUT | MEMBERSHIP => &mut self.digest.settings,
             [TIME | AUTHORS, ..] => &mut self.digest.revisions,

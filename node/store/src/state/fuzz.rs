@@ -55,8 +55,14 @@ pub(crate) fn row_samples() -> Vec<Vec<u8>> {
     let plain = RowHeader { create: 3, modify: 500, version: 1, lease: None, address: None };
     let part = PartialEntry { index: 8, writes: 1, deleted: 300, path: vec![true], ..PartialEntry::default() };
     let position = Some(Position { term: 2, index: 9 });
-    let applied =
-        AppliedState { position, revision: 7, log_time_ms: 1_000, part: Some(part), history: Default::default() };
+    let applied = AppliedState {
+        key_ttls: 0,
+        position,
+        revision: 7,
+        log_time_ms: 1_000,
+        part: Some(part),
+        history: Default::default(),
+    };
     let outcomes = vec![Outcome::Put { revision: 7, created: true }, Outcome::IdempotencyMismatch];
     vec![
         rows::encode_key_row(plain, None, b"value").to_vec(),

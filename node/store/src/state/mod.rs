@@ -30,6 +30,7 @@ use crate::format::Format;
 use crate::model::auth::users::Users;
 use crate::model::backup::Item;
 use crate::model::lessor::Lessor;
+use crate::model::quota::Owner;
 use crate::model::{
     ClusterOperation, ClusterVersion, Command, Landmarks, LeaseId, Outcome, Position, ReadError, Versioned, Write,
 };
@@ -44,6 +45,7 @@ mod disk_reads;
 mod generation;
 mod history;
 mod key_count;
+mod key_ttls;
 mod offline;
 mod read;
 mod reader;
@@ -54,12 +56,13 @@ pub(crate) mod fuzz;
 #[cfg(test)]
 pub(crate) mod tests;
 
-use apply::{Applier, ApplierState, Sessions};
+use apply::{Applier, ApplierState, SessionUsage, Sessions};
 pub(crate) use cache::Cache;
 pub use digest::{Agreement, Checkpoint, StateDigest};
 pub(crate) use generation::{Generation, open_engine_read_only};
 pub(crate) use history::EventBatch;
 pub use history::{HistoryGuard, HistoryPosition};
+pub use key_ttls::{KeyDeadline, start_of_deadline};
 pub use offline::StateSummary;
 use read::ClusterRows;
 pub(crate) use read::read_applied_state;
@@ -92,8 +95,8 @@ pub struct State {
     configuration: watch::Sender<Arc<BTreeMap<String, String>>>,
     layout: watch::Sender<Arc<Layout>>,
     users: watch::Sender<Arc<Users>>,
-    /// The number of client sessions, kept separately so that it can be read without the applier's lock.
-    session_count: AtomicUsize,
+    /// A copy of [`Sessions::usage`], which can be read without the applier's lock.
+    session_usage: Mutex<SessionUsage>,
     /// The size limit of the history in bytes.
     history_limit: AtomicU64,
     history_guards: history::HistoryGuardCounts,
@@ -119,6 +122,8 @@ pub struct ApplyProgress {
     pub log_time_ms: u64,
     /// The range of revisions that the history covers.
     pub history: History,
+    /// The number of keys with a TTL.
+    pub key_ttls: u64,
 }
 
 /// A Raft log entry, in the form in which the state applies it.
@@ -197,7 +202,7 @@ impl State {
             avoid_cache: AtomicBool::new(applied.is_write_partially_applied()),
             lessor: Mutex::new(lessor),
             staging: Mutex::new(()),
-            session_count: AtomicUsize::new(sessions.count()),
+            session_usage: Mutex::new(sessions.usage()),
             applier: Mutex::new(ApplierState::new(applied, sessions)),
             progress: watch::Sender::new(progress),
             configuration: watch::Sender::new(Arc::new(configuration)),
@@ -276,7 +281,7 @@ impl State {
         self.applier.lock()
     }
 
-    /// Locks the lessor, which tracks lease deadlines. A lease is added to the lessor before
+    /// Locks the lessor, which tracks granted leases. A lease is added to the lessor before
     /// [`Self::subscribe_progress`] reports the entry that granted it.
     pub fn lock_lessor(&self) -> MutexGuard<'_, Lessor> {
         self.lessor.lock()
@@ -319,7 +324,13 @@ impl State {
 
     /// Returns the number of sessions.
     pub fn session_count(&self) -> usize {
-        self.session_count.load(Ordering::Relaxed)
+        self.session_usage.lock().count
+    }
+
+    /// Returns the memory of the sessions in bytes, and their largest owner if they use half of their limit.
+    pub fn session_usage(&self) -> (usize, Option<Owner>) {
+        let usage = self.session_usage.lock();
+        (usage.bytes, usage.largest_owner.clone())
     }
 
     /// Returns the membership that was applied last.
@@ -470,7 +481,7 @@ impl State {
         muster_cluster::world::disk::synced(&self.dir).map_err(StateError::io)?;
         // Announce the new position only now that readers can see its data.
         self.progress.send_replace(progress);
-        self.session_count.store(sessions.count(), Ordering::Relaxed);
+        *self.session_usage.lock() = sessions.usage();
         *applier = ApplierState::new(applied, sessions);
         self.publish_cluster_rows(cluster);
         Ok(())
@@ -639,5 +650,6 @@ fn to_apply_progress(applied: &AppliedState) -> ApplyProgress {
         revision: applied.revision,
         log_time_ms: applied.log_time_ms,
         history: applied.history,
+        key_ttls: applied.key_ttls,
     }
 }

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use muster_ring_core::Layout;
 use serde::de::DeserializeOwned;
+use tokio::time::Instant;
 
 use super::generation::Generation;
 use crate::engine::Snapshot;
@@ -13,7 +14,7 @@ use crate::model::LeaseId;
 use crate::model::auth::users::Users;
 use crate::model::lessor::Lessor;
 use crate::rows;
-use crate::rows::{APPLIED, AppliedState, CONFIGURATION, LAYOUT, LEASE, Lease, USERS};
+use crate::rows::{APPLIED, AppliedState, CONFIGURATION, GRANTED, LAYOUT, LEASE, Lease, USERS};
 
 /// Reads one row without decoding it.
 pub(super) fn read_row(generation: &Generation, row: &[u8]) -> Result<Option<Bytes>, StateError> {
@@ -85,12 +86,30 @@ pub(super) fn read_leases(
     })
 }
 
-/// Builds a lessor with a timer for every lease.
+/// Reads one lease.
+pub(super) fn read_lease(
+    generation: &Generation,
+    snapshot: &Snapshot,
+    id: LeaseId,
+) -> Result<Option<Lease>, StateError> {
+    let name = rows::lease_row_name(id);
+    snapshot
+        .get(&name)?
+        .map(|row| postcard::from_bytes(&row).map_err(|_| generation.corrupt_row_error(&name)))
+        .transpose()
+}
+
+/// Builds a lessor with a timer for every granted lease.
 pub(super) fn load_lessor(generation: &Generation) -> Result<Lessor, StateError> {
     let mut lessor = Lessor::default();
-    for lease in read_leases(generation, &generation.engine()?.snapshot()) {
-        let (id, lease) = lease?;
-        lessor.set_timer(id, Some(lease.start_timer()));
+    let snapshot = generation.engine()?.snapshot();
+    for row in snapshot.scan_prefix(&[GRANTED]) {
+        let (name, _) = row?;
+        let corrupt = || generation.corrupt_row_error(&name);
+        let id = rows::parse_lease_row_name(&name).ok_or_else(corrupt)?;
+        let lease = read_lease(generation, &snapshot, id)?.ok_or_else(corrupt)?;
+        lessor.set_timer(id, Some(lease.timer_start(None)), Instant::now());
+        lessor.quota.resize(&lease.owner, 0, 1);
     }
     Ok(lessor)
 }

@@ -41,9 +41,11 @@ pub(super) async fn grant_lease(
 ) -> Result<HttpResponse, ApiError> {
     let options = WriteOptions::from_request(request)?;
     let (GrantRequest { ttl }, _share) = body::read_json(app, request, payload, body::MAX_SMALL_JSON_BYTES).await?;
-    let origin = options.build_origin(request, &Operation::Grant { id: None, ttl_ms: validate_ttl_ms(ttl.0)? })?;
+    // The digest leaves out the owner, because a retry may come from another address.
+    let grant = Operation::Grant { id: None, ttl_ms: validate_ttl_ms(ttl.0)?, owner: Default::default() };
+    let origin = options.build_origin(request, &grant)?;
     Ok(response::ok_json(&GrantResponse {
-        id: app.keyspace.grant_lease(None, ttl.0, origin, options.timeout).await?,
+        id: app.keyspace.grant_lease(None, ttl.0, caller(request).owner(), origin, options.timeout).await?,
         ttl,
     }))
 }
@@ -158,7 +160,15 @@ pub(super) async fn acquire_lock(
     }
     let _permit = begin_long_wait(app, request)?;
     let caller = caller(request);
-    let wanted = LockRequest { name: lock, author: caller.author.clone(), lease, value, wait: Some(wait), timeout };
+    let wanted = LockRequest {
+        name: lock,
+        author: caller.author.clone(),
+        owner: caller.owner(),
+        lease,
+        value,
+        wait: Some(wait),
+        timeout,
+    };
     let allow = || {
         app.gate
             .check_key_access(&caller, Access::ReadWrite, KeyspaceKind::Kv, || Keys::Prefix(wanted.name.prefix.clone()))

@@ -1,4 +1,5 @@
-//! Renews leases and proposes their expiry on the leader. [`muster_store::model::lessor`] keeps the deadlines.
+//! Renews leases and proposes their expiry on the leader. [`muster_store::model::lessor`] keeps the deadlines of granted
+//! leases. Keys with a TTL have [their own loop](super::key_expiry), so that millions of them delay no other lease.
 //!
 //! A lease never ends early:
 //!
@@ -16,7 +17,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use muster_common::fair::ClientId;
-use muster_store::model::lessor::{CONTACT_INTERVAL, Lessor};
+use muster_store::disk::reads::DiskReads;
+use muster_store::model::lessor::{CONTACT_INTERVAL, Lessor, LiveLease};
 use muster_store::model::{ClusterOperation, LeaseId, Outcome, Position};
 use muster_store::state::{ApplyProgress, State};
 use tokio::time::{Instant, sleep, timeout};
@@ -29,15 +31,12 @@ use crate::raft::wire::{Call, LeaderRefusal, LeaseCall, LeaseTime, RaftRpcClient
 
 /// The minimum pause between two expiry entries, so that several leases share one entry. A lease may expire this much
 /// late.
-const MIN_EXPIRY_INTERVAL: Duration = Duration::from_millis(100);
+pub(super) const MIN_EXPIRY_INTERVAL: Duration = Duration::from_millis(100);
 /// The most leases that one entry expires. Other writes wait while the entry is applied: with 500 leases per entry,
 /// their 99th percentile latency exceeded 100 ms.
 const MAX_EXPIRIES_PER_ENTRY: usize = 200;
-/// While there are leases, the leader proposes an `Expire` entry at least this often, even if no lease is due. From the
-/// timestamps of these entries, a restarted node can tell how much of each lease's TTL has passed.
-const LOG_TIME_INTERVAL: Duration = Duration::from_secs(10);
 /// The timeout for one attempt to renew, query or expire a lease. Callers with a later deadline retry.
-const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Sends lease requests to the leader, and handles them on the leader. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -48,6 +47,8 @@ pub struct Leases {
     pub(in crate::raft) reads: ReadIndex,
     pub(in crate::raft) log: LogStore,
     pub(in crate::raft) state: Arc<State>,
+    /// Reads the leases of keys with a TTL.
+    pub(in crate::raft) disk: Arc<DiskReads<State>>,
 }
 
 impl Leases {
@@ -84,20 +85,40 @@ impl Leases {
             self.wait_until_applied(end).await?;
         }
         let decide = |lessor: &mut Lessor, now, _| {
-            let timer = if renew { lessor.renew(id, now) } else { lessor.unexpired_timer(id, now) };
-            (timer, now)
+            if renew { lessor.renew(id, now) } else { lessor.find_live_lease(id, now) }
         };
-        let (timer, now) = self.use_lessor(decide)?;
-        if renew && timer.is_some_and(|timer| timer.is_logged) {
+        let deadline = Instant::now() + ATTEMPT_TIMEOUT;
+        let lease = match self.use_lessor(decide)? {
+            Some(lease) => Some(lease),
+            None => self.read_live_key_lease(id, deadline).await?,
+        };
+        if renew && lease.is_some_and(|lease| lease.is_logged) {
             let outcomes = self
                 .proposer
-                .propose_without_retry(client, vec![ClusterOperation::Renew(id).into()], true, now + ATTEMPT_TIMEOUT)
+                .propose_without_retry(client, vec![ClusterOperation::Renew(id).into()], true, deadline)
                 .await?;
             if outcomes != [Outcome::Configured] {
                 return Ok(None);
             }
         }
-        Ok(timer.map(|timer| LeaseTime { ttl: timer.ttl, remaining: timer.deadline - now }))
+        Ok(lease.map(|lease| LeaseTime { ttl: lease.ttl, remaining: if renew { lease.ttl } else { lease.remaining } }))
+    }
+
+    async fn read_live_key_lease(&self, id: LeaseId, deadline: Instant) -> Result<Option<LiveLease>, LeaderRefusal> {
+        if self.count_key_ttls() == 0 {
+            return Ok(None);
+        }
+        let now_ms = self.proposer.log_time_ms(self.last_applied_as_leader()?.0.term);
+        let read = self.disk.run_promptly(deadline, move |state| Ok(state.read_live_key_lease(id, now_ms)?));
+        read.await.map_err(|_| LeaderRefusal::Unknown)
+    }
+
+    pub(super) fn count_key_ttls(&self) -> u64 {
+        self.state.subscribe_progress().borrow().key_ttls
+    }
+
+    pub(super) fn has_leases(&self) -> bool {
+        self.count_key_ttls() > 0 || self.state.lock_lessor().count() > 0
     }
 
     /// Renews a short lease while this node has not yet applied `read_index`, and returns its TTL. Returns `None` if
@@ -111,10 +132,10 @@ impl Leases {
         let mut lessor = self.state.lock_lessor();
         let now = Instant::now();
         lessor.handle_became_leader(applied.term, log_time_ms, now);
-        if lessor.unexpired_timer(id, now)?.is_logged {
+        if lessor.find_live_lease(id, now)?.is_logged {
             return None;
         }
-        lessor.renew(id, now).map(|timer| timer.ttl)
+        lessor.renew(id, now).map(|lease| lease.ttl)
     }
 
     async fn wait_until_applied(&self, index: u64) -> Result<(), LeaderRefusal> {
@@ -128,7 +149,7 @@ impl Leases {
 
     /// Returns the last applied entry and its log time. Fails unless this node is the leader and that entry is from its
     /// term, so that the lessor reflects everything that earlier leaders did.
-    fn last_applied_as_leader(&self) -> Result<(Position, u64), LeaderRefusal> {
+    pub(super) fn last_applied_as_leader(&self) -> Result<(Position, u64), LeaderRefusal> {
         let ApplyProgress { applied, log_time_ms, .. } = *self.state.subscribe_progress().borrow();
         let leadership = *self.view.leadership.borrow();
         match applied {
@@ -153,12 +174,14 @@ impl Leases {
     /// Keeps the lease timers running by regularly telling the lessor that the cluster has a leader. The lessor pauses
     /// the timers otherwise. On the leader, also expires the leases that are due. Runs until the future is dropped.
     pub(in crate::raft) async fn run(self) {
-        let mut last_expiry = Instant::now();
+        tokio::join!(self.run_timers(), self.run_key_expiry());
+    }
+
+    async fn run_timers(&self) {
         loop {
-            let has_leases = self.state.lock_lessor().count() > 0;
             let pause = match self.view.leader() {
-                Some(leader) if leader == self.view.me() && has_leases => {
-                    self.expire_due_leases(&mut last_expiry).await.unwrap_or(MIN_EXPIRY_INTERVAL)
+                Some(leader) if leader == self.view.me() && self.has_leases() => {
+                    self.expire_due_leases().await.unwrap_or(MIN_EXPIRY_INTERVAL)
                 }
                 Some(_) => {
                     self.state.lock_lessor().record_quorum_contact(Instant::now());
@@ -170,23 +193,21 @@ impl Leases {
         }
     }
 
-    /// Proposes an expiry if one is due, and returns how long to wait before the next check. `last_expiry` is when the
-    /// previous expiry was proposed.
-    async fn expire_due_leases(&self, last_expiry: &mut Instant) -> Result<Duration, LeaderRefusal> {
+    /// Proposes an expiry if one is due, and returns how long to wait before the next check.
+    async fn expire_due_leases(&self) -> Result<Duration, LeaderRefusal> {
         let due = |lessor: &mut Lessor, now, applied| {
             (Vec::from_iter(lessor.expired_leases(now).take(MAX_EXPIRIES_PER_ENTRY)), applied)
         };
         self.wait_until_applied(self.reads.get_read_index_as_leader().await?).await?;
         let (leases, applied) = self.use_lessor(due)?;
         let has_more = leases.len() == MAX_EXPIRIES_PER_ENTRY;
-        if !leases.is_empty() || last_expiry.elapsed() >= LOG_TIME_INTERVAL {
-            *last_expiry = Instant::now();
+        if !leases.is_empty() {
             let expire = ClusterOperation::Expire { term: applied.term, seen: applied.index, leases };
             self.proposer.propose_as_leader(vec![expire.into()], Instant::now() + ATTEMPT_TIMEOUT).await?;
         }
-        Ok(match self.state.lock_lessor().first_deadline() {
+        Ok(match self.state.lock_lessor().time_to_first_deadline(Instant::now()) {
             _ if has_more => Duration::ZERO,
-            Some(first) => (first - Instant::now()).clamp(MIN_EXPIRY_INTERVAL, CONTACT_INTERVAL),
+            Some(first) => first.clamp(MIN_EXPIRY_INTERVAL, CONTACT_INTERVAL),
             None => CONTACT_INTERVAL,
         })
     }
@@ -194,6 +215,7 @@ impl Leases {
 
 #[cfg(test)]
 mod tests {
+    use muster_store::model::quota::Owner;
     use muster_store::model::{Lifetime, Operation, Put};
 
     use super::*;
@@ -205,7 +227,8 @@ mod tests {
         let node = bootstrap([], Duration::from_secs(5)).await;
         let leases = &node.leases;
         let [unrelated, revoked, expired, regranted, new] = ["1", "2", "3", "4", "5"].map(|id| id.parse().unwrap());
-        let grant = |id, seconds: u64| Operation::Grant { id: Some(id), ttl_ms: seconds * 1_000 }.into();
+        let grant =
+            |id, seconds: u64| Operation::Grant { id: Some(id), ttl_ms: seconds * 1_000, owner: Owner::Unknown }.into();
         let renew = async |id| {
             let time = leases.handle_lease_call(ClientId::Internal, LeaseCall { id, renew: true }).await;
             time.map(|time| time.map(|time| time.ttl.as_secs())).ok()

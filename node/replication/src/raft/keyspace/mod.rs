@@ -4,6 +4,7 @@
 
 mod backlog;
 mod costly_writes;
+mod key_expiry;
 pub(super) mod leases;
 mod log_clock;
 pub(super) mod proposer;

@@ -42,7 +42,7 @@ use super::log_clock::LogClock;
 use crate::peers::rpc::{RpcError, SendGate};
 use crate::raft::types::Batch;
 use crate::raft::view::ClusterView;
-use crate::raft::wire::{Call, Commit, LeaderRefusal, RaftRpcClient, Response};
+use crate::raft::wire::{Call, Commit, LeaderRefusal, RaftRpcClient, Response, WaitingClients};
 
 /// The number of permits that limit concurrent proposals. A single write takes one permit, so that two writers don't
 /// wait for each other. A batch of several writes takes all permits, so that such batches run one at a time. This is
@@ -93,6 +93,10 @@ pub struct Proposer {
 trait Permit: Sized {
     /// Releases the permit of a proposal that was committed.
     fn release_committed(self) {}
+
+    fn lane(&self) -> Lane {
+        Lane::Regular
+    }
 }
 
 impl Permit for OwnedSemaphorePermit {}
@@ -110,6 +114,10 @@ struct BatchPermit {
 impl Permit for BatchPermit {
     fn release_committed(mut self) {
         self.committed_at.replace(Instant::now());
+    }
+
+    fn lane(&self) -> Lane {
+        self.flight.lane
     }
 }
 
@@ -141,6 +149,33 @@ struct Context {
     noted_time: Mutex<(u64, u64)>,
     /// The last term in which this node has committed its run id.
     identified_term: AtomicU64,
+}
+
+impl Context {
+    fn log_time_ms(&self, term: u64) -> u64 {
+        let applied = self.progress.borrow().log_time_ms;
+        let now = self.state.lock_lessor().unpaused(Instant::now());
+        self.log_clock.lock().next_log_time_ms(now, term, applied, self.view.clock.now())
+    }
+}
+
+/// Counts a request in [`Backlog::forwarding`] until it is dropped.
+struct WaitingClient<'a>(&'a Context, ClientId);
+
+impl<'a> WaitingClient<'a> {
+    fn new(context: &'a Context, client: ClientId) -> Self {
+        *context.backlog.lock().forwarding.entry(client).or_default() += 1;
+        Self(context, client)
+    }
+}
+
+impl Drop for WaitingClient<'_> {
+    fn drop(&mut self) {
+        let clients = &mut self.0.backlog.lock().forwarding;
+        if let Some(count @ 2..) = clients.remove(&self.1) {
+            clients.insert(self.1, count - 1);
+        }
+    }
 }
 
 impl Proposer {
@@ -186,15 +221,42 @@ impl Proposer {
         &self,
         from: Uuid,
         writes: Vec<Write>,
+        clients: WaitingClients,
     ) -> Result<Vec<Outcome>, LeaderRefusal> {
-        self.propose_without_retry(ClientId::Node(from.as_u128()), writes, true, Instant::now() + FORWARD_TIMEOUT).await
+        let work = Work::of(&writes).shared_by(clients.count);
+        // The light clients count as another node, so that they do not queue behind their follower's flood.
+        let client = ClientId::Node(from.as_u128() ^ u128::from(clients.are_light));
+        self.propose_work(client, writes, work, true, Instant::now() + FORWARD_TIMEOUT).await
+    }
+
+    /// Proposes the expiry of this many keys with a TTL. Fails unless this node is the leader.
+    pub(super) async fn propose_key_expiry(&self, expiry: ClusterOperation, keys: usize) -> Result<(), LeaderRefusal> {
+        let (work, deadline) = (Work::of_key_expiry(keys), Instant::now() + FORWARD_TIMEOUT);
+        self.propose_batched(ClientId::Internal, vec![expiry.into()], work, true, deadline).await.map(drop)
+    }
+
+    /// Returns the log time, in milliseconds, that this node would give to an entry as the leader of `term`.
+    pub(super) fn log_time_ms(&self, term: u64) -> u64 {
+        self.context.log_time_ms(term)
     }
 
     /// Proposes writes that are charged to `client`. If they are `forwarded`, fails unless this node is the leader.
-    pub(super) async fn propose_without_retry(
+    pub(super) fn propose_without_retry(
+        &self,
+        client: ClientId,
+        writes: Vec<Write>,
+        forwarded: bool,
+        deadline: Instant,
+    ) -> impl Future<Output = Result<Vec<Outcome>, LeaderRefusal>> {
+        let work = Work::of(&writes);
+        self.propose_work(client, writes, work, forwarded, deadline)
+    }
+
+    async fn propose_work(
         &self,
         client: ClientId,
         mut writes: Vec<Write>,
+        work: Work,
         forwarded: bool,
         deadline: Instant,
     ) -> Result<Vec<Outcome>, LeaderRefusal> {
@@ -205,7 +267,7 @@ impl Proposer {
                 Box::pin(self.admit_and_propose_costly_write(client, writes.remove(0), forwarded, deadline));
             return Ok(vec![proposing.await?]);
         }
-        self.propose_batched(client, writes, forwarded, deadline).await
+        self.propose_batched(client, writes, work, forwarded, deadline).await
     }
 
     async fn admit_and_propose_costly_write(
@@ -251,11 +313,11 @@ impl Proposer {
         &self,
         client: ClientId,
         writes: Vec<Write>,
+        work: Work,
         forwarded: bool,
         deadline: Instant,
     ) -> Result<Vec<Outcome>, LeaderRefusal> {
         let leader = self.context.view.leadership.borrow().leader;
-        let work = Work::of(&writes);
         // Fast path: if nothing is queued, propose from this task instead of through the batcher. A follower always
         // uses the batcher, which is faster for forwarding: it runs on the same runtime as Raft, which saves two thread
         // switches.
@@ -268,6 +330,7 @@ impl Proposer {
                 .await;
         }
 
+        let _waiting = is_forwarding.then(|| WaitingClient::new(&self.context, client));
         // Queue the job. On a timeout, `claimed` tells whether a batch has already taken it.
         let (response, receiver) = oneshot::channel();
         let claimed = Arc::new(OnceLock::new());
@@ -321,9 +384,9 @@ async fn run_batcher(context: Arc<Context>, lane: Lane, in_flight: Arc<Semaphore
         context.backlog.lock().min_latency = round_trip + fsync / 4;
 
         // Wait briefly for the batches in flight. More jobs arrive in the meantime, which makes this batch larger.
-        let is_slow = round_trip + fsync >= SLOW_COMMIT;
+        let is_pipelined = round_trip + fsync >= SLOW_COMMIT || context.backlog.lock().has_full_batch_to_forward(lane);
         let permit = acquire_in_flight_permits(&in_flight, || context.backlog.lock().has_several_writes(lane));
-        let permit = timeout(if is_slow { SHORT_WAIT } else { LONG_WAIT }, permit).await.unwrap_or(None);
+        let permit = timeout(if is_pipelined { SHORT_WAIT } else { LONG_WAIT }, permit).await.unwrap_or(None);
         let Some((batch, flight)) = context.backlog.lock().take_batch(lane, Instant::now()) else { continue };
 
         // Apply backpressure: wait until the batch fits within the limit on the total bytes in flight.
@@ -453,7 +516,7 @@ async fn append_or_forward<P: Permit>(
         Some(leader) => {
             let latest = Instant::now() + FORWARD_TIMEOUT;
             let deadline = deadline.map_or(latest, |deadline| deadline.min(latest));
-            let (outcomes, commit) = forward_to_leader(context, leader, writes, gate, deadline).await?;
+            let (outcomes, commit) = forward_to_leader(context, leader, writes, permit.lane(), gate, deadline).await?;
             permit.release_committed();
             timeout_at(deadline, wait_until_applied(context, commit)).await.map_err(|_| LeaderRefusal::Unknown)??;
             Ok(outcomes)
@@ -480,7 +543,6 @@ async fn append_as_leader(context: &Context, mut writes: Vec<Write>) -> Result<V
     }
 
     // Prepend internal commands: once per second a `NoteTime` that records the wall-clock time, and the run id.
-    let applied = context.progress.borrow().log_time_ms;
     let mut prepended = 0;
     let time = view.clock.now();
     let notes_time = *context.noted_time.lock() != (term, time.as_secs());
@@ -495,8 +557,7 @@ async fn append_as_leader(context: &Context, mut writes: Vec<Write>) -> Result<V
         prepended += 1;
     }
     let now = Instant::now();
-    let paused_time = context.state.lock_lessor().paused_time(now);
-    let log_time_ms = context.log_clock.lock().next_log_time_ms(now - paused_time, term, applied, time);
+    let log_time_ms = context.log_time_ms(term);
 
     // Propose the entry, and return only the outcomes of the caller's writes.
     match view.raft.client_write(Batch::new(log_time_ms, writes)).await {
@@ -527,11 +588,14 @@ async fn forward_to_leader(
     context: &Context,
     leader: Uuid,
     writes: Vec<Write>,
+    lane: Lane,
     gate: &SendGate,
     deadline: Instant,
 ) -> Result<(Vec<Outcome>, Commit), LeaderRefusal> {
     let left = deadline.saturating_duration_since(Instant::now());
-    let pending = context.calls.start_gated_call(leader, Call::Write(writes), gate.clone());
+    let clients =
+        WaitingClients { count: context.backlog.lock().forwarding.len() as u32, are_light: lane == Lane::Express };
+    let pending = context.calls.start_gated_call(leader, Call::Write(writes, clients), gate.clone());
     let response = tokio::select! {
         response = pending.wait_with_timeout(left) => response,
         // A leader that was deposed while it was paused or partitioned may never respond. Don't let its batches delay
@@ -680,10 +744,12 @@ mod tests {
         }
         let applied = || node.proposer.context.progress.borrow().applied;
         let before = applied();
-        let rejected = node.proposer.propose_forwarded(id(2), vec![keep(0..17)]).await.unwrap();
+        let rejected =
+            node.proposer.propose_forwarded(id(2), vec![keep(0..17)], WaitingClients::default()).await.unwrap();
         assert_eq!(rejected, [Outcome::Rejected(Rejection::TooManyKeys)]);
         assert_eq!(applied(), before, "the write has reached the log");
-        let accepted = node.proposer.propose_forwarded(id(2), vec![keep(0..16)]).await.unwrap();
+        let accepted =
+            node.proposer.propose_forwarded(id(2), vec![keep(0..16)], WaitingClients::default()).await.unwrap();
         assert!(matches!(accepted[..], [Outcome::Txn { .. }]), "{accepted:?}");
         node.shutdown().await;
     }

@@ -47,7 +47,7 @@ mod tests {
         let ids @ [first, second, _] = ["1", "2", "3"].map(|id| id.parse().unwrap());
         let mut ends = LeaseEnds::default();
         ends.record_entry(5, &[ClusterOperation::Expire { term: 1, seen: 4, leases: vec![first, second] }.into()]);
-        ends.record_entry(6, &[Operation::Grant { id: Some(first), ttl_ms: 1 }.into()]);
+        ends.record_entry(6, &[Operation::Grant { id: Some(first), ttl_ms: 1, owner: Default::default() }.into()]);
         ends.record_entry(7, &[Operation::Revoke(first).into()]);
         ends.purge_up_to(4);
         assert_eq!(ids.map(|id| ends.last_index(id)), [Some(7), Some(5), None]);

@@ -40,11 +40,20 @@ pub(crate) enum Call {
     /// Asks the leader for a read index.
     ReadIndex(Option<FollowerState>),
     /// Forwards writes to the leader. Each write carries an id that makes retries safe.
-    Write(Vec<Write>),
+    Write(Vec<Write>, WaitingClients),
     /// Asks the leader to renew a lease, or to return the lease's remaining time.
     Lease(LeaseCall),
     /// Any other request.
     Control(Tagged<ControlCall>),
+}
+
+/// The clients that wait for writes at a follower.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct WaitingClients {
+    /// Their number. The leader gives the follower that many shares.
+    pub(crate) count: u32,
+    /// Whether this batch is from the follower's express lane.
+    pub(crate) are_light: bool,
 }
 
 /// Sends [`Call`]s to other nodes.
@@ -77,14 +86,14 @@ impl Request for Call {
             Self::Ping | Self::ReadIndex(_) | Self::Lease(_) => true,
             // Forwarded writes would be safe to repeat, but they are the usual reason why a peer is slow to respond, so
             // a repeat would add to its load.
-            Self::Write(_) => false,
+            Self::Write(..) => false,
             Self::Control(Tagged(call)) => call.is_repeatable(),
         }
     }
 
     fn size_hint(&self) -> usize {
         match self {
-            Self::Write(writes) => writes.iter().map(|write| write.command.size()).sum(),
+            Self::Write(writes, _) => writes.iter().map(|write| write.command.size()).sum(),
             _ => 0,
         }
     }
@@ -240,7 +249,7 @@ mod tests {
             line("stored vote", &vote),
             line("stored membership", &stored),
             line("read index", &Call::ReadIndex(Some(FollowerState { term: 3, applied: 300, leader_run_id: Some(9) }))),
-            line("forwarded writes", &Call::Write(Vec::new())),
+            line("forwarded writes", &Call::Write(Vec::new(), WaitingClients { count: 2, are_light: true })),
             line(
                 "their response",
                 &Response::Write(Ok(Vec::new()), last.map(|entry| Commit { entry, vote, run_id: 9 })),

@@ -4,11 +4,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use muster_replication::raft::{LeaseCall, LeaseTime};
-use muster_store::model::{LeaseId, Operation, Origin, Outcome, ReadError, Rejection, WriteError};
-use muster_store::state::State;
+use muster_store::model::quota::{MAX_LEASES, Owner};
+use muster_store::model::{Freshness, LeaseId, Operation, Origin, Outcome, ReadError, Rejection, WriteError};
+use muster_store::state::{Reader, State};
 use tokio::time::Instant;
 
 use super::Keyspace;
+
+/// The most leases in one list. It is more than can be granted.
+const MAX_LISTED: usize = 2 * MAX_LEASES;
 
 impl Keyspace {
     /// Creates a lease, waiting up to `timeout` for the commit. If `id` is `None`, the cluster picks the id.
@@ -16,10 +20,11 @@ impl Keyspace {
         &self,
         id: Option<LeaseId>,
         ttl: Duration,
+        owner: Owner,
         origin: Origin,
         timeout: Duration,
     ) -> Result<LeaseId, WriteError> {
-        let grant = Operation::Grant { id, ttl_ms: u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX) };
+        let grant = Operation::Grant { id, ttl_ms: u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX), owner };
         match self.submit_write(grant, origin, Instant::now() + timeout).await? {
             Outcome::Granted(id) => Ok(id),
             _ => Err(WriteError::IdempotencyMismatch),
@@ -57,15 +62,15 @@ impl Keyspace {
         self.disk.run_promptly(Instant::now() + timeout, move |state| state.list_latest_lease_keys(id)).await
     }
 
-    /// Lists all leases with a linearizable read.
+    /// Lists all leases with a linearizable read. Fails if keys with a TTL make them too many for one response.
     pub async fn list_leases(&self, timeout: Duration) -> Result<Vec<LeaseId>, ReadError> {
-        self.ensure_linearizable(Instant::now() + timeout).await?;
-        Ok(self.local_lease_ids())
-    }
-
-    /// Returns the ids of the leases in the local state, which may be stale.
-    pub(crate) fn local_lease_ids(&self) -> Vec<LeaseId> {
-        self.state.lock_lessor().ids()
+        let list = |reader: &Reader| reader.lease_ids(None).take(MAX_LISTED + 1).collect::<Result<Vec<_>, _>>();
+        let ids = self.read_with_freshness(None, Freshness::LINEARIZABLE, timeout, list).await?.data;
+        if ids.len() > MAX_LISTED {
+            let message = format!("there are more than {MAX_LISTED} leases; list them in pages with `GET /leases`");
+            return Err(ReadError::TooLarge(message));
+        }
+        Ok(ids)
     }
 
     async fn send_lease_call_to_leader(&self, call: LeaseCall, deadline: Instant) -> Result<LeaseTime, ReadError> {

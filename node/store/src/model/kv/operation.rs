@@ -7,6 +7,7 @@ use muster_api::users::Access;
 use serde::{Deserialize, Serialize};
 
 use crate::model::auth::users::UserError;
+use crate::model::quota::{MAX_LEASES, Owner};
 use crate::model::{AccessError, IncrementError, Keys, LeaseId, Step, Txn};
 
 /// The maximum number of bytes of existing values that applying one write may read. The limit exists because applying a
@@ -80,6 +81,8 @@ pub enum Operation {
         id: Option<LeaseId>,
         /// The time to live, in milliseconds.
         ttl_ms: u64,
+        /// Who is charged for the lease.
+        owner: Owner,
     },
     /// Revokes a lease and deletes its keys.
     Revoke(LeaseId),
@@ -276,7 +279,7 @@ pub enum Outcome {
     Granted(LeaseId),
     /// The write was rejected; nothing changed.
     Rejected(Rejection),
-    /// The session has expired or belongs to another user, or there are too many sessions; nothing changed.
+    /// The session has expired or belongs to another user, or the sessions take too much memory; nothing changed.
     UnknownSession,
 }
 
@@ -329,6 +332,12 @@ pub enum Rejection {
         /// The reason.
         error: IncrementError,
     },
+    /// The client has used up its part of [`MAX_LEASES`].
+    #[error(
+        "too many leases: a cluster holds at most {MAX_LEASES}; revoke some, attach several keys to one lease, or give \
+         the keys a TTL instead"
+    )]
+    TooManyLeases,
 }
 
 /// The result of a successful write to the keyspace.

@@ -8,41 +8,14 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 pub(crate) use muster_api::session::WriteId;
-use serde::{Deserialize, Serialize};
 
 use super::idempotency::RETRY_WINDOW_MS;
 use crate::model::kv::operation::Outcome;
 
-/// The maximum number of open sessions. This many sessions take about 50 MB of memory on each node. Further clients
-/// fall back to idempotency keys, which are stored on disk. All replicas must agree on this limit, so changing it
-/// requires a new cluster version.
-pub(crate) const MAX_SESSIONS: usize = 1 << 16;
-
-/// The owner of a session. New variants go at the end.
-#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) enum SessionOwner {
-    /// The session was opened without authentication. The next user that writes in it becomes its owner.
-    #[default]
-    Unknown,
-    /// A node.
-    Node,
-    /// A user.
-    User(String),
-}
-
-impl SessionOwner {
-    /// Returns whether this owner may open another session. `own` is the number of sessions that the owner has, and
-    /// `all` is the total. A user may open a session only if the number of free sessions exceeds `own`. The first user
-    /// can thus take at most half of [`MAX_SESSIONS`], the next user half of the remainder, and so on.
-    pub(crate) fn can_open_session(&self, own: usize, all: usize) -> bool {
-        let free = MAX_SESSIONS.saturating_sub(all);
-        match self {
-            Self::Node => true,
-            Self::Unknown => free > 0,
-            Self::User(_) => free > own,
-        }
-    }
-}
+/// The memory of a session without outcomes, and of an outcome without a transaction's results. These are estimates, but
+/// all replicas must agree on them.
+const SESSION_BYTES: usize = 1_024;
+const OUTCOME_BYTES: usize = 192;
 
 /// The stored outcomes of one session's unsettled writes. They are identical on all replicas that have applied the same
 /// entries.
@@ -51,6 +24,8 @@ pub(crate) struct SessionOutcomes {
     settled_below: u64,
     log_time_ms: u64,
     outcomes: BTreeMap<u64, SessionWrite>,
+    /// The memory of `outcomes`.
+    outcome_bytes: usize,
 }
 
 /// An applied write of a session.
@@ -76,6 +51,15 @@ pub(crate) enum RetryStatus {
     Settled,
 }
 
+impl SessionWrite {
+    fn memory_bytes(&self) -> usize {
+        match &self.outcome {
+            Outcome::Txn { path, numbers, .. } => OUTCOME_BYTES + path.len() + size_of_val(&numbers[..]),
+            _ => OUTCOME_BYTES,
+        }
+    }
+}
+
 impl SessionOutcomes {
     /// Looks up whether a write has been applied before.
     pub(crate) fn retry_status(&self, id: WriteId, digest: Option<u64>) -> RetryStatus {
@@ -92,14 +76,12 @@ impl SessionOutcomes {
     /// Stores the outcome of a write, and discards the outcomes of the writes below `id.settled_below`, which the
     /// client will not retry.
     pub(crate) fn record_outcome(&mut self, id: WriteId, write: SessionWrite, now_ms: u64) {
-        self.log_time_ms = self.log_time_ms.max(now_ms);
-        self.settled_below = self.settled_below.max(id.settled_below);
-        self.outcomes.insert(id.number, write);
-        while let Some(lowest) = self.outcomes.first_entry()
-            && *lowest.key() < self.settled_below
-        {
-            lowest.remove();
-        }
+        self.merge_stored_outcomes(id.settled_below, now_ms, [(id.number, write)]);
+    }
+
+    /// Returns the memory that the session is charged for.
+    pub(crate) fn memory_bytes(&self) -> usize {
+        SESSION_BYTES + self.outcome_bytes
     }
 
     /// Merges outcomes that were loaded from disk. A session's stored rows may be merged in any order.
@@ -111,8 +93,15 @@ impl SessionOutcomes {
     ) {
         self.log_time_ms = self.log_time_ms.max(log_time_ms);
         self.settled_below = self.settled_below.max(settled_below);
-        self.outcomes.extend(outcomes);
-        self.outcomes = self.outcomes.split_off(&self.settled_below);
+        for (number, write) in outcomes {
+            self.outcome_bytes += write.memory_bytes();
+            self.outcome_bytes -= self.outcomes.insert(number, write).map_or(0, |old| old.memory_bytes());
+        }
+        while let Some(lowest) = self.outcomes.first_entry()
+            && *lowest.key() < self.settled_below
+        {
+            self.outcome_bytes -= lowest.remove().memory_bytes();
+        }
     }
 
     /// Returns the sequence number below which the client will not retry any write.

@@ -7,6 +7,7 @@ use crate::engine::Garbage;
 use crate::error::StateError;
 use crate::event_log::EventLogPosition;
 use crate::event_log::record::{EXPIRED, EventRecord};
+use crate::model::quota::Owner;
 use crate::model::{
     Compare, Cursor, Increment, IncrementError, Keys, Lifetime, MAX_STORED_BYTES, Operation, Outcome, Put, Rejection,
     Step, Txn, Versioned,
@@ -57,10 +58,7 @@ impl Applier<'_> {
                 Outcome::Rejected(Rejection::TooManyKeys)
             }
             Operation::Txn(txn) => self.apply_txn(txn)?,
-            Operation::Grant { id: Some(id), .. } if self.read_lease(*id)?.is_some() => {
-                Outcome::Rejected(Rejection::LeaseExists(*id))
-            }
-            Operation::Grant { id, ttl_ms } => Outcome::Granted(self.grant_lease(*id, *ttl_ms, false)?),
+            Operation::Grant { id, ttl_ms, owner } => self.grant_lease(*id, *ttl_ms, owner)?,
             Operation::Revoke(id) => match self.read_lease(*id)? {
                 Some(lease) => {
                     let deleted = self.revoke_lease(*id, lease)?;
@@ -224,7 +222,7 @@ impl Applier<'_> {
         let lease = match put.lifetime {
             Lifetime::Unlimited => None,
             Lifetime::Lease(id) => Some(id),
-            Lifetime::Ttl(ttl_ms) => Some(self.grant_lease(None, ttl_ms, true)?),
+            Lifetime::Ttl(ttl_ms) => Some(self.create_lease(None, ttl_ms, true, Owner::Unknown)?),
             Lifetime::Unchanged => before.and_then(|before| before.lease),
         };
         self.move_key_between_leases(&put.key, before.and_then(|before| before.lease), lease)?;

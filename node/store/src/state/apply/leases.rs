@@ -1,4 +1,5 @@
-//! Grants and revokes leases, and tracks their keys. The [lessor](crate::model::lessor) decides when a lease expires.
+//! Grants and revokes leases, and tracks their keys. The leader decides when a lease expires, with the
+//! [lessor](crate::model::lessor) or the index of deadlines.
 
 use std::num::NonZeroU64;
 
@@ -7,6 +8,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::{Applier, encode_row_value};
 use crate::error::StateError;
+use crate::model::quota::{MAX_LEASES, Owner};
 use crate::model::{Keys, LeaseId, Outcome, Rejection};
 use crate::rows;
 use crate::rows::{Lease, LeaseKeys};
@@ -16,18 +18,36 @@ impl Applier<'_> {
         self.get_decoded_row(&rows::lease_row_name(id))
     }
 
-    /// Creates a lease with the given unused `id`, or with a generated id if `id` is `None`. Returns the id.
     pub(super) fn grant_lease(
         &mut self,
         id: Option<LeaseId>,
         ttl_ms: u64,
+        owner: &Owner,
+    ) -> Result<Outcome, StateError> {
+        if let Some(id) = id
+            && self.read_lease(id)?.is_some()
+        {
+            return Ok(Outcome::Rejected(Rejection::LeaseExists(id)));
+        }
+        if !self.state.lock_lessor().quota.has_room(owner, MAX_LEASES) {
+            return Ok(Outcome::Rejected(Rejection::TooManyLeases));
+        }
+        self.create_lease(id, ttl_ms, false, owner.clone()).map(Outcome::Granted)
+    }
+
+    /// Creates a lease with the given unused `id`, or with a generated id if `id` is `None`. Returns the id.
+    pub(super) fn create_lease(
+        &mut self,
+        id: Option<LeaseId>,
+        ttl_ms: u64,
         is_key_ttl: bool,
+        owner: Owner,
     ) -> Result<LeaseId, StateError> {
         let id = match id {
             Some(id) => id,
             None => self.generate_lease_id()?,
         };
-        self.start_lease_ttl(id, Lease { ttl_ms, index: 0, log_time_ms: 0, is_key_ttl, keys: LeaseKeys::None })?;
+        self.add_lease(id, Lease { ttl_ms, index: 0, log_time_ms: 0, is_key_ttl, keys: LeaseKeys::None, owner })?;
         Ok(id)
     }
 
@@ -46,24 +66,34 @@ impl Applier<'_> {
     }
 
     pub(super) fn renew_lease(&mut self, id: LeaseId) -> Result<Outcome, StateError> {
-        match self.read_lease(id)? {
-            Some(lease) => self.start_lease_ttl(id, lease).map(|()| Outcome::Configured),
-            None => Ok(Outcome::Rejected(Rejection::NoLease(id))),
-        }
+        let Some(lease) = self.read_lease(id)? else { return Ok(Outcome::Rejected(Rejection::NoLease(id))) };
+        self.remove_lease(id, &lease);
+        self.add_lease(id, lease)?;
+        Ok(Outcome::Configured)
     }
 
-    /// Starts or restarts a lease's TTL, counting from the log time of the entry that is being applied.
-    fn start_lease_ttl(&mut self, id: LeaseId, lease: Lease) -> Result<(), StateError> {
+    /// Stores a lease, whose TTL counts from the log time of the entry that is being applied.
+    fn add_lease(&mut self, id: LeaseId, lease: Lease) -> Result<(), StateError> {
         let lease = Lease { index: self.position.index, log_time_ms: self.applier_state.applied.log_time_ms, ..lease };
-        let mut timer = lease.start_timer();
-        timer.granted_in_term = Some(self.position.term);
-        self.batch.timers.push((id, Some(timer)));
+        if lease.is_key_ttl {
+            self.applier_state.applied.key_ttls += 1;
+        } else {
+            self.state.lock_lessor().quota.resize(&lease.owner, 0, 1);
+            self.batch.timers.push((id, Some(lease.timer_start(Some(self.position.term)))));
+        }
+        self.set_row(lease.index_row_name(id), Some(Bytes::new()));
         self.set_row(rows::lease_row_name(id), Some(encode_row_value(&lease)?));
         Ok(())
     }
 
-    fn remove_lease(&mut self, id: LeaseId) {
-        self.batch.timers.push((id, None));
+    fn remove_lease(&mut self, id: LeaseId, lease: &Lease) {
+        if lease.is_key_ttl {
+            self.applier_state.applied.key_ttls -= 1;
+        } else {
+            self.state.lock_lessor().quota.resize(&lease.owner, 1, 0);
+            self.batch.timers.push((id, None));
+        }
+        self.set_row(lease.index_row_name(id), None);
         self.set_row(rows::lease_row_name(id), None);
     }
 
@@ -87,17 +117,17 @@ impl Applier<'_> {
 
     /// Removes a lease and its keys, and returns the number of keys.
     pub(super) fn revoke_lease(&mut self, id: LeaseId, lease: Lease) -> Result<u64, StateError> {
-        let deleted = match lease.keys {
+        let deleted = match lease.keys.clone() {
             LeaseKeys::None => 0,
             LeaseKeys::One(key) => {
                 self.commit_partial_entry_if_batch_is_large()?;
                 // Remove the lease first, so that deleting the key does not have to decode the lease again.
-                self.remove_lease(id);
+                self.remove_lease(id, &lease);
                 return self.delete_keys(&Keys::One(key));
             }
             LeaseKeys::InRows => self.delete_listed_keys(&rows::lease_keys_prefix(id), &Keys::ALL)?,
         };
-        self.remove_lease(id);
+        self.remove_lease(id, &lease);
         Ok(deleted)
     }
 
@@ -134,7 +164,7 @@ impl Applier<'_> {
 
     pub(super) fn detach_key(&mut self, key: &[u8], id: LeaseId, lease: Lease) -> Result<(), StateError> {
         match lease.keys {
-            _ if lease.is_key_ttl => self.remove_lease(id),
+            _ if lease.is_key_ttl => self.remove_lease(id, &lease),
             LeaseKeys::InRows => self.set_row(leased_row_name(id, key), None),
             LeaseKeys::None | LeaseKeys::One(_) => self.set_lease_keys(id, lease, LeaseKeys::None)?,
         }

@@ -24,8 +24,9 @@ use bytes::Bytes;
 use muster_ring_core::Layout;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use tokio::time::Instant;
 
-pub(super) use self::sessions::Sessions;
+pub(super) use self::sessions::{SessionUsage, Sessions};
 use super::generation::Generation;
 use super::history::authors::author_rows_up_to_revision;
 use super::history::times::{self, RevisionTimes};
@@ -36,7 +37,8 @@ use crate::event_log::EventLogPosition;
 use crate::event_log::record::EventRecord;
 use crate::model::auth::users::Users;
 use crate::model::backup::Item;
-use crate::model::lessor::Timer;
+use crate::model::lessor::TimerStart;
+use crate::model::quota::Owner;
 use crate::model::{
     ClusterOperation, ClusterVersion, Command, Cursor, Landmarks, LeaseId, Outcome, Position, Rejection, Write, records,
 };
@@ -109,7 +111,7 @@ struct Batch {
     /// The encoded records for the event log, and where they start.
     events: Option<(EventLogPosition, Vec<u8>)>,
     /// The lease timers to set or remove in the lessor.
-    timers: Vec<(LeaseId, Option<Timer>)>,
+    timers: Vec<(LeaseId, Option<TimerStart>)>,
     garbage: Garbage,
     /// Whether any revision in the batch changes more than one key.
     has_multi_key_revision: bool,
@@ -246,7 +248,7 @@ impl<'a> Applier<'a> {
             Item::Setting(name, value) => self.set_row(rows::row_name(CONFIGURATION, name), Some(value.into())),
             Item::Users(users) => self.set_users(users)?,
             Item::Lease { id, ttl_ms, is_key_ttl } => {
-                self.grant_lease(Some(id), ttl_ms, is_key_ttl)?;
+                self.create_lease(Some(id), ttl_ms, is_key_ttl, Owner::Unknown)?;
             }
             Item::Key(key, found) => self.load_key_from_backup(&key, found)?,
             Item::End => {}
@@ -267,7 +269,7 @@ impl<'a> Applier<'a> {
             self.set_row(row, value);
         }
         self.store_changed_authors()?;
-        self.state.session_count.store(self.applier_state.sessions.count(), Ordering::Relaxed);
+        *self.state.session_usage.lock() = self.applier_state.sessions.usage();
         // Append the events before committing the rows that point to them. Also trim the history if it has grown far
         // beyond its size limit. Because trimming blocks, check for that only when this commit has to block anyway.
         let may_block = self.append_pending_events()? || self.batch.bulk_rows.is_some();
@@ -305,8 +307,9 @@ impl<'a> Applier<'a> {
         // Start and stop the lease timers.
         if !batch.timers.is_empty() {
             let mut lessor = self.state.lock_lessor();
-            for (id, timer) in batch.timers {
-                lessor.set_timer(id, timer);
+            let now = Instant::now();
+            for (id, start) in batch.timers {
+                lessor.set_timer(id, start, now);
             }
         }
         if let Some(revision) = excess {

@@ -7,8 +7,9 @@ use bytes::Bytes;
 
 use super::{Applier, encode_row_value};
 use crate::error::StateError;
+use crate::model::quota::Owner;
 use crate::model::retry::idempotency::RETRY_WINDOW_MS;
-use crate::model::retry::session::{RetryStatus, SessionOwner, SessionWrite, WriteId};
+use crate::model::retry::session::{RetryStatus, SessionWrite, WriteId};
 use crate::model::{Author, Envelope, Idempotency, IdempotencyRecord, Keys, Origin, Outcome, RetryId, Write};
 use crate::rows;
 use crate::rows::{EXPIRY, IDEMPOTENCY};
@@ -43,7 +44,7 @@ impl Applier<'_> {
         match &origin.mark {
             None => self.apply_if_allowed(write),
             Some(RetryId::Key(idempotency)) => self.apply_with_idempotency_key(write, idempotency),
-            Some(RetryId::NodeSession(id)) => self.apply_in_session(write, *id, SessionOwner::Node, None),
+            Some(RetryId::NodeSession(id)) => self.apply_in_session(write, *id, Owner::Node, None),
             Some(RetryId::Session { id, digest }) => match self.authorize_session_use(&origin.author, *id) {
                 Some(owner) => self.apply_in_session(write, *id, owner, Some(*digest)),
                 None => Ok(Outcome::UnknownSession),
@@ -53,20 +54,20 @@ impl Applier<'_> {
 
     /// Returns the owner to record for a client's session, or `None` if the client may neither use nor open the
     /// session.
-    fn authorize_session_use(&self, author: &Author, id: WriteId) -> Option<SessionOwner> {
+    fn authorize_session_use(&self, author: &Author, id: WriteId) -> Option<Owner> {
         let needs_user = self.state.users.borrow().enabled;
         let client = match author.name() {
-            Some(name) if needs_user => SessionOwner::User(name.to_owned()),
-            _ => SessionOwner::Unknown,
+            Some(name) if needs_user => Owner::User(name.to_owned()),
+            _ => Owner::Unknown,
         };
         let may_write = match self.applier_state.sessions.owner(id.session) {
             // The session is unknown, so it is either new or expired. Treat it as new only if the client has not yet
             // seen any of its writes complete. In an expired session, this write could be a retry that can no longer be
             // recognized.
-            None => id.settled_below == 1 && self.applier_state.sessions.may_open_session(&client),
-            Some(SessionOwner::Unknown) => true,
-            Some(SessionOwner::Node) => false,
-            Some(owner @ SessionOwner::User(_)) => *owner == client || !needs_user,
+            None => id.settled_below == 1,
+            Some(Owner::Unknown) => true,
+            Some(Owner::Node | Owner::Address(_)) => false,
+            Some(owner @ Owner::User(_)) => *owner == client || !needs_user,
         };
         may_write.then_some(client)
     }
@@ -75,12 +76,13 @@ impl Applier<'_> {
         &mut self,
         write: &Write,
         id: WriteId,
-        owner: SessionOwner,
+        owner: Owner,
         digest: Option<u64>,
     ) -> Result<Outcome, StateError> {
         match self.applier_state.sessions.retry_status(id, digest) {
             RetryStatus::Applied(outcome) => return Ok(outcome),
             RetryStatus::UsedByOtherRequest | RetryStatus::Settled => return Ok(Outcome::IdempotencyMismatch),
+            RetryStatus::New if !self.applier_state.sessions.has_room(&owner) => return Ok(Outcome::UnknownSession),
             RetryStatus::New => {}
         }
         let outcome = self.apply_if_allowed(write)?;

@@ -5,7 +5,7 @@
 //! client will no longer retry their writes, and are then deleted a whole row at a time.
 
 use std::borrow::Cow;
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -13,8 +13,9 @@ use serde::{Deserialize, Serialize};
 use crate::engine::Snapshot;
 use crate::error::StateError;
 use crate::model::Outcome;
+use crate::model::quota::{MAX_SESSION_BYTES, Owner, Quota};
 use crate::model::retry::idempotency::RETRY_WINDOW_MS;
-use crate::model::retry::session::{RetryStatus, SessionOutcomes, SessionOwner, SessionWrite, WriteId};
+use crate::model::retry::session::{RetryStatus, SessionOutcomes, SessionWrite, WriteId};
 use crate::rows;
 use crate::rows::SESSION;
 use crate::state::digest::hash_fields;
@@ -30,12 +31,20 @@ pub(in crate::state) struct Sessions {
     /// The sessions as `(log time, id)`, oldest first, for finding expired sessions. A write does not update this
     /// index, so a session may have been used more recently than its entry says.
     by_age: BTreeSet<(u64, u128)>,
-    /// The number of sessions of each known owner.
-    by_owner: BTreeMap<SessionOwner, usize>,
+    /// The memory of each owner's sessions, in bytes.
+    quota: Quota,
     /// The sessions to write with the next batch.
     dirty_sessions: BTreeSet<u128>,
     /// The rows of expired sessions, to delete with the next batch.
     removed: Vec<Vec<u8>>,
+}
+
+/// The number of sessions, and their memory.
+#[derive(Debug, Default)]
+pub(in crate::state) struct SessionUsage {
+    pub(in crate::state) count: usize,
+    pub(in crate::state) bytes: usize,
+    pub(in crate::state) largest_owner: Option<Owner>,
 }
 
 /// A row name and its new value. `None` removes the row.
@@ -48,7 +57,7 @@ struct SessionRow<'a> {
     settled_below: u64,
     /// The log time of the session's last write.
     log_time_ms: u64,
-    owner: Cow<'a, SessionOwner>,
+    owner: Cow<'a, Owner>,
     /// The offset in the row, the request digest and the outcome of each write.
     writes: Vec<(u8, Option<u64>, Cow<'a, Outcome>)>,
 }
@@ -57,7 +66,7 @@ struct SessionRow<'a> {
 #[derive(Debug, Default)]
 struct StoredSession {
     session: SessionOutcomes,
-    owner: SessionOwner,
+    owner: Owner,
     /// The numbers of the session's rows on disk.
     stored: BTreeSet<u64>,
     /// The numbers of the rows that must be rewritten.
@@ -82,9 +91,10 @@ impl Sessions {
             let numbered = writes.into_iter().map(|(offset, digest, outcome)| {
                 (at * WRITES_PER_ROW + u64::from(offset), SessionWrite { digest, outcome: outcome.into_owned() })
             });
-            let entry = sessions.get_or_create_session(id, owner.into_owned());
-            entry.session.merge_stored_outcomes(settled_below, log_time_ms, numbered);
-            entry.stored.insert(at);
+            sessions.update_session(id, owner.into_owned(), |entry| {
+                entry.session.merge_stored_outcomes(settled_below, log_time_ms, numbered);
+                entry.stored.insert(at);
+            });
         }
         sessions.by_age = sessions.by_id.iter().map(|(id, entry)| (entry.session.log_time_ms(), *id)).collect();
         Ok(sessions)
@@ -105,19 +115,20 @@ impl Sessions {
         Ok(digest)
     }
 
-    /// Returns the number of sessions.
-    pub(in crate::state) fn count(&self) -> usize {
-        self.by_id.len()
+    pub(in crate::state) fn usage(&self) -> SessionUsage {
+        let bytes = self.quota.total();
+        let largest_owner = if bytes > MAX_SESSION_BYTES / 2 { self.quota.largest_owner() } else { None };
+        SessionUsage { count: self.by_id.len(), bytes, largest_owner }
     }
 
     /// Returns the owner of a session, or `None` if the session does not exist.
-    pub(in crate::state) fn owner(&self, session: u128) -> Option<&SessionOwner> {
+    pub(in crate::state) fn owner(&self, session: u128) -> Option<&Owner> {
         self.by_id.get(&session).map(|entry| &entry.owner)
     }
 
-    /// Returns whether an owner may open another session.
-    pub(in crate::state) fn may_open_session(&self, owner: &SessionOwner) -> bool {
-        owner.can_open_session(self.by_owner.get(owner).copied().unwrap_or(0), self.by_id.len())
+    /// Returns whether an owner may store another outcome. A node has few writes in flight, and no alternative.
+    pub(in crate::state) fn has_room(&self, owner: &Owner) -> bool {
+        *owner == Owner::Node || self.quota.has_room(owner, MAX_SESSION_BYTES)
     }
 
     /// Looks up whether a write has been applied before.
@@ -126,30 +137,27 @@ impl Sessions {
     }
 
     /// Remembers the outcome of a write.
-    pub(in crate::state) fn record_outcome(
-        &mut self,
-        id: WriteId,
-        owner: SessionOwner,
-        write: SessionWrite,
-        now_ms: u64,
-    ) {
+    pub(in crate::state) fn record_outcome(&mut self, id: WriteId, owner: Owner, write: SessionWrite, now_ms: u64) {
         if !self.by_id.contains_key(&id.session) {
             self.by_age.insert((now_ms, id.session));
         }
-        let entry = self.get_or_create_session(id.session, owner);
-        entry.session.record_outcome(id, write, now_ms);
-        entry.changed.insert(id.number / WRITES_PER_ROW);
+        self.update_session(id.session, owner, |entry| {
+            entry.session.record_outcome(id, write, now_ms);
+            entry.changed.insert(id.number / WRITES_PER_ROW);
+        });
         self.dirty_sessions.insert(id.session);
     }
 
-    /// Finds or creates a session, and assigns it to `owner` unless it already has an owner.
-    fn get_or_create_session(&mut self, session: u128, owner: SessionOwner) -> &mut StoredSession {
+    /// Changes or creates a session, and assigns it to `owner` unless it already has an owner.
+    fn update_session(&mut self, session: u128, owner: Owner, change: impl FnOnce(&mut StoredSession)) {
+        let mut charged = self.by_id.get(&session).map_or(0, |entry| entry.session.memory_bytes());
         let entry = self.by_id.entry(session).or_default();
-        if entry.owner == SessionOwner::Unknown && owner != SessionOwner::Unknown {
-            *self.by_owner.entry(owner.clone()).or_default() += 1;
+        if entry.owner == Owner::Unknown && owner != Owner::Unknown {
+            self.quota.resize(&entry.owner, std::mem::take(&mut charged), 0);
             entry.owner = owner;
         }
-        entry
+        change(entry);
+        self.quota.resize(&entry.owner, charged, entry.session.memory_bytes());
     }
 
     /// Removes the sessions that have been idle for too long. Every replica must call this at the same point in the
@@ -162,9 +170,7 @@ impl Sessions {
             let Some(entry) = self.by_id.remove(&id) else { continue };
             if entry.session.is_expired(now_ms) {
                 self.dirty_sessions.remove(&id);
-                if let Some(count @ 2..) = self.by_owner.remove(&entry.owner) {
-                    self.by_owner.insert(entry.owner, count - 1);
-                }
+                self.quota.resize(&entry.owner, entry.session.memory_bytes(), 0);
                 self.removed.extend(entry.stored.into_iter().map(|at| rows::session_row_name(id, at)));
             } else {
                 // The session has been used since it was indexed, so reinsert it under its latest log time.
@@ -205,6 +211,8 @@ impl Sessions {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use muster_api::session::{Session, Ticket};
     use proptest::prelude::*;
     use tempfile::TempDir;

@@ -31,7 +31,7 @@ use crate::model::{
     Compare, Keys, LeaseId, PageQuery, ReadError, Rejection, Step, StepResult, Txn, TxnOutcome, TxnResult, Versioned,
 };
 use crate::rows;
-use crate::rows::{APPLIED, AppliedState, History, KEY, Lease, LeaseKeys, RowHeader};
+use crate::rows::{APPLIED, AppliedState, History, KEY, LEASE, Lease, LeaseKeys, RowHeader};
 use crate::values::{full_row_len, len_in_value_log};
 
 /// The maximum total size of the results of a transaction's reads.
@@ -322,6 +322,18 @@ impl Reader {
         Ok((versions, more))
     }
 
+    /// Returns the ids of all leases above `after`, in order. That includes the leases of keys with a TTL.
+    pub fn lease_ids(&self, after: Option<LeaseId>) -> impl Iterator<Item = Result<LeaseId, ReadError>> {
+        let after = after.map(|id| id.0.get().to_be_bytes());
+        self.snapshot.scan_range(&rows::row_name_range(&[LEASE], &Keys::ALL, after.as_ref().map(|id| &id[..]))).map(
+            |row| {
+                let (name, lease) = row?;
+                self.budget.consume_bytes(lease.len())?;
+                Ok(rows::parse_lease_row_name(&name).ok_or_else(|| self.generation.corrupt_row_error(&name))?)
+            },
+        )
+    }
+
     /// Returns up to `limit` keys of a lease in order, or `None` if the lease does not exist.
     pub fn list_lease_keys(
         &self,
@@ -329,10 +341,8 @@ impl Reader {
         after: Option<&[u8]>,
         limit: usize,
     ) -> Result<Option<Vec<Bytes>>, ReadError> {
-        let name = rows::lease_row_name(id);
         let prefix = rows::lease_keys_prefix(id);
-        let Some(row) = self.snapshot.get(&name)? else { return Ok(None) };
-        let lease: Lease = postcard::from_bytes(&row).map_err(|_| self.generation.corrupt_row_error(&name))?;
+        let Some(lease) = read::read_lease(&self.generation, &self.snapshot, id)? else { return Ok(None) };
         Ok(Some(match lease.keys {
             LeaseKeys::One(key) if Some(&key[..]) > after => vec![key],
             LeaseKeys::One(_) | LeaseKeys::None => Vec::new(),

@@ -7,7 +7,7 @@ use muster_api::users::{Access, KeyspaceKind, ROOT};
 use super::*;
 use crate::model::auth::users::{Permission, Secrets, UserChange};
 use crate::model::retry::idempotency::RETRY_WINDOW_MS;
-use crate::model::retry::session::{MAX_SESSIONS, WriteId};
+use crate::model::retry::session::WriteId;
 use crate::model::{AccessError, Author, LeaseId, Lifetime, Origin, Rejection, RetryId};
 
 /// A state with the users root, ann and bob. Ann may write `a/` and `c/`.
@@ -112,7 +112,7 @@ fn a_lease_needs_the_permission_for_each_of_its_keys() {
         let lease = LeaseId(NonZeroU64::MIN.saturating_add(subset));
         let attached = (0..keys.len()).filter(|at| subset >> at & 1 == 1).map(|at| keys[at]);
         let attach = |key: &'static str| Operation::from(Put { lifetime: Lifetime::Lease(lease), ..Put::new(key, "") });
-        let mut writes = vec![plain(Operation::Grant { id: Some(lease), ttl_ms: 1_000 })];
+        let mut writes = vec![plain(Operation::Grant { id: Some(lease), ttl_ms: 1_000, owner: Owner::Unknown })];
         writes.extend(attached.clone().map(attach).map(plain));
         writes.push(by(&ann, attach("a/1")));
         let has_foreign_key = attached.clone().any(|key| !key.contains('/'));
@@ -136,13 +136,14 @@ fn a_user_with_too_many_sessions_waits_for_their_expiry() {
     let mut replica = Replica::new();
     let [ann, bob] = ["ann", "bob"].map(|name| replica.login(name));
     let write = |author, session, number| by(numbered(author, session, number, 0), Operation::Compact(1));
-    let half = MAX_SESSIONS as u128 / 2;
-    assert_eq!(replica.apply((0..=half).map(|session| write(&bob, session, 1))), Outcome::UnknownSession);
-    assert_eq!(replica.state.session_count(), MAX_SESSIONS / 2);
-    assert_ne!(replica.apply([write(&ann, half + 1, 1)]), Outcome::UnknownSession);
+    let last = 20_000;
+    assert_eq!(replica.apply((0..=last).map(|session| write(&bob, session, 1))), Outcome::UnknownSession);
+    assert_eq!(replica.state.session_count(), 12_986);
+    assert_eq!(replica.apply([write(&bob, 0, 2)]), Outcome::UnknownSession, "outcomes count too");
+    assert_ne!(replica.apply([write(&ann, last + 1, 1)]), Outcome::UnknownSession);
 
     replica.now_ms = RETRY_WINDOW_MS;
-    assert_ne!(replica.apply([write(&bob, half, 1)]), Outcome::UnknownSession);
+    assert_ne!(replica.apply([write(&bob, last, 1)]), Outcome::UnknownSession);
     assert_eq!(replica.apply([write(&bob, 0, 2)]), Outcome::UnknownSession);
     assert_eq!(replica.state.session_count(), 1);
 }

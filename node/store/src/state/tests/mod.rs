@@ -6,6 +6,7 @@ use std::path::Path;
 use tempfile::TempDir;
 
 use super::*;
+use crate::model::quota::Owner;
 use crate::model::{
     ClusterOperation, Command, Condition, Envelope, Idempotency, Keys, Operation, Page, PageQuery, Put,
 };
@@ -18,6 +19,7 @@ mod engine;
 mod garbage;
 mod healing;
 mod history;
+mod leases;
 mod levels;
 mod model;
 mod random;

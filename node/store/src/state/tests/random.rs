@@ -308,7 +308,7 @@ impl<'a> Run<'a> {
             8..11 => Operation::DeletePrefix(self.key().slice(..1)).into(),
             _ if !self.features.uses_everything => Operation::Put(Put::new(self.key(), self.value()), condition).into(),
             11..40 => Operation::Txn(self.txn(0).into()).into(),
-            40..48 => Operation::Grant { id: Some(self.lease()), ttl_ms: 1_000 }.into(),
+            40..48 => Operation::Grant { id: Some(self.lease()), ttl_ms: 1_000, owner: Owner::Unknown }.into(),
             48 | 49 => Operation::Revoke(self.lease()).into(),
             50 | 51 => ClusterOperation::Renew(self.lease()).into(),
             52..56 => {
@@ -531,7 +531,11 @@ impl<'a> Run<'a> {
             reader.list_lease_keys(id, None, 100).unwrap(),
             self.model.leases.contains_key(&id).then(|| with(id).collect())
         );
-        assert_eq!(self.state.lock_lessor().count(), self.model.leases.len() + with(OF_A_KEY).count());
+        let lessor = self.state.lock_lessor();
+        assert_eq!([lessor.count(), lessor.quota.total()], [self.model.leases.len(); 2]);
+        drop(lessor);
+        let deadlines = self.state.read_key_deadlines(start_of_deadline(0), u64::MAX, usize::MAX).unwrap();
+        assert_eq!([deadlines.len(), self.state.progress.borrow().key_ttls as usize], [with(OF_A_KEY).count(); 2]);
     }
 
     fn check_level(&mut self, reader: &Reader) {

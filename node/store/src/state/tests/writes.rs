@@ -113,7 +113,7 @@ fn a_bulk_delete_keeps_earlier_deletes_and_leases_through_a_crash_at_any_batch()
         assert!(matches!(outcomes[0].last(), Some(Outcome::PrefixDeleted { deleted: 201, .. })), "{outcomes:?}");
         assert_eq!(keys(&state, &everything()), ["later"]);
         assert_eq!((state.get(b"k/199").unwrap().0, state.key_count()), (None, Some(1)));
-        assert_eq!(state.lock_lessor().count(), 0);
+        assert_eq!((state.lock_lessor().count(), state.progress.borrow().key_ttls), (0, 0));
         for old in pages {
             assert_eq!(page(&state, &PageQuery { revision: Some(old.revision), ..everything() }), old);
         }
