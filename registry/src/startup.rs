@@ -23,6 +23,8 @@ const LIMITS: Limits = Limits {
     // record.
     workers: Some(2),
     connections_per_worker: 25_600,
+    calls: 1 << 16,
+    buffer_bytes: 128 << 20,
     reserved_files: 64,
     header_timeout: Duration::from_secs(5),
     // Nodes renew at least every third of a lease, so with leases of up to a minute, a node can reuse its connection
@@ -162,7 +164,7 @@ impl RunningRegistry {
         let routes = move |routes: &mut ServiceConfig| {
             http::configure_routes(routes.app_data(data.clone()).app_data(outgoing.clone()));
         };
-        let server = muster_listener::serve(listener, LIMITS, site, routes)
+        let (server, _) = muster_listener::serve(listener, LIMITS, site, routes)
             .map_err(wrap_system_error("the HTTP server failed"))?;
         // Run the periodic work at least four times per lease, so that leases expire on time even without requests.
         Ok(Self { address, registry, server, tick: (flags.lease / 4).min(Duration::from_secs(1)) })

@@ -234,6 +234,9 @@ pub struct Warning {
     pub what: String,
     /// What the operator should do; empty if there is no advice, or if `what` includes it.
     pub advice: String,
+    /// For a budget, the user or the address that holds the most of it. Only root is told.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub client: Option<String>,
 }
 
 /// The kind of a [`Warning`].
@@ -258,6 +261,8 @@ pub enum WarningKind {
     Task,
     /// The node's flags or its machine are unsuitable.
     Environment,
+    /// Clients have used up most of a budget, such as that for watches or for leases.
+    Budget,
     /// A kind that a later release has added.
     #[serde(other)]
     Other,
@@ -275,6 +280,7 @@ impl WarningKind {
             Self::Udp => "udp",
             Self::Task => "task",
             Self::Environment => "environment",
+            Self::Budget => "budget",
             Self::Other => "other",
         }
     }
@@ -283,7 +289,7 @@ impl WarningKind {
 impl Warning {
     /// Creates a warning with the level [`Level::Warning`].
     pub fn new(kind: WarningKind, what: impl ToString, advice: impl ToString) -> Self {
-        Self { kind, level: Level::Warning, what: what.to_string(), advice: advice.to_string() }
+        Self { kind, level: Level::Warning, what: what.to_string(), advice: advice.to_string(), client: None }
     }
 }
 

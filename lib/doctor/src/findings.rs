@@ -526,9 +526,10 @@ impl<'a> Report<'a> {
         // `check_registries` reports a registry that the doctor cannot reach either.
         let has_lost_all_registries =
             !evidence.registries.is_empty() && evidence.registries.iter().all(|view| view.response.is_err());
-        for (Warning { kind, level, what, advice }, names) in reporters {
+        for (Warning { kind, level, what, advice, client }, names) in reporters {
             if *kind != WarningKind::Registry || !has_lost_all_registries {
-                self.add_finding(*level, format!("{}: {what}", Vec::from_iter(names).join(", ")), advice);
+                let client = client.as_ref().map_or_else(String::new, |client| format!("; {client} holds the most"));
+                self.add_finding(*level, format!("{}: {what}{client}", Vec::from_iter(names).join(", ")), advice);
             }
         }
     }

@@ -10,9 +10,11 @@
 //! - The last part of the budget is a *reserve*, which is rationed. An IP address may take from the reserve only if it
 //!   leaves at least as much free as it then holds. A single connection must leave three times as much free.
 //! - Each user has its own ration, so that users behind one proxy cannot displace each other.
-//! - Below 3/4 of the limit, acquiring a share costs one atomic operation. Consumers are tracked only for the reserve.
+//! - Below 3/4 of the limit, acquiring a share costs one atomic operation. Consumers are tracked only for the reserve,
+//!   unless the budget has a [ledger](Budget::with_ledger).
 
 use std::collections::HashMap;
+use std::hash::Hash;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
 use std::sync::Arc;
@@ -36,6 +38,8 @@ struct BudgetState {
     used: AtomicUsize,
     /// How much each consumer holds of the reserve, which is the part of the budget above 3/4 of the limit.
     reserve: Mutex<HashMap<Holder, usize>>,
+    /// How much each client holds of the whole budget.
+    ledger: Option<Mutex<HashMap<ClientId, usize>>>,
 }
 
 /// A connection or an IP address whose use of a budget's reserve is tracked and limited.
@@ -92,7 +96,26 @@ impl Budget {
     /// Creates a budget that allows up to `limit` for one client address, and 1.25 times `limit` for all clients
     /// together.
     pub fn new(limit: usize) -> Self {
-        Self(Arc::new(BudgetState { limit, used: AtomicUsize::new(0), reserve: Mutex::default() }))
+        Self(Arc::new(BudgetState { limit, used: AtomicUsize::new(0), reserve: Mutex::default(), ledger: None }))
+    }
+
+    /// Like [`Self::new`], but tracks what each client holds, which costs a lock for each share.
+    pub fn with_ledger(limit: usize) -> Self {
+        let ledger = Some(Mutex::default());
+        Self(Arc::new(BudgetState { limit, used: AtomicUsize::new(0), reserve: Mutex::default(), ledger }))
+    }
+
+    /// Returns the client that holds the most. Without a ledger, only the reserve counts.
+    pub fn largest_client(&self) -> Option<ClientId> {
+        if let Some(ledger) = &self.0.ledger {
+            return ledger.lock().iter().max_by_key(|(_, held)| **held).map(|(client, _)| *client);
+        }
+        let reserve = self.0.reserve.lock();
+        let clients = reserve.iter().filter_map(|((consumer, user), held)| match consumer {
+            Consumer::Address(address) => Some((*held, client_id(*address, *user))),
+            Consumer::Connection(_) => None,
+        });
+        clients.max().map(|(_, client)| client)
     }
 
     /// The maximum amount that one client address may reserve.
@@ -174,19 +197,19 @@ impl BudgetShare {
     }
 
     fn add_to_share(&mut self, amount: usize, enforce_limit: bool) -> Result<(), BudgetExceeded> {
-        let ledger = &self.budget.0;
+        let state = &self.budget.0;
         let open_part = self.budget.fairness_threshold();
         let within_open_part = |used: usize| used.checked_add(amount).filter(|used| *used <= open_part);
         // Try the unreserved part of the budget first, and fall back to the reserve. Relaxed ordering is enough,
         // because the counter guards no other data.
-        if ledger.used.try_update(Ordering::Relaxed, Ordering::Relaxed, within_open_part).is_err() && amount > 0 {
-            let mut reserve = ledger.reserve.lock();
+        if state.used.try_update(Ordering::Relaxed, Ordering::Relaxed, within_open_part).is_err() && amount > 0 {
+            let mut reserve = state.reserve.lock();
             if enforce_limit
                 && !self.budget.leaves_enough_for_other_clients(&reserve, holders(self.client, self.user), amount)
             {
                 return Err(BudgetExceeded);
             }
-            let used = ledger.used.fetch_add(amount, Ordering::Relaxed) + amount;
+            let used = state.used.fetch_add(amount, Ordering::Relaxed) + amount;
             // Keep `reserved` at 1 or more. If it were 0, `drop` would skip its cleanup and leak the map entries that
             // are inserted below.
             let reserved = used.saturating_sub(open_part).clamp(1, amount);
@@ -195,25 +218,43 @@ impl BudgetShare {
             }
             self.reserved += reserved;
         }
+        if let Some(ledger) = &state.ledger {
+            *ledger.lock().entry(self.client_id()).or_default() += amount;
+        }
         self.amount += amount;
         Ok(())
+    }
+
+    fn client_id(&self) -> ClientId {
+        client_id(self.client.map(|client| client.ip()), self.user)
     }
 }
 
 impl Drop for BudgetShare {
     fn drop(&mut self) {
-        let ledger = &self.budget.0;
-        ledger.used.fetch_sub(self.amount, Ordering::Relaxed);
+        let state = &self.budget.0;
+        state.used.fetch_sub(self.amount, Ordering::Relaxed);
+        if let Some(ledger) = &state.ledger {
+            release(&mut ledger.lock(), self.client_id(), self.amount);
+        }
         if self.reserved == 0 {
             return;
         }
-        let mut reserve = ledger.reserve.lock();
+        let mut reserve = state.reserve.lock();
         for consumer in holders(self.client, self.user) {
-            if let Some(held) = reserve.remove(&consumer).filter(|held| *held > self.reserved) {
-                reserve.insert(consumer, held - self.reserved);
-            }
+            release(&mut reserve, consumer, self.reserved);
         }
     }
+}
+
+fn release<K: Eq + Hash>(holdings: &mut HashMap<K, usize>, holder: K, amount: usize) {
+    if let Some(held) = holdings.remove(&holder).filter(|held| *held > amount) {
+        holdings.insert(holder, held - amount);
+    }
+}
+
+fn client_id(address: Option<IpAddr>, user: Option<u64>) -> ClientId {
+    user.map(ClientId::User).or(address.map(ClientId::Address)).unwrap_or(ClientId::Internal)
 }
 
 fn holders(client: RemoteAddr, user: Option<u64>) -> [Holder; 2] {
@@ -230,7 +271,7 @@ mod tests {
 
     #[test]
     fn greedy_clients_leave_room_for_others() {
-        let budget = Budget::new(800);
+        let budget = Budget::with_ledger(800);
         let mut shares = Vec::new();
         let mut take_all = |host: u8, ports: std::ops::Range<u16>| {
             for port in ports {
@@ -244,10 +285,11 @@ mod tests {
         assert_eq!(take_all(1, 1..100), 800, "one address");
         assert_eq!(take_all(2, 0..100), 900);
         assert!((3..100).all(|host| take_all(host, 0..100) <= 1_000));
+        assert_eq!(budget.largest_client(), Some(ClientId::Address([10, 0, 0, 1].into())));
         shares[0].force_grow(5_000);
         assert!(!budget.has_capacity(None, 0));
         drop(shares);
-        assert_eq!(budget.used(), 0);
+        assert_eq!((budget.used(), budget.largest_client()), (0, None));
         assert!(budget.0.reserve.lock().is_empty());
     }
 }

@@ -28,9 +28,10 @@ use std::task::Poll;
 use std::time::Duration;
 
 use actix_http::error::DispatchError;
-use actix_http::{HttpService, KeepAlive, Protocol, Request};
+use actix_http::{ConnectionType, HttpService, KeepAlive, Protocol, Request};
 use actix_server::{Server, ServerBuilder};
 use actix_service::{ServiceFactory, fn_factory, fn_service, map_config};
+use actix_web::body::{BodySize, MessageBody};
 use actix_web::dev::{AppConfig, Service, ServiceResponse};
 use actix_web::http::header::{CACHE_CONTROL, HeaderMap, HeaderValue};
 use actix_web::web::ServiceConfig;
@@ -47,8 +48,9 @@ pub use error::SecurityError;
 use futures_util::FutureExt;
 use guard::RequestGuard;
 pub use guard::parse_host_name;
-pub use http2::{GrpcHandler, await_unless_stream_reset, send_with_backpressure};
+pub use http2::{GrpcHandler, PortBudgets, await_unless_stream_reset, send_with_backpressure};
 use muster_common::fair::{Account, ClientId};
+use muster_common::rate_limit::LogRateLimit;
 pub use outgoing::{MessageParts, ResponseBudget, TooMuchUnread};
 use socket2::{SockRef, TcpKeepalive};
 pub use system::files::{check_file_limit, raise_file_limit};
@@ -67,6 +69,8 @@ const KEEPALIVE: Duration = Duration::from_secs(60);
 /// The connection limit per worker for `--metrics-http`. The same workers serve the client port, so these connections
 /// also count against that port's limit.
 const METRICS_CONNECTIONS: usize = 32;
+
+static REFUSED_HTTP2: LogRateLimit = LogRateLimit::new();
 
 /// The settings of a server, other than its routes.
 #[derive(Clone, Default)]
@@ -87,8 +91,15 @@ pub struct SiteConfig {
     pub has_users: bool,
     /// The handler for gRPC. If it is `None`, gRPC calls go to the HTTP routes.
     pub grpc: Option<GrpcHandler>,
-    /// Whether the port speaks only HTTP/1.1, so that gRPC clients consider the server down and use another one.
-    pub refuses_http2: bool,
+    /// While this returns a reason, the port speaks only HTTP/1.1, so that gRPC clients consider the server down and use
+    /// another one.
+    pub http2_refusal: Option<Arc<dyn Fn() -> Option<&'static str> + Send + Sync>>,
+}
+
+impl SiteConfig {
+    fn reason_to_refuse_http2(&self) -> Option<&'static str> {
+        self.http2_refusal.as_ref()?()
+    }
 }
 
 /// Adds headers to a response.
@@ -102,6 +113,10 @@ pub struct Limits {
     /// The connection limit of each worker. At seven eighths of this limit, the worker starts evicting untrusted and
     /// idle connections.
     pub connections_per_worker: usize,
+    /// The limit on concurrent HTTP/2 calls, including watches, across all trusted connections.
+    pub calls: usize,
+    /// The budget for the buffers of connections that have carried large requests or responses.
+    pub buffer_bytes: usize,
     /// File descriptors reserved for the service itself. If the system's limit is too low, the connection limit is
     /// reduced.
     pub reserved_files: usize,
@@ -128,7 +143,12 @@ pub struct Limits {
 ///
 /// # Errors
 /// When a socket option cannot be set, or the open file limit is too low.
-pub fn serve<R>(listener: TcpListener, mut limits: Limits, mut site: SiteConfig, routes: R) -> io::Result<Server>
+pub fn serve<R>(
+    listener: TcpListener,
+    mut limits: Limits,
+    mut site: SiteConfig,
+    routes: R,
+) -> io::Result<(Server, PortBudgets)>
 where
     R: Fn(&mut ServiceConfig) + Clone + Send + 'static,
 {
@@ -144,13 +164,22 @@ where
         .workers(workers)
         .max_concurrent_connections(limits.connections_per_worker)
         .shutdown_timeout(limits.shutdown_seconds);
+    let budgets = PortBudgets::new(workers * limits.connections_per_worker, limits.calls);
     if let Some(socket) = site.metrics_socket.take() {
         let limits = Limits { connections_per_worker: METRICS_CONNECTIONS, ..limits.clone() };
         let site = SiteConfig { add_headers: site.add_headers.clone(), ..SiteConfig::default() };
-        server = add_listener(server, socket.try_clone()?, limits, site, RequestGuard::for_metrics(), routes.clone())?;
+        server = add_listener(
+            server,
+            socket.try_clone()?,
+            limits,
+            site,
+            budgets.clone(),
+            RequestGuard::for_metrics(),
+            routes.clone(),
+        )?;
     }
     let guard = RequestGuard::new(listener.local_addr()?, &site);
-    Ok(add_listener(server, listener, limits, site, guard, routes)?.run())
+    Ok((add_listener(server, listener, limits, site, budgets.clone(), guard, routes)?.run(), budgets))
 }
 
 /// Binds the socket of `--metrics-http`.
@@ -170,6 +199,7 @@ fn add_listener(
     listener: TcpListener,
     limits: Limits,
     site: SiteConfig,
+    budgets: PortBudgets,
     guard: RequestGuard,
     routes: impl Fn(&mut ServiceConfig) + Clone + Send + 'static,
 ) -> io::Result<ServerBuilder> {
@@ -177,10 +207,9 @@ fn add_listener(
     SockRef::from(&listener).set_send_buffer_size(SEND_BUFFER)?;
     SockRef::from(&listener).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE))?;
     let stopping = server.graceful_shutdown_signal();
-    let call_budgets = http2::CallBudgets::new();
     // actix calls this factory on each worker thread. It builds that worker's HTTP/1.1 service and idle monitor.
     let factory = move || {
-        let call_budgets = call_budgets.clone();
+        let budgets = budgets.clone();
         let limits = limits.clone();
         let routes = routes.clone();
         let stopping = stopping.clone();
@@ -191,7 +220,7 @@ fn add_listener(
             let routes = app().new_service(());
             let site = Rc::clone(&site);
             let limits = limits.clone();
-            let call_budgets = call_budgets.clone();
+            let budgets = budgets.clone();
             let own_stopping = stopping.clone();
             let stopping = stopping.clone();
             let http = HttpService::build()
@@ -211,15 +240,18 @@ fn add_listener(
             let monitor = Rc::new(IdleMonitor::new(&limits));
             async move {
                 let http = Rc::new(http.new_service(()).await?);
-                let worker = Rc::new(Worker { site, limits, call_budgets, routes: routes.await? });
+                let worker = Rc::new(Worker { site, limits, budgets, routes: routes.await? });
                 // The monitor task runs until the worker's thread exits.
                 tokio::task::spawn_local(Rc::clone(&monitor).run());
                 Ok::<_, ()>(fn_service(move |stream: TcpStream| {
                     let http = Rc::clone(&http);
                     let worker = Rc::clone(&worker);
                     let stopping = own_stopping.clone();
-                    let watched = monitor.register_connection(stream.peer_addr().ok().map(|address| address.ip()));
+                    let address = stream.peer_addr().ok();
+                    let watched = monitor.register_connection(address.map(|address| address.ip()));
                     async move {
+                        let mut counted = worker.budgets.connections.empty_share(address);
+                        counted.force_grow(1);
                         // For each connection, finish the TLS handshake and detect the HTTP version.
                         let (stream, is_http2) = tokio::select! {
                             biased;
@@ -278,6 +310,13 @@ fn build_app(
                 Ok(handler) => handler.await?,
                 Err(refused) => refused,
             };
+            if let Some(state) = response.request().conn_data::<Rc<ConnectionState>>() {
+                let bytes =
+                    if let BodySize::Sized(bytes) = response.response().body().size() { bytes } else { u64::MAX };
+                if state.buffers.record_response(bytes) {
+                    response.response_mut().head_mut().set_connection_type(ConnectionType::Close);
+                }
+            }
             response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
             if let Some(add_headers) = &site.add_headers {
                 add_headers(response.headers_mut());
@@ -295,7 +334,7 @@ fn build_app(
 struct Worker<S> {
     site: Rc<SiteConfig>,
     limits: Limits,
-    call_budgets: http2::CallBudgets,
+    budgets: PortBudgets,
     routes: S,
 }
 
@@ -308,7 +347,7 @@ impl<S: Service<Request, Response = ServiceResponse, Error = actix_web::Error>> 
                 .map(drop)
                 .boxed_local(),
         };
-        http2::serve_connection(stream, handler, &self.call_budgets, self.limits.header_timeout, stopping)
+        http2::serve_connection(stream, handler, &self.budgets, self.limits.header_timeout, stopping)
             .await
             .map_err(io::Error::other)
     }
@@ -346,10 +385,17 @@ async fn handshake_and_detect_protocol(
     let opened = async {
         let (socket, peer) = tls::accept_with_optional_tls(site, stream).await?;
         let mut stream = WatchedStream::new(socket, peer, Rc::clone(&watched.state));
-        match stream.detect_http2().await? {
-            true if site.refuses_http2 => Err(io::ErrorKind::Unsupported.into()),
-            is_http2 => Ok((stream, is_http2)),
+        let is_http2 = stream.detect_http2().await?;
+        if is_http2 && let Some(reason) = site.reason_to_refuse_http2() {
+            if let Some(suppressed) = REFUSED_HTTP2.try_acquire() {
+                log::info!(
+                    event = "http2_refused", suppressed;
+                    "refused an HTTP/2 connection, so that gRPC clients use another node: {reason}{suppressed}"
+                );
+            }
+            return Err(io::ErrorKind::Unsupported.into());
         }
+        Ok((stream, is_http2))
     };
     tokio::select! {
         opened = tokio::time::timeout(limit, opened) => opened?,

@@ -35,6 +35,8 @@ fn served(connections_per_worker: usize) -> SocketAddr {
     let limits = Limits {
         workers: Some(1),
         connections_per_worker,
+        calls: 1 << 16,
+        buffer_bytes: 128 << 20,
         reserved_files: 10,
         header_timeout: Duration::from_secs(1),
         keep_alive: Duration::from_secs(60),
@@ -56,6 +58,7 @@ fn served(connections_per_worker: usize) -> SocketAddr {
                     .route("/refuse", web::put().to(HttpResponse::PayloadTooLarge));
             })
             .unwrap()
+            .0
             .await
             .unwrap();
         });

@@ -29,6 +29,7 @@ mod port;
 mod ring_queue;
 mod security;
 mod state;
+mod streams;
 mod throttle;
 mod traffic;
 

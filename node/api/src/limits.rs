@@ -17,6 +17,7 @@ use std::sync::atomic::{AtomicIsize, AtomicUsize, Ordering};
 use muster_common::fair::ClientId;
 use muster_listener::{Budget, BudgetExceeded, BudgetShare, Peer, RemoteAddr};
 use muster_store::memory;
+use muster_store::model::Keys;
 
 /// The maximum number of requests in progress. This is several hundred milliseconds of work at full speed, so admitting
 /// more would only add latency.
@@ -31,6 +32,11 @@ const CLIENT_COUNTERS: usize = 1 << 14;
 /// The limit on requests in a long wait, such as long polls and lock requests. They are cheap, but may wait for a
 /// minute.
 const MAX_WAITING: usize = 4_096;
+/// The memory of a watch, apart from the few copies of its keys.
+const WATCH_BYTES: usize = 2 << 10;
+const COPIES_OF_WATCHED_KEYS: usize = 3;
+/// The limit on watches on ranges that are not prefixes. Each event may have to be compared with all of them.
+const MAX_RANGE_WATCHES: usize = 4_096;
 /// The maximum number of requests from not yet authenticated clients that may wait for a leader at the same time.
 const MAX_UNAUTHENTICATED_WAITING: usize = 1_024;
 
@@ -73,7 +79,9 @@ pub(crate) struct LoadLimits {
     /// The requests in flight of each client and priority.
     clients: Box<[AtomicIsize]>,
     hasher: RandomState,
-    waiting: Budget,
+    pub(super) waiting: Budget,
+    pub(super) watches: Budget,
+    pub(super) range_watches: Budget,
     unauthenticated: Budget,
     bodies: Budget,
 }
@@ -81,6 +89,13 @@ pub(crate) struct LoadLimits {
 /// Counts a request as in flight until it is dropped.
 #[derive(Debug)]
 pub(crate) struct InFlight<'a>(&'a AtomicUsize);
+
+/// Counts a watch toward its client until it is dropped.
+#[derive(Debug)]
+pub(crate) struct WatchPermit {
+    _memory: BudgetShare,
+    _range: Option<Box<BudgetShare>>,
+}
 
 /// Counts a request toward its client until it is dropped.
 #[derive(Debug)]
@@ -103,7 +118,9 @@ impl LoadLimits {
             in_flight: Default::default(),
             clients: (0..CLIENT_COUNTERS).map(|_| AtomicIsize::new(0)).collect(),
             hasher: RandomState::new(),
-            waiting: Budget::new(MAX_WAITING),
+            waiting: Budget::with_ledger(MAX_WAITING),
+            watches: Budget::with_ledger(memory::WATCHES.growing_bytes()),
+            range_watches: Budget::with_ledger(MAX_RANGE_WATCHES),
             unauthenticated: Budget::new(MAX_UNAUTHENTICATED_WAITING),
             bodies,
         }
@@ -184,6 +201,16 @@ impl LoadLimits {
         let mut permit = self.stop_counting_as_in_flight(priority);
         permit.waiting = Some(waiting);
         Ok(permit)
+    }
+
+    /// Takes a permit for a watch of either API. The error is the message for the client.
+    pub(crate) fn admit_watch(&self, client: RemoteAddr, keys: &Keys) -> Result<WatchPermit, &'static str> {
+        let memory = self.watches.try_acquire(client, WATCH_BYTES + COPIES_OF_WATCHED_KEYS * keys.size());
+        let range = keys.is_non_prefix_range().then(|| self.range_watches.try_acquire(client, 1).map(Box::new));
+        Ok(WatchPermit {
+            _memory: memory.map_err(|_| "too many watches for this node's memory; cancel some, or use another node")?,
+            _range: range.transpose().map_err(|_| "too many watches on ranges that are not prefixes; cancel some")?,
+        })
     }
 
     /// The number of requests in flight.

@@ -6,7 +6,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::{Duration, UNIX_EPOCH};
 
 use muster_common::fair::FairSemaphore;
-use muster_listener::{ResponseBudget, Tls};
+use muster_listener::{PortBudgets, ResponseBudget, Tls};
 use muster_server::admin::handover::Handover;
 use muster_server::admin::inspector::Inspector;
 use muster_server::admin::{Admin, Reporter};
@@ -97,6 +97,20 @@ impl AppState {
     /// equals etcd's limit.
     pub(super) fn max_request_size(&self) -> usize {
         self.limits.value_size + (512 << 10)
+    }
+
+    /// Lets the node warn before a budget that clients can hold for long is full.
+    pub(super) fn report_budgets(&self, port: PortBudgets) {
+        let limits = &self.load_limits;
+        self.reporter.set_client_budgets(vec![
+            ("connections", port.connections),
+            ("HTTP/2 calls", port.calls),
+            ("watches", limits.watches.clone()),
+            ("watches on ranges that are not prefixes", limits.range_watches.clone()),
+            ("waiting requests", limits.waiting.clone()),
+            ("unread responses", self.response_budget.budget().clone()),
+            ("unread watch events", self.event_budget.budget().clone()),
+        ]);
     }
 
     pub(crate) fn new(services: &Services, tls: Option<Tls>, flags: &Flags) -> Self {

@@ -68,8 +68,6 @@ struct WatchTable {
     watches: BTreeMap<u64, WatchState>,
     last_id: u64,
     idle: IdleWatches,
-    /// The number of watches on [non-prefix ranges](Keys::is_non_prefix_range).
-    arbitrary_ranges: usize,
     position: HistoryPosition,
     /// The batches of events that the dispatcher has read most recently. The last batch ends at `position`.
     recent: VecDeque<Arc<EventBatch>>,
@@ -152,7 +150,6 @@ impl Watches {
         table.last_id += 1;
         let id = table.last_id;
         let next = Cursor::start_of_revision(from).into();
-        table.arbitrary_ranges += usize::from(keys.is_non_prefix_range());
         table.watches.insert(id, WatchState { keys: keys.clone(), next, is_idle: false, waker: None });
         table.advance_watch_cursor(id, next, next.at >= past);
         Watcher {
@@ -169,12 +166,6 @@ impl Watches {
     /// Returns the number of watches.
     pub fn count(&self) -> usize {
         self.table.lock().watches.len()
-    }
-
-    /// Returns the number of watches on [non-prefix ranges](Keys::is_non_prefix_range). They are expensive, because
-    /// each may have to be checked against every event.
-    pub fn non_prefix_range_watch_count(&self) -> usize {
-        self.table.lock().arbitrary_ranges
     }
 
     /// Runs the dispatcher until the future is dropped. It does no work while there are no watches.
@@ -492,7 +483,6 @@ impl Watcher {
 impl Drop for Watcher {
     fn drop(&mut self) {
         let mut table = self.watches.table.lock();
-        table.arbitrary_ranges -= usize::from(self.keys.is_non_prefix_range());
         if let Some(slot) = table.watches.remove(&self.id) {
             table.idle.remove(self.id, &slot);
         }

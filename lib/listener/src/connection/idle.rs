@@ -17,7 +17,8 @@
 //!                    bytes written
 //! ```
 //!
-//! A full worker evicts untrusted connections first, and then the connections that have been idle longest.
+//! A full worker evicts untrusted connections first, and then the connections that have been idle longest. If all are
+//! busy, the address with the most connections loses its newest one, so that it cannot lock out the others.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::cmp::Reverse;
@@ -30,6 +31,7 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
+use super::buffers::{BufferBudget, BufferCharge};
 use super::tls::{self, Socket};
 use super::untrusted::{MemoryCharge, UntrustedBudget};
 use crate::Limits;
@@ -65,6 +67,7 @@ pub(crate) struct ConnectionState {
     /// The estimated memory use of the connection. It counts against the budget for untrusted connections until the
     /// client authenticates.
     charge: MemoryCharge,
+    pub(crate) buffers: BufferCharge,
     monitor: Weak<IdleMonitor>,
     phase: Cell<Phase>,
     /// The number of monitor ticks since the last phase change or write.
@@ -88,6 +91,7 @@ impl ConnectionState {
     /// Records that the server has read bytes from the connection.
     pub(crate) fn record_read(&self, bytes: usize) {
         self.pending_bytes.set(self.pending_bytes.get() + bytes as u64);
+        self.buffers.record_input(self.pending_bytes.get(), self.calls.get().is_some());
         self.read_allowance.set(self.read_allowance.get().saturating_sub(bytes as u64));
         if self.phase.get() == Phase::Idle && bytes > 0 {
             self.set_phase(Phase::Active);
@@ -105,6 +109,11 @@ impl ConnectionState {
     pub(crate) fn read_limit_for_poll(&self, if_trusted: u64, otherwise: u64) -> u64 {
         if self.is_trusted() {
             self.charge.release();
+            if self.buffers.bytes() > 0
+                && let Some(monitor) = self.monitor.upgrade()
+            {
+                monitor.evict_if_buffers_are_too_large();
+            }
             return if_trusted;
         }
         if self.monitor.upgrade().is_some_and(|monitor| monitor.evict_untrusted_if_over_budget()) {
@@ -120,6 +129,7 @@ impl ConnectionState {
             self.charge.finish_request();
         }
         self.pending_bytes.set(0);
+        self.buffers.record_input(0, self.calls.get().is_some());
         self.set_phase(Phase::Idle);
     }
 
@@ -183,6 +193,7 @@ impl ConnectionState {
     /// Records that the head of an endless response was sent.
     pub(crate) fn begin_endless_response(&self) {
         self.set_phase(Phase::Endless);
+        self.buffers.release();
     }
 
     /// Takes over the socket when actix drops it, and closes it unless an endless body needs it.
@@ -238,6 +249,7 @@ pub(crate) struct IdleMonitor {
     /// The number of open connections at which the worker stops accepting new ones.
     capacity: usize,
     untrusted_budget: Rc<UntrustedBudget>,
+    buffer_budget: Rc<BufferBudget>,
 }
 
 impl IdleMonitor {
@@ -257,6 +269,7 @@ impl IdleMonitor {
             eviction_threshold: limits.connections_per_worker - limits.connections_per_worker / 8,
             capacity: limits.connections_per_worker,
             untrusted_budget: Rc::new(UntrustedBudget::new(limits.workers.unwrap_or(1))),
+            buffer_budget: Rc::new(BufferBudget::new(limits.buffer_bytes / limits.workers.unwrap_or(1))),
         }
     }
 
@@ -265,6 +278,7 @@ impl IdleMonitor {
         if self.connections.borrow().len() >= self.eviction_threshold {
             self.evict_if_full();
         }
+        self.evict_if_buffers_are_too_large();
         let number = self.next.get();
         self.next.set(number + 1);
         let state = Rc::new(ConnectionState {
@@ -272,6 +286,7 @@ impl IdleMonitor {
             peer: OnceCell::new(),
             read_allowance: Cell::new(u64::MAX),
             charge: MemoryCharge::new(Rc::clone(&self.untrusted_budget)),
+            buffers: BufferCharge::new(Rc::clone(&self.buffer_budget)),
             monitor: Rc::downgrade(self),
             phase: Cell::new(Phase::Idle),
             ticks: Cell::new(0),
@@ -346,6 +361,23 @@ impl IdleMonitor {
         is_exceeded
     }
 
+    /// Evicts connections with large buffers if these take twice their budget: first those of the address that has the
+    /// most, and among them those that have made no progress for longest.
+    fn evict_if_buffers_are_too_large(&self) {
+        if !self.buffer_budget.is_far_exceeded() {
+            return;
+        }
+        let connections = self.connections.borrow();
+        let mut large = Vec::from_iter(connections.values().filter(|state| state.buffers.bytes() > 0));
+        let mut by_address = BTreeMap::<_, u64>::new();
+        large.iter().for_each(|state| *by_address.entry(state.address).or_default() += state.buffers.bytes());
+        large.sort_by_key(|state| Reverse((by_address[&state.address], state.ticks.get())));
+        for state in large.iter().take_while(|_| self.buffer_budget.is_exceeded()) {
+            state.evict();
+            state.buffers.release();
+        }
+    }
+
     /// Evicts connections if the worker is nearly full. A sixteenth of the connections are evicted at once, so that
     /// this scan is rarely needed.
     ///
@@ -373,9 +405,19 @@ impl IdleMonitor {
         // After the unprotected untrusted connections, evict idle trusted connections, longest idle first.
         let mut idle: Vec<_> = open().filter(|state| state.is_trusted() && state.is_idle()).collect();
         idle.sort_by_key(|state| Reverse(state.ticks.get()));
-        // If the worker is about to reach its connection limit, evict one untrusted connection as a last resort, even
-        // if it is among the newest.
-        let last_resort = if count + 1 >= self.capacity { untrusted.last().map(|(_, state)| *state) } else { None };
+        // If the worker is about to reach its connection limit, evict one connection as a last resort: of an address
+        // that has an eighth of all, or else an untrusted one, even if it is among the newest.
+        let mut last_resort = None;
+        if count + 1 >= self.capacity {
+            let mut by_address = BTreeMap::new();
+            for state in open() {
+                let (connections, newest) = by_address.entry(state.address).or_insert((0, state));
+                (*connections, *newest) = (*connections + 1, state);
+            }
+            let largest = by_address.into_values().max_by_key(|(connections, _)| *connections);
+            let greedy = largest.filter(|(connections, _)| *connections > count / 8).map(|(_, newest)| newest);
+            last_resort = greedy.or(untrusted.last().map(|(_, state)| *state));
+        }
         for state in surplus.chain(idle).chain(last_resort).take(self.eviction_threshold / 16 + 1) {
             state.evict();
         }
@@ -396,6 +438,7 @@ impl Drop for MonitoredConnection {
         // Release the memory charge now instead of when `state` is dropped, because actix pools finished requests,
         // and they keep `state` alive.
         self.state.charge.release();
+        self.state.buffers.release();
     }
 }
 
@@ -407,6 +450,8 @@ mod tests {
         Rc::new(IdleMonitor::new(&Limits {
             workers: None,
             connections_per_worker: connections,
+            calls: 10,
+            buffer_bytes: 1 << 20,
             reserved_files: 10,
             header_timeout: Duration::from_secs(1),
             keep_alive: Duration::from_secs(3),

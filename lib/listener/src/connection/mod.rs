@@ -1,5 +1,6 @@
 //! A client's connection, below HTTP: the TLS handshake, the client's identity, and the limits on time and memory.
 
+mod buffers;
 pub(crate) mod idle;
 pub(crate) mod peer;
 pub(crate) mod scheduler;

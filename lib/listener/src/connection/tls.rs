@@ -322,7 +322,7 @@ pub(crate) async fn accept_with_optional_tls(site: &SiteConfig, stream: TcpStrea
     }
     let client = stream.peer_addr()?;
     let mut config = tls.server_config_for(stream.local_addr()?.ip().to_canonical())?;
-    if site.refuses_http2 {
+    if site.reason_to_refuse_http2().is_some() {
         // Clients that speak both protocols then choose HTTP/1.1.
         Arc::make_mut(&mut config).alpn_protocols.reverse();
     }

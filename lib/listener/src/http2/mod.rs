@@ -27,8 +27,6 @@ const CALL_WINDOW: u32 = 256 << 10;
 const CONNECTION_WINDOW: u32 = 1 << 20;
 /// The maximum size of a request's headers. It is enough for a URL with a maximum-length key.
 const MAX_HEAD: u32 = 64 << 10;
-/// The limit on concurrent calls, including watches, across all trusted connections.
-const MAX_CALLS: usize = 1 << 16;
 /// The limit on concurrent calls across all connections that are not [trusted](Peer::mark_trusted).
 const MAX_UNTRUSTED_CALLS: usize = 1_024;
 /// An untrusted connection is closed after this many of its calls were refused.
@@ -51,17 +49,21 @@ const SEND_PIECE_BYTES: usize = 64 << 10;
 pub type GrpcHandler =
     Arc<dyn Fn(Request<RecvStream>, SendResponse<Bytes>, Rc<Peer>) -> LocalBoxFuture<'static, ()> + Send + Sync>;
 
-/// Limits the open calls of all connections. A call that gets no permit is refused with `REFUSED_STREAM`, which clients
-/// retry.
+/// Limits the connections and the HTTP/2 calls of a server. A call that gets no permit is refused with `REFUSED_STREAM`,
+/// which clients retry.
 #[derive(Debug, Clone)]
-pub(crate) struct CallBudgets {
-    trusted: Budget,
-    untrusted: Budget,
+pub struct PortBudgets {
+    /// The open connections. It only counts them, because each worker enforces its own limit.
+    pub connections: Budget,
+    /// The calls of all trusted connections, including watches.
+    pub calls: Budget,
+    untrusted_calls: Budget,
 }
 
-impl CallBudgets {
-    pub(crate) fn new() -> Self {
-        Self { trusted: Budget::new(MAX_CALLS), untrusted: Budget::new(MAX_UNTRUSTED_CALLS) }
+impl PortBudgets {
+    pub(crate) fn new(connections: usize, calls: usize) -> Self {
+        let untrusted_calls = Budget::new(MAX_UNTRUSTED_CALLS);
+        Self { connections: Budget::with_ledger(connections), calls: Budget::with_ledger(calls), untrusted_calls }
     }
 
     /// Takes a permit for a new call on a connection that already has `open` calls.
@@ -74,7 +76,7 @@ impl CallBudgets {
         if open < FREE_CALLS {
             return Ok(None);
         }
-        let budget = if peer.is_trusted() { &self.trusted } else { &self.untrusted };
+        let budget = if peer.is_trusted() { &self.calls } else { &self.untrusted_calls };
         budget.try_acquire(peer.address, if is_grpc(request) { 1 } else { PLAIN_WEIGHT }).map(Some)
     }
 }
@@ -90,7 +92,7 @@ pub(crate) fn is_grpc(request: &Request<RecvStream>) -> bool {
 pub(crate) async fn serve_connection<'a>(
     stream: WatchedStream,
     handler: impl Fn(Request<RecvStream>, SendResponse<Bytes>, Rc<Peer>) -> LocalBoxFuture<'a, ()>,
-    call_budgets: &CallBudgets,
+    budgets: &PortBudgets,
     head: Duration,
     stopping: impl Future<Output = ()>,
 ) -> Result<(), h2::Error> {
@@ -101,7 +103,7 @@ pub(crate) async fn serve_connection<'a>(
     builder.max_header_list_size(MAX_HEAD).max_pending_accept_reset_streams(MAX_EARLY_RESETS);
     // Go clients send all their calls over one connection. Advertise a stream limit below the call budget, so that such
     // a client queues further calls instead of sending calls that the server would refuse.
-    builder.max_concurrent_streams((MAX_CALLS / 4 * 3) as u32);
+    builder.max_concurrent_streams((budgets.calls.limit() / 4 * 3) as u32);
     let mut connection = tokio::select! {
         handshake = timeout(head, builder.handshake(stream)) => handshake.map_err(|_| Reason::SETTINGS_TIMEOUT)??,
         () = state.wait_until_evicted() => return Ok(()),
@@ -133,7 +135,7 @@ pub(crate) async fn serve_connection<'a>(
             // Accept new calls. This also flushes the responses of the calls above.
             while let Poll::Ready(accepted) = connection.poll_accept(cx) {
                 let Some((request, mut respond)) = accepted.transpose()? else { return Poll::Ready(Ok(())) };
-                let Ok(permit) = call_budgets.try_acquire_call_permit(&peer, calls.len(), &request) else {
+                let Ok(permit) = budgets.try_acquire_call_permit(&peer, calls.len(), &request) else {
                     untrusted_refusals += usize::from(!peer.is_trusted());
                     if untrusted_refusals > MAX_UNTRUSTED_REFUSALS {
                         return Poll::Ready(Err(Reason::ENHANCE_YOUR_CALM.into()));

@@ -42,7 +42,8 @@ async fn serve_call(
     response.headers_mut().insert(CONTENT_TYPE, grpc::CONTENT_TYPE);
     let reply = tokio::select! {
         biased;
-        reply = start_call(&app, &head, body, &peer) => reply,
+        // The box frees the handler's memory before a stream begins, which may stay open for days.
+        reply = Box::pin(start_call(&app, &head, body, &peer)) => reply,
         _ = poll_fn(|cx| respond.poll_reset(cx)) => return Ok(()),
     };
     let is_watch = head.uri.path() == Method::Watch.grpc_path() && matches!(reply, Ok(Reply::Many(_)));

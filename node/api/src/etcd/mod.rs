@@ -31,7 +31,7 @@ use bytes::Bytes;
 pub(super) use codec::Codec;
 pub(super) use error::unknown_method_status;
 use futures_util::stream::LocalBoxStream;
-use futures_util::{Stream, StreamExt, TryStreamExt};
+use futures_util::{FutureExt, Stream, StreamExt, TryStreamExt};
 use muster_cluster::world;
 use muster_common::fair::{Account, ClientId};
 use muster_common::metrics::{LatencyHistogram, MetricsPage};
@@ -52,6 +52,7 @@ use super::admission::{self, CallClass};
 use super::gate::{Caller, PrivilegeLevel};
 use super::limits::Priority;
 use super::observer::RequestObserver;
+use super::streams;
 
 /// The etcd version that this API emulates. Clients parse it as three numbers and use it to detect features.
 pub(super) const VERSION: &str = "3.6.0";
@@ -254,6 +255,8 @@ async fn authorize_and_run_call<R>(
         codec.check_complexity(method, request, app.etcd_limits)?;
     }
     // Run the handler.
+    let stream_caller =
+        matches!(method, Method::Watch | Method::LeaseKeepAlive | Method::Observe).then(|| caller.clone());
     let call = Call { app: app.clone(), codec, caller, timeout, client_timeout: head.timeout };
     let reply = match (method, requests) {
         (Method::Watch, Requests::Many(requests)) => watch::serve_watch_stream(call, requests),
@@ -280,7 +283,8 @@ async fn authorize_and_run_call<R>(
         }
         (Reply::Many(responses), _) => {
             let responses = GuardedStream::new(charge_to_current_client(responses), health_watch_permit).boxed_local();
-            Reply::Many(end_on_stop_or_leader_loss(app.clone(), needs_leader, responses))
+            let ended = wait_for_end_of_stream(app.clone(), stream_caller.unwrap_or_default(), needs_leader);
+            Reply::Many(streams::end_with(responses, ended.map(Err)))
         }
         (Reply::Long(pieces), _) => Reply::Long(charge_to_current_client(pieces)),
         (reply @ Reply::One(_), _) => reply,
@@ -361,30 +365,18 @@ async fn wait_for_leader(app: &AppState) -> Result<(), Status> {
     Ok(())
 }
 
-/// Ends a stream with an error when the node stops or, if `needs_leader` is set, when the node loses its leader.
-fn end_on_stop_or_leader_loss(app: Arc<AppState>, needs_leader: bool, responses: Responses) -> Responses {
-    let ended = async move {
-        let leaderless = async {
-            while wait_for_leader(&app).await.is_ok() {
-                sleep(NO_LEADER_TIMEOUT / 2).await;
-            }
-        };
-        tokio::select! {
-            closed = app.keyspace.wait_until_closed() => to_status(closed),
-            () = leaderless, if needs_leader => Status::NO_LEADER,
+/// Waits until the node stops, the caller's user is deleted or, if `needs_leader` is set, the node loses its leader.
+async fn wait_for_end_of_stream(app: Arc<AppState>, caller: Caller, needs_leader: bool) -> Status {
+    let leaderless = async {
+        while wait_for_leader(&app).await.is_ok() {
+            sleep(NO_LEADER_TIMEOUT / 2).await;
         }
     };
-    futures_util::stream::unfold(Some((responses, Box::pin(ended))), async |state| {
-        let (mut responses, mut ended) = state?;
-        let next = tokio::select! {
-            biased;
-            status = &mut ended => Err(status),
-            next = responses.next() => next?,
-        };
-        let state = next.is_ok().then_some((responses, ended));
-        Some((next, state))
-    })
-    .boxed_local()
+    tokio::select! {
+        closed = app.keyspace.wait_until_closed() => to_status(closed),
+        denial = streams::wait_until_user_is_gone(app.clone(), caller) => denial.into(),
+        () = leaderless, if needs_leader => Status::NO_LEADER,
+    }
 }
 
 /// Returns etcd's 64-bit ID for a member or cluster. It is never 0, because it includes the UUID's version bits.

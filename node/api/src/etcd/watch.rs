@@ -28,6 +28,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::error::to_status;
 use super::events::{EventBatch, LargeRevision, WatchEventReader};
 use super::{Call, MAX_WAIT, Messages, Reply};
+use crate::limits::WatchPermit;
 
 /// How often idle watches with `progress_notify` get a notification. This is much shorter than etcd's default of ten
 /// minutes, because Kubernetes relies on these notifications.
@@ -38,11 +39,6 @@ const PROGRESS_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// The maximum size of a fragment, as in etcd.
 const MAX_FRAGMENT_BYTES: usize = 3 << 19;
-/// The maximum number of watches on a node. This many take about 300 MB of memory.
-const MAX_WATCHES: usize = 1 << 18;
-/// The maximum number of watches on ranges that are not prefixes. They are expensive, because each event may have to be
-/// compared with all of them.
-const MAX_ARBITRARY_RANGES: usize = 4_096;
 /// The `watch_id` of responses that do not refer to a specific watch.
 const NO_WATCH: i64 = -1;
 
@@ -83,6 +79,7 @@ struct OpenWatch {
     is_idle: Option<bool>,
     progress: Box<dyn Fn() -> u64>,
     cancel: AbortHandle,
+    _permit: WatchPermit,
 }
 
 impl OpenWatch {
@@ -178,7 +175,7 @@ impl WatchStream {
     /// Creates a watch. The inner error is the `cancel_reason` that rejects this watch, and the outer error ends the
     /// stream.
     async fn create_watch(&mut self, request: WatchCreateRequest) -> Result<Result<(), String>, Status> {
-        let (keys, id, start) = match self.validate_create_request(&request) {
+        let (keys, id, start, permit) = match self.validate_create_request(&request) {
             Ok(checked) => checked,
             Err(reason) => return Ok(Err(reason)),
         };
@@ -216,6 +213,7 @@ impl WatchStream {
                 is_idle: is_quiet,
                 progress,
                 cancel,
+                _permit: permit,
             },
         );
         let source = WatchEventReader::new(self.call.clone(), watcher, &request, revision);
@@ -225,8 +223,11 @@ impl WatchStream {
         Ok(Ok(()))
     }
 
-    /// Validates a new watch and returns its keys, ID and start revision. The error is the `cancel_reason`.
-    fn validate_create_request(&mut self, request: &WatchCreateRequest) -> Result<(Keys, i64, u64), String> {
+    /// Validates a new watch and returns its keys, ID, start revision and permit. The error is the `cancel_reason`.
+    fn validate_create_request(
+        &mut self,
+        request: &WatchCreateRequest,
+    ) -> Result<(Keys, i64, u64, WatchPermit), String> {
         let start = u64::try_from(request.start_revision).map_err(|_| Status::COMPACTED.message)?;
         let key = if request.key.is_empty() { &Bytes::from_static(&[0]) } else { &request.key };
         let keys = parse_key_range(key, &request.range_end).map_err(|status| status.to_string())?;
@@ -236,13 +237,7 @@ impl WatchStream {
         if Span::from_keys(&keys).is_empty() {
             return Err("mvcc: watcher range is empty".to_owned());
         }
-        // A watch on long keys takes more memory, so lower the watch limit in proportion to the key size.
-        if self.call.app.keyspace.watch_count() >= MAX_WATCHES / (1 + keys.size() / 1024) {
-            return Err(Status::OVERLOADED.to_string());
-        }
-        if keys.is_non_prefix_range() && self.call.app.keyspace.non_prefix_range_watch_count() >= MAX_ARBITRARY_RANGES {
-            return Err(format!("too many watches on non-prefix ranges: the limit is {MAX_ARBITRARY_RANGES} per node"));
-        }
+        let permit = app.load_limits.admit_watch(caller.address, &keys)?;
         let id = match request.watch_id {
             0 => {
                 let free = (self.next_id..).find(|id| !self.open.contains_key(id)).unwrap_or_default();
@@ -254,7 +249,7 @@ impl WatchStream {
             }
             id => id,
         };
-        Ok((keys, id, start))
+        Ok((keys, id, start, permit))
     }
 
     /// Cancels the watch `last.watch_id` and queues `last` as its final response. Does nothing if that watch is not

@@ -3,6 +3,7 @@
 use std::convert::Infallible;
 use std::io;
 use std::net::{SocketAddr, TcpListener};
+use std::num::NonZero;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
@@ -15,6 +16,7 @@ use actix_web::web::{self, Payload, ServiceConfig};
 use muster_common::tasks;
 use muster_listener::{Limits, SiteConfig};
 use muster_server::admin::readiness::Waiting;
+use muster_store::memory;
 use tokio::net::TcpSocket;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
@@ -28,10 +30,13 @@ use crate::security;
 
 /// The listen backlog. It is large because all clients may reconnect at once, for example after the leader failed.
 const BACKLOG: u32 = 1_024;
+/// The most connections for each GiB of memory. An idle connection costs about 25 KiB, and an open call 7 KiB.
+const CONNECTIONS_PER_GIB: usize = 16_384;
 const LIMITS: Limits = Limits {
     workers: None,
-    // An idle connection costs about 20 KiB, so this allows about 160 MiB per worker.
     connections_per_worker: 8_192,
+    calls: 1 << 16,
+    buffer_bytes: 128 << 20,
     // File descriptors reserved for the storage engine, the Raft log and connections to other nodes.
     reserved_files: 2_048,
     // Five seconds is plenty, because the request headers fit into a packet or two.
@@ -120,12 +125,13 @@ impl BoundSocket {
                 }
             }));
         };
-        // A single-core machine has only one worker, so double the per-worker connection limit to still allow 10,000
-        // watches.
-        let alone = std::thread::available_parallelism().is_ok_and(|cores| cores.get() == 1);
-        let factor = if alone { 2 } else { 1 };
+        // A single-core machine has only one worker, which must still allow 10,000 watches.
+        let workers = std::thread::available_parallelism().map_or(1, NonZero::get);
+        let connections = LIMITS.connections_per_worker * workers.max(2);
         let limits = Limits {
-            connections_per_worker: factor * LIMITS.connections_per_worker,
+            connections_per_worker: connections.min(memory::scale_to_all_memory(CONNECTIONS_PER_GIB)).div_ceil(workers),
+            calls: LIMITS.calls.min(memory::scale_to_all_memory(LIMITS.calls)),
+            buffer_bytes: memory::scale_to_all_memory(LIMITS.buffer_bytes),
             reserved_files: LIMITS.reserved_files + muster_store::files::pin::max_pinned_files(),
             ..LIMITS
         };
@@ -144,8 +150,13 @@ impl BoundSocket {
             }
         };
         let grpc = Some(etcd::grpc::create_grpc_handler(Arc::clone(&app)));
-        let site = SiteConfig { add_headers: Some(Arc::new(add_headers)), has_users: true, grpc, ..site };
-        let server = muster_listener::serve(self.listener, limits, site, routes)?;
+        // etcd's Go client sends a share of its calls to each node that speaks HTTP/2, and does not retry writes.
+        let keyspace = app.keyspace.clone();
+        let refusal = move || (!keyspace.has_caught_up()).then_some("this node has not caught up with a leader yet");
+        let (add_headers, http2_refusal) = (Some(Arc::new(add_headers) as _), Some(Arc::new(refusal) as _));
+        let site = SiteConfig { add_headers, has_users: true, grpc, http2_refusal, ..site };
+        let (server, port) = muster_listener::serve(self.listener, limits, site, routes)?;
+        app.report_budgets(port);
         let handle = server.handle();
         Ok(RunningServer { app, handle, task: tasks::spawn(server), released })
     }
@@ -163,9 +174,9 @@ impl BoundSocket {
             }));
         };
         let limits = Limits { workers: Some(1), connections_per_worker: 256, ..LIMITS };
-        // etcd's clients send a share of their writes to each node that they can connect to, and do not retry them.
-        let site = SiteConfig { refuses_http2: true, has_users: true, ..site };
-        let server = muster_listener::serve(self.listener, limits, site, routes)?;
+        let http2_refusal = Some(Arc::new(|| Some("this node is not running")) as _);
+        let site = SiteConfig { http2_refusal, has_users: true, ..site };
+        let (server, _) = muster_listener::serve(self.listener, limits, site, routes)?;
         let handle = server.handle();
         runtime.spawn(server);
         Ok(StandbyServer { reason, handle })
@@ -194,8 +205,8 @@ impl RunningServer {
         self.app.stopping.store(true, Ordering::Relaxed);
     }
 
-    /// Closes the socket and idle connections, and gives in-flight requests two seconds to finish. When this returns,
-    /// no server thread keeps the data directory open.
+    /// Closes the socket and idle connections, sends GOAWAY, and gives in-flight requests two seconds to finish. When
+    /// this returns, no server thread keeps the data directory open.
     ///
     /// Call [`Keyspace::begin_shutdown`](muster_server::service::kv::Keyspace::begin_shutdown) first, so that waiting requests
     /// end in time.

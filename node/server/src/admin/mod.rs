@@ -2,6 +2,7 @@
 //! changes the cluster.
 
 mod archive;
+mod budgets;
 mod changes;
 pub mod events;
 pub mod handover;

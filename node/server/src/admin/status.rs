@@ -1,7 +1,7 @@
 //! The status of this node, and the list of members, which combines gossip's member list with Raft's membership.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use muster_api::cluster::{
@@ -10,6 +10,7 @@ use muster_api::cluster::{
 use muster_api::health::MemberHealth;
 use muster_cluster::runtime::Cluster;
 use muster_cluster::swim;
+use muster_listener::Budget;
 use muster_replication::member_list::MemberList;
 use muster_replication::raft::health::NodeReport;
 use muster_replication::raft::{ClusterView, RaftRole, Replication};
@@ -54,6 +55,8 @@ pub struct Reporter {
     /// A human-readable reason why this node has not joined a cluster yet.
     pub(crate) join_wait_reason: watch::Receiver<Option<Waiting>>,
     pub(crate) connectivity: watch::Receiver<Connectivity>,
+    /// The budgets of the client port, by name.
+    pub(crate) client_budgets: OnceLock<Vec<(&'static str, Budget)>>,
 }
 
 impl Reporter {

@@ -83,15 +83,16 @@ impl Reporter {
             let level = if severity == Severity::Note { Level::Note } else { Level::Warning };
             all.push(Warning { level, ..Warning::new(WarningKind::Environment, with_given_paths(&what), "") });
         }
+        all.extend(self.budget_warnings());
         all
     }
 
     pub(super) fn collect_warning_metrics(&self, into: &mut MetricsPage) {
-        use WarningKind::{Address, Environment, Link, Peer, Registry, SplitBrain, Task, Udp};
+        use WarningKind::{Address, Budget, Environment, Link, Peer, Registry, SplitBrain, Task, Udp};
         let warnings = self.warnings();
         let count = |kind| warnings.iter().filter(|it| it.kind == kind && it.level != Level::Note).count();
-        let counts =
-            [Registry, Address, Peer, SplitBrain, Link, Udp, Task, Environment].map(|kind| (kind.name(), count(kind)));
+        let counts = [Registry, Address, Peer, SplitBrain, Link, Udp, Task, Environment, Budget]
+            .map(|kind| (kind.name(), count(kind)));
         into.add_labeled_gauges(
             "muster_warnings",
             "Lasting conditions that `muster doctor` warns about.",

@@ -123,6 +123,7 @@ impl NodeParts {
         let has_peers = context.mode != Mode::Isolated;
         let archiver = Archiver::new(&context, &replication, &keyspace, &ring.ring, &storage).map(Arc::new);
         let reporter = Reporter {
+            client_budgets: Default::default(),
             healer: healer.clone(),
             archiver: archiver.clone(),
             flags,

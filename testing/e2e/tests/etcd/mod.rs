@@ -9,6 +9,7 @@ mod hostile;
 mod kubernetes;
 mod locks;
 mod requests;
+mod restarts;
 mod streams;
 
 use muster_e2e::cluster::SOON;

@@ -11,7 +11,7 @@ use muster_e2e::etcd::{connect, put};
 use muster_e2e::http::{self, Http};
 use muster_e2e::{Cluster, eventually};
 use muster_etcd_wire::messages::*;
-use muster_etcd_wire::{Client, Method, Status, grpc};
+use muster_etcd_wire::{Client, Code, Method, Status, grpc};
 use serde_json::{Value, json};
 
 use crate::etcd::{next, watch};
@@ -128,6 +128,49 @@ async fn a_revoke_never_deletes_the_key_of_another_user() {
         );
         assert_ne!(attached.is_ok(), revoked.is_ok(), "{attached:?}, {revoked:?}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn root_can_find_and_delete_a_user_who_hoards_watches() {
+    let scene = Scene::start().await;
+    scene.root_role("grant_role").await;
+    let range = WatchCreateRequest { key: "a".into(), range_end: "c".into(), ..Default::default() };
+    let (mut hoard, mut response) = watch(&scene.ann.etcd, range.clone()).await;
+    let mut held = 0;
+    while !response.canceled {
+        held += 1;
+        hoard.send(&WatchRequest { create_request: Some(range.clone()), ..Default::default() });
+        response = next(&mut hoard).await;
+    }
+    assert_eq!(held, 4_096 / 8 * 7, "{response:?}");
+    let (_own, response) = watch(&scene.root.etcd, range).await;
+    assert!(!response.canceled, "{response:?}");
+    let mut renewals = scene.ann.etcd.start_bidi_stream(Method::LeaseKeepAlive).await.unwrap();
+    renewals.send(&Lease { id: 1 });
+    next::<LeaseResponse>(&mut renewals).await;
+    let web = http::builder(&Credentials::default()).build().unwrap();
+    let events = web.get(scene.url("/watch?key=k&progress=1m")).bearer_auth(&scene.ann.token).send().await.unwrap();
+
+    // Only root learns the names of other users.
+    let bob = User::add("bob", &scene.cluster.endpoint(0), &scene.root.http).await;
+    for path in ["/cluster/health", "/cluster/status"] {
+        for (user, sees_name) in [(&scene.root, true), (&bob, false)] {
+            let text = user.http.get(scene.url(path)).ok().await.text();
+            assert!(text.contains("the budget for watches on ranges that are not prefixes is 87 % full"), "{text}");
+            assert_eq!(text.contains(r#"the user \"ann\""#), sees_name, "{text}");
+        }
+    }
+
+    // None of these streams is being read.
+    scene.root.http.post(scene.url("/users"), &json!({"delete_user": {"user": "ann"}})).ok().await;
+    eventually("only root's watch is left", SOON, async || {
+        (scene.cluster.nodes[0].metric(&scene.root.http, "muster_watches").await == Some(1)).then_some(())
+    })
+    .await;
+    for mut stream in [hoard, renewals] {
+        assert_eq!(stream.next_bytes().await.unwrap_err().code, Code::Unauthenticated);
+    }
+    assert!(events.text().await.unwrap().contains("event: error"));
 }
 
 #[tokio::test(flavor = "multi_thread")]

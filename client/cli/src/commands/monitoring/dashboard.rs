@@ -34,6 +34,8 @@ use crate::output;
 const LIMITS: Limits = Limits {
     workers: Some(1),
     connections_per_worker: 128,
+    calls: 1 << 16,
+    buffer_bytes: 128 << 20,
     reserved_files: 256,
     header_timeout: Duration::from_secs(5),
     keep_alive: Duration::from_secs(60),
@@ -100,7 +102,7 @@ impl Dashboard {
         };
         let serve = |listener| {
             let site = SiteConfig { host_names: vec![host.clone()], ..SiteConfig::default() };
-            muster_listener::serve(listener, LIMITS, site, routes.clone())
+            muster_listener::serve(listener, LIMITS, site, routes.clone()).map(|(server, _)| server)
         };
         let servers = listeners.into_iter().map(serve).collect::<Result<Vec<_>, _>>()?;
         output::print_line(&url)?;

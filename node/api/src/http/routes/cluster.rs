@@ -84,7 +84,20 @@ pub(super) async fn get_leader(app: &AppState, request: &HttpRequest) -> Result<
 ))]
 pub(super) async fn get_node_status(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     Query::require_empty(request)?;
-    Ok(response::ok_json(&local_node_status(app)))
+    let mut status = local_node_status(app);
+    if !is_root(app, request) {
+        hide_clients(&mut status);
+    }
+    Ok(response::ok_json(&status))
+}
+
+pub(super) fn is_root(app: &AppState, request: &HttpRequest) -> bool {
+    app.gate.check_privilege(&caller(request), PrivilegeLevel::Root).is_ok()
+}
+
+/// Removes the names and addresses of clients, which only root may learn.
+pub(super) fn hide_clients(status: &mut Status) {
+    status.warnings.iter_mut().for_each(|warning| warning.client = None);
 }
 
 pub(super) fn local_node_status(app: &AppState) -> Status {

@@ -39,7 +39,8 @@ const RING_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub(crate) struct ClusterReportCache {
     cluster_name: String,
-    health: CachedReport<ClusterHealth>,
+    /// The health as root sees it, and as other users do.
+    health: CachedReport<[ClusterHealth; 2]>,
     events: CachedReport<ClusterEvents>,
     /// The combined traffic of all nodes, and the names of the nodes that did not respond.
     traffic: CachedReport<(TrafficRows, Vec<String>)>,
@@ -63,9 +64,11 @@ impl ClusterReportCache {
 pub(super) async fn get_cluster_health(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     Query::require_empty(request)?;
     let _permit = begin_long_wait(app, request)?;
-    let health = get_cached_or_refresh(&app.cluster_reports.health, collect_cluster_health(app)).await;
+    let [for_root, for_others] =
+        &*get_cached_or_refresh(&app.cluster_reports.health, collect_cluster_health(app)).await;
     recheck_privilege(app, request)?;
-    Ok(response::charge_to_memory_budget(response::ok_json(&*health), request, &app.response_budget)?)
+    let health = if cluster::is_root(app, request) { for_root } else { for_others };
+    Ok(response::charge_to_memory_budget(response::ok_json(health), request, &app.response_budget)?)
 }
 
 /// List what has happened to the cluster.
@@ -115,7 +118,7 @@ async fn get_cached_or_refresh<T>(latest: &CachedReport<T>, survey: impl Future<
     result
 }
 
-async fn collect_cluster_health(app: &AppState) -> ClusterHealth {
+async fn collect_cluster_health(app: &AppState) -> [ClusterHealth; 2] {
     let mut evidence = Evidence { cluster: app.cluster_reports.cluster_name.clone(), ..Evidence::default() };
     let mut members = Vec::new();
     for (member, result) in query_all_members(app, InspectRequest::View {}).await {
@@ -134,9 +137,15 @@ async fn collect_cluster_health(app: &AppState) -> ClusterHealth {
         }
         members.push(member);
     }
-    let (findings, summary) = examine(&evidence);
-    let statuses = evidence.nodes.into_iter().filter_map(|node| node.status.ok()).collect();
-    ClusterHealth { local: app.identity.node_id(), cluster: evidence.cluster, findings, summary, members, statuses }
+    let diagnose = |evidence: &Evidence| {
+        let (findings, summary) = examine(evidence);
+        let statuses = evidence.nodes.iter().filter_map(|node| node.status.clone().ok()).collect();
+        let (cluster, members) = (evidence.cluster.clone(), members.clone());
+        ClusterHealth { local: app.identity.node_id(), cluster, findings, summary, members, statuses }
+    };
+    let for_root = diagnose(&evidence);
+    evidence.nodes.iter_mut().flat_map(|node| &mut node.status).for_each(cluster::hide_clients);
+    [for_root, diagnose(&evidence)]
 }
 
 async fn collect_cluster_events(app: &AppState) -> ClusterEvents {

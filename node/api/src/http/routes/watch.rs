@@ -28,7 +28,7 @@ use std::time::Duration;
 use actix_web::http::{StatusCode, header};
 use actix_web::{HttpRequest, HttpResponse};
 use bytes::Bytes;
-use futures_util::{StreamExt, stream};
+use futures_util::{FutureExt, StreamExt, stream};
 use muster_api::kv::{Consistency, DEFAULT_PAGE};
 use muster_api::watch::{
     Events, Progress, {self as json},
@@ -48,6 +48,8 @@ use crate::http::error::ApiError;
 use crate::http::openapi::{params, responses::*};
 use crate::http::query::{self, Query};
 use crate::http::{begin_long_wait, caller, response};
+use crate::limits::WatchPermit;
+use crate::streams;
 
 /// The default interval between `progress` events. It is short enough to stop proxies from closing the connection as
 /// idle, which some do after 30 s.
@@ -139,6 +141,8 @@ async fn start_watch(app: &Arc<AppState>, request: &HttpRequest) -> Result<HttpR
     let permit = kv::acquire_revision_wait_permit(app, request, freshness)?;
     let caller = caller(request);
     app.gate.check_read_access(&caller, &keys)?;
+    let watch_permit = app.load_limits.admit_watch(caller.address, &keys);
+    let watch_permit = watch_permit.map_err(|message| ApiError::new(ErrorCode::Overloaded, message))?;
     let mut watcher = app.keyspace.watch(keys, from, freshness, timeout).await?;
     drop(permit);
     if let Some(from) = from.filter(|from| from.saturating_sub(1) > app.keyspace.revision()) {
@@ -146,15 +150,17 @@ async fn start_watch(app: &Arc<AppState>, request: &HttpRequest) -> Result<HttpR
     }
     if let Some(wait) = wait {
         let keys = watcher.keys().clone();
-        let polled = long_poll_events(app, request, watcher, with_previous, began + wait).await;
-        app.gate.check_read_access(&caller, &keys)?;
-        return polled;
+        let allow = || app.gate.check_read_access(&caller, &keys);
+        let poll = long_poll_events(app, request, watcher, with_previous, began + wait);
+        return app.gate.run_while_authorized(allow, poll).await?;
     }
     let mut phase = if is_mirror { Phase::Reset } else { Phase::Events };
     if is_mirror && let Some(seen) = find_resumable_revision(app, request, began + timeout).await? {
         (watcher, phase) = (watcher.new_watcher_from_revision(seen + 1), Phase::Events);
     }
+    let ended = streams::wait_until_user_is_gone(app.clone(), caller.clone());
     let watch = SseStream {
+        _permit: watch_permit,
         is_mirror,
         phase,
         timeout,
@@ -174,10 +180,11 @@ async fn start_watch(app: &Arc<AppState>, request: &HttpRequest) -> Result<HttpR
             Err(error) => (vec![encode_error_event(&error)], None),
         })
     });
+    let pieces = streams::end_with(pieces.boxed_local(), ended.map(|denial| vec![encode_error_event(&denial.into())]));
     let mut head = HttpResponse::Ok();
     // Send `X-Accel-Buffering: no`, so that an nginx proxy does not buffer the events.
     head.insert_header(EVENT_STREAM).insert_header(("x-accel-buffering", "no"));
-    Ok(muster_listener::build_endless_response(request, head, &app.event_budget, pieces.boxed_local())?)
+    Ok(muster_listener::build_endless_response(request, head, &app.event_budget, pieces)?)
 }
 
 /// Waits until this node has reached `seen`, the last revision that the client claims to have seen, and fails if `seen`
@@ -306,6 +313,7 @@ struct SseStream {
     app: Arc<AppState>,
     caller: Caller,
     watcher: Watcher,
+    _permit: WatchPermit,
     with_previous: bool,
     /// The time between two `progress` events.
     progress_interval: Duration,

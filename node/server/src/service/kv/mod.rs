@@ -7,8 +7,8 @@ mod reads;
 mod retention;
 mod writes;
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use muster_api::session::Session;
@@ -39,8 +39,9 @@ const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// thousands of requests retrying every 20 ms would slow down the election that they are waiting for.
 const WAITERS_PER_STEP: u32 = 256;
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(1);
-/// How long lock cleanup tasks may keep running after shutdown begins. Client requests get the same grace period.
-const CLEANUP_GRACE: Duration = Duration::from_secs(2);
+/// How long reads, writes and lock cleanups may go on after shutdown has begun. The client port closes after two
+/// seconds, and must be able to send their errors first.
+const SHUTDOWN_GRACE: Duration = Duration::from_millis(1_800);
 
 /// How often the leader checks whether it may raise the cluster version.
 const VERSION_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -60,8 +61,10 @@ pub struct Keyspace {
     progress: watch::Receiver<ApplyProgress>,
     /// Whether this node had data when it started.
     had_data: bool,
-    /// Set when shutdown begins or the node is fenced. All waiting requests then end with this error.
+    /// Set when shutdown begins or the node is fenced. Streams and long waits then end with this error.
     closed: watch::Sender<Option<ReadError>>,
+    /// When the grace period of a shutdown ends.
+    grace_end: OnceLock<Instant>,
     /// The tasks that undo the effects of cancelled lock requests. They run on `runtime`, which outlives the threads of
     /// the client port.
     cleanups: TaskTracker,
@@ -110,6 +113,7 @@ impl Keyspace {
             progress,
             had_data,
             closed,
+            grace_end: OnceLock::new(),
             cleanups: TaskTracker::new(),
             runtime: Handle::current(),
             session: Session::new(world::uuid().as_u128()),
@@ -148,11 +152,6 @@ impl Keyspace {
         self.watches.count()
     }
 
-    /// Returns the number of open watches on [non-prefix ranges](muster_store::model::Keys::is_non_prefix_range).
-    pub fn non_prefix_range_watch_count(&self) -> usize {
-        self.watches.non_prefix_range_watch_count()
-    }
-
     /// Returns an error if this node has never caught up with the cluster, because every key would appear to be
     /// missing. Also fails if it has diverged from the leader. Otherwise the node may serve local reads, no matter how
     /// long it was down.
@@ -162,6 +161,11 @@ impl Keyspace {
             return Ok(());
         }
         Err(ReadError::NotReady("this node has not received the cluster's data yet; use another node".to_owned()))
+    }
+
+    /// Returns whether this node has caught up with a leader since it started.
+    pub fn has_caught_up(&self) -> bool {
+        self.reads.has_caught_up()
     }
 
     /// Fails if this node is fenced, because another cluster has replaced its cluster.
@@ -236,8 +240,9 @@ impl Keyspace {
         Err(ReadError::NotReady(format!("this node has no data yet: {}", self.view.leader_unavailable_reason())))
     }
 
-    /// Signals shutdown: fails all waiting requests, and any later request that would have to wait.
+    /// Signals shutdown: ends streams and long waits now, and other requests after [`SHUTDOWN_GRACE`].
     pub(crate) fn begin_shutdown(&self) {
+        self.grace_end.get_or_init(|| Instant::now() + SHUTDOWN_GRACE);
         self.closed.send_replace(Some(ReadError::Stopping));
     }
 
@@ -258,7 +263,7 @@ impl Keyspace {
         let keyspace = self.clone();
         let too_late = async move {
             keyspace.wait_until_closed().await;
-            sleep(CLEANUP_GRACE).await;
+            sleep(SHUTDOWN_GRACE).await;
         };
         let task = async {
             tokio::select! {
@@ -274,6 +279,15 @@ impl Keyspace {
         let mut closed = self.closed.subscribe();
         let error = closed.wait_for(Option::is_some).await.ok().and_then(|error| error.clone());
         error.unwrap_or(ReadError::Stopping)
+    }
+
+    /// Like [`Self::wait_until_closed`], but gives a read or a write time to finish. etcd's clients retry few of them.
+    async fn wait_until_grace_ends(&self) -> ReadError {
+        let error = self.wait_until_closed().await;
+        if let Some(end) = self.grace_end.get() {
+            sleep_until(*end).await;
+        }
+        error
     }
 
     /// Retries `ask` until it gets a response from a leader that a quorum has confirmed.
@@ -292,7 +306,7 @@ impl Keyspace {
             let leader = leadership.borrow_and_update().leader;
             let response = tokio::select! {
                 response = timeout_at(deadline, ask()) => response,
-                stopping = self.wait_until_closed() => return Err(stopping),
+                stopping = self.wait_until_grace_ends() => return Err(stopping),
             };
             match response {
                 Err(_) => {
@@ -318,7 +332,7 @@ impl Keyspace {
             // The channel closes when Raft has stopped, for example after a disk failure. Retrying would then spin.
             changed = leadership.changed() => changed.map_err(|_| ReadError::Stopping),
             () = self.sleep_retry_delay(leader, deadline) => Ok(()),
-            closed = self.wait_until_closed() => Err(closed),
+            closed = self.wait_until_grace_ends() => Err(closed),
         }
     }
 

@@ -211,7 +211,7 @@ impl Keyspace {
             // Poll `wait_for_read_index` first, because the entry is usually applied already.
             biased;
             applied = self.wait_for_read_index(point, deadline) => applied,
-            stopping = self.wait_until_closed() => Err(stopping),
+            stopping = self.wait_until_grace_ends() => Err(stopping),
         }
     }
 
