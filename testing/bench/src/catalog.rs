@@ -58,6 +58,21 @@ pub(crate) const BENCHMARKS: &[Benchmark] = &[
         measure: |options| block_on(versus::floods::measure(options)),
     },
     Benchmark {
+        name: "versus/shares",
+        about: "The same busy writers at each of three nodes, compared with etcd",
+        measure: |options| block_on(versus::floods::measure_shares(options)),
+    },
+    Benchmark {
+        name: "versus/resume",
+        about: "400 watches resume 20,000 changes behind, compared with etcd",
+        measure: |options| block_on(versus::resume::measure(options)),
+    },
+    Benchmark {
+        name: "versus/fleet",
+        about: "10,000 clients with leases and watches lose a node, compared with etcd",
+        measure: |options| block_on(versus::fleet::measure(options)),
+    },
+    Benchmark {
         name: "versus/apiserver",
         about: "A real kube-apiserver with 100,000 objects, compared with etcd",
         measure: |options| block_on(versus::apiserver::measure(options)),
@@ -136,6 +151,11 @@ pub(crate) const BENCHMARKS: &[Benchmark] = &[
         name: "history/leases",
         about: "100,000 leases end in the same second",
         measure: |options| block_on(history::removal::leases(options)),
+    },
+    Benchmark {
+        name: "history/ttls",
+        about: "The time until a dead client's lock is free, during a flood of keys with a TTL",
+        measure: |options| block_on(history::ttls::measure(options)),
     },
     Benchmark {
         name: "history/compact",

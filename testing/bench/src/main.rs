@@ -63,6 +63,9 @@ enum Command {
     /// A child process of `gossip/deaths` and `gossip/accuracy`
     #[command(hide = true)]
     Agent(agent::Flags),
+    /// A child process of `versus/fleet`
+    #[command(hide = true)]
+    Fleet(versus::fleet::client::Flags),
     /// The child process of `gossip/process`
     #[command(hide = true)]
     Member { seed: String },
@@ -91,6 +94,12 @@ fn execute(command: Command) -> Result<(), Box<dyn Error>> {
         }
         Command::Chart => redraw_summary()?,
         Command::Agent(flags) => agent::run(flags)?,
+        Command::Fleet(flags) => {
+            tokio::runtime::Builder::new_current_thread()
+                .enable_all()
+                .build()?
+                .block_on(versus::fleet::client::run(flags));
+        }
         Command::Member { seed } => gossip::scale::process::run_member(seed),
     }
     Ok(())

@@ -24,6 +24,10 @@ pub(crate) struct Options {
     #[arg(long, value_parser = value_parser!(u64).range(64..=10_000_000))]
     keys: Option<u64>,
 
+    /// The number of clients in `versus/fleet`
+    #[arg(long, value_parser = value_parser!(u32).range(4..=60_000))]
+    clients: Option<u32>,
+
     /// The size of a value in bytes, at most 16384
     // The gRPC client in `requests` has no flow control.
     #[arg(long, value_parser = value_parser!(u16).range(..=16_384))]
@@ -108,6 +112,10 @@ impl Options {
 
     pub(crate) fn keys(&self, default: u64) -> u64 {
         self.keys.unwrap_or(if self.quick { default / 50 } else { default })
+    }
+
+    pub(crate) fn clients(&self, default: u32) -> u32 {
+        self.clients.unwrap_or(if self.quick { default / 50 } else { default })
     }
 
     pub(crate) fn value_size(&self, default: usize) -> usize {

@@ -1,18 +1,20 @@
 //! The peak load of a Kubernetes cluster with 5,000 nodes: a model, not a trace.
 //!
 //! Each write is Kubernetes' transaction on the modify revision, and 2 % of the updates conflict. Each server gets one
-//! connection, and a watch with previous values for each resource. The events of the past hour are not loaded.
+//! connection. As in etcd's Go client, the requests take turns among the servers that have completed the HTTP/2 handshake,
+//! and a failed write is not repeated. Each server that keeps running has a watch with previous values for each resource. The events of the past hour are not loaded.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use muster_e2e::etcd::{connect, prefix, range, revision};
+use muster_e2e::etcd::{connect, connect_once, prefix, range, revision};
 use muster_etcd_wire::messages::*;
-use muster_etcd_wire::{Client, Method, Status};
+use muster_etcd_wire::{Client, Code, Method, Status};
 use muster_load::{Load, Outcome, Tally, Worker};
 use tokio::task::JoinSet;
+use tokio::time::sleep;
 
 use crate::requests::random_value;
 
@@ -22,6 +24,7 @@ pub(crate) const PODS: u64 = 150_000;
 const WORKERS: usize = 256;
 /// A worker takes a new lease after this many events.
 const EVENTS_PER_LEASE: u64 = 1_000;
+const RECONNECT_INTERVAL: Duration = Duration::from_millis(200);
 
 /// One kind of request.
 #[derive(Debug, Clone, Copy)]
@@ -81,12 +84,16 @@ pub(crate) const FLOWS: [Flow; 5] = [
 pub(crate) struct Workload {
     loads: Vec<Load>,
     watches: JoinSet<()>,
+    _connections: JoinSet<()>,
 }
+
+/// The connection to each server, while it has one.
+type Connections = Arc<[Mutex<Option<Client>>]>;
 
 impl Workload {
     /// Creates the pods, nodes and leases.
     pub(crate) async fn populate(server: SocketAddr, pods: u64) {
-        let client = [connect(server).await.expect("the server runs")];
+        let client: Connections = [Mutex::new(connect(server).await.ok())].into();
         for flow in FLOWS.into_iter().filter(|flow| matches!(flow.action, Action::Update | Action::Churn)) {
             let creations =
                 muster_load::send_each_key_once(flow.workers(&client).await, pods / flow.pods_per_key, drop);
@@ -94,15 +101,19 @@ impl Workload {
         }
     }
 
-    pub(crate) async fn start(servers: &[SocketAddr], pods: u64) -> Self {
+    /// Starts the load. The first `lasting` servers must keep running.
+    pub(crate) async fn start(servers: &[SocketAddr], lasting: usize, pods: u64) -> Self {
         let mut clients = Vec::new();
         for server in servers {
-            clients.push(connect(server).await.expect("the server runs"));
+            clients.push(Mutex::new(try_handshake(*server).await));
         }
-        let mut this = Self { loads: Vec::new(), watches: JoinSet::new() };
+        let clients = Connections::from(clients);
+        let reconnect = |(index, server): (_, &SocketAddr)| keep_connected(clients.clone(), index, *server);
+        let _connections = servers.iter().enumerate().map(reconnect).collect();
+        let mut this = Self { loads: Vec::new(), watches: JoinSet::new(), _connections };
         for flow in FLOWS {
-            for client in clients.iter().filter(|_| flow.action != Action::Get) {
-                this.watches.spawn(follow(client.clone(), flow.prefix));
+            for client in clients.iter().take(if flow.action == Action::Get { 0 } else { lasting }) {
+                this.watches.spawn(follow(client.lock().unwrap().clone().expect("the server runs"), flow.prefix));
             }
             this.loads.push(Load::start_with_rate_limit(
                 flow.workers(&clients).await,
@@ -120,6 +131,35 @@ impl Workload {
     }
 }
 
+/// Connects to a server, and waits until it has responded in HTTP/2, with any result.
+async fn try_handshake(server: SocketAddr) -> Option<Client> {
+    let client = connect_once(server).await.ok()?;
+    is_open(&client).await.then_some(client)
+}
+
+async fn is_open(client: &Client) -> bool {
+    let result = client.call_unary::<HealthResponse>(Method::HealthCheck, &HealthRequest::default()).await;
+    result.err().is_none_or(|status| status.code != Code::Unavailable)
+}
+
+async fn keep_connected(clients: Connections, index: usize, server: SocketAddr) {
+    loop {
+        let client = clients[index].lock().unwrap().clone();
+        let client = match client {
+            Some(client) => is_open(&client).await.then_some(client),
+            None => try_handshake(server).await,
+        };
+        *clients[index].lock().unwrap() = client;
+        sleep(RECONNECT_INTERVAL).await;
+    }
+}
+
+/// Returns the first open connection from `turn` on.
+fn pick(clients: &Connections, turn: usize) -> Client {
+    let mut all = clients.iter().cycle().skip(turn % clients.len()).take(clients.len());
+    all.find_map(|client| client.lock().unwrap().clone()).expect("a server runs")
+}
+
 async fn follow(client: Client, resource: &str) {
     let RangeRequest { key, range_end, .. } = prefix(resource);
     let create_request = Some(WatchCreateRequest { key, range_end, prev_kv: true, ..Default::default() });
@@ -129,22 +169,27 @@ async fn follow(client: Client, resource: &str) {
 }
 
 impl Flow {
-    async fn workers(self, clients: &[Client]) -> Vec<Controller> {
-        let listed = range(&clients[0], RangeRequest { keys_only: true, ..prefix(self.prefix) }).await.kvs;
+    async fn workers(self, clients: &Connections) -> Vec<Controller> {
+        let listed = range(&pick(clients, 0), RangeRequest { keys_only: true, ..prefix(self.prefix) }).await.kvs;
         let revisions = Arc::new(Mutex::new(listed.into_iter().map(|kv| (kv.key, kv.mod_revision)).collect()));
-        let worker = |client: &Client| Controller {
+        let worker = |turn| Controller {
             flow: self,
-            client: client.clone(),
+            clients: clients.clone(),
+            turn,
+            client: pick(clients, turn),
             revisions: revisions.clone(),
             lease: 0,
             emitted: 0,
         };
-        clients.iter().cycle().take(WORKERS.min(self.per_second as usize)).map(worker).collect()
+        (0..WORKERS.min(self.per_second as usize)).map(worker).collect()
     }
 }
 
 struct Controller {
     flow: Flow,
+    clients: Connections,
+    turn: usize,
+    /// The connection for the current request.
     client: Client,
     /// The modify revisions, as the cache of an API server has them. A deleted key has 0.
     revisions: Arc<Mutex<HashMap<bytes::Bytes, i64>>>,
@@ -154,6 +199,8 @@ struct Controller {
 
 impl Worker for Controller {
     async fn send(&mut self, number: u64) -> Outcome {
+        self.turn += 1;
+        self.client = pick(&self.clients, self.turn);
         self.try_send(number).await.unwrap_or_else(|status| Outcome::Failed(status.to_string()))
     }
 }

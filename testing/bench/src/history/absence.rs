@@ -23,14 +23,17 @@ pub(crate) async fn measure(options: &Options) -> Section {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     let absent = (leader + 1) % 3;
-    let servers = [leader, (leader + 2) % 3].map(|node| cluster.nodes[node].http());
+    let servers = [leader, (leader + 2) % 3, absent].map(|node| cluster.nodes[node].http());
     Workload::populate(servers[0], pods).await;
-    let mut workload = Workload::start(&servers, pods).await;
+    let mut workload = Workload::start(&servers, 2, pods).await;
     let client = connect(servers[0]).await.unwrap();
     let first_revision = put(&client, "mark", "", 0).await;
     let began = Instant::now();
 
     cluster.nodes[absent].kill();
+    // The requests that the killed node had are lost with any store.
+    sleep(Duration::from_secs(1)).await;
+    workload.take();
     sleep(absence).await;
     let mut rows = vec![row("a node is away", workload.take(), "")];
     for (title, node) in [("it returns", absent), ("a new node joins", cluster.add(&[]))] {
@@ -43,7 +46,7 @@ pub(crate) async fn measure(options: &Options) -> Section {
     let is_readable = client.call_unary::<RangeResponse>(Method::Range, &oldest).await.is_ok();
 
     let mut section = Section::new("Absent and new nodes");
-    section.note(format!("Three nodes hold {} pods of 10 KB, under the load of 5,000 Kubernetes nodes.", count(pods)));
+    section.note(format!("Three nodes hold {} pods of 10 KB, under the load of 5,000 Kubernetes nodes. Its clients use all three addresses.", count(pods)));
     section.table(&["phase", "time", "requests", "highest p99", "failed", "caught up from"], &rows);
     section.note(format!(
         "After {} s, the history had {} MiB, and its first revision was {}.",

@@ -3,6 +3,7 @@
 pub(crate) mod absence;
 pub(crate) mod removal;
 pub(crate) mod tail;
+pub(crate) mod ttls;
 pub(crate) mod watches;
 
 use std::net::SocketAddr;

@@ -21,7 +21,7 @@ pub(crate) async fn measure(options: &Options) -> Section {
         eprintln!("measuring {}", store.name);
         let servers = store.addresses().await;
         Workload::populate(servers[0], pods).await;
-        let mut workload = Workload::start(&servers, pods).await;
+        let mut workload = Workload::start(&servers, servers.len(), pods).await;
         sleep(duration / 6).await;
         workload.take();
         let before = machine::processor_time(&store.pids());

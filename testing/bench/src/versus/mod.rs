@@ -7,11 +7,13 @@ pub(crate) mod control_plane;
 pub(crate) mod copies;
 pub(crate) mod distance;
 pub(crate) mod failover;
+pub(crate) mod fleet;
 pub(crate) mod floods;
 pub(crate) mod keys;
 pub(crate) mod kubernetes;
 pub(crate) mod large;
 mod results;
+pub(crate) mod resume;
 mod slow_fsync;
 pub(crate) mod small;
 mod stopwatch;
@@ -36,20 +38,30 @@ pub(crate) async fn compare_new_stores(
     rounds: u64,
     measure: impl AsyncFn(&Store) -> Vec<Figure>,
 ) -> Results {
+    compare_owned_stores(options, nodes, rounds, async |store| measure(&store).await).await
+}
+
+/// Like [`compare_new_stores`], for a measurement that restarts servers.
+async fn compare_owned_stores(
+    options: &Options,
+    nodes: usize,
+    rounds: u64,
+    measure: impl AsyncFn(Store) -> Vec<Figure>,
+) -> Results {
     let systems = options.systems(&[System::Grpc, System::Etcd]);
     let mut results = Results { names: vec![String::new(); systems.len()], rows: Vec::new() };
     for round in 1..=rounds {
         let measured = if round > 1 && options.others_once { &systems[..1] } else { systems };
         for (column, system) in measured.iter().enumerate() {
             let store = Store::start(*system, System::Grpc, Topology::new(nodes), options).await;
-            for (index, (title, unit, sample)) in measure(&store).await.into_iter().enumerate() {
-                eprintln!("{title}, round {round}, {}: {}", store.name, unit.show(sample.value));
+            results.names[column].clone_from(&store.name);
+            for (index, (title, unit, sample)) in measure(store).await.into_iter().enumerate() {
+                eprintln!("{title}, round {round}, {}: {}", results.names[column], unit.show(sample.value));
                 if index == results.rows.len() {
                     results.rows.push(Row::new(&title, unit, systems.len()));
                 }
                 results.rows[index].samples[column].push(sample);
             }
-            results.names[column].clone_from(&store.name);
         }
     }
     results

@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use muster_e2e::etcd::{self, Etcd};
 use muster_e2e::tap::Tap;
-use muster_e2e::{Cluster, Node, Plan, Process, binaries};
-use muster_etcd_wire::Client;
+use muster_e2e::{Cluster, Node, Plan, Process, binaries, eventually};
+use muster_etcd_wire::messages::RangeResponse;
+use muster_etcd_wire::{Client, Method};
 use tempfile::TempDir;
 use tokio::time::sleep;
 
@@ -20,6 +21,7 @@ use crate::requests::{Api, Target};
 pub(super) const ETCD_QUOTA: &str = "--quota-backend-bytes=68719476736";
 const IDLE_WINDOW: Duration = Duration::from_millis(500);
 const MAX_IDLE_WINDOWS: usize = 40;
+const RESTART_TIMEOUT: Duration = Duration::from_secs(300);
 
 pub(crate) struct Store {
     /// The heading of its column, with the version.
@@ -127,6 +129,27 @@ impl Store {
             Servers::Muster(cluster) => &cluster.nodes.iter().find(|node| node.endpoint() == url).unwrap().process,
             Servers::Etcd(etcd) => &etcd.members[etcd.endpoints().iter().position(|other| *other == url).unwrap()],
         }
+    }
+
+    /// Starts the killed server at this client address again, and waits until it serves a linearizable read.
+    pub(super) async fn restart(&mut self, address: SocketAddr) {
+        let url = format!("http://{address}");
+        let process = match &mut self.servers {
+            Servers::Muster(cluster) => {
+                &mut cluster.nodes.iter_mut().find(|node| node.endpoint() == url).unwrap().process
+            }
+            Servers::Etcd(etcd) => {
+                let index = etcd.endpoints().iter().position(|other| *other == url).unwrap();
+                &mut etcd.members[index]
+            }
+        };
+        process.kill();
+        process.spawn();
+        eventually("the server has caught up", RESTART_TIMEOUT, async || {
+            let client = etcd::connect(address).await.ok()?;
+            client.call_unary::<RangeResponse>(Method::Range, &etcd::prefix("none")).await.ok()
+        })
+        .await;
     }
 
     pub(crate) fn peak_mib(&self) -> f64 {
