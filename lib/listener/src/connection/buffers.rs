@@ -1,7 +1,8 @@
 //! Bounds the memory that connections keep in buffers beyond their usual size.
 //!
 //! actix never shrinks the buffers of a connection, so a thousand idle connections that have each carried one large value
-//! hold hundreds of megabytes. The buffers cannot be measured, so each connection is charged an estimate.
+//! hold hundreds of megabytes. The buffers cannot be measured, so each connection is charged an estimate. Likewise,
+//! h2 keeps room for the most streams that a connection has ever had.
 //!
 //! - Over the limit, a connection with large buffers is closed after its response, which tells the client so.
 //! - Over twice the limit, which takes many unfinished requests, the monitor evicts such connections.
@@ -13,6 +14,10 @@ use std::rc::Rc;
 const FREE_BYTES: u64 = 8 << 10;
 /// actix buffers at most this much of a request, and of a response.
 const MAX_HTTP1_BYTES: u64 = 128 << 10;
+/// What h2 keeps for a stream that has ended. Measurements show 1.6 KiB.
+const STREAM_SLOT_BYTES: u64 = 2 << 10;
+/// The least budget of a worker, which is enough for a few busy connections.
+const MIN_WORKER_BYTES: u64 = 2 << 20;
 
 /// The buffers of one worker's connections.
 #[derive(Debug)]
@@ -27,11 +32,12 @@ pub(crate) struct BufferCharge {
     budget: Rc<BufferBudget>,
     input: Cell<u64>,
     output: Cell<u64>,
+    peak_streams: Cell<usize>,
 }
 
 impl BufferBudget {
     pub(crate) fn new(limit: usize) -> Self {
-        Self { limit: limit as u64, used: Cell::new(0) }
+        Self { limit: MIN_WORKER_BYTES.max(limit as u64), used: Cell::new(0) }
     }
 
     pub(crate) fn is_exceeded(&self) -> bool {
@@ -45,7 +51,7 @@ impl BufferBudget {
 
 impl BufferCharge {
     pub(crate) fn new(budget: Rc<BufferBudget>) -> Self {
-        Self { budget, input: Cell::new(0), output: Cell::new(0) }
+        Self { budget, input: Cell::new(0), output: Cell::new(0), peak_streams: Cell::new(0) }
     }
 
     pub(crate) fn bytes(&self) -> u64 {
@@ -62,6 +68,14 @@ impl BufferCharge {
     pub(crate) fn record_response(&self, bytes: u64) -> bool {
         self.set(&self.output, self.output.get().max(http1_cost(bytes)));
         self.bytes() > 0 && self.budget.is_exceeded()
+    }
+
+    /// Records the open HTTP/2 calls, and the streams that were just refused. Open calls have a budget of their own, so
+    /// only the unused slots are charged. One connection alone never takes enough to be evicted.
+    pub(crate) fn record_streams(&self, open: usize, refused: usize) {
+        self.peak_streams.set(self.peak_streams.get().max(open + refused));
+        let unused_bytes = (self.peak_streams.get() - open) as u64 * STREAM_SLOT_BYTES;
+        self.set(&self.output, unused_bytes.saturating_sub(FREE_BYTES).min(self.budget.limit));
     }
 
     pub(crate) fn release(&self) {

@@ -109,11 +109,7 @@ impl ConnectionState {
     pub(crate) fn read_limit_for_poll(&self, if_trusted: u64, otherwise: u64) -> u64 {
         if self.is_trusted() {
             self.charge.release();
-            if self.buffers.bytes() > 0
-                && let Some(monitor) = self.monitor.upgrade()
-            {
-                monitor.evict_if_buffers_are_too_large();
-            }
+            self.enforce_buffer_budget();
             return if_trusted;
         }
         if self.monitor.upgrade().is_some_and(|monitor| monitor.evict_untrusted_if_over_budget()) {
@@ -152,9 +148,19 @@ impl ConnectionState {
         }
     }
 
-    /// Sets the number of open HTTP/2 calls.
-    pub(crate) fn set_open_calls(&self, calls: usize) {
+    /// Sets the number of open HTTP/2 calls. `refused` counts the streams that h2 has held beside them.
+    pub(crate) fn set_open_calls(&self, calls: usize, refused: usize) {
         self.calls.set(Some(calls));
+        self.buffers.record_streams(calls, refused);
+        self.enforce_buffer_budget();
+    }
+
+    fn enforce_buffer_budget(&self) {
+        if self.buffers.bytes() > 0
+            && let Some(monitor) = self.monitor.upgrade()
+        {
+            monitor.evict_if_buffers_are_too_large();
+        }
     }
 
     fn is_idle(&self) -> bool {
@@ -361,8 +367,8 @@ impl IdleMonitor {
         is_exceeded
     }
 
-    /// Evicts connections with large buffers if these take twice their budget: first those of the address that has the
-    /// most, and among them those that have made no progress for longest.
+    /// Evicts connections with large buffers if these take twice their budget: first the idle ones, then those of the
+    /// address that has the most, and among them those that have made no progress for longest.
     fn evict_if_buffers_are_too_large(&self) {
         if !self.buffer_budget.is_far_exceeded() {
             return;
@@ -371,7 +377,7 @@ impl IdleMonitor {
         let mut large = Vec::from_iter(connections.values().filter(|state| state.buffers.bytes() > 0));
         let mut by_address = BTreeMap::<_, u64>::new();
         large.iter().for_each(|state| *by_address.entry(state.address).or_default() += state.buffers.bytes());
-        large.sort_by_key(|state| Reverse((by_address[&state.address], state.ticks.get())));
+        large.sort_by_key(|state| Reverse((state.is_idle(), by_address[&state.address], state.ticks.get())));
         for state in large.iter().take_while(|_| self.buffer_budget.is_exceeded()) {
             state.evict();
             state.buffers.release();

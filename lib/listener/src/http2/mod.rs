@@ -127,10 +127,11 @@ pub(crate) async fn serve_connection<'a>(
         } else {
             0
         });
+        let mut refused = 0;
         loop {
             // Drive the open calls.
             while let Poll::Ready(Some(())) = calls.poll_next_unpin(cx) {}
-            state.set_open_calls(calls.len());
+            state.set_open_calls(calls.len(), 0);
             let before = calls.len();
             // Accept new calls. This also flushes the responses of the calls above.
             while let Poll::Ready(accepted) = connection.poll_accept(cx) {
@@ -141,6 +142,7 @@ pub(crate) async fn serve_connection<'a>(
                         return Poll::Ready(Err(Reason::ENHANCE_YOUR_CALM.into()));
                     }
                     respond.send_reset(Reason::REFUSED_STREAM);
+                    refused += 1;
                     continue;
                 };
                 calls.push(handler(request, respond, Rc::clone(&peer)).map(move |()| drop(permit)));
@@ -149,6 +151,7 @@ pub(crate) async fn serve_connection<'a>(
                     break;
                 }
             }
+            state.set_open_calls(calls.len(), refused);
             // If a call was accepted, loop again so that it gets its first poll. If reading stopped at the per-poll
             // limit, wake this task again to read the rest.
             if calls.len() == before {

@@ -7,6 +7,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
 use muster_e2e::cli::muster;
 use muster_e2e::cluster::SOON;
@@ -272,4 +273,13 @@ async fn a_client_opens_as_many_connections_as_it_can() {
     small.check_doctor_blames_localhost("connections").await;
     small.check_serves_others().await;
     small.kill_and_restart("connections with four streams").await;
+
+    let (mut clients, range) = (Vec::new(), prefix("absent"));
+    for _ in 0..800 {
+        let client = connect(small.address()).await.unwrap();
+        join_all((0..300).map(|_| client.call_unary::<RangeResponse>(Method::Range, &range))).await;
+        clients.push(client);
+    }
+    small.check_serves_others().await;
+    small.kill_and_restart("connections after a burst of calls").await;
 }
