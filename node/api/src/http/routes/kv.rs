@@ -79,7 +79,8 @@ pub(in crate::http) async fn get_key(
     let reading = match (revision, wait) {
         (Some(_), Some(_)) => return Err(ApiError::bad_request("`wait` cannot be combined with `revision`")),
         (None, Some(wait)) => {
-            Box::pin(long_poll_key(app, request, &key, &conditions, freshness, wait, timeout)).await?
+            let poll = long_poll_key(app, request, &key, &conditions, freshness, wait, timeout);
+            Box::pin(app.gate.run_while_authorized(allow, poll)).await??
         }
         (_, None) => {
             let _permit = acquire_revision_wait_permit(app, request, freshness)?;

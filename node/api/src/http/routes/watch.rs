@@ -152,7 +152,9 @@ async fn start_watch(app: &Arc<AppState>, request: &HttpRequest) -> Result<HttpR
         let keys = watcher.keys().clone();
         let allow = || app.gate.check_read_access(&caller, &keys);
         let poll = long_poll_events(app, request, watcher, with_previous, began + wait);
-        return app.gate.run_while_authorized(allow, poll).await?;
+        let polled = app.gate.run_while_authorized(allow, poll).await?;
+        allow()?;
+        return polled;
     }
     let mut phase = if is_mirror { Phase::Reset } else { Phase::Events };
     if is_mirror && let Some(seen) = find_resumable_revision(app, request, began + timeout).await? {
