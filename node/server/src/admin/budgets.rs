@@ -29,7 +29,7 @@ impl Reporter {
         all.extend(warn_if_nearly_full("leases", lessor.quota.total(), MAX_LEASES, owner, advice));
         drop(lessor);
 
-        let advice = "No write fails for this: further clients use idempotency keys, which are a little slower.";
+        let advice = "Once it is full, Muster's clients use idempotency keys, which are a little slower.";
         let (bytes, owner) = state.session_usage();
         let sessions = warn_if_nearly_full("retry sessions", bytes, MAX_SESSION_BYTES, || owner, advice);
         all.extend(sessions.map(|warning| Warning { level: Level::Note, ..warning }));

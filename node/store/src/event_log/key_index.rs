@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! spans    config/a    jobs/1 ..= jobs/3    nodes/7        a span is one key, or several in a coarse index
-//! blocks   2           0 1 5                1 4            a block is 4 KiB of records
+//! blocks   2           0 1 5                1 4            a block is 4 KiB of records, or more
 //! ```
 //!
 //! - The index is only a cache in memory. It may name a block that has no event of a key, but never omits one.

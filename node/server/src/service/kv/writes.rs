@@ -250,13 +250,14 @@ impl Keyspace {
             let leader = leadership.borrow_and_update().leader;
             let write = Write { command: command.clone(), envelope: Envelope::Authored(origin.clone()) };
             let refusal = match self.proposer.propose(vec![write], deadline).await {
-                // These two rejections can be returned without checking for a duplicate, so an earlier attempt may
-                // still have been applied. Report an unknown outcome.
+                // These rejections are not recorded, or skip the check for a duplicate, so an earlier attempt may
+                // still be applied. Report an unknown outcome.
                 Ok(outcomes)
                     if uncertain
                         && matches!(
                             outcomes[..],
-                            [Outcome::UnknownSession | Outcome::Rejected(Rejection::TooManyKeys)]
+                            [Outcome::UnknownSession
+                                | Outcome::Rejected(Rejection::TooManyKeys | Rejection::TooManyLeases)]
                         ) =>
                 {
                     return Err(WriteError::Unknown);

@@ -283,6 +283,13 @@ pub enum Outcome {
     UnknownSession,
 }
 
+impl Outcome {
+    /// Returns whether the client is told to retry. Such an outcome is not recorded, so the retry is decided anew.
+    pub(crate) fn is_transient(&self) -> bool {
+        *self == Self::Rejected(Rejection::TooManyLeases)
+    }
+}
+
 /// Why a request is not valid for the current state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Rejection {

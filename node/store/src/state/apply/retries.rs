@@ -82,10 +82,15 @@ impl Applier<'_> {
         match self.applier_state.sessions.retry_status(id, digest) {
             RetryStatus::Applied(outcome) => return Ok(outcome),
             RetryStatus::UsedByOtherRequest | RetryStatus::Settled => return Ok(Outcome::IdempotencyMismatch),
-            RetryStatus::New if !self.applier_state.sessions.has_room(&owner) => return Ok(Outcome::UnknownSession),
+            RetryStatus::New if !self.applier_state.sessions.has_room(id, &owner) => {
+                return Ok(Outcome::UnknownSession);
+            }
             RetryStatus::New => {}
         }
         let outcome = self.apply_if_allowed(write)?;
+        if outcome.is_transient() {
+            return Ok(outcome);
+        }
         let applied = SessionWrite { digest, outcome: outcome.clone() };
         self.applier_state.sessions.record_outcome(id, owner, applied, self.applier_state.applied.log_time_ms);
         Ok(outcome)
@@ -99,8 +104,12 @@ impl Applier<'_> {
                 return Ok(remembered.outcome_for_retry(idempotency.digest));
             }
             self.set_row(rows::expiry_row_name(remembered.log_time_ms, &idempotency.key), None);
+            self.set_row(row.clone(), None);
         }
         let outcome = self.apply_if_allowed(write)?;
+        if outcome.is_transient() {
+            return Ok(outcome);
+        }
         self.remove_expired_idempotency_records(log_time_ms)?;
         self.set_row(
             row,

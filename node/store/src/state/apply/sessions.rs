@@ -126,9 +126,17 @@ impl Sessions {
         self.by_id.get(&session).map(|entry| &entry.owner)
     }
 
-    /// Returns whether an owner may store another outcome. A node has few writes in flight, and no alternative.
-    pub(in crate::state) fn has_room(&self, owner: &Owner) -> bool {
-        *owner == Owner::Node || self.quota.has_room(owner, MAX_SESSION_BYTES)
+    /// Returns whether the outcome of the write `id` may be stored. A node has few writes in flight, and no alternative.
+    pub(in crate::state) fn has_room(&self, id: WriteId, owner: &Owner) -> bool {
+        // A write that settles an earlier one replaces its outcome, which rarely takes more memory.
+        let replaces_outcome = || {
+            self.by_id
+                .get(&id.session)
+                .is_some_and(|it| it.session.outcomes(0..=id.settled_below.saturating_sub(1)).next().is_some())
+        };
+        *owner == Owner::Node
+            || self.quota.has_room(owner, MAX_SESSION_BYTES)
+            || (self.quota.total() < MAX_SESSION_BYTES / 4 * 5 && replaces_outcome())
     }
 
     /// Looks up whether a write has been applied before.

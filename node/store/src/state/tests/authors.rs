@@ -139,7 +139,10 @@ fn a_user_with_too_many_sessions_waits_for_their_expiry() {
     let last = 20_000;
     assert_eq!(replica.apply((0..=last).map(|session| write(&bob, session, 1))), Outcome::UnknownSession);
     assert_eq!(replica.state.session_count(), 12_986);
-    assert_eq!(replica.apply([write(&bob, 0, 2)]), Outcome::UnknownSession, "outcomes count too");
+    assert_ne!(replica.apply([write(&bob, 0, 2)]), Outcome::UnknownSession, "it replaces an outcome");
+    let concurrent = RetryId::Session { id: WriteId { session: 1, number: 2, settled_below: 1 }, digest: 0 };
+    let origin = Origin { author: bob.clone(), mark: Some(concurrent) };
+    assert_eq!(replica.apply([by(origin, Operation::Compact(1))]), Outcome::UnknownSession, "outcomes count too");
     assert_ne!(replica.apply([write(&ann, last + 1, 1)]), Outcome::UnknownSession);
 
     replica.now_ms = RETRY_WINDOW_MS;
