@@ -249,6 +249,7 @@ impl Replication {
             proposer: proposer.clone(),
             reads: reads.clone(),
             state: storage.state().clone(),
+            key_renewals: Arc::default(),
             disk: DiskReads::new(storage.state().clone()),
         };
         let controller = MembershipController::new(calls.clone(), transfer.clone(), reads.clone(), proposer.clone());

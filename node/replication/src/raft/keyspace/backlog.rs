@@ -97,8 +97,8 @@ pub(super) struct Backlog<T> {
     unloaded_latency: Option<Duration>,
     /// A lower bound for that latency, which cannot be measured during a flood.
     pub(super) min_latency: Duration,
-    /// The number of unfinished requests of each client, while this node is a follower.
-    pub(super) forwarding: BTreeMap<ClientId, usize>,
+    /// The number of unfinished requests of each client in each lane, while this node is a follower.
+    pub(super) forwarding: [BTreeMap<ClientId, usize>; 2],
 }
 
 impl Work {
@@ -144,7 +144,7 @@ impl<T> Backlog<T> {
             usage: RecentUsage::default(),
             unloaded_latency: None,
             min_latency: Duration::ZERO,
-            forwarding: BTreeMap::new(),
+            forwarding: Default::default(),
         }
     }
 
@@ -193,7 +193,7 @@ impl<T> Backlog<T> {
 
     /// Returns whether several clients have queued more than a batch for the leader. Waiting would not make it larger.
     pub(super) fn has_full_batch_to_forward(&self, lane: Lane) -> bool {
-        self.forwarding.len() > 1 && self.queued[lane as usize] >= BATCH_BYTES as u64
+        self.forwarding[lane as usize].len() > 1 && self.queued[lane as usize] >= BATCH_BYTES as u64
     }
 
     fn is_expiry_next(&self, lane: Lane) -> bool {
@@ -263,7 +263,8 @@ impl<T> Backlog<T> {
 
     /// Returns the cost that the next batch may have. It is 0 until half the window is free, which keeps batches large.
     fn room(&self, lane: Lane, now: Instant) -> u64 {
-        let regular = self.narrow_window() * self.forwarding.len().clamp(1, MAX_FORWARDING_FACTOR) as u64;
+        let regular =
+            self.narrow_window() * self.forwarding[lane as usize].len().clamp(1, MAX_FORWARDING_FACTOR) as u64;
         let window = match lane {
             Lane::Express => self.narrow_window() / EXPRESS_DIVISOR,
             Lane::Regular if self.usage.has_light_client(now.into_std()) => regular,

@@ -7,8 +7,8 @@
 //!   therefore takes over after the renewal, and restarts the lease's timer.
 //! - An expiry carries the term in which it was decided, and has no effect in an entry of another term. It is never
 //!   forwarded.
-//! - A quorum also confirms the leader before each expiry, and lease timers are paused while no such confirmation
-//!   succeeds. So the log never contains an expiry that was decided while renewals could not succeed.
+//! - Lease timers and the log time are paused while no quorum confirms the leader.
+//!   So the log never contains an expiry that was decided while renewals could not succeed.
 //!
 //! Applying one entry can take seconds, so the renewal of a short lease does not wait for unapplied entries, unless one
 //! of them ends that lease. All other requests wait, and the timers are paused meanwhile.
@@ -18,11 +18,12 @@ use std::time::Duration;
 
 use muster_common::fair::ClientId;
 use muster_store::disk::reads::DiskReads;
-use muster_store::model::lessor::{CONTACT_INTERVAL, Lessor, LiveLease};
+use muster_store::model::lessor::{CONTACT_INTERVAL, Lessor};
 use muster_store::model::{ClusterOperation, LeaseId, Outcome, Position};
 use muster_store::state::{ApplyProgress, State};
 use tokio::time::{Instant, sleep, timeout};
 
+use super::key_expiry::KeyRenewals;
 use super::proposer::Proposer;
 use super::read_index::{ReadIndex, send_call_to_leader};
 use crate::raft::store::log_store::LogStore;
@@ -49,6 +50,7 @@ pub struct Leases {
     pub(in crate::raft) state: Arc<State>,
     /// Reads the leases of keys with a TTL.
     pub(in crate::raft) disk: Arc<DiskReads<State>>,
+    pub(in crate::raft) key_renewals: Arc<KeyRenewals>,
 }
 
 impl Leases {
@@ -88,10 +90,16 @@ impl Leases {
             if renew { lessor.renew(id, now) } else { lessor.find_live_lease(id, now) }
         };
         let deadline = Instant::now() + ATTEMPT_TIMEOUT;
-        let lease = match self.use_lessor(decide)? {
-            Some(lease) => Some(lease),
-            None => self.read_live_key_lease(id, deadline).await?,
-        };
+        let mut lease = self.use_lessor(decide)?;
+        let mut _pending = None;
+        if lease.is_none() && self.count_key_ttls() > 0 {
+            let term = self.last_applied_as_leader()?.0.term;
+            let renewal = self.key_renewals.register(id, || self.proposer.log_time_ms(term));
+            let now_ms = renewal.arrived_ms;
+            _pending = renew.then_some(renewal);
+            let read = self.disk.run_promptly(deadline, move |state| Ok(state.read_live_key_lease(id, now_ms)?));
+            lease = read.await.map_err(|_| LeaderRefusal::Unknown)?;
+        }
         if renew && lease.is_some_and(|lease| lease.is_logged) {
             let outcomes = self
                 .proposer
@@ -102,15 +110,6 @@ impl Leases {
             }
         }
         Ok(lease.map(|lease| LeaseTime { ttl: lease.ttl, remaining: if renew { lease.ttl } else { lease.remaining } }))
-    }
-
-    async fn read_live_key_lease(&self, id: LeaseId, deadline: Instant) -> Result<Option<LiveLease>, LeaderRefusal> {
-        if self.count_key_ttls() == 0 {
-            return Ok(None);
-        }
-        let now_ms = self.proposer.log_time_ms(self.last_applied_as_leader()?.0.term);
-        let read = self.disk.run_promptly(deadline, move |state| Ok(state.read_live_key_lease(id, now_ms)?));
-        read.await.map_err(|_| LeaderRefusal::Unknown)
     }
 
     pub(super) fn count_key_ttls(&self) -> u64 {

@@ -1,5 +1,5 @@
-//! Assigns the log time of entries, by which idempotency records expire. Log time follows the monotonic clock, not the
-//! wall clock.
+//! Assigns the log time of entries, by which idempotency records and keys with a TTL expire. Log time
+//! follows the monotonic clock, not the wall clock.
 //!
 //! A new leader starts from the last log time that it has applied, and adds the time that passes on its own monotonic
 //! clock. As a result:
@@ -7,8 +7,8 @@
 //! - A jump of the wall clock has no effect.
 //! - The caller stops that clock during outages, because a later leader counts log time against the TTLs of long leases.
 //!   As for the timers of leases, an outage includes any time in which the leader is too far behind with applying entries.
-//! - Time may be lost when all nodes restart, or when the leader changes while there are no writes. Idempotency records
-//!   then live longer, which is harmless.
+//! - Time may be lost when all nodes restart, or when the leader changes while there are no writes. Records and keys then
+//!   live longer. [`super::key_expiry`] keeps that loss small.
 //! - A leader discards the time that it counted in an earlier term. The leaders in between may have lost time, and
 //!   resuming the old count could expire their records immediately.
 //!

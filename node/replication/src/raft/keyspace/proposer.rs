@@ -160,20 +160,21 @@ impl Context {
 }
 
 /// Counts a request in [`Backlog::forwarding`] until it is dropped.
-struct WaitingClient<'a>(&'a Context, ClientId);
+struct WaitingClient<'a>(&'a Context, Lane, ClientId);
 
 impl<'a> WaitingClient<'a> {
-    fn new(context: &'a Context, client: ClientId) -> Self {
-        *context.backlog.lock().forwarding.entry(client).or_default() += 1;
-        Self(context, client)
+    fn new(context: &'a Context, lane: Lane, client: ClientId) -> Self {
+        *context.backlog.lock().forwarding[lane as usize].entry(client).or_default() += 1;
+        Self(context, lane, client)
     }
 }
 
 impl Drop for WaitingClient<'_> {
     fn drop(&mut self) {
-        let clients = &mut self.0.backlog.lock().forwarding;
-        if let Some(count @ 2..) = clients.remove(&self.1) {
-            clients.insert(self.1, count - 1);
+        let Self(context, lane, client) = *self;
+        let clients = &mut context.backlog.lock().forwarding[lane as usize];
+        if let Some(count @ 2..) = clients.remove(&client) {
+            clients.insert(client, count - 1);
         }
     }
 }
@@ -330,13 +331,13 @@ impl Proposer {
                 .await;
         }
 
-        let _waiting = is_forwarding.then(|| WaitingClient::new(&self.context, client));
         // Queue the job. On a timeout, `claimed` tells whether a batch has already taken it.
         let (response, receiver) = oneshot::channel();
         let claimed = Arc::new(OnceLock::new());
         let job = Job { writes, forwarded, claimed: claimed.clone(), response };
         let queued_at = Instant::now();
-        self.enqueue(client, work, job, queued_at);
+        let lane = self.enqueue(client, work, job, queued_at);
+        let _waiting = is_forwarding.then(|| WaitingClient::new(&self.context, lane, client));
         let result = match timeout_at(deadline, receiver).await {
             Ok(response) => response.unwrap_or(Err(LeaderRefusal::Unknown)),
             Err(_) => {
@@ -348,7 +349,7 @@ impl Proposer {
         result
     }
 
-    fn enqueue(&self, client: ClientId, work: Work, job: Job, now: Instant) {
+    fn enqueue(&self, client: ClientId, work: Work, job: Job, now: Instant) -> Lane {
         let mut backlog = self.context.backlog.lock();
         let (lane, evicted) = backlog.push(client, work, job, now);
         let is_ready = backlog.is_ready(lane, now);
@@ -359,6 +360,7 @@ impl Proposer {
         if let Some(job) = evicted {
             let _: Result<_, _> = job.response.send(Err(LeaderRefusal::Overloaded));
         }
+        lane
     }
 
     /// Returns a permit to propose directly if nothing is queued. Going through the queue's task would add 10 % to the
@@ -593,8 +595,10 @@ async fn forward_to_leader(
     deadline: Instant,
 ) -> Result<(Vec<Outcome>, Commit), LeaderRefusal> {
     let left = deadline.saturating_duration_since(Instant::now());
-    let clients =
-        WaitingClients { count: context.backlog.lock().forwarding.len() as u32, are_light: lane == Lane::Express };
+    let clients = WaitingClients {
+        count: context.backlog.lock().forwarding[lane as usize].len() as u32,
+        are_light: lane == Lane::Express,
+    };
     let pending = context.calls.start_gated_call(leader, Call::Write(writes, clients), gate.clone());
     let response = tokio::select! {
         response = pending.wait_with_timeout(left) => response,
