@@ -88,10 +88,11 @@ async fn handle_call(this: &Replication, from: Uuid, call: Call) -> Response {
         }
         Call::Write(writes, clients) => {
             if this.stopping.load(Ordering::Relaxed) && !this.view.is_active_leader() {
-                return Response::Write(Err(LeaderRefusal::NotLeader(this.view.leader())), None);
+                return Response::Write(Err(LeaderRefusal::NotLeader(this.view.leader())), None, false);
             }
             let outcomes = this.proposer.propose_forwarded(from, writes, clients).await;
-            Response::Write(outcomes, this.log_store.last_applied_entry_and_vote(this.view.run_id))
+            let commit = this.log_store.last_applied_entry_and_vote(this.view.run_id);
+            Response::Write(outcomes, commit, this.proposer.has_light_client())
         }
         Call::Lease(call) => Response::Lease(this.leases.handle_lease_call(ClientId::Node(from.as_u128()), call).await),
         // The box keeps the future of each read and write small.

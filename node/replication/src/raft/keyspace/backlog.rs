@@ -99,6 +99,8 @@ pub(super) struct Backlog<T> {
     pub(super) min_latency: Duration,
     /// The number of unfinished requests of each client in each lane, while this node is a follower.
     pub(super) forwarding: [BTreeMap<ClientId, usize>; 2],
+    /// What the leader has last said. It cannot split a forwarded batch, so a large one would delay its light clients.
+    pub(super) leader_has_light_client: bool,
 }
 
 impl Work {
@@ -145,6 +147,7 @@ impl<T> Backlog<T> {
             unloaded_latency: None,
             min_latency: Duration::ZERO,
             forwarding: Default::default(),
+            leader_has_light_client: false,
         }
     }
 
@@ -194,6 +197,12 @@ impl<T> Backlog<T> {
     /// Returns whether several clients have queued more than a batch for the leader. Waiting would not make it larger.
     pub(super) fn has_full_batch_to_forward(&self, lane: Lane) -> bool {
         self.forwarding[lane as usize].len() > 1 && self.queued[lane as usize] >= BATCH_BYTES as u64
+    }
+
+    /// Returns whether a light client is writing through this node, or through the leader to which it forwards.
+    pub(super) fn has_light_client(&self, now: Instant) -> bool {
+        let is_forwarding = self.forwarding.iter().any(|clients| !clients.is_empty());
+        self.usage.has_light_client(now.into_std()) || (is_forwarding && self.leader_has_light_client)
     }
 
     fn is_expiry_next(&self, lane: Lane) -> bool {
@@ -267,7 +276,7 @@ impl<T> Backlog<T> {
             self.narrow_window() * self.forwarding[lane as usize].len().clamp(1, MAX_FORWARDING_FACTOR) as u64;
         let window = match lane {
             Lane::Express => self.narrow_window() / EXPRESS_DIVISOR,
-            Lane::Regular if self.usage.has_light_client(now.into_std()) => regular,
+            Lane::Regular if self.has_light_client(now) => regular,
             Lane::Regular => regular * WIDE_FACTOR,
         };
         let in_flight = self.in_flight[lane as usize];

@@ -230,6 +230,10 @@ impl Proposer {
         self.propose_work(client, writes, work, true, Instant::now() + FORWARD_TIMEOUT).await
     }
 
+    pub(in crate::raft) fn has_light_client(&self) -> bool {
+        self.context.backlog.lock().has_light_client(Instant::now())
+    }
+
     /// Proposes the expiry of this many keys with a TTL. Fails unless this node is the leader.
     pub(super) async fn propose_key_expiry(&self, expiry: ClusterOperation, keys: usize) -> Result<(), LeaderRefusal> {
         let (work, deadline) = (Work::of_key_expiry(keys), Instant::now() + FORWARD_TIMEOUT);
@@ -607,7 +611,10 @@ async fn forward_to_leader(
         _ = context.view.wait_for_other_leader(leader) => return Err(withdraw(gate)),
     };
     match response {
-        Ok(Response::Write(outcomes, commit)) => Ok((outcomes?, commit.ok_or(LeaderRefusal::Unknown)?)),
+        Ok(Response::Write(outcomes, commit, has_light_client)) => {
+            context.backlog.lock().leader_has_light_client = has_light_client;
+            Ok((outcomes?, commit.ok_or(LeaderRefusal::Unknown)?))
+        }
         // Don't log the response, because it may contain stored data.
         Ok(_) => {
             log::warn!(leader_id:% = leader; "leader {leader} sent the wrong type of response to a batch of writes");

@@ -193,8 +193,9 @@ pub(crate) enum Response {
     Pong,
     /// The response to `ReadIndex`.
     ReadIndex(Result<u64, LeaderRefusal>),
-    /// The response to `Write`: one outcome for each write, in order, and a committed entry at or after the writes.
-    Write(Result<Vec<Outcome>, LeaderRefusal>, Option<Commit>),
+    /// The response to `Write`: one outcome for each write, in order, a committed entry at or after the writes, and whether
+    /// the leader has a light client.
+    Write(Result<Vec<Outcome>, LeaderRefusal>, Option<Commit>, bool),
     /// The response to `Lease`. Contains `None` if the lease has expired or was revoked.
     Lease(Result<Option<LeaseTime>, LeaderRefusal>),
     /// The response to `Control`.
@@ -252,7 +253,7 @@ mod tests {
             line("forwarded writes", &Call::Write(Vec::new(), WaitingClients { count: 2, are_light: true })),
             line(
                 "their response",
-                &Response::Write(Ok(Vec::new()), last.map(|entry| Commit { entry, vote, run_id: 9 })),
+                &Response::Write(Ok(Vec::new()), last.map(|entry| Commit { entry, vote, run_id: 9 }), true),
             ),
             line("append request", &AppendFrame { request: append, run_id: 9 }),
             line("append success", &AppendResponse::Success),
