@@ -233,6 +233,9 @@ pub struct Stats {
     pub probes_stream: u64,
     /// The target of the most recent probe whose first ack came over a stream.
     pub last_by_stream: Option<Uuid>,
+    /// Direct acks from a member whose previous ack came through a relay or over a stream. Many of these mean that
+    /// datagrams are lost, and not blocked.
+    pub direct_paths_regained: u64,
     /// Probes of live members that got no ack.
     pub probes_failed: u64,
     /// Nacks received from relays.

@@ -277,6 +277,12 @@ impl Swim {
     pub(crate) fn mark_probe_acked(&mut self, seq: u32, target: Uuid, path: AckPath) {
         let Some(probe) = self.probes.find_mut(seq, target).filter(|probe| !probe.acked) else { return };
         probe.acked = true;
+        if let Some(slot) = self.table.slot_of(&target) {
+            let is_direct = matches!(path, AckPath::Direct);
+            let was_indirect =
+                std::mem::replace(&mut self.peers.entry(slot).or_default().was_acked_indirectly, !is_direct);
+            self.stats.direct_paths_regained += u64::from(is_direct && was_indirect);
+        }
         match path {
             AckPath::Direct => self.stats.probes_direct += 1,
             AckPath::Relayed => self.stats.probes_indirect += 1,

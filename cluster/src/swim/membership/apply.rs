@@ -31,6 +31,8 @@ const MAX_SWEEP_INTERVAL: Duration = Duration::from_secs(60);
 pub(crate) struct PeerStats {
     pub(crate) last_heard: Option<Mono>,
     pub(crate) round_trips: RoundTrips,
+    /// Whether the last ack came through a relay or over a stream.
+    pub(crate) was_acked_indirectly: bool,
 }
 
 /// Extra data that is only kept for members that were removed or restarted.
