@@ -9,6 +9,7 @@ use muster_client::api::kv::MAX_PAGE;
 use muster_client::{Client, Consistency, Error};
 use uuid::Uuid;
 
+use super::list::WILDCARD_HINT;
 use crate::connect::ConnectOptions;
 use crate::failure::{Failure, Status};
 use crate::output::{self, Format};
@@ -86,7 +87,7 @@ async fn delete_prefix(
              To delete every key, write `muster del --prefix '' --all`.",
         );
     };
-    let client = connect.build_client()?;
+    let (client, is_pattern) = (connect.build_client()?, prefix.as_bytes().contains(&b'*'));
     let delete = match (prefix.as_bytes().is_empty(), all) {
         (true, false) => {
             return usage("an empty prefix matches every key; nothing was deleted\nAdd --all to delete every key.");
@@ -107,6 +108,9 @@ async fn delete_prefix(
         return Err(error.into());
     }
     let done = delete.timeout(connect.timeout_or(PREFIX_TIMEOUT)).idempotency_key(Uuid::new_v4()).await?;
+    if is_pattern && done.deleted == 0 {
+        output::print_to_stderr(WILDCARD_HINT);
+    }
     match format {
         Format::Json => output::print_json(&done)?,
         Format::Plain => output::print_line(&done.deleted.to_string())?,
@@ -123,6 +127,7 @@ async fn delete_prefix(
 }
 
 async fn print_keys_to_delete(client: &Client, prefix: Key, format: Format) -> Result<(), Failure> {
+    let is_pattern = prefix.as_bytes().contains(&b'*');
     let mut keys = client.list(prefix).keys_only().consistency(Consistency::Linearizable).page_size(MAX_PAGE).await?;
     let mut count = 0;
     while let Some(entry) = keys.try_next().await? {
@@ -131,6 +136,9 @@ async fn print_keys_to_delete(client: &Client, prefix: Key, format: Format) -> R
             Format::Json => output::print_json(&serde_json::json!({ "key": entry.key }))?,
             Format::Table | Format::Plain => output::print_line(&output::escape_bytes(entry.key.as_bytes()))?,
         }
+    }
+    if is_pattern && count == 0 {
+        output::print_to_stderr(WILDCARD_HINT);
     }
     if format == Format::Table {
         output::print_line(&format!(

@@ -13,6 +13,8 @@ use crate::connect::ConsistencyArgs;
 use crate::failure::Failure;
 use crate::output::{self, Format};
 
+pub(super) const WILDCARD_HINT: &str = "No keys found. `*` is not a wildcard: pass only the prefix before it.";
+
 /// List keys and values, in byte order of the keys
 ///
 /// The client fetches pages of up to 1,000 keys. Together they are one consistent snapshot.
@@ -87,7 +89,7 @@ impl List {
             is_unmatched_pattern &= page.is_empty();
         }
         if is_unmatched_pattern {
-            output::print_to_stderr("No keys found. `*` is not a wildcard: pass only the prefix before it.");
+            output::print_to_stderr(WILDCARD_HINT);
         }
         Ok(())
     }

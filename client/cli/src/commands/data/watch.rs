@@ -82,6 +82,9 @@ impl Watch {
             let prefix = output::shell_quote(key.to_string().trim_end_matches('*'));
             output::print_to_stderr(&format!("Watching one key. For all keys with a prefix, use --prefix {prefix}."));
         }
+        if self.prefix.as_ref().is_some_and(|prefix| prefix.as_bytes().ends_with(b"*")) {
+            output::print_to_stderr("`*` is not a wildcard. To watch all keys with a prefix, leave it out.");
+        }
         let mut events = self.start_watch(client, self.start_revision).await?;
         if self.command.is_empty() {
             let print = async {
