@@ -34,9 +34,23 @@ tests:
       - {series: 'up{job="muster", instance="a"}', values: 1x3}
       - {series: 'muster_has_leader{job="muster", instance="a"}', values: 1x3}
       - {series: 'muster_raft_leader{job="muster", instance="a"}', values: 1x3}
-      - {series: 'muster_warnings{job="muster", instance="a", kind="split_brain"}', values: 0 1x2}
+      - {series: 'muster_conditions{job="muster", instance="a", code="split_brain"}', values: 0 1x2}
     promql_expr_test:
       - {expr: *firing, eval_time: 3m, exp_samples: [{labels: '{alertname="MusterSplitBrain"}', value: 1}]}
+
+  - name: a node keeps crashing and misses scrapes, and a link keeps failing
+    interval: 1m
+    input_series:
+      - {series: 'muster_has_leader{job="muster", instance="a"}', values: 1x6}
+      - {series: 'muster_conditions{job="muster", instance="a", code="link_flapping"}', values: 0 1x3 0}
+      - {series: 'muster_conditions{job="muster", instance="b", code="crash_loop"}', values: 0 1 stale _ 1 0}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 3m
+        exp_samples:
+          - {labels: '{alertname="MusterNodeCrashLooping", instance="b"}', value: 1}
+          - {labels: '{alertname="MusterLinkFlapping", instance="a"}', value: 1}
+      - {expr: *firing, eval_time: 5m, exp_samples: []}
 
   - name: a pod cannot be scheduled
     interval: 1m
@@ -63,7 +77,7 @@ tests:
     input_series:
       - {series: 'muster_has_leader{job="muster", instance="a"}', values: 1x5}
       - {series: 'muster_has_leader{job="muster", instance="b"}', values: 0x3 1 1}
-      - {series: 'muster_warnings{job="muster", instance="a", kind="link"}', values: 1x3 0 0}
+      - {series: 'muster_conditions{job="muster", instance="a", code="link_broken"}', values: 1x3 0 0}
     promql_expr_test:
       - expr: *firing
         eval_time: 3m
@@ -165,9 +179,9 @@ tests:
   - name: a short lag is quiet, and lasting faults are not
     interval: 1m
     input_series:
-      - {series: 'muster_fault{job="muster", instance="a", kind="lag"}', values: 1 1 0 1x10}
-      - {series: 'muster_fault{job="muster", instance="b", kind="corruption"}', values: 0x4 1x8}
-      - {series: 'muster_fault{job="muster", instance="c", kind="clock"}', values: 0x4 1x8}
+      - {series: 'muster_conditions{job="muster", instance="a", code="lag"}', values: 1 1 0 1x10}
+      - {series: 'muster_conditions{job="muster", instance="b", code="corruption"}', values: 0x4 1x8}
+      - {series: 'muster_conditions{job="muster", instance="c", code="clock"}', values: 0x4 1x8}
     promql_expr_test:
       - {expr: *firing, eval_time: 4m, exp_samples: [*no-leader]}
       - expr: *firing
@@ -181,8 +195,8 @@ tests:
   - name: checks that have stopped, and a disk that keeps needing repairs
     interval: 1m
     input_series:
-      - {series: 'muster_checks_overdue{job="muster", instance="a"}', values: 1x70}
-      - {series: 'muster_checks_overdue{job="muster", instance="b"}', values: 1x30 0x40}
+      - {series: 'muster_conditions{job="muster", instance="a", code="checks_overdue"}', values: 1x70}
+      - {series: 'muster_conditions{job="muster", instance="b", code="checks_overdue"}', values: 1x30 0x40}
       - {series: 'muster_recent_repairs{job="muster", instance="c"}', values: 2x30 3x40}
     promql_expr_test:
       - {expr: *firing, eval_time: 20m, exp_samples: [*no-leader]}
@@ -197,7 +211,7 @@ tests:
     interval: 1m
     input_series:
       - {series: 'muster_archive_lag_seconds{job="muster", instance="a"}', values: 1x5 60+60x5}
-      - {series: 'muster_archive_failing{job="muster", instance="a"}', values: 0x5 1x5}
+      - {series: 'muster_conditions{job="muster", instance="a", code="archive_failing"}', values: 0x5 1x5}
     promql_expr_test:
       - {expr: *firing, eval_time: 5m, exp_samples: [*no-leader]}
       - expr: *firing
@@ -210,7 +224,7 @@ tests:
   - name: a registry restarts, and is then lost
     interval: 1m
     input_series:
-      - {series: 'muster_warnings{job="muster", instance="a", kind="registry"}', values: 1 1 0x10 1x15}
+      - {series: 'muster_conditions{job="muster", instance="a", code="registry_unreachable"}', values: 1 1 0x10 1x15}
     promql_expr_test:
       - {expr: *firing, eval_time: 15m, exp_samples: [*no-leader]}
       - expr: *firing

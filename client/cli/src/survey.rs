@@ -131,8 +131,7 @@ pub(crate) async fn query_through_peer(client: &Client, evidence: &mut Evidence,
             evidence.nodes.remove(at);
             evidence.relayed.insert(member.id);
         }
-        let unasked = NodeView::unreachable(member.http, FailureKind::Other, "not asked".to_owned());
-        evidence.nodes.push(NodeView { status: Ok(status), ..unasked });
+        evidence.nodes.push(NodeView::with_status(member.http, status));
     }
 }
 

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::{Output, Stdio};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use muster_client::api::cluster::{Conditions, Disk, Security};
+use muster_client::api::cluster::{Disk, Security};
 use muster_client::api::integrity::Integrity;
 use muster_test_support::stand_in::{self, Action, StandIn, error, nobody, value};
 use tokio::io::AsyncWriteExt;
@@ -436,8 +436,8 @@ fn members(request: &stand_in::Request, http: &str, name: &str) -> Action {
             "last_log_index": 1, "committed_index": 1, "applied_index": 1, "revision": 1,
             "oldest_revision": 1,
             "voters": [replica(1), replica(2)], "learners": [], "failures_tolerated": 0,
-            "voter_failures_tolerated": 0, "health": [], "warnings": [], "time_ms": 1, "cluster_version": 1,
-            "holds_upgrade": false, "debug_build": false, "conditions": Conditions::default(),
+            "voter_failures_tolerated": 0, "health": [], "time_ms": 1, "cluster_version": 1,
+            "holds_upgrade": false, "debug_build": false, "conditions": [],
             "integrity": Integrity::default(), "security": Security::default(),
             "disk": Disk { free_bytes: 1 << 40, ..Disk::default() },
             "network": [{"id": two, "connected": true, "version": 1, "round_trip_ms": 1.0, "declined": false}]}),

@@ -27,6 +27,9 @@ pub struct ArchiveStatus {
     pub secrets: Vec<String>,
     /// What the node fails to do, worded to follow its name; `null` if the archive works.
     pub error: Option<String>,
+    /// `false` if this leader fails to write to the store, `true` if this follower has read from the store since the
+    /// leader fell behind, and otherwise `null`.
+    pub has_access: Option<bool>,
 }
 
 /// The response to `POST /cluster/archive/snapshot`.

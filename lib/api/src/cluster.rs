@@ -7,7 +7,7 @@ use uuid::Uuid;
 
 use crate::archive::ArchiveStatus;
 use crate::events::Restoration;
-use crate::health::{MemberHealth, Warning};
+use crate::health::{Code, Condition, MemberHealth};
 use crate::integrity::Integrity;
 
 /// Response to `GET /cluster/members`.
@@ -188,8 +188,6 @@ pub struct Status {
     pub no_leader_reason: Option<String>,
     /// For how many milliseconds this node has had no leader; `null` if it has one.
     pub no_leader_ms: Option<u64>,
-    /// Causes that the messages of this node describe, for programs.
-    pub conditions: Conditions,
     /// Index of the last entry in the log.
     pub last_log_index: u64,
     /// Index of the last entry that is known to be committed.
@@ -217,8 +215,8 @@ pub struct Status {
     pub voter_failures_tolerated: u32,
     /// The health of each replica and of each node that owns ring slots.
     pub health: Vec<MemberHealth>,
-    /// The lasting conditions that this node has noticed.
-    pub warnings: Vec<Warning>,
+    /// The conditions of this node.
+    pub conditions: Vec<Condition>,
     /// Disk metrics.
     pub disk: Disk,
     /// The state of the connection to each peer.
@@ -270,6 +268,11 @@ pub struct Security {
 }
 
 impl Status {
+    /// Returns whether the node reports a condition with this code.
+    pub fn has_condition(&self, code: &Code) -> bool {
+        self.conditions.iter().any(|condition| condition.code == *code)
+    }
+
     /// The health of a member, as this node sees it.
     pub fn health_of(&self, id: Uuid) -> Option<&MemberHealth> {
         self.health.iter().find(|member| member.id == id)
@@ -334,21 +337,6 @@ pub struct Disk {
     pub snapshot_needs_bytes: Option<u64>,
 }
 
-/// Problems that a node has noticed.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
-pub struct Conditions {
-    /// The node must not vote, because its disk was rolled back or has writes that the cluster lacks.
-    pub outdated_disk: bool,
-    /// The node sees too few voters for a quorum.
-    pub too_few_voters: bool,
-    /// A rollback has left no quorum of eligible voters that share one history.
-    pub needs_recovery: bool,
-    /// Another cluster has the same name.
-    pub name_conflict: bool,
-}
-
 /// The state of the connection from this node to a peer.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -368,6 +356,8 @@ pub struct Link {
     /// cluster with the same name.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub last_error: Option<String>,
+    /// For how many milliseconds connections to the peer have been failing; `null` if the last attempt has succeeded.
+    pub failing_ms: Option<u64>,
     /// Whether the peer responded, but one of the two nodes declined the connection.
     pub declined: bool,
 }

@@ -146,6 +146,8 @@ pub enum FailureKind {
     Credentials,
     /// Nothing listens on the address.
     ConnectionRefused,
+    /// The network has no route to the address.
+    NoRoute,
     /// The server did not respond in time.
     Timeout,
     /// A node of another cluster responded.

@@ -1,9 +1,12 @@
 //! `GET /livez`, `GET /readyz` and `GET /cluster/health`.
 
+mod condition;
+
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+pub use self::condition::{Code, Condition, Level};
 use crate::cluster::{Member, Status};
 
 /// The longest that a node with the default flags takes to respond to `/cluster/safe-to-stop`. It probes all other nodes
@@ -80,8 +83,9 @@ pub struct MemberHealth {
     pub lag_bytes: u64,
     /// How many milliseconds the member's clock is ahead of the majority's; `null` if the offset is unknown.
     pub clock_offset_ms: Option<i64>,
-    /// The member's faults. A member with a fault does not count toward the failures that the cluster can tolerate.
-    pub faults: Vec<Fault>,
+    /// The member's faults: `disk_full`, `corruption`, `lag` or `clock`, worded to follow its name. A member with a fault
+    /// does not count toward the failures that the cluster can tolerate.
+    pub faults: Vec<Condition>,
     /// Whether both keyspaces have a healthy quorum without the member. Confirm with `/cluster/safe-to-stop` before you
     /// stop the member.
     pub may_stop: bool,
@@ -139,7 +143,8 @@ impl LinkFault {
     pub fn advice(self) -> &'static str {
         match self {
             Self::LargePackets => "Check the MTU of both machines, and of any tunnel or overlay network between them.",
-            Self::Unreachable | Self::NewConnections | Self::Other => {
+            Self::Other => "Check whether one of the two machines is overloaded, and then the network between them.",
+            Self::Unreachable | Self::NewConnections => {
                 "Check the firewalls and the routes between them. Each node must reach the peer port of every other."
             }
         }
@@ -178,161 +183,6 @@ pub enum LeaderFaultKind {
     Other,
 }
 
-/// Something that is wrong with a running node.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
-pub struct Fault {
-    /// The kind of the fault.
-    pub kind: FaultKind,
-    /// A description of the fault, worded to follow the node's name, such as "has a full disk".
-    pub message: String,
-}
-
-/// The kind of a [`Fault`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[serde(rename_all = "snake_case")]
-#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
-pub enum FaultKind {
-    /// The node's disk is full, so the node refuses new values.
-    DiskFull,
-    /// One of the node's files is corrupt, truncated or missing, or its data differs from the other replicas.
-    Corruption,
-    /// The node is more than 5 s or 256 MiB behind the leader.
-    Lag,
-    /// The node's clock differs from the majority's by more than 5 s.
-    Clock,
-    /// A kind that a later release has added.
-    #[serde(other)]
-    Other,
-}
-
-impl FaultKind {
-    /// Returns the name of this variant, spelled as in JSON.
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::DiskFull => "disk_full",
-            Self::Corruption => "corruption",
-            Self::Lag => "lag",
-            Self::Clock => "clock",
-            Self::Other => "other",
-        }
-    }
-}
-
-/// A lasting condition that one node has noticed.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
-pub struct Warning {
-    /// What the warning is about.
-    pub kind: WarningKind,
-    /// The severity of the finding that `muster doctor` makes of it.
-    pub level: Level,
-    /// A human-readable description. "This node" means the node that reports it.
-    pub what: String,
-    /// What the operator should do; empty if there is no advice, or if `what` includes it.
-    pub advice: String,
-    /// For a budget, the user or the address that holds the most of it. Only root is told.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub client: Option<String>,
-}
-
-/// The kind of a [`Warning`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
-#[serde(rename_all = "snake_case")]
-pub enum WarningKind {
-    /// The node cannot register with one of its registries.
-    Registry,
-    /// A peer cannot reach the node at its advertised address.
-    Address,
-    /// The node cannot connect to a peer that runs, for example because that peer has another secret or cluster name.
-    Peer,
-    /// The node's cluster has a leader, and so has its successor, its predecessor, or another successor of that.
-    SplitBrain,
-    /// The node's link to a live member is broken. [`MemberHealth::broken_links`] has the details.
-    Link,
-    /// The node reaches a peer only over TCP.
-    Udp,
-    /// A background task keeps failing.
-    Task,
-    /// The node's flags or its machine are unsuitable.
-    Environment,
-    /// Clients have used up most of a budget, such as that for watches or for leases.
-    Budget,
-    /// A kind that a later release has added.
-    #[serde(other)]
-    Other,
-}
-
-impl WarningKind {
-    /// Returns the name of this variant, spelled as in JSON.
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Registry => "registry",
-            Self::Address => "address",
-            Self::Peer => "peer",
-            Self::SplitBrain => "split_brain",
-            Self::Link => "link",
-            Self::Udp => "udp",
-            Self::Task => "task",
-            Self::Environment => "environment",
-            Self::Budget => "budget",
-            Self::Other => "other",
-        }
-    }
-}
-
-impl Warning {
-    /// Creates a warning with the level [`Level::Warning`].
-    pub fn new(kind: WarningKind, what: impl ToString, advice: impl ToString) -> Self {
-        Self { kind, level: Level::Warning, what: what.to_string(), advice: advice.to_string(), client: None }
-    }
-}
-
-/// The severity of a finding, in ascending order.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[serde(rename_all = "lowercase")]
-#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
-pub enum Level {
-    /// Nothing is wrong.
-    Note,
-    /// The cluster works, but is degraded or at risk.
-    Warning,
-    /// Writes or reads fail.
-    Critical,
-}
-
-impl Level {
-    /// Returns the name of this variant, spelled as in JSON.
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Note => "note",
-            Self::Warning => "warning",
-            Self::Critical => "critical",
-        }
-    }
-}
-
-/// A fact about the cluster that an operator should know.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
-pub struct Finding {
-    /// The finding's severity.
-    pub level: Level,
-    /// A human-readable description of the finding.
-    pub what: String,
-    /// What the operator should do; empty if there is no advice.
-    pub advice: String,
-    /// Whether something could not be checked, so that it may work or fail. The level is then `warning`.
-    pub unchecked: bool,
-}
-
 /// The state of the cluster on which the findings are based.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -360,7 +210,7 @@ pub struct ClusterHealth {
     /// The cluster's name.
     pub cluster: String,
     /// The findings of `muster doctor`, the worst first.
-    pub findings: Vec<Finding>,
+    pub findings: Vec<Condition>,
     /// The state on which the findings are based.
     pub summary: HealthSummary,
     /// The current members of the cluster.

@@ -124,6 +124,11 @@ impl MetricsPage {
         if let Some(seconds) = read_process_cpu_seconds() {
             self.add_counter("process_cpu_seconds_total", "User and system processor time.", seconds);
         }
+        // The kernel derives its boot time from the wall clock, so a later reading could look like a restart.
+        static START_TIME: OnceLock<Option<f64>> = OnceLock::new();
+        if let Some(seconds) = *START_TIME.get_or_init(read_process_start_time) {
+            self.add_gauge("process_start_time_seconds", "Start of the process, since the Unix epoch.", seconds);
+        }
         if let Ok(open) = std::fs::read_dir("/proc/self/fd") {
             self.add_gauge("process_open_fds", "Open file descriptors.", open.count());
         }
@@ -202,13 +207,22 @@ fn read_resident_memory_bytes() -> Option<u64> {
 }
 
 fn read_process_cpu_seconds() -> Option<f64> {
+    Some(read_process_time(14)? + read_process_time(15)?)
+}
+
+fn read_process_start_time() -> Option<f64> {
+    let stat = std::fs::read_to_string("/proc/stat").ok()?;
+    let boot_time: f64 = stat.lines().find_map(|line| line.strip_prefix("btime "))?.parse().ok()?;
+    Some(boot_time + read_process_time(22)?)
+}
+
+/// Returns the seconds in a field of `/proc/self/stat`, by its number in proc(5).
+fn read_process_time(field: usize) -> Option<f64> {
     let stat = std::fs::read_to_string("/proc/self/stat").ok()?;
-    // In `/proc/self/stat`, the second field is the program's name in parentheses and may contain anything. The 14th
-    // and 15th fields are user and system time in ticks. Linux reports 100 ticks a second on every machine.
-    let mut fields = stat.rsplit_once(')')?.1.split_whitespace().skip(11);
-    let user: u64 = fields.next()?.parse().ok()?;
-    let system: u64 = fields.next()?.parse().ok()?;
-    Some((user + system) as f64 / 100.0)
+    // The second field is the program's name in parentheses, and may contain anything.
+    let ticks: u64 = stat.rsplit_once(')')?.1.split_whitespace().nth(field - 3)?.parse().ok()?;
+    // Linux reports 100 ticks a second on every machine.
+    Some(ticks as f64 / 100.0)
 }
 
 #[cfg(test)]
@@ -238,7 +252,12 @@ mod tests {
         let mut page = MetricsPage::default();
         page.add_process_metrics();
         let text = page.encode();
-        for name in ["process_resident_memory_bytes", "process_cpu_seconds_total", "process_open_fds"] {
+        for name in [
+            "process_resident_memory_bytes",
+            "process_cpu_seconds_total",
+            "process_start_time_seconds",
+            "process_open_fds",
+        ] {
             assert_eq!(text.contains(&format!("\n{name} ")), cfg!(target_os = "linux"), "{name} in {text}");
         }
     }

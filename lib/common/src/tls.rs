@@ -185,7 +185,7 @@ impl<T: Send + Sync + 'static> Reloading<T> {
                     format!("cannot watch {this:?} for changes, so they take effect only after a restart: {error}");
                 log::warn!(
                     event = "reload_failed", path:%, error:%;
-                    "{}", crate::warnings::keep(&path, crate::warnings::Severity::Warning, message)
+                    "{}", crate::warnings::keep(&path, muster_api::health::Code::RELOAD_FAILED.warning(message, ""))
                 );
             }
         }

@@ -11,25 +11,53 @@ use std::fmt::Display;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use muster_api::health::Condition;
+
+use crate::paths::with_given_paths;
+
 /// A task is reported once it has been failing for this long. Most errors pass sooner.
 const GRACE_PERIOD: Duration = Duration::from_secs(5);
 /// A failure is no longer reported after this long. On a quiet node, some tasks have no reason to run again.
 const MAX_FAILURE_AGE: Duration = Duration::from_secs(60);
 
-static WARNINGS: Mutex<Warnings> = Mutex::new(Warnings { permanent: BTreeMap::new(), failing_tasks: BTreeMap::new() });
+/// A fault that repeats counts as ended after this long without a repetition.
+const QUIET_PERIOD: Duration = Duration::from_secs(15 * 60);
+/// This many faults within a [`QUIET_PERIOD`] are no accident.
+const MIN_REPETITIONS: usize = 3;
+const MAX_RECORDED_REPETITIONS: usize = 100;
 
-/// How much a permanent warning matters.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Severity {
-    /// The operator may have a good reason for the condition.
-    Note,
-    /// The condition puts the node or its data at risk.
-    Warning,
-}
+static WARNINGS: Mutex<Warnings> = Mutex::new(Warnings { kept: BTreeMap::new(), failing_tasks: BTreeMap::new() });
 
 struct Warnings {
-    permanent: BTreeMap<String, (Severity, String)>,
+    /// The conditions by their keys, each with the time at which it ends.
+    kept: BTreeMap<String, (Condition, Option<Instant>)>,
     failing_tasks: BTreeMap<&'static str, Failures>,
+}
+
+/// The times at which a fault has occurred since the last quiet period, oldest first. The caller chooses the clock.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct RepeatedFault(pub Vec<Duration>);
+
+impl RepeatedFault {
+    /// Records that the fault has occurred.
+    pub fn record(&mut self, now: Duration) {
+        if self.time_until_quiet(now).is_none() {
+            self.0.clear();
+        }
+        self.0.drain(..self.0.len().saturating_sub(MAX_RECORDED_REPETITIONS - 1));
+        self.0.push(now);
+    }
+
+    /// Returns for how much longer the fault is reported unless it recurs, or `None` if it is rare or has ended.
+    pub fn remaining(&self, now: Duration) -> Option<Duration> {
+        let is_burst = |times: &[Duration]| times[MIN_REPETITIONS - 1].abs_diff(times[0]) <= QUIET_PERIOD;
+        self.time_until_quiet(now).filter(|_| self.0.windows(MIN_REPETITIONS).any(is_burst))
+    }
+
+    /// A clock that was set back must not prolong the warning, so a large step in either direction ends it.
+    fn time_until_quiet(&self, now: Duration) -> Option<Duration> {
+        QUIET_PERIOD.checked_sub(now.abs_diff(*self.0.last()?))
+    }
 }
 
 /// The failures of a task since its last success.
@@ -43,11 +71,18 @@ fn lock() -> MutexGuard<'static, Warnings> {
     WARNINGS.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Keeps a warning until the process exits, and returns `message` for the log. It replaces an earlier warning about
-/// the same `subject`.
-pub fn keep(subject: &str, severity: Severity, message: String) -> String {
-    lock().permanent.insert(subject.to_owned(), (severity, message.clone()));
-    message
+/// Keeps a condition until the process exits, and returns its description for the log. It replaces an earlier condition
+/// with the same `key`.
+pub fn keep(key: &str, condition: Condition) -> String {
+    keep_until(key, condition, None)
+}
+
+/// Like [`keep`], for a condition that may have an end.
+pub fn keep_until(key: &str, mut condition: Condition, end: Option<Instant>) -> String {
+    let what = with_given_paths(&condition.what).into_owned();
+    condition.what.clone_from(&what);
+    lock().kept.insert(key.to_owned(), (condition, end));
+    what
 }
 
 /// Records the result of a task that is repeated until it succeeds, and logs an error unless it is the same as last
@@ -69,9 +104,11 @@ pub fn track_task<T>(task: &'static str, result: &Result<T, impl Display>) {
     }
 }
 
-/// Returns the warnings that [`keep`] has recorded.
-pub fn permanent() -> Vec<(Severity, String)> {
-    lock().permanent.values().cloned().collect()
+/// Returns the conditions that [`keep`] has recorded, unless they have ended.
+pub fn kept() -> Vec<Condition> {
+    let warnings = lock();
+    let current = warnings.kept.values().filter(|(_, end)| end.is_none_or(|end| Instant::now() < end));
+    current.map(|(condition, _)| condition.clone()).collect()
 }
 
 /// Describes each task that has been failing for at least five seconds, and has failed in the last minute.
@@ -87,6 +124,24 @@ pub fn failing_tasks() -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn three_faults_in_a_quarter_of_an_hour_are_reported_until_a_quiet_one_has_passed() {
+        let minutes = |count: u64| Duration::from_secs(60 * count);
+        for (case, times, now, left) in [
+            ("two", &[0, 1][..], 1, None),
+            ("three", &[0, 1, 15], 20, Some(10)),
+            ("three that are far apart", &[0, 10, 20], 20, None),
+            ("a later one prolongs the warning", &[0, 1, 2, 16], 30, Some(1)),
+            ("it ends", &[0, 1, 2], 18, None),
+            ("the count starts over", &[0, 1, 2, 18], 18, None),
+            ("the clock was set back", &[100, 101, 102], 0, None),
+        ] {
+            let mut fault = RepeatedFault::default();
+            times.iter().for_each(|time| fault.record(minutes(*time)));
+            assert_eq!(fault.remaining(minutes(now)), left.map(minutes), "{case}");
+        }
+    }
 
     #[test]
     fn a_task_is_reported_after_its_grace_period_and_until_it_succeeds() {

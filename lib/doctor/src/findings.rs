@@ -1,6 +1,7 @@
 //! Turns the responses of nodes and registries into findings, most severe first.
 
 mod archive;
+mod causes;
 mod faults;
 mod integrity;
 mod leadership;
@@ -11,14 +12,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use muster_api::cluster::{Member, Members, Role, Status};
-use muster_api::health::{Check, FaultKind, Finding, HealthSummary, Level, Warning, WarningKind};
+use muster_api::health::{Check, Code, Condition, HealthSummary, Level};
 use muster_api::ring::{Ring, RingNode};
 use uuid::Uuid;
 
 use self::integrity::waiting_rebuilds;
 use self::leadership::{Leadership, has_lost_leader};
 use super::{Evidence, FENCED_ADVICE};
-use crate::views::{self, nodes_reachable_only_via_peers};
+use crate::views::{self, NodeView, nodes_reachable_only_via_peers};
 use crate::words::{describe_tombstones, format_age, format_count, format_short_id};
 
 /// A move of ring slots is reported as stuck after this long without progress. One step of a move usually takes less
@@ -32,16 +33,57 @@ const OUTAGE_MS: u64 = 5_000;
 const NO_TOLERANCE_SUFFIX: &str = "; no further failure is tolerated";
 const RETRY_ADVICE: &str = "The machine or the network may be slow. Run `muster doctor` with a longer --timeout.";
 
+/// The conditions of nodes that a check combines with other evidence, instead of repeating them.
+const COVERED_BY_CHECKS: [Code; 7] = [
+    Code::TOO_FEW_VOTERS,
+    Code::OUTDATED_DISK,
+    Code::NEEDS_RECOVERY,
+    Code::WRONG_ADDRESS,
+    Code::PACKET_LOSS,
+    Code::LINK_BROKEN,
+    Code::LINK_FLAPPING,
+];
+
 /// Returns the findings, the worst first.
 ///
 /// Each root cause is reported only once: the checks run from causes to consequences, and skip the members that an
 /// earlier finding explains. Findings of the same severity stay in that order.
-pub fn diagnose(evidence: &Evidence) -> Vec<Finding> {
+pub fn diagnose(evidence: &Evidence) -> Vec<Condition> {
     examine(evidence).0
 }
 
+/// Returns the conditions of one node that follow from the other fields of its status. They have the codes that
+/// [`diagnose`] would use, and none is left out because it follows from another.
+pub fn diagnose_node(status: &Status) -> Vec<Condition> {
+    let mut own = status.clone();
+    own.health.retain(|member| member.id == status.id);
+    let evidence = &Evidence { nodes: vec![NodeView::with_status(String::new(), own)], ..Evidence::default() };
+    let mut report = Report::new(evidence);
+    if status.leader == Some(status.id) {
+        report.leadership = Leadership::Held(status.id);
+        report.check_leader_fault();
+    } else if status.cluster_id.is_some() && has_lost_leader(status) {
+        report.add(Code::NO_LEADER.warning("has no leader", "`muster doctor` names the cause."));
+    }
+    // These two checks both see a full disk.
+    report.check_full_or_stalled_disks(evidence);
+    report.check_faults(evidence);
+    for check in [
+        Report::check_lag,
+        Report::check_slow_or_nearly_full_disks,
+        Report::check_scrubs_and_repairs,
+        Report::check_archive,
+        Report::check_security,
+    ] {
+        report.explained.clear();
+        check(&mut report, evidence);
+    }
+    let own = report.findings.into_iter().filter(|finding| Code::OF_NODES.contains(&finding.code));
+    own.map(|finding| finding.about(&status.name)).collect()
+}
+
 /// Like [`diagnose`], and also returns the state of the cluster on which the findings are based.
-pub fn examine(evidence: &Evidence) -> (Vec<Finding>, HealthSummary) {
+pub fn examine(evidence: &Evidence) -> (Vec<Condition>, HealthSummary) {
     let mut report = Report::new(evidence);
     // The other findings about a replaced cluster would only advise how to revive it.
     if report.check_replaced_cluster(evidence) {
@@ -52,15 +94,19 @@ pub fn examine(evidence: &Evidence) -> (Vec<Finding>, HealthSummary) {
     report.check_cluster_ids(evidence);
     report.check_leadership(evidence);
     report.check_leader_fault();
+    report.check_advertised_addresses(evidence);
     report.check_assembly(evidence);
+    report.check_cut_off_zones(evidence);
+    report.check_packet_loss(evidence);
     report.check_waiting_rebuilds(evidence);
     report.check_starting_nodes(evidence);
-    report.check_node_warnings(evidence);
+    report.check_node_conditions(evidence);
     report.check_ring_outage(evidence);
     report.check_unreachable_nodes(evidence);
     report.check_full_or_stalled_disks(evidence);
     report.check_faults(evidence);
     report.check_broken_links(evidence);
+    report.check_flapping_links(evidence);
     report.check_peer_connections(evidence);
     report.check_lag(evidence);
     report.check_gossip_disagreements(evidence);
@@ -83,7 +129,7 @@ pub fn examine(evidence: &Evidence) -> (Vec<Finding>, HealthSummary) {
 }
 
 struct Report<'a> {
-    findings: Vec<Finding>,
+    findings: Vec<Condition>,
     /// The status of the leader, or of the most up-to-date node if there is no leader. This status has the latest voter
     /// set.
     best: Option<&'a Status>,
@@ -120,7 +166,7 @@ impl<'a> Report<'a> {
         for member in lists.into_iter().flat_map(|list| &list.members) {
             members.entry(member.id).or_insert_with(|| member.clone());
         }
-        let is_old = |status: &&Status| status.leader.is_none() && status.conditions.outdated_disk;
+        let is_old = |status: &&Status| status.leader.is_none() && status.has_condition(&Code::OUTDATED_DISK);
         let mut report = Self {
             findings: Vec::new(),
             best,
@@ -156,31 +202,38 @@ impl<'a> Report<'a> {
         }
     }
 
-    fn add_finding(&mut self, level: Level, what: impl Into<String>, advice: impl Into<String>) {
-        self.findings.push(Finding { level, what: what.into(), advice: advice.into(), unchecked: false });
+    fn add(&mut self, finding: Condition) {
+        self.findings.push(finding);
+    }
+
+    fn has_found(&self, code: &Code) -> bool {
+        self.findings.iter().any(|finding| finding.code == *code)
     }
 
     /// Adds a finding about missing evidence. `what` completes the words "could not check".
-    fn add_unchecked(&mut self, what: &str, advice: &str) {
-        let what = format!("could not check {what}");
-        self.findings.push(Finding { level: Level::Warning, what, advice: advice.to_owned(), unchecked: true });
+    fn add_unchecked(&mut self, subject: &str, what: &str, advice: &str) {
+        self.add(Code::UNCHECKED.warning(format!("could not check {what}"), advice).about(subject));
     }
 
     /// Adds a finding about the unhealthy member `id`, so that later checks skip that member. If the cluster cannot
     /// tolerate another failure, the message says so.
-    fn add_member_finding(&mut self, id: Uuid, level: Level, mut what: String, advice: impl Into<String>) {
-        if self.no_leader.is_none() && self.best.is_some_and(|best| self.tolerates_no_failure(best)) {
-            what += NO_TOLERANCE_SUFFIX;
-            self.has_reported_no_tolerance = true;
-        }
-        self.explained.insert(id);
-        self.add_finding(level, what, advice);
+    fn add_for_member(&mut self, id: Uuid, finding: Condition) {
+        self.add_for_members(&[id], finding.about(self.member_name(id)));
     }
 
-    /// Adds a warning about the member `id`, unless an earlier finding already explains that member's problems.
-    fn warn_unless_explained(&mut self, id: Uuid, what: String, advice: &str) {
+    fn add_for_members(&mut self, ids: &[Uuid], mut finding: Condition) {
+        if self.no_leader.is_none() && self.best.is_some_and(|best| self.tolerates_no_failure(best)) {
+            finding.what += NO_TOLERANCE_SUFFIX;
+            self.has_reported_no_tolerance = true;
+        }
+        self.explained.extend(ids);
+        self.add(finding);
+    }
+
+    /// Adds a finding about the member `id`, unless an earlier finding already explains that member's problems.
+    fn add_unless_explained(&mut self, id: Uuid, finding: Condition) {
         if self.explained.insert(id) {
-            self.add_finding(Level::Warning, what, advice);
+            self.add(finding.about(self.member_name(id)));
         }
     }
 
@@ -208,7 +261,8 @@ impl<'a> Report<'a> {
     fn find_name(&self, id: Uuid) -> Option<&String> {
         let members = self.members.iter().map(|member| (member.id, &member.name));
         let replicas = self.best.into_iter().flat_map(|best| best.voters.iter().chain(&best.learners));
-        let mut names = members.chain(replicas.map(|replica| (replica.id, &replica.name)));
+        let own = self.best.map(|best| (best.id, &best.name));
+        let mut names = members.chain(replicas.map(|replica| (replica.id, &replica.name))).chain(own);
         names.find(|(named, name)| *named == id && !name.is_empty()).map(|(_, name)| name)
     }
 
@@ -238,14 +292,17 @@ impl<'a> Report<'a> {
             node_statuses(evidence).partition(|it| it.replaced_by.is_some());
         let names = |nodes: &[&Status]| Vec::from_iter(nodes.iter().map(|status| status.name.as_str())).join(", ");
         let what = format!("cluster {successor} has replaced this cluster, and has fenced {}", names(&fenced));
-        self.add_finding(Level::Critical, what, FENCED_ADVICE);
+        self.add(Code::FENCED.critical(what, FENCED_ADVICE).about(names(&fenced)));
         let leader = others.iter().find_map(|status| status.leader);
         self.leadership = leader.map_or(Leadership::Lost, Leadership::Held);
         if !others.is_empty() {
-            let danger = if leader.is_some() { "split brain: this cluster still has a leader, because " } else { "" };
+            let (code, danger) = match leader {
+                Some(_) => (Code::SPLIT_BRAIN, "split brain: this cluster still has a leader, because "),
+                None => (Code::FENCED, ""),
+            };
             let what = format!("{danger}the takeover has not reached {}", names(&others));
             let advice = "Stop those nodes, or let them reach the successor through --join or a registry.";
-            self.add_finding(Level::Critical, what, advice);
+            self.add(code.critical(what, advice).about(names(&others)));
         }
         true
     }
@@ -270,8 +327,7 @@ impl<'a> Report<'a> {
         }
         if clusters.len() > 1 {
             let sides: Vec<String> = clusters.iter().map(|(id, nodes)| describe_cluster(*id, nodes)).collect();
-            self.add_finding(
-                Level::Critical,
+            self.add(Code::SEVERAL_CLUSTERS.critical(
                 format!(
                     "the endpoints and registries lead to several clusters, which never merge: {}",
                     sides.join("; ")
@@ -279,9 +335,7 @@ impl<'a> Report<'a> {
                 "Delete nothing. If each cluster is wanted, correct --endpoint or --registry-address. If they were \
                  meant to be one, the cluster that looks broken may have the only copy of the data: save each with \
                  `muster backup --stale --endpoint NODE FILE`, and see docs/operations/identity.md.",
-            );
-        } else {
-            self.check_for_clusters_with_same_name(evidence);
+            ));
         }
         if !waiting.is_empty() {
             let verb = if waiting.len() == 1 { "is" } else { "are" };
@@ -289,34 +343,23 @@ impl<'a> Report<'a> {
             let advice =
                 new.find_map(|status| Some(format!("{} says: {}", status.name, status.no_leader_reason.as_ref()?)));
             let advice = advice.unwrap_or_default();
-            self.add_finding(Level::Critical, format!("{} {verb} in no cluster yet", waiting.join(", ")), advice);
-        }
-    }
-
-    /// Reports other clusters with the same name. A node that discovers such a cluster through a registry
-    /// stays ready, but mentions the conflict in `/readyz`.
-    fn check_for_clusters_with_same_name(&mut self, evidence: &Evidence) {
-        let mut reporters: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-        for node in &evidence.nodes {
-            let Ok(status) = &node.status else { continue };
-            let Some(health) = &node.health else { continue };
-            let check = health.checks.get("cluster").filter(|check| check.ok);
-            if let Some(check) = check.filter(|_| status.conditions.name_conflict) {
-                reporters.entry(&check.message).or_default().push(&status.name);
-            }
-        }
-        for (message, names) in reporters {
-            let what = format!("two clusters have the same name, according to {}: {message}", names.join(", "));
-            self.add_finding(Level::Critical, what, "");
+            self.add(
+                Code::NOT_JOINED
+                    .critical(format!("{} {verb} in no cluster yet", waiting.join(", ")), advice)
+                    .about(waiting.join(", ")),
+            );
         }
     }
 
     fn check_assembly(&mut self, evidence: &Evidence) {
         let Some(why) = self.best.and_then(|best| best.assembling.as_ref()) else { return };
         self.explained.extend(node_statuses(evidence).map(|status| status.id));
-        let advice =
-            "Start the missing nodes. To go on without them, restart the nodes with a lower --bootstrap-expect.";
-        self.add_finding(Level::Critical, why, advice);
+        let advice = if self.has_found(&Code::WRONG_ADDRESS) {
+            "Correct the address first."
+        } else {
+            "Start the missing nodes. To go on without them, restart the nodes with a lower --bootstrap-expect."
+        };
+        self.add(Code::ASSEMBLING.critical(why, advice));
     }
 
     fn check_failure_tolerance(&mut self, evidence: &Evidence) {
@@ -334,31 +377,27 @@ impl<'a> Report<'a> {
             self.has_reported_no_tolerance || self.findings.iter().any(|finding| finding.level == Level::Critical);
         match (voters, self.tolerated_voter_failures(best)) {
             (0, _) => {}
-            (1, _) => self.add_finding(
-                Level::Note,
+            (1, _) => self.add(Code::FAILURE_TOLERANCE.note(
                 "there is only one voter: if it stops, writes stop, and its disk holds the only copy",
                 "Start two more nodes to tolerate one failure.",
-            ),
+            )),
             (_, 0) if is_explained => {}
-            (_, 0) => self.add_finding(
-                Level::Warning,
+            (_, 0) => self.add(Code::NO_FAILURE_TOLERATED.warning(
                 format!("no failure is tolerated now: {up} of {voters} voters {verb} up"),
                 self.advice_for_no_tolerance(best),
-            ),
-            (_, _) if best.failures_tolerated == 0 && !is_explained => self.add_finding(
-                Level::Warning,
+            )),
+            (_, _) if best.failures_tolerated == 0 && !is_explained => self.add(Code::NO_FAILURE_TOLERATED.warning(
                 "the ring tolerates no failure now: some slots lack a third healthy copy",
                 "Stop no node until `muster wait safe-to-stop` succeeds.",
-            ),
+            )),
             (_, spare) => {
                 let ring = match best.failures_tolerated as usize {
                     both if both < spare => format!(", but the ring tolerates {both}"),
                     _ => String::new(),
                 };
-                self.add_finding(
-                    Level::Note,
-                    format!("{up} of {voters} voters are up; {spare} of them may fail now{ring}"),
-                    "",
+                self.add(
+                    Code::FAILURE_TOLERANCE
+                        .note(format!("{up} of {voters} voters are up; {spare} of them may fail now{ring}"), ""),
                 );
             }
         }
@@ -410,11 +449,21 @@ impl<'a> Report<'a> {
             ),
         };
         if !needed.is_empty() {
-            self.add_finding(level, format!("writes stop if one of these zones fails: {}", needed.join(", ")), advice);
+            let subject =
+                Vec::from_iter(zones.iter().filter(|zone| !spare.contains(zone)).map(|zone| zone.as_str())).join(", ");
+            self.add(
+                Code::ZONE_NEEDED
+                    .at(level, format!("writes stop if one of these zones fails: {}", needed.join(", ")), advice)
+                    .about(subject),
+            );
         }
         // With a broken link, the remaining nodes may be too few although all of them are up.
         if !spare.is_empty() && self.cut_links.is_empty() {
-            self.add_finding(Level::Note, format!("any one of these zones may fail now: {}", spare.join(", ")), "");
+            self.add(
+                Code::FAILURE_TOLERANCE
+                    .note(format!("any one of these zones may fail now: {}", spare.join(", ")), "")
+                    .about(spare.join(", ")),
+            );
         }
     }
 
@@ -437,16 +486,16 @@ impl<'a> Report<'a> {
         let in_doubt = self.member_names(running.iter().map(|owner| &owner.id).filter(is_in_doubt));
         if !in_doubt.is_empty() {
             let what = format!("the ring: a node gets no timely response from {in_doubt}, which may be running");
-            return self.add_unchecked(&what, RETRY_ADVICE);
+            return self.add_unchecked("", &what, RETRY_ADVICE);
         }
         self.explained.extend(down.iter().map(|owner| owner.id));
-        let lags = |id| views::member_faults(&evidence.nodes, id).iter().any(|fault| fault.kind == FaultKind::Lag);
+        let lags = |id| views::member_faults(&evidence.nodes, id).iter().any(|fault| fault.code == Code::LAG);
         running.extend(ring.nodes.iter().filter(|node| node.alive && node.slots + node.filling > 0 && lags(node.id)));
         let causes = [describe_owners(&down, "down"), describe_owners(&running, "running but cannot serve them yet")];
         let cause = match causes {
             [Some(down), Some(running)] => format!("{down}, and {running}"),
             [Some(cause), None] | [None, Some(cause)] => cause,
-            [None, None] => return self.add_unchecked("the ring: some owners are catching up", RETRY_ADVICE),
+            [None, None] => return self.add_unchecked("", "the ring: some owners are catching up", RETRY_ADVICE),
         };
         let advice = match down.len() {
             0 => "See the findings about these nodes, and stop no other node.".to_owned(),
@@ -460,10 +509,9 @@ impl<'a> Report<'a> {
                 }
             ),
         };
-        self.add_finding(
-            Level::Critical,
-            format!("{slots}, because {cause}: most requests for their keys fail"),
-            advice,
+        self.add(
+            Code::RING_UNAVAILABLE
+                .critical(format!("{slots}, because {cause}: most requests for their keys fail"), advice),
         );
     }
 
@@ -483,10 +531,9 @@ impl<'a> Report<'a> {
                     format_count(owner.slots, "slot", "slots")
                 );
                 self.has_reported_no_tolerance |= !self.explained.contains(&owner.id);
-                self.warn_unless_explained(
+                self.add_unless_explained(
                     owner.id,
-                    what,
-                    "Stop no other node until `muster wait safe-to-stop` succeeds.",
+                    Code::NODE_DOWN.warning(what, "Stop no other node until `muster wait safe-to-stop` succeeds."),
                 );
             }
         }
@@ -496,9 +543,9 @@ impl<'a> Report<'a> {
                 let what = format!("{slots} still to move, but none has moved for {} min", ring.unchanged_ms / 60_000);
                 let advice = "A move needs a leader, the new owners, and a majority of the old owners. If these \
                     nodes are up, check their logs for errors.";
-                self.add_finding(Level::Warning, what, advice);
+                self.add(Code::RING_MOVING.warning(what, advice));
             }
-            slots => self.add_finding(Level::Note, format!("{slots} still to move"), ""),
+            slots => self.add(Code::RING_MOVING.note(format!("{slots} still to move"), "")),
         }
         if let Some(kept) = ring.kept_deletes.as_ref().filter(|kept| kept.oldest_ms > OLD_TOMBSTONE_MS) {
             let advice = "Each deleted key takes some space until all nodes have received the delete. Start the nodes \
@@ -507,30 +554,37 @@ impl<'a> Report<'a> {
             // After a long sleep or shutdown, all tombstones are old until the nodes have compared their data again.
             let is_blocked = ring.moving + ring.waiting > 0 || ring.nodes.iter().any(|node| !node.alive);
             let (level, advice) = if is_blocked { (Level::Warning, advice) } else { (Level::Note, "") };
-            self.add_finding(level, format!("in the ring, {}", describe_tombstones(kept)), advice);
+            self.add(Code::OLD_TOMBSTONES.at(level, format!("in the ring, {}", describe_tombstones(kept)), advice));
         }
     }
 
-    /// Reports the lasting conditions that the nodes have noticed themselves, each with all nodes that report it.
-    fn check_node_warnings(&mut self, evidence: &Evidence) {
-        let mut reporters: Vec<(&Warning, BTreeSet<&str>)> = Vec::new();
+    /// Reports the conditions of the nodes that no other check covers, including those with unknown codes. Each comes
+    /// once, with all nodes that report it.
+    fn check_node_conditions(&mut self, evidence: &Evidence) {
+        let mut covered = Vec::from(COVERED_BY_CHECKS);
+        // `check_registries` reports a registry that the doctor cannot reach either.
+        if !evidence.registries.is_empty() && evidence.registries.iter().all(|view| view.response.is_err()) {
+            covered.push(Code::REGISTRY_UNREACHABLE);
+        }
+        covered.extend(self.has_found(&Code::SEVERAL_CLUSTERS).then_some(Code::NAME_CONFLICT));
+        let mut reporters: Vec<(Condition, BTreeSet<&str>)> = Vec::new();
         for status in node_statuses(evidence) {
-            // `check_broken_links` combines the reports from both ends of a link.
-            for warning in status.warnings.iter().filter(|warning| warning.kind != WarningKind::Link) {
-                match reporters.iter_mut().find(|(known, _)| *known == warning) {
+            let derived = Vec::from_iter(diagnose_node(status).into_iter().map(|condition| condition.code));
+            for condition in
+                status.conditions.iter().filter(|it| !covered.contains(&it.code) && !derived.contains(&it.code))
+            {
+                let condition = condition.clone().about("");
+                match reporters.iter_mut().find(|(known, _)| *known == condition) {
                     Some((_, names)) => drop(names.insert(&status.name)),
-                    None => reporters.push((warning, [&*status.name].into())),
+                    None => reporters.push((condition, [&*status.name].into())),
                 }
             }
         }
-        // `check_registries` reports a registry that the doctor cannot reach either.
-        let has_lost_all_registries =
-            !evidence.registries.is_empty() && evidence.registries.iter().all(|view| view.response.is_err());
-        for (Warning { kind, level, what, advice, client }, names) in reporters {
-            if *kind != WarningKind::Registry || !has_lost_all_registries {
-                let client = client.as_ref().map_or_else(String::new, |client| format!("; {client} holds the most"));
-                self.add_finding(*level, format!("{}: {what}{client}", Vec::from_iter(names).join(", ")), advice);
-            }
+        for (condition, names) in reporters {
+            let subject = Vec::from_iter(names).join(", ");
+            let client =
+                condition.client.as_ref().map_or_else(String::new, |client| format!("; {client} holds the most"));
+            self.add(Condition { what: format!("{subject}: {}{client}", condition.what), subject, ..condition });
         }
     }
 
@@ -543,7 +597,10 @@ impl<'a> Report<'a> {
                     && status.health_of(status.id).is_some_and(|health| !health.ready)
                 {
                     let what = format!("{} is not ready", self.name_and_id(status.id));
-                    self.warn_unless_explained(status.id, what, "Run `muster status ready` on its machine.");
+                    self.add_unless_explained(
+                        status.id,
+                        Code::NODE_UNREADY.warning(what, "Run `muster status ready` on its machine."),
+                    );
                 }
                 continue;
             };
@@ -569,14 +626,17 @@ impl<'a> Report<'a> {
                 // Skip a new node that is unready only because it is still taking over from nodes that are down.
                 // Earlier findings already report the nodes that are down.
                 Ok(_) if is_taking_over && self.explained.iter().any(|id| !self.is_up(*id)) => {}
-                Ok(status) => self.warn_unless_explained(
+                Ok(status) => self.add_unless_explained(
                     status.id,
-                    format!("{} is not ready: {failed}", self.name_and_id(status.id)),
-                    "",
+                    Code::NODE_UNREADY.warning(format!("{} is not ready: {failed}", self.name_and_id(status.id)), ""),
                 ),
                 // `check_starting_nodes` has already reported this node.
                 Err(_) if health.checks.contains_key(network::STARTUP_CHECK) => {}
-                Err(_) => self.add_finding(Level::Warning, format!("{} is not ready: {failed}", node.address), ""),
+                Err(_) => self.add(
+                    Code::NODE_UNREADY
+                        .warning(format!("{} is not ready: {failed}", node.address), "")
+                        .about(&node.address),
+                ),
             }
         }
     }
@@ -589,17 +649,16 @@ impl<'a> Report<'a> {
         if versions.len() > 1 {
             let sides = versions.iter().map(|(version, names)| format!("{version} on {}", names.join(", ")));
             let what = format!("the nodes run different versions: {}", sides.collect::<Vec<_>>().join("; "));
-            self.add_finding(
-                Level::Note,
-                what,
-                "This is expected during a rolling upgrade. Upgrade the remaining nodes.",
+            self.add(
+                Code::MIXED_VERSIONS
+                    .note(what, "This is expected during a rolling upgrade. Upgrade the remaining nodes."),
             );
         }
         if node_statuses(evidence).any(|status| status.holds_upgrade) {
             let what = "the upgrade is held by --hold-version, so the features of the new release are off";
             let advice =
                 "Run `muster cluster finalize-upgrade` to commit to the new release, or roll back to the previous one.";
-            self.add_finding(Level::Note, what, advice);
+            self.add(Code::UPGRADE_HELD.note(what, advice));
         }
     }
 
@@ -608,12 +667,12 @@ impl<'a> Report<'a> {
         for learner in leader.iter().flat_map(|leader| &leader.learners) {
             let name = self.member_name(learner.id);
             match (learner.snapshot_percent, learner.lag) {
-                (Some(percent), _) => {
-                    self.add_finding(Level::Note, format!("{name} is receiving a snapshot: {percent} %"), "")
-                }
+                (Some(percent), _) => self.add(
+                    Code::CATCHING_UP.note(format!("{name} is receiving a snapshot: {percent} %"), "").about(&name),
+                ),
                 (None, Some(lag)) if lag > 0 && !self.explained.contains(&learner.id) => {
                     let lag = format_count(lag as usize, "entry", "entries");
-                    self.add_finding(Level::Note, format!("{name} is catching up: {lag} behind"), "");
+                    self.add(Code::CATCHING_UP.note(format!("{name} is catching up: {lag} behind"), "").about(&name));
                 }
                 _ => {}
             }
@@ -631,7 +690,7 @@ impl<'a> Report<'a> {
                     let what = format!("the registry {} does not respond: {why}", view.address);
                     let advice =
                         "A running cluster needs no registry, but new nodes need a registry or --join to find peers.";
-                    self.add_finding(Level::Warning, what, advice);
+                    self.add(Code::REGISTRY_UNREACHABLE.warning(what, advice).about(&view.address));
                     continue;
                 }
             };
@@ -641,7 +700,7 @@ impl<'a> Report<'a> {
                 let what = format!("nodes of different clusters ({seen}) register at {} under one name", view.address);
                 let advice = "`muster status registry` shows which nodes belong together. Give each cluster a registry of its \
                     own. If a node has joined the wrong cluster, see docs/operations/identity.md.";
-                self.add_finding(Level::Critical, what, advice);
+                self.add(Code::SEVERAL_CLUSTERS.critical(what, advice).about(&view.address));
             }
             if let Some(record) = &cluster.record
                 && !ids.is_empty()
@@ -666,7 +725,7 @@ impl<'a> Report<'a> {
                      -r {} --cluster {:?} {}`.",
                     view.address, cluster.name, record.cluster_id
                 );
-                self.add_finding(Level::Warning, what, advice);
+                self.add(Code::REGISTRY_MISMATCH.warning(what, advice).about(&view.address));
             }
         }
     }

@@ -15,7 +15,7 @@ pub mod words;
 
 use std::collections::BTreeSet;
 
-pub use findings::{diagnose, examine};
+pub use findings::{diagnose, diagnose_node, examine};
 use uuid::Uuid;
 use views::{NodeView, RegistryView};
 

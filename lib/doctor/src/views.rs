@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use muster_api::FailureKind;
 use muster_api::cluster::{Member, MemberState, Members, Role, Status};
-use muster_api::health::{Fault, Health};
+use muster_api::health::{Condition, Health};
 use muster_api::registry::{Cluster, Node};
 use muster_api::ring::Ring;
 use serde::{Deserialize, Serialize};
@@ -74,6 +74,11 @@ impl NodeView {
         }
     }
 
+    /// Creates the view of a node of which only the status is known.
+    pub fn with_status(address: String, status: Status) -> Self {
+        Self { status: Ok(status), ..Self::unreachable(address, FailureKind::Other, "not asked".to_owned()) }
+    }
+
     /// Returns the cluster of the node, if it has responded and has a cluster.
     pub fn cluster_id(&self) -> Option<Uuid> {
         self.status.as_ref().ok()?.cluster_id
@@ -121,16 +126,16 @@ pub fn nodes_reachable_only_via_peers(views: &[NodeView]) -> BTreeSet<Uuid> {
     up
 }
 
-/// Returns the faults of the member `id`, one of each kind. The member's own report takes precedence. Other nodes'
+/// Returns the faults of the member `id`, one with each code. The member's own report takes precedence. Other nodes'
 /// reports are included as well, because the leader may notice a member's lag before the member does.
-pub fn member_faults(views: &[NodeView], id: Uuid) -> Vec<&Fault> {
+pub fn member_faults(views: &[NodeView], id: Uuid) -> Vec<&Condition> {
     let statuses = || views.iter().filter_map(|view| view.status.as_ref().ok());
     let own = statuses().filter(|status| status.id == id);
     let others = statuses().filter(|status| status.id != id);
-    let mut faults: Vec<&Fault> =
+    let mut faults: Vec<&Condition> =
         own.chain(others).filter_map(|status| status.health_of(id)).flat_map(|health| &health.faults).collect();
-    faults.sort_by_key(|fault| fault.kind);
-    faults.dedup_by_key(|fault| fault.kind);
+    faults.sort_by_key(|fault| fault.code.clone());
+    faults.dedup_by_key(|fault| fault.code.clone());
     faults
 }
 

@@ -48,3 +48,10 @@ fn profile_dir() -> PathBuf {
     let dir = test.parent().expect("a file has a directory");
     if dir.ends_with("deps") { dir.parent().expect("deps has a parent").to_owned() } else { dir.to_owned() }
 }
+
+/// Path of another project's program, which `testing/e2e/programs/install` installs as a part of `package`.
+pub fn third_party(package: &str, name: &str) -> PathBuf {
+    let path = PathBuf::from(format!("{}/../../target/programs/bin/{name}", env!("CARGO_MANIFEST_DIR")));
+    assert!(path.exists(), "{name} is missing: run `testing/e2e/programs/install {package}`");
+    path
+}

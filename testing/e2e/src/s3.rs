@@ -2,11 +2,10 @@
 
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
-use std::path::PathBuf;
 
 use crate::cli::system;
 use crate::cluster::{SOON, own_loopback};
-use crate::{Process, TestDir, eventually};
+use crate::{Process, TestDir, binaries, eventually};
 
 /// The archive in a server's only bucket.
 pub const URL: &str = "s3://backups/muster";
@@ -58,7 +57,7 @@ impl S3Server {
             format!("--certs-dir={root}/certs"),
             format!("{root}/data"),
         ];
-        let process = Process::new("minio", program("minio"), args)
+        let process = Process::new("minio", binaries::third_party("s3", "minio"), args)
             .with_env("MINIO_ROOT_USER", KEY_ID)
             .with_env("MINIO_ROOT_PASSWORD", SECRET)
             .with_env("MINIO_BROWSER", "off")
@@ -77,7 +76,7 @@ impl S3Server {
              [s3_api]\ns3_region = 'us-east-1'\napi_bind_addr = '{ip}:3900'\n"
         );
         fs::write(&config, text).unwrap();
-        let program = program("garage");
+        let program = binaries::third_party("s3", "garage");
         let process = Process::new("garage", program.clone(), ["-c", &config, "server"].map(str::to_owned));
         let this = Self::start(process, (ip, 3900).into(), dir).await;
         let garage = async |command: &str| {
@@ -108,10 +107,4 @@ impl S3Server {
         eventually("the S3 server listens", SOON, async || TcpStream::connect(address).ok()).await;
         Self { process, address, dir }
     }
-}
-
-fn program(name: &str) -> PathBuf {
-    let path = PathBuf::from(format!("{}/../../target/programs/bin/{name}", env!("CARGO_MANIFEST_DIR")));
-    assert!(path.exists(), "{name} is missing: run `testing/e2e/programs/install s3`");
-    path
 }

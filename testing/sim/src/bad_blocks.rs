@@ -37,7 +37,7 @@ pub(crate) fn check_healed(cluster: &Cluster, fault: &ActiveFault, began: Millis
     let node = fault.on[0];
     let status = cluster.inspect_parts(node, |parts| parts.status()).ok_or("the node is not running")?;
     let mut faults = status.health.iter().flat_map(|member| &member.faults);
-    let is_corrupt = faults.any(|fault| fault.kind.name() == "corruption");
+    let is_corrupt = faults.any(|fault| fault.code.as_str() == "corruption");
     let integrity = status.integrity;
     // The health of the nodes is a few seconds old.
     let has_scrubbed = integrity.scrub_age_ms.is_some_and(|age| age > 2_000 && began + age < muster_sim_runtime::now());

@@ -532,7 +532,7 @@ impl Run {
                     .health
                     .iter()
                     .flat_map(|member| &member.faults)
-                    .any(|fault| fault.kind.name() == "corruption");
+                    .any(|fault| fault.code.as_str() == "corruption");
                 let integrity = status.integrity;
                 let is_recent = [integrity.scrub_age_ms, integrity.comparison_age_ms]
                     .iter()

@@ -8,7 +8,7 @@
 //! 4. If `safe-to-stop` passes for a node, writes continue after that node is killed.
 
 use muster_api::FailureKind;
-use muster_api::health::{Finding, Level};
+use muster_api::health::{Condition, Level};
 use muster_doctor::Evidence;
 use muster_doctor::views::NodeView;
 use muster_sim_runtime::{Millis, now};
@@ -153,7 +153,7 @@ fn write_everywhere(cluster: &mut Cluster, bytes: usize) -> Vec<Outcome> {
 }
 
 /// Returns the findings of a `doctor` that reaches the client ports of all nodes.
-fn run_doctor(cluster: &Cluster) -> Vec<Finding> {
+fn run_doctor(cluster: &Cluster) -> Vec<Condition> {
     let mut evidence = Evidence::default();
     for node in 0..cluster.count() {
         let Some((status, members)) = cluster.inspect_parts(node, |it| (it.status(), it.members())) else { continue };

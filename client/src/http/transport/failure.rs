@@ -74,6 +74,7 @@ impl Step {
             Some(io::ErrorKind::ConnectionRefused) if self < Self::Send => {
                 return SendError::new(FailureKind::ConnectionRefused, true, message);
             }
+            Some(io::ErrorKind::HostUnreachable | io::ErrorKind::NetworkUnreachable) => FailureKind::NoRoute,
             _ if cause.is::<rustls::Error>() => FailureKind::Credentials,
             _ => FailureKind::Other,
         };

@@ -21,8 +21,16 @@ groups:
           summary: "Prometheus cannot scrape {{ $labels.instance }}."
           description: Read the node's log and start it again. If its disk is lost, start an empty node, which replaces it.
 
+      # The range covers the scrapes that fail while the node is down.
+      - alert: MusterNodeCrashLooping
+        expr: last_over_time(muster_conditions{job="muster", code="crash_loop"}[15m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has crashed or was killed three times within 15 minutes."
+          description: Read its log, and check its memory limit. The alert ends 15 minutes after the last crash.
+
       - alert: MusterSplitBrain
-        expr: count by (job) (muster_warnings{job="muster", kind="split_brain"} > 0) > 0
+        expr: count by (job) (muster_conditions{job="muster", code="split_brain"} > 0) > 0
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -64,15 +72,22 @@ groups:
           description: Writes through it fail, and its local reads return old data. `muster doctor` names the cause.
 
       - alert: MusterLinkBroken
-        expr: muster_warnings{job="muster", kind="link"} > 0
+        expr: muster_conditions{job="muster", code="link_broken"} > 0
         for: 2m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has a broken link to a running node."
           description: Check the firewalls and the MTU. `muster doctor` names the link, and says how it fails.
 
+      - alert: MusterLinkFlapping
+        expr: muster_conditions{job="muster", code="link_flapping"} > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "A link of {{ $labels.instance }} has failed three times within 15 minutes."
+          description: "`muster doctor` names the link. The alert ends 15 minutes after the last failure."
+
       - alert: MusterNodeLagging
-        expr: muster_fault{job="muster", kind="lag"} == 1
+        expr: muster_conditions{job="muster", code="lag"} > 0
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -80,7 +95,7 @@ groups:
           description: It does not count as a spare. `muster doctor` names the cause.
 
       - alert: MusterDataCorrupt
-        expr: muster_fault{job="muster", kind="corruption"} == 1
+        expr: muster_conditions{job="muster", code="corruption"} > 0
         for: 2m
         labels: {severity: critical}
         annotations:
@@ -88,11 +103,11 @@ groups:
           description: Keep its data directory, and run `muster cluster check`. See docs/operations/corruption.md.
 
       - alert: MusterChecksOverdue
-        expr: muster_checks_overdue{job="muster"} == 1
+        expr: muster_conditions{job="muster", code=~"checks_overdue|scrub_failed"} > 0
         for: 1h
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} has not scrubbed or compared its data for two check intervals."
+          summary: "{{ $labels.instance }} cannot scrub its data, or has not checked it for two check intervals."
           description: Run `muster cluster check`, which says what prevents the checks.
 
       - alert: MusterDiskKeepsFailing
@@ -110,7 +125,7 @@ groups:
           description: These writes are only on the nodes' disks. `muster doctor` names the cause.
 
       - alert: MusterArchiveFailing
-        expr: muster_archive_failing{job="muster"} == 1
+        expr: muster_conditions{job="muster", code="archive_failing"} > 0
         for: 1m
         labels: {severity: warning}
         annotations:
@@ -118,7 +133,7 @@ groups:
           description: "`muster doctor` shows the error, and what to do."
 
       - alert: MusterClockOffset
-        expr: muster_fault{job="muster", kind="clock"} == 1
+        expr: muster_conditions{job="muster", code="clock"} > 0
         for: 1m
         labels: {severity: warning}
         annotations:
@@ -186,7 +201,7 @@ groups:
           description: Requests for their keys fail. Find the missing owners with `muster status ring`, and start them.
 
       - alert: MusterRegistryUnreachable
-        expr: count by (job) (muster_warnings{job="muster", kind="registry"} > 0) > 0
+        expr: count by (job) (muster_conditions{job="muster", code="registry_unreachable"} > 0) > 0
         for: 10m
         labels: {severity: warning}
         annotations:

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use muster_api::archive::ArchiveStatus;
 
-use super::{Evidence, Level, Report, node_statuses};
+use super::{Code, Evidence, Report, node_statuses};
 use crate::words::format_age;
 
 /// A healthy archive lags by its upload interval, and by a few seconds more after a failover.
@@ -16,7 +16,7 @@ impl Report<'_> {
     pub(super) fn check_restoration(&mut self, evidence: &Evidence) {
         if let Some(restoration) = node_statuses(evidence).find_map(|status| status.restoration) {
             let what = restoration.describe(evidence.has_ring());
-            self.add_finding(Level::Note, what, "Any later writes to the old cluster are missing.");
+            self.add(Code::RESTORED.note(what, "Any later writes to the old cluster are missing."));
         }
     }
 
@@ -24,19 +24,26 @@ impl Report<'_> {
         if node_statuses(evidence).all(|status| status.archive.is_none()) {
             if self.best.is_some_and(|best| best.cluster_id.is_some()) {
                 let advice = "Add --archive to all nodes, or schedule `muster backup`. See docs/operations/backup.md.";
-                self.add_finding(Level::Note, "the cluster has no archive", advice);
+                self.add(Code::NO_ARCHIVE.note("the cluster has no archive", advice));
             }
             return;
         }
+        let leader_cannot_write = !nodes_by_access(evidence, false).is_empty();
         for status in node_statuses(evidence) {
             let node = self.name_and_id(status.id);
             let Some(archive) = &status.archive else {
                 let what = format!("{node} runs without --archive, so nothing is archived while it is the leader");
-                self.add_finding(Level::Warning, what, "Give all nodes the same --archive.");
+                self.add(Code::NO_ARCHIVE.warning(what, "Give all nodes the same --archive.").about(&status.name));
                 continue;
             };
-            if let Some(error) = &archive.error {
-                self.add_finding(Level::Warning, format!("{node} {error}"), ADVICE);
+            // If the store is down, the followers fail for the same reason as the leader.
+            let is_repetition = leader_cannot_write && archive.has_access.is_none() && !archive.location.is_empty();
+            if let Some(error) = archive.error.as_ref().filter(|_| !is_repetition) {
+                self.add(
+                    Code::ARCHIVE_FAILING
+                        .warning(format!("{node} {error}"), advice_for_error(archive, evidence))
+                        .about(&status.name),
+                );
             }
             self.check_plain_timelines(archive);
             self.check_archive_lag(archive, evidence);
@@ -56,7 +63,7 @@ impl Report<'_> {
              longer be restored.",
             plain_timelines.join(" --timeline ")
         );
-        self.add_finding(Level::Warning, what, advice);
+        self.add(Code::ARCHIVE_UNENCRYPTED.warning(what, advice));
     }
 
     fn check_archive_lag(&mut self, archive: &ArchiveStatus, evidence: &Evidence) {
@@ -74,9 +81,31 @@ impl Report<'_> {
             None => what += "; the leader knows of no complete snapshot",
         }
         if lag_ms > archive.upload_interval_ms.unwrap_or_default() + MAX_EXTRA_LAG_MS {
-            self.add_finding(Level::Warning, what, ADVICE);
+            self.add(Code::ARCHIVE_BEHIND.warning(what, if archive.error.is_some() { "" } else { ADVICE }));
         } else {
-            self.add_finding(Level::Note, what, "");
+            self.add(Code::ARCHIVE_CURRENT.note(what, ""));
         }
+    }
+}
+
+/// Returns the names of the nodes that are known to have access to the store during an outage, or to lack it.
+fn nodes_by_access(evidence: &Evidence, has_access: bool) -> Vec<&str> {
+    let matching =
+        node_statuses(evidence).filter(|it| it.archive.as_ref().is_some_and(|it| it.has_access == Some(has_access)));
+    matching.map(|status| status.name.as_str()).collect()
+}
+
+fn advice_for_error(archive: &ArchiveStatus, evidence: &Evidence) -> String {
+    let has_failing_follower =
+        node_statuses(evidence).flat_map(|it| &it.archive).any(|it| it.has_access.is_none() && it.error.is_some());
+    match nodes_by_access(evidence, true).first() {
+        _ if archive.has_access != Some(false) => ADVICE.to_owned(),
+        Some(other) => format!(
+            "{other} can still read the archive, so the fault may be the leader's alone. Run `muster cluster \
+             transfer-leader {other}`, and then check the old leader's AWS_* variables and its network. If the uploads \
+             still fail, the store may be full or read-only."
+        ),
+        None if has_failing_follower => ADVICE.to_owned(),
+        None => format!("{ADVICE} If only this node is affected, run `muster cluster transfer-leader`."),
     }
 }

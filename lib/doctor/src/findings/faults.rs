@@ -1,9 +1,8 @@
 //! Findings about nodes that are up but unhealthy: their disks, corruption, lag and clocks.
 
-use muster_api::health::FaultKind;
 use uuid::Uuid;
 
-use super::{Evidence, Level, OUTAGE_MS, Report, node_statuses};
+use super::{Code, Evidence, Level, OUTAGE_MS, Report, node_statuses};
 use crate::views;
 use crate::words::format_short_id;
 
@@ -26,7 +25,7 @@ impl Report<'_> {
                 let advice = "The node neither leads nor acknowledges writes until the disk responds. Check the disk \
                     and the machine.";
                 let level = if ms < OUTAGE_MS { Level::Warning } else { Level::Critical };
-                self.add_member_finding(status.id, level, what, advice);
+                self.add_for_member(status.id, Code::DISK_STALLED.at(level, what, advice));
             } else if let Some(needed) = status.disk.snapshot_needs_bytes {
                 let what = format!(
                     "{node} cannot catch up, because it lacks the disk space for a snapshot: {} MiB are free, {} MiB are \
@@ -34,7 +33,10 @@ impl Report<'_> {
                     status.disk.free_bytes >> 20,
                     needed >> 20
                 );
-                self.add_member_finding(status.id, Level::Critical, what, self.advice_for_snapshot_space(status.id));
+                self.add_for_member(
+                    status.id,
+                    Code::DISK_FULL.critical(what, self.advice_for_snapshot_space(status.id)),
+                );
             } else if status.disk.full {
                 let (deletes, alternative) = if status.disk.refuses_deletes {
                     (", even deletes", "")
@@ -42,31 +44,36 @@ impl Report<'_> {
                     ("", " Deleting keys also frees space.")
                 };
                 let what = format!("the disk of {node} is full: it refuses writes{deletes}");
-                self.add_member_finding(status.id, Level::Critical, what, format!("{DISK_FULL_ADVICE}{alternative}"));
+                self.add_for_member(
+                    status.id,
+                    Code::DISK_FULL.critical(what, format!("{DISK_FULL_ADVICE}{alternative}")),
+                );
             }
         }
     }
 
     /// Reports the faults that nodes detect themselves: a full disk, corruption and clock skew.
     pub(super) fn check_faults(&mut self, evidence: &Evidence) {
-        let members: Vec<Uuid> = self.members.iter().map(|member| member.id).filter(|id| self.is_up(*id)).collect();
-        for id in members {
+        for id in &self.reached | &self.unchecked {
             for fault in views::member_faults(&evidence.nodes, id) {
-                let (level, advice) = match fault.kind {
-                    FaultKind::Lag => continue,
-                    FaultKind::DiskFull if self.explained.contains(&id) => continue,
-                    FaultKind::DiskFull => (Level::Critical, DISK_FULL_ADVICE.to_owned()),
-                    FaultKind::Corruption => self.assess_corruption(evidence, id),
-                    FaultKind::Clock => {
-                        let mut advice = "Fix the time synchronization on that machine.".to_owned();
-                        if evidence.has_ring() {
-                            advice += " Until then, the node refuses ring writes with a TTL.";
-                        }
-                        (Level::Warning, advice)
-                    }
-                    FaultKind::Other => (Level::Warning, String::new()),
+                let is_full = fault.code == Code::DISK_FULL;
+                let (level, advice) = if fault.code == Code::LAG || (is_full && self.explained.contains(&id)) {
+                    continue;
+                } else if is_full {
+                    (Level::Critical, DISK_FULL_ADVICE.to_owned())
+                } else if fault.code == Code::CORRUPTION {
+                    self.assess_corruption(evidence, id)
+                } else if fault.code == Code::CLOCK {
+                    let ring =
+                        if evidence.has_ring() { " Until then, the node refuses ring writes with a TTL." } else { "" };
+                    (Level::Warning, format!("Fix the time synchronization on that machine.{ring}"))
+                } else {
+                    (fault.level, fault.advice.clone())
                 };
-                self.add_member_finding(id, level, format!("{} {}", self.name_and_id(id), fault.message), advice);
+                self.add_for_member(
+                    id,
+                    fault.code.clone().at(level, format!("{} {}", self.name_and_id(id), fault.what), advice),
+                );
             }
         }
     }
@@ -75,14 +82,9 @@ impl Report<'_> {
     pub(super) fn check_lag(&mut self, evidence: &Evidence) {
         for id in &(&self.reached | &self.unchecked) - &self.explained {
             let faults = views::member_faults(&evidence.nodes, id);
-            if let Some(lag) = faults.iter().find(|fault| fault.kind == FaultKind::Lag) {
+            if let Some(lag) = faults.iter().find(|fault| fault.code == Code::LAG) {
                 let advice = "The node catches up once the cause is fixed. Don't stop other nodes until then.";
-                self.add_member_finding(
-                    id,
-                    Level::Warning,
-                    format!("{} {}", self.name_and_id(id), lag.message),
-                    advice,
-                );
+                self.add_for_member(id, Code::LAG.warning(format!("{} {}", self.name_and_id(id), lag.what), advice));
             }
         }
     }
@@ -97,7 +99,11 @@ impl Report<'_> {
             }
             if disk.free_bytes > 0 && disk.free_bytes < LOW_SPACE_BYTES {
                 let what = format!("the disk of {node} has only {} MiB left", disk.free_bytes >> 20);
-                self.add_finding(Level::Warning, what, "Free some space before the node has to refuse writes.");
+                self.add(
+                    Code::DISK_LOW
+                        .warning(what, "Free some space before the node has to refuse writes.")
+                        .about(&status.name),
+                );
             }
             if disk.sync_ms_p99 > SLOW_SYNC_MS {
                 let p50 = disk.sync_ms_p50;
@@ -106,7 +112,7 @@ impl Report<'_> {
                     format!("the disk of {node} is slow: an fsync takes {p50:.0} ms at the median, {p99:.0} ms at p99");
                 let advice = "Check what else writes to the disk. If the node is the leader, run `muster cluster \
                  transfer-leader`.";
-                self.add_finding(Level::Warning, what, advice);
+                self.add(Code::DISK_SLOW.warning(what, advice).about(&status.name));
             }
         }
     }

@@ -2,11 +2,10 @@
 
 use std::time::Duration;
 
-use muster_api::health::FaultKind;
 use muster_api::integrity::WaitingRebuild;
 use uuid::Uuid;
 
-use super::{Evidence, Level, Report, node_statuses};
+use super::{Code, Evidence, Level, Report, node_statuses};
 use crate::views;
 use crate::words::{format_age, format_count, format_short_id};
 
@@ -20,7 +19,7 @@ impl Report<'_> {
     pub(super) fn check_waiting_rebuilds(&mut self, evidence: &Evidence) {
         for WaitingRebuild { id, name, cause, blocker, needs_replacement, .. } in waiting_rebuilds(evidence) {
             // Other checks report a node that still serves with corrupt data.
-            if views::member_faults(&evidence.nodes, *id).iter().any(|fault| fault.kind == FaultKind::Corruption) {
+            if views::member_faults(&evidence.nodes, *id).iter().any(|fault| fault.code == Code::CORRUPTION) {
                 continue;
             }
             let what = format!("{name} ({}) is waiting for a rebuild ({cause})", format_short_id(*id));
@@ -32,7 +31,7 @@ impl Report<'_> {
                      docs/operations/corruption.md."
                 )
             };
-            self.add_member_finding(*id, Level::Warning, what, advice);
+            self.add_for_member(*id, Code::REBUILD_WAITING.warning(what, advice));
         }
     }
 
@@ -84,34 +83,40 @@ impl Report<'_> {
             let node = self.name_and_id(status.id);
             if let Some(error) = &integrity.scrub_error {
                 let what = format!("the last scrub of {node} could not read all data: {error}");
-                self.warn_unless_explained(status.id, what, "Check the disk, and then run `muster cluster check`.");
+                self.add_unless_explained(
+                    status.id,
+                    Code::SCRUB_FAILED.warning(what, "Check the disk, and then run `muster cluster check`."),
+                );
             } else if integrity.overdue {
                 let [scrub, comparison] = [integrity.scrub_age_ms, integrity.comparison_age_ms].map(format_last_time);
                 let what =
                     format!("the checks of {node} are overdue (last scrub: {scrub}, last comparison: {comparison})");
-                self.warn_unless_explained(
+                self.add_unless_explained(
                     status.id,
-                    what,
-                    "Run `muster cluster check`, which says what prevents them.",
+                    Code::CHECKS_OVERDUE.warning(what, "Run `muster cluster check`, which says what prevents them."),
                 );
             }
 
             if integrity.recent_repairs >= SUSPECT_REPAIRS {
                 let what = format!("{node} has needed {} repairs in the last seven days", integrity.recent_repairs);
                 let advice = "Its disk or its memory may be failing. See docs/operations/corruption.md.";
-                self.add_finding(Level::Warning, what, advice);
+                self.add(Code::FREQUENT_REPAIRS.warning(what, advice).about(&status.name));
             }
             for repair in integrity.repairs.iter().rev() {
                 let age_ms = status.time_ms.saturating_sub(repair.time_ms);
                 if age_ms < MAX_REPAIR_AGE_MS {
-                    self.add_finding(Level::Note, format!("{}, {node} {repair}", format_last_time(Some(age_ms))), "");
+                    self.add(
+                        Code::REPAIRED
+                            .note(format!("{}, {node} {repair}", format_last_time(Some(age_ms))), "")
+                            .about(&status.name),
+                    );
                 }
             }
             for name in &integrity.diverged_quarantines {
                 let what = format!("{node} has quarantined data that holds writes that the cluster lacks, in {name}");
                 let advice = "The other nodes were probably restored from older copies. Read these writes as \
                     docs/operations/machine-snapshots.md shows, and then delete that directory.";
-                self.add_finding(Level::Warning, what, advice);
+                self.add(Code::QUARANTINED_DATA.warning(what, advice).about(&status.name));
             }
             for name in &integrity.last_copy_quarantines {
                 let what = format!(
@@ -122,7 +127,7 @@ impl Report<'_> {
                      copy {name} to DIR/ring in a new directory, run `muster-node recover --isolated --data-dir DIR`, \
                      start a node there, and use `muster export --ring`. Then delete {name}. See docs/operations/ring.md."
                 );
-                self.add_finding(Level::Warning, what, advice);
+                self.add(Code::QUARANTINED_DATA.warning(what, advice).about(&status.name));
             }
             let has_warning = !integrity.diverged_quarantines.is_empty() || !integrity.last_copy_quarantines.is_empty();
             if integrity.quarantined_bytes > 0 && !has_warning {
@@ -131,7 +136,7 @@ impl Report<'_> {
                 let advice = "After a recovery, a restore or --abandon-data, it may have writes that the cluster lacks. \
                     Once `muster cluster check` passes and you miss no data, you can delete `set-aside-*` in its \
                     data directory.";
-                self.add_finding(Level::Note, what, advice);
+                self.add(Code::QUARANTINED_DATA.note(what, advice).about(&status.name));
             }
         }
         self.note_last_checks(evidence);
@@ -150,7 +155,7 @@ impl Report<'_> {
             let what = format!(
                 "the responding nodes were scrubbed within the last {scrub}, and compared within the last {comparison}"
             );
-            self.add_finding(Level::Note, what, "");
+            self.add(Code::DATA_VERIFIED.note(what, ""));
         }
     }
 }

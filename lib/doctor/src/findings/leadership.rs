@@ -7,7 +7,7 @@ use muster_api::health::LeaderFaultKind;
 use uuid::Uuid;
 
 use super::faults::DISK_FULL_ADVICE;
-use super::{Evidence, Level, OUTAGE_MS, Report, node_statuses};
+use super::{Code, Evidence, Level, OUTAGE_MS, Report, node_statuses};
 use crate::RESTORED_DISKS_ADVICE;
 
 const NOTHING_LOST: &str =
@@ -31,17 +31,17 @@ impl Report<'_> {
             return;
         }
         self.leadership = self.assess_leadership(&all);
-        let needs_recovery = |status: &&Status| status.conditions.needs_recovery;
+        let needs_recovery = |status: &&Status| status.has_condition(&Code::NEEDS_RECOVERY);
         if all.iter().any(|status| status.leader == Some(status.id) && needs_recovery(status)) {
             let what = "the leader's disk is an old copy, and too few voters are left to elect another leader";
-            return self.add_finding(Level::Critical, what, format!("{RESTORED_DISKS_ADVICE}."));
+            return self.add(Code::NEEDS_RECOVERY.critical(what, format!("{RESTORED_DISKS_ADVICE}.")));
         }
         let (what, first_step) = match self.leadership {
             Leadership::Held(_) => return,
             Leadership::Unknown => {
                 self.no_leader = Some(self.findings.len());
                 let what = "whether writes work: the leader was lost a moment ago";
-                return self.add_unchecked(what, "An election usually takes less than a second. Check again.");
+                return self.add_unchecked("", what, "An election usually takes less than a second. Check again.");
             }
             Leadership::Unreachable => (
                 format!("there is no leader for {}, so writes fail there", self.member_names(&self.reached)),
@@ -57,8 +57,9 @@ impl Report<'_> {
         } else {
             format!("{first_step}{}", self.advice_for_no_leader())
         };
+        let code = if all.iter().any(needs_recovery) { Code::NEEDS_RECOVERY } else { Code::NO_LEADER };
         self.no_leader = Some(self.findings.len());
-        self.add_finding(Level::Critical, format!("{what}{}", self.explain_missing_leader(&all)), advice);
+        self.add(code.critical(format!("{what}{}", self.explain_missing_leader(&all)), advice));
     }
 
     /// Reports a leader that has a quorum for its heartbeats, but is slow or cannot get its work done.
@@ -70,6 +71,7 @@ impl Report<'_> {
             LeaderFaultKind::CannotBeCalled => (Level::Critical, ", so writes through those nodes fail"),
             LeaderFaultKind::Slow | LeaderFaultKind::Other => (Level::Warning, ""),
         };
+        let code = if level == Level::Critical { Code::LEADER_STUCK } else { Code::LEADER_SLOW };
         let advice = match &fault.stays_because {
             Some(why) => format!(
                 "It stays the leader, because {why}. Repair the broken links, and start any voter that is down."
@@ -81,7 +83,10 @@ impl Report<'_> {
             None => "Check its CPU and its disk. If the other nodes are faster, run `muster cluster transfer-leader`."
                 .to_owned(),
         };
-        self.add_finding(level, format!("the leader {} {}{effect}", self.name_and_id(leader), fault.message), advice);
+        self.add(
+            code.at(level, format!("the leader {} {}{effect}", self.name_and_id(leader), fault.message), advice)
+                .about(self.member_name(leader)),
+        );
     }
 
     fn assess_leadership(&self, all: &[&Status]) -> Leadership {
@@ -98,7 +103,9 @@ impl Report<'_> {
         let is_quorum = |count: usize| count * 2 > voters.len();
         let is_stopped = |id: &Uuid| self.standing_by.contains(id) || (self.refused.contains(id) && !self.is_up(*id));
         let candidates = Vec::from_iter(voters.iter().filter(|id| !is_stopped(id) && !self.old_disks.contains(*id)));
-        if (!voters.is_empty() && !is_quorum(candidates.len())) || all.iter().any(|it| it.conditions.needs_recovery) {
+        if (!voters.is_empty() && !is_quorum(candidates.len()))
+            || all.iter().any(|it| it.has_condition(&Code::NEEDS_RECOVERY))
+        {
             return Leadership::Lost;
         }
 
@@ -122,12 +129,14 @@ impl Report<'_> {
             if self.no_leader.is_none() && status.cluster_id.is_some() && status.leader.is_none() {
                 let why = status.no_leader_reason.as_deref().map_or(String::new(), |why| format!(": {why}"));
                 let what = format!("{} has no leader, although other nodes have one{why}", self.name_and_id(status.id));
-                let advice = if self.old_disks.contains(&status.id) {
-                    "Keep the node running. See docs/operations/machine-snapshots.md."
+                let (code, advice) = if self.old_disks.contains(&status.id) {
+                    (Code::OUTDATED_DISK, "Keep the node running. See docs/operations/machine-snapshots.md.")
                 } else {
-                    "The node only serves local reads, whose data grows older. Check which nodes it cannot reach."
+                    let advice =
+                        "The node only serves local reads, whose data grows older. Check which nodes it cannot reach.";
+                    (Code::NO_LEADER, advice)
                 };
-                self.warn_unless_explained(status.id, what, advice);
+                self.add_unless_explained(status.id, code.warning(what, advice));
             }
         }
     }
@@ -152,7 +161,7 @@ impl Report<'_> {
         }
         // Our count of live voters may be based on an outdated voter set, because a node that is down may have a newer
         // one. So also check whether the most up-to-date node itself reports missing voters.
-        let lacks_quorum = self.best.is_some_and(|best| best.conditions.too_few_voters);
+        let lacks_quorum = self.best.is_some_and(|best| best.has_condition(&Code::TOO_FEW_VOTERS));
         if voters.is_empty() || voters.len() - missing.len() - old >= needed {
             if lacks_quorum {
                 return format!(

@@ -7,7 +7,7 @@ use muster_api::cluster::{Member, MemberState, Role, Status};
 use muster_api::health::LinkFault;
 use uuid::Uuid;
 
-use super::{Evidence, Level, RETRY_ADVICE, Report, node_statuses};
+use super::{Code, Evidence, RETRY_ADVICE, Report, node_statuses};
 use crate::views::{NodeView, current_members, dropped_replicas};
 use crate::words::member_state_name;
 
@@ -49,7 +49,7 @@ impl Report<'_> {
         for (address, names) in nodes.into_iter().filter(|(_, names)| names.len() > 1) {
             let names = Vec::from_iter(names.into_values()).join(", ");
             let what = format!("several nodes advertise the same address, {address}: {names}");
-            self.add_finding(Level::Critical, what, crate::SHARED_ADDRESS_ADVICE);
+            self.add(Code::WRONG_ADDRESS.critical(what, crate::SHARED_ADDRESS_ADVICE).about(&names));
         }
     }
 
@@ -67,8 +67,8 @@ impl Report<'_> {
             let what = format!("{name} is running, but cannot serve: {}", check.message);
             let advice = "Keep its data directory. If this lasts, its log has the details.";
             match id {
-                Some(id) => self.add_member_finding(id, Level::Warning, what, advice),
-                None => self.add_finding(Level::Warning, what, advice),
+                Some(id) => self.add_for_member(id, Code::NODE_WAITING.warning(what, advice)),
+                None => self.add(Code::NODE_WAITING.warning(what, advice).about(&node.address)),
             }
         }
     }
@@ -76,11 +76,11 @@ impl Report<'_> {
     pub(super) fn check_unreachable_nodes(&mut self, evidence: &Evidence) {
         if evidence.nodes.is_empty() && evidence.registries.iter().any(|view| view.response.is_err()) {
             let what = "any node, because the registry does not respond";
-            return self.add_unchecked(what, "The nodes may be running. Name one with --endpoint.");
+            return self.add_unchecked("", what, "The nodes may be running. Name one with --endpoint.");
         }
         if evidence.nodes.is_empty() {
             let what = format!("no node of the cluster `{}` is known", evidence.cluster);
-            return self.add_finding(Level::Critical, what, "Start nodes, or name one with --endpoint.");
+            return self.add(Code::NO_NODES.critical(what, "Start nodes, or name one with --endpoint."));
         }
         let members: Vec<Member> = current_members(&self.members).cloned().collect();
         for member in &members {
@@ -101,7 +101,7 @@ impl Report<'_> {
                 Some((kind @ FailureKind::Credentials, _)) => advice_for_request_error(kind),
                 _ => "It may be running. Name an address that leads to it with --endpoint.",
             };
-            self.add_unchecked(&format!("{}: {why}", self.name_and_id(id)), advice);
+            self.add_unchecked(&member.name, &format!("{}: {why}", self.name_and_id(id)), advice);
         }
         for node in &evidence.nodes {
             // The address of a former member needs no finding: that node has been replaced or removed.
@@ -115,27 +115,36 @@ impl Report<'_> {
                 if self.reached.is_empty() {
                     advice += " Or name another node with --endpoint, or a registry with --registry-address.";
                 }
-                let verb = if node.foreign.is_some() { "is not a member" } else { "does not respond" };
+                let verb = match kind {
+                    _ if node.foreign.is_some() => "is not a member",
+                    FailureKind::Credentials => "does not accept this client",
+                    _ => "does not respond",
+                };
                 let what = format!("{} {verb}: {why}", node.address);
                 if self.reached.is_empty() {
-                    self.add_unchecked(&format!("the cluster: {what}"), &advice);
+                    self.add_unchecked(&node.address, &format!("the cluster: {what}"), &advice);
                 } else {
-                    self.add_finding(Level::Warning, what, advice);
+                    self.add(Code::BAD_ENDPOINT.warning(what, advice).about(&node.address));
                 }
             }
         }
         let relayed = members.iter().filter(|member| evidence.relayed.contains(&member.id));
         let relayed = Vec::from_iter(relayed.map(|member| format!("{} ({})", member.name, member.http))).join(", ");
         if !relayed.is_empty() {
+            let subject = self.member_names(&evidence.relayed);
             let what = format!("not reachable from here, so checked through another node: {relayed}");
             let advice = "The client port may be slow, or its address may be valid only inside the cluster's network.";
-            self.add_finding(Level::Note, what, advice);
+            self.add(Code::RELAYED.note(what, advice).about(subject));
         }
         let dropped = dropped_replicas(&self.members).map(|member| &member.id);
         let dropped = self.member_names(dropped.filter(|id| !self.reached.contains(*id)));
         if !dropped.is_empty() {
             let what = format!("the cluster has dropped read replicas that it could not reach: {dropped}");
-            self.add_finding(Level::Note, what, "If such a replica is still running, it serves outdated data.");
+            self.add(
+                Code::REPLICA_DROPPED
+                    .note(what, "If such a replica is still running, it serves outdated data.")
+                    .about(&dropped),
+            );
         }
     }
 
@@ -143,7 +152,7 @@ impl Report<'_> {
         for status in evidence.nodes.iter().filter(|node| node.is_partial).flat_map(|node| &node.status) {
             if status.cluster_id.is_some() && !self.explained.contains(&status.id) {
                 let what = format!("{} completely: some requests timed out", self.name_and_id(status.id));
-                self.add_unchecked(&what, RETRY_ADVICE);
+                self.add_unchecked(&status.name, &what, RETRY_ADVICE);
             }
         }
     }
@@ -153,22 +162,26 @@ impl Report<'_> {
     fn report_down_member(&mut self, member: &Member, failure: Option<(FailureKind, &str)>) {
         let has_address = |other: &&Member| other.http == member.http && self.reached.contains(&other.id);
         let successor = self.members.iter().find(has_address);
-        let (kind, why) = match (successor, failure) {
-            (Some(successor), _) => (FailureKind::Other, format!("{} has its address now", successor.name)),
-            (None, Some((kind, why))) => (kind, why.to_owned()),
-            (None, None) => (FailureKind::Timeout, "the other nodes get no response".to_owned()),
+        let address = if member.http.is_empty() { "its address" } else { &member.http };
+        let cause = match (successor, failure) {
+            (Some(successor), _) => format!("{} now has its address, {address}", successor.name),
+            (None, Some((FailureKind::ConnectionRefused, _))) => format!("nothing listens at {address}"),
+            (None, Some((FailureKind::Timeout, _)) | None) => format!("nothing responds at {address}"),
+            (None, Some((FailureKind::NoRoute, _))) => format!("there is no route to {address}"),
+            (None, Some((_, why))) => format!("at {address}, {why}"),
         };
-        let at = if member.http.is_empty() { String::new() } else { format!(" at {}", member.http) };
-        let what = format!("{} is down and does not respond{at}: {why}", self.name_and_id(member.id));
+        let what = format!("{} is down: {cause}", self.name_and_id(member.id));
         if member.replica && member.role == Some(Role::Learner) {
             let advice = "It is a read replica, so only its own clients are affected.";
-            return self.warn_unless_explained(member.id, what, advice);
+            return self.add_unless_explained(member.id, Code::NODE_DOWN.warning(what, advice));
         }
-        let advice = format!(
-            "{} If the node is permanently gone, start a new node to replace it.",
-            advice_for_request_error(kind)
-        );
-        self.add_member_finding(member.id, Level::Warning, what, advice);
+        let step = match failure {
+            Some((kind @ (FailureKind::Credentials | FailureKind::OtherCluster), _)) => advice_for_request_error(kind),
+            Some((FailureKind::ConnectionRefused, _)) => "Start the node, and read in its log why it has stopped.",
+            _ => "Start the node. If it is already running, check its log and its network.",
+        };
+        let advice = format!("{step} If the node is permanently gone, start a new node to replace it.");
+        self.add_for_member(member.id, Code::NODE_DOWN.warning(what, advice));
     }
 
     /// Reports the links between running nodes that have failed their checks.
@@ -178,6 +191,7 @@ impl Report<'_> {
             let links = own.broken_links.iter().filter(|link| self.is_up(link.to));
             broken.extend(links.map(|link| ((own.id, link.to), link.fault)));
         }
+        broken.retain(|link, _| !self.cut_links.contains(link));
         for (&(from, to), &fault) in &broken {
             let is_mutual = broken.get(&(to, from)) == Some(&fault);
             let (source, target) = (self.member_name(from), self.member_name(to));
@@ -186,13 +200,30 @@ impl Report<'_> {
             }
             let link =
                 if is_mutual { format!("between {source} and {target}") } else { format!("from {source} to {target}") };
+            let subject = format!("{source}, {target}");
+            // A node that is starved of CPU fails the checks of its links, and is slow to respond to the doctor too.
+            let is_slow = |id| {
+                let is_partial = |node: &NodeView| node.is_partial && node.status.as_ref().is_ok_and(|it| it.id == id);
+                let has_timed_out = |member: &Member| {
+                    member.id == id
+                        && matches!(find_status_request_error(evidence, &member.http), Some((FailureKind::Timeout, _)))
+                };
+                evidence.nodes.iter().any(is_partial) || self.members.iter().any(has_timed_out)
+            };
+            let advice = match [from, to].into_iter().find(|id| is_slow(*id)) {
+                Some(id) => format!(
+                    "{} is slow to respond to clients too. Check its CPU and its memory first, and then the network.",
+                    self.member_name(id)
+                ),
+                None => fault.advice().to_owned(),
+            };
             if fault == LinkFault::Other {
-                self.add_unchecked(&format!("the link {link}"), fault.advice());
+                self.add_unchecked(&subject, &format!("the link {link}"), &advice);
                 continue;
             }
             self.cut_links.extend([(from, to), (to, from)]);
             let what = format!("the link {link} is broken: {source} {}", fault.describe(&target));
-            self.add_finding(Level::Warning, what, fault.advice());
+            self.add(Code::LINK_BROKEN.warning(what, advice).about(subject));
         }
     }
 
@@ -238,7 +269,7 @@ impl Report<'_> {
                     "Both nodes are up. Check the firewall and the route between them (TCP and UDP), and --advertise."
                 }
             };
-            self.add_finding(Level::Warning, what, advice);
+            self.add(Code::LINK_BROKEN.warning(what, advice).about(format!("{from}, {to}")));
         }
         for status in of_a_cluster() {
             let known: BTreeSet<Uuid> = status.network.iter().map(|link| link.id).chain([status.id]).collect();
@@ -248,7 +279,7 @@ impl Report<'_> {
                 let what = format!("{} does not know the addresses of {}", status.name, self.member_names(&unknown));
                 let advice = "They have just started, or their addresses have changed. Restart one node with --join \
                     and the peer port of another, or with a registry.";
-                self.add_finding(Level::Warning, what, advice);
+                self.add(Code::UNKNOWN_ADDRESSES.warning(what, advice).about(&status.name));
             }
         }
     }
@@ -273,22 +304,26 @@ impl Report<'_> {
             let doubts = |state: &MemberState| matches!(state, MemberState::Suspect | MemberState::Failed);
             let doubting: Vec<Uuid> =
                 states.iter().filter(|(state, _)| doubts(state)).flat_map(|(_, by)| by.clone()).collect();
-            if self.explained.contains(&id) || self.cut_links.iter().any(|(_, to)| *to == id) {
+            let is_cut = self.cut_links.iter().any(|(_, to)| *to == id);
+            if is_cut || self.explained.contains(&id) {
                 continue;
             }
-            if self.reached.contains(&id) && !doubting.is_empty() {
+            if self.reached.contains(&id) && !doubting.is_empty() && !self.has_found(&Code::PACKET_LOSS) {
                 let what = format!("{name} is up, but {} cannot reach it by gossip", self.member_names(&doubting));
-                let advice = "UDP to its peer port may be blocked, or the node is overloaded or has just started.";
-                self.add_finding(Level::Warning, what, advice);
+                let advice = "UDP packets to its peer port may be blocked or lost, or the node is overloaded or has just started.";
+                self.add(Code::GOSSIP_DISAGREEMENT.warning(what, advice).about(name));
             } else if states.iter().any(|(state, _)| member_state_name(*state) != member_state_name(states[0].0)) {
                 let sides = states
                     .iter()
                     .map(|(state, by)| format!("{} at {}", member_state_name(*state), self.member_names(by)));
                 let what = format!("nodes disagree about {name}: {}", sides.collect::<Vec<_>>().join(", "));
-                self.add_finding(
-                    Level::Note,
-                    what,
-                    "This is normal for some seconds after a change. If it persists, check the network.",
+                self.add(
+                    Code::GOSSIP_DISAGREEMENT
+                        .note(
+                            what,
+                            "This is normal for some seconds after a change. If it persists, check the network.",
+                        )
+                        .about(name),
                 );
             }
         }
@@ -313,10 +348,9 @@ fn advice_for_request_error(kind: FailureKind) -> &'static str {
     match kind {
         FailureKind::Credentials => "Check your --secret, --profile or --user, and the clocks of both machines.",
         FailureKind::ConnectionRefused => "Nothing is listening on that address. Start the node, or check its log.",
-        FailureKind::Timeout => {
-            "The process is hung or slow, or the network is down. Check that the node is running, and check its log."
-        }
+        FailureKind::Timeout => "Check that the node is running. If it is, check its log and its network.",
         FailureKind::OtherCluster => "Leave the new owner as it is, and use another address.",
+        FailureKind::NoRoute => "Check that its machine or container is running, and that the address is right.",
         FailureKind::Other => "Check that the node is running, and check its log.",
     }
 }

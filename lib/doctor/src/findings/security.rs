@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use muster_api::cluster::Security;
 
-use super::{Evidence, Level, Report, node_statuses};
+use super::{Code, Evidence, Level, Report, node_statuses};
 use crate::words::format_count;
 
 const DAY: i64 = 24 * 3_600;
@@ -23,15 +23,20 @@ impl Report<'_> {
         if nodes.iter().any(|(_, node)| has_begun(node)) {
             self.check_security_gaps(&nodes, evidence);
         } else if !nodes.is_empty() {
-            self.add_finding(Level::Note, "the cluster is open: any host that can reach it can read and write", ADVICE);
+            self.add(
+                Code::OPEN_CLUSTER.note("the cluster is open: any host that can reach it can read and write", ADVICE),
+            );
         }
         self.check_rotation(&nodes);
         for (name, node) in nodes {
             if let Some(error) = &node.reload_error {
-                self.add_finding(
-                    Level::Warning,
-                    format!("{name} cannot reload its keys: {error}"),
-                    "Repair the file. The node keeps its current keys, but cannot restart until then.",
+                self.add(
+                    Code::RELOAD_FAILED
+                        .warning(
+                            format!("{name} cannot reload its keys: {error}"),
+                            "Repair the file. The node keeps its current keys, but cannot restart until then.",
+                        )
+                        .about(name),
                 );
             }
             let (level, what) = match node.certificate_seconds_left {
@@ -42,10 +47,14 @@ impl Report<'_> {
                 ),
                 Some(_) | None => continue,
             };
-            self.add_finding(
-                level,
-                format!("the certificate of {name} {what}"),
-                "Replace the files of --tls-cert and --tls-key.",
+            self.add(
+                Code::CERTIFICATE_EXPIRY
+                    .at(
+                        level,
+                        format!("the certificate of {name} {what}"),
+                        "Replace the files of --tls-cert and --tls-key.",
+                    )
+                    .about(name),
             );
         }
     }
@@ -61,16 +70,14 @@ impl Report<'_> {
                 .iter()
                 .map(|(secrets, names)| format!("[{}] at {}", secrets.join(", "), names.join(", ")))
                 .collect();
-            self.add_finding(
-                Level::Warning,
+            self.add(Code::ROTATION_UNFINISHED.warning(
                 format!("the nodes do not all have the same secret file: {}", groups.join("; ")),
                 "Copy the newest secret file to all nodes.",
-            );
+            ));
         } else if nodes_by_secrets.keys().any(|secrets| secrets.len() > 1) {
-            self.add_finding(
-                Level::Warning,
-                "the rotation of the secret is not finished",
-                "Continue with `muster secret rotate`.",
+            self.add(
+                Code::ROTATION_UNFINISHED
+                    .warning("the rotation of the secret is not finished", "Continue with `muster secret rotate`."),
             );
         }
     }
@@ -87,10 +94,10 @@ impl Report<'_> {
             ("any host can register fake nodes", open_registries.collect()),
         ] {
             if !names.is_empty() {
-                self.add_finding(
-                    Level::Warning,
-                    format!("the cluster is half secured: {gap} at {}", names.join(", ")),
-                    ADVICE,
+                self.add(
+                    Code::HALF_SECURED
+                        .warning(format!("the cluster is half secured: {gap} at {}", names.join(", ")), ADVICE)
+                        .about(names.join(", ")),
                 );
             }
         }

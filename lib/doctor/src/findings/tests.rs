@@ -1,8 +1,9 @@
 //! For each finding, the answers that lead to it.
 
 use muster_api::FailureKind;
-use muster_api::cluster::{Conditions, Disk, Link, MemberState, Replica, Security};
-use muster_api::health::{BrokenLink, Fault, FaultKind, Health, LeaderFault, LeaderFaultKind, LinkFault, MemberHealth};
+use muster_api::archive::ArchiveStatus;
+use muster_api::cluster::{Disk, Link, MemberState, Replica, Security};
+use muster_api::health::{BrokenLink, Health, LeaderFault, LeaderFaultKind, LinkFault, MemberHealth};
 use muster_api::integrity::{Integrity, WaitingRebuild};
 use muster_api::registry::Cluster;
 use muster_api::ring::Tombstones;
@@ -31,6 +32,7 @@ fn status(n: u128, leader: Option<u128>) -> Status {
         version: Some(1),
         round_trip_ms: None,
         last_error: None,
+        failing_ms: None,
         declined: false,
     };
     Status {
@@ -44,7 +46,6 @@ fn status(n: u128, leader: Option<u128>) -> Status {
         leader_since_ms: None,
         no_leader_reason: leader.is_none().then(|| "no majority".to_owned()),
         no_leader_ms: leader.is_none().then_some(OUTAGE_MS),
-        conditions: Conditions::default(),
         last_log_index: 1,
         committed_index: 1,
         applied_index: 1,
@@ -67,7 +68,7 @@ fn status(n: u128, leader: Option<u128>) -> Status {
         holds_upgrade: false,
         debug_build: false,
         keys: None,
-        warnings: Vec::new(),
+        conditions: Vec::new(),
         disk: Disk { free_bytes: 1 << 40, ..Disk::default() },
         network: (1..=3).filter(|other| *other != n).map(link).collect(),
     }
@@ -141,7 +142,7 @@ fn kill(evidence: &mut Evidence, n: usize) {
 const NO_LEADER: (Level, &str) = (Level::Critical, "there is no leader, so writes fail (no majority)");
 
 /// Leaves out the note that all of these clusters get for having no archive.
-fn diagnose(evidence: &Evidence) -> Vec<Finding> {
+fn diagnose(evidence: &Evidence) -> Vec<Condition> {
     super::diagnose(evidence).into_iter().filter(|finding| finding.what != "the cluster has no archive").collect()
 }
 
@@ -152,7 +153,10 @@ fn found(evidence: &Evidence) -> Vec<(Level, String)> {
 #[track_caller]
 fn assert_unchecked(evidence: &Evidence, what: &str) {
     let (findings, summary) = examine(evidence);
-    assert!(findings[0].unchecked && findings[0].what.starts_with(&format!("could not check {what}")), "{findings:?}");
+    assert!(
+        findings[0].code == Code::UNCHECKED && findings[0].what.starts_with(&format!("could not check {what}")),
+        "{findings:?}"
+    );
     assert!(!summary.leader_lost && summary.failures_tolerated.is_none(), "{summary:?}");
 }
 
@@ -236,7 +240,7 @@ fn a_hanging_node_is_reported_once_also_if_it_was_not_asked() {
         let found = found(&evidence);
         let warnings: Vec<_> = found.iter().filter(|(level, _)| *level == Level::Warning).collect();
         let [(_, what)] = warnings[..] else { panic!("{found:?}") };
-        assert!(what.starts_with("n3 (00000003) is down and does not respond at h:3: "), "{what}");
+        assert!(what.starts_with("n3 (00000003) is down: nothing "), "{what}");
         assert!(what.ends_with("; no further failure is tolerated"), "{what}");
     }
 }
@@ -249,8 +253,7 @@ fn a_dead_member_is_named_by_its_id_and_not_by_its_address() {
     for node in &mut evidence.nodes[..2] {
         node.members.as_mut().unwrap().members[2].http = "h:2".to_owned();
     }
-    let what =
-        "n3 (00000003) is down and does not respond at h:2: n2 has its address now; no further failure is tolerated";
+    let what = "n3 (00000003) is down: n2 now has its address, h:2; no further failure is tolerated";
     assert_eq!(found(&evidence), [(Level::Warning, what.to_owned())]);
 }
 
@@ -277,9 +280,9 @@ fn a_replaced_member_has_no_finding() {
 
 #[test]
 fn a_fault_gives_one_finding_and_its_advice_never_costs_the_quorum() {
-    let diagnose_with = |kind, may_stop| {
+    let diagnose_with = |code: Code, may_stop| {
         let mut evidence = well();
-        let faults = vec![Fault { kind, message: "has a fault".to_owned() }];
+        let faults = vec![code.warning("has a fault", "")];
         for n in 1..=3 {
             change(&mut evidence, n, |status| {
                 (status.failures_tolerated, status.voter_failures_tolerated) = (0, 0);
@@ -297,12 +300,10 @@ fn a_fault_gives_one_finding_and_its_advice_never_costs_the_quorum() {
         assert_eq!(finding.what, "n3 (00000003) has a fault; no further failure is tolerated");
         finding.advice.clone()
     };
-    diagnose_with(FaultKind::Lag, true);
-    diagnose_with(FaultKind::Clock, true);
-    assert!(
-        diagnose_with(FaultKind::Corruption, true).contains("once `muster wait safe-to-stop=00000003` succeeds, stop")
-    );
-    assert!(diagnose_with(FaultKind::Corruption, false).starts_with("Keep the node running"));
+    diagnose_with(Code::LAG, true);
+    diagnose_with(Code::CLOCK, true);
+    assert!(diagnose_with(Code::CORRUPTION, true).contains("once `muster wait safe-to-stop=00000003` succeeds, stop"));
+    assert!(diagnose_with(Code::CORRUPTION, false).starts_with("Keep the node running"));
 }
 
 #[test]
@@ -516,7 +517,7 @@ fn a_broken_link_comes_before_the_lag_that_it_causes() {
             it.health = vec![MemberHealth { id: it.id, broken_links, ..MemberHealth::default() }]
         });
     }
-    change(&mut evidence, 2, |it| it.health[0].faults.push(Fault { kind: FaultKind::Lag, message: "lags".into() }));
+    change(&mut evidence, 2, |it| it.health[0].faults.push(Code::LAG.warning("lags", "")));
     assert!(found(&evidence)[0].1.starts_with("the link between n1 and n2 is broken: n1 loses large packets"));
     assert_eq!(found(&evidence)[1].1, "n2 (00000002) lags");
 
@@ -563,21 +564,98 @@ fn two_clusters_under_one_name_are_critical() {
     assert!(text.ends_with("00000007 on n3 is 50s old, at revision 1, with 3 keys and 0 MiB"), "{text}");
 }
 
+fn report(evidence: &mut Evidence, n: usize, condition: Condition) {
+    change(evidence, n, |status| status.conditions.push(condition.about(&status.name)));
+}
+
+/// Returns the codes and the subjects of the findings that are not notes.
+fn problems(evidence: &Evidence) -> Vec<String> {
+    let problems = diagnose(evidence).into_iter().filter(|finding| finding.level > Level::Note);
+    problems.map(|finding| format!("{} {}", finding.code, finding.subject)).collect()
+}
+
 #[test]
-fn another_cluster_that_a_node_has_met_is_critical() {
+fn an_unknown_code_is_shown_once_with_all_nodes_that_report_it() {
+    let json =
+        r#"{"code": "from_the_future", "subject": "", "level": "critical", "what": "x", "advice": "y", "new": 1}"#;
     let mut evidence = well();
-    let health = |message: &str| {
-        let check = Check { ok: true, message: message.to_owned() };
-        Some(Health::new(BTreeMap::from([("cluster".to_owned(), check)])))
+    (2..=3).for_each(|n| report(&mut evidence, n, serde_json::from_str(json).unwrap()));
+    assert_eq!(problems(&evidence), ["from_the_future n2, n3"]);
+    assert_eq!(found(&evidence)[0], (Level::Critical, "n2, n3: x".to_owned()));
+}
+
+#[test]
+fn a_node_shows_all_its_conditions_and_the_doctor_only_their_cause() {
+    let mut evidence = well();
+    change(&mut evidence, 2, |status| {
+        (status.disk.full, status.disk.free_bytes) = (true, 1);
+        let faults = vec![Code::DISK_FULL.warning("is full", ""), Code::LAG.warning("lags", "")];
+        let other =
+            MemberHealth { id: id(3), faults: vec![Code::CLOCK.warning("is late", "")], ..MemberHealth::default() };
+        status.health = vec![MemberHealth { id: id(2), faults, ..MemberHealth::default() }, other];
+        status.conditions = diagnose_node(status);
+        let codes = Vec::from_iter(status.conditions.iter().map(|condition| condition.code.as_str()));
+        assert_eq!(codes, ["disk_full", "lag", "disk_low", "no_archive"]);
+    });
+    assert_eq!(problems(&evidence), ["disk_full n2", "clock n3"]);
+}
+
+#[test]
+fn a_zone_that_is_cut_off_gets_one_finding() {
+    let mut evidence = well();
+    for (member, zone) in evidence.nodes[0].members.as_mut().unwrap().members.iter_mut().zip(["a", "b", "c"]) {
+        member.zone = zone.to_owned();
+    }
+    let cut = |link: &mut Link| (link.connected, link.last_error) = (false, Some("timed out".to_owned()));
+    change(&mut evidence, 3, |status| {
+        status.leader = None;
+        cut(&mut status.network[0]);
+    });
+    assert!(!problems(&evidence).contains(&"zone_cut_off c".to_owned()), "it still reaches n2");
+    change(&mut evidence, 3, |status| cut(&mut status.network[1]));
+    change(&mut evidence, 1, |status| (status.failures_tolerated, status.voter_failures_tolerated) = (0, 0));
+    assert_eq!(problems(&evidence), ["zone_cut_off c"]);
+}
+
+#[test]
+fn a_node_that_is_still_heard_is_not_down() {
+    for (seen_ms, expected) in [(500, "wrong_address n3"), (4_000, "node_down n3")] {
+        let mut evidence = well();
+        kill(&mut evidence, 3);
+        change(&mut evidence, 1, |status| status.network[1].failing_ms = Some(4_000));
+        evidence.nodes[0].members.as_mut().unwrap().members[2].last_seen_ms = Some(seen_ms);
+        assert_eq!(problems(&evidence)[0], expected);
+    }
+}
+
+#[test]
+fn lost_packets_explain_the_doubts_of_gossip() {
+    let mut evidence = well();
+    evidence.nodes[0].members.as_mut().unwrap().members[2].state = MemberState::Suspect;
+    report(&mut evidence, 1, Code::PACKET_LOSS.note("lost", ""));
+    report(&mut evidence, 2, Code::PACKET_LOSS.warning("lost", ""));
+    assert_eq!(problems(&evidence), ["packet_loss n1, n2"]);
+}
+
+#[test]
+fn a_transfer_is_advised_unless_the_followers_lack_access_too() {
+    let advice = |has_access, error: Option<&str>| {
+        let mut evidence = well();
+        for n in 1..=3 {
+            let (has_access, error) = if n == 1 { (Some(false), Some("failed")) } else { (has_access, error) };
+            let archive = ArchiveStatus {
+                location: "s3://b".into(),
+                has_access,
+                error: error.map(Into::into),
+                ..Default::default()
+            };
+            change(&mut evidence, n, |status| status.archive = Some(archive));
+        }
+        assert_eq!(problems(&evidence), ["archive_failing n1"]);
+        diagnose(&evidence).remove(0).advice
     };
-    evidence.nodes[0].health = health("part of cluster 5");
-    assert_eq!(found(&evidence).len(), 1);
-    evidence.nodes[1].health = health("n9 at h:9 is part of another cluster of this name, 7; the two never merge");
-    let conditions = Conditions { name_conflict: true, ..Conditions::default() };
-    change(&mut evidence, 2, |status| status.conditions = conditions);
-    let first = &found(&evidence)[0];
-    assert_eq!(first.0, Level::Critical);
-    assert!(first.1.starts_with("two clusters have the same name, according to n2: n9 at h:9"), "{first:?}");
+    assert!(advice(Some(true), None).contains("`muster cluster transfer-leader n2`"));
+    assert!(!advice(None, Some("failed")).contains("transfer-leader"));
 }
 
 #[test]
@@ -602,8 +680,7 @@ fn old_disks_of_a_majority_need_a_decision() {
     for n in 1..=3 {
         let why = if n == 3 { "no majority" } else { old };
         change(&mut evidence, n, |status| (status.leader, status.no_leader_reason) = (None, Some(why.to_owned())));
-        let conditions = Conditions { outdated_disk: n != 3, ..Conditions::default() };
-        change(&mut evidence, n, |status| status.conditions = conditions);
+        change(&mut evidence, n, |it| it.conditions.extend((n != 3).then(|| Code::OUTDATED_DISK.warning("", ""))));
         let check = Check { ok: false, message: why.to_owned() };
         evidence.nodes[n - 1].health = Some(Health::new(BTreeMap::from([("leader".to_owned(), check)])));
     }
@@ -622,22 +699,21 @@ fn old_disks_of_a_majority_need_a_decision() {
 
 #[test]
 fn conditions_decide_and_not_the_wording() {
-    let advice = |conditions: Conditions, reason: &str| {
+    let advice = |code: Option<Code>, reason: &str| {
         let mut evidence = well();
         for n in 1..=3 {
             change(&mut evidence, n, |status| {
                 status.leader = None;
                 status.no_leader_reason = Some(reason.to_owned());
-                status.conditions = conditions;
+                status.conditions.extend(code.clone().map(|code| code.warning("", "")));
             });
         }
         diagnose(&evidence).remove(0).advice
     };
-    let none = Conditions::default();
-    assert!(advice(Conditions { outdated_disk: true, ..none }, "reworded").contains("muster-node recover"));
-    assert!(advice(Conditions { needs_recovery: true, ..none }, "reworded").contains("muster-node recover"));
-    assert!(advice(Conditions { too_few_voters: true, ..none }, "reworded").starts_with("Start the voters"));
-    assert!(advice(none, "n2 is an old copy; not seen: n3").starts_with("Enough voters are up"));
+    assert!(advice(Some(Code::OUTDATED_DISK), "reworded").contains("muster-node recover"));
+    assert!(advice(Some(Code::NEEDS_RECOVERY), "reworded").contains("muster-node recover"));
+    assert!(advice(Some(Code::TOO_FEW_VOTERS), "reworded").starts_with("Start the voters"));
+    assert!(advice(None, "n2 is an old copy; not seen: n3").starts_with("Enough voters are up"));
 }
 
 #[test]

@@ -3,7 +3,8 @@
 use std::fs::File;
 use std::io;
 
-use muster_common::warnings::{self, Severity};
+use muster_api::health::Code;
+use muster_common::warnings;
 use rustix::process::{Resource, getrlimit, setrlimit};
 
 /// The open file limit to request if the system reports no hard limit. macOS reports none but enforces one, and its
@@ -31,7 +32,7 @@ pub(crate) fn connection_limit_per_worker(max_connections: usize, workers: usize
             each * workers,
             max_connections * workers
         );
-        log::warn!(count = each * workers; "{}", warnings::keep("open files", Severity::Note, message));
+        log::warn!(count = each * workers; "{}", warnings::keep("open files", Code::OPEN_FILES_LOW.note(message, "")));
     }
     each.min(max_connections)
 }

@@ -3,7 +3,8 @@
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-use muster_common::warnings::{self, Severity};
+use muster_api::health::Code;
+use muster_common::warnings;
 use rustix::fs::Mode;
 
 /// Makes every file and directory that this process creates from now on accessible only to its owner.
@@ -22,6 +23,6 @@ pub fn warn_unless_private(flag: &str, path: &Path) {
         let path = path.display();
         let message =
             format!("other users have access to {flag} {path} (mode {mode:o}); protect it with `chmod go= {path}`");
-        log::warn!(event = "insecure", path:%; "{}", warnings::keep(flag, Severity::Note, message));
+        log::warn!(event = "insecure", path:%; "{}", warnings::keep(flag, Code::FILE_PERMISSIONS.note(message, "")));
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
 use muster_api::cluster::{self, MemberState, Role};
-use muster_api::health::FaultKind;
+use muster_api::health;
 use muster_etcd_wire::messages::{
     Alarm, AlarmAction, AlarmRequest, AlarmResponse, AlarmType, Done, DowngradeAction, DowngradeRequest, Empty,
     HashRequest, HashResponse, HealthRequest, HealthResponse, Member, MemberListRequest, MemberRequest,
@@ -107,12 +107,9 @@ fn active_alarms(status: &cluster::Status) -> Vec<Alarm> {
     let mut alarms = Vec::new();
     for member in &status.health {
         for fault in &member.faults {
-            let alarm = match fault.kind {
-                FaultKind::DiskFull => AlarmType::NOSPACE,
-                FaultKind::Corruption => AlarmType::CORRUPT,
-                FaultKind::Lag | FaultKind::Clock | FaultKind::Other => continue,
-            };
-            alarms.push(Alarm { member_id: uuid_to_etcd_id(member.id), alarm });
+            let types = [(health::Code::DISK_FULL, AlarmType::NOSPACE), (health::Code::CORRUPTION, AlarmType::CORRUPT)];
+            let alarm = types.into_iter().find(|(code, _)| *code == fault.code).map(|(_, alarm)| alarm);
+            alarms.extend(alarm.map(|alarm| Alarm { member_id: uuid_to_etcd_id(member.id), alarm }));
         }
     }
     alarms

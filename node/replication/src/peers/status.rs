@@ -14,6 +14,8 @@ pub struct PeerStatus {
     pub connected: bool,
     /// The last error, if the peer is not connected.
     pub last_error: Option<String>,
+    /// When the first of the current errors occurred.
+    pub failing_since: Option<Instant>,
     /// Whether the last error is that one of the two nodes declined the connection.
     pub declined: bool,
     /// The wire version of the last connection.
@@ -37,7 +39,7 @@ impl StatusTracker {
 
     /// Records a new connection that uses the wire version `version`.
     pub(super) fn record_success(&mut self, version: u16) {
-        self.status = PeerStatus { connected: true, last_error: None, declined: false, version: Some(version) };
+        self.status = PeerStatus { connected: true, version: Some(version), ..PeerStatus::default() };
         self.recent_errors.clear();
         self.last_success = Some(Instant::now());
     }
@@ -66,6 +68,7 @@ impl StatusTracker {
     fn record_disconnect(&mut self, error: String, declined: bool) {
         self.status.declined = declined;
         self.status.connected = false;
+        self.status.failing_since.get_or_insert_with(Instant::now);
         self.status.last_error = Some(error);
     }
 }

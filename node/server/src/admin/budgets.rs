@@ -1,6 +1,6 @@
 //! Warns when clients have used three quarters of a budget. From there on, its largest user may be refused.
 
-use muster_api::health::{Level, Warning, WarningKind};
+use muster_api::health::{Code, Condition, Level};
 use muster_common::fair::ClientId;
 use muster_listener::Budget;
 use muster_store::model::quota::{MAX_LEASES, MAX_SESSION_BYTES, Owner};
@@ -13,7 +13,7 @@ impl Reporter {
         self.client_budgets.get_or_init(|| budgets);
     }
 
-    pub(super) fn budget_warnings(&self) -> Vec<Warning> {
+    pub(super) fn budget_warnings(&self) -> Vec<Condition> {
         let mut all = Vec::new();
         for (name, budget) in self.client_budgets.get().into_iter().flatten() {
             let advice = "Check whether a client leaks them. Otherwise spread the clients over more nodes, or see \
@@ -32,7 +32,7 @@ impl Reporter {
         let advice = "Once it is full, Muster's clients use idempotency keys, which are a little slower.";
         let (bytes, owner) = state.session_usage();
         let sessions = warn_if_nearly_full("retry sessions", bytes, MAX_SESSION_BYTES, || owner, advice);
-        all.extend(sessions.map(|warning| Warning { level: Level::Note, ..warning }));
+        all.extend(sessions.map(|warning| Condition { level: Level::Note, ..warning }));
         all
     }
 
@@ -51,11 +51,11 @@ fn warn_if_nearly_full(
     limit: usize,
     largest_owner: impl FnOnce() -> Option<Owner>,
     advice: &str,
-) -> Option<Warning> {
+) -> Option<Condition> {
     if used <= limit / 4 * 3 {
         return None;
     }
     let what = format!("the budget for {name} is {} % full", (100 * used / limit).min(100));
     let client = largest_owner().filter(|owner| *owner != Owner::Unknown).map(|owner| owner.to_string());
-    Some(Warning { client, ..Warning::new(WarningKind::Budget, what, advice) })
+    Some(Condition { client, ..Code::BUDGET_LOW.warning(what, advice) })
 }

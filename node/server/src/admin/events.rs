@@ -38,6 +38,7 @@ const KINDS: [(&str, &[&str]); 10] = [
         "node",
         &[
             "started",
+            "unclean_start",
             "member_failed",
             "member_stopped",
             "member_returned",

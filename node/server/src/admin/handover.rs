@@ -112,6 +112,11 @@ impl Handover {
         let who = node.map_or("any one node".to_owned(), |id| self.replication.view.name(id));
         let mut message = format!("{who} may stop{}", self.describe_lost_registries());
         let health = ClusterHealth::new(&health);
+        for id in health.members() {
+            for warning in health.replicas.node_report(id).into_iter().flat_map(|report| &report.warnings) {
+                message += &format!("; warning: {}: {}", self.replication.view.name(id), warning.what);
+            }
+        }
         if let Some(links) = health.broken_links_blocker(&[health.members()]) {
             message += &format!("; warning: {}", self.describe_blockers(&[links]));
         }

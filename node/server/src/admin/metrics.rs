@@ -1,6 +1,5 @@
 //! The metrics of replication, the log keyspace, the disk and gossip.
 
-use muster_api::health::FaultKind;
 use muster_cluster::swim::MemberState;
 use muster_common::metrics::MetricsPage;
 use muster_replication::raft::RaftRole;
@@ -17,7 +16,6 @@ impl Reporter {
         WaitKind::collect_metrics(self.wait_kind(), into);
         self.collect_replication_metrics(into);
         self.collect_health_metrics(into);
-        self.collect_warning_metrics(into);
         self.healer.collect_metrics(into);
         if let Some(status) = self.archive_status() {
             archiver::collect_metrics(&status, into);
@@ -69,10 +67,6 @@ impl Reporter {
             health.replicas.node_report(self.view.me()).cloned().unwrap_or_else(|| monitor.build_own_report(None));
         let tolerated = health.failures_tolerated();
         into.add_gauge("muster_failures_tolerated", "Nodes that may still fail in both keyspaces.", tolerated);
-        let faults = own.faults();
-        let has = |kind: FaultKind| (kind.name(), u32::from(faults.iter().any(|fault| fault.kind == kind)));
-        let kinds = [FaultKind::DiskFull, FaultKind::Corruption, FaultKind::Lag, FaultKind::Clock];
-        into.add_labeled_gauges("muster_fault", "Whether this node has a fault.", "kind", kinds.map(has));
         into.add_gauge(
             "muster_lag_seconds",
             "Time since this node last had all committed writes.",

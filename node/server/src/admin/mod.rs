@@ -4,13 +4,13 @@
 mod archive;
 mod budgets;
 mod changes;
+pub(crate) mod conditions;
 pub mod events;
 pub mod handover;
 pub mod inspector;
 mod metrics;
 pub mod readiness;
 mod status;
-pub(crate) mod warnings;
 
 pub use changes::{Admin, AdminError};
 pub use status::Reporter;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use muster_api::health::{Check, FaultKind};
+use muster_api::health::{Check, Code};
 use muster_common::metrics::MetricsPage;
 use muster_common::paths::with_given_paths;
 use muster_replication::raft::Disqualification;
@@ -122,17 +122,17 @@ impl Reporter {
             Some(report) => (report.faults(), !health.has_healthier_node_than(me)),
             None => (self.replication.health.build_own_report(None).faults(), false),
         };
-        let check = |kind: FaultKind, passed: &str| match faults.iter().find(|fault| fault.kind == kind) {
+        let check = |code: Code, passed: &str| match faults.iter().find(|fault| fault.code == code) {
             None => Check::passed(passed),
             Some(fault) if is_excused => {
-                Check::passed(format!("this node {}, but no healthier node is ready", fault.message))
+                Check::passed(format!("this node {}, but no healthier node is ready", fault.what))
             }
-            Some(fault) => Check::failed(format!("this node {}; see `muster doctor`", fault.message)),
+            Some(fault) => Check::failed(format!("this node {}; see `muster doctor`", fault.what)),
         };
         [
-            ("lag", check(FaultKind::Lag, "this node is not far behind the leader")),
-            ("corruption", check(FaultKind::Corruption, "no corrupt files detected")),
-            ("clock", check(FaultKind::Clock, "no clock skew detected")),
+            ("lag", check(Code::LAG, "this node is not far behind the leader")),
+            ("corruption", check(Code::CORRUPTION, "no corrupt files detected")),
+            ("clock", check(Code::CLOCK, "no clock skew detected")),
         ]
     }
 

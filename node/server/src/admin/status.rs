@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use muster_api::cluster::{
-    Conditions, Config, Disk, Leader, Link, Member, MemberState, Members, Replica, Role, Security, State, Status,
+    Config, Disk, Leader, Link, Member, MemberState, Members, Replica, Role, Security, State, Status,
 };
 use muster_api::health::MemberHealth;
 use muster_cluster::runtime::Cluster;
@@ -20,9 +20,9 @@ use tokio::sync::watch;
 use uuid::Uuid;
 
 use super::AdminError;
+use super::conditions::Connectivity;
 use super::handover::Handover;
-use super::readiness::{WaitKind, Waiting};
-use super::warnings::Connectivity;
+use super::readiness::Waiting;
 use crate::flags::Flags;
 use crate::health::ClusterHealth;
 use crate::maintenance::archiver::Archiver;
@@ -201,12 +201,6 @@ impl Reporter {
                 .map(|since| to_whole_millis(since.elapsed())),
             no_leader_reason: leader.is_none().then(|| self.no_leader_reason()),
             no_leader_ms: leader.is_none().then(|| to_whole_millis(self.view.time_without_leader())),
-            conditions: Conditions {
-                outdated_disk: self.wait_kind() == Some(WaitKind::Rebuild),
-                too_few_voters: self.view.sees_too_few_voters(),
-                needs_recovery: self.view.needs_recovery(),
-                name_conflict: self.registry_conflict().is_some(),
-            },
             last_log_index: raft.last_log_index,
             committed_index: raft.committed_index,
             applied_index: raft.applied_index,
@@ -217,7 +211,7 @@ impl Reporter {
             failures_tolerated: health.failures_tolerated().try_into().unwrap_or(u32::MAX),
             voter_failures_tolerated: health.replicas.kv_failures_tolerated().try_into().unwrap_or(u32::MAX),
             health: health.members().into_iter().map(|id| self.member_health(&health, id)).collect(),
-            warnings: self.warnings(),
+            conditions: self.conditions(),
             disk: self.disk_status(),
             network: self.peer_links(&member_list),
             security: Security::default(),
@@ -240,7 +234,7 @@ impl Reporter {
             lag_ms: to_whole_millis(lag.time),
             lag_bytes: lag.bytes,
             clock_offset_ms: report.and_then(|report| report.clock_offset_ms),
-            faults: report.map(NodeReport::faults).unwrap_or_default(),
+            faults: report.into_iter().flat_map(NodeReport::faults).map(|it| it.about(self.view.name(id))).collect(),
             may_stop: health.find_stop_blocker(id).is_none(),
             broken_links,
             leader_fault: report.and_then(|report| report.leader_fault.clone()),
@@ -281,6 +275,7 @@ impl Reporter {
                 connected: reached.is_some_and(|reach| reach.connected),
                 version: reached.and_then(|reach| reach.version),
                 round_trip_ms: entry.round_trip.map(to_fractional_millis),
+                failing_ms: reached.and_then(|reach| Some(to_whole_millis(reach.failing_since?.elapsed()))),
                 declined: reached.is_some_and(|reach| reach.declined),
                 last_error: outdated.or_else(|| reached.and_then(|reach| reach.last_error.clone())),
             }

@@ -78,7 +78,7 @@ impl Blocker {
             }
             Self::UnderReplicatedSlots(count) => format!("{count} slots of the ring do not have their third copy yet"),
             Self::TooFewNodes(count) => {
-                format!("tolerating a failure requires {MIN_VOTERS} running nodes, not {count}")
+                format!("tolerating a failure requires {MIN_VOTERS} nodes that respond to their peers, not {count}")
             }
             Self::TooFewVoters(count) => {
                 format!(

@@ -387,7 +387,7 @@ impl ClusterHealth {
         let mut nodes = BTreeMap::new();
         for id in ids {
             let fault = match self.replicas.node_report(id).map(|report| report.faults().into_iter().next()) {
-                Some(Some(fault)) => fault.message,
+                Some(Some(fault)) => fault.what,
                 Some(None) if self.replicas.reports[&id].is_checking_ring => {
                     "is still checking its ring files".to_owned()
                 }

@@ -7,6 +7,7 @@
 //! joining      the cluster: read from disk, bootstrapped, or joined
 //! ```
 
+mod crashes;
 mod error;
 pub(crate) mod joining;
 pub mod parts;
@@ -19,7 +20,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use log::{info, warn};
-use muster_common::warnings::{self, Severity};
+use muster_api::health::Code;
+use muster_common::warnings;
 use muster_listener::Tls;
 use muster_store::datadir::identity::Identity;
 use muster_store::memory;
@@ -81,6 +83,7 @@ pub fn run_node<P: ClientPort>(flags: Flags, open_port: OpenPort<P>) -> Result<(
         let runtime = build_runtime(worker_thread_count())?;
         let end = runtime.block_on(supervisor.run_once(event));
         if let Ok(LifecycleEvent::Stopped) | Err(_) = end {
+            crashes::record_exit(end.is_ok());
             runtime.shutdown_timeout(STOP_TIMEOUT);
             return end.map(drop);
         }
@@ -115,6 +118,7 @@ async fn forward_stop_signals(
             }
             Err(_) if was_asked && !*has_node.borrow() => {
                 info!(event = "shutdown"; "stopped without waiting for the disk");
+                crashes::record_exit(true);
                 std::process::exit(0);
             }
             Err(_) => {}
@@ -132,7 +136,7 @@ fn log_memory_limit(flags: &Flags) {
     } else {
         return info!(bytes = limit; "{known}, so caches and buffers are scaled down");
     };
-    warn!(bytes = limit; "{}", warnings::keep("memory", Severity::Warning, message));
+    warn!(bytes = limit; "{}", warnings::keep("memory", Code::MEMORY_LOW.warning(message, "")));
 }
 
 /// Warns about `ETCD_*` variables. Logs only their names, because the values may be secret.
@@ -145,7 +149,7 @@ fn warn_about_etcd_variables() {
             "ignoring etcd's environment variables: {}; `muster-node --help` lists the variables that Muster reads",
             ignored.join(", ")
         );
-        warn!("{}", warnings::keep("etcd's variables", Severity::Note, message));
+        warn!("{}", warnings::keep("etcd's variables", Code::ETCD_LEFTOVERS.note(message, "")));
     }
 }
 
@@ -167,6 +171,6 @@ fn refuse_etcd_data_dir(dir: &Path) -> Result<(), StartError> {
     // must keep serving its own data.
     let message =
         format!("{} also holds etcd data, which this node does not serve. {}", dir.display(), restore::ETCD_ADVICE);
-    warn!(path:% = dir.display(); "{}", warnings::keep("etcd's data", Severity::Note, message));
+    warn!(path:% = dir.display(); "{}", warnings::keep("etcd's data", Code::ETCD_LEFTOVERS.note(message, "")));
     Ok(())
 }

@@ -426,7 +426,7 @@ mod tests {
             let names = ["archive_succession", "assembling", "rebuild/n1", "retention_paused"];
             for name in names {
                 parts.keyspace.set_cluster_setting(name, "{", &Author::Node, DEADLINE).await.unwrap();
-                assert!(parts.services.reporter.warnings().iter().any(|it| it.what.contains(name)));
+                assert!(parts.services.reporter.conditions().iter().any(|it| it.what.contains(name)));
             }
             until(|it| it.error.is_some_and(|error| error.contains("malformed"))).await;
             set("history_keep", "2h").await.unwrap();

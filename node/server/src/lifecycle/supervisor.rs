@@ -32,9 +32,9 @@ use muster_store::options::StorageOptions;
 use muster_store::storage::Storage;
 use tokio::sync::mpsc;
 
-use super::StartError;
 use super::parts::{LifecycleEvent, NodeParts, RebuildCause};
 use super::rebuild::Applicant;
+use super::{StartError, crashes};
 use crate::admin::events;
 use crate::admin::readiness::{WaitKind, Waiting};
 use crate::flags::Flags;
@@ -192,6 +192,7 @@ impl<P: ClientPort> Supervisor<P> {
 
     /// Opens the data and the peer port, starts the node's parts, and serves clients until the node stops.
     async fn open_and_serve(&mut self, dir: &LockedDir) -> Result<LifecycleEvent, StartError> {
+        crashes::record_start(dir.path());
         let (mut identity, storage, mode) = self.open_data(dir)?;
         logging::set_node_id(identity.id());
         logging::set_cluster_id(storage.cluster_id());
@@ -224,6 +225,7 @@ impl<P: ClientPort> Supervisor<P> {
             Some(parts) => Arc::new(parts?),
         };
         self.port.serve(&parts).await?;
+        crashes::record_serving();
         self.log_start(&parts, http_at, peer_at);
 
         let end = tokio::select! {

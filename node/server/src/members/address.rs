@@ -7,6 +7,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use log::{info, warn};
+use muster_api::health::Code;
 use muster_common::tasks::join_all;
 use muster_common::warnings;
 use tokio::net::lookup_host;
@@ -84,7 +85,7 @@ impl NodeContext {
         let has_ipv6 = names_ipv6 || route::source_ip_towards(DEFAULT_IPV6_ROUTE_PROBE).is_some();
         if bound == Ipv4Addr::UNSPECIFIED && has_ipv6 && route::source_ip_towards(DEFAULT_ROUTE_PROBE).is_none() {
             let message = "this node listens only on IPv4, but its network seems to have only IPv6; use --http '[::]:8050' and --peer '[::]:8051'";
-            warn!("{}", warnings::keep("IPv6", warnings::Severity::Warning, message.to_owned()));
+            warn!("{}", warnings::keep("IPv6", Code::IPV4_ONLY.warning(message, "")));
         }
     }
 

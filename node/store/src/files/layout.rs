@@ -10,8 +10,8 @@ pub const QUARANTINE_PREFIX: &str = "set-aside-";
 /// The end of that name for ring files that may hold the last copy of some keys.
 pub const LAST_COPY: &str = "-last-copy";
 
-/// The file that the owner of the directory locks.
-pub(crate) const LOCK: &str = "lock";
+/// The file that the owner of the directory locks. A node also records there whether it has stopped cleanly.
+pub const LOCK: &str = "lock";
 pub(crate) const CANARY: &str = "canary";
 /// The write-ahead log of `/kv`.
 pub const LOG: &str = "log";

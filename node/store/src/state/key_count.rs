@@ -19,7 +19,8 @@ use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::ops::Range;
 
 use bytes::Bytes;
-use muster_common::warnings::{self, Severity};
+use muster_api::health::Code;
+use muster_common::warnings;
 
 use super::{Generation, ScanBudget, State, read};
 use crate::error::StateError;
@@ -205,7 +206,8 @@ impl Spans {
                 "corrected a key counter from {counter} to {count}; earlier counts and listings may have been wrong. \
                  Test this machine's memory"
             );
-            log::error!(event = "key_count_corrected"; "{}", warnings::keep("key counter", Severity::Warning, message));
+            let message = warnings::keep("key counter", Code::KEY_COUNT_CORRECTED.warning(message, ""));
+            log::error!(event = "key_count_corrected"; "{message}");
             #[cfg(simulated)]
             panic!("a key counter is wrong");
         }

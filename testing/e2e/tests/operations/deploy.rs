@@ -20,7 +20,10 @@ async fn every_metric_in_the_dashboard_and_the_alerts_exists() {
     // Some metrics have samples only after the first request of their kind.
     cluster.http.post(url("/v3/kv/put"), &json!({"key": "YQ=="})).ok().await;
     cluster.http.put(url("/d/a"), "").ok().await;
-    let page = cluster.http.get(url("/metrics")).ok().await.text();
+    let page = eventually("the first snapshot in the archive", SOON, async || {
+        Some(cluster.http.get(url("/metrics")).ok().await.text()).filter(|page| page.contains("snapshot_age"))
+    });
+    let page = page.await;
     let sampled: BTreeSet<&str> = page.lines().filter_map(|line| line.split(['{', ' ']).next()).collect();
     for file in FILES {
         let words = file.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_');

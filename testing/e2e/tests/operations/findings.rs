@@ -32,7 +32,9 @@ async fn a_lost_registry_is_a_warning_that_changes_no_verdict() {
     let node = &cluster.nodes[0];
     // The warning that `doctor` has shown may be another node's.
     eventually("the warning of n1", SOON, async || {
-        node.metric::<u64>(&cluster.http, r#"muster_warnings{kind="registry"}"#).await.filter(|count| *count == 1)
+        node.metric::<u64>(&cluster.http, r#"muster_conditions{code="registry_unreachable"}"#)
+            .await
+            .filter(|count| *count == 1)
     })
     .await;
     cluster.http.get(node.url("/readyz")).ok().await;

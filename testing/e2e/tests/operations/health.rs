@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use muster_api::health::{Finding, Level};
+use muster_api::health::{Condition, Level};
 use muster_e2e::cli::{CommandOutput, muster};
 use muster_e2e::cluster::SOON;
 use muster_e2e::figures::figure;
@@ -17,9 +17,9 @@ async fn ask(cluster: &Cluster, node: usize, args: &[&str]) -> CommandOutput {
 }
 
 /// The findings of `muster doctor` that need attention. A busy test machine may have slow disks.
-async fn problems(cluster: &Cluster, node: usize) -> Vec<Finding> {
+async fn problems(cluster: &Cluster, node: usize) -> Vec<Condition> {
     let output = ask(cluster, node, &["doctor", "-o", "json"]).await.json();
-    let mut findings: Vec<Finding> = serde_json::from_value(output["findings"].clone()).unwrap();
+    let mut findings: Vec<Condition> = serde_json::from_value(output["findings"].clone()).unwrap();
     findings.retain(|finding| finding.level > Level::Note && !finding.what.contains(" is slow: "));
     findings
 }
@@ -35,7 +35,7 @@ async fn wait_for_broken_link(cluster: &Cluster, node: usize, reason: &str) {
 }
 
 /// Waits until `muster doctor` has exactly one problem, which contains `text`.
-async fn only_problem(cluster: &Cluster, node: usize, text: &str) -> Finding {
+async fn only_problem(cluster: &Cluster, node: usize, text: &str) -> Condition {
     eventually(&format!("one finding with `{text}`"), SOON, async || {
         let [finding] = problems(cluster, node).await.try_into().ok()?;
         finding.what.contains(text).then_some(finding)
@@ -93,7 +93,7 @@ async fn a_corrupt_leader_hands_over_and_is_replaced_as_advised() {
     corrupt(&cluster, &[corrupt_node]).await;
     only_problem(&cluster, healthy, "has corrupt data in log/control").await;
     cluster.http.get(cluster.nodes[corrupt_node].url("/readyz/data_corruption")).expect(503).await;
-    let metric = cluster.nodes[corrupt_node].metric(&cluster.http, "muster_fault{kind=\"corruption\"}").await;
+    let metric = cluster.nodes[corrupt_node].metric(&cluster.http, "muster_conditions{code=\"corruption\"}").await;
     assert_eq!(metric, Some(1));
     eventually("the alarm", SOON, async || {
         let list = cluster.http.post(cluster.nodes[healthy].url("/v3/maintenance/alarm"), &json!({})).ok().await;

@@ -1,6 +1,7 @@
 //! What operators see and do: health, advice, resources and upgrades.
 
 mod advice;
+mod conditions;
 mod dashboard;
 mod deploy;
 pub(crate) mod findings;

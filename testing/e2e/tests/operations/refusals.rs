@@ -129,7 +129,7 @@ async fn clusters_with_the_same_name_never_merge() {
             let ready = cluster.http.get(format!("http://{http}/readyz")).send().await.ok()?;
             // A stray node must not make the members of a working cluster unready.
             let status = node.status(&cluster.http).await?;
-            let has_warning = status.warnings.iter().any(|warning| told(&warning.what));
+            let has_warning = status.conditions.iter().any(|warning| told(&warning.what));
             let said = told(&ready.text()) && told(&node.process.run_log()) && has_warning;
             (said && (stray || ready.is_ok())).then_some(())
         })

@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::Args;
 use futures_util::future::join_all;
 use muster_client::api::FailureKind;
-use muster_client::api::health::{Finding, Level};
+use muster_client::api::health::{Code, Condition, Level};
 use muster_client::{Client, Credentials, Registry};
 use muster_doctor::views::RegistryView;
 use muster_doctor::{Evidence, diagnose};
@@ -38,9 +38,9 @@ const MAX_TIMEOUT: Duration = Duration::from_secs(86_400);
 #[command(after_help = "Examples:
   muster doctor
   muster doctor --registry-address http://10.0.0.1:8080
-  muster doctor -o json | jq -r '.findings[] | select(.level == \"critical\") | .what'
+  muster doctor -o json | jq -r '.findings[] | select(.code == \"node_down\") | .subject'
 
-It changes nothing. The most important finding comes first.")]
+It changes nothing. The most important finding comes first. docs/reference/conditions.md lists the codes.")]
 pub(crate) struct Doctor {}
 
 impl Doctor {
@@ -76,7 +76,7 @@ impl Doctor {
 /// One round of queries to all registries and nodes.
 struct Survey {
     evidence: Evidence,
-    findings: Vec<Finding>,
+    findings: Vec<Condition>,
     has_slow_registry: bool,
 }
 
@@ -116,7 +116,7 @@ impl Survey {
 
     /// Whether something could not be checked, and more time may help.
     fn is_incomplete(&self) -> bool {
-        self.findings.iter().any(|finding| finding.unchecked)
+        self.findings.iter().any(|finding| finding.code == Code::UNCHECKED)
             && self.evidence.nodes.iter().any(|node| node.status.is_ok() || node.is_partial)
     }
 
@@ -155,7 +155,7 @@ async fn query_registry(
     (RegistryView { address: registry.endpoint().to_owned(), response, is_open }, has_timed_out)
 }
 
-fn print_findings(evidence: &Evidence, findings: &[Finding], format: Format) -> Result<(), Failure> {
+fn print_findings(evidence: &Evidence, findings: &[Condition], format: Format) -> Result<(), Failure> {
     let healthy = findings.iter().all(|finding| finding.level == Level::Note);
     match format {
         Format::Json => {
@@ -166,6 +166,8 @@ fn print_findings(evidence: &Evidence, findings: &[Finding], format: Format) -> 
             for finding in findings {
                 output::print_tab_separated([
                     finding.level.name().to_owned(),
+                    finding.code.to_string(),
+                    finding.subject.clone(),
                     finding.what.clone(),
                     finding.advice.clone(),
                 ])?;
@@ -179,9 +181,10 @@ fn print_findings(evidence: &Evidence, findings: &[Finding], format: Format) -> 
                     Level::Warning => TextStyle::Warning,
                     Level::Note => TextStyle::Strong,
                 };
-                let label = if finding.unchecked { "unknown" } else { finding.level.name() };
+                let label = if finding.code == Code::UNCHECKED { "unknown" } else { finding.level.name() };
                 let level = output::colourize(&format!("{label:<8}"), tone, colour);
-                output::print_line(&format!("{level}  {}", output::escape_control_chars(&finding.what)))?;
+                let line = output::escape_control_chars(&format!("{} [{}]", finding.what, finding.code));
+                output::print_line(&format!("{level}  {line}"))?;
                 if !finding.advice.is_empty() {
                     output::print_line(&format!("          {}", finding.advice))?;
                 }
@@ -201,7 +204,7 @@ fn format_response_counts(evidence: &Evidence) -> String {
     let nodes = format!("{answered} of {} responded", output::format_count(evidence.nodes.len(), "node", "nodes"));
     let answered = evidence.registries.iter().filter(|view| view.response.is_ok()).count();
     match evidence.registries.len() {
-        0 => format!("{nodes}; no registry was queried (specify one with --registry-address)."),
+        0 => format!("{nodes}."),
         named => format!("{nodes}; {answered} of {} responded.", output::format_count(named, "registry", "registries")),
     }
 }

@@ -156,7 +156,7 @@ fn print_overview(members: &Members, views: &[NodeView], answered: &[&NodeStatus
     output::print_table(heading, &rows, true)?;
     for member in &shown {
         for fault in views::member_faults(views, member.id) {
-            output::print_line(&output::escape_bytes(format!("{} {}.", member.name, fault.message).as_bytes()))?;
+            output::print_line(&output::escape_bytes(format!("{} {}.", member.name, fault.what).as_bytes()))?;
         }
     }
     for view in views.iter().filter(|view| view.foreign.is_some()) {
@@ -218,7 +218,7 @@ fn format_member_health(health: &MemberHealth) -> String {
         output::format_size(health.lag_bytes)
     )];
     parts.extend(health.clock_offset_ms.map(|offset| format!("clock offset {offset:+} ms")));
-    parts.extend(health.faults.iter().map(|fault| output::escape_bytes(fault.message.as_bytes())));
+    parts.extend(health.faults.iter().map(|fault| output::escape_bytes(fault.what.as_bytes())));
     parts.join(", ")
 }
 

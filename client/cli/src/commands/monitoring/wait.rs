@@ -8,7 +8,7 @@ use std::time::Duration;
 use clap::Args;
 use muster_client::api::Key;
 use muster_client::api::cluster::MemberState;
-use muster_client::api::health::{Level, WarningKind};
+use muster_client::api::health::{Code, Level};
 use muster_client::api::quantity::Span;
 use muster_client::{Client, Consistency};
 use muster_common::flags;
@@ -134,7 +134,8 @@ impl Wait {
 async fn explain_missing_nodes(client: &Client) -> Option<String> {
     let status = tokio::time::timeout(POLL_TIMEOUT / 4, client.admin().status()).await.ok()?.ok()?;
     status.leader?;
-    let mut warnings = status.warnings.iter().filter(|it| matches!(it.kind, WarningKind::Address | WarningKind::Peer));
+    let causes = [Code::WRONG_ADDRESS, Code::PEER_UNREACHABLE, Code::PEER_OUTDATED, Code::OTHER_CLUSTER];
+    let mut warnings = status.conditions.iter().filter(|it| causes.contains(&it.code));
     let problem = warnings
         .find(|it| it.level != Level::Note)
         .map(|it| format!("{}: {}. {}", status.name, it.what, it.advice.trim_end_matches('.')));

@@ -9,7 +9,6 @@ use futures_util::StreamExt;
 #[cfg(test)]
 use muster_api::cluster::{Activity, Config, Leader, Members, State};
 use muster_api::cluster::{ConfigValue, Revision, Status, TransferRequest};
-#[cfg(test)]
 use muster_api::health::Check;
 use muster_server::admin::AdminError;
 use muster_server::service::backup::{self, BackupOptions};
@@ -97,11 +96,13 @@ pub(super) fn is_root(app: &AppState, request: &HttpRequest) -> bool {
 
 /// Removes the names and addresses of clients, which only root may learn.
 pub(super) fn hide_clients(status: &mut Status) {
-    status.warnings.iter_mut().for_each(|warning| warning.client = None);
+    status.conditions.iter_mut().for_each(|condition| condition.client = None);
 }
 
 pub(super) fn local_node_status(app: &AppState) -> Status {
-    Status { security: security::security_status(app), ..app.reporter.status() }
+    let mut status = Status { security: security::security_status(app), ..app.reporter.status() };
+    status.conditions.extend(muster_doctor::diagnose_node(&status));
+    status
 }
 
 /// Check whether a node can be stopped safely.
@@ -126,7 +127,11 @@ pub(super) async fn check_safe_to_stop(app: &AppState, request: &HttpRequest) ->
         return Err(AdminError::NotFound(format!("member {id} not found")).into());
     }
     let _permit = begin_long_wait(app, request)?;
-    Ok(response::ok_json(&app.handover.check_safe_to_stop(node).await))
+    let mut check = app.handover.check_safe_to_stop(node).await;
+    if !check.ok && app.reporter.leader().is_none() {
+        check = Check::failed(format!("there is no leader: {}", app.reporter.no_leader_reason()));
+    }
+    Ok(response::ok_json(&check))
 }
 
 /// Show this node's activity in the last ten minutes.

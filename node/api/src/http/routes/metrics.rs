@@ -7,7 +7,9 @@ use actix_web::body::{BodySize, MessageBody};
 use actix_web::http::Method;
 use actix_web::{HttpRequest, HttpResponse};
 use bytes::Bytes;
+use muster_api::health::{Code, Condition, Level};
 use muster_common::metrics::{CONTENT_TYPE, LatencyHistogram, MetricsPage};
+use muster_common::warnings;
 use muster_server::admin::readiness::WaitKind;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
@@ -127,7 +129,16 @@ pub(super) async fn get_metrics(app: &AppState, request: &HttpRequest) -> Result
 pub(super) fn standby_metrics(reason: WaitKind) -> HttpResponse {
     let mut page = describe_process();
     WaitKind::collect_metrics(Some(reason), &mut page);
+    collect_conditions(&warnings::kept(), &mut page);
     HttpResponse::Ok().content_type(CONTENT_TYPE).body(page.encode())
+}
+
+/// Counts the conditions that are not notes. Subjects are left out, because this route needs no credentials.
+fn collect_conditions(conditions: &[Condition], into: &mut MetricsPage) {
+    debug_assert!(conditions.iter().all(|it| Code::OF_NODES.contains(&it.code)), "{conditions:?}");
+    let count = |code: &Code| conditions.iter().filter(|it| it.code == *code && it.level != Level::Note).count();
+    let counts = Code::OF_NODES.iter().map(|code| (code, count(code)));
+    into.add_labeled_gauges("muster_conditions", "Warnings and critical conditions of this node.", "code", counts);
 }
 
 fn describe_process() -> MetricsPage {
@@ -146,6 +157,7 @@ fn describe_process() -> MetricsPage {
 async fn render_metrics_page(app: &AppState) -> Bytes {
     let mut page = describe_process();
     app.metrics.collect_metrics(&mut page);
+    collect_conditions(&super::cluster::local_node_status(app).conditions, &mut page);
     let in_flight = app.load_limits.in_flight_count();
     page.add_gauge("muster_http_in_flight", "Requests in progress, including this one.", in_flight);
     let waiting = app.load_limits.waiting_request_count();

@@ -14,6 +14,7 @@
 
 mod clocks;
 mod fitness;
+mod flapping;
 mod link_monitor;
 mod model;
 mod monitor;

@@ -10,9 +10,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use muster_api::health::{BrokenLink, LeaderFaultKind, LinkFault};
+use muster_api::health::{BrokenLink, Code, Condition, LeaderFaultKind, Level, LinkFault};
 use muster_cluster::world;
 use muster_common::tasks::join_all;
+use muster_common::warnings;
 use muster_store::model::settings;
 use muster_store::storage::Storage;
 use parking_lot::Mutex;
@@ -23,6 +24,7 @@ use uuid::Uuid;
 use super::MIN_VOTERS;
 use super::clocks::VoterClocks;
 use super::fitness::{Fitness, FitnessTracker};
+use super::flapping::FlapDetector;
 use super::link_monitor::LinkMonitor;
 use super::model::ReplicaHealth;
 use crate::member_list::Phase;
@@ -56,6 +58,8 @@ pub struct HealthMonitor {
     clocks: Mutex<VoterClocks>,
     held_slots_at_start: bool,
     links: LinkMonitor,
+    flaps: Mutex<FlapDetector>,
+    started_at: Duration,
     fitness_tracker: Mutex<FitnessTracker>,
     fitness: watch::Sender<Fitness>,
     /// The number of replicas that the cluster had before this node joined ([`NodeReport::joined_cluster_of`]), and the
@@ -85,6 +89,8 @@ impl HealthMonitor {
             clocks,
             held_slots_at_start,
             links,
+            flaps: Mutex::default(),
+            started_at: world::wall_clock(),
             fitness_tracker,
             fitness,
             joined,
@@ -161,6 +167,15 @@ impl HealthMonitor {
     /// Lists the broken links from this node, including those to voters that are down.
     pub fn broken_links(&self) -> Vec<BrokenLink> {
         self.links.broken()
+    }
+
+    /// Returns a warning about the links that keep failing, if there are any.
+    pub fn describe_flapping_links(&self) -> Option<Condition> {
+        let peers = self.flaps.lock().flapping_peers(Uptime::now().since_boot());
+        let names = Vec::from_iter(peers.iter().map(|id| self.view.name(*id))).join(", ");
+        let advice = "Check the network between them, and whether one of the machines keeps freezing. `muster status \
+            events` has the times. This warning ends 15 minutes after the last failure.";
+        (!peers.is_empty()).then(|| Code::LINK_FLAPPING.warning(format!("keeps losing its link to {names}"), advice))
     }
 
     /// Explains why broken links fail this node's writes although it has a leader, if they do.
@@ -308,6 +323,7 @@ impl HealthMonitor {
         self.view.clock.set_clocks_disagree(agreed.is_none() && self.clock_offset_ms().is_some());
         // Followers probe only the voters, and the members that the leader reports as down or unhealthy.
         let mut targets = if self.view.is_active_leader() { self.replicas_and_live_members() } else { voters };
+        self.flaps.lock().retain(&self.replicas_and_live_members());
         let mut responses = self.responses.lock();
         targets.extend(responses.values().flat_map(|response| &response.suspects));
         targets.remove(&self.view.me());
@@ -323,6 +339,8 @@ impl HealthMonitor {
             let halfway = Uptime::new(sent.since_boot() + sent.elapsed() / 2);
             self.clocks.lock().record_reading(id, wall_clock, halfway);
         }
+        let is_broken = self.links.broken().iter().any(|link| link.to == id && link.fault != LinkFault::Other);
+        self.flaps.lock().record(id, response.started_at, is_broken, Uptime::now().since_boot());
         let broken_links = response.broken_links().to_vec();
         let previous = self.responses.lock().insert(id, response);
         if previous.unwrap_or_default().broken_links() != broken_links {
@@ -435,7 +453,11 @@ impl HealthMonitor {
     }
 
     fn build_probe_response(&self, wanted: Option<u64>) -> ProbeResponse {
-        let mut response = ProbeResponse { wall_clock: Some(world::wall_clock()), ..ProbeResponse::default() };
+        let mut response = ProbeResponse {
+            wall_clock: Some(world::wall_clock()),
+            started_at: Some(self.started_at),
+            ..ProbeResponse::default()
+        };
         let is_stalled = self.view.disk.borrow().stall_duration().is_some();
         if self.view.may_vote() && !is_stalled && !self.stopping.load(Ordering::Relaxed) {
             response.report = Some(self.build_own_report(wanted));
@@ -470,6 +492,7 @@ impl HealthMonitor {
         let is_full = view.disk.borrow().is_full();
         let layout = view.ring_layout();
         let leader_fault = self.fitness.borrow().leader_fault.clone();
+        let kept = warnings::kept().into_iter().filter(|condition| condition.level != Level::Note);
         NodeReport {
             can_serve: is_in_sync
                 && !view.is_assembling()
@@ -490,6 +513,7 @@ impl HealthMonitor {
             is_checking_ring: self.is_checking_ring(),
             broken_links: self.links.broken(),
             leader_fault: leader_fault.filter(|_| view.is_active_leader()),
+            warnings: kept.chain(self.describe_flapping_links()).collect(),
         }
     }
 

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use muster_api::health::{BrokenLink, Fault, FaultKind, LeaderFault};
+use muster_api::health::{BrokenLink, Code, Condition, LeaderFault};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -43,6 +43,8 @@ pub struct NodeReport {
     pub broken_links: Vec<BrokenLink>,
     /// What keeps the node from its work, if it is the leader.
     pub leader_fault: Option<LeaderFault>,
+    /// The conditions that peers only pass on to the operator, such as a crash loop. No decision depends on them.
+    pub warnings: Vec<Condition>,
 }
 
 /// What a probe asks for besides a report.
@@ -61,6 +63,8 @@ pub(crate) struct ProbeResponse {
     pub(in crate::raft) report: Option<NodeReport>,
     /// The node's wall-clock time since the Unix epoch, or `None` if the node did not respond.
     pub(in crate::raft) wall_clock: Option<Duration>,
+    /// The node's wall-clock time when it started, which tells its runs apart.
+    pub(in crate::raft) started_at: Option<Duration>,
     /// The lag of each replica that has not caught up. Only the leader fills this in.
     pub(in crate::raft) lags: BTreeMap<Uuid, Lag>,
     /// The members that are down, unready or unhealthy. Only the leader fills this in, and the other nodes then probe
@@ -77,20 +81,20 @@ impl ProbeResponse {
 
 impl NodeReport {
     /// Lists the node's faults. A fault that can cause others, such as a full disk, comes first.
-    pub fn faults(&self) -> Vec<Fault> {
+    pub fn faults(&self) -> Vec<Condition> {
         let mut faults = Vec::new();
-        let mut add = |kind, message| faults.push(Fault { kind, message });
+        let mut add = |code: Code, what| faults.push(code.warning(what, ""));
         if self.is_full {
-            add(FaultKind::DiskFull, "has a full disk".to_owned());
+            add(Code::DISK_FULL, "has a full disk".to_owned());
         }
         if let Some(file) = self.kv_corruption.as_ref().or(self.ring_corruption.as_ref()) {
-            add(FaultKind::Corruption, format!("has corrupt data in {file}"));
+            add(Code::CORRUPTION, format!("has corrupt data in {file}"));
         }
         if self.lag.is_far_behind() {
-            add(FaultKind::Lag, self.describe_lag());
+            add(Code::LAG, self.describe_lag());
         }
         if let Some(skew) = self.clock_skew() {
-            add(FaultKind::Clock, format!("has a clock that is {skew} the majority's"));
+            add(Code::CLOCK, format!("has a clock that is {skew} the majority's"));
         }
         faults
     }

@@ -14,7 +14,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use futures_util::future::OptionFuture;
-use muster_api::health::{Warning, WarningKind};
+use muster_api::health::{Code, Condition, Level};
 use muster_cluster::runtime::{Metrics, OpenError, Peer};
 use muster_cluster::swim::MemberState;
 use muster_cluster::swim::wire::Refusal;
@@ -48,12 +48,17 @@ const MAX_MISSING_PEERS: usize = 12;
 const COUNTER_WINDOW: Duration = Duration::from_secs(15);
 /// UDP is reported as blocked if this many probes in a window have succeeded only over TCP.
 const MIN_TCP_ONLY_PROBES: u64 = 3;
+/// Packet loss is reported if direct probes have failed and then worked again this often in the last few windows. A loss
+/// of 5 % causes about six such cases.
+const MIN_LOSSES: u64 = 3;
+const LOSS_WINDOWS: usize = 4;
 
 const PORT_ADVICE: &str = "Publish or open the peer port of each node for TCP and UDP, under the same number. If a node \
     has another address, name it with --advertise.";
 const MISMATCH_ADVICE: &str = "If a node of another cluster is the new owner of that address, leave that node as it is. \
     If it was meant to be in this cluster, check --secret and --cluster. To secure a running cluster, follow \
     \"Securing an open cluster\" in docs/operations/secret.md.";
+const LOSS_ADVICE: &str = "The ports are open. Look for a congested or faulty network, or for an overloaded machine.";
 const NEW_OWNER_ADVICE: &str = "Leave that node as it is. Start the missing node at another address, or replace it.";
 
 /// A peer to connect to.
@@ -74,7 +79,7 @@ struct Contact {
 enum Outcome {
     /// The peer has responded at this address, perhaps with a report.
     Reached(SocketAddr, Option<AddressReport>),
-    Failed(Warning),
+    Failed(Condition),
     /// The peer seems to be down, or is this node.
     Absent,
 }
@@ -83,7 +88,7 @@ enum Outcome {
 #[derive(Default)]
 struct Round {
     /// The warnings, by the peer that they are about, or `None` for this node's own address.
-    warnings: BTreeMap<Option<Contact>, Warning>,
+    warnings: BTreeMap<Option<Contact>, Condition>,
     better_host: Option<IpAddr>,
     /// Whether a peer has reached this node at its advertised address.
     is_confirmed: bool,
@@ -220,7 +225,7 @@ impl ClusterJoiner {
             let attempts = report.advertised.iter().chain(&report.alternatives);
             let tried = attempts.map(|it| format!("{} ({})", it.address, it.error.as_deref().unwrap_or("works")));
             let what = format!("a peer cannot reach this node, and has tried {}", Vec::from_iter(tried).join(", "));
-            round.warnings.insert(None, Warning::new(WarningKind::Address, what, PORT_ADVICE));
+            round.warnings.insert(None, Code::WRONG_ADDRESS.warning(what, PORT_ADVICE));
         }
         round
     }
@@ -249,17 +254,19 @@ impl ClusterJoiner {
         if contact.id.is_some_and(|id| failures.iter().any(|(_, error)| self.shows_foreign_node(id, error))) {
             let what =
                 format!("the address of {}, {}, has a new owner in another cluster", contact.label, contact.address);
-            Outcome::Failed(Warning::new(WarningKind::Peer, what, NEW_OWNER_ADVICE))
+            Outcome::Failed(Code::OTHER_CLUSTER.warning(what, NEW_OWNER_ADVICE))
         } else if failures.iter().any(|(_, error)| matches!(error, OpenError::Refused { reason: Refusal::Version, .. }))
         {
             let what = format!("{what}, which runs a release that cannot talk to this one");
             let advice = format!("{UPGRADE_ADVICE}. If that is done already, keep the old node stopped.");
-            Outcome::Failed(Warning::new(WarningKind::Peer, what, advice))
+            Outcome::Failed(Code::PEER_OUTDATED.warning(what, advice))
         } else if failures.iter().any(|(_, error)| suggests_mismatch(error)) {
-            let what = format!("{what}, which may have another secret or cluster name");
-            Outcome::Failed(Warning::new(WarningKind::Peer, what, MISMATCH_ADVICE))
+            let secret =
+                if self.context.peer_keys.is_some() { "another secret" } else { "a secret, unlike this node," };
+            let what = format!("{what}, which may have {secret} or another cluster name");
+            Outcome::Failed(Code::PEER_UNREACHABLE.warning(what, MISMATCH_ADVICE))
         } else if contact.is_joining && !failures.is_empty() {
-            Outcome::Failed(Warning::new(WarningKind::Peer, what, PORT_ADVICE))
+            Outcome::Failed(Code::PEER_UNREACHABLE.warning(what, PORT_ADVICE))
         } else {
             Outcome::Absent
         }
@@ -280,10 +287,13 @@ impl ClusterJoiner {
     }
 
     fn publish_round(&self, round: &Round, previous: &Round) {
-        let lasting = round.warnings.iter().filter(|(subject, _)| previous.warnings.contains_key(*subject));
+        // The addresses of a fenced node's peers are expected to have new owners.
+        let is_fenced = self.replication.view.is_fenced();
+        let lasting =
+            round.warnings.iter().filter(|(subject, _)| !is_fenced && previous.warnings.contains_key(*subject));
         let warnings = Vec::from_iter(lasting.map(|(_, warning)| warning.clone()));
         self.connectivity.send_modify(|published| {
-            for Warning { what, advice, .. } in warnings.iter().filter(|new| !published.warnings.contains(new)) {
+            for Condition { what, advice, .. } in warnings.iter().filter(|new| !published.warnings.contains(new)) {
                 log::warn!(event = "peer_unreachable"; "{what}. {advice}");
             }
             published.warnings = warnings;
@@ -294,17 +304,23 @@ impl ClusterJoiner {
     /// Publishes warnings for the lasting conditions that only gossip's counters show.
     pub(super) async fn watch_gossip_counters(&self) {
         let mut before = Metrics::default();
+        let mut losses = [0; LOSS_WINDOWS];
         while let Ok(now) = self.gossip.cluster.metrics().await {
+            losses.rotate_right(1);
+            losses[0] = now.swim.direct_paths_regained - before.swim.direct_paths_regained;
+            let needs_tcp = now.swim.probes_stream >= before.swim.probes_stream + MIN_TCP_ONLY_PROBES;
             let mut warnings = Vec::new();
-            if let Some(peer) = now.swim.last_by_stream
-                && now.swim.probes_stream >= before.swim.probes_stream + MIN_TCP_ONLY_PROBES
-            {
+            // A blocked path never works in between.
+            if losses.iter().sum::<u64>() >= MIN_LOSSES || (needs_tcp && losses[0] > 1) {
+                let level = if needs_tcp { Level::Warning } else { Level::Note };
+                warnings.push(Code::PACKET_LOSS.at(level, "some packets to or from peers are lost", LOSS_ADVICE));
+            } else if let Some(peer) = now.swim.last_by_stream.filter(|_| needs_tcp) {
                 let what = format!("reaches {} only over TCP, so gossip is slow", self.replication.view.name(peer));
-                warnings.push(Warning::new(WarningKind::Udp, what, "Publish or open the peer port for UDP too."));
+                warnings.push(Code::UDP_BLOCKED.warning(what, "Publish or open the peer port for UDP too."));
             }
             if now.timestamp_errors > before.timestamp_errors + 1 {
                 let what = "keeps failing to save its gossip timestamp, so its peers may consider it dead";
-                warnings.push(Warning::new(WarningKind::Task, what, "The node's log has the details."));
+                warnings.push(Code::TASK_FAILING.warning(what, "The node's log has the details."));
             }
             self.connectivity.send_modify(|published| published.gossip_warnings = warnings);
             before = now;

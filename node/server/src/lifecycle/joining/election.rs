@@ -137,6 +137,9 @@ impl BootstrapElection {
                  or --cluster do not count)",
                 silent.join(", ")
             );
+            if self.restored.contains(&self.me) {
+                text += "; after a restore, --join must list exactly the nodes that you start";
+            }
         }
         if let Some((id, vote)) = self.other_votes.iter().find(|(_, vote)| vote.expects != self.vote.expects) {
             text +=

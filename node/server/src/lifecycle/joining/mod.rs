@@ -33,9 +33,9 @@ use muster_store::model::records;
 use muster_store::storage::Storage;
 use tokio::sync::{mpsc, watch};
 
+use crate::admin::conditions::Connectivity;
 use crate::admin::inspector::Inspector;
 use crate::admin::readiness::Waiting;
-use crate::admin::warnings::Connectivity;
 use crate::lifecycle::StartError;
 use crate::maintenance::healer::Healer;
 use crate::members::context::NodeContext;

@@ -14,7 +14,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use futures_util::future::OptionFuture;
-use muster_api::health::{Level, Warning, WarningKind};
+use muster_api::health::{Code, Condition, Level};
 use muster_common::tasks::join_all;
 use muster_common::warnings;
 use muster_replication::peers::ReportedCluster;
@@ -107,7 +107,7 @@ impl ClusterJoiner {
         }
     }
 
-    async fn check_neighbors_at(&self, own: Uuid, name: &str, sightings: &Sightings) -> Vec<(Uuid, Warning)> {
+    async fn check_neighbors_at(&self, own: Uuid, name: &str, sightings: &Sightings) -> Vec<(Uuid, Condition)> {
         let is_in_join = self.context.flags.join.iter().any(|it| it == name);
         let mut addresses = resolve_all([name.to_owned()]).await;
         let list = self.replication.view.member_list();
@@ -120,7 +120,7 @@ impl ClusterJoiner {
     }
 
     /// Asks the node at `address` about its cluster. Fences this node, or returns that cluster and a warning about it.
-    async fn check_neighbor(&self, own: Uuid, address: SocketAddr, is_in_join: bool) -> Option<(Uuid, Warning)> {
+    async fn check_neighbor(&self, own: Uuid, address: SocketAddr, is_in_join: bool) -> Option<(Uuid, Condition)> {
         let (_, ReportedCluster::Member(theirs)) = self.replication.peers.query_node_identity(address).await? else {
             return None;
         };
@@ -141,7 +141,7 @@ impl ClusterJoiner {
     }
 
     /// Reports a split brain if this cluster has a leader although a takeover has fenced some of its nodes.
-    fn check_for_fenced_members(&self) -> Option<Warning> {
+    fn check_for_fenced_members(&self) -> Option<Condition> {
         let view = &self.replication.view;
         let list = view.member_list();
         let fenced = list.members.values().find(|member| member.state.is_live() && member.metadata.is_fenced)?;
@@ -149,8 +149,7 @@ impl ClusterJoiner {
             "split brain: another cluster has replaced this one and fenced {}, but this one has a leader",
             fenced.metadata.name
         );
-        let warning =
-            Warning { level: Level::Critical, ..Warning::new(WarningKind::SplitBrain, what, SPLIT_BRAIN_ADVICE) };
+        let warning = Code::SPLIT_BRAIN.critical(what, SPLIT_BRAIN_ADVICE);
         (view.leader().is_some() && !view.is_fenced()).then_some(warning)
     }
 
@@ -178,11 +177,11 @@ impl ClusterJoiner {
     }
 
     /// Publishes the most severe warning about each cluster.
-    fn publish_neighbors(&self, mut found: Vec<(Uuid, Warning)>) {
+    fn publish_neighbors(&self, mut found: Vec<(Uuid, Condition)>) {
         found.sort_by_key(|(_, warning)| warning.level);
         let neighbors = BTreeMap::from_iter(found);
         self.connectivity.send_modify(|published| {
-            for (cluster, Warning { level, what, advice, .. }) in &neighbors {
+            for (cluster, Condition { level, what, advice, .. }) in &neighbors {
                 if published.neighbors.get(cluster).is_some_and(|known| known.level >= *level) {
                     continue;
                 }
@@ -197,7 +196,7 @@ impl ClusterJoiner {
 }
 
 /// Returns the warning about the cluster `theirs`, which has a node at `address`, and does not fence this node.
-fn describe_neighbor(ours: &ClusterInfo, theirs: &ClusterInfo, address: SocketAddr, is_in_join: bool) -> Warning {
+fn describe_neighbor(ours: &ClusterInfo, theirs: &ClusterInfo, address: SocketAddr, is_in_join: bool) -> Condition {
     let what = format!("the node at {address} is part of another cluster of this name, {}", theirs.id);
     let relation = if theirs.replaces.contains(&ours.id) {
         "which claims to have replaced this cluster"
@@ -206,18 +205,17 @@ fn describe_neighbor(ours: &ClusterInfo, theirs: &ClusterInfo, address: SocketAd
     } else if ours.replaces.iter().any(|id| theirs.replaces.contains(id)) {
         "which has replaced the same cluster as this one"
     } else if is_in_join {
-        return Warning::new(WarningKind::Peer, format!("{what}, although --join names it"), JOIN_ADVICE);
+        return Code::OTHER_CLUSTER.warning(format!("{what}, although --join names it"), JOIN_ADVICE);
     } else {
-        let note = Warning::new(WarningKind::Peer, format!("{what}; the two never merge"), NEIGHBOR_ADVICE);
-        return Warning { level: Level::Note, ..note };
+        return Code::OTHER_CLUSTER.note(format!("{what}; the two never merge"), NEIGHBOR_ADVICE);
     };
     if theirs.is_fenced {
-        Warning::new(WarningKind::Peer, format!("{what}, {relation}; that node is fenced"), FENCED_NEIGHBOR_ADVICE)
+        Code::OTHER_CLUSTER.warning(format!("{what}, {relation}; that node is fenced"), FENCED_NEIGHBOR_ADVICE)
     } else if ours.has_leader && theirs.has_leader {
         let what = format!("split brain: {what}, {relation}, and both have a leader");
-        Warning { level: Level::Critical, ..Warning::new(WarningKind::SplitBrain, what, SPLIT_BRAIN_ADVICE) }
+        Code::SPLIT_BRAIN.critical(what, SPLIT_BRAIN_ADVICE)
     } else {
-        Warning::new(WarningKind::Peer, format!("{what}, {relation}"), RELATIVE_ADVICE)
+        Code::OTHER_CLUSTER.warning(format!("{what}, {relation}"), RELATIVE_ADVICE)
     }
 }
 

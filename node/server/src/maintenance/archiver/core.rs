@@ -31,6 +31,8 @@ const IDLE_AFTER: Duration = Duration::from_secs(5);
 const MIN_SNAPSHOT_INTERVAL: Duration = Duration::from_secs(3_600);
 /// The longest time between two runs of retention.
 const RETENTION_INTERVAL: Duration = Duration::from_secs(3_600);
+/// The longest time until retention is tried again. A store may forbid deletions for good.
+const MAX_RETENTION_RETRY_DELAY: Duration = Duration::from_secs(300);
 /// How long after a takeover the previous leader's uploads are expected to keep arriving.
 const MAX_UPLOAD_DELAY: Duration = Duration::from_secs(120);
 /// How often some follower checks its access to the archive.
@@ -83,6 +85,8 @@ pub(super) struct Facts {
     /// The end of the uploaded log.
     pub(super) end: LogEnd,
     pub(super) has_full_segment: bool,
+    /// Whether the leader has recorded that the archive is behind.
+    pub(super) has_outage: bool,
     pub(super) has_ring: bool,
     /// Whether the newest snapshot lacks parts of the ring that are available now.
     pub(super) has_ring_recovered: bool,
@@ -141,6 +145,10 @@ pub(super) struct Core {
     may_have_rival: bool,
     last_segment: Option<Instant>,
     last_retention: Option<Instant>,
+    /// The pause after the last run of retention, if that has failed.
+    retention_retry_delay: Option<Duration>,
+    /// Whether this follower's last check of its access has passed, and was during the current outage.
+    has_access_despite_outage: bool,
     facts: Facts,
     /// The earliest next start of each job.
     scheduled: BTreeMap<Job, Instant>,
@@ -172,6 +180,7 @@ impl Core {
             State::Following if facts.timeline != self.facts.timeline => {
                 self.schedule(&[Job::CheckAccess], now + CREATION_DELAY)
             }
+            State::Following if facts.has_outage && !self.facts.has_outage => self.schedule(&[Job::CheckAccess], now),
             State::TakingOver | State::Waiting if facts.succession != self.facts.succession => {
                 self.schedule(&[Job::TakeOver], now)
             }
@@ -180,6 +189,7 @@ impl Core {
             }
             _ => {}
         }
+        self.has_access_despite_outage &= facts.has_outage;
         self.facts = facts;
         starts_over
     }
@@ -195,7 +205,15 @@ impl Core {
 
     pub(super) fn handle_result(&mut self, now: Instant, job: Job, error: Option<&ArchiveError>) {
         let began = self.running.remove(&job).unwrap_or(now);
-        let backoff = self.retry_delays.remove(&job).map_or(POLL_INTERVAL, |delay| delay * 2);
+        let last_delay = self.retry_delays.remove(&job);
+        let backoff = last_delay.map_or(POLL_INTERVAL, |delay| delay * 2);
+        if last_delay.is_some() && error.is_none() {
+            // The store works again, so retention probably does too.
+            self.retention_retry_delay = self.retention_retry_delay.and(Some(MAX_RETRY_DELAY));
+        }
+        if job == Job::CheckAccess {
+            self.has_access_despite_outage = self.facts.has_outage && error.is_none();
+        }
         let pause = match (job, error) {
             (Job::TakeOver, None) => HEARTBEAT_INTERVAL / 4,
             (Job::Announce, None) if self.state == State::Announcing => {
@@ -205,6 +223,7 @@ impl Core {
             (Job::Announce | Job::Secrets, None) => return,
             (Job::Log, None) => POLL_INTERVAL,
             (Job::Heartbeat, None) => HEARTBEAT_INTERVAL,
+            (Job::CheckAccess, None) if self.facts.has_outage => HEARTBEAT_INTERVAL,
             (Job::CheckAccess, None) => ACCESS_CHECK_INTERVAL * self.facts.nodes.max(1),
             (Job::RecordOutage, _) => Duration::from_secs(1),
             (Job::Snapshot, None) => {
@@ -215,11 +234,13 @@ impl Core {
             (Job::Snapshot, Some(ArchiveError::Unavailable(_))) => MAX_RETRY_DELAY / 2,
             // A snapshot that keeps failing near its end must not keep the node busy.
             (Job::Snapshot, Some(_)) => MAX_RETRY_DELAY / 2 + (now - began) * 4,
-            // A store may forbid deletions for good, so these two jobs are in no hurry after a failure.
             (Job::Retention, _) => {
+                let delay = self.retention_retry_delay.map_or(MAX_RETRY_DELAY, |delay| delay * 2);
+                self.retention_retry_delay = error.map(|_| delay.min(MAX_RETENTION_RETRY_DELAY));
                 self.last_retention = Some(now);
                 POLL_INTERVAL
             }
+            // A store may forbid deletions for good, so this job is in no hurry.
             (Job::Secrets, Some(_)) => backoff.min(HEARTBEAT_INTERVAL),
             (_, Some(_)) => backoff.min(MAX_RETRY_DELAY),
         };
@@ -283,6 +304,10 @@ impl Core {
 
     pub(super) fn stored_snapshot(&self) -> Option<SnapshotInfo> {
         self.stored_snapshot
+    }
+
+    pub(super) fn has_access_despite_outage(&self) -> bool {
+        self.has_access_despite_outage
     }
 
     pub(super) fn has_lost_data(&self) -> bool {
@@ -349,6 +374,7 @@ impl Core {
                 // Uploads may be failing because the store is full.
                 let is_failing = self.is_failing(&[Job::Announce, Job::Log, Job::Snapshot]);
                 let interval = if is_failing { HEARTBEAT_INTERVAL } else { RETENTION_INTERVAL };
+                let interval = interval.min(self.retention_retry_delay.unwrap_or(interval));
                 let wait = match self.state {
                     // A delayed manifest could still become the newest, and list a snapshot that now looks unfinished.
                     State::Announcing => MAX_UPLOAD_DELAY,

@@ -195,6 +195,7 @@ impl Archiver {
             secret_names: self.context.secrets().entry_names(),
             end: end.unwrap_or_default(),
             has_full_segment: end.is_some_and(|end| self.storage.log().bytes_after_index(end.index) >= SEGMENT_BYTES),
+            has_outage: records::ARCHIVE_BEHIND_SINCE.get_valid(&self.view.configuration()).is_some(),
             has_ring: !self.ring.layout().slots.is_empty(),
             has_ring_recovered: lacks_ring && ClusterHealth::cached(&self.replication).unavailable_slot_count() == 0,
             snapshot_wanted_after: self.divergences().iter().map(|it| it.index).chain(requested).max(),

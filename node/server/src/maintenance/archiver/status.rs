@@ -29,6 +29,9 @@ impl Archiver {
     pub(crate) fn status(&self) -> ArchiveStatus {
         let now = self.view.clock.now().as_secs();
         let snapshot = self.core.lock().stored_snapshot();
+        let can_read = self.core.lock().has_access_despite_outage();
+        let is_write = |problem: &Problem| matches!(problem, Problem::Upload(_) | Problem::Upkeep(Job::Heartbeat));
+        let cannot_write = self.problems.lock().keys().any(is_write);
         ArchiveStatus {
             location: self.bucket.location.to_string(),
             lag_ms: self.lag().map(|lag| lag.as_millis() as u64),
@@ -36,6 +39,7 @@ impl Archiver {
             is_ring_incomplete: snapshot.is_some_and(|snapshot| snapshot.is_ring_stale),
             upload_interval_ms: Some(self.flags().upload_interval.0.as_millis() as u64),
             error: self.problems.lock().values().next().cloned(),
+            has_access: (can_read || cannot_write).then_some(!cannot_write),
             ..self.details.lock().clone()
         }
     }
@@ -106,8 +110,6 @@ impl Archiver {
 }
 
 pub(crate) fn collect_metrics(status: &ArchiveStatus, into: &mut MetricsPage) {
-    let is_failing = u32::from(status.error.is_some());
-    into.add_gauge("muster_archive_failing", "Whether this node cannot use the archive.", is_failing);
     if let Some(lag_ms) = status.lag_ms {
         into.add_gauge("muster_archive_lag_seconds", "Age of the oldest write that is not archived.", lag_ms / 1_000);
     }

@@ -200,11 +200,6 @@ impl Healer {
                 age_ms / 1_000,
             );
         }
-        into.add_gauge(
-            "muster_checks_overdue",
-            "Whether the scrub or the comparison is overdue.",
-            u32::from(status.overdue),
-        );
         let repair_count = self.journal.content.lock().repair_count;
         into.add_counter("muster_repairs_total", "Repairs of corrupt data on this disk.", repair_count);
         into.add_gauge(

@@ -277,6 +277,7 @@ impl Keyspace {
                 self.reads.record_applied(point);
                 Ok(())
             }
+            _ if self.view.is_disk_too_full_to_apply() => Err(ReadError::TooStale(self.view.disk_full_message())),
             _ => {
                 let reason = "this node is behind the leader and did not catch up in time; use another node".to_owned();
                 Err(ReadError::TooStale(reason))

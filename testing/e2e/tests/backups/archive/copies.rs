@@ -78,7 +78,10 @@ async fn a_cluster_notices_its_clone(server: Option<&S3Server>, writes_first: bo
     let mut it = Archived::start(Plan::new(1), server).await;
     run_clone(&it, writes_first).await;
     it.wait_for_status("a fork", |it| it.error.as_ref().is_some_and(|error| error.contains("archive drop"))).await;
-    assert_eq!(it.cluster.nodes[0].metric(&it.cluster.http, "muster_archive_failing").await, Some(1));
+    assert_eq!(
+        it.cluster.nodes[0].metric(&it.cluster.http, r#"muster_conditions{code="archive_failing"}"#).await,
+        Some(1)
+    );
     let report = it.run("doctor").await.exits(1).out;
     assert!(!report.contains("has all writes"), "{report}");
 

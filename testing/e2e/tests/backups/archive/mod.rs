@@ -1,6 +1,7 @@
 //! The continuous backup, in a directory and in real S3 servers.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a panic is the verdict of a test")]
 
+mod alerts;
 mod copies;
 mod network;
 mod upkeep;

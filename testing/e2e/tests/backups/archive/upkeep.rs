@@ -64,7 +64,10 @@ async fn a_snapshot_on_request_saves_the_ring() {
     it.set("MUSTER_ARCHIVE", "");
     it.cluster.start_all().await;
     assert!(it.run("doctor").await.exits(1).out.contains("archive forget"));
-    assert_eq!(it.cluster.nodes[0].metric(&it.cluster.http, "muster_archive_failing").await, Some(1));
+    assert_eq!(
+        it.cluster.nodes[0].metric(&it.cluster.http, r#"muster_conditions{code="archive_failing"}"#).await,
+        Some(1)
+    );
     it.run("archive forget").await.exits(0);
     assert_eq!(it.cluster.status(0).await.archive, None);
 }

@@ -36,7 +36,7 @@ function verdictOf(health) {
   if (down > 0) {
     return { tone: "warning", text: `${formatCount(down, "node")} down` };
   }
-  if (problems.some((problem) => problem.unchecked)) {
+  if (problems.some((problem) => problem.code === "unchecked")) {
     return { tone: "warning", text: "Could not check everything" };
   }
   if (problems.length > 0) {

@@ -45,7 +45,7 @@ function stateOf(health, member) {
   }
   const [fault] = faultsOf(health, member.id);
   if (fault) {
-    return { tone: "warning", text: FAULT_LABELS[fault.kind] ?? "unhealthy" };
+    return { tone: "warning", text: FAULT_LABELS[fault.code] ?? "unhealthy" };
   }
   if (status.health.some((observed) => observed.id === status.id && !observed.ready)) {
     return { tone: "warning", text: "not ready" };

@@ -86,7 +86,8 @@ function renderFindings(health) {
   return health.findings.map(renderFinding);
 }
 
-function renderFinding({ level, what, advice, unchecked }) {
-  const description = div("", renderAdvice(what), advice && small(renderAdvice(advice)));
-  return div("finding", element("b", { className: level }, unchecked ? "unknown" : level), description);
+function renderFinding({ code, level, what, advice }) {
+  const tag = element("span", { className: "code" }, ` [${code}]`);
+  const description = div("", renderAdvice(what), tag, advice && small(renderAdvice(advice)));
+  return div("finding", element("b", { className: level }, code === "unchecked" ? "unknown" : level), description);
 }
