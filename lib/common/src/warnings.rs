@@ -51,7 +51,7 @@ impl RepeatedFault {
     /// Returns for how much longer the fault is reported unless it recurs, or `None` if it is rare or has ended.
     pub fn remaining(&self, now: Duration) -> Option<Duration> {
         let is_burst = |times: &[Duration]| times[MIN_REPETITIONS - 1].abs_diff(times[0]) <= QUIET_PERIOD;
-        self.time_until_quiet(now).filter(|_| self.0.windows(MIN_REPETITIONS).any(is_burst))
+        if self.0.windows(MIN_REPETITIONS).any(is_burst) { self.time_until_quiet(now) } else { None }
     }
 
     /// A clock that was set back must not prolong the warning, so a large step in either direction ends it.

@@ -65,7 +65,7 @@ pub fn diagnose_node(status: &Status) -> Vec<Condition> {
     } else if status.cluster_id.is_some() && has_lost_leader(status) {
         report.add(Code::NO_LEADER.warning("has no leader", "`muster doctor` names the cause."));
     }
-    // These two checks both see a full disk.
+    // These two share `explained`, so that a full disk is listed once.
     report.check_full_or_stalled_disks(evidence);
     report.check_faults(evidence);
     for check in [
@@ -91,10 +91,10 @@ pub fn examine(evidence: &Evidence) -> (Vec<Condition>, HealthSummary) {
         return (report.findings, summary);
     }
     report.check_shared_addresses(evidence);
+    report.check_advertised_addresses(evidence);
     report.check_cluster_ids(evidence);
     report.check_leadership(evidence);
     report.check_leader_fault();
-    report.check_advertised_addresses(evidence);
     report.check_assembly(evidence);
     report.check_cut_off_zones(evidence);
     report.check_packet_loss(evidence);
@@ -123,6 +123,7 @@ pub fn examine(evidence: &Evidence) -> (Vec<Condition>, HealthSummary) {
     report.check_versions(evidence);
     report.check_learner_progress(evidence);
     report.check_registries(evidence);
+    report.blame_packet_loss();
     report.findings.sort_by_key(|finding| std::cmp::Reverse(finding.level));
     let summary = report.summarize();
     (report.findings, summary)
@@ -313,6 +314,7 @@ impl<'a> Report<'a> {
         for status in node_statuses(evidence) {
             match status.cluster_id {
                 Some(id) => clusters.entry(id).or_default().push(status),
+                None if self.explained.contains(&status.id) => {}
                 None => waiting.push(status.name.as_str()),
             }
         }

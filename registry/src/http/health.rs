@@ -59,6 +59,7 @@ pub(super) async fn get_metrics(registry: web::Data<Registry>, _: web::Query<NoQ
     let report = registry.status_report();
     let counters = report.counters;
     let mut page = MetricsPage::default();
+    page.add_process_metrics();
     page.add_gauge("muster_registry_nodes", "Nodes registered now.", report.nodes);
     page.add_gauge("muster_registry_foundings", "Clusters with a bootstrap record.", report.records);
     page.add_gauge("muster_registry_conflicts", "Cluster names with more than one id.", report.conflicts.len());

@@ -84,7 +84,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "A link of {{ $labels.instance }} has failed three times within 15 minutes."
-          description: "`muster doctor` names the link. The alert ends 15 minutes after the last failure."
+          description: "`muster doctor` names the link. The alert ends 15 minutes after the last failure, or when one of its nodes restarts."
 
       - alert: MusterNodeLagging
         expr: muster_conditions{job="muster", code="lag"} > 0

@@ -37,8 +37,9 @@ impl Report<'_> {
                 continue;
             };
             // If the store is down, the followers fail for the same reason as the leader.
-            let is_repetition = leader_cannot_write && archive.has_access.is_none() && !archive.location.is_empty();
-            if let Some(error) = archive.error.as_ref().filter(|_| !is_repetition) {
+            let uses_store = !archive.location.is_empty();
+            let is_repetition = leader_cannot_write && uses_store && archive.has_access.is_none();
+            if !is_repetition && let Some(error) = &archive.error {
                 self.add(
                     Code::ARCHIVE_FAILING
                         .warning(format!("{node} {error}"), advice_for_error(archive, evidence))
@@ -96,10 +97,12 @@ fn nodes_by_access(evidence: &Evidence, has_access: bool) -> Vec<&str> {
 }
 
 fn advice_for_error(archive: &ArchiveStatus, evidence: &Evidence) -> String {
+    if archive.has_access != Some(false) {
+        return ADVICE.to_owned();
+    }
     let has_failing_follower =
         node_statuses(evidence).flat_map(|it| &it.archive).any(|it| it.has_access.is_none() && it.error.is_some());
     match nodes_by_access(evidence, true).first() {
-        _ if archive.has_access != Some(false) => ADVICE.to_owned(),
         Some(other) => format!(
             "{other} can still read the archive, so the fault may be the leader's alone. Run `muster cluster \
              transfer-leader {other}`, and then check the old leader's AWS_* variables and its network. If the uploads \

@@ -15,7 +15,7 @@ const MIN_OVERLAP_MS: u64 = 2_000;
 const RECENT_MS: u64 = 5_000;
 
 impl Report<'_> {
-    /// Reports the nodes that can send packets, but that nobody reaches at the addresses that they advertise.
+    /// Reports the nodes that can send packets, but that their peers cannot reach at the addresses that they advertise.
     pub(super) fn check_advertised_addresses(&mut self, evidence: &Evidence) {
         // A new cluster waits for such a node.
         let level =
@@ -23,27 +23,53 @@ impl Report<'_> {
         for status in node_statuses(evidence) {
             if let Some(own) = status.conditions.iter().find(|it| it.code == Code::WRONG_ADDRESS) {
                 let what = format!("{}: {}", status.name, own.what);
-                self.add_wrong_address(status.id, Condition { level, what, ..own.clone() }.about(&status.name));
+                let level = if status.cluster_id.is_none() { Level::Critical } else { level };
+                self.add(Condition { level, what, ..own.clone() }.about(&status.name));
+                // If the node has a leader, a firewall may affect only one link, which the later checks name.
+                if status.leader.is_none() {
+                    self.explain_isolation(status.id);
+                }
             }
         }
-        let silent =
-            current_members(&self.members).filter(|it| !self.is_up(it.id) && !self.standing_by.contains(&it.id));
-        for member in Vec::from_iter(silent.filter(|it| is_heard_but_unreachable(evidence, it.id)).cloned()) {
-            let owner = self.members.iter().find(|it| it.peer == member.peer && self.reached.contains(&it.id));
+        let silent = current_members(&self.members)
+            .filter(|it| !self.reached.contains(&it.id) && !self.standing_by.contains(&it.id));
+        for member in Vec::from_iter(silent.filter(|it| self.is_heard_but_unreachable(it)).cloned()) {
+            let owner = self.find_owner_of_address(&member);
             let problem =
                 owner.map_or("where no peer can reach it".to_owned(), |it| format!("which belongs to {}", it.name));
             let what = format!("{} is running, but advertises {}, {problem}", self.name_and_id(member.id), member.peer);
             let advice = "Correct --advertise on that node. If the address is right, open its ports for TCP and UDP.";
+            self.unchecked.remove(&member.id);
             self.standing_by.insert(member.id);
-            self.add_wrong_address(member.id, Code::WRONG_ADDRESS.at(level, what, advice).about(member.name));
+            self.explain_isolation(member.id);
+            self.add(Code::WRONG_ADDRESS.at(level, what, advice).about(member.name));
         }
     }
 
-    fn add_wrong_address(&mut self, id: Uuid, finding: Condition) {
+    /// Whether packets still arrive from a member that cannot be reached. Only the leader keeps trying to connect, so the
+    /// errors of other nodes may be old.
+    fn is_heard_but_unreachable(&self, member: &Member) -> bool {
+        let Some(seen_ms) = member.last_seen_ms.filter(|ms| *ms < RECENT_MS && member.state != MemberState::Left)
+        else {
+            return false;
+        };
+        if member.role.is_none() {
+            // The cluster has not admitted it, and it has never responded to a probe.
+            let is_doubted = member.state != MemberState::Alive || self.find_owner_of_address(member).is_some();
+            return member.round_trip_ms.is_none() && is_doubted;
+        }
+        let mut links = self.best.iter().filter(|best| best.leader == Some(best.id)).flat_map(|best| &best.network);
+        links.any(|link| link.id == member.id && !link.declined && link.failing_ms > Some(seen_ms + MIN_OVERLAP_MS))
+    }
+
+    fn find_owner_of_address(&self, member: &Member) -> Option<&Member> {
+        self.members.iter().find(|it| it.peer == member.peer && self.reached.contains(&it.id))
+    }
+
+    fn explain_isolation(&mut self, id: Uuid) {
         let others = Vec::from_iter(self.members.iter().map(|member| member.id).filter(|other| *other != id));
         self.explain_links(&[id], &others);
         self.explained.insert(id);
-        self.add(finding);
     }
 
     fn explain_links(&mut self, these: &[Uuid], those: &[Uuid]) {
@@ -63,7 +89,9 @@ impl Report<'_> {
             let inside = ids(&|member| member.zone == *zone);
             let outside = ids(&|member| member.zone != *zone && statuses.contains_key(&member.id));
             let is_explained = |id: &Uuid| {
-                self.explained.contains(id) || outside.iter().all(|other| self.cut_links.contains(&(*id, *other)))
+                // The finding about a missing leader names the voters that are down, but not their zone.
+                let has_finding = self.no_leader.is_none() && self.explained.contains(id);
+                has_finding || outside.iter().all(|other| self.cut_links.contains(&(*id, *other)))
             };
             if inside.iter().all(is_explained) {
                 continue;
@@ -96,6 +124,16 @@ impl Report<'_> {
         }
     }
 
+    /// Turns a note about lost packets into a warning if they may have caused another finding, so that it comes first.
+    pub(super) fn blame_packet_loss(&mut self) {
+        let effects = [Code::NO_LEADER, Code::NO_FAILURE_TOLERATED, Code::LINK_BROKEN, Code::LINK_FLAPPING];
+        if effects.iter().any(|code| self.has_found(code))
+            && let Some(loss) = self.findings.iter_mut().find(|finding| finding.code == Code::PACKET_LOSS)
+        {
+            loss.level = Level::Warning;
+        }
+    }
+
     /// Reports all links that keep failing in one finding, because both ends of each notice it.
     pub(super) fn check_flapping_links(&mut self, evidence: &Evidence) {
         let reports = find_reports(evidence, &Code::LINK_FLAPPING);
@@ -116,23 +154,6 @@ fn find_reports<'a>(evidence: &'a Evidence, code: &Code) -> Vec<&'a Condition> {
 
 fn join_subjects(reports: &[&Condition]) -> String {
     Vec::from_iter(reports.iter().map(|report| report.subject.as_str())).join(", ")
-}
-
-/// Whether some node still receives packets from the member `id`, long after its connections to it began to fail.
-fn is_heard_but_unreachable(evidence: &Evidence, id: Uuid) -> bool {
-    evidence.nodes.iter().any(|node| {
-        let (Ok(status), Ok(list)) = (&node.status, &node.members) else { return false };
-        let Some(member) = list.members.iter().find(|it| it.id == id && it.state != MemberState::Left) else {
-            return false;
-        };
-        let Some(seen_ms) = member.last_seen_ms.filter(|ms| *ms < RECENT_MS) else { return false };
-        let failing_ms =
-            status.network.iter().find(|link| link.id == id && !link.declined).and_then(|link| link.failing_ms);
-        // Without a round trip, the member has never responded to a probe.
-        failing_ms.map_or(member.round_trip_ms.is_none() && member.state != MemberState::Alive, |ms| {
-            ms > seen_ms + MIN_OVERLAP_MS
-        })
-    })
 }
 
 /// Whether a node's gossip has lost the member `to`, or its connections to that member fail.

@@ -7,9 +7,9 @@ use muster_api::cluster::{Member, MemberState, Role, Status};
 use muster_api::health::LinkFault;
 use uuid::Uuid;
 
-use super::{Code, Evidence, RETRY_ADVICE, Report, node_statuses};
+use super::{Code, Evidence, Level, RETRY_ADVICE, Report, node_statuses};
 use crate::views::{NodeView, current_members, dropped_replicas};
-use crate::words::member_state_name;
+use crate::words::{format_short_id, member_state_name};
 
 /// The only check in `/readyz` of a node that has not opened its data.
 pub(super) const STARTUP_CHECK: &str = "startup";
@@ -90,7 +90,7 @@ impl Report<'_> {
                 continue;
             }
             if self.is_down(id) {
-                self.report_down_member(member, failure);
+                self.report_down_member(evidence, member, failure);
                 continue;
             }
             let why = failure.map_or("it was not asked".to_owned(), |(_, why)| {
@@ -159,7 +159,7 @@ impl Report<'_> {
 
     /// Reports a member that responds neither to the doctor nor to the other nodes. `failure` is the error of the
     /// doctor's own request, if it sent one.
-    fn report_down_member(&mut self, member: &Member, failure: Option<(FailureKind, &str)>) {
+    fn report_down_member(&mut self, evidence: &Evidence, member: &Member, failure: Option<(FailureKind, &str)>) {
         let has_address = |other: &&Member| other.http == member.http && self.reached.contains(&other.id);
         let successor = self.members.iter().find(has_address);
         let address = if member.http.is_empty() { "its address" } else { &member.http };
@@ -174,6 +174,15 @@ impl Report<'_> {
         if member.replica && member.role == Some(Role::Learner) {
             let advice = "It is a read replica, so only its own clients are affected.";
             return self.add_unless_explained(member.id, Code::NODE_DOWN.warning(what, advice));
+        }
+        let is_joining = |node: &NodeView| node.foreign.as_ref().is_some_and(|status| status.cluster_id.is_none());
+        if successor.is_some() || evidence.nodes.iter().any(|node| node.address == member.http && is_joining(node)) {
+            let advice = format!(
+                "If the new node is its replacement, the cluster forgets the old one after `replace-after`. To do that \
+                 now, run `muster cluster retire {}`.",
+                format_short_id(member.id)
+            );
+            return self.add_for_member(member.id, Code::NODE_DOWN.warning(what, advice));
         }
         let step = match failure {
             Some((kind @ (FailureKind::Credentials | FailureKind::OtherCluster), _)) => advice_for_request_error(kind),
@@ -299,6 +308,7 @@ impl Report<'_> {
                 }
             }
         }
+        let has_warned_of_loss = self.findings.iter().any(|it| it.code == Code::PACKET_LOSS && it.level > Level::Note);
         for (id, states) in views {
             let name = self.member_name(id);
             let doubts = |state: &MemberState| matches!(state, MemberState::Suspect | MemberState::Failed);
@@ -308,7 +318,7 @@ impl Report<'_> {
             if is_cut || self.explained.contains(&id) {
                 continue;
             }
-            if self.reached.contains(&id) && !doubting.is_empty() && !self.has_found(&Code::PACKET_LOSS) {
+            if self.reached.contains(&id) && !doubting.is_empty() && !has_warned_of_loss {
                 let what = format!("{name} is up, but {} cannot reach it by gossip", self.member_names(&doubting));
                 let advice = "UDP packets to its peer port may be blocked or lost, or the node is overloaded or has just started.";
                 self.add(Code::GOSSIP_DISAGREEMENT.warning(what, advice).about(name));

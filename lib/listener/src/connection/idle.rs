@@ -367,8 +367,8 @@ impl IdleMonitor {
         is_exceeded
     }
 
-    /// Evicts connections with large buffers if these take twice their budget: first the idle ones, then those of the
-    /// address that has the most, and among them those that have made no progress for longest.
+    /// Evicts connections with large buffers if these take twice their budget: idle connections first, then the
+    /// connections of the address that has the most, starting with the longest without progress.
     fn evict_if_buffers_are_too_large(&self) {
         if !self.buffer_budget.is_far_exceeded() {
             return;

@@ -25,6 +25,8 @@ pub(crate) struct Connectivity {
     pub(crate) neighbors: BTreeMap<Uuid, Condition>,
     /// Whether a peer has reached this node at its advertised address.
     pub(crate) is_address_confirmed: bool,
+    /// Whether that has been so at any time since the start.
+    pub(crate) was_address_confirmed: bool,
 }
 
 impl Reporter {
@@ -97,13 +99,15 @@ impl Reporter {
     }
 
     fn network_conditions(&self) -> Vec<Condition> {
-        let Connectivity { warnings, gossip_warnings: mut all, neighbors, .. } = self.connectivity.borrow().clone();
-        for warning in warnings {
-            match all.iter_mut().find(|it| it.code == Code::PACKET_LOSS) {
-                // Lost packets fail some checks of the address too.
-                Some(loss) if warning.code == Code::WRONG_ADDRESS => loss.level = Level::Warning,
-                _ => all.push(warning),
+        let Connectivity { warnings, gossip_warnings: mut all, neighbors, was_address_confirmed, .. } =
+            self.connectivity.borrow().clone();
+        let is_address_right = was_address_confirmed && self.view.leader().is_some();
+        for mut warning in warnings {
+            // An address that has worked fails its check because of the network.
+            if is_address_right && warning.code == Code::WRONG_ADDRESS {
+                warning.code = Code::LINK_BROKEN;
             }
+            all.push(warning);
         }
         all.extend(neighbors.into_values());
         all.extend(self.replication.health.describe_flapping_links());

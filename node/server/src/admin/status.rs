@@ -225,6 +225,11 @@ impl Reporter {
     fn member_health(&self, health: &ClusterHealth, id: Uuid) -> MemberHealth {
         let report = health.replicas.node_report(id);
         let lag = report.map(|report| report.lag).unwrap_or_default();
+        // This node gives its peers no report while its disk is stalled, for example, but still knows its faults.
+        let faults = match report {
+            None if id == self.view.me() => self.replication.health.build_own_report(None).faults(),
+            _ => report.map(NodeReport::faults).unwrap_or_default(),
+        };
         let mut broken_links = report.map(|report| report.broken_links.clone()).unwrap_or_default();
         broken_links.retain(|link| self.view.is_alive_in_gossip(link.to));
         MemberHealth {
@@ -234,7 +239,7 @@ impl Reporter {
             lag_ms: to_whole_millis(lag.time),
             lag_bytes: lag.bytes,
             clock_offset_ms: report.and_then(|report| report.clock_offset_ms),
-            faults: report.into_iter().flat_map(NodeReport::faults).map(|it| it.about(self.view.name(id))).collect(),
+            faults: faults.into_iter().map(|fault| fault.about(self.view.name(id))).collect(),
             may_stop: health.find_stop_blocker(id).is_none(),
             broken_links,
             leader_fault: report.and_then(|report| report.leader_fault.clone()),

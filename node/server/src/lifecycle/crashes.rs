@@ -12,7 +12,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{OnceLock, mpsc};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use muster_api::health::Code;
 use muster_cluster::world;
@@ -30,7 +30,8 @@ static RUN: OnceLock<Run> = OnceLock::new();
 
 struct Run {
     path: PathBuf,
-    previous_record: Vec<u8>,
+    /// The content and the modification time that the file had before.
+    previous: (Vec<u8>, Option<SystemTime>),
     crashes: RepeatedFault,
     has_served: AtomicBool,
 }
@@ -42,8 +43,8 @@ pub(super) fn record_start(dir: &Path) {
         return;
     }
     let (path, now) = (dir.join(LOCK), world::wall_clock());
-    let previous_record = fs::read(&path).unwrap_or_default();
-    let (has_crashed, mut crashes) = parse_record(&previous_record);
+    let previous = (fs::read(&path).unwrap_or_default(), fs::metadata(&path).and_then(|file| file.modified()).ok());
+    let (has_crashed, mut crashes) = parse_record(&previous.0);
     if has_crashed {
         crashes.record(now);
         log::warn!(event = "unclean_start"; "the last run of this node did not stop cleanly");
@@ -51,26 +52,28 @@ pub(super) fn record_start(dir: &Path) {
     if let Some(remaining) = crashes.remaining(now) {
         report_crash_loop(crashes.0.len(), remaining);
     }
-    let run = RUN.get_or_init(|| Run { path, previous_record, crashes, has_served: false.into() });
-    write_record(&run.path, &format_record(RUNNING, &run.crashes));
+    let run = RUN.get_or_init(|| Run { path, previous, crashes, has_served: false.into() });
+    write_record(&run.path, &format_record(RUNNING, &run.crashes), None);
 }
 
 /// Records that the node has accepted its data and its flags. From now on, an exit with an error counts as a crash.
 pub(super) fn record_serving() {
-    RUN.get().inspect(|run| run.has_served.store(true, Ordering::Relaxed));
+    if let Some(run) = RUN.get() {
+        run.has_served.store(true, Ordering::Relaxed);
+    }
 }
 
 /// Records that the process exits, either because it was asked to, or because of an error.
 pub(super) fn record_exit(is_requested: bool) {
     let Some(run) = RUN.get() else { return };
-    let record = match (is_requested, run.has_served.load(Ordering::Relaxed)) {
-        (true, _) => format_record(STOPPED, &run.crashes),
-        (false, false) => run.previous_record.clone(),
+    let (record, modified) = match (is_requested, run.has_served.load(Ordering::Relaxed)) {
+        (true, _) => (format_record(STOPPED, &run.crashes), None),
+        (false, false) => run.previous.clone(),
         (false, true) => return,
     };
     let (done, is_done) = mpsc::channel();
     let _: Result<_, _> = std::thread::Builder::new().spawn(move || {
-        write_record(&run.path, &record);
+        write_record(&run.path, &record, modified);
         done.send(())
     });
     let _: Result<_, _> = is_done.recv_timeout(WRITE_TIMEOUT);
@@ -101,10 +104,11 @@ fn format_record(state: &str, crashes: &RepeatedFault) -> Vec<u8> {
 }
 
 /// Overwrites the file in place, because a new file would not be locked, and might not fit on a full disk.
-fn write_record(path: &Path, record: &[u8]) {
+fn write_record(path: &Path, record: &[u8], modified: Option<SystemTime>) {
     let written = File::options().write(true).open(path).and_then(|file| {
         file.write_all_at(record, 0)?;
-        file.set_len(record.len() as u64)
+        file.set_len(record.len() as u64)?;
+        modified.map_or(Ok(()), |time| file.set_modified(time))
     });
     if let Err(error) = written {
         log::debug!(error:%; "failed to record the start or the stop of this node: {error}");

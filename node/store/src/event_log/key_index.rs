@@ -117,7 +117,7 @@ impl KeyIndex {
     }
 
     /// Returns ascending address ranges. Each indexed event of `keys` that is at or after both `address` and `revision`
-    /// begins in one of them, and each range begins with a record. `address` must be that of a record.
+    /// begins in one of them, and each range begins with a record. A record must begin at `address`.
     pub(crate) fn find_records(&self, keys: &Keys, address: u64, revision: u64) -> Vec<Range<u64>> {
         let earlier = &self.marks[..self.marks.partition_point(|(at, _)| *at < revision)];
         let from = (address - self.start).max(earlier.last().map_or(0, |(_, offset)| u64::from(*offset)));
@@ -133,7 +133,7 @@ impl KeyIndex {
         let offsets = slice(&self.offsets, &(spans[0].offsets.start..last.offsets.end));
         // Most blocks have an event, so sorting them would not pay.
         if offsets.len() as u64 > BLOCKS {
-            return Vec::from([self.start + from..self.end]);
+            return Vec::from_iter(std::iter::once(self.start + from..self.end));
         }
 
         let offsets = offsets.iter().map(|offset| u64::from(*offset));

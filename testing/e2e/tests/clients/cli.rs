@@ -148,7 +148,7 @@ async fn the_cluster() {
     eventually("the removed node is no concern", SOON, async || {
         let status = at(&cluster, asked, &["status"]).await;
         let doctor = at(&cluster, asked, &["doctor"]).await;
-        (!status.out.contains("down") && !doctor.out.contains("does not respond")).then_some(())
+        (!status.out.contains("down") && !doctor.out.contains("[node_down]")).then_some(())
     })
     .await;
     let late = cluster.add(&[]);
@@ -295,10 +295,7 @@ async fn a_dead_voter_forgotten_by_gossip_can_be_removed() {
     .await;
     eventually("the doctor reports the dead voter", SOON, async || {
         let ill = at(&cluster, 0, &["doctor"]).await;
-        ill.out
-            .lines()
-            .any(|line| line.starts_with("warning   n3 (") && line.contains("does not respond"))
-            .then_some(())
+        ill.out.lines().any(|line| line.starts_with("warning   n3 (") && line.ends_with("[node_down]")).then_some(())
     })
     .await;
     at(&cluster, 0, &["cluster", "retire", "n3"]).await.exits(0);

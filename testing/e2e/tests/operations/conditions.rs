@@ -143,7 +143,10 @@ async fn a_node_with_a_copied_or_a_wrong_address_is_not_called_down() {
     let mut cluster = net.cluster().await;
     cluster.nodes[3].stop().await;
     wait_for_problems(&cluster.endpoint(0), &["node_down n4"]).await;
-    for address in [net.address(1), net.host()] {
+    for (address, is_new) in [(net.address(1), false), (net.host(), false), (net.address(1), true)] {
+        if is_new {
+            cluster.nodes[3].wipe();
+        }
         cluster.nodes[3].process.set_env("MUSTER_ADVERTISE", address.to_string());
         cluster.nodes[3].start().await;
         wait_for_output(&cluster.endpoint(0), "doctor", &format!("is running, but advertises {address}")).await;

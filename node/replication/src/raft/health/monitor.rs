@@ -174,7 +174,7 @@ impl HealthMonitor {
         let peers = self.flaps.lock().flapping_peers(Uptime::now().since_boot());
         let names = Vec::from_iter(peers.iter().map(|id| self.view.name(*id))).join(", ");
         let advice = "Check the network between them, and whether one of the machines keeps freezing. `muster status \
-            events` has the times. This warning ends 15 minutes after the last failure.";
+            events` has the times. This warning ends 15 minutes after the last failure, or with a restart.";
         (!peers.is_empty()).then(|| Code::LINK_FLAPPING.warning(format!("keeps losing its link to {names}"), advice))
     }
 

@@ -55,10 +55,12 @@ const LOSS_WINDOWS: usize = 4;
 
 const PORT_ADVICE: &str = "Publish or open the peer port of each node for TCP and UDP, under the same number. If a node \
     has another address, name it with --advertise.";
+const ADDRESS_ADVICE: &str = "If that is not this node's address, set or correct --advertise. Otherwise publish or open \
+    its peer port for TCP and UDP, under the same number.";
 const MISMATCH_ADVICE: &str = "If a node of another cluster is the new owner of that address, leave that node as it is. \
     If it was meant to be in this cluster, check --secret and --cluster. To secure a running cluster, follow \
     \"Securing an open cluster\" in docs/operations/secret.md.";
-const LOSS_ADVICE: &str = "The ports are open. Look for a congested or faulty network, or for an overloaded machine.";
+const LOSS_ADVICE: &str = "Look for a congested or faulty network, or for an overloaded machine.";
 const NEW_OWNER_ADVICE: &str = "Leave that node as it is. Start the missing node at another address, or replace it.";
 
 /// A peer to connect to.
@@ -225,7 +227,7 @@ impl ClusterJoiner {
             let attempts = report.advertised.iter().chain(&report.alternatives);
             let tried = attempts.map(|it| format!("{} ({})", it.address, it.error.as_deref().unwrap_or("works")));
             let what = format!("a peer cannot reach this node, and has tried {}", Vec::from_iter(tried).join(", "));
-            round.warnings.insert(None, Code::WRONG_ADDRESS.warning(what, PORT_ADVICE));
+            round.warnings.insert(None, Code::WRONG_ADDRESS.warning(what, ADDRESS_ADVICE));
         }
         round
     }
@@ -298,6 +300,7 @@ impl ClusterJoiner {
             }
             published.warnings = warnings;
             published.is_address_confirmed = round.is_confirmed && round.better_host.is_none();
+            published.was_address_confirmed |= published.is_address_confirmed;
         });
     }
 
@@ -311,10 +314,11 @@ impl ClusterJoiner {
             let needs_tcp = now.swim.probes_stream >= before.swim.probes_stream + MIN_TCP_ONLY_PROBES;
             let mut warnings = Vec::new();
             // A blocked path never works in between.
-            if losses.iter().sum::<u64>() >= MIN_LOSSES || (needs_tcp && losses[0] > 1) {
+            let is_lasting = losses.iter().filter(|count| **count > 0).count() > 1;
+            if (is_lasting && losses.iter().sum::<u64>() >= MIN_LOSSES) || (needs_tcp && losses[0] > 1) {
                 let level = if needs_tcp { Level::Warning } else { Level::Note };
                 warnings.push(Code::PACKET_LOSS.at(level, "some packets to or from peers are lost", LOSS_ADVICE));
-            } else if let Some(peer) = now.swim.last_by_stream.filter(|_| needs_tcp) {
+            } else if needs_tcp && let Some(peer) = now.swim.last_by_stream {
                 let what = format!("reaches {} only over TCP, so gossip is slow", self.replication.view.name(peer));
                 warnings.push(Code::UDP_BLOCKED.warning(what, "Publish or open the peer port for UDP too."));
             }

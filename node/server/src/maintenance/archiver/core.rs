@@ -31,7 +31,7 @@ const IDLE_AFTER: Duration = Duration::from_secs(5);
 const MIN_SNAPSHOT_INTERVAL: Duration = Duration::from_secs(3_600);
 /// The longest time between two runs of retention.
 const RETENTION_INTERVAL: Duration = Duration::from_secs(3_600);
-/// The longest time until retention is tried again. A store may forbid deletions for good.
+/// The longest time until retention is tried again. A store may forbid deletions permanently.
 const MAX_RETENTION_RETRY_DELAY: Duration = Duration::from_secs(300);
 /// How long after a takeover the previous leader's uploads are expected to keep arriving.
 const MAX_UPLOAD_DELAY: Duration = Duration::from_secs(120);
@@ -207,9 +207,10 @@ impl Core {
         let began = self.running.remove(&job).unwrap_or(now);
         let last_delay = self.retry_delays.remove(&job);
         let backoff = last_delay.map_or(POLL_INTERVAL, |delay| delay * 2);
-        if last_delay.is_some() && error.is_none() {
+        let has_recovered = last_delay.is_some() && error.is_none();
+        if has_recovered && let Some(delay) = &mut self.retention_retry_delay {
             // The store works again, so retention probably does too.
-            self.retention_retry_delay = self.retention_retry_delay.and(Some(MAX_RETRY_DELAY));
+            *delay = MAX_RETRY_DELAY;
         }
         if job == Job::CheckAccess {
             self.has_access_despite_outage = self.facts.has_outage && error.is_none();
@@ -240,7 +241,7 @@ impl Core {
                 self.last_retention = Some(now);
                 POLL_INTERVAL
             }
-            // A store may forbid deletions for good, so this job is in no hurry.
+            // A store may forbid deletions permanently, so this job is in no hurry.
             (Job::Secrets, Some(_)) => backoff.min(HEARTBEAT_INTERVAL),
             (_, Some(_)) => backoff.min(MAX_RETRY_DELAY),
         };
@@ -374,7 +375,7 @@ impl Core {
                 // Uploads may be failing because the store is full.
                 let is_failing = self.is_failing(&[Job::Announce, Job::Log, Job::Snapshot]);
                 let interval = if is_failing { HEARTBEAT_INTERVAL } else { RETENTION_INTERVAL };
-                let interval = interval.min(self.retention_retry_delay.unwrap_or(interval));
+                let interval = self.retention_retry_delay.map_or(interval, |delay| delay.min(interval));
                 let wait = match self.state {
                     // A delayed manifest could still become the newest, and list a snapshot that now looks unfinished.
                     State::Announcing => MAX_UPLOAD_DELAY,

@@ -29,9 +29,12 @@ impl Archiver {
     pub(crate) fn status(&self) -> ArchiveStatus {
         let now = self.view.clock.now().as_secs();
         let snapshot = self.core.lock().stored_snapshot();
-        let can_read = self.core.lock().has_access_despite_outage();
-        let is_write = |problem: &Problem| matches!(problem, Problem::Upload(_) | Problem::Upkeep(Job::Heartbeat));
+        // A snapshot can fail for other reasons than the store.
+        let writes = [Job::TakeOver, Job::Announce, Job::Log].map(Problem::Upload);
+        let is_write = |problem: &Problem| writes.contains(problem) || *problem == Problem::Upkeep(Job::Heartbeat);
         let cannot_write = self.problems.lock().keys().any(is_write);
+        let has_access =
+            if cannot_write { Some(false) } else { self.core.lock().has_access_despite_outage().then_some(true) };
         ArchiveStatus {
             location: self.bucket.location.to_string(),
             lag_ms: self.lag().map(|lag| lag.as_millis() as u64),
@@ -39,7 +42,7 @@ impl Archiver {
             is_ring_incomplete: snapshot.is_some_and(|snapshot| snapshot.is_ring_stale),
             upload_interval_ms: Some(self.flags().upload_interval.0.as_millis() as u64),
             error: self.problems.lock().values().next().cloned(),
-            has_access: (can_read || cannot_write).then_some(!cannot_write),
+            has_access,
             ..self.details.lock().clone()
         }
     }

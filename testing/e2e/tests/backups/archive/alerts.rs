@@ -15,7 +15,7 @@ use super::Archived;
 use crate::operations::findings::wait_for_output;
 
 /// Longer than the `for` of `MusterArchiveFailing`, and than the minute after which a failed upload starts retention.
-const PATIENCE: Duration = Duration::from_secs(70);
+const WINDOW: Duration = Duration::from_secs(70);
 
 struct Prometheus {
     _process: Process,
@@ -62,13 +62,13 @@ async fn only_a_crash_loop_raises_an_alert() {
     let link = Throttle::before(&mut server.address).await;
     let mut it = Archived::start(Plan::new(3), Some(&server)).await;
     let prometheus = Prometheus::start(&it);
-    sleep(PATIENCE).await;
+    sleep(WINDOW).await;
 
     link.set_down(true);
-    it.put("during", "the outage").await;
+    it.put("during", "outage").await;
     it.wait_for_log("failed to delete old objects").await;
     link.set_down(false);
-    sleep(PATIENCE).await;
+    sleep(WINDOW).await;
     let failed = prometheus.query(r#"max_over_time(muster_conditions{code="archive_failing"}[1h]) > 0"#, "code").await;
     assert_eq!(failed.len(), 1, "Prometheus has seen the outage");
     wait_for_output(&it.cluster.endpoint(0), "doctor", "All is well").await;
