@@ -53,13 +53,15 @@ impl Report<'_> {
         else {
             return false;
         };
+        let is_shared = self.find_owner_of_address(member).is_some();
         if member.role.is_none() {
             // The cluster has not admitted it, and it has never responded to a probe.
-            let is_doubted = member.state != MemberState::Alive || self.find_owner_of_address(member).is_some();
-            return member.round_trip_ms.is_none() && is_doubted;
+            return member.round_trip_ms.is_none() && (member.state != MemberState::Alive || is_shared);
         }
-        let mut links = self.best.iter().filter(|best| best.leader == Some(best.id)).flat_map(|best| &best.network);
-        links.any(|link| link.id == member.id && !link.declined && link.failing_ms > Some(seen_ms + MIN_OVERLAP_MS))
+        let leader = self.best.filter(|best| best.leader == Some(best.id));
+        let link = leader.and_then(|leader| leader.network.iter().find(|link| link.id == member.id));
+        // A connection that is declined has reached the member, unless the address is another node's.
+        link.is_some_and(|link| (is_shared || !link.declined) && link.failing_ms > Some(seen_ms + MIN_OVERLAP_MS))
     }
 
     fn find_owner_of_address(&self, member: &Member) -> Option<&Member> {
