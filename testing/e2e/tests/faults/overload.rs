@@ -194,7 +194,7 @@ async fn thousands_of_surplus_writes_are_refused() {
     overloaded.cluster.http.get(format!("{}/cluster/members", overloaded.endpoint())).ok().await;
     let node = overloaded.cluster.nodes[overloaded.leader].http();
     let mut quiet = connect_from([127, 0, 0, 2].into(), node).await.unwrap();
-    quiet.write_all(b"GET /kv/absent HTTP/1.1\r\nHost: localhost\r\n\r\n").await.unwrap();
+    quiet.write_all(b"GET /kv/absent?consistency=local HTTP/1.1\r\nHost: localhost\r\n\r\n").await.unwrap();
     let mut status = [0; 12];
     quiet.read_exact(&mut status).await.unwrap();
     assert_eq!(String::from_utf8_lossy(&status), "HTTP/1.1 404");
