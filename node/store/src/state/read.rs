@@ -102,6 +102,8 @@ pub(super) fn read_lease(
 /// Builds a lessor with a timer for every granted lease.
 pub(super) fn load_lessor(generation: &Generation) -> Result<Lessor, StateError> {
     let mut lessor = Lessor::default();
+    // The time until this node first reaches a quorum is an outage too, because no client can renew its lease.
+    lessor.record_quorum_contact(Instant::now());
     let snapshot = generation.engine()?.snapshot();
     for row in snapshot.scan_prefix(&[GRANTED]) {
         let (name, _) = row?;

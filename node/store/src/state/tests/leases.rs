@@ -30,6 +30,21 @@ fn the_deadline_of_a_key_is_only_on_disk_and_follows_its_renewals() {
 }
 
 #[test]
+fn a_long_lease_survives_a_restart_after_which_the_quorum_returns_late() {
+    let dir = tempfile::tempdir().unwrap();
+    let state = open_started(&dir);
+    apply(&state, 1, 0, plain(Operation::Grant { id: None, ttl_ms: 300_000, owner: Owner::Unknown }));
+    drop(state);
+
+    let state = open(&dir);
+    let mut lessor = state.lock_lessor();
+    let elected = tokio::time::Instant::now() + std::time::Duration::from_secs(600);
+    lessor.record_quorum_contact(elected);
+    lessor.handle_became_leader(2, 0, elected);
+    assert_eq!((lessor.count(), lessor.expired_leases(elected).count()), (1, 0));
+}
+
+#[test]
 fn a_client_with_too_many_leases_leaves_some_for_others_also_after_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let open = || State::open(dir.path(), &StorageOptions::default()).unwrap();
