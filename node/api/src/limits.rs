@@ -29,8 +29,8 @@ const MAX_MONITORING: usize = 1_024;
 const HEADROOM: usize = 512;
 /// Clients are hashed to this many counters, which need no lock. Clients that share a counter are refused together.
 const CLIENT_COUNTERS: usize = 1 << 14;
-/// The limit on requests in a long wait, such as long polls and lock requests. They are cheap, but may wait for a
-/// minute.
+/// The limit on requests in a long wait, such as long polls and lock requests, with 1 GiB of memory or more. They may
+/// wait for a minute, and each holds a few copies of its key.
 const MAX_WAITING: usize = 4_096;
 /// The memory of a watch, apart from the few copies of its keys.
 const WATCH_BYTES: usize = 2 << 10;
@@ -118,7 +118,7 @@ impl LoadLimits {
             in_flight: Default::default(),
             clients: (0..CLIENT_COUNTERS).map(|_| AtomicIsize::new(0)).collect(),
             hasher: RandomState::new(),
-            waiting: Budget::with_ledger(MAX_WAITING),
+            waiting: Budget::with_ledger(memory::scale_to_memory_limit(MAX_WAITING)),
             watches: Budget::with_ledger(memory::WATCHES.growing_bytes()),
             range_watches: Budget::with_ledger(MAX_RANGE_WATCHES),
             unauthenticated: Budget::new(MAX_UNAUTHENTICATED_WAITING),

@@ -29,6 +29,7 @@ use std::rc::{Rc, Weak};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use muster_common::rate_limit::LogRateLimit;
 use tokio::sync::watch;
 
 use super::buffers::{BufferBudget, BufferCharge};
@@ -39,6 +40,8 @@ use crate::Peer;
 
 /// How often connections are checked, which is also the resolution of their timeouts.
 const TICK: Duration = Duration::from_secs(1);
+
+static BUFFER_EVICTIONS: LogRateLimit = LogRateLimit::new();
 
 /// What a connection is waiting for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -372,6 +375,13 @@ impl IdleMonitor {
     fn evict_if_buffers_are_too_large(&self) {
         if !self.buffer_budget.is_far_exceeded() {
             return;
+        }
+        if let Some(suppressed) = BUFFER_EVICTIONS.try_acquire() {
+            log::warn!(
+                suppressed;
+                "closing connections whose buffers exceed their memory budget; give this server more memory, or \
+                 use fewer connections for large values and bursts of calls{suppressed}"
+            );
         }
         let connections = self.connections.borrow();
         let mut large = Vec::from_iter(connections.values().filter(|state| state.buffers.bytes() > 0));

@@ -1,10 +1,11 @@
 //! etcd's `Lock` and `Election` services. Both are built on [locks](muster_server::service::lock::LockName): the leader of an
 //! election is the holder of its lock.
 
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::stream;
+use futures_util::{StreamExt, stream};
 use muster_api::users::{Access, KeyspaceKind};
 use muster_etcd_wire::messages::{
     CampaignRequest, CampaignResponse, Compare, CompareTarget, DeleteRangeRequest, Done, KeyValue, LeaderKey,
@@ -12,6 +13,7 @@ use muster_etcd_wire::messages::{
     TxnRequest, TxnResponse, UnlockRequest, range_end_for_prefix,
 };
 use muster_etcd_wire::{Code, Status};
+use muster_listener::GuardedStream;
 use muster_server::service::etcd::parse_key_range;
 use muster_server::service::lock::{Contender, LockLease, LockName, LockRequest};
 use muster_store::model::{Freshness, Keys};
@@ -77,18 +79,15 @@ pub(super) async fn get_election_leader(call: &Call, request: LeaderRequest) -> 
 pub(super) async fn observe_election(call: &Call, request: LeaderRequest) -> Result<Reply, Status> {
     let call = Call { timeout: MAX_WAIT, ..call.clone() };
     let name = LockName::from_etcd_name(&request.name);
-    let current = read_current_leader(&call, &name, 0).await?;
-    let from = current.header.as_ref().map(|header| header.revision as u64 + 1);
-    let watcher = call
-        .app
-        .keyspace
-        .watch(Keys::Prefix(name.prefix.clone()), from, Freshness::default(), call.timeout)
-        .await
-        .map_err(to_status)?;
+    let keys = Keys::Prefix(name.prefix.clone());
+    let permit = call.app.load_limits.admit_watch(call.caller.address, &keys).map_err(|_| Status::OVERLOADED)?;
+    let from = read_current_leader(&call, &name, 0).await?.header.map(|header| header.revision as u64 + 1);
+    let watcher = call.app.keyspace.watch(keys, from, Freshness::default(), call.timeout).await.map_err(to_status)?;
     // Any change to the contenders' keys may change the leader, so look up the leader at each revision that the watch
     // reports, starting with the current one.
     let revisions = std::collections::BTreeSet::from_iter(from.map(|from| from - 1));
-    let reported = None::<KeyValue>;
+    // Remember only a fingerprint of the reported leader, because its key and its value may be large.
+    let reported = None::<(u64, i64)>;
     let leaders = stream::try_unfold((call.clone(), name, watcher, revisions, reported), async |state| {
         let (call, name, mut watcher, mut revisions, reported) = state;
         loop {
@@ -97,13 +96,18 @@ pub(super) async fn observe_election(call: &Call, request: LeaderRequest) -> Res
                 continue;
             };
             let kv = read_current_leader(&call, &name, revision as i64).await?.kv;
-            if kv.is_some() && kv != reported {
-                let response = LeaderResponse { header: call.response_header(revision), kv: kv.clone() };
-                return Ok(Some((response, (call, name, watcher, revisions, kv))));
+            let leader = kv.as_ref().map(fingerprint);
+            if leader.is_some() && leader != reported {
+                let response = LeaderResponse { header: call.response_header(revision), kv };
+                return Ok(Some((response, (call, name, watcher, revisions, leader))));
             }
         }
     });
-    Ok(call.streaming_reply(leaders))
+    Ok(call.streaming_reply(GuardedStream::new(leaders.boxed_local(), permit)))
+}
+
+fn fingerprint(leader: &KeyValue) -> (u64, i64) {
+    (BuildHasherDefault::<DefaultHasher>::default().hash_one(&leader.key), leader.mod_revision)
 }
 
 /// Returns the key of the oldest contender, which is the current leader. Reads at `revision`, or at the latest revision

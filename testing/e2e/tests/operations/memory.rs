@@ -221,6 +221,19 @@ async fn a_client_fills_the_budgets_for_watches_and_calls() {
     small.check_doctor_blames_localhost("HTTP/2 calls").await;
     small.check_serves_others().await;
     small.kill_and_restart("streams with one watch each").await;
+
+    let mut streams = Vec::new();
+    let election = LeaderRequest { name: vec![b'e'; 16_000].into() };
+    for _ in 0..100 {
+        let client = connect(small.address()).await.unwrap();
+        for _ in 0..100 {
+            streams.extend(client.start_server_stream(Method::Observe, &election).await);
+        }
+        let _: Result<_, _> = client.call_unary::<RangeResponse>(Method::Range, &prefix("absent")).await;
+    }
+    small.check_doctor_blames_localhost("watches").await;
+    small.check_serves_others().await;
+    small.kill_and_restart("observers of an election with a long name").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
