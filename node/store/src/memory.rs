@@ -77,7 +77,8 @@ pub fn cgroup_limit() -> Option<u64> {
     any_cgroup_limit().filter(|limit| *limit < REFERENCE_MEMORY_BYTES)
 }
 
-fn any_cgroup_limit() -> Option<u64> {
+/// Returns the memory limit of this process's cgroup in bytes, however high it is.
+pub fn any_cgroup_limit() -> Option<u64> {
     static LIMIT: LazyLock<Option<u64>> = LazyLock::new(|| {
         let groups = std::fs::read_to_string("/proc/self/cgroup").ok()?;
         lowest_cgroup_limit(&groups, Path::new("/sys/fs/cgroup"))
