@@ -12,12 +12,12 @@ up *args:
     cargo build
     target/debug/muster up "$@"
 
-# Install the three programs, fully optimized
+# Install the three programs
 [group('use')]
 install:
-    cargo install --locked --profile dist --path node
-    cargo install --locked --profile dist --path registry
-    cargo install --locked --profile dist --path client/cli
+    cargo install --locked --path node
+    cargo install --locked --path registry
+    cargo install --locked --path client/cli
 
 # Run the unit tests, the doc tests and the core of the process tests
 [group('test')]
@@ -118,7 +118,8 @@ release-check *steps:
 archive:
     deploy/package
 
-# Compile with profile-guided optimization, and build the images
+# Compile static programs, and build the images from them
 [group('release')]
 images:
-    binaries=$(docker/compile) && MUSTER_BIN_DIR=$binaries docker/build
+    RUSTFLAGS="-C target-feature=+crt-static" cargo build --release --locked --target host-tuple
+    docker/build

@@ -6,18 +6,16 @@
 # The stages below `builder` only copy from /out, where `docker/build` puts its own files. Nothing here needs BuildKit.
 
 FROM rust:1-bookworm AS builder
-# `--build-arg PROFILE=dist` optimizes fully, which needs more time and memory.
-ARG PROFILE=release
 WORKDIR /src
 COPY . .
 # The images are empty, so the C library has to be linked into the binaries. With --target, that flag spares the macros.
 # The node is built first, so that its crates, which need the most memory, are not compiled beside the other programs.
 RUN target=$(rustc --print host-tuple) \
     && for programs in --bin=muster-node --bins; do \
-        RUSTFLAGS="-C target-feature=+crt-static" cargo build --profile "$PROFILE" --locked --target "$target" \
+        RUSTFLAGS="-C target-feature=+crt-static" cargo build --release --locked --target "$target" \
             -p muster-node -p muster-registry -p muster-cli $programs || exit; \
     done \
-    && docker/stage "target/$target/$PROFILE" /out
+    && docker/stage "target/$target/release" /out
 
 # --- images ---
 

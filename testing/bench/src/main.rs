@@ -107,7 +107,7 @@ fn execute(command: Command) -> Result<(), Box<dyn Error>> {
 
 fn run(benchmarks: &[&Benchmark], options: &Options, default_directory: &Path) -> Result<(), Box<dyn Error>> {
     if env::var_os("MUSTER_BIN_DIR").is_none() && benchmarks.iter().any(|benchmark| benchmark.starts_nodes()) {
-        return restart_with_dist_binaries();
+        return restart_with_release_binaries();
     }
     machine::keep_data_in(&env::var_os("TMPDIR").map_or_else(|| target().join("tmp"), PathBuf::from))?;
     let maximum = getrlimit(Resource::Nofile).maximum;
@@ -135,14 +135,14 @@ fn run(benchmarks: &[&Benchmark], options: &Options, default_directory: &Path) -
 }
 
 /// Builds the servers. The harness finds them by `MUSTER_BIN_DIR`, which a running process cannot safely set.
-fn restart_with_dist_binaries() -> Result<(), Box<dyn Error>> {
-    let build = "build --locked --profile dist -p muster-node -p muster-registry -p muster-cli";
+fn restart_with_release_binaries() -> Result<(), Box<dyn Error>> {
+    let build = "build --locked --release -p muster-node -p muster-registry -p muster-cli";
     eprintln!("MUSTER_BIN_DIR is not set: running `cargo {build}`");
     if !process::Command::new("cargo").current_dir(root()).args(build.split(' ')).status()?.success() {
         return Err("the servers could not be built".into());
     }
     let mut this_program = process::Command::new(env::current_exe()?);
-    this_program.args(env::args_os().skip(1)).env("MUSTER_BIN_DIR", target().join("dist"));
+    this_program.args(env::args_os().skip(1)).env("MUSTER_BIN_DIR", target().join("release"));
     Err(this_program.exec().into())
 }
 

@@ -26,7 +26,7 @@ use crate::survey::query_all_nodes;
 const MAX_VALUE_SIZE: u64 = 16 << 20;
 /// The number of connections that write the keys before a read benchmark.
 const PRELOAD_CONNECTIONS: usize = 32;
-const BUILD_ADVICE: &str = "for meaningful results, use `cargo build --profile dist`";
+const BUILD_ADVICE: &str = "for meaningful results, use `cargo build --release`";
 
 /// Measure the cluster's throughput and latency
 ///
