@@ -193,10 +193,13 @@ impl Replication {
             configuration: storage.state().subscribe_configuration(),
             pending_settings: offline::read_pending_settings(&storage).unwrap_or_default(),
         });
+        let server = leadership::spawn_server_watcher(&raft);
         let view = Arc::new(ClusterView {
             me: options.id,
             run_id,
-            leadership: leadership::spawn_leadership_watcher(&raft, member_list.clone(), contact.clone()),
+            leadership: leadership::spawn_leadership_watcher(server.clone(), member_list.clone(), contact.clone()),
+            server,
+            data: raft.data_metrics(),
             raft,
             started,
             cluster_id,
@@ -387,9 +390,7 @@ impl Replication {
 
     /// Waits until Raft stops on its own, and returns the reason, which is usually a disk failure.
     pub async fn wait_for_failure(&self) -> RaftError {
-        // Wait on the server metrics, which change only with the membership and the term. The full metrics change with
-        // every write.
-        let mut server = self.view.raft.server_metrics();
+        let mut server = self.view.server.clone();
         while server.changed().await.is_ok() {}
         match &self.view.raft.metrics().borrow_watched().running_state {
             Err(error) => RaftError::fatal(error.clone()),

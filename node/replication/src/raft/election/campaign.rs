@@ -66,7 +66,7 @@ pub(in crate::raft) async fn run_election_driver(mut election: Election, mut con
     let view = context.view.clone();
     let mut leadership = view.subscribe_leadership();
     let mut member_list = view.member_list.clone();
-    let mut membership = view.raft.server_metrics();
+    let mut membership = view.server.clone();
     if view.eligibility.clone().wait_for(|now| now.may_campaign).await.is_err() {
         return;
     }
@@ -183,7 +183,7 @@ impl ElectionInputs {
     fn send_observations_to_election(&mut self, context: &Context, election: &mut Election, now: Mono) {
         let view = &context.view;
         self.send_voter_changes_to_election(context, election, now);
-        let last = view.raft.data_metrics().borrow_watched().last_log;
+        let last = view.data.borrow_watched().last_log;
         let freshness = last.map(|last| LastLogPosition { term: last.committed_leader_id().term, index: last.index });
         election.handle(now, Input::Rank { last_log: freshness.unwrap_or_default(), priority: context.priority });
         election.handle(now, Input::FsyncLatency(view.fsync_latency()));

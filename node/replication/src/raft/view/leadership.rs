@@ -30,14 +30,31 @@ pub struct Leadership {
     pub(crate) since: Instant,
 }
 
+/// Signals each change of the vote, the role, the leader or the membership. The channel closes when Raft stops.
+///
+/// Wait on this channel instead of openraft's server metrics. Those include the time of the last contact with the
+/// leader, so on a follower they change with every entry and heartbeat.
+pub(crate) fn spawn_server_watcher(raft: &Raft) -> watch::Receiver<RaftServerMetrics<TypeConfig>> {
+    let mut metrics = raft.server_metrics();
+    let without_contact =
+        |metrics: &RaftServerMetrics<_>| RaftServerMetrics { last_leader_contact: None, ..metrics.clone() };
+    let (sender, receiver) = watch::channel(without_contact(&metrics.borrow_and_update()));
+    tasks::spawn(async move {
+        while metrics.changed().await.is_ok() {
+            let current = without_contact(&metrics.borrow_and_update());
+            sender.send_if_modified(|published| std::mem::replace(published, current) != *published);
+        }
+    });
+    receiver
+}
+
 /// Publishes every change of leader or term until Raft stops, and logs the changes of leader.
 pub(crate) fn spawn_leadership_watcher(
-    raft: &Raft,
+    mut metrics: watch::Receiver<RaftServerMetrics<TypeConfig>>,
     member_list: watch::Receiver<Arc<MemberList>>,
     contact: Arc<LeaderContact>,
 ) -> watch::Receiver<Leadership> {
-    let mut metrics = raft.server_metrics();
-    let (leader, term) = leader_and_term(&metrics.borrow_watched());
+    let (leader, term) = leader_and_term(&metrics.borrow());
     let (sender, receiver) = watch::channel(Leadership { leader, term, since: Instant::now() });
     tasks::spawn(async move {
         // The last leader that this node has known, and its term.
@@ -50,7 +67,7 @@ pub(crate) fn spawn_leadership_watcher(
             }
             let since = if before.leader == leader { before.since } else { Instant::now() };
             sender.send_replace(Leadership { leader, term, since });
-            let metrics = metrics.borrow_watched().clone();
+            let metrics = metrics.borrow().clone();
             let members = member_list.borrow().clone();
             let name = |id| name_of_leader(id, &metrics.membership_config, &members);
             match (leader, before.leader) {

@@ -33,7 +33,7 @@ impl ClusterView {
     /// Returns a lower bound on the time since this node last had a leader. Only meaningful while it has none.
     pub fn time_without_leader(&self) -> Duration {
         let since = self.leadership.borrow().since;
-        let acked = self.raft.data_metrics().borrow_watched().last_quorum_acked;
+        let acked = self.data.borrow_watched().last_quorum_acked;
         let silences = [acked.map(|acked| acked.elapsed()), self.contact.time_since_last_contact()];
         silences.into_iter().flatten().fold(since.elapsed(), Duration::min)
     }
@@ -50,11 +50,12 @@ impl ClusterView {
         if self.is_fenced() {
             return false;
         }
-        let since = self.leadership.borrow().since;
-        let acked = self.raft.data_metrics().borrow_watched().last_quorum_acked;
+        let elected = self.leadership.borrow().since;
+        let acked = self.data.borrow_watched().last_quorum_acked;
+        let is_recent = |silence| self.is_silence_tolerable(silence, self.timeouts.quorum());
         // openraft only counts the acknowledgements of other nodes, but a single voter is a quorum by itself.
-        self.is_silence_tolerable(since.elapsed(), self.timeouts.quorum())
-            || acked.is_some_and(|acked| self.is_silence_tolerable(acked.elapsed(), self.timeouts.quorum()))
+        acked.is_some_and(|acked| is_recent(acked.elapsed()))
+            || is_recent(elected.elapsed())
             || self.voters().len() == 1
     }
 

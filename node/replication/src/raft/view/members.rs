@@ -89,7 +89,7 @@ impl ClusterView {
 
     /// Waits until the voters or the learners change.
     pub async fn wait_for_membership_change(&self) {
-        let mut metrics = self.raft.server_metrics();
+        let mut metrics = self.server.clone();
         let before = self.membership_index();
         while self.membership_index() == before {
             if metrics.changed().await.is_err() {

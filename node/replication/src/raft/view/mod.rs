@@ -28,6 +28,8 @@ use muster_store::datadir::identity::Takeover;
 use muster_store::disk::DiskState;
 use muster_store::model::{Position, ReadError};
 use muster_store::state::ApplyProgress;
+use openraft::metrics::{RaftDataMetrics, RaftServerMetrics};
+use openraft::type_config::alias::WatchReceiverOf;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -45,6 +47,7 @@ use self::slow_commits::SlowCommits;
 use crate::clock::ClusterClock;
 use crate::member_list::MemberList;
 use crate::raft::store::Raft;
+use crate::raft::types::TypeConfig;
 use crate::timeouts::Timeouts;
 
 /// The settings of the replicated configuration, as a map from name to value.
@@ -58,6 +61,10 @@ pub struct ClusterView {
     pub(in crate::raft) raft: Raft,
     pub(in crate::raft) started: Instant,
     pub(in crate::raft) cluster_id: watch::Receiver<Option<Uuid>>,
+    /// The vote, the role and the membership; see [`leadership::spawn_server_watcher`].
+    pub(in crate::raft) server: watch::Receiver<RaftServerMetrics<TypeConfig>>,
+    /// The positions in the log, and the acknowledgements. Each request reads them, and subscribing would cost more.
+    pub(in crate::raft) data: WatchReceiverOf<TypeConfig, RaftDataMetrics<TypeConfig>>,
     pub(in crate::raft) leadership: watch::Receiver<Leadership>,
     pub(in crate::raft) contact: Arc<LeaderContact>,
     pub(in crate::raft) member_list: watch::Receiver<Arc<MemberList>>,
