@@ -118,6 +118,10 @@ pub(super) async fn admit_call(
     credentials: Option<&[u8]>,
     timeout: impl FnOnce() -> Duration,
 ) -> Result<(), AdmissionRefusal> {
+    // Probes and scrapes never stop, and must not keep an idle node awake.
+    if class != CallClass::Health {
+        app.keyspace.record_client_activity();
+    }
     let missing_credential = peer.and_then(|peer| peer.missing_credential);
     let connection = match peer {
         _ if missing_credential.is_some() => ConnectionSecurity::Insecure,

@@ -20,6 +20,9 @@
 
 pub mod reads;
 
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::Thread;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -166,14 +169,14 @@ impl DiskMeasurements {
 pub(crate) struct DiskMonitor {
     measured: Mutex<DiskMeasurements>,
     state: watch::Sender<DiskState>,
+    /// Whether a request or a log entry has arrived since the canary's last write began.
+    is_in_use: AtomicBool,
+    canary: OnceLock<Thread>,
 }
 
 impl DiskMonitor {
     pub(crate) fn new(reserve: u64) -> Self {
-        Self {
-            measured: Mutex::new(DiskMeasurements { reserve, ..DiskMeasurements::default() }),
-            state: watch::Sender::default(),
-        }
+        Self { measured: Mutex::new(DiskMeasurements { reserve, ..DiskMeasurements::default() }), ..Self::default() }
     }
 
     /// Bytes that are kept free for the engines and for deletes.
@@ -187,6 +190,30 @@ impl DiskMonitor {
 
     pub(crate) fn state(&self) -> DiskState {
         *self.state.borrow()
+    }
+
+    /// Records that a request or a log entry has arrived, so that the canary checks the disk soon.
+    pub(crate) fn record_use(&self) {
+        // Load first, so that the threads of a busy node do not contend for this cache line.
+        if !self.is_in_use() {
+            self.is_in_use.store(true, Ordering::Relaxed);
+            if let Some(canary) = self.canary.get() {
+                canary.unpark();
+            }
+        }
+    }
+
+    pub(crate) fn is_in_use(&self) -> bool {
+        self.is_in_use.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn forget_use(&self) {
+        self.is_in_use.store(false, Ordering::Relaxed);
+    }
+
+    /// Names the thread that [`Self::record_use`] wakes.
+    pub(crate) fn unpark_on_use(&self, canary: Thread) {
+        self.canary.get_or_init(|| canary);
     }
 
     /// Changes a measurement and publishes the new state.

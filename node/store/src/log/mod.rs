@@ -261,6 +261,7 @@ impl Log {
         state.unwritten.extend(records.iter().cloned());
         state.queue.push(Job::Append(records, done));
         drop(state);
+        self.record_disk_use();
         self.shared.work.notify_one();
         Ok(())
     }
@@ -279,6 +280,7 @@ impl Log {
 
     /// Saves a new Raft vote, and calls `done` once the vote is durable.
     pub fn save_vote(&self, vote: Bytes, done: Callback) {
+        self.record_disk_use();
         self.enqueue_job(Job::Vote(vote, done));
     }
 
@@ -391,6 +393,12 @@ impl Log {
     pub fn measure_disk(&self) -> DiskState {
         self.shared.spares.publish_free_space();
         self.disk_monitor().state()
+    }
+
+    /// Records that the node is not idle, so that it checks its disk several times a second. Appends and votes
+    /// do this themselves.
+    pub fn record_disk_use(&self) {
+        self.disk_monitor().record_use();
     }
 
     pub(crate) fn disk_monitor(&self) -> &Arc<DiskMonitor> {

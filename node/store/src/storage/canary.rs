@@ -1,56 +1,61 @@
-//! Periodically writes and fsyncs a few bytes, so that the [monitor](super::disk) can detect a slow or hung disk.
+//! Periodically writes and fsyncs a few bytes, so that the [monitor](crate::disk) can detect a slow or hung disk.
 //!
 //! A thread that is blocked on a hung disk cannot report the problem itself, and a leader could meanwhile keep sending
 //! heartbeats from memory.
+//!
+//! Each write costs the disk a whole page, which would wear out an SD card. So an idle node writes rarely, and the first
+//! request or log entry wakes the canary.
+#![cfg_attr(simulated, allow(dead_code, reason = "the simulation starts no thread"))]
 
-#[cfg(not(simulated))]
 use std::fs::File;
 use std::io;
-#[cfg(not(simulated))]
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
-#[cfg(any(test, not(simulated)))]
-use std::time::Duration;
-#[cfg(any(test, not(simulated)))]
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use parking_lot::{Condvar, Mutex};
-
+use super::requests::JobRequests;
 use crate::disk::DiskMonitor;
-#[cfg(not(simulated))]
 use crate::files::layout::CANARY;
 
-/// The interval between canary writes. At 250 ms, the canary costs four single-sector fsyncs per second.
-#[cfg(any(test, not(simulated)))]
+/// The interval between two writes while requests or log entries arrive.
 const INTERVAL: Duration = Duration::from_millis(250);
+/// The interval on an idle node, which then writes 35 MB a day.
+const IDLE_INTERVAL: Duration = Duration::from_secs(10);
+/// An fsync that takes this much longer than the previous fsync is repeated soon, even on an idle node.
+const SLOWDOWN: Duration = Duration::from_millis(50);
 
 /// A handle to the canary thread, which periodically writes to the disk to check that it responds. The thread stops
 /// when the handle is dropped.
 #[derive(Debug)]
 pub(super) struct Canary {
     shared: Arc<CanaryShared>,
-    disk: Arc<DiskMonitor>,
     thread: Option<JoinHandle<()>>,
 }
 
 #[derive(Debug, Default)]
 struct CanaryShared {
-    should_stop: Mutex<bool>,
-    stop_requested: Condvar,
+    disk: Arc<DiskMonitor>,
+    requests: JobRequests,
+    should_stop: AtomicBool,
+}
+
+/// The durations of the last two writes with their fsyncs.
+#[derive(Debug, Clone, Copy, Default)]
+struct Fsyncs {
+    took_before: Duration,
+    took: Duration,
 }
 
 impl Canary {
-    /// Does nothing in the simulation, where disks never hang and a real thread would not follow the simulated clock.
-    #[cfg(simulated)]
-    pub(super) fn start(_: &Path, disk: Arc<DiskMonitor>) -> io::Result<Self> {
-        Ok(Self { shared: Arc::default(), disk, thread: None })
-    }
-
-    /// Starts writing to the file `canary` in `dir`.
-    #[cfg(not(simulated))]
+    /// Starts writing to the file `canary` in `dir`. Does nothing in the simulation, where disks never hang and a real
+    /// thread would not follow the simulated clock.
     pub(super) fn start(dir: &Path, disk: Arc<DiskMonitor>) -> io::Result<Self> {
+        if cfg!(simulated) {
+            return Ok(Self { shared: Arc::default(), thread: None });
+        }
         let file = File::options().create(true).truncate(false).write(true).open(dir.join(CANARY))?;
         let mut count: u64 = 0;
         Self::spawn_thread(disk, move || {
@@ -60,52 +65,71 @@ impl Canary {
         })
     }
 
-    /// Starts the thread. An I/O error does not count as a stall, because other code that uses the disk will see the
-    /// same error.
-    #[cfg(any(test, not(simulated)))]
     fn spawn_thread(
         disk: Arc<DiskMonitor>,
-        mut attempt: impl FnMut() -> io::Result<()> + Send + 'static,
+        write: impl FnMut() -> io::Result<()> + Send + 'static,
     ) -> io::Result<Self> {
-        let shared = Arc::new(CanaryShared::default());
+        let shared = Arc::new(CanaryShared { disk, ..CanaryShared::default() });
         let own = shared.clone();
-        let monitor = disk.clone();
-        let thread = std::thread::Builder::new().name("disk-canary".to_owned()).spawn(move || {
-            let mut took_before = Duration::ZERO;
-            loop {
+        let thread = std::thread::Builder::new().name("disk-canary".to_owned()).spawn(move || own.run(write))?;
+        Ok(Self { shared, thread: Some(thread) })
+    }
+
+    /// Waits for the end of a write that begins after this call.
+    pub(super) async fn write_now(&self) {
+        if let Some(thread) = &self.thread {
+            self.shared.requests.request_and_wait(|| thread.thread().unpark()).await;
+        }
+    }
+}
+
+impl CanaryShared {
+    /// Writes until the canary is dropped. An I/O error does not count as a stall, because other code that uses the
+    /// disk will see the same error.
+    fn run(&self, mut write: impl FnMut() -> io::Result<()>) {
+        self.disk.unpark_on_use(std::thread::current());
+        let mut fsyncs = Fsyncs::default();
+        while !self.should_stop.load(Ordering::SeqCst) {
+            self.disk.forget_use();
+            self.requests.run(|| {
                 let began = Instant::now();
-                monitor.update(|measured| measured.writing_since = Some(began));
-                if let Err(error) = attempt() {
+                self.disk.update(|measured| measured.writing_since = Some(began));
+                if let Err(error) = write() {
                     log::debug!(error:%; "the periodic disk check failed to write: {error}");
                 }
-                let took = began.elapsed();
-                monitor.update(|measured| {
+                fsyncs = Fsyncs { took_before: fsyncs.took, took: began.elapsed() };
+                self.disk.update(|measured| {
                     measured.writing_since = None;
-                    // Report the faster of the last two fsyncs, so that one outlier does not make the disk count as
-                    // slow.
-                    measured.sync_time = took.min(took_before);
+                    // Report the faster of the two, so that one outlier does not make the disk count as slow.
+                    measured.sync_time = fsyncs.took.min(fsyncs.took_before);
                 });
-                took_before = took;
-                let mut ends = own.should_stop.lock();
-                own.stop_requested.wait_while_for(&mut ends, |ends| !*ends, INTERVAL);
-                if *ends {
-                    return;
-                }
+            });
+
+            let ended = Instant::now();
+            while !self.should_stop.load(Ordering::SeqCst)
+                && !self.requests.is_pending()
+                && let Some(left) = fsyncs.pause(self.disk.is_in_use()).checked_sub(ended.elapsed())
+            {
+                std::thread::park_timeout(left);
             }
-        })?;
-        Ok(Self { shared, disk, thread: Some(thread) })
+        }
+    }
+}
+
+impl Fsyncs {
+    /// Returns the time until the next write.
+    fn pause(self, is_in_use: bool) -> Duration {
+        if is_in_use || self.took > self.took_before + SLOWDOWN { INTERVAL } else { IDLE_INTERVAL }
     }
 }
 
 impl Drop for Canary {
     fn drop(&mut self) {
-        *self.shared.should_stop.lock() = true;
-        self.shared.stop_requested.notify_all();
+        let Some(thread) = self.thread.take() else { return };
+        self.shared.should_stop.store(true, Ordering::SeqCst);
+        thread.thread().unpark();
         // Do not join a thread that is blocked on a hung disk. It exits by itself once the disk responds.
-        if self.disk.state().stall_duration().is_none()
-            && let Some(thread) = self.thread.take()
-            && thread.join().is_err()
-        {
+        if self.shared.disk.state().stall_duration().is_none() && thread.join().is_err() {
             log::error!("the disk monitoring thread panicked");
         }
     }
@@ -136,6 +160,25 @@ mod tests {
             std::thread::yield_now();
         }
         drop(canary);
+    }
+
+    #[test]
+    fn only_an_idle_disk_without_a_doubtful_measurement_waits_long() {
+        let [fast, slow] = [1, 200].map(Duration::from_millis);
+        let pause = |is_in_use, took_before, took| Fsyncs { took_before, took }.pause(is_in_use);
+        assert_eq!(pause(false, fast, fast), IDLE_INTERVAL);
+        assert_eq!(pause(true, fast, fast), INTERVAL);
+        assert_eq!(pause(false, fast, slow), INTERVAL, "the disk may have become slow");
+        assert_eq!(pause(false, slow, slow), IDLE_INTERVAL, "a disk that is always slow may sleep too");
+    }
+
+    #[tokio::test]
+    async fn a_requested_write_begins_after_the_request() {
+        let (began, has_begun) = mpsc::channel();
+        let canary = Canary::spawn_thread(Arc::default(), move || began.send(()).map_err(io::Error::other)).unwrap();
+        has_begun.recv().unwrap();
+        canary.write_now().await;
+        has_begun.try_recv().unwrap();
     }
 
     #[test]

@@ -53,11 +53,25 @@ impl Storage {
 
     /// Looks for deleted files. Rewrites the small files among them, and returns their paths. Blocks.
     pub fn check_for_deleted_files(&self) -> Result<Vec<PathBuf>, StateError> {
+        self.find_deleted_data_files()?;
         let metadata = self.deleted.metadata.lock();
         let mut restored = Vec::new();
+        if !self.has_deleted_files() && !self.lock.is_displaced() {
+            self.lock.recreate_if_deleted().map_err(StateError::io)?;
+            for (path, pin) in metadata.iter().filter(|(path, pin)| pin.is_deleted(path)) {
+                pin.restore(path).map_err(StateError::io)?;
+                restored.push(path.clone());
+            }
+        }
+        Ok(restored)
+    }
+
+    /// Looks for deleted files with data, and publishes the result. Blocks.
+    pub(super) fn find_deleted_data_files(&self) -> Result<(), StateError> {
+        let _one_check = self.deleted.metadata.lock();
         // Without an anchor, all files would seem to be missing.
         if self.lock.is_displaced() {
-            return Ok(restored);
+            return Ok(());
         }
         let mut lost = Vec::new();
         for keyspace in KEYSPACES {
@@ -77,14 +91,7 @@ impl Storage {
             }));
         }
         self.publish_lost_files(lost);
-        if !self.has_deleted_files() {
-            self.lock.recreate_if_deleted().map_err(StateError::io)?;
-            for (path, pin) in metadata.iter().filter(|(path, pin)| pin.is_deleted(path)) {
-                pin.restore(path).map_err(StateError::io)?;
-                restored.push(path.clone());
-            }
-        }
-        Ok(restored)
+        Ok(())
     }
 
     fn publish_lost_files(&self, lost: Vec<CorruptFile>) {

@@ -7,8 +7,8 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use muster_common::warnings;
-use tokio::sync::watch;
 
+use super::requests::JobRequests;
 use crate::disk::{DiskMonitor, DiskSpace, DiskState, DiskUser};
 use crate::error::StateError;
 use crate::ring::RingSpace;
@@ -33,15 +33,8 @@ struct Keyspaces {
     ring: Arc<RingSpace>,
     disk: Arc<DiskMonitor>,
     ring_bytes: AtomicU64,
-    defragmentations: watch::Sender<Requests>,
+    defragmentations: JobRequests,
     is_closing: AtomicBool,
-}
-
-/// Counts the requests for a job. One run ends all requests that were made before it began.
-#[derive(Default)]
-struct Requests {
-    requested: u64,
-    ended: u64,
 }
 
 impl Maintenance {
@@ -51,7 +44,7 @@ impl Maintenance {
             ring,
             disk,
             ring_bytes: AtomicU64::new(0),
-            defragmentations: watch::Sender::default(),
+            defragmentations: JobRequests::default(),
             is_closing: false.into(),
         };
         let mut this = Self { keyspaces: Arc::new(keyspaces), threads: Vec::new() };
@@ -71,11 +64,8 @@ impl Maintenance {
 
     /// Asks for [`State::defragment`], and waits until that has ended.
     pub(super) async fn defragment(&self) {
-        let counts = &self.keyspaces.defragmentations;
-        counts.send_modify(|counts| counts.requested += 1);
-        let requested = counts.borrow().requested;
-        self.threads.iter().for_each(|thread| thread.thread().unpark());
-        let _: Result<_, _> = counts.subscribe().wait_for(|counts| counts.ended >= requested).await;
+        let wake_threads = || self.threads.iter().for_each(|thread| thread.thread().unpark());
+        self.keyspaces.defragmentations.request_and_wait(wake_threads).await;
     }
 
     fn spawn_periodic_thread(&mut self, name: &str, interval: Duration, work: fn(&Keyspaces)) -> io::Result<()> {
@@ -115,12 +105,12 @@ impl Keyspaces {
     /// A merge can take minutes, so this has a thread of its own, which has the same low priority as the other merges.
     fn reclaim_tables(&self) {
         lower_thread_priority();
-        let requested = self.defragmentations.borrow().requested;
-        if requested > self.defragmentations.borrow().ended {
-            let progress = *self.state.subscribe_progress().borrow();
-            std::thread::sleep(COMPACTION_GRACE_PERIOD);
-            warnings::track_task("defragment", &self.if_writable(|disk| self.state.defragment(&progress, disk)));
-            self.defragmentations.send_modify(|counts| counts.ended = requested);
+        if self.defragmentations.is_pending() {
+            self.defragmentations.run(|| {
+                let progress = *self.state.subscribe_progress().borrow();
+                std::thread::sleep(COMPACTION_GRACE_PERIOD);
+                warnings::track_task("defragment", &self.if_writable(|disk| self.state.defragment(&progress, disk)));
+            });
         }
         let results = [
             self.if_writable(|disk| self.state.reclaim_space(disk)),

@@ -9,6 +9,7 @@ use muster_api::users::KeyspaceKind;
 use muster_cluster::world::spawn_blocking;
 use muster_common::data_dir::LockedDir;
 use muster_common::paths::shown;
+use muster_common::warnings;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::{Mutex as AsyncMutex, SetOnce, mpsc, watch};
@@ -25,6 +26,7 @@ mod deleted;
 mod maintenance;
 mod offline;
 mod repairs;
+mod requests;
 
 #[cfg(test)]
 mod tests;
@@ -59,7 +61,7 @@ pub struct Storage {
     format: Arc<Format>,
     /// Locked while the records of the ring keyspace are open.
     ring: Arc<AsyncMutex<()>>,
-    _canary: Canary,
+    canary: Canary,
     deleted: DeletedFiles,
     ring_space: Arc<RingSpace>,
     /// Both ends of the queue in which reads ask for the repair of a value.
@@ -148,7 +150,7 @@ impl Storage {
             log,
             maintenance: maintenance.map_err(|error| OpenError::io("start a thread for", dir, error))?,
             state,
-            _canary: canary,
+            canary,
             deleted: DeletedFiles::new(dir),
             ring_space,
             cluster_id: watch::Sender::new(cluster_id),
@@ -325,6 +327,23 @@ impl Storage {
     /// is reported like that of any other maintenance.
     pub async fn defragment(&self) {
         self.maintenance.defragment().await;
+    }
+
+    /// Checks now whether the disk responds, has space, and still has this node's files, and publishes the result in the
+    /// [`DiskState`]. Does not return while the disk hangs.
+    pub async fn check_disk(self: &Arc<Self>) {
+        // A simulated disk never hangs, and a simulated power failure replaces files.
+        if cfg!(simulated) {
+            return;
+        }
+        // The canary goes first, so that repeated checks of a hung disk occupy no further threads.
+        self.canary.write_now().await;
+        let storage = self.clone();
+        let check = move || {
+            storage.log.measure_disk();
+            warnings::track_task("check for deleted files", &storage.find_deleted_data_files());
+        };
+        let _: Result<_, _> = spawn_blocking(check).await;
     }
 
     /// Waits until the free space is back at [`DiskSpace::Ok`].

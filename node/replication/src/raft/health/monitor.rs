@@ -34,7 +34,7 @@ use crate::raft::view::ClusterView;
 use crate::raft::wire::lag::Lag;
 use crate::raft::wire::node_report::{NodeReport, ProbeResponse, ProbeScope};
 use crate::raft::wire::{ControlCall, ControlResponse, RaftRpcClient};
-use crate::timeouts::{MAX_PROBE_INTERVAL, PROBE_APPLY_TIMEOUT};
+use crate::timeouts::{LINK_VERIFICATION_TIMEOUT, MAX_PROBE_INTERVAL, PROBE_APPLY_TIMEOUT};
 use crate::uptime::Uptime;
 
 /// The time between two rounds of probes after each change of the cluster. It then doubles.
@@ -123,8 +123,8 @@ impl HealthMonitor {
         self.probe_members(&self.replicas_and_live_members(), &BTreeSet::new()).await
     }
 
-    /// Like `probe_all_members`. If the result `is_acceptable`, the nodes also check their links to each other,
-    /// and the health after that check is returned. A link that has just broken delays it by about three seconds.
+    /// Like `probe_all_members`. If the result `is_acceptable`, the nodes also check their disks and
+    /// their links to each other, and the health after that check is returned. A link that has just broken delays it by about three seconds.
     pub async fn probe_members_and_links(&self, is_acceptable: impl Fn(&ReplicaHealth) -> bool) -> ReplicaHealth {
         let health = self.probe_all_members().await;
         if !is_acceptable(&health) {
@@ -215,7 +215,7 @@ impl HealthMonitor {
         let mut progress = self.storage.state().subscribe_progress();
         let reached = progress.wait_for(|now| now.applied.map(|applied| applied.index) >= wanted);
         let _: Result<_, _> = timeout(PROBE_APPLY_TIMEOUT, reached).await.map(drop);
-        let mut response = self.check_links_and_respond(wanted, &scope).await;
+        let mut response = self.verify_and_respond(wanted, &scope).await;
         if self.view.is_active_leader() {
             let is_fine =
                 |report: &NodeReport| report.can_serve && report.is_healthy() && report.joined_cluster_of.is_none();
@@ -392,7 +392,7 @@ impl HealthMonitor {
     /// Probes any node, including this one. Returns an empty response if the node does not respond in time.
     async fn probe_node(&self, id: Uuid, wanted: Option<u64>, scope: &ProbeScope, limit: Duration) -> ProbeResponse {
         if id == self.view.me() {
-            return self.check_links_and_respond(wanted, scope).await;
+            return self.verify_and_respond(wanted, scope).await;
         }
         if !self.view.member_list().members.contains_key(&id) {
             return ProbeResponse::default();
@@ -403,12 +403,17 @@ impl HealthMonitor {
         }
     }
 
-    async fn check_links_and_respond(&self, wanted: Option<u64>, scope: &ProbeScope) -> ProbeResponse {
+    async fn verify_and_respond(&self, wanted: Option<u64>, scope: &ProbeScope) -> ProbeResponse {
         if scope.links_to.is_empty() {
             return self.build_probe_response(wanted);
         }
-        let broken_links = self.links.verify(&scope.links_to).await;
+        // An idle node checks its disk only every few seconds, which is too long ago for a decision to stop a node.
+        let disk_check = timeout(LINK_VERIFICATION_TIMEOUT, self.storage.check_disk());
+        let (broken_links, disk_check) = tokio::join!(self.links.verify(&scope.links_to), disk_check);
         let mut response = self.build_probe_response(wanted);
+        if disk_check.is_err() {
+            response.report = None;
+        }
         if let Some(report) = &mut response.report {
             report.broken_links = broken_links;
         }

@@ -145,6 +145,11 @@ impl LogStore {
         self.lease_ends.lock().last_index(id)
     }
 
+    /// See [`Log::record_disk_use`].
+    pub(in crate::raft) fn record_disk_use(&self) {
+        self.log.record_disk_use();
+    }
+
     /// Returns the term of the saved vote, or 0 if there is none.
     pub(in crate::raft) fn saved_term(&self) -> u64 {
         self.saved_vote().ok().flatten().map_or(0, |vote| vote.leader_id.term)

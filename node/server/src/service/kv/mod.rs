@@ -17,6 +17,7 @@ use muster_common::tasks;
 pub use muster_replication::clock::ClusterClock;
 use muster_replication::raft::{ClusterView, Eligibility, LeaderRefusal, Leases, Proposer, ReadIndex, Replication};
 use muster_store::disk::reads::DiskReads;
+use muster_store::log::Log;
 use muster_store::model::auth::users::Users;
 use muster_store::model::{ClusterOperation, ClusterVersion, ReadError, WriteError};
 use muster_store::rows::History;
@@ -56,6 +57,7 @@ pub struct Keyspace {
     reads: ReadIndex,
     leases: Leases,
     watches: Arc<Watches>,
+    log: Arc<Log>,
     state: Arc<State>,
     disk: Arc<DiskReads<State>>,
     progress: watch::Receiver<ApplyProgress>,
@@ -109,6 +111,7 @@ impl Keyspace {
             watches,
             _tasks: tasks.map(AbortOnDropHandle::new),
             disk: DiskReads::new(state.clone()),
+            log: storage.log().clone(),
             state,
             progress,
             had_data,
@@ -120,6 +123,11 @@ impl Keyspace {
             revision_waiters: arrivals,
             retrying: AtomicU32::new(0),
         }
+    }
+
+    /// Records that a client uses this node, which then watches its disk closely.
+    pub fn record_client_activity(&self) {
+        self.log.record_disk_use();
     }
 
     /// Returns the last revision that this node has applied.
