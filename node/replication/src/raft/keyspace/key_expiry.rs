@@ -13,6 +13,7 @@ use muster_store::model::lessor::CONTACT_INTERVAL;
 use muster_store::model::{ClusterOperation, LeaseId, Position};
 use muster_store::state::{KeyDeadline, start_of_deadline};
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
 use super::leases::{Leases, MIN_EXPIRY_INTERVAL};
@@ -67,12 +68,16 @@ impl Drop for PendingRenewal<'_> {
 
 impl Leases {
     /// Expires the keys that are due whenever this node is the leader. Runs until the future is dropped.
-    pub(super) async fn run_key_expiry(&self) {
+    pub(super) async fn run_key_expiry(&self, leads_with_leases: &Notify) {
         // No key has a deadline before this one. Starting here spares each scan the tombstones of the expired keys.
         let mut next = start_of_deadline(0);
         loop {
-            let pause = if self.has_leases() { self.expire_due_keys(&mut next).await.ok() } else { None };
-            sleep(pause.unwrap_or(CONTACT_INTERVAL)).await;
+            leads_with_leases.notified().await;
+            while self.has_leases()
+                && let Ok(pause) = self.expire_due_keys(&mut next).await
+            {
+                sleep(pause).await;
+            }
         }
     }
 

@@ -21,9 +21,10 @@ use muster_store::disk::reads::DiskReads;
 use muster_store::model::lessor::{CONTACT_INTERVAL, Lessor};
 use muster_store::model::{ClusterOperation, LeaseId, Outcome, Position};
 use muster_store::state::{ApplyProgress, State};
+use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::key_expiry::KeyRenewals;
+use super::key_expiry::{KeyRenewals, PendingRenewal};
 use super::proposer::Proposer;
 use super::read_index::{ReadIndex, send_call_to_leader};
 use crate::raft::store::log_store::LogStore;
@@ -72,6 +73,9 @@ impl Leases {
         client: ClientId,
         LeaseCall { id, renew }: LeaseCall,
     ) -> Result<Option<LeaseTime>, LeaderRefusal> {
+        self.log.record_disk_use();
+        // A key has no timer. Register its renewal before any wait, so that the key does not expire meanwhile.
+        let mut key_renewal = if renew { self.register_key_renewal(id).ok().flatten() } else { None };
         let index = self.reads.get_read_index_as_leader().await?;
         if renew && let Some(ttl) = self.try_renew_before_applied(id, index) {
             return Ok(Some(LeaseTime { ttl, remaining: ttl }));
@@ -91,12 +95,15 @@ impl Leases {
         };
         let deadline = Instant::now() + ATTEMPT_TIMEOUT;
         let mut lease = self.use_lessor(decide)?;
-        let mut _pending = None;
         if lease.is_none() && self.count_key_ttls() > 0 {
-            let term = self.last_applied_as_leader()?.0.term;
-            let renewal = self.key_renewals.register(id, || self.proposer.log_time_ms(term));
-            let now_ms = renewal.arrived_ms;
-            _pending = renew.then_some(renewal);
+            // This node may not have applied the key, or an entry of its own term, when the call arrived.
+            if renew && key_renewal.is_none() {
+                key_renewal = self.register_key_renewal(id)?;
+            }
+            let now_ms = match &key_renewal {
+                Some(renewal) => renewal.arrived_ms,
+                None => self.proposer.log_time_ms(self.last_applied_as_leader()?.0.term),
+            };
             let read = self.disk.run_promptly(deadline, move |state| Ok(state.read_live_key_lease(id, now_ms)?));
             lease = read.await.map_err(|_| LeaderRefusal::Unknown)?;
         }
@@ -110,6 +117,15 @@ impl Leases {
             }
         }
         Ok(lease.map(|lease| LeaseTime { ttl: lease.ttl, remaining: if renew { lease.ttl } else { lease.remaining } }))
+    }
+
+    /// Registers a renewal of `id`, unless that cannot be the lease of a key.
+    fn register_key_renewal(&self, id: LeaseId) -> Result<Option<PendingRenewal<'_>>, LeaderRefusal> {
+        if self.count_key_ttls() == 0 {
+            return Ok(None);
+        }
+        let term = self.last_applied_as_leader()?.0.term;
+        Ok(Some(self.key_renewals.register(id, || self.proposer.log_time_ms(term))))
     }
 
     pub(super) fn count_key_ttls(&self) -> u64 {
@@ -173,13 +189,15 @@ impl Leases {
     /// Keeps the lease timers running by regularly telling the lessor that the cluster has a leader. The lessor pauses
     /// the timers otherwise. On the leader, also expires the leases that are due. Runs until the future is dropped.
     pub(in crate::raft) async fn run(self) {
-        tokio::join!(self.run_timers(), self.run_key_expiry());
+        let leads_with_leases = Notify::new();
+        tokio::join!(self.run_timers(&leads_with_leases), self.run_key_expiry(&leads_with_leases));
     }
 
-    async fn run_timers(&self) {
+    async fn run_timers(&self, leads_with_leases: &Notify) {
         loop {
             let pause = match self.view.leader() {
                 Some(leader) if leader == self.view.me() && self.has_leases() => {
+                    leads_with_leases.notify_one();
                     self.expire_due_leases().await.unwrap_or(MIN_EXPIRY_INTERVAL)
                 }
                 Some(_) => {
