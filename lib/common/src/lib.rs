@@ -25,5 +25,7 @@ pub mod tls;
 pub mod upgrade;
 #[cfg(feature = "program")]
 pub mod variables;
+#[cfg(feature = "fair")]
+pub mod wakeups;
 pub mod warnings;
 pub mod worker;

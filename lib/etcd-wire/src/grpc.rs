@@ -115,14 +115,23 @@ impl MessageReader {
             if let Some(message) = self.deframer.try_next_message(self.limit)? {
                 return Ok(Some(message));
             }
-            let Some(data) = self.stream.data().await.transpose()? else {
+            if !self.read_chunk(&mut admit).await? {
                 let cut = Status::new(Code::InvalidArgument, "the stream ended in the middle of a message");
                 return if self.deframer.buffered_len() == 0 { Ok(None) } else { Err(cut) };
-            };
-            self.stream.flow_control().release_capacity(data.len())?;
-            admit(data.len())?;
-            self.deframer.push(&data);
+            }
         }
+    }
+
+    /// Buffers the next chunk, if `admit` accepts its size. Returns false at the end. Cancel-safe.
+    ///
+    /// # Errors
+    /// When the stream breaks, or the chunk is refused.
+    pub async fn read_chunk(&mut self, admit: impl FnOnce(usize) -> Result<(), Status>) -> Result<bool, Status> {
+        let Some(data) = self.stream.data().await.transpose()? else { return Ok(false) };
+        self.stream.flow_control().release_capacity(data.len())?;
+        admit(data.len())?;
+        self.deframer.push(&data);
+        Ok(true)
     }
 
     /// The number of buffered bytes that have not been returned as a message yet.

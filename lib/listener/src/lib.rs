@@ -51,12 +51,14 @@ pub use guard::parse_host_name;
 pub use http2::{GrpcHandler, PortBudgets, await_unless_stream_reset, send_with_backpressure};
 use muster_common::fair::{Account, ClientId};
 use muster_common::rate_limit::LogRateLimit;
+use muster_common::wakeups::{self, Inbox};
 pub use outgoing::{MessageParts, ResponseBudget, TooMuchUnread};
 use socket2::{SockRef, TcpKeepalive};
 pub use system::files::{check_file_limit, raise_file_limit};
 pub use system::private::{make_new_files_private, warn_unless_private};
 pub use system::secured::{mark_data_dir_secured, prevent_security_downgrade};
 use tokio::net::TcpStream;
+use tokio::sync::watch;
 
 /// The kernel's send buffer for each connection, which the kernel may double. The default of 4 MiB would take 40 GiB
 /// for ten thousand clients that do not read. 256 KiB is enough to saturate a 100 Mbit/s link with a round-trip time of
@@ -240,8 +242,11 @@ fn add_listener(
             let monitor = Rc::new(IdleMonitor::new(&limits));
             async move {
                 let http = Rc::new(http.new_service(()).await?);
-                let worker = Rc::new(Worker { site, limits, budgets, routes: routes.await? });
-                // The monitor task runs until the worker's thread exits.
+                let inbox = Arc::new(Inbox::default());
+                let reloads = tls::spawn_reload_watcher(site.tls.as_ref());
+                let worker = Rc::new(Worker { site, limits, budgets, inbox, reloads, routes: routes.await? });
+                // These tasks run until the worker's thread exits.
+                tokio::task::spawn_local(worker.inbox.clone().run_relay());
                 tokio::task::spawn_local(Rc::clone(&monitor).run());
                 Ok::<_, ()>(fn_service(move |stream: TcpStream| {
                     let http = Rc::clone(&http);
@@ -269,10 +274,12 @@ fn add_listener(
                                 serve_http1(http, stream).await
                             }
                         });
+                        let serving = pin!(wakeups::relayed(worker.inbox.clone(), serving));
                         let account = Account::new(ClientId::of_address(peer.address));
+                        let (tls, reloads) = (worker.site.tls.as_ref(), worker.reloads.clone());
                         tokio::select! {
                             biased;
-                            () = tls::wait_until_connection_is_disallowed(worker.site.tls.as_ref(), &peer) => Ok(()),
+                            () = tls::wait_until_connection_is_disallowed(tls, &peer, reloads) => Ok(()),
                             served = account.scope(scheduler::run_fairly(serving)) => served,
                         }
                     }
@@ -335,6 +342,8 @@ struct Worker<S> {
     site: Rc<SiteConfig>,
     limits: Limits,
     budgets: PortBudgets,
+    inbox: Arc<Inbox>,
+    reloads: watch::Receiver<()>,
     routes: S,
 }
 

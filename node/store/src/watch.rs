@@ -25,6 +25,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use muster_common::fair::{ClientId, FairSemaphore};
+use muster_common::wakeups;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::{Instant, sleep_until};
@@ -194,7 +195,7 @@ impl Watches {
 
             // Read the next events once, and wake the idle watches that match them.
             let piece = self.read_events(&Keys::ALL, position, true).await;
-            {
+            wakeups::batch(|| {
                 let mut table = self.table.lock();
                 match piece {
                     // The table was reset during the read, so this batch is stale.
@@ -204,7 +205,7 @@ impl Watches {
                     // those events get the error.
                     Err(_) => table.reset_dispatcher_position(end),
                 }
-            }
+            });
             tokio::task::coop::consume_budget().await;
         }
     }

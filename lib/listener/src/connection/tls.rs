@@ -348,18 +348,42 @@ pub(crate) async fn accept_with_optional_tls(site: &SiteConfig, stream: TcpStrea
 
 /// Waits until the connection is no longer allowed: either a secret rotation has removed the CA that signed the
 /// client's certificate, or the connection is plaintext and TLS has become mandatory.
-pub(crate) async fn wait_until_connection_is_disallowed(tls: Option<&Tls>, peer: &Peer) {
+pub(crate) async fn wait_until_connection_is_disallowed(
+    tls: Option<&Tls>,
+    peer: &Peer,
+    mut reloads: watch::Receiver<()>,
+) {
     let issuer = peer.issuer.as_deref().filter(|issuer| issuer.starts_with(CA_PREFIX));
     let is_served_plain = !peer.has_tls && peer.missing_credential.is_none();
-    let Some(tls) = tls.filter(|tls| tls.secret.is_some() && (issuer.is_some() || is_served_plain)) else {
-        return std::future::pending().await;
-    };
-    loop {
-        tokio::time::sleep(REVOCATION_CHECK_INTERVAL).await;
-        if issuer.map_or_else(|| tls.is_required(), |issuer| !tls.has_secret_ca_named(issuer)) {
-            return;
+    if let Some(tls) = tls.filter(|tls| tls.secret.is_some() && (issuer.is_some() || is_served_plain)) {
+        while reloads.changed().await.is_ok() {
+            if issuer.map_or_else(|| tls.is_required(), |issuer| !tls.has_secret_ca_named(issuer)) {
+                return;
+            }
         }
     }
+    std::future::pending().await
+}
+
+/// Returns a channel that signals each reload of the secret or the certificates, so that the connections of this thread
+/// share one timer. A clone of the receiver also reports the reloads from before it was made, because a reload may
+/// overlap with a handshake.
+pub(crate) fn spawn_reload_watcher(tls: Option<&Tls>) -> watch::Receiver<()> {
+    let (reloaded, reloads) = watch::channel(());
+    if let Some(Tls { secret: Some(secret), setup, .. }) = tls.cloned() {
+        let mut known = (secret.current(), setup.current());
+        tokio::task::spawn_local(async move {
+            loop {
+                tokio::time::sleep(REVOCATION_CHECK_INTERVAL).await;
+                let current = (secret.current(), setup.current());
+                if !Arc::ptr_eq(&known.0, &current.0) || !Arc::ptr_eq(&known.1, &current.1) {
+                    known = current;
+                    reloaded.send_replace(());
+                }
+            }
+        });
+    }
+    reloads
 }
 
 /// Returns the underlying TCP stream.

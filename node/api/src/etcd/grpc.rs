@@ -121,14 +121,9 @@ async fn start_call(app: &Arc<AppState>, head: &Parts, body: RecvStream, peer: &
 async fn next_request(app: &AppState, client: RemoteAddr, inbox: &mut MessageReader) -> Result<Option<Bytes>, Status> {
     let mut share = app.load_limits.start_body_memory_reservation(client, 0)?;
     share.try_grow(inbox.buffered_len()).map_err(|_| Status::OVERLOADED)?;
-    loop {
-        let has_begun = inbox.buffered_len() > 0;
-        match timeout(STALL_TIMEOUT, inbox.next(|bytes| share.try_grow(bytes).map_err(|_| Status::OVERLOADED))).await {
-            Ok(request) => return request,
-            Err(_) if has_begun => return Err(request_timeout_status()),
-            Err(_) => {}
-        }
-    }
+    let mut admit = |bytes| share.try_grow(bytes).map_err(|_| Status::OVERLOADED);
+    while inbox.buffered_len() == 0 && inbox.read_chunk(&mut admit).await? {}
+    timeout(STALL_TIMEOUT, inbox.next(admit)).await.map_err(|_| request_timeout_status())?
 }
 
 fn request_timeout_status() -> Status {

@@ -23,8 +23,8 @@ mod range;
 mod watch;
 
 use std::pin::pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -43,6 +43,7 @@ use muster_store::model::{Freshness, ReadError, ReadResult};
 use muster_store::state::Reader;
 use muster_store::trace;
 use muster_store::trace::Phase;
+use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
@@ -79,6 +80,7 @@ pub(super) struct EtcdApiState {
     scheme: &'static str,
     key_counts: Arc<range::KeyCountCache>,
     health_watches: Budget,
+    leader_lost: Notify,
     /// For each method, its call counts by status code, and its latencies.
     calls: Vec<([AtomicU64; Code::ALL.len()], LatencyHistogram)>,
 }
@@ -365,17 +367,26 @@ async fn wait_for_leader(app: &AppState) -> Result<(), Status> {
     Ok(())
 }
 
+/// Ends the streams that need a leader whenever this node has had none for [`NO_LEADER_TIMEOUT`]. Runs until the server
+/// has stopped.
+pub(super) async fn end_streams_without_leader(app: Weak<AppState>) {
+    while let Some(app) = app.upgrade() {
+        tokio::select! {
+            biased;
+            _ = app.keyspace.wait_until_closed() => return,
+            found = wait_for_leader(&app) => if found.is_err() { app.etcd.leader_lost.notify_waiters() },
+        }
+        drop(app);
+        sleep(NO_LEADER_TIMEOUT / 2).await;
+    }
+}
+
 /// Waits until the node stops, the caller's user is deleted or, if `needs_leader` is set, the node loses its leader.
 async fn wait_for_end_of_stream(app: Arc<AppState>, caller: Caller, needs_leader: bool) -> Status {
-    let leaderless = async {
-        while wait_for_leader(&app).await.is_ok() {
-            sleep(NO_LEADER_TIMEOUT / 2).await;
-        }
-    };
     tokio::select! {
         closed = app.keyspace.wait_until_closed() => to_status(closed),
         denial = streams::wait_until_user_is_gone(app.clone(), caller) => denial.into(),
-        () = leaderless, if needs_leader => Status::NO_LEADER,
+        () = app.etcd.leader_lost.notified(), if needs_leader => Status::NO_LEADER,
     }
 }
 
@@ -478,6 +489,7 @@ impl EtcdApiState {
             scheme: if has_tls { "https" } else { "http" },
             key_counts: Arc::default(),
             health_watches: Budget::new(MAX_HEALTH_WATCHES),
+            leader_lost: Notify::new(),
             calls,
         }
     }

@@ -64,7 +64,8 @@ struct WatchStream {
     progress_request: Option<(u64, Instant)>,
     /// The earliest time at which `progress_request` is checked again.
     next_check: Instant,
-    next_progress: Instant,
+    /// When the next progress notifications are due. `None` while no watch wants them, so that the stream needs no timer.
+    next_progress: Option<Instant>,
 }
 
 struct OpenWatch {
@@ -105,7 +106,7 @@ pub(super) fn serve_watch_stream(call: Call, requests: Messages) -> Reply {
         last_sent_revision: 0,
         progress_request: None,
         next_check: Instant::now(),
-        next_progress: Instant::now() + PROGRESS_INTERVAL,
+        next_progress: None,
     };
     let next = async |mut watches: Box<WatchStream>| Ok(Some((watches.next_response().await?, watches)));
     Reply::Many(stream::try_unfold(Box::new(watches), next).boxed_local())
@@ -134,7 +135,7 @@ impl WatchStream {
             tokio::select! {
                 Some(request) = self.requests.next() => self.handle_request(self.call.codec.decode(request?)?).await?,
                 Some((id, batch)) = self.batches.next() => self.queue_batch(id, batch)?,
-                () = sleep_until(self.next_progress), if !self.open.is_empty() => {
+                () = sleep_until(self.next_progress.unwrap_or_else(Instant::now)), if self.next_progress.is_some() => {
                     self.notify_idle_watches_of_progress();
                 }
                 () = async { sleep(POLL_INTERVAL).await }, if self.progress_request.is_some() => {}
@@ -203,6 +204,9 @@ impl WatchStream {
         let (cancel, registration) = AbortHandle::new_pair();
         let progress = Box::new(watcher.delivered_revision_reader());
         let is_quiet = request.progress_notify.then_some(true);
+        if request.progress_notify {
+            self.next_progress.get_or_insert_with(|| Instant::now() + PROGRESS_INTERVAL);
+        }
         self.open.insert(
             id,
             OpenWatch {
@@ -320,7 +324,8 @@ impl WatchStream {
     fn notify_idle_watches_of_progress(&mut self) {
         let latest = self.call.app.keyspace.revision();
         let mut due = Vec::new();
-        self.next_progress = Instant::now() + PROGRESS_INTERVAL;
+        let is_wanted = self.open.values().any(|open| open.is_idle.is_some());
+        self.next_progress = is_wanted.then(|| Instant::now() + PROGRESS_INTERVAL);
         for (id, open) in self.open.iter_mut().filter(|(_, open)| open.is_idle.is_some()) {
             let progress = (open.progress)().min(latest);
             if open.is_idle.replace(true) == Some(true) && progress >= open.min_progress() {

@@ -109,6 +109,7 @@ impl BoundSocket {
         app.inspector.set_handler(Arc::<AppState>::downgrade(&app));
         tasks::spawn(refresh_staleness(Arc::downgrade(&app)));
         tasks::spawn(activity::sample_periodically(Arc::downgrade(&app)));
+        tasks::spawn(etcd::end_streams_without_leader(Arc::downgrade(&app)));
         tasks::spawn(security::keep_auth_enabled(Arc::downgrade(&app)));
         let shared = Arc::clone(&app);
         let routes = move |routes: &mut ServiceConfig| {

@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use muster_common::fair::{self, ClientId};
-use muster_common::tasks;
+use muster_common::{tasks, wakeups};
 use muster_store::memory;
 use muster_store::model::{ClusterOperation, Command, Outcome, Rejection, Write};
 use muster_store::state::{ApplyProgress, State};
@@ -456,7 +456,8 @@ async fn propose_jobs_as_one_entry<P: Permit>(context: &Context, leader: Option<
     }
     let counts: Vec<usize> = batch.iter().map(|job| job.writes.len()).collect();
     let writes: Vec<Write> = batch.iter_mut().flat_map(|job| std::mem::take(&mut job.writes)).collect();
-    match append_or_forward(context, leader, writes, permit, &gate, None).await {
+    let result = append_or_forward(context, leader, writes, permit, &gate, None).await;
+    wakeups::batch(|| match result {
         Ok(outcomes) => {
             let mut outcomes = outcomes.into_iter();
             for (job, count) in batch.into_iter().zip(counts) {
@@ -470,7 +471,7 @@ async fn propose_jobs_as_one_entry<P: Permit>(context: &Context, leader: Option<
                 let _: Result<_, _> = job.response.send(Err(refusal.clone()));
             }
         }
-    }
+    });
 }
 
 /// Gives up on a batch, and returns the refusal for its writes. A batch that has not left this node yet is cancelled, so

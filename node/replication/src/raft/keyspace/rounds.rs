@@ -3,6 +3,7 @@
 //! A caller that arrives during a round waits for the next round, because the current round may have read its value
 //! before the call.
 
+use muster_common::wakeups;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::raft::wire::LeaderRefusal;
@@ -58,10 +59,12 @@ impl<T: Clone> CoalescingReceiver<T> {
 impl<T: Clone> Round<T> {
     /// Ends the round, and sends the result to all its callers.
     pub(super) fn send_result_to_callers(self, result: &Result<T, LeaderRefusal>) {
-        for caller in self.0 {
-            // The caller may have given up.
-            let _: Result<_, _> = caller.send(result.clone());
-        }
+        wakeups::batch(|| {
+            for caller in self.0 {
+                // The caller may have given up.
+                let _: Result<_, _> = caller.send(result.clone());
+            }
+        });
     }
 }
 

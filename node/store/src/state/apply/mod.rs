@@ -172,7 +172,7 @@ impl State {
         }
         self.applied_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
         self.other_bytes_written.fetch_add(applier.applied.history.end - before, Ordering::Relaxed);
-        self.progress.send_replace(to_apply_progress(&applier.applied));
+        muster_common::wakeups::batch(|| self.progress.send_replace(to_apply_progress(&applier.applied)));
         Ok(outcomes)
     }
 }
