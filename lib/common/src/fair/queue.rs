@@ -13,6 +13,8 @@ use super::ClientId;
 
 /// How many clients without items keep their tags. Beyond that, their debts are forgiven.
 const MAX_IDLE_CLIENTS: usize = 1_024;
+/// How many items the buffer of such a client may have room for.
+const MAX_IDLE_CAPACITY: usize = 4;
 
 /// A queue that serves all waiting clients the same cost. The caller chooses the unit of cost, and limits the length.
 #[derive(Debug)]
@@ -127,7 +129,8 @@ impl<T> FairQueue<T> {
         let result = change(flow);
         self.len += flow.items.len();
         self.cost += flow.cost;
-        if flow.items.is_empty() {
+        // Keep a small buffer, because most clients have one item after another.
+        if flow.items.is_empty() && flow.items.capacity() > MAX_IDLE_CAPACITY {
             flow.items = VecDeque::new();
         }
         if position(flow) != before {

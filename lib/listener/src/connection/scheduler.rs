@@ -1,11 +1,12 @@
 //! Shares a worker thread among clients by the time that their connections run.
 //!
 //! tokio runs tasks in the order in which they were woken, and looks for new I/O only after dozens of them. A client
-//! with a thousand busy connections would therefore delay every step of another client's request. Here, a connection
-//! runs only while it holds the thread's one permit. The permit is always free until a time slice is used up. Then it is
-//! withheld until all runnable connections have queued for it, which puts them into a fair order.
+//! with a thousand busy connections would therefore delay every step of another client's request. Here, once a time slice
+//! is used up, a connection runs only while it holds the thread's one permit. That permit is withheld until all runnable
+//! connections have queued for it, which puts them into a fair order.
 //!
-//! That costs up to a tenth of the throughput, so a client that has the thread to itself needs no permit.
+//! Queuing costs up to a sixth of the throughput, so it begins only if a thread is both shared and saturated, and ends
+//! when the queue is empty.
 
 use std::cell::Cell;
 use std::future::poll_fn;
@@ -13,6 +14,7 @@ use std::pin::Pin;
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
+use futures_util::FutureExt;
 use muster_common::fair::{ClientId, FairPermit, FairSemaphore};
 use tokio::task::{spawn_local, yield_now};
 
@@ -22,28 +24,44 @@ const TIME_SLICE: Duration = Duration::from_micros(500);
 const MAX_PAUSE: Duration = Duration::from_millis(2);
 /// How long a thread counts as shared after it has switched between two clients.
 const SHARED_FOR: Duration = Duration::from_secs(5);
+/// A thread counts as saturated unless it is idle for one part in this many of the time that it runs connections.
+const IDLE_FACTOR: u32 = 4;
 
 thread_local! {
     static THREAD: FairSemaphore = FairSemaphore::new(1);
     static SLICE_USED: Cell<Duration> = const { Cell::new(Duration::ZERO) };
     static LAST_CLIENT: Cell<Option<ClientId>> = const { Cell::new(None) };
     static LAST_SWITCH: Cell<Option<Instant>> = const { Cell::new(None) };
+    /// When the last connection that ran without the permit returned.
+    static LAST_RUN: Cell<Option<Instant>> = const { Cell::new(None) };
+}
+
+/// How a connection may use the thread for one poll.
+enum Turn {
+    /// No other client has used the thread lately.
+    Alone,
+    /// The thread is shared, but nobody is queued. The poll begins at this time.
+    Unqueued(Instant),
+    Queued(FairPermit),
 }
 
 /// Runs a connection, and charges each poll to the current client.
 pub(crate) async fn run_fairly<F: Future>(mut connection: Pin<&mut F>) -> F::Output {
     let thread = THREAD.with(FairSemaphore::clone);
     loop {
+        let mut turn = Some(match now_if_thread_is_shared(ClientId::current()) {
+            None => Turn::Alone,
+            Some(_) if thread.is_exhausted() => Turn::Queued(thread.acquire().await),
+            Some(now) => Turn::Unqueued(now),
+        });
         // Poll the connection once, and continue at its next wakeup.
-        let mut permit = if is_thread_shared(ClientId::current()) { Some(thread.acquire().await) } else { None };
-        let mut is_polled = false;
         let step = poll_fn(|cx| {
-            if std::mem::replace(&mut is_polled, true) {
-                return Poll::Ready(None);
-            }
+            let Some(turn) = turn.take() else { return Poll::Ready(None) };
             let polled = connection.as_mut().poll(cx);
-            if let Some(permit) = permit.take() {
-                release_thread(&thread, permit);
+            match turn {
+                Turn::Alone => {}
+                Turn::Unqueued(began) => start_queuing_if_saturated(&thread, began),
+                Turn::Queued(permit) => release_thread(&thread, permit),
             }
             polled.map(Some)
         });
@@ -53,13 +71,25 @@ pub(crate) async fn run_fairly<F: Future>(mut connection: Pin<&mut F>) -> F::Out
     }
 }
 
-/// Records that `client` wants to run, and returns whether another client has used this thread lately.
-fn is_thread_shared(client: ClientId) -> bool {
+/// Records that `client` wants to run. Returns the current time if another client has used this thread lately.
+fn now_if_thread_is_shared(client: ClientId) -> Option<Instant> {
     let has_switched = LAST_CLIENT.replace(Some(client)).is_some_and(|last| last != client);
-    let switch =
-        if has_switched { Some(Instant::now()) } else { LAST_SWITCH.get().filter(|it| it.elapsed() < SHARED_FOR) };
-    LAST_SWITCH.set(switch);
-    switch.is_some()
+    let last_switch = if has_switched { None } else { Some(LAST_SWITCH.get()?) };
+    let now = Instant::now();
+    LAST_SWITCH.set(Some(last_switch.unwrap_or(now)).filter(|switch| now - *switch < SHARED_FOR));
+    LAST_SWITCH.get().map(|_| now)
+}
+
+/// Charges a poll that `began` without the permit to the time slice. Idle time before the poll refills the slice.
+fn start_queuing_if_saturated(thread: &FairSemaphore, began: Instant) {
+    let now = Instant::now();
+    let idle = LAST_RUN.replace(Some(now)).map_or(Duration::ZERO, |last| began - last);
+    let used = SLICE_USED.take().saturating_sub(idle * IDLE_FACTOR) + (now - began);
+    if used < TIME_SLICE {
+        SLICE_USED.set(used);
+    } else if let Some(permit) = thread.acquire().now_or_never() {
+        withhold_permit(thread, permit);
+    }
 }
 
 /// Passes the permit on: immediately, or after looking for new I/O if the time slice is used up.
@@ -67,8 +97,13 @@ fn release_thread(thread: &FairSemaphore, permit: FairPermit) {
     let used = SLICE_USED.take() + permit.held_time();
     if used < TIME_SLICE {
         SLICE_USED.set(used);
-        return;
+    } else {
+        withhold_permit(thread, permit);
     }
+}
+
+/// Keeps the permit until the thread has looked for new I/O, and all runnable connections have queued.
+fn withhold_permit(thread: &FairSemaphore, permit: FairPermit) {
     let thread = thread.clone();
     spawn_local(async move {
         let began = Instant::now();
