@@ -32,6 +32,8 @@ use crate::security;
 const BACKLOG: u32 = 1_024;
 /// The most connections for each GiB of memory. An idle connection costs about 25 KiB, and an open call 7 KiB.
 const CONNECTIONS_PER_GIB: usize = 16_384;
+/// The most HTTP threads. Four of them saturate the replication, and more threads only make each batch of wakeups smaller.
+const MAX_WORKERS: usize = 8;
 const LIMITS: Limits = Limits {
     workers: None,
     connections_per_worker: 8_192,
@@ -101,7 +103,7 @@ impl BoundSocket {
         Ok(Self { address: self.address, listener: self.listener.try_clone()? })
     }
 
-    /// Serves on one thread for each core. Must be called within a tokio runtime.
+    /// Serves on one thread for each core, up to [`MAX_WORKERS`]. Must be called within a tokio runtime.
     pub(crate) fn serve(self, site: SiteConfig, app: AppState) -> io::Result<RunningServer> {
         let node = response::id_header_value(app.identity.node_id());
         let (in_use, released) = mpsc::channel(1);
@@ -126,10 +128,12 @@ impl BoundSocket {
                 }
             }));
         };
-        // A single-core machine has only one worker, which must still allow 10,000 watches.
-        let workers = std::thread::available_parallelism().map_or(1, NonZero::get);
-        let connections = LIMITS.connections_per_worker * workers.max(2);
+        // The limit on connections follows the cores, not the workers. A single core must still allow 10,000 watches.
+        let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
+        let connections = LIMITS.connections_per_worker * cores.max(2);
+        let workers = cores.min(MAX_WORKERS);
         let limits = Limits {
+            workers: Some(workers),
             connections_per_worker: connections.min(memory::scale_to_all_memory(CONNECTIONS_PER_GIB)).div_ceil(workers),
             calls: LIMITS.calls.min(memory::scale_to_all_memory(LIMITS.calls)),
             buffer_bytes: memory::scale_to_all_memory(LIMITS.buffer_bytes),

@@ -49,11 +49,10 @@ const RESTART_TIMEOUT: Duration = Duration::from_secs(5);
 /// per second would keep all threads of the largest burst alive, together with their heaps.
 const IDLE_THREAD_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Returns the number of worker threads for the main runtime: one thread per two cores. A write passes through half a
-/// dozen tasks in sequence, and with more threads each step would wake another thread. HTTP has its own threads, one
-/// per core.
+/// Returns the number of worker threads for the main runtime: one, or two from four cores on. A write passes through
+/// half a dozen tasks in sequence, and with more threads each step would wake another thread. HTTP has its own threads.
 fn worker_thread_count() -> usize {
-    std::thread::available_parallelism().map_or(1, |cores| (cores.get() / 2).max(1))
+    std::thread::available_parallelism().map_or(1, |cores| (cores.get() / 2).clamp(1, 2))
 }
 
 /// Creates the client port. It gets the runtime that outlives the node's restarts, and a sender for whether the port
