@@ -131,7 +131,8 @@ pub(super) async fn admit_call(
     let users = if app.gate.is_waiting_to_enable_auth() { AuthSetup::Pending } else { AuthSetup::Complete };
     let has_data = app.keyspace.check_has_data();
     let data = match has_data {
-        Ok(()) if app.keyspace.is_auth_data_current() => DataState::Current,
+        // Only the decision about a write depends on it, and finding out takes a lock and the clock.
+        Ok(()) if class != CallClass::Write || app.keyspace.is_auth_data_current() => DataState::Current,
         Ok(()) => DataState::Outdated,
         Err(_) if app.keyspace.any_member_has_auth_enabled() => DataState::MissingWithUsers,
         Err(_) => DataState::Missing,
@@ -182,6 +183,7 @@ mod tests {
                 for users in [AuthSetup::Pending, AuthSetup::Complete] {
                     let decisions =
                         columns.map(|data| format!("{:?}", decide_admission(class, connection, users, data)));
+                    assert!(class == CallClass::Write || decisions[2] == decisions[3], "`admit_call` relies on this");
                     writeln!(table, "{:28}{}", format!("{class:?} {connection:?} {users:?}"), cells(decisions))
                         .unwrap();
                 }

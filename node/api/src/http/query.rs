@@ -12,6 +12,7 @@ use muster_api::quantity::Span;
 use muster_api::time::Time;
 use muster_store::model::Freshness;
 use percent_encoding::percent_decode;
+use smallvec::SmallVec;
 
 use super::error::ApiError;
 
@@ -23,19 +24,22 @@ const MAX_TIMEOUT: Duration = Duration::from_secs(60);
 /// duplicates takes quadratic time.
 const MAX_PARAMETERS: usize = 32;
 
+/// Names and values. The usual queries need no allocation.
+type Parameters<'a> = SmallVec<[(Cow<'a, str>, Cow<'a, [u8]>); 2]>;
+
 /// The query parameters that a handler has not consumed yet.
 #[derive(Debug, Default)]
 pub(super) struct Query<'a> {
-    remaining: Vec<(Cow<'a, str>, Cow<'a, [u8]>)>,
+    remaining: Parameters<'a>,
     /// The names that the handler has asked for, in case a parameter turns out to be unknown.
-    known: Vec<&'static str>,
+    known: SmallVec<[&'static str; 8]>,
 }
 
 impl<'a> Query<'a> {
     /// Splits and decodes a query string. A `+` is a space. A repeated parameter is refused, because its meaning is
     /// unclear.
     pub(super) fn parse(raw: &'a str) -> Result<Self, ApiError> {
-        let mut left: Vec<(Cow<'a, str>, Cow<'a, [u8]>)> = Vec::new();
+        let mut left = Parameters::new();
         for pair in raw.split('&').filter(|pair| !pair.is_empty()) {
             if left.len() == MAX_PARAMETERS {
                 return Err(ApiError::bad_request(format!("the query has more than {MAX_PARAMETERS} parameters")));
@@ -50,7 +54,7 @@ impl<'a> Query<'a> {
             }
             left.push((name, decode_query_component(value)?));
         }
-        Ok(Self { remaining: left, known: Vec::new() })
+        Ok(Self { remaining: left, known: SmallVec::new() })
     }
 
     /// Returns whether this query has every parameter of `other`, with the same value.

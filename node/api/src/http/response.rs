@@ -1,5 +1,6 @@
 //! Helpers for building responses: JSON bodies, entity tags, and the headers that describe a read's freshness.
 
+use std::cell::RefCell;
 use std::io::Write;
 
 use actix_web::body::MessageBody;
@@ -71,11 +72,21 @@ pub(super) fn etag(revision: u64) -> HeaderValue {
     HeaderValue::from_bytes(&text[..22 - unused]).unwrap_or(HeaderValue::from_static("\"\""))
 }
 
-/// Formats an ID as a header value.
+/// Formats an ID as a header value. Nearly every response has the same three IDs, so each thread caches the latest ones.
 pub(super) fn id_header_value(id: Uuid) -> HeaderValue {
-    let mut text = Uuid::encode_buffer();
-    let text = id.hyphenated().encode_lower(&mut text);
-    HeaderValue::from_str(text).unwrap_or(HeaderValue::from_static(""))
+    const CAPACITY: usize = 4;
+    thread_local! {
+        static RECENT: RefCell<Vec<(Uuid, HeaderValue)>> = const { RefCell::new(Vec::new()) };
+    }
+    RECENT.with_borrow_mut(|recent| {
+        if let Some((_, value)) = recent.iter().find(|(known, _)| *known == id) {
+            return value.clone();
+        }
+        let value = HeaderValue::try_from(id.to_string()).unwrap_or(HeaderValue::from_static(""));
+        recent.truncate(CAPACITY - 1);
+        recent.insert(0, (id, value.clone()));
+        value
+    })
 }
 
 /// Sets `ETag`, `Muster-Create-Revision`, `Muster-Key-Version` and `Muster-Lease`.

@@ -4,8 +4,9 @@ use std::convert::Infallible;
 use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::num::NonZero;
+use std::rc::Rc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use actix_web::HttpRequest;
@@ -105,7 +106,6 @@ impl BoundSocket {
 
     /// Serves on one thread for each core, up to [`MAX_WORKERS`]. Must be called within a tokio runtime.
     pub(crate) fn serve(self, site: SiteConfig, app: AppState) -> io::Result<RunningServer> {
-        let node = response::id_header_value(app.identity.node_id());
         let (in_use, released) = mpsc::channel(1);
         let app = Arc::new(AppState { _in_use: Some(in_use), ..app });
         app.inspector.set_handler(Arc::<AppState>::downgrade(&app));
@@ -115,9 +115,10 @@ impl BoundSocket {
         tasks::spawn(security::keep_auth_enabled(Arc::downgrade(&app)));
         let shared = Arc::clone(&app);
         let routes = move |routes: &mut ServiceConfig| {
-            let app = Arc::clone(&shared);
+            // The `Rc` keeps the threads from contending for one reference count.
+            let app = Rc::new(Arc::clone(&shared));
             routes.default_service(web::to(move |request: HttpRequest, payload: Payload| {
-                let app = Arc::clone(&app);
+                let app = Rc::clone(&app);
                 async move {
                     let mut response = super::handle_http_request(&app, &request, payload).await;
                     super::add_takeover_headers(&app, &request, &mut response);
@@ -141,17 +142,10 @@ impl BoundSocket {
             ..LIMITS
         };
         let identity = app.identity.clone();
-        let cluster = OnceLock::new();
         let add_headers = move |headers: &mut HeaderMap| {
-            headers.insert(response::NODE, node.clone());
-            // The cluster id never changes once the node has one.
-            if cluster.get().is_none()
-                && let Some(id) = identity.cluster_id()
-            {
-                cluster.get_or_init(|| response::id_header_value(id));
-            }
-            if let Some(id) = cluster.get() {
-                headers.insert(response::CLUSTER, id.clone());
+            headers.insert(response::NODE, response::id_header_value(identity.node_id()));
+            if let Some(id) = identity.cluster_id() {
+                headers.insert(response::CLUSTER, response::id_header_value(id));
             }
         };
         let grpc = Some(etcd::grpc::create_grpc_handler(Arc::clone(&app)));

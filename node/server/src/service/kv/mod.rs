@@ -313,6 +313,7 @@ impl Keyspace {
             }
             let leader = leadership.borrow_and_update().leader;
             let response = tokio::select! {
+                biased;
                 response = timeout_at(deadline, ask()) => response,
                 stopping = self.wait_until_grace_ends() => return Err(stopping),
             };

@@ -207,12 +207,16 @@ impl Keyspace {
     pub async fn ensure_linearizable(&self, deadline: Instant) -> Result<(), ReadError> {
         self.view.check_not_diverged()?;
         let point = self.call_leader_with_retries(deadline, || self.reads.get_read_index()).await?;
-        tokio::select! {
-            // Poll `wait_for_read_index` first, because the entry is usually applied already.
-            biased;
-            applied = self.wait_for_read_index(point, deadline) => applied,
-            stopping = self.wait_until_grace_ends() => Err(stopping),
+        // The entry is usually applied already.
+        if !has_applied(&self.progress.borrow(), point) {
+            tokio::select! {
+                biased;
+                applied = self.wait_for_read_index(point, deadline) => applied?,
+                stopping = self.wait_until_grace_ends() => return Err(stopping),
+            }
         }
+        self.reads.record_applied(point);
+        Ok(())
     }
 
     /// Triggers a background check with the leader that this node's data is current, which keeps the reported staleness
@@ -270,13 +274,8 @@ impl Keyspace {
     async fn wait_for_read_index(&self, point: ConfirmedIndex, deadline: Instant) -> Result<(), ReadError> {
         let _phase = trace::enter_phase(Phase::CatchUp);
         let mut progress = self.progress.clone();
-        let reached = |progress: &ApplyProgress| progress.applied.is_some_and(|applied| applied.index >= point.index);
-        match timeout_at(deadline, progress.wait_for(reached)).await {
-            Ok(Ok(progress)) => {
-                drop(progress);
-                self.reads.record_applied(point);
-                Ok(())
-            }
+        match timeout_at(deadline, progress.wait_for(|progress| has_applied(progress, point))).await {
+            Ok(Ok(_)) => Ok(()),
             _ if self.view.is_disk_too_full_to_apply() => Err(ReadError::TooStale(self.view.disk_full_message())),
             _ => {
                 let reason = "this node is behind the leader and did not catch up in time; use another node".to_owned();
@@ -284,4 +283,8 @@ impl Keyspace {
             }
         }
     }
+}
+
+fn has_applied(progress: &ApplyProgress, point: ConfirmedIndex) -> bool {
+    progress.applied.is_some_and(|applied| applied.index >= point.index)
 }
