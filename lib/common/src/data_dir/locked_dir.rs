@@ -20,7 +20,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::sync::OwnedMutexGuard;
+use tokio::sync::{OwnedMutexGuard, oneshot};
 
 use crate::paths;
 
@@ -142,16 +142,28 @@ impl LockedDir {
         if cfg!(simulated) {
             return std::future::pending().await;
         }
-        // One check is not enough, because a network file system may fail briefly.
-        let mut was_displaced = false;
-        loop {
-            tokio::time::sleep(CHECK_INTERVAL).await;
-            let this = self.clone();
-            let is_displaced = tokio::task::spawn_blocking(move || this.is_displaced()).await.unwrap_or(false);
-            if was_displaced && is_displaced && !self.0.has_deleted_files.load(Ordering::SeqCst) {
-                return DirDisplaced(self.0.given.clone());
+        // A thread of its own wakes once for each check. A timer and a blocking task would wake three threads.
+        let (report, reported) = oneshot::channel();
+        let dir = Arc::downgrade(&self.0);
+        let watch = move || {
+            // One check is not enough, because a network file system may fail briefly.
+            let mut was_displaced = false;
+            loop {
+                std::thread::sleep(CHECK_INTERVAL);
+                let Some(dir) = dir.upgrade().filter(|_| !report.is_closed()).map(Self) else { return };
+                let is_displaced = dir.is_displaced();
+                if was_displaced && is_displaced && !dir.0.has_deleted_files.load(Ordering::SeqCst) {
+                    return drop(report.send(DirDisplaced(dir.0.given.clone())));
+                }
+                was_displaced = is_displaced;
             }
-            was_displaced = is_displaced;
+        };
+        if let Err(error) = std::thread::Builder::new().name("data-dir".to_owned()).spawn(watch) {
+            log::warn!(error:%; "failed to start the thread that notices an unmounted data directory: {error}");
+        }
+        match reported.await {
+            Ok(displaced) => displaced,
+            Err(_) => std::future::pending().await,
         }
     }
 

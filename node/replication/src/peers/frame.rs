@@ -95,7 +95,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
     }
 
     /// Reads more bytes. Returns false if the peer closed the connection between two frames.
-    async fn fill_buffer(&mut self) -> io::Result<bool> {
+    pub(crate) async fn fill_buffer(&mut self) -> io::Result<bool> {
         if self.stream.read_buf(&mut self.buffer).await? > 0 {
             return Ok(true);
         }

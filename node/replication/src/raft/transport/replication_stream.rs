@@ -19,7 +19,7 @@ use muster_store::memory;
 use openraft::errors::{NetworkError, RPCError};
 use openraft::raft::{AppendEntriesRequest, AppendResult};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::commit_delay::CommitDelay;
 use super::compaction::MinLogIndex;
@@ -317,13 +317,27 @@ pub(crate) async fn serve_append_stream(
     // leader keeps reconnecting and resending entries that are still in that queue, and the copies would fill the
     // memory.
     timeout(FOLLOWER_TIMEOUT, intake.raft.with_raft_state(|_| ())).await?.map_err(io::Error::other)?;
-    let mut keepalive = interval(KEEPALIVE_INTERVAL);
-    keepalive.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut bytes_at_last_keepalive = 0;
     loop {
+        // Between two requests, the stream needs no timer.
+        if pending.is_empty() && reader.buffered_bytes() == 0 && !reader.fill_buffer().await? {
+            return Ok(());
+        }
         let has_capacity =
             pending.is_empty() || (pending.len() < MAX_IN_FLIGHT_REQUESTS && !intake.must_append_serially());
         tokio::select! {
+            biased;
+            done = timeout(FOLLOWER_TIMEOUT, pop_first_when_done(&mut pending)), if !pending.is_empty() => {
+                let (number, (response, commit)): (_, (Result<AppendResponse, _>, u64)) = done?;
+                let response = response.map_err(io::Error::other)?;
+                if !matches!(response, AppendResponse::HigherVote(_)) {
+                    contact.record_commit_index(commit);
+                    contact.record_contact();
+                }
+                buffer.clear();
+                frame::encode_frame(&mut buffer, number, &response)?;
+                writer.write_all(&buffer).await?;
+            }
             request = reader.next_frame::<AppendFrame<AppendEntriesRequest<TypeConfig>>>(), if has_capacity => {
                 let Some((number, AppendFrame { request, run_id })) = request? else { return Ok(()) };
                 guard.check_append(&request, run_id).await?;
@@ -335,19 +349,8 @@ pub(crate) async fn serve_append_stream(
                 let _ = append.as_mut().now_or_never();
                 pending.push_back((number, append));
             }
-            handle_response = timeout(FOLLOWER_TIMEOUT, pop_first_when_done(&mut pending)), if !pending.is_empty() => {
-                let (number, (response, commit)) = handle_response?;
-                let response = response.map_err(io::Error::other)?;
-                if !matches!(response, AppendResponse::HigherVote(_)) {
-                    contact.record_commit_index(commit);
-                    contact.record_contact();
-                }
-                buffer.clear();
-                frame::encode_frame(&mut buffer, number, &response)?;
-                writer.write_all(&buffer).await?;
-            }
             // No keepalives are sent while an append is pending, because they would hide a disk that hangs.
-            _ = keepalive.tick(), if pending.is_empty() => {
+            () = sleep(KEEPALIVE_INTERVAL), if pending.is_empty() => {
                 if reader.buffered_bytes() > bytes_at_last_keepalive {
                     bytes_at_last_keepalive = reader.buffered_bytes();
                     buffer.clear();
@@ -382,7 +385,6 @@ async fn pop_first_when_done<F: Future>(pending: &mut PendingAppends<F>) -> (u64
 mod tests {
     use muster_store::model::{Operation, Position};
     use tokio::io::{AsyncReadExt, duplex, split};
-    use tokio::time::sleep;
 
     use super::*;
     use crate::raft::types::{Batch, Entry, Payload, Vote, to_raft_log_id};

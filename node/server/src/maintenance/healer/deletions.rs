@@ -38,7 +38,8 @@ impl Healer {
         if cfg!(simulated) {
             return Ok(());
         }
-        let restored = self.with_storage(Storage::check_for_deleted_files).await?;
+        let check = |storage: &Storage| Ok((storage.check_for_deleted_files()?, storage.is_metadata_missing()));
+        let (restored, is_metadata_missing) = self.with_storage(check).await?;
         for path in &restored {
             let action = format!("recreated {}, which was deleted while in use", self.storage.relative_path(path));
             self.journal.add_repair(self.view.clock.now(), action, None);
@@ -46,7 +47,6 @@ impl Healer {
         if self.storage.has_deleted_files() {
             return Ok(());
         }
-        let is_metadata_missing = self.with_storage(|storage| Ok(storage.is_metadata_missing())).await?;
         if is_metadata_missing {
             self.repair_metadata().await?;
         }
