@@ -82,7 +82,7 @@ deny:
 bench +args:
     cargo run --release -p muster-bench -- "$@"
 
-# Build the manual, and check its links
+# Render both books of the manual, and check their links
 [group('documents')]
 manual:
     docs/check
